@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use coracle_keyring::{ConfigFiles, ProviderConfig};
-use coracle_supervisor::{Proxies, Registries};
+use coracle_supervisor::{DEFAULT_HOSTS_DIRS, Proxies, Registries};
 
 /// Registry for image names that do not specify one.
 const DEFAULT_REGISTRY: &str = "docker.io";
-const DEFAULT_HOSTS_DIRS: [&str; 3] = ["/etc/coracle/certs.d", "/etc/containerd/certs.d", "/etc/docker/certs.d"];
 
 #[derive(Debug, Clone, Default, Args)]
 #[group(id = "registries")]
@@ -35,7 +34,6 @@ pub struct Options {
 
 impl Options {
     /// Builds the registry configuration. `environment` looks up an environment variable.
-    /// Source: the proxy variables as Go programs read them.
     pub fn settle(&self, data_dir: &Path, environment: impl Fn(&str) -> Option<String>) -> Result<Registries> {
         for text in &self.insecure_registry {
             if text.is_empty() || text.contains(['/', ' ']) {
@@ -53,16 +51,7 @@ impl Options {
             }
             registries.mirrors.entry(registry.to_owned()).or_default().push(url.to_owned());
         }
-        let variable = |name: &str| {
-            let value = environment(name).filter(|value| !value.is_empty());
-            value.or_else(|| environment(&name.to_ascii_lowercase())).unwrap_or_default()
-        };
-        registries.proxies = Proxies {
-            http: variable("HTTP_PROXY"),
-            https: variable("HTTPS_PROXY"),
-            except: variable("NO_PROXY").split(',').map(|rule| rule.trim().to_owned()).collect(),
-        };
-        registries.proxies.except.retain(|rule| !rule.is_empty());
+        registries.proxies = Proxies::from_environment(&environment);
         registries.ca_file = environment("SSL_CERT_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
         registries.hosts_dirs = self.registry_config_dir.iter().map(std::path::absolute).collect::<Result<_, _>>()?;
         registries.node_credentials = node_credential_files(data_dir, &environment);

@@ -6,14 +6,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use clap::{Args, Subcommand};
+use anyhow::{Context as _, Result, bail};
+use clap::Subcommand;
 use coracle_bootstrap::control::{ImageRow, Request, ask};
-use coracle_keyring::{ConfigFiles, Credentials};
 
 use crate::Place;
-
-const PASSWORD_BYTES_MAX: u64 = 1 << 20;
+use crate::images::{self, ImageCommand, Login};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -23,7 +21,7 @@ pub enum Command {
     /// Loads an OCI layout (directory or archive) or a `docker save` archive; `-` reads standard input.
     Load {
         #[command(flatten)]
-        common: Place,
+        location: Place,
         /// File or directory. An image that has only a tag is named after it.
         #[arg(value_name = "FILE")]
         source: PathBuf,
@@ -34,7 +32,7 @@ pub enum Command {
     /// Pulls an image from its registry.
     Pull {
         #[command(flatten)]
-        common: Place,
+        location: Place,
         #[command(flatten)]
         login: Login,
         image: String,
@@ -42,7 +40,7 @@ pub enum Command {
     /// Adds a name to an image.
     Tag {
         #[command(flatten)]
-        common: Place,
+        location: Place,
         image: String,
         name: String,
     },
@@ -50,89 +48,48 @@ pub enum Command {
     #[command(alias = "remove")]
     Rm {
         #[command(flatten)]
-        common: Place,
+        location: Place,
         image: String,
         /// Removes the image even if a pod uses it. The pod keeps running, but needs the image to restart.
         #[arg(long, short)]
         force: bool,
     },
-}
-
-/// The credentials for a pull. Without these flags they come from the caller's Docker configuration.
-#[derive(Debug, Args)]
-pub struct Login {
-    /// Credentials for the registry [default: those of `docker login`, else the node's].
-    #[arg(long, value_name = "USERNAME:PASSWORD", conflicts_with = "username")]
-    creds: Option<String>,
-    /// Username for the registry.
-    #[arg(long, short, requires = "password_stdin")]
-    username: Option<String>,
-    /// Reads the password for --username from standard input.
-    #[arg(long, requires = "username")]
-    password_stdin: bool,
-}
-
-impl Login {
-    /// Returns the credentials to try for `image`. Blocks.
-    fn credentials(&self, image: &str) -> Result<Vec<Credentials>> {
-        if let Some(creds) = &self.creds {
-            let (username, password) = creds.split_once(':').context("--creds must be USERNAME:PASSWORD")?;
-            return Ok(vec![Credentials::basic(username, password)]);
-        }
-        if let Some(username) = self.username.as_ref().filter(|_| self.password_stdin) {
-            let input = std::io::read_to_string(std::io::stdin().take(PASSWORD_BYTES_MAX));
-            let input = input.context("read the password from standard input")?;
-            let password = input.trim_end_matches(['\r', '\n']);
-            ensure!(!password.is_empty(), "--password-stdin: standard input is empty");
-            return Ok(vec![Credentials::basic(username, password)]);
-        }
-        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let docker_dir = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
-        let paths = variable("REGISTRY_AUTH_FILE").into_iter().chain(docker_dir.map(|dir| dir.join("config.json")));
-        let files = ConfigFiles { paths: paths.collect(), helper_path: None };
-        let (found, errors) = tokio::runtime::Handle::current().block_on(files.lookup_with_errors(image));
-        for error in errors {
-            eprintln!("coracle: warning: {error}");
-        }
-        Ok(found)
-    }
+    #[command(flatten)]
+    Direct(ImageCommand),
 }
 
 pub async fn run(command: Command) -> Result<ExitCode> {
-    tokio::task::spawn_blocking(move || execute(command)).await?
-}
-
-fn execute(command: Command) -> Result<ExitCode> {
     // The node cannot open the caller's pipes, so their content is kept in a file until the request ends.
     let mut spooled = None;
-    let (common, request) = match command {
-        Command::Ls(common) => (common, Request::ListImages),
-        Command::Load { common, source, name } => {
+    let (location, request) = match command {
+        Command::Direct(command) => return images::run_image_command(command).await,
+        Command::Ls(location) => (location, Request::ListImages),
+        Command::Load { location, source, name } => {
             let path = match source.canonicalize() {
                 Ok(path) if source != Path::new("-") && (path.is_file() || path.is_dir()) => path,
                 _ => spooled.insert(Spool::new(&source)?).path.clone(),
             };
-            (common, Request::LoadImage { path, name })
+            (location, Request::LoadImage { path, name })
         }
-        Command::Pull { common, login, image } => {
-            (common, Request::PullImage { credentials: login.credentials(&image)?, image })
+        Command::Pull { location, login, image } => {
+            (location, Request::PullImage { credentials: login.credentials(&image).await?, image })
         }
-        Command::Tag { common, image, name } => (common, Request::TagImage { image, name }),
-        Command::Rm { common, image, force } => (common, Request::RemoveImage { image, force }),
+        Command::Tag { location, image, name } => (location, Request::TagImage { image, name }),
+        Command::Rm { location, image, force } => (location, Request::RemoveImage { image, force }),
     };
-    let rows = ask(&common.folder(true)?, &request).map_err(|error| match &spooled {
+    let rows = ask(&location.folder(true)?, &request).map_err(|error| match &spooled {
         Some(spool) => anyhow::anyhow!(error.to_string().replace(&spool.path.display().to_string(), &spool.source)),
         None => error.into(),
     })?;
     match request {
         Request::ListImages => print!("{}", table(&rows)),
         Request::RemoveImage { image, .. } => println!("removed {image}"),
-        _ => rows.iter().for_each(|row| println!("{}", line(row))),
+        _ => rows.iter().for_each(|row| println!("{}", describe(row))),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn line(row: &ImageRow) -> String {
+fn describe(row: &ImageRow) -> String {
     match row.name.as_str() {
         "" => format!("{} has no name: give it one with `coracle image tag {} NAME`", row.id, row.id),
         name => format!("{name} {}", row.id),
@@ -180,17 +137,17 @@ fn table(rows: &[ImageRow]) -> String {
     let mut text = format!("{:<width$}   {:<19}   {:<12}   SIZE\n", "NAME", "DIGEST", "ID");
     for row in rows {
         let id = row.id.trim_start_matches("sha256:");
-        let (digest, id) = (cut(&row.digest, 19), cut(id, 12));
-        text.push_str(&format!("{:<width$}   {digest:<19}   {id:<12}   {}\n", row.name, human(row.size)));
+        let (digest, id) = (truncate(&row.digest, 19), truncate(id, 12));
+        text.push_str(&format!("{:<width$}   {digest:<19}   {id:<12}   {}\n", row.name, format_size(row.size)));
     }
     text
 }
 
-fn cut(text: &str, most: usize) -> &str {
-    text.get(..most).unwrap_or(text)
+fn truncate(text: &str, length: usize) -> &str {
+    text.get(..length).unwrap_or(text)
 }
 
-fn human(bytes: u64) -> String {
+fn format_size(bytes: u64) -> String {
     #[allow(clippy::cast_precision_loss)]
     let mut size = bytes as f64;
     for unit in ["B", "kB", "MB"] {
@@ -207,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_line_up() {
+    fn aligns_the_columns() {
         let rows = [
             ImageRow {
                 name: "docker.io/library/a:1".to_owned(),

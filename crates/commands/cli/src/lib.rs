@@ -1,9 +1,10 @@
 //! Client commands: `kubectl`-compatible verbs and image management.
 //!
-//! All commands use the API ([`coracle_client`]) or, for the node's images, the control socket of the running cluster.
-//! This crate never depends on server internals.
+//! `kubectl` uses the API ([`coracle_client`]). Docker's image commands ([`images`]) open the node's image store;
+//! `image ls`, `load`, `pull`, `tag` and `rm` go through the control socket of the running node.
 
 mod image;
+pub mod images;
 mod kubectl;
 mod place;
 
@@ -16,7 +17,9 @@ pub use place::Place;
 /// The subcommands of this crate, flattened into those of the binary.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Lists, loads, pulls, tags and removes the images of this node.
+    #[command(flatten)]
+    Images(images::Command),
+    /// Manages the images of this node.
     #[command(subcommand)]
     Image(image::Command),
     /// Runs the most common kubectl commands, for machines without kubectl.
@@ -27,6 +30,7 @@ pub enum Command {
 pub async fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Image(command) => image::run(command).await,
+        Command::Images(command) => images::run(command).await,
         Command::Kubectl(arguments) => kubectl::run(arguments).await,
     }
 }

@@ -193,6 +193,9 @@ impl Agent {
         let _ = std::fs::remove_file(crate::traces::released_marker(&config.data_dir));
         let images =
             open_images(&config.data_dir, config.options.registries.clone()).await.context("open the images")?;
+        if let Err(error) = images.save_registries() {
+            tracing::warn!(%error, "failed to save the registry settings for image commands");
+        }
         let pod_network: Arc<dyn PodNetwork> = host.network.clone();
         let settings = runtime_config(&config.data_dir, &config.options.shim, names);
         let runtime = Runtime::start(settings, images, pod_network).await.context("start the runtime")?;

@@ -45,7 +45,7 @@ pub use control_plane::copy_store;
 pub use coracle_apiserver::{
     AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, RuntimeConfig, ServingOptions, admission_plugins,
 };
-pub use coracle_image::Proxies;
+pub use coracle_image::{DEFAULT_HOSTS_DIRS, Proxies};
 pub use coracle_kubelet::Reserved;
 pub use dns::{DNS_SERVER_COMMAND, dns_server_main};
 pub use host_address::is_global_unicast;

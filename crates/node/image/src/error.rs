@@ -33,8 +33,8 @@ pub enum Error {
 impl Error {
     /// Prefixes the message with the failed operation, keeping the variant.
     #[must_use]
-    pub(crate) fn during(self, what: &str) -> Self {
-        let text = format!("{what}: {self}");
+    pub fn during(self, operation: &str) -> Self {
+        let text = format!("{operation}: {self}");
         match self {
             Self::InvalidReference(_) => Self::InvalidReference(text),
             Self::NotFound(_) => Self::NotFound(text),

@@ -104,6 +104,11 @@ impl ImageStore {
     /// Removes the blobs and layers that no image, lease or build cache entry references, except those that are claimed
     /// or `in_use`. Does nothing while images are being loaded. Returns the bytes freed.
     pub fn collect(&self, in_use: impl FnOnce() -> BTreeSet<Digest>) -> Result<u64> {
+        self.try_collect(|| Ok(in_use()))
+    }
+
+    /// Like [`Self::collect`], but removes nothing if `in_use` fails.
+    pub fn try_collect(&self, in_use: impl FnOnce() -> Result<BTreeSet<Digest>>) -> Result<u64> {
         let mut garbage = Vec::new();
         let result = self.move_garbage_aside(in_use, &mut garbage);
         let mut freed = 0;
@@ -116,7 +121,7 @@ impl ImageStore {
     }
 
     /// Renames garbage, so that a partly deleted layer is never taken for a complete one and deletion blocks nothing.
-    fn move_garbage_aside(&self, in_use: impl FnOnce() -> BTreeSet<Digest>, garbage: &mut Vec<PathBuf>) -> Result<()> {
+    fn move_garbage_aside(&self, in_use: impl FnOnce() -> Result<BTreeSet<Digest>>, garbage: &mut Vec<PathBuf>) -> Result<()> {
         let locks = self.lock_index()?;
         if !locks.try_lock(Key::Collection)? {
             return Ok(());
@@ -138,7 +143,7 @@ impl ImageStore {
             }
         }
         // After the claims, because a container or a cache entry is recorded before its claim ends.
-        let mut keep = in_use();
+        let mut keep = in_use()?;
         keep.extend(self.cached_layers()?.into_iter().flat_map(|layer| [layer.id, layer.blob]));
         let keep: BTreeSet<_> = keep.iter().map(Digest::hex).collect();
         for (_, path) in unclaimed.iter().filter(|(name, _)| !keep.contains(name.as_str())) {

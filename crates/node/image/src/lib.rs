@@ -17,6 +17,7 @@ mod archive;
 mod cache;
 mod challenge;
 mod compression;
+mod config;
 mod diff;
 mod digest;
 mod download;
@@ -72,7 +73,8 @@ pub use proxy::Proxies;
 pub use pull::{PullOptions, Pulled};
 pub use push::Pushed;
 pub use reference::Reference;
-pub use store::{Config, ImageStore, Temporary};
+pub use config::{Config, DEFAULT_HOSTS_DIRS};
+pub use store::{ImageStore, Temporary};
 pub use tree::{Tree, TreeNode};
 pub use writer::LayerWriter;
 

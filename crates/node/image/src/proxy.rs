@@ -27,6 +27,17 @@ pub(crate) struct Proxy {
 }
 
 impl Proxies {
+    /// Reads the variables as Go programs do: in upper case, or else in lower case. `environment` looks one up.
+    pub fn from_environment(environment: impl Fn(&str) -> Option<String>) -> Self {
+        let variable = |name: &str| {
+            let value = environment(name).filter(|value| !value.is_empty());
+            value.or_else(|| environment(&name.to_ascii_lowercase())).unwrap_or_default()
+        };
+        let no_proxy = variable("NO_PROXY");
+        let except = no_proxy.split(',').map(str::trim).filter(|rule| !rule.is_empty()).map(str::to_owned).collect();
+        Self { http: variable("HTTP_PROXY"), https: variable("HTTPS_PROXY"), except }
+    }
+
     /// Returns the proxy for a server, or `None` if it is reached directly.
     pub(crate) fn select(&self, server: &Origin) -> Result<Option<Proxy>> {
         let proxy_url = if server.tls { &self.https } else { &self.http };

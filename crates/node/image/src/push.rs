@@ -10,7 +10,7 @@ use crate::manifest::Descriptor;
 use crate::payload::Payload;
 use crate::session::{Access, Session, header_value};
 use crate::store::{DOCUMENT_BYTES_MAX, parse_manifest};
-use crate::{Credentials, Digest, Error, ImageStore, Progress, Reference, Result, Transfer, blocking, url};
+use crate::{Config, Credentials, Digest, Error, ImageStore, Progress, Reference, Result, Transfer, blocking, url};
 
 const CONCURRENT_UPLOADS_MAX: usize = 3;
 
@@ -40,7 +40,7 @@ impl ImageStore {
         let _claim = self.claim_image(&image)?;
         let bytes = self.read_blob(&image.manifest, DOCUMENT_BYTES_MAX)?;
         let manifest = parse_manifest(&bytes)?;
-        let mut session = Session::new(self.server(reference).await?, self.config(), reference, credentials, true);
+        let mut session = Session::new(self.config().server(reference).await?, self.config(), reference, credentials, true);
         session.access = Access::Push;
 
         // The first request determines the scheme and the token for the others.
@@ -106,18 +106,20 @@ impl ImageStore {
         self.blob_path(digest).metadata().map(|metadata| metadata.len()).map_err(|_| {
             Error::NotFound(format!(
                 "layer {digest} is stored only unpacked, as earlier releases kept layers: \
-                 pull or load the image, or its base image, again"
+                 get the image, or its base image, again with `coracle pull` or `coracle load`"
             ))
         })
     }
+}
 
+impl Config {
     /// Checks that `registry` accepts the credentials.
     pub async fn login(&self, registry: &str, credentials: &Credentials) -> Result<()> {
         let reference = Reference::parse(&format!("{registry}/login"));
         let reference = reference.ok().filter(|reference| reference.registry == registry).ok_or_else(|| {
             Error::InvalidReference(format!("{registry:?} is not a registry, such as registry.example:5000"))
         })?;
-        let mut session = Session::new(self.server(&reference).await?, self.config(), &reference, credentials, true);
+        let mut session = Session::new(self.server(&reference).await?, self, &reference, credentials, true);
         session.access = Access::Login;
         let Endpoint { scheme, authority, path, .. } = &session.endpoint;
         let uri = url::parse(&format!("{scheme}://{authority}{path}/"))?;
@@ -132,8 +134,8 @@ impl ImageStore {
 
     /// Returns the endpoint of the registry itself, without its mirrors.
     async fn server(&self, reference: &Reference) -> Result<Endpoint> {
-        let (store, registry) = (self.clone(), reference.registry.clone());
-        let server = blocking(move || hosts::endpoints(store.config(), &registry)).await?.pop();
+        let (config, registry) = (self.clone(), reference.registry.clone());
+        let server = blocking(move || hosts::endpoints(&config, &registry)).await?.pop();
         server.ok_or_else(|| Error::Config(format!("no server is configured for {}", reference.registry)))
     }
 }

@@ -11,34 +11,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_host::{Context, fs as host_fs};
-use coracle_keyring::ConfigFiles;
 
 use crate::digest::{Hasher, Hashing};
 use crate::index::{CachedIndex, add_names, not_found};
 use crate::locks::{Key, Locks};
 use crate::manifest::Manifest;
-use crate::{Claim, Digest, Error, ImageConfig, ImageRecord, Proxies, Reference, Result, go_json, layer};
+use crate::{Claim, Config, Digest, Error, ImageConfig, ImageRecord, Reference, Result, go_json, layer};
 
 /// Maximum size of a manifest, index or configuration.
 pub(crate) const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
-
-/// The store's location and registry settings.
-#[derive(Debug, Clone, Default)]
-pub struct Config {
-    pub dir: PathBuf,
-    /// Registries (`host:port`) that are accessed without TLS. Those on this machine need no entry.
-    pub insecure_registries: Vec<String>,
-    /// Mirror URLs to try before each registry, such as `https://mirror.example` for `docker.io`.
-    pub mirrors: BTreeMap<String, Vec<String>>,
-    /// HTTP proxy settings.
-    pub proxies: Proxies,
-    /// A PEM file of root certificates that are trusted in addition to the system's.
-    pub ca_file: Option<PathBuf>,
-    /// Directories in the layout of containerd's `certs.d`, in order of precedence. They are read at each pull.
-    pub hosts_dirs: Vec<PathBuf>,
-    /// Where the credentials of mirrors are looked up. Those of the registry itself are an argument of each pull.
-    pub node_credentials: ConfigFiles,
-}
 
 /// The images of this machine. Cheap to clone. Several processes may have the same directory open.
 #[derive(Clone)]

@@ -432,7 +432,7 @@ async fn an_image_without_archives_must_be_pulled_again_before_a_push() {
     check_content(&store, &name);
     store.tag(&name, &copy).unwrap();
     let error = store.push(&copy, &anonymous, &silent).await.unwrap_err().to_string();
-    assert!(error.ends_with("pull or load the image, or its base image, again"), "{error}");
+    assert!(error.ends_with("again with `coracle pull` or `coracle load`"), "{error}");
     let pulled =
         store.pull_with(&name, &anonymous, &PullOptions { keep: true, progress: silent.clone() }).await.unwrap();
     assert!(pulled.image.pinned && !record.pinned);
@@ -449,8 +449,8 @@ async fn a_push_needs_credentials_and_a_live_registry() {
     let files = [NewFile { path: "x".into(), mode: 0o644, content: NewContent::Bytes(random(1 << 20)) }];
     store.import_single_layer(&name, &files, ProcessConfig::default()).unwrap();
     let (valid, invalid) = (Credentials::basic("me", "secret"), Credentials::basic("me", "wrong"));
-    store.login(&registry.address, &valid).await.unwrap();
-    assert!(store.login(&registry.address, &invalid).await.unwrap_err().to_string().ends_with("401 Unauthorized"));
+    store.config().login(&registry.address, &valid).await.unwrap();
+    assert!(store.config().login(&registry.address, &invalid).await.unwrap_err().to_string().ends_with("401 Unauthorized"));
     let error = store.push(&name, &invalid, &Progress::default()).await.unwrap_err().to_string();
     assert!(error.contains("push access denied"), "{error}");
 

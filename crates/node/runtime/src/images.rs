@@ -6,6 +6,9 @@ use coracle_image::{Credentials, ImageRecord};
 
 use crate::runtime::{Runtime, blocking};
 
+const LOCAL_IMAGE_HINT: &str = "the image was built on this node, but imagePullPolicy is Always, the default for :latest \
+    (set IfNotPresent, or use another tag)";
+
 pub(crate) fn image_error(error: coracle_image::Error) -> Error {
     use coracle_image::Error as From;
     let text = error.to_string();
@@ -50,8 +53,13 @@ impl ImageService for Runtime {
             identity_token: auth.identity_token.clone(),
             registry_token: auth.registry_token.clone(),
         });
-        let record = self.images.pull(name, &credentials.unwrap_or_default()).await.map_err(image_error)?;
-        Ok(record.id.to_string())
+        let result = self.images.pull(name, &credentials.unwrap_or_default()).await;
+        let is_local = |record: ImageRecord| record.pinned && record.digests.is_empty();
+        match result {
+            Ok(record) => Ok(record.id.to_string()),
+            Err(error) if self.images.find(name).is_some_and(is_local) => Err(image_error(error.during(LOCAL_IMAGE_HINT))),
+            Err(error) => Err(image_error(error)),
+        }
     }
 
     async fn remove_image(&self, name: &str) -> Result<()> {

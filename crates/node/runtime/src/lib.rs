@@ -18,6 +18,7 @@ mod client;
 mod container;
 mod features;
 mod host_shutdown;
+mod image_users;
 mod image_volumes;
 mod images;
 mod init;
@@ -39,6 +40,7 @@ mod users;
 
 pub use adopt::remove_leftovers;
 pub use host_shutdown::terminate_shims;
+pub use image_users::{PodContainer, pod_containers};
 pub use runtime::{Config, Runtime};
 pub use sandbox::is_netns_name;
 

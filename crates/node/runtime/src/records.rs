@@ -13,7 +13,7 @@ use crate::spec::{RunState, STATE_FILE};
 pub(crate) const SOCKET_FILE: &str = "shim.sock";
 /// The mount point of the procfs of a shared PID namespace, in a sandbox's run directory.
 pub(crate) const PROC_DIR: &str = "proc";
-const RECORD_FILE: &str = "record.json";
+pub(crate) const RECORD_FILE: &str = "record.json";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Phase {
@@ -154,7 +154,7 @@ pub(crate) fn save(path: &Path, value: &impl Serialize) -> coracle_host::Result<
     host_fs::replace(path, &text, false)
 }
 
-fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
+pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
     let text = std::fs::read(path).ok()?;
     coracle_json::from_slice(&text)
         .inspect_err(|error| tracing::warn!(path = %path.display(), %error, "failed to parse record"))

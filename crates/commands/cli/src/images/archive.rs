@@ -1,0 +1,98 @@
+//! `save` and `load`.
+
+use std::fs::File;
+use std::io::IsTerminal as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
+use coracle_image::{Digest, ImageRecord, Reference};
+
+use super::store::Store;
+use super::{familiar, has_tag};
+use crate::Place;
+
+#[derive(Debug, Args)]
+pub struct SaveOptions {
+    #[command(flatten)]
+    location: Place,
+    /// File to write [default: standard output].
+    #[arg(long, short, value_name = "FILE")]
+    output: Option<PathBuf>,
+    /// Names or IDs. A name without a tag stands for all tags of the repository.
+    #[arg(required = true, value_name = "IMAGE")]
+    images: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct LoadOptions {
+    #[command(flatten)]
+    location: Place,
+    /// Archive or directory to read [default: standard input].
+    #[arg(long, short, value_name = "FILE")]
+    input: Option<PathBuf>,
+    /// Accepted for compatibility: a load shows no progress.
+    #[arg(long, short)]
+    quiet: bool,
+}
+
+pub(super) fn save(options: &SaveOptions) -> Result<()> {
+    let store = Store::open(&options.location)?;
+    let mut images = std::collections::BTreeMap::<Digest, (ImageRecord, Vec<Reference>)>::new();
+    for name in &options.images {
+        for (image, tag) in select(&store, name)? {
+            let (_, tags) = images.entry(image.id.clone()).or_insert((image, Vec::new()));
+            tags.extend(tag.filter(|tag| !tags.contains(tag)));
+        }
+    }
+    let images: Vec<_> = images.into_values().collect();
+    let Some(path) = &options.output else {
+        ensure!(!std::io::stdout().is_terminal(), "refusing to save to a terminal: use -o or redirect the output");
+        return Ok(store.images.save(&images, std::io::stdout().lock())?);
+    };
+    write_file(path, |file| Ok(store.images.save(&images, file)?))
+}
+
+/// Returns the images that an argument of `save` stands for, each with the tag to save it under.
+fn select(store: &Store, name: &str) -> Result<Vec<(ImageRecord, Option<Reference>)>> {
+    let tags = if has_tag(name) { Vec::new() } else { store.tags_of(name).unwrap_or_default() };
+    if !tags.is_empty() {
+        return Ok(tags.into_iter().map(|(image, tag)| (image, Some(tag))).collect());
+    }
+    let image = store.images.resolve(name)?;
+    let tag = Reference::parse(name).ok().filter(|tag| image.tags.contains(&tag.to_string()));
+    Ok(vec![(image, tag)])
+}
+
+/// Writes a file that only its owner can read. An existing one is replaced only if `write` succeeds.
+pub(super) fn write_file(path: &Path, write: impl FnOnce(&File) -> Result<()>) -> Result<()> {
+    let action = || format!("write {}", path.display());
+    if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        return write(&File::options().write(true).open(path).with_context(action)?);
+    }
+    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let temporary = path.with_file_name(format!(".coracle-{}", uuid::Uuid::new_v4()));
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&temporary).with_context(action)?;
+    let result = write(&file).and_then(|()| Ok(std::fs::rename(&temporary, &path)?));
+    result.inspect_err(|_| drop(std::fs::remove_file(&temporary))).with_context(action)
+}
+
+pub(super) fn load(options: &LoadOptions) -> Result<()> {
+    let store = Store::open(&options.location)?;
+    let result = match options.input.as_deref().filter(|path| *path != Path::new("-")) {
+        Some(path) => store.images.load(path, None).map_err(Into::into),
+        None => {
+            ensure!(!std::io::stdin().is_terminal(), "standard input is a terminal: pipe an archive in, or use -i");
+            store.images.load_stream(std::io::stdin()).context("load standard input")
+        }
+    };
+    for image in store.collect_on_error(result)? {
+        store.images.pin(image.id.as_str())?;
+        if image.tags.is_empty() {
+            output!("Loaded image ID: {}\n", image.id);
+        }
+        image.tags.iter().for_each(|tag| output!("Loaded image: {}\n", familiar(tag)));
+    }
+    Ok(())
+}

@@ -1,0 +1,225 @@
+//! `images`, `history` and `image inspect`.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{ArgAction, Args};
+use coracle_format::{human_duration, human_size};
+use coracle_image::{Digest, History, ImageRecord, ImageStore};
+use coracle_json::{Value, json};
+use jiff::Timestamp;
+
+use super::filter::{Filter, created};
+use super::store::Store;
+use super::{familiar, for_each, short_id};
+use crate::Place;
+
+const NONE: &str = "<none>";
+const CREATED_BY_CHARS_MAX: usize = 45;
+const HEADERS: [(&str, &str); 9] = [
+    ("Repository", "REPOSITORY"),
+    ("Tag", "TAG"),
+    ("Digest", "DIGEST"),
+    ("ID", "IMAGE ID"),
+    ("CreatedSince", "CREATED"),
+    ("CreatedAt", "CREATED AT"),
+    ("CreatedBy", "CREATED BY"),
+    ("Size", "SIZE"),
+    ("Comment", "COMMENT"),
+];
+
+#[derive(Debug, Args)]
+pub struct TableOptions {
+    #[command(flatten)]
+    location: Place,
+    /// `table`, `json`, a Go template, or `table` and a Go template.
+    #[arg(long, value_name = "TEMPLATE", default_value = "table")]
+    format: String,
+    /// Does not truncate the output.
+    #[arg(long)]
+    no_trunc: bool,
+    /// Prints only image IDs.
+    #[arg(long, short)]
+    quiet: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct ListOptions {
+    #[command(flatten)]
+    table: TableOptions,
+    /// Accepted for compatibility: builds leave no intermediate images.
+    #[arg(long, short)]
+    all: bool,
+    /// Shows digests.
+    #[arg(long)]
+    digests: bool,
+    /// dangling=BOOL, label=KEY[=VALUE], reference=PATTERN, before=IMAGE, since=IMAGE or until=TIME. May be repeated.
+    #[arg(long, short)]
+    filter: Vec<String>,
+    /// Lists only these images. `*` is a wildcard.
+    #[arg(value_name = "REPOSITORY[:TAG]")]
+    pattern: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct HistoryOptions {
+    #[command(flatten)]
+    table: TableOptions,
+    /// Prints sizes and times for people; `--human=false` prints bytes and dates.
+    #[arg(long, short = 'H', default_value_t = true, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    human: bool,
+    /// Name or ID.
+    image: String,
+}
+
+#[derive(Debug, Args)]
+pub struct InspectOptions {
+    #[command(flatten)]
+    location: Place,
+    /// `json` or a Go template.
+    #[arg(long, short, value_name = "TEMPLATE")]
+    format: Option<String>,
+    /// Names or IDs.
+    #[arg(required = true, value_name = "IMAGE")]
+    images: Vec<String>,
+}
+
+impl TableOptions {
+    fn print(&self, columns: &[&str], id_title: &str, rows: &[Value]) -> Result<()> {
+        let format = match (self.format.as_str(), self.quiet) {
+            ("table", true) => "{{.ID}}".to_owned(),
+            ("table", false) => format!("table {{{{.{}}}}}", columns.join("}}\t{{.")),
+            (format, _) => format.to_owned(),
+        };
+        let headers = HEADERS.map(|(field, title)| (field, if field == "ID" { id_title } else { title }));
+        output!("{}", coracle_format::list(&format, &headers, rows)?);
+        Ok(())
+    }
+
+    fn id<'a>(&self, id: &'a Digest) -> &'a str {
+        if self.no_trunc { id.as_str() } else { short_id(id) }
+    }
+}
+
+pub(super) fn list(options: &ListOptions) -> Result<()> {
+    let Store { images: store, .. } = Store::open(&options.table.location)?;
+    let filters = options.filter.iter().map(|text| Filter::parse(text, &store)).collect::<Result<Vec<_>>>()?;
+    let (mut patterns, filters): (Vec<_>, Vec<_>) = filters.into_iter().partition(|it| matches!(it, Filter::Reference(_)));
+    let pattern = options.pattern.as_deref().map(|it| it.trim_start_matches("docker.io/").trim_start_matches("library/"));
+    patterns.extend(pattern.map(|pattern| Filter::Reference(pattern.to_owned())));
+    let mut rows = Vec::new();
+    for image in store.list() {
+        // An image whose configuration is damaged must still be listed, so that it can be removed.
+        let config = store.image_config(&image.id).unwrap_or_default();
+        for [repository, tag, digest] in names(&image) {
+            let matches = |filter: &Filter| filter.matches(&image, &config, &format!("{repository}:{tag}"));
+            if !filters.iter().all(matches) || !(patterns.is_empty() || patterns.iter().any(matches)) {
+                continue;
+            }
+            let time = created(&config.created);
+            let size = if options.table.quiet { 0 } else { store.layer_sizes(&image).iter().sum() };
+            let row = json!({
+                "Repository": repository, "Tag": tag, "Digest": digest, "ID": options.table.id(&image.id),
+                "CreatedSince": ago(time), "CreatedAt": date(time), "Size": human_size(size),
+            });
+            rows.push((std::cmp::Reverse(time), row));
+        }
+    }
+    rows.sort_by_key(|(time, _)| *time);
+    let columns = ["Repository", "Tag", "Digest", "ID", "CreatedSince", "Size"];
+    let columns: Vec<_> = columns.into_iter().filter(|column| options.digests || *column != "Digest").collect();
+    options.table.print(&columns, "IMAGE ID", &rows.into_iter().map(|(_, row)| row).collect::<Vec<_>>())
+}
+
+/// Returns the repository, tag and digest of each row of an image.
+fn names(image: &ImageRecord) -> Vec<[String; 3]> {
+    let split = |name: &String, separator| {
+        familiar(name).rsplit_once(separator).map(|(repository, rest)| (repository.to_owned(), rest.to_owned()))
+    };
+    let digests: Vec<_> = image.digests.iter().filter_map(|name| split(name, '@')).collect();
+    let with_digest = |(repository, tag): (String, String)| {
+        let digest = digests.iter().find(|(name, _)| *name == repository).map_or(NONE, |(_, digest)| digest);
+        [repository, tag, digest.to_owned()]
+    };
+    let mut rows: Vec<_> = image.tags.iter().filter_map(|name| split(name, ':')).map(with_digest).collect();
+    if rows.is_empty() {
+        let repository = digests.first().map_or(NONE, |(repository, _)| repository);
+        rows.push(with_digest((repository.to_owned(), NONE.to_owned())));
+    }
+    rows
+}
+
+pub(super) fn history(options: &HistoryOptions) -> Result<()> {
+    let Store { images: store, .. } = Store::open(&options.table.location)?;
+    let image = store.resolve(&options.image)?;
+    let (config, mut sizes) = (store.image_config(&image.id)?, store.layer_sizes(&image).into_iter());
+    let mut entries = config.history;
+    if entries.is_empty() {
+        entries = vec![History { created: config.created, ..History::default() }; config.rootfs.diff_ids.len()];
+    }
+    let mut rows = Vec::new();
+    for (entry, number) in entries.iter().zip(1..) {
+        let size = if entry.empty_layer { 0 } else { sizes.next().unwrap_or_default() };
+        let (time, mut created_by) = (created(&entry.created), entry.created_by.replace(['\t', '\n'], " "));
+        if !options.table.no_trunc && created_by.chars().count() > CREATED_BY_CHARS_MAX {
+            created_by = created_by.chars().take(CREATED_BY_CHARS_MAX - 1).chain(['…']).collect();
+        }
+        let (since, size) =
+            if options.human { (ago(time), human_size(size)) } else { (format!("{time:.0}"), size.to_string()) };
+        rows.push(json!({
+            "ID": if number == entries.len() { options.table.id(&image.id) } else { "<missing>" },
+            "CreatedSince": since, "CreatedAt": format!("{time:.0}"), "CreatedBy": created_by, "Size": size,
+            "Comment": entry.comment,
+        }));
+    }
+    rows.reverse();
+    options.table.print(&["ID", "CreatedSince", "CreatedBy", "Size", "Comment"], "IMAGE", &rows)
+}
+
+pub(super) fn inspect_command(options: &InspectOptions) -> Result<ExitCode> {
+    let (store, mut objects) = (Store::open(&options.location)?, Vec::new());
+    let code = for_each(&options.images, |name| inspect(&store.images, name).map(|object| objects.push(object)));
+    output!("{}", coracle_format::inspect(options.format.as_deref(), &objects)?);
+    Ok(code)
+}
+
+/// Describes an image as `docker image inspect` does.
+pub fn inspect(store: &ImageStore, name: &str) -> Result<Value> {
+    let image = store.resolve(name)?;
+    let config = store.image_config(&image.id)?;
+    // Templates expect these fields even if the image does not set them.
+    let mut process = json!({"User": "", "WorkingDir": "", "Labels": null, "Volumes": null, "OnBuild": null, "ExposedPorts": null});
+    for (field, value) in coracle_json::to_value(&config.config)?.as_object().into_iter().flatten() {
+        let is_empty = value.as_array().is_some_and(|items| items.is_empty());
+        process[field.as_str()] = if is_empty { Value::Null } else { value.clone() };
+    }
+    let [tags, digests] = [&image.tags, &image.digests].map(|names| names.iter().map(|it| familiar(it)).collect::<Vec<_>>());
+    let lower: Vec<_> = store.layer_dirs(&image.layers).iter().rev().map(|dir| dir.display().to_string()).collect();
+    Ok(json!({
+        "Id": image.id,
+        "RepoTags": tags,
+        "RepoDigests": digests,
+        "Parent": "",
+        "Comment": config.history.last().map_or("", |entry| &entry.comment),
+        "Created": config.created,
+        "Author": config.author,
+        "Config": process,
+        "Architecture": config.architecture,
+        "Variant": config.variant,
+        "Os": config.os,
+        "Size": store.layer_sizes(&image).iter().sum::<u64>(),
+        "GraphDriver": {"Name": "overlay2", "Data": {"LowerDir": lower.join(":")}},
+        "RootFS": {"Type": "layers", "Layers": config.rootfs.diff_ids},
+    }))
+}
+
+fn ago(time: Timestamp) -> String {
+    if time <= Timestamp::UNIX_EPOCH {
+        return "N/A".to_owned();
+    }
+    format!("{} ago", human_duration(Timestamp::now().duration_since(time).try_into().unwrap_or_default()))
+}
+
+fn date(time: Timestamp) -> String {
+    time.strftime("%Y-%m-%d %H:%M:%S +0000 UTC").to_string()
+}

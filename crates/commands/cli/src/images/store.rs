@@ -1,0 +1,112 @@
+//! Opens the image store of a data directory, and finds out what uses its images.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
+use coracle_bootstrap::DataDir;
+use coracle_image::{Config, Digest, ImageRecord, ImageStore, Proxies, Reference};
+use coracle_runtime::pod_containers;
+
+use super::docker_config;
+use crate::Place;
+
+/// Where the store is, and how registries are reached.
+#[derive(Debug, Args)]
+pub struct RegistryOptions {
+    #[command(flatten)]
+    location: Place,
+    /// Registry to access without TLS, in addition to those of the cluster's last start. May be repeated.
+    #[arg(long, value_name = "HOST:PORT")]
+    insecure_registry: Vec<String>,
+}
+
+impl RegistryOptions {
+    pub(super) fn config(&self) -> Result<Config> {
+        let mut config = config(&self.location.folder(rustix::process::geteuid().is_root())?)?;
+        config.insecure_registries.extend(self.insecure_registry.iter().cloned());
+        Ok(config)
+    }
+
+    pub(super) fn open(&self) -> Result<Store> {
+        let data_dir = self.location.folder(true)?;
+        create(&data_dir)?;
+        Ok(Store { images: ImageStore::open(self.config()?)?, data_dir })
+    }
+}
+
+/// Opens the image store with the registry settings of the cluster's last start and of the caller's environment.
+pub fn open_store(data_dir: &DataDir) -> Result<ImageStore> {
+    create(data_dir)?;
+    Ok(ImageStore::open(config(data_dir)?)?)
+}
+
+fn create(data_dir: &DataDir) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "images need root: run this command with sudo");
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir.root());
+    created.with_context(|| format!("create {}", data_dir.root().display()))
+}
+
+fn config(data_dir: &DataDir) -> Result<Config> {
+    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    Ok(Config {
+        proxies: Proxies::from_environment(variable),
+        ca_file: variable("SSL_CERT_FILE").map(PathBuf::from),
+        node_credentials: docker_config::files(),
+        ..Config::with_saved_registries(data_dir.node().join("images"))?
+    })
+}
+
+/// The image store and the data directory that it belongs to.
+pub(super) struct Store {
+    pub images: ImageStore,
+    pub data_dir: DataDir,
+}
+
+impl Store {
+    pub fn open(location: &Place) -> Result<Self> {
+        let data_dir = location.folder(true)?;
+        Ok(Self { images: open_store(&data_dir)?, data_dir })
+    }
+
+    /// Returns the image ID and a description of each container and pod that uses an image.
+    pub fn users(&self) -> Result<Vec<(String, String)>> {
+        let container = |(id, image): (String, ImageRecord)| (image.id.to_string(), format!("container {id:.12}"));
+        let pods = pod_containers(&self.runtime_dir())?.into_iter().filter(|container| container.is_live);
+        let pods = pods.map(|container| (container.image_id, format!("pod {}", container.pod)));
+        Ok(self.images.leases()?.into_iter().map(container).chain(pods).collect())
+    }
+
+    /// Removes the content that nothing uses. Returns the bytes freed.
+    pub fn collect(&self) -> Result<u64> {
+        let layers_of_pods = || -> coracle_image::Result<BTreeSet<Digest>> {
+            Ok(pod_containers(&self.runtime_dir())?.into_iter().flat_map(|container| container.layers).collect())
+        };
+        Ok(self.images.try_collect(layers_of_pods)?)
+    }
+
+    /// Removes what a failed command has left, and passes its result on.
+    pub fn collect_on_error<T>(&self, result: Result<T>) -> Result<T> {
+        if result.is_err() {
+            // The first error is the one to report.
+            self.collect().ok();
+        }
+        result
+    }
+
+    /// Returns the tags of the repository `name`, each with its image.
+    pub fn tags_of(&self, name: &str) -> Result<Vec<(ImageRecord, Reference)>> {
+        let (repository, mut tags) = (Reference::parse(name)?.name(), Vec::new());
+        for image in self.images.list() {
+            let references = image.tags.iter().filter_map(|tag| Reference::parse(tag).ok());
+            tags.extend(references.filter(|tag| tag.name() == repository).map(|tag| (image.clone(), tag)));
+        }
+        Ok(tags)
+    }
+
+    fn runtime_dir(&self) -> PathBuf {
+        self.data_dir.node().join("runtime")
+    }
+}

@@ -1,0 +1,184 @@
+//! `pull`, `push` and `tag`.
+
+use std::io::Read as _;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
+use coracle_image::{Error, ImageRecord, ImageStore, Reference};
+use coracle_keyring::Credentials;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::progress::{Output, PULL, PUSH};
+use super::store::{RegistryOptions, Store};
+use super::{docker_config, has_tag};
+use crate::Place;
+
+const PASSWORD_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Debug, Args)]
+pub struct PullOptions {
+    #[command(flatten)]
+    registries: RegistryOptions,
+    #[command(flatten)]
+    login: Login,
+    /// Platform of the image. It must be that of this machine.
+    #[arg(long)]
+    platform: Option<String>,
+    /// Prints only the image's name.
+    #[arg(long, short)]
+    quiet: bool,
+    /// NAME[:TAG|@DIGEST]
+    image: String,
+}
+
+#[derive(Debug, Args)]
+pub struct PushOptions {
+    #[command(flatten)]
+    registries: RegistryOptions,
+    #[command(flatten)]
+    login: Login,
+    /// Pushes all tags of the repository.
+    #[arg(long, short)]
+    all_tags: bool,
+    /// Prints only the image's name.
+    #[arg(long, short)]
+    quiet: bool,
+    /// NAME[:TAG]
+    image: String,
+}
+
+#[derive(Debug, Args)]
+pub struct TagOptions {
+    #[command(flatten)]
+    location: Place,
+    /// Name or ID of the image.
+    image: String,
+    /// The new name: NAME[:TAG].
+    name: String,
+}
+
+// Without these flags, credentials come from the caller's Docker configuration.
+#[derive(Debug, Default, Args)]
+pub struct Login {
+    /// Credentials for the registry [default: those of `coracle login` or `docker login`].
+    #[arg(long, value_name = "USERNAME:PASSWORD", conflicts_with = "username")]
+    creds: Option<String>,
+    /// Username for the registry.
+    #[arg(long, short, requires = "password_stdin")]
+    username: Option<String>,
+    /// Reads the password for --username from standard input.
+    #[arg(long, requires = "username")]
+    password_stdin: bool,
+}
+
+impl Login {
+    /// Returns the credentials to try for `image`.
+    pub(crate) async fn credentials(&self, image: &str) -> Result<Vec<Credentials>> {
+        if let Some(creds) = &self.creds {
+            let (username, password) = creds.split_once(':').context("--creds must be USERNAME:PASSWORD")?;
+            return Ok(vec![Credentials::basic(username, password)]);
+        }
+        if let Some(username) = self.username.as_ref().filter(|_| self.password_stdin) {
+            return Ok(vec![Credentials::basic(username, &read_password()?)]);
+        }
+        let (found, errors) = docker_config::files().lookup_with_errors(image).await;
+        for error in errors {
+            eprintln!("coracle: warning: {error}");
+        }
+        Ok(found)
+    }
+}
+
+pub(super) fn read_password() -> Result<String> {
+    let input = std::io::read_to_string(std::io::stdin().take(PASSWORD_BYTES_MAX));
+    let input = input.context("read the password from standard input")?;
+    let password = input.trim_end_matches(['\r', '\n']);
+    ensure!(!password.is_empty(), "--password-stdin: standard input is empty");
+    Ok(password.to_owned())
+}
+
+/// Pulls an image with the caller's credentials, and shows the progress on standard error.
+pub async fn pull(store: &ImageStore, name: &str) -> Result<ImageRecord> {
+    pull_with(store, name, &Login::default(), Output::Stderr).await
+}
+
+pub(super) async fn pull_command(options: PullOptions) -> Result<()> {
+    options.platform.as_deref().map_or(Ok(()), coracle_dockerfile::check_platform)?;
+    let (reference, output) = (Reference::parse(&options.image)?, output(options.quiet));
+    if !has_tag(&options.image) {
+        output.line("Using default tag: latest");
+    }
+    let store = options.registries.open()?;
+    let result = pull_with(&store.images, &options.image, &options.login, output).await;
+    // After a network failure, the next attempt continues with the layers of this one.
+    match result {
+        Err(error) if matches!(error.downcast_ref(), Some(Error::Registry(_))) => return Err(error),
+        result => store.collect_on_error(result)?,
+    };
+    output!("{reference}\n");
+    Ok(())
+}
+
+pub(super) async fn pull_with(store: &ImageStore, name: &str, login: &Login, output: Output) -> Result<ImageRecord> {
+    let (reference, credentials) = (Reference::parse(name)?, login.credentials(name).await?);
+    output.line(&format!("{}: Pulling from {}", reference.target(), reference.repository));
+    let options = coracle_image::PullOptions { keep: true, progress: output.progress(PULL) };
+    let result = try_each(&credentials, |credentials| store.pull_with(name, credentials, &options)).await;
+    drop(options);
+    let pulled = result?;
+    let status = if pulled.up_to_date { "Image is up to date" } else { "Downloaded newer image" };
+    output.line(&format!("Digest: {}\nStatus: {status} for {}", pulled.digest, reference.familiar()));
+    Ok(pulled.image)
+}
+
+pub(super) async fn push(options: PushOptions) -> Result<()> {
+    let (reference, output) = (Reference::parse_tag(&options.image)?, output(options.quiet));
+    ensure!(!options.all_tags || !has_tag(&options.image), "a tag cannot be used with --all-tags");
+    let store = options.registries.open()?;
+    let mut tags = store.tags_of(&options.image)?;
+    tags.retain(|(_, tag)| options.all_tags || *tag == reference);
+    ensure!(!tags.is_empty(), "An image does not exist locally with the tag: {}", options.image);
+    if !options.all_tags && !has_tag(&options.image) {
+        output.line("Using default tag: latest");
+    }
+    let credentials = options.login.credentials(&options.image).await?;
+    // A registry that closes the connection must cause an error, not end this process.
+    let _handler = signal(SignalKind::pipe())?;
+    output.line(&format!("The push refers to repository [{}]", reference.name()));
+    for (_, tag) in tags {
+        let (name, progress) = (tag.to_string(), output.progress(PUSH));
+        let result = try_each(&credentials, |credentials| store.images.push(&name, credentials, &progress)).await;
+        drop(progress);
+        let pushed = result?;
+        output.line(&format!("{}: digest: {} size: {}", tag.target(), pushed.digest, pushed.size));
+        if options.quiet {
+            output!("{name}\n");
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn tag(options: &TagOptions) -> Result<()> {
+    let Store { images, .. } = Store::open(&options.location)?;
+    let id = images.resolve(&options.image)?.id;
+    images.tag(id.as_str(), &options.name)?;
+    Ok(images.pin(id.as_str())?)
+}
+
+fn output(is_quiet: bool) -> Output {
+    if is_quiet { Output::Quiet } else { Output::Stdout }
+}
+
+/// Tries the credentials in turn while the registry rejects them. Without any, the attempt is anonymous.
+async fn try_each<'a, T, F>(candidates: &'a [Credentials], attempt: impl Fn(&'a Credentials) -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    static ANONYMOUS: std::sync::LazyLock<Credentials> = std::sync::LazyLock::new(Credentials::default);
+    let mut candidates = candidates.iter();
+    let mut result = attempt(candidates.next().unwrap_or(&ANONYMOUS)).await;
+    while let (Err(Error::Denied(_)), Some(credentials)) = (&result, candidates.next()) {
+        result = attempt(credentials).await;
+    }
+    result
+}
