@@ -64,6 +64,21 @@ pub struct ImageRow {
     pub size: u64,
 }
 
+/// Returns `coracle` for the default data directory, otherwise a name derived from its path.
+#[must_use]
+pub fn instance_name(root: &Path) -> String {
+    if root == Path::new("/var/lib/coracle") {
+        return "coracle".to_owned();
+    }
+    // FNV-1a, because the name must be stable across releases.
+    let hash = root
+        .as_os_str()
+        .as_encoded_bytes()
+        .iter()
+        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3));
+    format!("coracle-{:08x}", hash >> 32)
+}
+
 /// Returns the path of an instance's control socket.
 #[must_use]
 pub fn socket_path(instance: &str) -> PathBuf {
@@ -79,7 +94,9 @@ fn runs_without_node(folder: &DataDir) -> bool {
 
 /// Sends a request to the cluster that runs from the given data directory.
 pub fn ask(folder: &DataDir, request: &Request) -> Result<Vec<ImageRow>> {
-    let path = socket_path(&load_settings(folder)?.instance);
+    // A standalone kubelet has no cluster settings.
+    let is_standalone = !folder.exists() && folder.node().join("kubelet").exists();
+    let path = socket_path(&if is_standalone { instance_name(folder.root()) } else { load_settings(folder)?.instance });
     let failed = |why: String| Error::Control { path: folder.root().to_owned(), why };
     let mut stream = UnixStream::connect(&path).map_err(|error| match error.kind() {
         ErrorKind::PermissionDenied => failed("only root may work on its images".to_owned()),

@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::ClusterSettings;
+pub use coracle_bootstrap::control::instance_name;
 use ipnet::IpNet;
 
 /// The host resources that are named after the instance.
@@ -114,21 +115,6 @@ fn nth(cidr: &IpNet, n: u8) -> Result<IpAddr> {
     };
     anyhow::ensure!(cidr.contains(&address), "network {cidr} holds too few addresses");
     Ok(address)
-}
-
-/// Returns `coracle` for the default data directory, otherwise a name derived from its path.
-#[must_use]
-pub fn instance_name(root: &Path) -> String {
-    if root == Path::new("/var/lib/coracle") {
-        return "coracle".to_owned();
-    }
-    // FNV-1a, because the name must be stable across releases.
-    let hash = root
-        .as_os_str()
-        .as_encoded_bytes()
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3));
-    format!("coracle-{:08x}", hash >> 32)
 }
 
 /// Returns the hostname if it can be made a valid node name, otherwise `node`.

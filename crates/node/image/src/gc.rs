@@ -121,7 +121,11 @@ impl ImageStore {
     }
 
     /// Renames garbage, so that a partly deleted layer is never taken for a complete one and deletion blocks nothing.
-    fn move_garbage_aside(&self, in_use: impl FnOnce() -> Result<BTreeSet<Digest>>, garbage: &mut Vec<PathBuf>) -> Result<()> {
+    fn move_garbage_aside(
+        &self,
+        in_use: impl FnOnce() -> Result<BTreeSet<Digest>>,
+        garbage: &mut Vec<PathBuf>,
+    ) -> Result<()> {
         let locks = self.lock_index()?;
         if !locks.try_lock(Key::Collection)? {
             return Ok(());

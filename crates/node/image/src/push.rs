@@ -40,7 +40,8 @@ impl ImageStore {
         let _claim = self.claim_image(&image)?;
         let bytes = self.read_blob(&image.manifest, DOCUMENT_BYTES_MAX)?;
         let manifest = parse_manifest(&bytes)?;
-        let mut session = Session::new(self.config().server(reference).await?, self.config(), reference, credentials, true);
+        let mut session =
+            Session::new(self.config().server(reference).await?, self.config(), reference, credentials, true);
         session.access = Access::Push;
 
         // The first request determines the scheme and the token for the others.

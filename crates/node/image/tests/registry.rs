@@ -48,7 +48,7 @@ impl Registry {
             child.kill().ok();
             child.wait().ok();
         }
-        panic!("no registry");
+        panic!("failed to start docker-registry");
     }
 }
 
@@ -111,7 +111,7 @@ fn check_content(store: &ImageStore, name: &str) {
 }
 
 #[tokio::test]
-async fn images_are_pulled_again_and_by_digest() {
+async fn pulls_by_tag_and_by_digest() {
     let dir = tempfile::tempdir().unwrap();
     let layout = layout(dir.path());
     let registry = Registry::start(dir.path(), None);
@@ -123,23 +123,23 @@ async fn images_are_pulled_again_and_by_digest() {
         &format!("docker://{name}"),
     ]);
     let store = store(dir.path(), "store");
-    let nobody = Credentials::default();
-    let record = store.pull(&name, &nobody).await.unwrap();
+    let anonymous = Credentials::default();
+    let record = store.pull(&name, &anonymous).await.unwrap();
     check_content(&store, &name);
-    assert_eq!(store.pull(&name, &nobody).await.unwrap(), record);
+    assert_eq!(store.pull(&name, &anonymous).await.unwrap(), record);
     let digest = record.digests.first().unwrap().clone();
     store.remove(&name).unwrap();
     store.collect(Default::default).unwrap();
     assert!(store.list().is_empty());
-    store.pull(&digest, &nobody).await.unwrap();
+    store.pull(&digest, &anonymous).await.unwrap();
     check_content(&store, &digest);
     let (repository, digest) = digest.split_once('@').unwrap();
     let both = format!("{repository}:v2@{digest}");
-    let record = store.pull(&both, &nobody).await.unwrap();
+    let record = store.pull(&both, &anonymous).await.unwrap();
     assert!(record.tags.is_empty() && store.find(&both).is_some());
 
     let missing = format!("{}/team/nope:v1", registry.address);
-    let error = store.pull(&missing, &nobody).await.unwrap_err().to_string();
+    let error = store.pull(&missing, &anonymous).await.unwrap_err().to_string();
     assert_eq!(
         error,
         format!(
@@ -148,12 +148,12 @@ async fn images_are_pulled_again_and_by_digest() {
     );
     let address = registry.address.clone();
     drop(registry);
-    let error = store.pull(&name, &nobody).await.unwrap_err().to_string();
+    let error = store.pull(&name, &anonymous).await.unwrap_err().to_string();
     assert!(error.ends_with(&format!("dial tcp {address}: connect: connection refused")), "{error}");
 }
 
 #[tokio::test]
-async fn passwords_and_mirrors_are_used() {
+async fn uses_passwords_and_mirrors() {
     let dir = tempfile::tempdir().unwrap();
     let layout = layout(dir.path());
     let passwords = dir.path().join("htpasswd");
@@ -184,7 +184,7 @@ async fn passwords_and_mirrors_are_used() {
 }
 
 #[tokio::test]
-async fn downloads_go_on_where_they_broke_off() {
+async fn resumes_interrupted_downloads() {
     let dir = tempfile::tempdir().unwrap();
     let layout = layout(dir.path());
     let registry = Registry::start(dir.path(), None);
@@ -215,7 +215,7 @@ async fn downloads_go_on_where_they_broke_off() {
 }
 
 #[test]
-fn layouts_and_archives_are_loaded() {
+fn loads_layouts_and_archives() {
     let dir = tempfile::tempdir().unwrap();
     let layout = layout(dir.path());
     let source = format!("oci:{}:latest", layout.display());
@@ -228,18 +228,18 @@ fn layouts_and_archives_are_loaded() {
     check_content(&by_archive, "example.test/app:v2");
     by_oci.load(&oci, None).unwrap();
     check_content(&by_oci, "example.test/app:v3");
-    let by_folder = store(dir.path(), "c");
-    let loaded = by_folder.load(&layout, None).unwrap();
-    check_content(&by_folder, loaded[0].id.as_str());
-    check_content(&by_folder, "docker.io/library/layout:latest");
-    by_folder.load(&archive, Some("mine.test/app")).unwrap();
-    check_content(&by_folder, "mine.test/app:v2");
+    let by_dir = store(dir.path(), "c");
+    let loaded = by_dir.load(&layout, None).unwrap();
+    check_content(&by_dir, loaded[0].id.as_str());
+    check_content(&by_dir, "docker.io/library/layout:latest");
+    by_dir.load(&archive, Some("mine.test/app")).unwrap();
+    check_content(&by_dir, "mine.test/app:v2");
     std::fs::write(dir.path().join("junk.tar"), b"not an archive").unwrap();
-    assert!(by_folder.load(&dir.path().join("junk.tar"), None).is_err());
+    assert!(by_dir.load(&dir.path().join("junk.tar"), None).is_err());
 }
 
 #[test]
-fn a_crash_leaves_nothing_that_counts() {
+fn removes_the_leftovers_of_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let store_dir = dir.path().join("store");
     let files = [NewFile { path: "x".into(), mode: 0o644, content: NewContent::Bytes(b"x".to_vec()) }];
@@ -257,7 +257,7 @@ fn a_crash_leaves_nothing_that_counts() {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_said_and_left_as_it_was() {
+async fn reports_a_full_disk_and_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let layout = layout(dir.path());
     let registry = Registry::start(dir.path(), None);
@@ -292,7 +292,7 @@ async fn a_full_disk_is_said_and_left_as_it_was() {
 
 /// umoci's archives end right after the last file's data, without padding or trailer.
 #[test]
-fn what_umoci_inserted_is_loaded() {
+fn loads_archives_without_a_trailer() {
     let dir = tempfile::tempdir().unwrap();
     let layout = dir.path().join("layout");
     let image = format!("{}:one", layout.display());
@@ -308,12 +308,12 @@ fn what_umoci_inserted_is_loaded() {
     }
     let store = store(dir.path(), "store");
     let loaded = store.load(&layout, None).unwrap();
-    let folder = &store.layer_dirs(&loaded[0].layers)[0];
-    assert_eq!(std::fs::read_to_string(folder.join("etc/file")).unwrap(), "hello");
+    let layer_dir = &store.layer_dirs(&loaded[0].layers)[0];
+    assert_eq!(std::fs::read_to_string(layer_dir.join("etc/file")).unwrap(), "hello");
 }
 
 #[test]
-fn junk_is_called_so() {
+fn rejects_files_that_are_not_archives() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), "store");
     let check = |name: &str, content: &[u8], end: &str| {
@@ -346,9 +346,9 @@ fn proxy(registry: &str) -> String {
                 let (method, path) = first.split_once(" http://far.test:81/").unwrap();
                 let mut server = std::net::TcpStream::connect(&registry).unwrap();
                 server.write_all(format!("{method} /{path}").as_bytes()).unwrap();
-                let (mut answer, mut to_client) = (server.try_clone().unwrap(), client);
+                let (mut from_server, mut to_client) = (server.try_clone().unwrap(), client);
                 std::thread::spawn(move || {
-                    std::io::copy(&mut answer, &mut to_client).ok();
+                    std::io::copy(&mut from_server, &mut to_client).ok();
                     to_client.shutdown(std::net::Shutdown::Both).ok();
                 });
                 std::io::copy(&mut from_client, &mut server).ok();
@@ -359,7 +359,7 @@ fn proxy(registry: &str) -> String {
 }
 
 #[tokio::test]
-async fn mirrors_and_proxies_lead_to_an_image() {
+async fn pulls_through_mirrors_and_proxies() {
     let dir = tempfile::tempdir().unwrap();
     let layout = layout(dir.path());
     let registry = Registry::start(dir.path(), None);
@@ -377,14 +377,14 @@ async fn mirrors_and_proxies_lead_to_an_image() {
 
     let proxies = Proxies { http: format!("http://{}", proxy(&registry.address)), ..Proxies::default() };
     let insecure_registries = vec!["far.test:81".to_owned()];
-    let far = open("far", Config { proxies, insecure_registries, ..Config::default() });
-    let record = far.pull("far.test:81/library/app:v1", &Credentials::default()).await.unwrap();
+    let proxied = open("far", Config { proxies, insecure_registries, ..Config::default() });
+    let record = proxied.pull("far.test:81/library/app:v1", &Credentials::default()).await.unwrap();
     assert!(record.tags.contains("far.test:81/library/app:v1"));
 }
 
 /// A pull from an unreachable registry fails quickly, reports the cause and leaves no files.
 #[tokio::test]
-async fn a_dead_registry_is_said() {
+async fn reports_an_unreachable_registry() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), "store");
     let error = store.pull("127.0.0.1:1/app:v1", &Credentials::default()).await.unwrap_err().to_string();
@@ -450,7 +450,9 @@ async fn a_push_needs_credentials_and_a_live_registry() {
     store.import_single_layer(&name, &files, ProcessConfig::default()).unwrap();
     let (valid, invalid) = (Credentials::basic("me", "secret"), Credentials::basic("me", "wrong"));
     store.config().login(&registry.address, &valid).await.unwrap();
-    assert!(store.config().login(&registry.address, &invalid).await.unwrap_err().to_string().ends_with("401 Unauthorized"));
+    assert!(
+        store.config().login(&registry.address, &invalid).await.unwrap_err().to_string().ends_with("401 Unauthorized")
+    );
     let error = store.push(&name, &invalid, &Progress::default()).await.unwrap_err().to_string();
     assert!(error.contains("push access denied"), "{error}");
 

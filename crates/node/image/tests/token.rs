@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use coracle_image::{Config, Credentials, Digest, ImageStore};
 
 /// Recorded requests: method, path and relevant headers.
-type Seen = Arc<Mutex<Vec<String>>>;
+type RequestLog = Arc<Mutex<Vec<String>>>;
 
 struct Request {
     path: String,
@@ -28,17 +28,17 @@ fn reply(status: &'static str, body: impl Into<Vec<u8>>) -> Reply {
 }
 
 /// Serves every connection until the test ends; returns the address.
-fn serve(seen: Seen, answer: impl Fn(&Request, &str) -> Reply + Send + 'static) -> String {
+fn serve(requests: RequestLog, handler: impl Fn(&Request, &str) -> Reply + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let own = address.clone();
+    let own_address = address.clone();
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let Some(request) = read(&stream) else { continue };
             let (auth, range) = (request.headers.get("authorization"), request.headers.get("range"));
             let extra = [auth, range].into_iter().flatten().cloned().collect::<Vec<_>>().join(" ");
-            seen.lock().unwrap().push(format!("{} {extra}", request.path).trim().to_owned());
-            write(stream, answer(&request, &own));
+            requests.lock().unwrap().push(format!("{} {extra}", request.path).trim().to_owned());
+            write(stream, handler(&request, &own_address));
         }
     });
     address
@@ -77,11 +77,11 @@ fn layer() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn tokens_redirects_and_platforms() {
+async fn pulls_with_a_token_through_redirects_and_an_index() {
     let layer = layer();
     let digest = Digest::of(&layer);
-    let own = coracle_host::info::architecture();
-    let config = coracle_json::json!({"architecture": own, "os": "linux", "config": {"Cmd": ["/file"]},
+    let own_address = coracle_host::info::architecture();
+    let config = coracle_json::json!({"architecture": own_address, "os": "linux", "config": {"Cmd": ["/file"]},
         "rootfs": {"type": "layers", "diff_ids": [digest]}})
     .to_string();
     let manifest = coracle_json::json!({"schemaVersion": 2,
@@ -92,12 +92,13 @@ async fn tokens_redirects_and_platforms() {
         coracle_json::json!({"digest": Digest::of(of.as_bytes()), "size": of.len(),
             "platform": {"os": "linux", "architecture": architecture}})
     };
-    let index = coracle_json::json!({"schemaVersion": 2, "manifests": [entry("s390x", "x"), entry(own, &manifest)]})
-        .to_string();
+    let index =
+        coracle_json::json!({"schemaVersion": 2, "manifests": [entry("s390x", "x"), entry(own_address, &manifest)]})
+            .to_string();
 
-    let seen = Seen::default();
-    let (elsewhere_seen, body) = (Seen::default(), layer.clone());
-    let elsewhere = serve(elsewhere_seen.clone(), move |request, _| {
+    let requests = RequestLog::default();
+    let (storage_requests, body) = (RequestLog::default(), layer.clone());
+    let storage = serve(storage_requests.clone(), move |request, _| {
         let from = request.headers.get("range").map(|range| range.trim_start_matches("bytes=").trim_end_matches('-'));
         let from = from.map_or(0, |from| from.parse::<usize>().unwrap());
         let status = if from > 0 { "206 Partial Content" } else { "200 OK" };
@@ -109,20 +110,21 @@ async fn tokens_redirects_and_platforms() {
         (format!("/v2/team/app/manifests/{}", Digest::of(manifest.as_bytes())), manifest.clone()),
         (format!("/v2/team/app/blobs/{}", Digest::of(config.as_bytes())), config.clone()),
     ]);
-    let address = serve(seen.clone(), move |request, own| {
+    let address = serve(requests.clone(), move |request, own_address| {
         if request.path.starts_with("/token?") {
             return reply("200 OK", r#"{"token": "the-token"}"#);
         }
         if request.headers.get("authorization").map(String::as_str) != Some("Bearer the-token") {
-            let challenge =
-                format!("Bearer realm=\"http://{own}/token\",service=\"test\",scope=\"repository:team/app:pull\"");
+            let challenge = format!(
+                "Bearer realm=\"http://{own_address}/token\",service=\"test\",scope=\"repository:team/app:pull\""
+            );
             let headers = vec![("www-authenticate".to_owned(), challenge)];
             return Reply { headers, ..reply("401 Unauthorized", "") };
         }
         match documents.get(&request.path) {
             Some(document) => reply("200 OK", document.as_bytes()),
             None => {
-                let headers = vec![("location".to_owned(), format!("http://{elsewhere}/blob"))];
+                let headers = vec![("location".to_owned(), format!("http://{storage}/blob"))];
                 Reply { headers, ..reply("307 Temporary Redirect", "") }
             }
         }
@@ -133,13 +135,15 @@ async fn tokens_redirects_and_platforms() {
     let record = store.pull(&format!("{address}/team/app:v1"), &me).await.unwrap();
     assert_eq!(record.layers, [digest]);
     assert_eq!(record.digests.first().unwrap(), &format!("{address}/team/app@{}", Digest::of(index.as_bytes())));
-    let seen = seen.lock().unwrap();
+    let requests = requests.lock().unwrap();
     assert!(
-        seen.iter().any(|line| line == "/token?scope=repository%3Ateam%2Fapp%3Apull&service=test Basic bWU6c2VjcmV0"),
-        "{seen:?}"
+        requests
+            .iter()
+            .any(|line| line == "/token?scope=repository%3Ateam%2Fapp%3Apull&service=test Basic bWU6c2VjcmV0"),
+        "{requests:?}"
     );
-    assert_eq!(seen.iter().filter(|line| line.starts_with("/token")).count(), 1, "{seen:?}");
+    assert_eq!(requests.iter().filter(|line| line.starts_with("/token")).count(), 1, "{requests:?}");
     // The redirect target receives no credentials, and the download resumes where it was interrupted.
     let expected = ["/blob".to_owned(), format!("/blob bytes={}-", layer.len() / 3)];
-    assert_eq!(*elsewhere_seen.lock().unwrap(), expected);
+    assert_eq!(*storage_requests.lock().unwrap(), expected);
 }

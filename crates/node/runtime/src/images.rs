@@ -57,7 +57,9 @@ impl ImageService for Runtime {
         let is_local = |record: ImageRecord| record.pinned && record.digests.is_empty();
         match result {
             Ok(record) => Ok(record.id.to_string()),
-            Err(error) if self.images.find(name).is_some_and(is_local) => Err(image_error(error.during(LOCAL_IMAGE_HINT))),
+            Err(error) if self.images.find(name).is_some_and(is_local) => {
+                Err(image_error(error.during(LOCAL_IMAGE_HINT)))
+            }
             Err(error) => Err(image_error(error)),
         }
     }

@@ -90,8 +90,12 @@ impl Backend for EngineBackend<'_> {
 
     fn report(&mut self, event: Event<'_>) {
         match event {
-            Event::Started { stage: "", number, total, text } => self.output.line(&format!("[{number}/{total}] {text}")),
-            Event::Started { stage, number, total, text } => self.output.line(&format!("[{stage} {number}/{total}] {text}")),
+            Event::Started { stage: "", number, total, text } => {
+                self.output.line(&format!("[{number}/{total}] {text}"))
+            }
+            Event::Started { stage, number, total, text } => {
+                self.output.line(&format!("[{stage} {number}/{total}] {text}"))
+            }
             Event::Cached => self.output.line("CACHED"),
             Event::Warning(text) => Output::Stderr.line(&format!("coracle: warning: {text}")),
         }

@@ -142,7 +142,8 @@ fn report(options: &Options, store: &Store, image: &ImageRecord, tags: &[Referen
     }
     output!("Successfully built {}\n", short_id(&image.id));
     tags.iter().for_each(|tag| output!("Successfully tagged {}\n", tag.familiar()));
-    if let Some(tag) = tags.first().filter(|_| store.data_dir.exists() && tags.iter().all(|it| it.target() == "latest")) {
+    if let Some(tag) = tags.first().filter(|_| store.data_dir.exists() && tags.iter().all(|it| it.target() == "latest"))
+    {
         eprintln!(
             "Note: pods always pull a :latest image from its registry. To run {} as built here, set \
              imagePullPolicy: IfNotPresent or use another tag.",
@@ -159,8 +160,11 @@ fn read_input(options: &Options, store: &Store) -> Result<Input> {
         let is_url = context.to_str().is_some_and(|text| text.contains("://") || text.starts_with("git@"));
         ensure!(!is_url, "a URL is not supported as the build context: clone or download it first");
         ensure!(context.is_dir(), "unable to prepare context: {} is not a directory", context.display());
-        let (dockerfile, ignore_file) =
-            if file == Some(stdin) { (parse("Dockerfile", std::io::stdin())?, None) } else { read_dockerfile(context, file)? };
+        let (dockerfile, ignore_file) = if file == Some(stdin) {
+            (parse("Dockerfile", std::io::stdin())?, None)
+        } else {
+            read_dockerfile(context, file)?
+        };
         return Ok(Input { dockerfile, ignore_file, context: Some(context.to_owned()), _extracted: None });
     }
     ensure!(file != Some(stdin), "standard input cannot be both the build context and the Dockerfile");
@@ -171,7 +175,12 @@ fn read_input(options: &Options, store: &Store) -> Result<Input> {
     if coracle_image::extract_archive(&content, dir.path()).context("extract the build context")?.is_none() {
         ensure!(file.is_none(), "with a Dockerfile on standard input, --file cannot be used");
         content.rewind()?;
-        return Ok(Input { dockerfile: parse("Dockerfile", content)?, ignore_file: None, context: None, _extracted: None });
+        return Ok(Input {
+            dockerfile: parse("Dockerfile", content)?,
+            ignore_file: None,
+            context: None,
+            _extracted: None,
+        });
     }
     let (dockerfile, ignore_file) = read_dockerfile(dir.path(), file.map(|file| dir.path().join(file)).as_deref())?;
     Ok(Input { dockerfile, ignore_file, context: Some(dir.path().to_owned()), _extracted: Some(dir) })
@@ -234,7 +243,8 @@ fn read_secret(text: &str) -> Result<(String, Vec<u8>)> {
 }
 
 fn parse_host(text: &str) -> Result<(String, IpAddr), &'static str> {
-    let is_name = |name: &str| !name.is_empty() && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it));
+    let is_name =
+        |name: &str| !name.is_empty() && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it));
     let (name, address) = text.split_once(['=', ':']).filter(|(name, _)| is_name(name)).ok_or("expected HOST:IP")?;
     Ok((name.to_owned(), address.trim_matches(['[', ']']).parse().map_err(|_| "invalid IP address")?))
 }

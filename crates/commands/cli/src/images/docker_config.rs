@@ -47,7 +47,8 @@ impl DockerConfig {
             result => result.with_context(action)?,
         };
         let is_empty = bytes.trim_ascii().is_empty();
-        let content: Value = if is_empty { json!({}) } else { coracle_json::from_slice(&bytes).with_context(action)? };
+        let content: Value =
+            if is_empty { json!({}) } else { coracle_json::from_slice(&bytes).with_context(action)? };
         ensure!(content.is_object(), "{}: not a JSON object", action());
         Ok(Self { path, content })
     }

@@ -16,7 +16,8 @@ pub(super) enum Filter {
 
 impl Filter {
     pub fn parse(text: &str, store: &ImageStore) -> Result<Self> {
-        let created_at = |image: &str| Result::<_>::Ok(created(&store.image_config(&store.resolve(image)?.id)?.created));
+        let created_at =
+            |image: &str| Result::<_>::Ok(created(&store.image_config(&store.resolve(image)?.id)?.created));
         Ok(match text.split_once('=').unwrap_or((text, "")) {
             ("dangling", "true" | "1") => Self::Dangling(true),
             ("dangling", "false" | "0") => Self::Dangling(false),

@@ -104,8 +104,10 @@ impl TableOptions {
 pub(super) fn list(options: &ListOptions) -> Result<()> {
     let Store { images: store, .. } = Store::open(&options.table.location)?;
     let filters = options.filter.iter().map(|text| Filter::parse(text, &store)).collect::<Result<Vec<_>>>()?;
-    let (mut patterns, filters): (Vec<_>, Vec<_>) = filters.into_iter().partition(|it| matches!(it, Filter::Reference(_)));
-    let pattern = options.pattern.as_deref().map(|it| it.trim_start_matches("docker.io/").trim_start_matches("library/"));
+    let (mut patterns, filters): (Vec<_>, Vec<_>) =
+        filters.into_iter().partition(|it| matches!(it, Filter::Reference(_)));
+    let pattern =
+        options.pattern.as_deref().map(|it| it.trim_start_matches("docker.io/").trim_start_matches("library/"));
     patterns.extend(pattern.map(|pattern| Filter::Reference(pattern.to_owned())));
     let mut rows = Vec::new();
     for image in store.list() {
@@ -188,12 +190,14 @@ pub fn inspect(store: &ImageStore, name: &str) -> Result<Value> {
     let image = store.resolve(name)?;
     let config = store.image_config(&image.id)?;
     // Templates expect these fields even if the image does not set them.
-    let mut process = json!({"User": "", "WorkingDir": "", "Labels": null, "Volumes": null, "OnBuild": null, "ExposedPorts": null});
+    let mut process =
+        json!({"User": "", "WorkingDir": "", "Labels": null, "Volumes": null, "OnBuild": null, "ExposedPorts": null});
     for (field, value) in coracle_json::to_value(&config.config)?.as_object().into_iter().flatten() {
         let is_empty = value.as_array().is_some_and(|items| items.is_empty());
         process[field.as_str()] = if is_empty { Value::Null } else { value.clone() };
     }
-    let [tags, digests] = [&image.tags, &image.digests].map(|names| names.iter().map(|it| familiar(it)).collect::<Vec<_>>());
+    let [tags, digests] =
+        [&image.tags, &image.digests].map(|names| names.iter().map(|it| familiar(it)).collect::<Vec<_>>());
     let lower: Vec<_> = store.layer_dirs(&image.layers).iter().rev().map(|dir| dir.display().to_string()).collect();
     Ok(json!({
         "Id": image.id,

@@ -63,7 +63,8 @@ pub(super) async fn login(options: LoginOptions) -> Result<()> {
 
 pub(super) fn logout(options: &LogoutOptions) -> Result<()> {
     let registry = registry_of(&options.server);
-    let message = if DockerConfig::load()?.erase(registry)? { "Removing login credentials for" } else { "Not logged in to" };
+    let message =
+        if DockerConfig::load()?.erase(registry)? { "Removing login credentials for" } else { "Not logged in to" };
     output!("{message} {registry}\n");
     Ok(())
 }

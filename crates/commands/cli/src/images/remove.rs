@@ -74,7 +74,8 @@ fn remove_one(store: &Store, image: &ImageRecord, name: &str, users: &[(String, 
         output!("Untagged: {}\n", reference.familiar());
         return Ok(());
     }
-    let conflict = format!("conflict: unable to delete {} (must be forced)", if is_name { name } else { short_id(&image.id) });
+    let conflict =
+        format!("conflict: unable to delete {} (must be forced)", if is_name { name } else { short_id(&image.id) });
     let repositories: BTreeSet<_> = image.tags.iter().filter_map(|tag| Some(tag.rsplit_once(':')?.0)).collect();
     match users.iter().find(|(id, _)| id == image.id.as_str()) {
         _ if force => {}
@@ -94,7 +95,8 @@ fn delete(store: &Store, image: &ImageRecord, [untagged, deleted]: [&str; 2]) ->
 
 pub(super) fn prune(options: &PruneOptions) -> Result<()> {
     let store = Store::open(&options.location)?;
-    let mut filters = options.filter.iter().map(|text| Filter::parse(text, &store.images)).collect::<Result<Vec<_>>>()?;
+    let mut filters =
+        options.filter.iter().map(|text| Filter::parse(text, &store.images)).collect::<Result<Vec<_>>>()?;
     filters.extend((!options.all).then_some(Filter::Dangling(true)));
     let subject = if options.all { "all images that no container or pod uses" } else { "all dangling images" };
     if !options.force && !confirm(subject)? {
@@ -104,7 +106,8 @@ pub(super) fn prune(options: &PruneOptions) -> Result<()> {
     images.retain(|image| {
         let config = store.images.image_config(&image.id).unwrap_or_default();
         let name = image.tags.first().map(|tag| familiar(tag)).unwrap_or_default();
-        users.iter().all(|(id, _)| id != image.id.as_str()) && filters.iter().all(|it| it.matches(image, &config, &name))
+        users.iter().all(|(id, _)| id != image.id.as_str())
+            && filters.iter().all(|it| it.matches(image, &config, &name))
     });
     if !images.is_empty() {
         output!("Deleted Images:\n");
