@@ -68,8 +68,9 @@ impl Drop for Disk {
 }
 
 struct Cluster {
-    dir: TestDir,
+    // Dropped first, so that the directory can be removed.
     disk: Disk,
+    dir: TestDir,
 }
 
 impl Cluster {
