@@ -83,8 +83,11 @@ makeIPTablesUtilChains: false
 resolvConf: ''
 volumePluginDir: /run/flex
 END
-  start kubelet --config kubelet.yaml --hostname-override theirs --node-ip "$ADDRESS" \
-    --bootstrap-kubeconfig "$(kubeconfig "$(kubeadm token create --kubeconfig "$KUBECONFIG")")" --kubeconfig kubelet.conf
+  local token
+  token=$(kubeadm token create --kubeconfig "$KUBECONFIG")
+  # The kubelet exits on transient errors at start-up, and relies on systemd to restart it.
+  until kubelet --config kubelet.yaml --hostname-override theirs --node-ip "$ADDRESS" \
+    --bootstrap-kubeconfig "$(kubeconfig "$token")" --kubeconfig kubelet.conf; do sleep 1; done >>kubelet.log 2>&1 &
   soon kubectl get node theirs
   start kube-proxy --kubeconfig "$(kubeconfig proxy)" --hostname-override theirs --proxy-mode nftables --conntrack-max-per-core 0
 }
