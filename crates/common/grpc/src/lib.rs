@@ -1,1 +1,13 @@
-//! Generated gRPC clients and servers.
+//! gRPC on tonic and prost.
+//!
+//! [`Connection`] makes calls over a byte stream that the caller opened, so the caller decides about addresses, TLS and
+//! reconnecting. Each service has a module with the messages and fields that Coracle uses; decoding skips the rest.
+
+mod connection;
+pub mod etcd;
+pub mod health;
+pub mod kms;
+
+pub use connection::{Connection, describe};
+pub use prost::Message;
+pub use tonic::{Code, Status, Streaming};

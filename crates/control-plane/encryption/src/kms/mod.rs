@@ -8,7 +8,6 @@
 mod grpc;
 mod metrics;
 mod seed;
-mod wire;
 
 use std::collections::HashMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
@@ -16,6 +15,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use coracle_api_meta::names;
+use coracle_grpc::Message;
+use coracle_grpc::kms::{
+    self, Annotations, DecryptRequest, DecryptResponse, EncryptRequest, EncryptResponse, EncryptedObject as Object,
+    StatusResponse,
+};
 use coracle_store::SealId;
 
 use crate::KeyIds;
@@ -24,7 +28,6 @@ use grpc::{CallError, Plugin};
 use metrics::{Direction, Metrics};
 pub(crate) use metrics::{MetricFamilies, hash, now_seconds};
 use seed::{Dek, SEED_BYTES};
-use wire::{Annotations, Encrypted, Object, Status};
 
 const PREFIX: &str = "k8s:enc:kms:v2:";
 /// Source: `kmsv2PluginHealthzPositiveInterval` and related constants.
@@ -129,13 +132,13 @@ impl Kms {
         let data = state.dek.seal(value, path)?;
         self.shared.metrics.used(Direction::ToStorage, &state.head.key_id);
         let mut stored = self.shared.prefix.clone().into_bytes();
-        stored.extend(Object { data, ..state.head.clone() }.encode());
+        stored.extend(Object { data, ..state.head.clone() }.encode_to_vec());
         Ok((stored, state.id))
     }
 
     /// Decrypts `stored`, which excludes the prefix.
     pub(crate) fn open(&self, stored: &[u8], path: &[u8]) -> Result<(Vec<u8>, SealId), String> {
-        let object = Object::read(stored).ok_or("the stored data is not an encrypted object")?;
+        let object = Object::decode(stored).map_err(|_| "the stored data is not an encrypted object")?;
         check(&object)?;
         if object.data.is_empty() {
             return Err("encrypted data is empty".to_owned());
@@ -229,7 +232,7 @@ impl Shared {
 
 /// Returns the DEK cache key: the object without its data.
 fn cache_key(object: &Object) -> Vec<u8> {
-    Object { data: Vec::new(), ..object.clone() }.encode()
+    Object { data: Vec::new(), ..object.clone() }.encode_to_vec()
 }
 
 fn check_key_id(key_id: &str) -> Result<(), (&'static str, String)> {
@@ -304,24 +307,28 @@ impl Worker {
         }
     }
 
-    fn call(&mut self, method: &'static str, message: &[u8]) -> Result<bytes::Bytes, CallError> {
+    fn call<R: Message + Default + 'static>(
+        &mut self,
+        method: &'static str,
+        message: impl Message + 'static,
+    ) -> Result<R, CallError> {
         let started = Instant::now();
         let response = self.plugin.call(method, message);
         let code = response.as_ref().map_or_else(|error| error.code, |_| "OK");
-        self.shared.metrics.called(method, code, started.elapsed());
+        self.shared.metrics.called(method.rsplit('/').next().unwrap_or(method), code, started.elapsed());
         response
     }
 
     fn decrypt(&mut self, object: &Object) -> Result<Vec<u8>, CallError> {
-        let response = self.call("Decrypt", &wire::decrypt_request(object, &uuid::Uuid::new_v4().to_string()))?;
-        wire::decrypted(&response).ok_or_else(CallError::malformed)
+        let Object { source: ciphertext, key_id, annotations, .. } = object.clone();
+        let request = DecryptRequest { ciphertext, uid: uuid::Uuid::new_v4().to_string(), key_id, annotations };
+        self.call(kms::DECRYPT, request).map(|response: DecryptResponse| response.plaintext)
     }
 
     /// Probes the plugin and returns the delay until the next probe.
     fn probe(&mut self) -> Duration {
         let name = self.shared.name.clone();
-        let status =
-            self.call("Status", &[]).and_then(|response| Status::read(&response).ok_or_else(CallError::malformed));
+        let status = self.call::<StatusResponse>(kms::STATUS, ());
         let result = match status {
             Ok(status) => self
                 .check_status(&status)
@@ -339,7 +346,7 @@ impl Worker {
         interval
     }
 
-    fn check_status(&mut self, status: &Status) -> Result<(), String> {
+    fn check_status(&mut self, status: &StatusResponse) -> Result<(), String> {
         let mut errors = Vec::new();
         if status.healthz != "ok" {
             errors.push(format!("got unexpected healthz status: {}", status.healthz));
@@ -407,10 +414,9 @@ impl Worker {
     fn make_seed(&mut self) -> Result<(Object, Arc<Dek>), String> {
         let mut seed = vec![0; SEED_BYTES];
         aws_lc_rs::rand::fill(&mut seed).map_err(|_| "unable to read sufficient random bytes".to_owned())?;
-        let request = wire::encrypt_request(&seed, &uuid::Uuid::new_v4().to_string());
-        let response = self.call("Encrypt", &request);
-        let response = response.and_then(|response| Encrypted::read(&response).ok_or_else(CallError::malformed));
-        let Encrypted { ciphertext, key_id, annotations } =
+        let request = EncryptRequest { plaintext: seed.clone(), uid: uuid::Uuid::new_v4().to_string() };
+        let response = self.call::<EncryptResponse>(kms::ENCRYPT, request);
+        let EncryptResponse { ciphertext, key_id, annotations } =
             response.map_err(|error| format!("failed to encrypt DEK, error: {error}"))?;
         let head = Object { data: Vec::new(), key_id, source: ciphertext, annotations, source_type: 1 };
         check(&head)?;
