@@ -10,7 +10,7 @@ use crate::disk::{Disk, Loaded};
 use crate::lock::DirLock;
 use crate::memory::{Limits, Memory};
 use crate::writer::{self, Reply, Request, Writer};
-use crate::{Encryptor, Entry, Key, Outcome, Page, Range, Revision, Store, StoreError, Transaction, Watch};
+use crate::{Encryptor, Entry, Export, Key, Outcome, Page, Range, Revision, Store, StoreError, Transaction, Watch};
 
 /// Options for [`Embedded::open`].
 #[derive(Clone, Default)]
@@ -72,6 +72,28 @@ impl Embedded {
         Ok(Self { memory, writer, requests, seal: options.seal })
     }
 
+    /// Returns every entry, as of one revision.
+    #[must_use]
+    pub fn export(&self) -> Export {
+        Export::of(&self.memory)
+    }
+
+    /// Writes `export` to a new store in `dir`. Like a backup, that store starts at a far higher revision. Blocks
+    /// briefly.
+    pub async fn import(dir: &Path, options: Options, export: Export) -> Result<(), StoreError> {
+        let staging = dir.with_extension("importing");
+        let written = async {
+            let store = Self::open(&staging, options)?;
+            for writes in export.batches() {
+                store.commit(Transaction { writes, ..Transaction::default() }).await?;
+            }
+            store.close().await;
+            Self::copy(&staging, dir)
+        };
+        let written = written.await;
+        written.and(std::fs::remove_dir_all(&staging).map_err(|error| crate::files::failure(&staging, &error)))
+    }
+
     /// Commits on the calling thread if the writer is idle; otherwise returns the transaction.
     fn try_commit_inline(&self, transaction: Transaction) -> Result<Result<Outcome, StoreError>, Transaction> {
         let Ok(mut writer) = self.writer.try_lock() else { return Err(transaction) };
@@ -128,6 +150,10 @@ impl Store for Embedded {
 
     fn local_range(&self, collection: &str, prefix: &str) -> Vec<Arc<Entry>> {
         self.memory.local_range(collection, prefix)
+    }
+
+    fn local_page(&self, range: &Range) -> Result<Page, StoreError> {
+        self.memory.range(range)
     }
 
     fn local_size(&self, collection: &str) -> (usize, usize) {

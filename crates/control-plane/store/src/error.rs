@@ -33,6 +33,19 @@ pub enum StoreError {
     /// A value could not be encrypted or decrypted.
     #[error("failed to encrypt or decrypt {}/{}: {detail}", key.collection, key.name)]
     Encryption { key: Key, detail: String },
+    /// No etcd member with a leader could be reached. Nothing was written.
+    #[error("etcd is unavailable: {detail}")]
+    Unavailable { detail: String },
+    /// A write was sent to etcd, and its outcome is unknown.
+    #[error("etcd did not confirm the write, which may still take effect: {detail}")]
+    Unconfirmed { detail: String },
+    #[error(
+        "etcdserver: mvcc: database space exceeded; delete objects, compact and defragment etcd, then run `etcdctl alarm disarm`"
+    )]
+    EtcdFull,
+    /// The etcd options or data are unusable, or etcd rejected a request. Retrying does not help.
+    #[error("{detail}")]
+    Etcd { detail: String },
     /// The write queue is full; nothing was written.
     #[error("too many writes are waiting")]
     Busy,

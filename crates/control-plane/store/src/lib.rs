@@ -9,6 +9,8 @@
 //! On startup the store verifies that it has every acknowledged write, and refuses to open otherwise: frame checksums
 //! are chained, and a separate mark file detects a truncated log.
 //!
+//! [`Etcd`] keeps the data in an etcd cluster that several processes share, and mirrors it into the same memory index.
+//!
 //! Values can be encrypted on disk ([`Encryptor`]); in memory they are plaintext.
 //!
 //! The on-disk format is private to this crate. Values are opaque to it, except for the offset of their revision.
@@ -18,6 +20,8 @@ mod blocks;
 mod disk;
 mod embedded;
 mod error;
+mod etcd;
+mod export;
 mod files;
 mod frame;
 mod hash;
@@ -37,6 +41,8 @@ mod writer;
 
 pub use embedded::{Embedded, Options};
 pub use error::StoreError;
+pub use etcd::{Etcd, EtcdOptions};
+pub use export::Export;
 pub use memory::Limits;
 pub use model::{
     Condition, Content, Durability, Entry, Event, Expectation, Guard, Key, Outcome, Page, Range, Revision, Store,

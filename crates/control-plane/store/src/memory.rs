@@ -284,6 +284,40 @@ impl Memory {
         }
     }
 
+    /// Records that nothing changed up to `revision`.
+    pub(crate) fn advance(&self, revision: Revision) {
+        let mut state = self.write();
+        state.revision = state.revision.max(revision);
+    }
+
+    /// Replaces the whole state. The history is dropped, so watches from before `revision` fail.
+    pub(crate) fn reset(&self, revision: Revision, entries: Vec<(Key, Arc<Entry>)>) {
+        let mut guard = self.write();
+        let state = &mut *guard;
+        (state.revision, state.compacted, state.floor, state.start) = (revision, revision, revision, revision);
+        state.samples = VecDeque::from([(Instant::now(), revision)]);
+        for collection in state.collections.values_mut() {
+            // Receivers cannot read the collection before the lock is released.
+            collection.changed.send_replace(revision);
+            *collection = Collection { changed: collection.changed.clone(), ..Collection::new(revision, revision) };
+        }
+        for (key, entry) in entries {
+            let collection =
+                state.collections.entry(key.collection).or_insert_with(|| Collection::new(revision, revision));
+            collection.put(&key.name, Some(&entry));
+        }
+    }
+
+    /// Returns the entry that `revision` wrote to `key`, if it is current or in the history.
+    pub(crate) fn written_at(&self, key: &Key, revision: Revision) -> Option<Arc<Entry>> {
+        let state = self.read();
+        let collection = state.collections.get(&key.collection)?;
+        let events = collection.events_after(Revision(revision.0.saturating_sub(1)));
+        let past = events.take_while(|event| event.revision == revision).filter(|event| event.name == key.name);
+        let mut versions = collection.entries.get(&key.name).into_iter().chain(past.flat_map(|event| &event.entry));
+        versions.find(|entry| entry.modified == revision).cloned()
+    }
+
     /// Drops expired history. Called periodically, outside the write path.
     pub(crate) fn prune(&self, now: Instant) {
         let mut guard = self.write();

@@ -106,6 +106,18 @@ impl Entry {
             _ => self.value.clone(),
         }
     }
+
+    /// Returns the content that was written, without the revision.
+    pub(crate) fn content(&self) -> Content {
+        let digits = self.modified.to_string().len();
+        match self.revision_at {
+            Some(at) if at + digits <= self.value.len() => Content {
+                bytes: [&self.value[..at], &self.value[at + digits..]].concat().into(),
+                revision_at: Some(at),
+            },
+            _ => Content::plain(self.value.clone()),
+        }
+    }
 }
 
 impl fmt::Debug for Entry {
@@ -154,6 +166,22 @@ pub enum Condition {
     Present,
     /// Last written at this revision.
     Modified(Revision),
+}
+
+impl Condition {
+    /// Returns the condition that a key still has the entry `seen`.
+    #[must_use]
+    pub fn unchanged(seen: Option<&Entry>) -> Self {
+        seen.map_or(Self::Absent, |entry| Self::Modified(entry.modified))
+    }
+
+    pub(crate) fn holds(self, current: Option<&Entry>) -> bool {
+        match (self, current) {
+            (Self::Absent, None) | (Self::Present, Some(_)) => true,
+            (Self::Modified(revision), Some(entry)) => entry.modified == revision,
+            _ => false,
+        }
+    }
 }
 
 /// A condition on one key.
@@ -248,7 +276,7 @@ pub trait Store: Send + Sync + 'static {
     async fn commit(&self, transaction: Transaction) -> Result<Outcome, StoreError>;
     async fn get(&self, key: &Key) -> Result<Option<Arc<Entry>>, StoreError>;
     async fn range(&self, range: Range) -> Result<Page, StoreError>;
-    /// Returns the latest revision.
+    /// Returns the latest revision. The `local_*` methods reflect it from then on.
     async fn revision(&self) -> Result<Revision, StoreError>;
     /// Watches the names that start with `prefix` for changes after revision `after`.
     fn watch(&self, collection: &str, prefix: &str, after: Revision) -> Result<Watch, StoreError>;
@@ -256,6 +284,8 @@ pub trait Store: Send + Sync + 'static {
     async fn compact(&self, revision: Revision) -> Result<(), StoreError>;
     fn local_get(&self, key: &Key) -> Option<Arc<Entry>>;
     fn local_range(&self, collection: &str, prefix: &str) -> Vec<Arc<Entry>>;
+    /// Like [`Store::range`], from memory.
+    fn local_page(&self, range: &Range) -> Result<Page, StoreError>;
     fn local_count(&self, collection: &str) -> usize {
         self.local_size(collection).0
     }
@@ -272,6 +302,10 @@ pub trait Store: Send + Sync + 'static {
     }
     /// Returns a receiver that is updated with the collection's revision on every change.
     fn changes(&self, collection: &str) -> tokio::sync::watch::Receiver<Revision>;
+    /// Returns whether other processes may write to the same data.
+    fn is_shared(&self) -> bool {
+        false
+    }
     /// Flushes pending writes and rejects later ones.
     async fn close(&self);
 }

@@ -37,6 +37,12 @@ pub(crate) struct LastLog {
     pub(crate) start: u64,
 }
 
+/// Returns the time in microseconds, for use as a revision.
+pub(crate) fn clock_revision() -> u64 {
+    let micros = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros());
+    u64::try_from(micros).unwrap_or(0).min(CLOCK_MICROS_MAX)
+}
+
 pub(crate) fn exists(dir: &Path) -> bool {
     files::list(dir).is_ok_and(|generations| !generations.is_empty())
         || files::old_format(dir).is_some()
@@ -134,9 +140,8 @@ impl<'a> Loader<'a> {
     /// Returns a revision above any issued by a store with the same history. The time in microseconds qualifies even if
     /// a backup is restored twice, because no store sustains a million writes per second.
     fn bumped_revision(&self, checkpoint: Checkpoint) -> u64 {
-        let micros = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros());
         let highest = checkpoint.revision.max(checkpoint.reserved).max(self.acknowledged());
-        u64::try_from(micros).unwrap_or(0).min(CLOCK_MICROS_MAX).max(highest.saturating_add(REVISION_JUMP_MIN))
+        clock_revision().max(highest.saturating_add(REVISION_JUMP_MIN))
     }
 
     /// Returns the generations that replay can start from: those with a snapshot, and the first. If none is complete,

@@ -13,7 +13,7 @@ use crate::disk::{Disk, unix_now};
 use crate::memory::{Change, Memory};
 use crate::record::Row;
 use crate::seal::Sealed;
-use crate::{Condition, Durability, Encryptor, Entry, Guard, Key, Outcome, Revision, StoreError, Transaction, Write};
+use crate::{Durability, Encryptor, Entry, Guard, Key, Outcome, Revision, StoreError, Transaction, Write};
 
 const BATCH_TRANSACTIONS_MAX: usize = 1024;
 const PRUNE_INTERVAL: Duration = Duration::from_secs(30);
@@ -180,12 +180,7 @@ impl Writer {
     fn check(&mut self, transaction: Transaction, reply: Reply, batch: &mut CommitBatch) {
         for (index, expectation) in transaction.expect.iter().enumerate() {
             let current = self.current(batch, &expectation.key);
-            let satisfied = match (expectation.condition, &current) {
-                (Condition::Absent, None) | (Condition::Present, Some(_)) => true,
-                (Condition::Modified(revision), Some(entry)) => entry.modified == revision,
-                _ => false,
-            };
-            if !satisfied {
+            if !expectation.condition.holds(current.as_deref()) {
                 let refused = Outcome::Refused { index, current };
                 if batch.overlay.contains_key(&expectation.key) {
                     // The conflict is only real if the batch commits.

@@ -2,6 +2,7 @@
 //! machines made of namespaces, and polling.
 
 mod cluster;
+mod etcd;
 mod image;
 mod lab;
 mod process;
@@ -10,6 +11,7 @@ mod registry;
 use std::time::{Duration, Instant};
 
 pub use cluster::{Cluster, Kubectl, Options};
+pub use etcd::{EtcdServer, etcd_program};
 pub use image::{BUSYBOX, ImageSpec, busybox_files, write_layout};
 pub use lab::{Lab, Machine};
 pub use process::Process;

@@ -22,7 +22,7 @@ fn open(dir: &std::path::Path) -> Arc<dyn Store> {
 #[tokio::test]
 async fn passes_store_suite() {
     let mut dirs = Vec::new();
-    suite::all(|| {
+    suite::all(async || {
         let dir = tempfile::tempdir().expect("directory");
         let store = open(dir.path());
         dirs.push(dir);

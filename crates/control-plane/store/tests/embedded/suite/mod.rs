@@ -32,11 +32,11 @@ fn write(collection: &str, name: &str, value: &str) -> Write {
     Write::Put { key: Key::new(collection, name), content, ttl: None }
 }
 
-pub async fn all(mut make: impl FnMut() -> Arc<dyn Store>) {
-    transactions(&*make()).await;
-    ranges(&*make()).await;
-    watches(&*make()).await;
-    expiry(&*make()).await;
+pub async fn all(mut make: impl AsyncFnMut() -> Arc<dyn Store>) {
+    transactions(&*make().await).await;
+    ranges(&*make().await).await;
+    watches(&*make().await).await;
+    expiry(&*make().await).await;
 }
 
 async fn transactions(store: &dyn Store) {
@@ -144,7 +144,7 @@ async fn expiry(store: &dyn Store) {
     let mut watch = store.watch("events", "", start).expect("watch");
     let mut seen = Vec::new();
     while seen.len() < 2 {
-        let batch = tokio::time::timeout(Duration::from_secs(10), watch.next()).await.expect("expires in time");
+        let batch = tokio::time::timeout(Duration::from_secs(120), watch.next()).await.expect("expires in time");
         seen.extend(batch.expect("batch").events);
     }
     assert!(seen[1].entry.is_none() && store.local_get(&Key::new("events", "a")).is_none());

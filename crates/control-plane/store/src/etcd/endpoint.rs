@@ -1,0 +1,123 @@
+//! Opens connections to etcd members.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use coracle_grpc::etcd::Client;
+use coracle_grpc::{Connection, describe};
+use http::Uri;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use super::{EtcdOptions, fatal};
+use crate::StoreError;
+
+const DEFAULT_PORT: u16 = 2379;
+
+/// The client URL of a member.
+#[derive(Debug, Clone)]
+pub(super) struct Endpoint {
+    pub(super) url: String,
+    origin: Uri,
+}
+
+impl Endpoint {
+    /// Parses the URLs of the options and checks their TLS files.
+    pub(super) fn all(options: &EtcdOptions) -> Result<Vec<Self>, StoreError> {
+        let endpoints = options.servers.iter().map(|url| Self::parse(url)).collect::<Result<Vec<_>, _>>()?;
+        let has_files = options.ca_file.is_some() || options.identity_files.is_some();
+        if let Some(plain) = endpoints.iter().find(|endpoint| has_files && !endpoint.is_tls()) {
+            return Err(fatal(format!("etcd's TLS files are set, but {} does not use TLS; use https://", plain.url)));
+        }
+        if endpoints.is_empty() {
+            return Err(fatal("no etcd server is given"));
+        }
+        if has_files {
+            tls_config(options).map_err(fatal)?;
+        }
+        Ok(endpoints)
+    }
+
+    fn parse(url: &str) -> Result<Self, StoreError> {
+        let is_valid = |uri: &Uri| {
+            let (host, authority) = (uri.host().unwrap_or_default(), uri.authority().map_or("", |all| all.as_str()));
+            let expected = uri.port_u16().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
+            let has_only_origin = uri.path() == "/" && uri.query().is_none() && authority == expected;
+            matches!(uri.scheme_str(), Some("http" | "https")) && !host.is_empty() && has_only_origin
+        };
+        let origin = url.parse().ok().filter(is_valid);
+        let origin = origin.ok_or_else(|| fatal(format!("invalid etcd server {url:?}: expected https://HOST:PORT")))?;
+        Ok(Self { url: url.to_owned(), origin })
+    }
+
+    fn is_tls(&self) -> bool {
+        self.origin.scheme_str() == Some("https")
+    }
+
+    pub(super) async fn connect(&self, options: &EtcdOptions) -> Result<Client, String> {
+        let host = self.origin.host().unwrap_or_default().trim_matches(['[', ']']);
+        let port = self.origin.port_u16().unwrap_or(DEFAULT_PORT);
+        let addresses = coracle_resolve::lookup(host).await.map_err(text)?;
+        let addresses: Vec<std::net::SocketAddr> = addresses.into_iter().map(|ip| (ip, port).into()).collect();
+        let stream = TcpStream::connect(addresses.as_slice()).await.map_err(text)?;
+        stream.set_nodelay(true).map_err(text)?;
+        let connection = if self.is_tls() {
+            let name = ServerName::try_from(host.to_owned()).map_err(text)?;
+            let stream =
+                TlsConnector::from(Arc::new(tls_config(options)?)).connect(name, stream).await.map_err(text)?;
+            Connection::handshake(stream, self.origin.clone()).await
+        } else {
+            Connection::handshake(stream, self.origin.clone()).await
+        };
+        connection.map(Client::new).map_err(|status| describe(&status))
+    }
+}
+
+fn tls_config(options: &EtcdOptions) -> Result<rustls::ClientConfig, String> {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add_parsable_certificates(match &options.ca_file {
+        Some(path) => certificates(path)?,
+        None => rustls_native_certs::load_native_certs().certs,
+    });
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder = builder.map_err(text)?.with_root_certificates(roots);
+    let mut config = match &options.identity_files {
+        Some((certificate, key)) => {
+            let failed = |error: String| format!("failed to load the etcd client key {}: {error}", key.display());
+            let key = PrivateKeyDer::from_pem_file(key).map_err(text).map_err(failed)?;
+            builder.with_client_auth_cert(certificates(certificate)?, key).map_err(text).map_err(failed)?
+        }
+        None => builder.with_no_client_auth(),
+    };
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(config)
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    match CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+        Ok(certificates) if certificates.is_empty() => Err(format!("{} contains no PEM certificate", path.display())),
+        loaded => loaded.map_err(|error| format!("failed to load {}: {error}", path.display())),
+    }
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn accepts_only_origins() {
+        for url in ["http://a", "https://a.example:2379/", "https://[2001:db8::1]:2379"] {
+            assert!(Endpoint::parse(url).is_ok(), "{url}");
+        }
+        for url in ["", "a:2379", "unix://a", "https://a/b", "https://a?b", "https://user@a", "https://a:99999"] {
+            assert!(Endpoint::parse(url).is_err(), "{url}");
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Fills a prefix from an export. The header is written last, so that an incomplete import cannot be opened.
+
+use coracle_grpc::etcd::TxnRequest;
+
+use super::endpoint::Endpoint;
+use super::layout::{self, Layout};
+use super::session::{self, BULK_TIMEOUT, Member};
+use super::{EtcdOptions, commit, fatal};
+use crate::{Export, StoreError};
+
+pub(super) async fn run(options: &EtcdOptions, export: &Export, replace: bool) -> Result<(), StoreError> {
+    let (layout, prefix) = (Layout::new(options), &options.prefix);
+    let member = Member::connect(&Endpoint::all(options)?, options, &layout).await?;
+    let (revision, stored) = member.read_header(&layout).await?;
+    // This also keeps `replace` from discarding another cluster's data.
+    let existing = stored.map(|stored| layout.parse_header(&stored)).transpose()?;
+    if existing.is_some() && !replace {
+        return Err(fatal(format!(
+            "etcd already has this cluster's data under {prefix}; pass --replace to discard it, or choose another --etcd-prefix"
+        )));
+    }
+    let write = async |written, success| {
+        let request = TxnRequest { compare: vec![session::header_is(&layout, written)], success };
+        let succeeded = member.txn(request, BULK_TIMEOUT).await?.succeeded;
+        if succeeded { Ok(()) } else { Err(fatal(format!("another process started to use {prefix} in etcd"))) }
+    };
+    let clear = session::delete(layout.start.clone(), layout.end.clone());
+    write(existing.map_or(0, |header| header.written), vec![clear]).await?;
+    for writes in export.batches() {
+        write(0, commit::operations(&layout, &member, &writes).await?).await.map_err(|error| match &writes[..] {
+            [only] => fatal(format!("failed to write {}/{}: {error}", only.key().collection, only.key().name)),
+            _ => error,
+        })?;
+    }
+    let highest = existing.map_or(export.revision, |header| header.revision(revision).max(export.revision));
+    write(0, vec![session::put(layout.header.clone(), layout.header_value(layout::offset_above(highest)), 0)]).await
+}

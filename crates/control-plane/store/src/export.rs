@@ -1,0 +1,56 @@
+//! All entries of a store, for moving them to another engine.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::disk::unix_now;
+use crate::memory::Memory;
+use crate::{Entry, Key, Revision, Write};
+
+/// Below etcd's default limits of 128 operations and 1.5 MiB per transaction.
+const BATCH_WRITES_MAX: usize = 100;
+const BATCH_BYTES_MAX: usize = 512 << 10;
+
+/// The entries of a store at one revision. Importing them assigns new revisions in the same order.
+pub struct Export {
+    pub(crate) revision: Revision,
+    /// Oldest first.
+    entries: Vec<(Arc<str>, Arc<Entry>)>,
+}
+
+impl Export {
+    pub(crate) fn of(memory: &Memory) -> Self {
+        let mut entries = Vec::new();
+        for (collection, members) in memory.capture() {
+            entries.extend(members.into_iter().map(|entry| (Arc::clone(&collection), entry)));
+        }
+        entries.sort_by_key(|(_, entry)| entry.modified);
+        Self { revision: memory.read().revision, entries }
+    }
+
+    /// Returns the number of entries.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Returns the writes that recreate the entries, grouped into transactions. A large entry is alone in its group.
+    pub(crate) fn batches(&self) -> impl Iterator<Item = Vec<Write>> + Send {
+        let mut rest = self.entries.iter().peekable();
+        std::iter::from_fn(move || {
+            let (mut writes, mut bytes) = (Vec::new(), 0);
+            while let Some((collection, entry)) = rest.next_if(|(_, entry)| {
+                writes.is_empty() || (writes.len() < BATCH_WRITES_MAX && bytes + entry.value.len() <= BATCH_BYTES_MAX)
+            }) {
+                bytes += entry.value.len();
+                let ttl = entry.expires_at.map(|at| Duration::from_secs(at.saturating_sub(unix_now())));
+                writes.push(Write::Put {
+                    key: Key::new(Arc::clone(collection), entry.name()),
+                    content: entry.content(),
+                    ttl,
+                });
+            }
+            (!writes.is_empty()).then_some(writes)
+        })
+    }
+}

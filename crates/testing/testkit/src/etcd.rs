@@ -1,0 +1,126 @@
+//! A real etcd member on a loopback address of its own.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Returns the path of `etcd`, `etcdctl` or `etcdutl`.
+///
+/// # Panics
+/// If `scripts/setup` has not been run.
+#[must_use]
+pub fn etcd_program(name: &str) -> PathBuf {
+    let dir = std::env::current_dir().expect("the working directory");
+    let mut candidates = dir.ancestors().map(|dir| dir.join("target/etcd/usr/bin").join(name));
+    candidates.find(|path| path.exists()).expect("target/etcd is missing; run scripts/setup")
+}
+
+/// A cluster of one member. Dropping it kills the member and deletes its data.
+pub struct EtcdServer {
+    /// The client address of the next start.
+    pub address: SocketAddr,
+    scheme: &'static str,
+    peer_url: String,
+    flags: Vec<String>,
+    process: Option<Child>,
+    dir: tempfile::TempDir,
+}
+
+impl EtcdServer {
+    /// Starts etcd with additional flags. It serves TLS if they include `--cert-file`.
+    pub fn start(flags: &[&str]) -> Result<Self> {
+        // No other program takes a port on a random loopback address.
+        let [a, b, c, ..] = RandomState::new().hash_one(0).to_be_bytes();
+        let ip = Ipv4Addr::new(127, a.clamp(1, 254), b, c.clamp(1, 254));
+        let (client, peer) = (TcpListener::bind((ip, 0))?, TcpListener::bind((ip, 0))?);
+        let mut server = Self {
+            address: client.local_addr()?,
+            scheme: if flags.iter().any(|flag| flag.starts_with("--cert-file")) { "https" } else { "http" },
+            peer_url: format!("http://{}", peer.local_addr()?),
+            flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
+            process: None,
+            dir: tempfile::tempdir()?,
+        };
+        drop((client, peer));
+        server.restart()?;
+        Ok(server)
+    }
+
+    #[must_use]
+    pub fn url(&self) -> String {
+        format!("{}://{}", self.scheme, self.address)
+    }
+
+    /// Returns a directory for the test's files.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    pub fn kill(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+
+    /// Kills the member if it runs, starts it and waits until it serves clients.
+    pub fn restart(&mut self) -> Result<()> {
+        self.kill();
+        let (log, url) = (self.dir().join("etcd.log"), self.url());
+        let mut command = self.member_command("etcd", &[]);
+        command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
+        command.args(["--listen-peer-urls", &self.peer_url, "--heartbeat-interval=10", "--election-timeout=100"]);
+        let process = self.process.insert(command.args(&self.flags).stderr(std::fs::File::create(&log)?).spawn()?);
+        let deadline = Instant::now() + START_TIMEOUT;
+        loop {
+            let text = std::fs::read_to_string(&log)?;
+            if text.contains("serving client traffic") {
+                return Ok(());
+            }
+            let last = text.lines().last().unwrap_or_default();
+            ensure!(process.try_wait()?.is_none() && Instant::now() < deadline, "etcd did not start: {last}");
+            std::thread::sleep(crate::POLL_INTERVAL);
+        }
+    }
+
+    /// Kills the member and replaces its data with a snapshot.
+    pub fn restore(&mut self, snapshot: &Path) -> Result<()> {
+        self.kill();
+        std::fs::remove_dir_all(self.dir().join("data"))?;
+        output(self.member_command("etcdutl", &["snapshot", "restore"]).arg(snapshot)).map(drop)
+    }
+
+    /// Runs `etcdctl` and returns its standard output.
+    pub fn ctl(&self, args: &[&str]) -> Result<String> {
+        let mut command = Command::new(etcd_program("etcdctl"));
+        command.env_clear().args(["--endpoints", &self.url(), "--dial-timeout=60s", "--command-timeout=60s"]);
+        output(command.args(args))
+    }
+
+    fn member_command(&self, program: &str, subcommand: &[&str]) -> Command {
+        let mut command = Command::new(etcd_program(program));
+        command.env_clear().args(subcommand).arg("--data-dir").arg(self.dir().join("data"));
+        command.args(["--initial-advertise-peer-urls", &self.peer_url]);
+        command.arg(format!("--initial-cluster=default={}", self.peer_url));
+        command
+    }
+}
+
+impl Drop for EtcdServer {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+fn output(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("run {command:?}"))?;
+    ensure!(output.status.success(), "{command:?} failed: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
