@@ -123,6 +123,9 @@ impl Server {
             tokio::spawn(last_used::record_last_used(Arc::downgrade(&server), receiver));
         }
         tokio::spawn(bootstrap::run_reconciler(Arc::downgrade(&server), server.stopping.clone()));
+        if server.store.is_shared() {
+            tokio::spawn(bootstrap::peers::run(Arc::downgrade(&server), server.shutting_down.clone()));
+        }
         aggregation::start(&server);
         flow::refresh(&server).await;
         tokio::spawn(flow::run_reconciler(Arc::downgrade(&server)));
@@ -173,8 +176,11 @@ impl Server {
 
     /// Fails `/readyz`, waits for the shutdown delay so that load balancers notice, then stops the server.
     /// Source: `--shutdown-delay-duration`.
-    pub async fn shut_down(&self) {
+    pub async fn shut_down(self: &Arc<Self>) {
         self.shutting_down.cancel();
+        if self.store.is_shared() {
+            bootstrap::peers::withdraw(self).await;
+        }
         tokio::time::sleep(self.config.options.shutdown_delay_duration).await;
         self.stop();
     }

@@ -5,6 +5,7 @@
 mod flow;
 mod identity;
 mod node_join;
+pub(crate) mod peers;
 mod policy;
 mod service;
 mod service_cidrs;
@@ -60,7 +61,8 @@ pub(crate) async fn publish_addresses(server: &Arc<Server>) -> Result<(), StartE
     if let Err(error) = node_join::update_cluster_info(&ctx).await {
         tracing::warn!(error = error.message, "failed to update the cluster-info ConfigMap");
     }
-    service::ensure(&ctx).await.map_err(|status| StartError::Bootstrap(status.message))
+    let published = peers::renew(server).await.and(service::ensure(&ctx).await);
+    published.map_err(|status| StartError::Bootstrap(status.message))
 }
 
 /// Fails before anything is created if `--runtime-config` disables a required resource.
@@ -132,7 +134,12 @@ async fn ensure_cluster_objects(ctx: &Ctx) -> Result<(), Status> {
     trust::reconcile(ctx).await?;
     aggregation::register_built_in(ctx).await?;
     service_cidrs::reconcile(ctx).await?;
-    service::ensure(ctx).await
+    service::ensure_service(ctx).await?;
+    match service::ensure(ctx).await {
+        // `peers` retries and logs. With a full etcd, the server must still start so that objects can be deleted.
+        Err(_) if ctx.server.store.is_shared() => Ok(()),
+        result => result,
+    }
 }
 
 fn static_objects(server: &Server) -> Vec<Value> {

@@ -1,15 +1,16 @@
 //! The `kubernetes` Service and its endpoints, through which pods reach the server.
 //! Source: `pkg/controlplane/controller/kubernetesservice`, `pkg/controlplane/reconcilers`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
 use ipnet::IpNet;
 
-use super::{ensure as ensure_object, options, target_of};
+use super::{ensure as ensure_object, options, peers, target_of};
 use crate::http::Ctx;
-use crate::registry::update;
+use crate::registry::resources::object_key;
+use crate::registry::{Target, storage, update};
 
 /// The name of the Service and of the default ServiceCIDR.
 pub(super) const NAME: &str = "kubernetes";
@@ -24,7 +25,7 @@ pub(crate) fn first_address(range: &IpNet) -> IpAddr {
     }
 }
 
-pub(super) async fn ensure(ctx: &Ctx) -> Result<(), Status> {
+pub(super) async fn ensure_service(ctx: &Ctx) -> Result<(), Status> {
     let config = &ctx.server.config;
     let advertised = ctx.server.addresses.advertised();
     let address = first_address(&config.service_cidr).to_string();
@@ -39,52 +40,80 @@ pub(super) async fn ensure(ctx: &Ctx) -> Result<(), Status> {
                 "ports": [{"name": "https", "port": PORT, "protocol": "TCP", "targetPort": advertised.port()}]},
         }),
     )
-    .await?;
-    if advertised.ip().is_loopback() || advertised.ip().is_unspecified() {
-        // Pods cannot reach such an address, and it is invalid in endpoints.
-        return update_target_port(ctx).await;
+    .await
+}
+
+/// Points the Service at the live API servers.
+pub(super) async fn ensure(ctx: &Ctx) -> Result<(), Status> {
+    ensure_service(ctx).await?;
+    let servers = peers::addresses(&ctx.server);
+    let reachable = reachable(&servers);
+    let Some(advertised) = reachable.first().or(servers.first()) else { return Ok(()) };
+    if reachable.is_empty() {
+        return update_target_port(ctx, advertised.port()).await;
     }
-    let advertise = advertised.ip().to_string();
+    let ips = || reachable.iter().map(|server| server.ip().to_string());
+    let addresses: Vec<Value> = ips().map(|ip| json!({"ip": ip})).collect();
+    let slice_endpoints: Vec<Value> =
+        ips().map(|ip| json!({"addresses": [ip], "conditions": {"ready": true}})).collect();
     let endpoints = json!({
         "apiVersion": "v1", "kind": "Endpoints",
         "metadata": {"name": NAME, "namespace": NAMESPACE, "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
-        "subsets": [{"addresses": [{"ip": advertise}], "ports": [{"name": "https", "port": advertised.port(), "protocol": "TCP"}]}],
+        "subsets": [{"addresses": addresses, "ports": [{"name": "https", "port": advertised.port(), "protocol": "TCP"}]}],
     });
     let slice = json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {"name": NAME, "namespace": NAMESPACE, "labels": {"kubernetes.io/service-name": NAME}},
         "addressType": if advertised.is_ipv4() { "IPv4" } else { "IPv6" },
-        "endpoints": [{"addresses": [advertise], "conditions": {"ready": true}}],
+        "endpoints": slice_endpoints,
         "ports": [{"name": "https", "port": advertised.port(), "protocol": "TCP"}],
     });
     for (object, fields) in [(endpoints, &["subsets"][..]), (slice, &["endpoints", "ports"][..])] {
         ensure_object(ctx, object.clone()).await?;
         update_fields(ctx, &object, fields).await?;
     }
-    update_target_port(ctx).await
+    update_target_port(ctx, advertised.port()).await
+}
+
+/// Returns the servers that pods can reach. One EndpointSlice has one port and family, which the first server decides.
+fn reachable(servers: &[SocketAddr]) -> Vec<SocketAddr> {
+    let is_routable = |server: &SocketAddr| !server.ip().is_loopback() && !server.ip().is_unspecified();
+    let mut routable: Vec<SocketAddr> = servers.iter().copied().filter(is_routable).collect();
+    if let Some(first) = routable.first().copied() {
+        routable.retain(|server| server.port() == first.port() && server.is_ipv4() == first.is_ipv4());
+    }
+    routable
 }
 
 /// Overwrites `fields`, because the server's address or port may have changed since the last start.
 async fn update_fields(ctx: &Ctx, desired: &Value, fields: &[&str]) -> Result<(), Status> {
     let target = target_of(&ctx.server, desired)?;
-    let mut change = |current: &Value| {
-        let mut next = current.clone();
+    update_if_changed(ctx, &target, |object| {
         for field in fields {
-            next[*field] = desired[*field].clone();
+            object[*field] = desired[*field].clone();
         }
-        Ok(next)
-    };
-    update::apply(ctx, &target, "", &options("coracle"), &mut change).await.map(|_| ())
+    })
+    .await
 }
 
-async fn update_target_port(ctx: &Ctx) -> Result<(), Status> {
-    let port = ctx.server.addresses.advertised().port();
+async fn update_target_port(ctx: &Ctx, port: u16) -> Result<(), Status> {
     let named = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": NAME, "namespace": NAMESPACE}});
     let target = target_of(&ctx.server, &named)?;
+    update_if_changed(ctx, &target, |service| service["spec"]["ports"][0]["targetPort"] = port.into()).await
+}
+
+/// Skips an update without effect, which would still call admission webhooks.
+async fn update_if_changed(ctx: &Ctx, target: &Target, edit: impl Fn(&mut Value) + Sync) -> Result<(), Status> {
     let mut change = |current: &Value| {
         let mut next = current.clone();
-        next["spec"]["ports"][0]["targetPort"] = port.into();
-        Ok(next)
+        edit(&mut next);
+        Ok::<_, Status>(next)
     };
-    update::apply(ctx, &target, "", &options("coracle"), &mut change).await.map(|_| ())
+    if let Some(entry) = storage::load(&ctx.server, &target.resource, &object_key(NAMESPACE, NAME)).await? {
+        let current = storage::object(&target.resource, &entry)?;
+        if change(&current)? == current {
+            return Ok(());
+        }
+    }
+    update::apply(ctx, target, "", &options("coracle"), &mut change).await.map(|_| ())
 }

@@ -16,6 +16,7 @@ pub(crate) mod context;
 pub(crate) mod cors;
 pub(crate) mod debug;
 pub(crate) mod flow;
+mod freshness;
 pub(crate) mod health;
 pub(crate) mod impersonate;
 pub(crate) mod limits;

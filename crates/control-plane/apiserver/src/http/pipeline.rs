@@ -23,6 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::authn::{PeerAddress, TokenNotices};
 use super::flow::Seat;
+use super::freshness::{self, Stale};
 use super::limits::InFlightGuard;
 use super::query::{Query, has_valid_escapes};
 use super::request_info::RequestInfo;
@@ -150,6 +151,11 @@ async fn build_context(
     }
     let query = Query::parse(raw_query);
     let info = RequestInfo::parse(&parts.method, parts.uri.path(), &query);
+    if server.store.is_shared()
+        && let Err(stale) = Box::pin(freshness::catch_up(server, &info, &query)).await
+    {
+        parts.extensions.insert(stale);
+    }
     let identified = server.authenticator.authenticate(server, parts).await;
     server.metrics.record_authentication(identified.is_ok());
     let (user, rejection) = match identified {
@@ -252,6 +258,9 @@ async fn dispatch(ctx: &Arc<Ctx>, request: Request<Body>, timeout: Option<Durati
 async fn route(ctx: &Arc<Ctx>, mut request: Request<Body>) -> Result<Reply, Status> {
     if let Some(service) = ctx.server.aggregation.route(&*ctx.server.store, &ctx.info.path) {
         return Box::pin(aggregation::proxy(ctx, &service, request)).await;
+    }
+    if let Some(Stale(status)) = request.extensions_mut().remove() {
+        return Err(status);
     }
     let upgrade = WebSocketUpgrade::take(ctx, &mut request);
     let response = if ctx.info.is_resource {

@@ -8,7 +8,7 @@ use http::StatusCode;
 
 use super::admit::{Attempt, Operation};
 use super::options::WriteOptions;
-use super::resources::object_key_of;
+use super::resources::{CRDS, object_key_of};
 use super::storage::{Committed, Preconditions};
 use super::{Target, admit, objects, storage, transform};
 use crate::admission::{namespace_precondition, quota, set_csr_requester};
@@ -19,8 +19,9 @@ use crate::time;
 
 /// Limit on the names tried for `generateName`. Source: `maxNameGenerationCreateAttempts`.
 const GENERATED_NAMES_MAX: usize = 8;
-/// Limit on retries when a quota, the namespace or the CRD changes concurrently.
-const ATTEMPTS_MAX: usize = 16;
+/// Limit on retries when a quota, the namespace, the CRD or an allocation changes concurrently. Each retry follows
+/// another writer's success.
+const ATTEMPTS_MAX: usize = 256;
 const GENERATE_NAME_BYTES_MAX: usize = 58;
 const GENERATED_SUFFIX_BYTES: usize = 5;
 
@@ -85,14 +86,14 @@ async fn create_tracked(
     wipe_system_fields(&mut object);
     let base = object.meta_str("generateName");
     if !object.name().is_empty() || base.is_empty() {
-        return create_once(ctx, target, object, options).await;
+        return create_named(ctx, target, object, options).await;
     }
     let mut tries = 0;
     loop {
         tries += 1;
         let mut named = object.clone();
         named.set_meta("name", generated_name(base));
-        match create_once(ctx, target, named, options).await {
+        match create_named(ctx, target, named, options).await {
             Err(status) if tries < GENERATED_NAMES_MAX && status.is("AlreadyExists") => {}
             other => return other,
         }
@@ -159,7 +160,27 @@ fn attempt<'a>(ctx: &'a Ctx, target: &'a Target, name: &'a str, options: &WriteO
 }
 
 /// Creates an object that has a name and has passed mutating admission.
-async fn create_once(ctx: &Ctx, target: &Target, mut object: Value, options: &WriteOptions) -> Result<Bytes, Status> {
+async fn create_named(ctx: &Ctx, target: &Target, mut object: Value, options: &WriteOptions) -> Result<Bytes, Status> {
+    let resource = &target.resource;
+    let has_claims = resource.is("", "services") || &*resource.collection == CRDS;
+    for _ in 0..ATTEMPTS_MAX {
+        let original = has_claims.then(|| object.clone());
+        if let Some(created) = create_once(ctx, target, object, options).await? {
+            return Ok(created);
+        }
+        let Some(original) = original else { break };
+        object = original;
+    }
+    Err(Status::too_many_requests("other requests keep taking the chosen addresses, ports or names", 1))
+}
+
+/// Returns `None` if another server took the addresses, ports or CRD names that were chosen for the object.
+async fn create_once(
+    ctx: &Ctx,
+    target: &Target,
+    mut object: Value,
+    options: &WriteOptions,
+) -> Result<Option<Bytes>, Status> {
     let resource = &target.resource;
     let name = object.name().to_owned();
     let attempt = attempt(ctx, target, &name, options);
@@ -209,7 +230,7 @@ async fn store(
     mut object: Value,
     allocated: allocate::Allocated,
     options: &WriteOptions,
-) -> Result<Bytes, Status> {
+) -> Result<Option<Bytes>, Status> {
     let (server, resource) = (&attempt.ctx.server, &attempt.target.resource);
     if !options.dry_run {
         // A version that is not a number counts as unset. Source: `etcd3.Create`.
@@ -222,7 +243,8 @@ async fn store(
     objects::drop_empty_lists(resource, &mut object);
     let item = object_key_of(&object);
     objects::check_depth(&object)?;
-    let names = crd::prepare(attempt.ctx, resource, &mut object).await;
+    let (names, mut name_effects) = crd::prepare(attempt.ctx, resource, &mut object).await.unzip();
+    let is_crd = names.is_some();
     let held = names.or_else(|| allocated.held());
     // Encode before taking the quota lock, because a conversion webhook may be slow.
     let write =
@@ -234,20 +256,22 @@ async fn store(
             if let Some(entry) = storage::load(server, resource, &item).await? {
                 return Err(already_exists(attempt, &object, Some(&entry)));
             }
-            return Ok(storage::with_revision(object, None));
+            return Ok(Some(storage::with_revision(object, None)));
         };
+        let Some(mut effects) = name_effects.take().or_else(|| allocated.side_effects(server)) else { return Ok(None) };
         let mut writes = vec![write.clone()];
-        writes.extend(allocated.writes(server));
+        writes.append(&mut effects.writes);
         writes.append(&mut charge.writes);
-        let mut needs =
-            Preconditions { expect: std::mem::take(&mut charge.expect), held: held.clone(), is_renewal: false };
+        let mut needs = Preconditions { expect: effects.expect, held: held.clone(), is_renewal: false };
+        needs.expect.append(&mut charge.expect);
         needs.expect.extend(namespace_precondition(attempt)?);
         let committed = storage::commit(attempt.ctx, resource, &item, Condition::Absent, writes, needs).await?;
         drop(charge);
         match committed {
-            Committed::Done(Some(entry), _) => return storage::written_bytes(server, resource, &entry).await,
+            Committed::Done(Some(entry), _) => return storage::written_bytes(server, resource, &entry).await.map(Some),
             Committed::Done(None, _) => return Err(Status::internal("the store kept no entry")),
             Committed::Refused(current) => return Err(already_exists(attempt, &object, current.as_deref())),
+            Committed::DependencyChanged if is_crd => return Ok(None),
             Committed::DependencyChanged => {}
         }
     }

@@ -116,7 +116,7 @@ async fn page(ctx: &Ctx, target: &Target, selection: &Selection) -> Result<ListP
         at: plan.at,
         ..selection.range(&target.resource)
     };
-    let page = match ctx.server.store.range(range).await {
+    let page = match ctx.server.store.local_page(&range) {
         Ok(page) => page,
         Err(StoreError::Compacted { .. }) if plan.after.is_some() => return Err(expired_token(&plan)),
         Err(error) => return Err(storage::error_status(&error)),

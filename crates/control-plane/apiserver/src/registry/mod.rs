@@ -12,6 +12,7 @@ mod custom_table;
 pub(crate) mod delete;
 pub(crate) mod encode;
 pub(crate) mod entry_cache;
+pub(crate) mod guards;
 mod lease;
 pub(crate) mod list;
 pub(crate) mod list_options;

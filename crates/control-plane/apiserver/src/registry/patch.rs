@@ -120,7 +120,7 @@ pub(crate) async fn patch(ctx: &Ctx, target: &Target, subresource: &str, body: B
     };
     if kind == PatchKind::Apply {
         let item = object_key(&target.namespace, &target.name);
-        if subresource.is_empty() && !storage::exists(&ctx.server, resource, &item).await? {
+        if subresource.is_empty() && !storage::exists(&ctx.server, resource, &item) {
             match Box::pin(apply_new(ctx, target, &patch, &options)).await {
                 Err(status) if status.is("AlreadyExists") => {}
                 other => return other,

@@ -1,4 +1,4 @@
-//! Reads objects from the store and commits them to it.
+//! Reads objects from the store and commits them to it. Reads are from memory: `http::freshness` makes them consistent.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,6 +40,8 @@ pub(crate) fn error_status(error: &StoreError) -> Status {
     match error {
         StoreError::Busy => Status::too_many_requests("the store has too many writes waiting", 1),
         StoreError::Closed => Status::unavailable("the server is shutting down"),
+        StoreError::Unavailable { .. } => Status::unavailable(error.to_string()),
+        StoreError::Unconfirmed { .. } => Status::timeout(error.to_string()),
         StoreError::Compacted { .. } => expired(),
         StoreError::Future { requested, latest } => too_large(requested.0, latest.0),
         other => Status::internal(other),
@@ -85,15 +87,15 @@ pub(crate) fn key(resource: &Resource, item: &str) -> Key {
 }
 
 pub(crate) async fn load(server: &Server, resource: &Resource, item: &str) -> Result<Option<Arc<Entry>>, Status> {
-    let entry = server.store.get(&key(resource, item)).await.map_err(|error| error_status(&error))?;
+    let entry = server.store.local_get(&key(resource, item));
     if let Some(entry) = &entry {
         conversion::refresh(server, resource, entry).await?;
     }
     Ok(entry)
 }
 
-pub(crate) async fn exists(server: &Server, resource: &Resource, item: &str) -> Result<bool, Status> {
-    server.store.get(&key(resource, item)).await.map(|entry| entry.is_some()).map_err(|error| error_status(&error))
+pub(crate) fn exists(server: &Server, resource: &Resource, item: &str) -> bool {
+    server.store.local_get(&key(resource, item)).is_some()
 }
 
 /// Decodes an entry in the version of `resource`.

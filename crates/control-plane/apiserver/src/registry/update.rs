@@ -65,7 +65,7 @@ pub(crate) async fn update(ctx: &Ctx, target: &Target, subresource: &str, body: 
     let item = object_key(&target.namespace, &target.name);
     if subresource.is_empty()
         && objects::allows_create_on_update(resource)
-        && !storage::exists(&ctx.server, resource, &item).await?
+        && !storage::exists(&ctx.server, resource, &item)
     {
         let mut missing = object.clone();
         missing.remove_meta("resourceVersion");
@@ -206,7 +206,7 @@ async fn apply_once(
         ctx.warn(warning);
     }
     super::unimplemented::warn(ctx, resource, &new, Some(&old));
-    let names = crd::prepare(ctx, resource, &mut new).await;
+    let (names, name_effects) = crd::prepare(ctx, resource, &mut new).await.unzip();
     // Rewrite an unchanged object if it is unencrypted, encrypted with an old key or stored in another version.
     let is_stored_current =
         !ctx.server.store.is_stale(&resource.collection, entry) && conversion::is_stored_current(resource, entry);
@@ -224,15 +224,18 @@ async fn apply_once(
     } else {
         vec![storage::put_limited(&ctx.server, resource, item, &new, entry.value.len()).await?]
     };
-    writes.extend(allocated.writes(&ctx.server));
-    writes.extend(charge.writes);
+    let Some(mut effects) = name_effects.or_else(|| allocated.side_effects(&ctx.server)) else {
+        return Ok(AttemptOutcome::Retry(storage::load(&ctx.server, resource, item).await?));
+    };
+    writes.extend(effects.writes.into_iter().chain(charge.writes));
+    effects.expect.extend(charge.expect);
     if deletes {
         writes.extend(allocate::on_delete(&ctx.server, resource, &new));
     }
     let condition = Condition::Modified(entry.modified);
     let is_renewal = !deletes && super::lease::is_renewal(resource, &new, &old);
     // On a conflict, a change that names a resource version fails its precondition in the next attempt.
-    let needs = Preconditions { expect: charge.expect, held: names.or_else(|| allocated.held()), is_renewal };
+    let needs = Preconditions { expect: effects.expect, held: names.or_else(|| allocated.held()), is_renewal };
     match storage::commit(ctx, resource, item, condition, writes, needs).await? {
         Committed::Done(Some(entry), _) => {
             Ok(AttemptOutcome::Done(storage::written_bytes(&ctx.server, resource, &entry).await?))

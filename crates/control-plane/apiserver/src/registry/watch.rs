@@ -131,17 +131,14 @@ async fn start(ctx: &Ctx, target: &Target, selection: &Selection, options: &List
     let requested = options.revision.filter(|requested| requested.0 > 0);
     if options.send_initial != Some(true) {
         // A watch from a future revision waits for it silently and indefinitely.
-        let after = match requested {
-            Some(requested) => requested,
-            None => ctx.server.store.revision().await.map_err(|error| storage::error_status(&error))?,
-        };
+        let after = requested.unwrap_or_else(|| ctx.server.store.local_revision());
         return Ok(Start { initial: Vec::new(), after, mark_end: false });
     }
     if let Some(requested) = requested {
         storage::wait_for_revision(&ctx.server, requested).await?;
     }
     let range = selection.range(&target.resource);
-    let page = ctx.server.store.range(range).await.map_err(|error| storage::error_status(&error))?;
+    let page = ctx.server.store.local_page(&range).map_err(|error| storage::error_status(&error))?;
     let mut initial = page.entries;
     conversion::warm(&ctx.server, &target.resource, &initial).await?;
     initial.retain(|entry| selection.matches(&target.resource, entry));

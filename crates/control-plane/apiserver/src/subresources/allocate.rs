@@ -1,5 +1,6 @@
 //! Allocates cluster IPs and node ports to Services. Allocations are read from the stored Services, so a crash leaks
-//! nothing. In-flight requests reserve theirs until they finish.
+//! nothing. In-flight requests of one server reserve theirs until they finish. Between servers, the Service's transaction
+//! decides: it is conditional on the IPAddress objects and on guard keys for the ports.
 //! Source: `pkg/registry/core/service/storage/alloc.go`, `pkg/registry/core/service/ipallocator`.
 
 use std::collections::{HashMap, HashSet};
@@ -14,11 +15,12 @@ use coracle_json::json;
 use coracle_store::{Guard, Store, Write};
 use ipnet::IpNet;
 
+use super::allocation_index::{AllocationIndex, Claim};
 use crate::bootstrap::{first_address, usable_ranges};
 use crate::config::Config;
 use crate::http::Ctx;
-use crate::registry::entry_cache::EntryCache;
-use crate::registry::resources::Resource;
+use crate::registry::guards::SideEffects;
+use crate::registry::resources::{Resource, object_key};
 use crate::registry::{Target, storage};
 use crate::server::Server;
 use crate::time;
@@ -28,7 +30,8 @@ const RANDOM_TRIES: usize = 32;
 const HEADLESS: &str = "None";
 /// The number of IP families. Validation rejects further addresses, and every error quotes the whole list.
 const FAMILIES_MAX: usize = 2;
-const ADDRESSES: &str = "networking.k8s.io/ipaddresses";
+/// Node ports share this many guard keys, which keeps any Service within etcd's 128 operations per transaction.
+const PORT_GUARDS: u16 = 64;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Taken {
@@ -41,6 +44,7 @@ pub(crate) struct Allocator {
     range: IpNet,
     ports: RangeInclusive<u16>,
     held: Arc<Mutex<Taken>>,
+    stored: AllocationIndex,
 }
 
 /// The allocations and releases of one request.
@@ -60,13 +64,18 @@ struct Reservation {
 
 impl Allocator {
     pub(crate) fn new(config: &Config) -> Self {
-        Self { range: config.service_cidr, ports: config.node_ports.clone(), held: Arc::default() }
+        Self {
+            range: config.service_cidr,
+            ports: config.node_ports.clone(),
+            held: Arc::default(),
+            stored: AllocationIndex::default(),
+        }
     }
 
     /// Returns the addresses that are allocated or reserved.
     pub(crate) fn addresses(&self, store: &dyn Store) -> HashSet<IpAddr> {
         let held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        taken(&held, store, "").addresses
+        self.stored.lock(store).addresses().chain(held.addresses.iter().copied()).collect()
     }
 }
 
@@ -75,43 +84,41 @@ impl Taken {
     fn by(service: &Value) -> Self {
         Self { addresses: addresses(service).into_iter().collect(), ports: node_ports(service).into_iter().collect() }
     }
-}
 
-/// Returns the allocations of all Services but `except`, and the reservations. Each Service is parsed only once,
-/// because the allocator is locked meanwhile.
-fn taken(held: &Taken, store: &dyn Store, except: &str) -> Taken {
-    let mut taken = held.clone();
-    for entry in store.local_range("services", "").iter().filter(|entry| entry.name() != except) {
-        let claimed = EntryCache::derived(entry, Taken::by);
-        taken.addresses.extend(&claimed.addresses);
-        taken.ports.extend(&claimed.ports);
+    fn contains(&self, claim: Claim) -> bool {
+        match claim {
+            Claim::Address(address) => self.addresses.contains(&address),
+            Claim::Port(port) => self.ports.contains(&port),
+        }
     }
-    taken
-}
 
-/// Returns the addresses of IPAddress objects that do not belong to Services, such as those of gateways. For a Service,
-/// its own spec is authoritative.
-fn reserved(store: &dyn Store) -> Vec<IpAddr> {
-    let read = |address: &Value| -> Option<IpAddr> {
-        let is_foreign = address.str_at(&["spec", "parentRef", "resource"]) != "services";
-        address.name().parse().ok().filter(|_| is_foreign)
-    };
-    store.local_range(ADDRESSES, "").iter().filter_map(|entry| *EntryCache::derived(entry, read)).collect()
+    fn claims(&self) -> impl Iterator<Item = Claim> {
+        self.addresses.iter().copied().map(Claim::Address).chain(self.ports.iter().copied().map(Claim::Port))
+    }
 }
 
 impl Allocated {
-    /// Returns the IPAddress writes to commit with the Service.
-    pub(crate) fn writes(&self, server: &Server) -> Vec<Write> {
-        let chosen = self.chosen.iter().flat_map(|chosen| &chosen.claimed.addresses);
-        if chosen.clone().next().is_none() && self.released.is_empty() {
-            return Vec::new();
+    /// Returns what to commit with the Service, or `None` if another server has allocated a chosen value meanwhile.
+    pub(crate) fn side_effects(&self, server: &Server) -> Option<SideEffects> {
+        let mut effects = SideEffects::default();
+        let Some(chosen) = &self.chosen else { return Some(effects) };
+        let (store, resource) = (&*server.store, ip_addresses(server));
+        for claim in chosen.claimed.claims() {
+            match (claim, &resource) {
+                (Claim::Address(address), Some(resource)) => {
+                    let object = ip_address(address, &self.service);
+                    effects.put_if_unchanged(store, storage::put(server, resource, &address.to_string(), &object));
+                }
+                (Claim::Address(_), None) => effects.guard(store, "cluster-ips"),
+                (Claim::Port(port), _) => effects.guard(store, &format!("node-ports/{}", port % PORT_GUARDS)),
+            }
         }
-        let Some(resource) = ip_addresses(server) else { return Vec::new() };
-        let created = chosen.map(|address| {
-            let object = ip_address(*address, &self.service);
-            storage::put(server, &resource, &address.to_string(), &object)
-        });
-        created.chain(self.released.iter().map(|address| release(&resource, *address))).collect()
+        if let Some(resource) = &resource {
+            effects.writes.extend(self.released.iter().map(|address| release(resource, *address)));
+        }
+        // Checked last, so that an allocation that this misses fails one of the conditions.
+        let (stored, key) = (server.state.services.stored.lock(store), object_key(&self.service.0, &self.service.1));
+        (!chosen.claimed.claims().any(|claim| stored.is_taken(store, claim, &key))).then_some(effects)
     }
 
     /// Returns the reservation for the store to hold, because a request can be cancelled during its commit.
@@ -128,7 +135,7 @@ impl Drop for Reservation {
     }
 }
 
-fn addresses(service: &Value) -> Vec<IpAddr> {
+pub(super) fn addresses(service: &Value) -> Vec<IpAddr> {
     let list = service.at(&["spec", "clusterIPs"]).and_then(Value::as_array);
     let mut strings: Vec<&str> = list.into_iter().flatten().filter_map(Value::as_str).collect();
     strings.push(service.str_at(&["spec", "clusterIP"]));
@@ -136,7 +143,7 @@ fn addresses(service: &Value) -> Vec<IpAddr> {
 }
 
 /// Returns a Service's node ports, including the health check port.
-fn node_ports(service: &Value) -> Vec<u16> {
+pub(super) fn node_ports(service: &Value) -> Vec<u16> {
     let list = service.at(&["spec", "ports"]).and_then(Value::as_array).into_iter().flatten();
     let health = service.at(&["spec", "healthCheckNodePort"]);
     let numbers = list.filter_map(|port| port.get("nodePort")).chain(health).filter_map(Value::as_u64);
@@ -210,15 +217,16 @@ fn choose(ctx: &Ctx, target: &Target, service: &mut Value, old: Option<&Value>) 
     let mut held = allocator.held.lock().unwrap_or_else(PoisonError::into_inner);
     let previous = old.map(Taken::by).unwrap_or_default();
     let store = &*ctx.server.store;
-    let mut taken = taken(&held, store, &key);
-    taken.addresses.extend(reserved(store));
+    let stored = allocator.stored.lock(store);
+    let is_taken = |claim| held.contains(claim) || stored.is_taken(store, claim, &key);
     let ranges = usable_ranges(store, &allocator.range);
-    let mut allocation = Allocation { allocator, ranges, taken, previous, chosen: Taken::default() };
+    let mut allocation = Allocation { allocator, ranges, is_taken: &is_taken, previous, chosen: Taken::default() };
     choose_families(allocator, service, old).map_err(|errors| invalid(&errors))?;
     allocation.address(service).map_err(|error| error.status(&invalid))?;
     allocation.node_ports(service, old.is_none()).map_err(|error| error.status(&invalid))?;
     allocation.health_port(service, old).map_err(|error| error.status(&invalid))?;
     let Allocation { chosen, previous, .. } = allocation;
+    drop(stored);
     held.addresses.extend(&chosen.addresses);
     held.ports.extend(&chosen.ports);
     drop(held);
@@ -330,8 +338,8 @@ struct Allocation<'a> {
     allocator: &'a Allocator,
     /// The ranges to allocate addresses from.
     ranges: Vec<IpNet>,
-    /// Allocated to other Services.
-    taken: Taken,
+    /// Returns whether a value is unavailable to this Service.
+    is_taken: &'a dyn Fn(Claim) -> bool,
     /// Already allocated to this Service.
     previous: Taken,
     chosen: Taken,
@@ -349,7 +357,7 @@ impl Allocation<'_> {
         } else if requested.is_empty() {
             let server = first_address(&self.allocator.range);
             let free =
-                self.ranges.iter().find_map(|range| free_address(range, &self.taken, server)).ok_or_else(|| {
+                self.ranges.iter().find_map(|range| free_address(range, self.is_taken, server)).ok_or_else(|| {
                     AllocationError::Other(format!(
                         "failed to allocate a serviceIP for Service {name:?}: range is full"
                     ))
@@ -372,7 +380,7 @@ impl Allocation<'_> {
         };
         let message = if !self.ranges.iter().any(|range| is_usable(range, address)) {
             "the provided network does not match the current range"
-        } else if self.taken.addresses.contains(&address) {
+        } else if (self.is_taken)(Claim::Address(address)) {
             "provided IP is already allocated"
         } else {
             self.chosen.addresses.insert(address);
@@ -460,7 +468,7 @@ impl Allocation<'_> {
             let valid = format!("{}-{}", range.start(), range.end());
             return Err(format!("provided port is not in the valid range. The range of valid ports is {valid}"));
         }
-        if self.taken.ports.contains(&port) || !self.chosen.ports.insert(port) {
+        if (self.is_taken)(Claim::Port(port)) || !self.chosen.ports.insert(port) {
             return Err("provided port is already allocated".to_owned());
         }
         Ok(())
@@ -469,9 +477,11 @@ impl Allocation<'_> {
     /// Allocates a free port, avoiding those that the Service requests explicitly.
     fn free_port(&mut self, claimed: &HashSet<u16>) -> Option<u16> {
         let range = &self.allocator.ports;
-        let used = [&self.taken.ports, &self.previous.ports, &self.chosen.ports, claimed];
+        let used = [&self.previous.ports, &self.chosen.ports, claimed];
         let random = (0..RANDOM_TRIES).map(|_| rand::random_range(range.clone()));
-        let free = random.chain(range.clone()).find(|port| !used.iter().any(|ports| ports.contains(port)))?;
+        let is_free =
+            |port: &u16| !used.iter().any(|ports| ports.contains(port)) && !(self.is_taken)(Claim::Port(*port));
+        let free = random.chain(range.clone()).find(is_free)?;
         self.chosen.ports.insert(free);
         Some(free)
     }
@@ -484,7 +494,7 @@ pub(crate) fn is_usable(range: &IpNet, address: IpAddr) -> bool {
 }
 
 /// Picks a random address above the band reserved for static allocation (KEP-3070), falling back to any but `server`.
-fn free_address(range: &IpNet, taken: &Taken, server: IpAddr) -> Option<IpAddr> {
+fn free_address(range: &IpNet, is_taken: &dyn Fn(Claim) -> bool, server: IpAddr) -> Option<IpAddr> {
     let base = first_address(range);
     let bits = u32::from(range.max_prefix_len() - range.prefix_len()).min(20);
     let size = (1_u128 << bits).saturating_sub(2).max(1);
@@ -493,7 +503,7 @@ fn free_address(range: &IpNet, taken: &Taken, server: IpAddr) -> Option<IpAddr> 
         IpAddr::V6(first) => IpAddr::from((u128::from(first) + offset).to_be_bytes()),
     };
     let reserved = (size / 16).clamp(16, 256).min(size / 2);
-    let free = |address: &IpAddr| *address != server && !taken.addresses.contains(address);
+    let free = |address: &IpAddr| *address != server && !is_taken(Claim::Address(*address));
     let random = (0..RANDOM_TRIES).map(|_| at(rand::random_range(reserved..size)));
     random.chain((reserved..size).map(at)).chain((0..reserved).map(at)).find(free)
 }
@@ -507,7 +517,7 @@ mod tests {
         let range: IpNet = "10.96.0.0/28".parse().expect("range");
         let mut taken = Taken::default();
         let mut seen = 0;
-        while let Some(address) = free_address(&range, &taken, first_address(&range)) {
+        while let Some(address) = free_address(&range, &|claim| taken.contains(claim), first_address(&range)) {
             assert!(range.contains(&address) && address != first_address(&range));
             assert!(taken.addresses.insert(address));
             seen += 1;
@@ -521,7 +531,12 @@ mod tests {
     }
 
     fn allocator() -> Allocator {
-        Allocator { range: "10.96.0.0/24".parse().expect("range"), ports: 30000..=30009, held: Arc::default() }
+        Allocator {
+            range: "10.96.0.0/24".parse().expect("range"),
+            ports: 30000..=30009,
+            held: Arc::default(),
+            stored: AllocationIndex::default(),
+        }
     }
 
     /// Allocates the node ports of a Service, given its previous version and the ports of other Services.
@@ -529,8 +544,9 @@ mod tests {
         let allocator = allocator();
         let taken = Taken { ports: taken.iter().copied().collect(), ..Taken::default() };
         let previous = Taken { ports: old.map(node_ports).into_iter().flatten().collect(), ..Taken::default() };
+        let is_taken = &|claim| taken.contains(claim);
         let mut allocation =
-            Allocation { allocator: &allocator, ranges: Vec::new(), taken, previous, chosen: Taken::default() };
+            Allocation { allocator: &allocator, ranges: Vec::new(), is_taken, previous, chosen: Taken::default() };
         let mut service = json!({"spec": {"type": "NodePort", "ports": ports}});
         match allocation.node_ports(&mut service, old.is_none()) {
             Ok(()) => Ok(node_ports(&service)),

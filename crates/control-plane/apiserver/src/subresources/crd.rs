@@ -15,6 +15,7 @@ use crate::http::Ctx;
 use crate::outgoing;
 use crate::registry::crd::{Crd, versions};
 use crate::registry::entry_cache::{CrdInfo, EntryCache, Names};
+use crate::registry::guards::SideEffects;
 use crate::registry::resources::{CRDS, Custom, Resource, Subresource, collection, is_built_in, version_rank};
 use crate::time;
 
@@ -194,8 +195,8 @@ pub(crate) fn warnings(crd: &Value, old: Option<&Value>) -> Vec<String> {
 }
 
 /// Sets the accepted names and conditions of a CRD that is being written. The returned guard blocks other CRDs in the
-/// group from claiming names until the write is decided.
-pub(crate) async fn prepare(ctx: &Ctx, resource: &Resource, crd: &mut Value) -> Option<Guard> {
+/// group from claiming names until the write is decided, and the side effects make it fail if another server does so.
+pub(crate) async fn prepare(ctx: &Ctx, resource: &Resource, crd: &mut Value) -> Option<(Guard, SideEffects)> {
     if &*resource.collection != CRDS || !crd["spec"].is_object() {
         return None;
     }
@@ -203,7 +204,12 @@ pub(crate) async fn prepare(ctx: &Ctx, resource: &Resource, crd: &mut Value) -> 
     if !crd["status"].is_object() {
         crd["status"] = json!({});
     }
+    let mut effects = SideEffects::default();
+    effects.guard(&*ctx.server.store, &format!("crd-names/{}", crd.str_at(&["spec", "group"])));
     let (names, accepted) = claim_names(crd, &names_in_use(ctx, crd));
+    if crd["status"]["acceptedNames"] == names {
+        effects = SideEffects::default();
+    }
     crd["status"]["acceptedNames"] = names;
     let has_names = accepted.0 == "True";
     set_condition(crd, "NamesAccepted", accepted);
@@ -213,7 +219,7 @@ pub(crate) async fn prepare(ctx: &Ctx, resource: &Resource, crd: &mut Value) -> 
     if let Some(approval) = approval(crd) {
         set_condition(crd, "KubernetesAPIApprovalPolicyConformant", approval);
     }
-    Some(Arc::new(guard))
+    Some((Arc::new(guard), effects))
 }
 
 /// Marks a CRD as terminating and adds the cleanup finalizer.

@@ -1,6 +1,7 @@
 //! Subresources, and the side effects of writing Services and CRDs.
 
 pub(crate) mod allocate;
+mod allocation_index;
 mod binding;
 mod connect;
 pub(crate) mod crd;

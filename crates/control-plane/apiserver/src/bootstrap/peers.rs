@@ -1,0 +1,79 @@
+//! The API servers that share a store. Each renews a key with a short expiry, and all derive the endpoints of the
+//! `kubernetes` Service from those keys. Source: `pkg/controlplane/reconcilers/lease.go`.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use coracle_api_meta::Status;
+use coracle_store::{Content, Key, Transaction, Write};
+use tokio_util::sync::CancellationToken;
+
+use super::service;
+use crate::http::Ctx;
+use crate::registry::storage;
+use crate::server::Server;
+
+/// Keyed by advertised address. No resource has this name.
+const PEERS: &str = "_apiservers";
+/// Source: `DefaultEndpointReconcilerTTL`.
+const TTL: Duration = Duration::from_secs(15);
+const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a stopping server tries to remove itself from the endpoints.
+const WITHDRAW_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Returns the advertised addresses of the live servers, in order.
+pub(super) fn addresses(server: &Server) -> Vec<SocketAddr> {
+    let entries = if server.store.is_shared() { server.store.local_range(PEERS, "") } else { Vec::new() };
+    let mut addresses: Vec<SocketAddr> = entries.iter().filter_map(|entry| entry.name().parse().ok()).collect();
+    addresses.extend((!server.is_shutting_down() || !server.store.is_shared()).then(|| server.addresses.advertised()));
+    addresses.sort_unstable();
+    addresses.dedup();
+    addresses
+}
+
+/// Announces this server to the others.
+pub(super) async fn renew(server: &Server) -> Result<(), Status> {
+    commit(server, Write::Put { key: own_key(server), content: Content::default(), ttl: Some(TTL) }).await
+}
+
+/// Renews this server's key and keeps the endpoints current, until the server shuts down.
+pub(crate) async fn run(server: Weak<Server>, shutting_down: CancellationToken) {
+    let mut has_failed = false;
+    while let Some(server) = server.upgrade() {
+        let ctx = Ctx::internal(server);
+        let result = async { renew(&ctx.server).await.and(service::ensure(&ctx).await) };
+        let Some(result) = shutting_down.run_until_cancelled(result).await else { return };
+        if let Some(status) = result.as_ref().err().filter(|_| !has_failed) {
+            tracing::warn!(error = status.message, "failed to update the endpoints of the kubernetes Service");
+        }
+        has_failed = result.is_err();
+        drop(ctx);
+        if shutting_down.run_until_cancelled(tokio::time::sleep(RENEW_INTERVAL)).await.is_none() {
+            return;
+        }
+    }
+}
+
+/// Removes a stopping server from the endpoints, unless it is the last. If that fails, its key expires.
+pub(crate) async fn withdraw(server: &Arc<Server>) {
+    let withdrawn = async {
+        commit(server, Write::Delete { key: own_key(server) }).await?;
+        service::ensure(&Ctx::internal(Arc::clone(server))).await
+    };
+    if !matches!(tokio::time::timeout(WITHDRAW_TIME_MAX, withdrawn).await, Ok(Ok(()))) {
+        tracing::warn!("failed to remove this server from the endpoints of the kubernetes Service");
+    }
+}
+
+fn own_key(server: &Server) -> Key {
+    Key::new(PEERS, server.addresses.advertised().to_string())
+}
+
+async fn commit(server: &Server, write: Write) -> Result<(), Status> {
+    if !server.store.is_shared() {
+        return Ok(());
+    }
+    let transaction = Transaction { writes: vec![write], ..Transaction::default() };
+    server.store.commit(transaction).await.map(drop).map_err(|error| storage::error_status(&error))
+}

@@ -1,0 +1,32 @@
+//! Consistency between API servers that share a store.
+//!
+//! A request first waits until this server has every write that any server has acknowledged. Everything after that
+//! reads from memory, from authentication to the handler, and still sees all earlier writes of the client.
+
+use coracle_api_meta::Status;
+
+use super::query::Query;
+use super::request_info::RequestInfo;
+use crate::registry::storage;
+use crate::server::Server;
+
+/// Marks a request that needs current data, which the store could not provide. It fails once it is authorized.
+#[derive(Clone)]
+pub(super) struct Stale(pub(super) Status);
+
+/// Waits for the store, unless the request is about this server alone.
+pub(super) async fn catch_up(server: &Server, info: &RequestInfo, query: &Query) -> Result<(), Stale> {
+    let root = info.path.trim_start_matches('/').split('/').next().unwrap_or_default();
+    if matches!(root, "healthz" | "livez" | "readyz" | "metrics" | "version") {
+        return Ok(());
+    }
+    match server.store.revision().await {
+        Err(error) if needs_current_data(info, query) => Err(Stale(storage::error_status(&error))),
+        _ => Ok(()),
+    }
+}
+
+/// Returns false for discovery and for reads that name a resource version, which keep working while etcd is down.
+fn needs_current_data(info: &RequestInfo, query: &Query) -> bool {
+    info.is_resource && (info.is_mutating() || query.get("resourceVersion").is_empty())
+}

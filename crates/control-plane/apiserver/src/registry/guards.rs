@@ -1,0 +1,33 @@
+//! Guard keys, which serialize decisions that depend on several objects across API servers.
+//!
+//! A request reads the guard, then decides, then commits with the condition that the guard is unchanged and rewrites
+//! it. Of two requests that did not see each other's write, only one commits. Guards hold no data.
+
+use coracle_store::{Condition, Content, Expectation, Key, Store, Write};
+
+/// No resource has this name.
+const GUARDS: &str = "_guards";
+
+/// Conditions and writes to commit with an object.
+#[derive(Default)]
+pub(crate) struct SideEffects {
+    pub expect: Vec<Expectation>,
+    pub writes: Vec<Write>,
+}
+
+impl SideEffects {
+    /// Adds the guard `name`. Call this before reading what it guards.
+    pub(crate) fn guard(&mut self, store: &dyn Store, name: &str) {
+        let key = Key::new(GUARDS, name);
+        if self.expect.iter().all(|expectation| expectation.key != key) {
+            self.put_if_unchanged(store, Write::Put { key, content: Content::default(), ttl: None });
+        }
+    }
+
+    /// Adds a write, on the condition that its key stays as it is now.
+    pub(crate) fn put_if_unchanged(&mut self, store: &dyn Store, write: Write) {
+        let condition = Condition::unchanged(store.local_get(write.key()).as_deref());
+        self.expect.push(Expectation { key: write.key().clone(), condition });
+        self.writes.push(write);
+    }
+}
