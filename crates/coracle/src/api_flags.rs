@@ -5,11 +5,16 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use coracle_supervisor::{ApiOptions, AuditWebhookOptions, OidcOptions, ServiceAccountOptions};
+use coracle_supervisor::{ApiOptions, AuditWebhookOptions, OidcOptions, ServiceAccountOptions, StorageOptions};
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "API server")]
 pub struct ApiFlags {
+    #[command(flatten)]
+    etcd: crate::etcd::EtcdFlags,
+    /// How often etcd's history is compacted; 0 disables compaction [default: 5m].
+    #[arg(long, value_name = "DURATION", value_parser = duration, requires = "etcd_servers")]
+    etcd_compaction_interval: Option<Duration>,
     /// Configuration of encryption at rest (EncryptionConfiguration), reloaded on change. Without it, Secrets are
     /// encrypted with the cluster's own key.
     #[arg(long, value_name = "FILE")]
@@ -189,6 +194,7 @@ impl ApiFlags {
             other => file(other)?,
         };
         Ok(ApiOptions {
+            storage: StorageOptions { compaction_interval: own.etcd_compaction_interval, ..own.etcd.options()? },
             encryption_provider_config: file(own.encryption_provider_config)?,
             encryption_provider_config_automatic_reload: own.encryption_provider_config_automatic_reload,
             authentication_config: file(own.authentication_config)?,

@@ -18,13 +18,13 @@ pub struct Options {
 pub async fn run(options: Options) -> Result<ExitCode> {
     let data_dir = options.location.folder(coracle_supervisor::is_root())?;
     let target = crate::up::absolute(&options.target)?;
-    tokio::task::spawn_blocking(move || {
-        let copy = coracle_bootstrap::copy_settings(&data_dir, &target)?;
-        coracle_supervisor::copy_store(&data_dir, &copy).context("copy the store")?;
-        println!("Copied the cluster in {} to {}.", data_dir.root().display(), target.display());
-        println!("`coracle up --data-dir` can start from this directory. It contains no images, logs or volumes.");
-        println!("On this host, stop the original first and free its networks with `coracle reset --keep-data`.");
-        Ok(ExitCode::SUCCESS)
-    })
-    .await?
+    let copy = coracle_bootstrap::copy_settings(&data_dir, &target)?;
+    coracle_supervisor::copy_store(&data_dir, &copy).await.context("copy the store")?;
+    println!("Copied the cluster in {} to {}.", data_dir.root().display(), target.display());
+    println!("`coracle up --data-dir` can start from this directory. It contains no images, logs or volumes.");
+    println!("On this host, stop the original first and free its networks with `coracle reset --keep-data`.");
+    if coracle_bootstrap::EtcdLocation::load(&data_dir)?.is_some() {
+        println!("`coracle restore` writes it back to etcd.");
+    }
+    Ok(ExitCode::SUCCESS)
 }

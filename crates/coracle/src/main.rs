@@ -18,6 +18,7 @@ mod backup;
 mod demo;
 mod dns;
 mod doctor;
+mod etcd;
 mod feature_gates;
 mod kubeconfigs;
 mod node_flags;
@@ -60,6 +61,10 @@ enum Command {
     Reset(reset::Options),
     /// Copies a cluster, running or not, to a directory that `coracle up --data-dir` starts from.
     Backup(backup::Options),
+    /// Writes a backup to etcd. The cluster may be running.
+    Restore(etcd::RestoreOptions),
+    /// Moves a stopped cluster's data from the embedded store to etcd. Pods keep running.
+    MoveToEtcd(etcd::ImportOptions),
     /// Benchmarks any Kubernetes API server.
     #[command(subcommand)]
     Bench(coracle_bench::Bench),
@@ -166,6 +171,8 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::Completion { shell } => print_completion(shell),
             Command::Reset(options) => reset::run(options).await,
             Command::Backup(options) => backup::run(options).await,
+            Command::Restore(options) => etcd::restore(options).await,
+            Command::MoveToEtcd(options) => etcd::move_to_etcd(options).await,
             Command::Bench(bench) => coracle_bench::run(bench).await.map(|()| ExitCode::SUCCESS),
             Command::Cli(command) => coracle_cli::run(command).await,
             Command::DemoWeb(options) => demo::serve(options).await.map(|()| ExitCode::SUCCESS),

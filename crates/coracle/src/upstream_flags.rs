@@ -95,18 +95,12 @@ const REJECTED: &[(&str, &[&str])] = &[
     ("connections to pods and webhooks are direct", &["egress-selector-config-file"]),
     ("version emulation is not supported", &["emulated-version", "min-compatibility-version"]),
     (
-        "the cluster's data is in the store of --data-dir, which needs no etcd",
+        "all data is in one store, whose timeouts and intervals are fixed",
         &[
-            "etcd-cafile",
-            "etcd-certfile",
-            "etcd-compaction-interval",
             "etcd-count-metric-poll-period",
             "etcd-db-metric-poll-interval",
             "etcd-healthcheck-timeout",
-            "etcd-keyfile",
-            "etcd-prefix",
             "etcd-readycheck-timeout",
-            "etcd-servers",
             "etcd-servers-overrides",
             "lease-reuse-duration-seconds",
             "storage-backend",
@@ -220,8 +214,8 @@ mod tests {
             Err("--enable-priority-and-fairness is always true in Coracle".to_owned())
         );
         assert_eq!(
-            stripped("--no-node --etcd-servers=http://x"),
-            Err("--etcd-servers is not supported: the cluster's data is in the store of --data-dir, which needs no etcd"
+            stripped("--no-node --etcd-servers-overrides=x"),
+            Err("--etcd-servers-overrides is not supported: all data is in one store, whose timeouts and intervals are fixed"
                 .to_owned())
         );
         assert!(stripped("--feature-gates=AllAlpha=true").is_err());

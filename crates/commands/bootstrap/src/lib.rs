@@ -9,6 +9,7 @@ pub mod control;
 mod credentials;
 mod data_dir;
 mod error;
+mod etcd;
 mod files;
 mod kubeconfig;
 mod renewal;
@@ -20,6 +21,7 @@ pub use backup::copy_settings;
 pub use credentials::{Credentials, is_renewal_due, prepare, prepare_admin};
 pub use data_dir::{DataDir, DataDirLock};
 pub use error::{Error, Result};
+pub use etcd::{EtcdLocation, retire_embedded_store};
 pub use kubeconfig::{
     KubeconfigContext, KubeconfigRecord, KubeconfigTarget, check_kubeconfig, data_dir_of, merge_kubeconfig,
     merge_kubeconfig_into, record_kubeconfig, recorded_kubeconfigs, remove_from_kubeconfig,

@@ -72,6 +72,7 @@ pub struct ApiOptions {
     pub audit_webhook: AuditWebhookOptions,
     pub admission: AdmissionOptions,
     pub certificates: CertificateOptions,
+    pub storage: crate::StorageOptions,
 }
 
 /// Options of the audit webhook backend.

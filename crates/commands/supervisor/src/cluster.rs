@@ -91,8 +91,7 @@ impl Cluster {
             // Fail before any data is stored, because that would fix the settings too.
             config.agent.check_host()?;
         }
-        let store_exists = coracle_store::Embedded::exists(&config.data_dir.store());
-        coracle_bootstrap::check_not_lost(&config.data_dir, &config.settings, store_exists)?;
+        crate::storage::check(&config)?;
         let rollback = match config.node {
             true => Some(NodeRollback::begin(&config.data_dir, &config.settings).await?),
             false => None,

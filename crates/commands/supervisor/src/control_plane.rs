@@ -7,11 +7,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::{DirectDialer, FrontProxy, Server, ServingOptions};
-use coracle_bootstrap::{Credentials, DataDir};
+use coracle_bootstrap::Credentials;
 use coracle_client::{Client, Pool};
-use coracle_encryption::Encryption;
 use coracle_metrics::Metrics;
-use coracle_store::{Embedded, Store};
+use coracle_store::Store;
 use tokio::net::TcpListener;
 
 use crate::Names;
@@ -23,6 +22,7 @@ use crate::host_address::HostAddresses;
 use crate::kubelets::Kubelets;
 use crate::metrics::LocalMetrics;
 use crate::refresh::serving_certificate;
+use crate::storage::{self, StoreConfig};
 
 const EVENT_TTL: Duration = Duration::from_secs(3600);
 /// Source: `--service-node-port-range`.
@@ -47,7 +47,14 @@ impl ControlPlane {
         scope: &Scope,
     ) -> Result<Self> {
         let encryption = config.api.encryption(&credentials.encryption_key, scope)?;
-        let store = open_store(config, Arc::clone(&encryption), scope).await?;
+        let store = StoreConfig {
+            api: &config.api,
+            data_dir: &config.data_dir,
+            cluster_key: &credentials.encryption_key,
+            must_exist: config.settings.begun,
+            accept_data_loss: config.accept_data_loss,
+        };
+        let store = storage::open(&store, Arc::clone(&encryption), scope).await?;
         let listen_address = listener.local_addr()?;
         let kubelets = Arc::new(Kubelets::new(credentials, config.api.kubelet_ca_bundle()?)?);
         let metrics = Arc::new(LocalMetrics::default());
@@ -193,29 +200,6 @@ impl ControlPlane {
 pub(crate) fn system_account(name: &str) -> UserInfo {
     let groups = ["system:serviceaccounts", "system:serviceaccounts:kube-system"];
     UserInfo::authenticated(&format!("system:serviceaccount:kube-system:{name}"), &groups)
-}
-
-/// Opens the store with encryption at rest.
-async fn open_store(config: &Config, encryption: Arc<Encryption>, scope: &Scope) -> Result<Arc<Embedded>> {
-    let options = coracle_store::Options {
-        seal: Some(encryption),
-        must_exist: config.settings.begun,
-        accept_data_loss: config.accept_data_loss,
-        ..coracle_store::Options::default()
-    };
-    let (data_dir, opened) = (config.data_dir.store(), scope.opened.clone());
-    // Tracked, because an aborted start must wait for it before cleaning the data directory.
-    let opening = scope.tasks.spawn_blocking(move || {
-        let store = Arc::new(Embedded::open(&data_dir, options)?);
-        let _ = opened.store.set(store.clone());
-        Ok::<_, coracle_store::StoreError>(store)
-    });
-    opening.await?.context("open the store")
-}
-
-/// Copies a cluster's store. The cluster may be running.
-pub fn copy_store(from: &DataDir, to: &DataDir) -> Result<()> {
-    Ok(Embedded::copy(&from.store(), &to.store())?)
 }
 
 /// Binds the API server's socket. Errors include a remedy.

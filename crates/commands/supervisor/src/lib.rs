@@ -33,6 +33,7 @@ mod reload_tests;
 mod reset;
 mod rollback;
 mod scope;
+mod storage;
 mod tls_options;
 mod traces;
 
@@ -41,7 +42,6 @@ pub use admission_options::AdmissionOptions;
 pub use api_options::{ApiOptions, AuditWebhookOptions, OidcOptions};
 pub use claims::Defaults;
 pub use cluster::{Cluster, Components, Config, Step};
-pub use control_plane::copy_store;
 pub use coracle_apiserver::{
     AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, RuntimeConfig, ServingOptions, admission_plugins,
 };
@@ -52,6 +52,7 @@ pub use host_address::is_global_unicast;
 pub use names::{Names, default_node_name, instance_name, is_root};
 pub use node_options::{AgentOptions, NodeOptions, ProxyAddresses, Registries};
 pub use reset::{release, reset, reset_without_settings};
+pub use storage::{StorageOptions, copy_store, move_to_etcd, restore_to_etcd};
 pub use tls_options::{CertificateOptions, NamedFiles};
 pub use traces::{HostCluster, find_host_clusters, remove_host_resources};
 
