@@ -88,7 +88,7 @@ pub struct ApiFlags {
     /// Size in megabytes at which the audit log is rotated; 0 for no rotation [default: 10].
     #[arg(long, value_name = "MEGABYTES")]
     audit_log_maxsize: Option<u64>,
-    /// CA bundle that verifies the kubelets of other nodes [default: their certificates are not verified].
+    /// CA bundle that verifies the kubelets of other nodes [default: the cluster's CA; without `init`, only for Coracle's nodes].
     #[arg(long, value_name = "FILE")]
     kubelet_certificate_authority: Option<PathBuf>,
     #[command(flatten)]

@@ -15,20 +15,26 @@ mod admission_flags;
 mod agent_flags;
 mod api_flags;
 mod backup;
+mod certs;
 mod demo;
 mod dns;
 mod doctor;
 mod etcd;
 mod feature_gates;
+mod init;
+mod join;
 mod kubeconfigs;
 mod node_flags;
+mod overlay_flags;
 #[cfg(test)]
 mod reference;
 mod registries;
 mod reset;
 mod service;
 mod serving_flags;
+mod signals;
 mod tls_flags;
+mod token;
 mod up;
 mod upstream_flags;
 
@@ -52,12 +58,23 @@ struct Arguments {
 enum Command {
     /// Runs a whole cluster in the foreground.
     Up(up::Options),
+    /// Starts a cluster that other machines can join, or opens one of `up` to them, and prints the join command. Under
+    /// systemd it installs the service and returns.
+    Init(Box<init::Options>),
+    /// Makes this machine a worker of a cluster. Under systemd it installs the service and returns.
+    Join(Box<join::Options>),
+    /// Manages the bootstrap tokens with which machines join.
+    #[command(subcommand)]
+    Token(token::Command),
+    /// Shows and renews this machine's certificates.
+    #[command(subcommand)]
+    Certs(certs::Command),
     /// Runs the cluster as a systemd service.
     #[command(subcommand)]
     Service(service::Command),
     /// Checks whether this host can run a cluster, and prints a remedy for each problem.
     Doctor(doctor::Options),
-    /// Stops all pods, deletes the cluster's data and undoes all changes to this host.
+    /// Stops all pods, deletes the cluster's data and undoes all changes to this host. A worker leaves its cluster.
     Reset(reset::Options),
     /// Copies a cluster, running or not, to a directory that `coracle up --data-dir` starts from.
     Backup(backup::Options),
@@ -117,10 +134,10 @@ fn main() -> ExitCode {
     }
 }
 
-/// Checks and removes the flags of kube-apiserver that `up` and `service install` accept but have no use for.
+/// Checks and removes the flags of kube-apiserver that `up`, `init` and `service install` accept but have no use for.
 fn strip_upstream_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> {
     let first_flag = match arguments.as_slice() {
-        [_, command, ..] if command == "up" => 2,
+        [_, command, ..] if command == "up" || command == "init" => 2,
         [_, command, verb, ..] if command == "service" && verb == "install" => 3,
         _ => return Ok(arguments),
     };
@@ -166,6 +183,10 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     runtime.block_on(async {
         match arguments.command {
             Command::Up(options) => up::run(options).await,
+            Command::Init(options) => init::run(*options, matches).await,
+            Command::Join(options) => join::run(*options, matches).await,
+            Command::Token(command) => token::run(command).await,
+            Command::Certs(command) => certs::run(command).await,
             Command::Service(command) => service::run(&command, matches),
             Command::Doctor(options) => doctor::run(options).await,
             Command::Completion { shell } => print_completion(shell),

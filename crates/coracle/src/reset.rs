@@ -39,6 +39,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         println!("Nothing was changed.");
         return Ok(ExitCode::FAILURE);
     }
+    leave(&data_dir).await;
     let leftovers = match coracle_bootstrap::load_settings(&data_dir) {
         Err(coracle_bootstrap::Error::Damaged { .. }) => coracle_supervisor::reset_without_settings(&data_dir).await?,
         _ => coracle_supervisor::reset(&data_dir).await?,
@@ -49,6 +50,13 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         println!("The directory was kept because it contains other files.");
     }
     Ok(code)
+}
+
+/// Deletes a worker's Node. The machine is reset even if its cluster is gone.
+async fn leave(data_dir: &DataDir) {
+    if let Err(error) = coracle_supervisor::leave(data_dir).await {
+        eprintln!("coracle: {error:#}");
+    }
 }
 
 async fn release(data_dir: &DataDir) -> Result<ExitCode> {
@@ -136,6 +144,7 @@ async fn remove(trace: &HostCluster) -> Result<Vec<String>> {
         return coracle_supervisor::remove_host_resources(trace).await;
     };
     let _lock = data_dir.lock()?;
+    leave(&data_dir).await;
     coracle_supervisor::reset(&data_dir).await
 }
 

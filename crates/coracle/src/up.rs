@@ -9,8 +9,10 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use coracle_bootstrap::{ClusterSettings, DataDir, FORMAT_VERSION, RequestedSettings};
-use coracle_supervisor::{ApiOptions, Cluster, Components, Config, Defaults, ServingOptions};
-use tokio::signal::unix::{SignalKind, signal};
+use coracle_supervisor::{ApiOptions, Cluster, Components, Config, Defaults, ServingOptions, Step};
+
+use crate::init::InitFlags;
+use crate::signals::Signals;
 
 /// Makes the OOM killer prefer pods to this process. Source: kubelet `--oom-score-adj`.
 const OOM_SCORE: i32 = -999;
@@ -37,6 +39,8 @@ pub struct Options {
     /// IP range of Services [default: 10.96.0.0/16, or the next free /16].
     #[arg(long, value_name = "CIDR", visible_alias = "service-cluster-ip-range")]
     service_cidr: Option<String>,
+    #[command(flatten)]
+    overlay: crate::overlay_flags::OverlayFlags,
     /// Runs only the control plane, which does not need root.
     #[arg(long, conflicts_with_all = crate::node_flags::IDS)]
     no_node: bool,
@@ -92,45 +96,58 @@ impl Options {
     }
 }
 
-pub async fn run(options: Options) -> Result<ExitCode> {
-    let started_at = Instant::now();
+/// Sets up logging, and the limits that a process with a `node` passes on to its pods.
+pub fn prepare_process(log: &str, node: bool) -> Result<()> {
     tracing_subscriber::fmt()
-        .with_env_filter(tracing_subscriber::EnvFilter::try_new(&options.log).context("--log")?)
+        .with_env_filter(tracing_subscriber::EnvFilter::try_new(log).context("--log")?)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
         .init();
-    if !options.no_node && !coracle_supervisor::is_root() {
-        bail!("running pods needs root: run this as root, or with --no-node for the control plane alone");
-    }
     coracle_host::process::disable_transparent_huge_pages();
-    // Pods inherit the limit, so raise it first.
     let open_files = coracle_host::process::raise_open_files();
-    if !options.no_node {
+    tracing::debug!(open_files, "limit of open files");
+    if node {
         // Container users must be able to enter their root directory even if the shell had a strict umask. Secret files
         // set their own mode.
         coracle_host::process::set_umask(0o022);
+        if let Err(error) = coracle_host::process::set_oom_score(OOM_SCORE) {
+            tracing::debug!(%error, "failed to set the OOM score adjustment");
+        }
     }
-    tracing::debug!(open_files, "limit of open files");
-    if !options.no_node
-        && let Err(error) = coracle_host::process::set_oom_score(OOM_SCORE)
-    {
-        tracing::debug!(%error, "failed to set the OOM score adjustment");
+    Ok(())
+}
+
+pub fn print_banner(data_dir: &DataDir) {
+    let (version, kubernetes) = (env!("CARGO_PKG_VERSION"), coracle_supervisor::KUBERNETES_VERSION);
+    say!("Coracle {version} (Kubernetes {kubernetes}), data in {}", data_dir.root().display());
+}
+
+pub fn print_steps(steps: &[Step], started_at: Instant) {
+    for step in steps {
+        say!("  {:<12}{:>6} ms  {}", step.name, step.at.saturating_duration_since(started_at).as_millis(), step.detail);
     }
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
+}
+
+pub async fn run(options: Options) -> Result<ExitCode> {
+    run_with(options, None).await
+}
+
+/// Runs `up`, or `init` in the foreground.
+pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<ExitCode> {
+    let started_at = Instant::now();
+    if !options.no_node && !coracle_supervisor::is_root() {
+        bail!("running pods needs root: run this as root, or with --no-node for the control plane alone");
+    }
+    prepare_process(&options.log, !options.no_node)?;
+    let mut signals = Signals::new()?;
 
     let kubeconfigs = options.kubeconfigs.targets()?;
     let data_dir = options.data_dir()?;
     options.preflight(&data_dir)?;
     let lock = data_dir.lock()?;
     let mut code = ExitCode::SUCCESS;
-    let interrupted = async {
-        tokio::select! {
-            _ = interrupt.recv() => code = ExitCode::from(130),
-            _ = terminate.recv() => code = ExitCode::from(143),
-        }
-    };
-    let started = match start(&options, &data_dir, interrupted).await {
+    let interrupted = async { code = signals.received().await };
+    let started = match start(&options, init, &data_dir, interrupted).await {
         Ok(Some(started)) => started,
         failed => {
             if let Err(error) = lock.undo_first_start() {
@@ -140,9 +157,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         }
     };
 
-    for step in started.steps() {
-        say!("  {:<12}{:>6} ms  {}", step.name, step.at.saturating_duration_since(started_at).as_millis(), step.detail);
-    }
+    print_steps(started.steps(), started_at);
     let kubeconfig_path = crate::kubeconfigs::write(&started, &kubeconfigs, &data_dir);
     crate::service::notify_ready();
     say!(
@@ -161,6 +176,12 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         "Ctrl-C stops Coracle and leaves the pods running; `coracle up` adopts them again; `coracle reset` removes everything."
     );
     let demo = async {
+        // The service's log is no place for a token.
+        if let Some(init) = init.filter(|_| !crate::service::is_supervised())
+            && let Err(error) = init.print_join_command(&started.admin()).await
+        {
+            eprintln!("coracle: no join command: {error:#}");
+        }
         match if options.demo { crate::demo::run(&started).await } else { Ok(()) } {
             Ok(()) => std::future::pending().await,
             Err(error) => error,
@@ -171,8 +192,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
             eprintln!("coracle: {error:#}");
             ExitCode::FAILURE
         }
-        _ = interrupt.recv() => ExitCode::SUCCESS,
-        _ = terminate.recv() => ExitCode::SUCCESS,
+        _ = signals.received() => ExitCode::SUCCESS,
         reason = started.failed() => {
             eprintln!("coracle: {reason}");
             ExitCode::FAILURE
@@ -192,22 +212,21 @@ fn shell_word(text: &str) -> String {
 /// Starts the cluster. Returns `None` if it was interrupted.
 async fn start(
     options: &Options,
+    init: Option<&InitFlags>,
     data_dir: &DataDir,
     interrupted: impl Future<Output = ()>,
 ) -> Result<Option<Cluster>> {
     let lacks_cidr = !options.no_node && (options.pod_cidr.is_none() || options.service_cidr.is_none());
     // Held until the cluster has taken its port and networks.
-    let defaults = match !data_dir.store().exists() && (options.listen.is_none() || lacks_cidr) {
+    let mut defaults = match !data_dir.store().exists() && (options.listen.is_none() || lacks_cidr) {
         true => Defaults::find(data_dir, !options.no_node).await?,
         false => Defaults::default(),
     };
-    let settings = resolve_settings(options, data_dir, &defaults)?;
-    say!(
-        "Coracle {} (Kubernetes {}), data in {}",
-        env!("CARGO_PKG_VERSION"),
-        coracle_supervisor::KUBERNETES_VERSION,
-        data_dir.root().display()
-    );
+    if let Some(cidr) = init.map(InitFlags::first_pod_cidr).transpose()?.flatten() {
+        defaults.pod_cidr = cidr;
+    }
+    let settings = resolve_settings(options, init, data_dir, &defaults)?;
+    print_banner(data_dir);
     let config = Config {
         listen: address(&settings.listen)?,
         data_dir: data_dir.clone(),
@@ -245,7 +264,7 @@ pub fn absolute(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path).with_context(|| format!("path {}", path.display()))
 }
 
-fn address(text: &str) -> Result<SocketAddr> {
+pub fn address(text: &str) -> Result<SocketAddr> {
     let text = text.replace("localhost", "127.0.0.1");
     text.parse().with_context(|| format!("--listen {text:?} is not ADDRESS:PORT, such as 127.0.0.1:6443"))
 }
@@ -256,23 +275,31 @@ fn check_settings(options: &Options) -> Result<()> {
             check_cidr(flag, value)?;
         }
     }
-    if let Some(name) = &options.node_name
-        && let Some(reason) = coracle_api_meta::names::is_dns1123_subdomain(name).first()
-    {
-        bail!("--node-name {name:?}: {reason}");
-    }
-    if let Some(name) = options.node_name.as_ref().filter(|name| name.len() > LABEL_BYTES_MAX) {
-        bail!(
-            "--node-name {name:?}: must be no more than {LABEL_BYTES_MAX} characters, because it is also a label value"
-        );
-    }
+    options.node_name.as_deref().map_or(Ok(()), check_node_name)?;
     if let Some(listen) = &options.listen {
         address(listen)?;
     }
     Ok(())
 }
 
-fn resolve_settings(options: &Options, data_dir: &DataDir, defaults: &Defaults) -> Result<ClusterSettings> {
+pub fn check_node_name(name: &str) -> Result<()> {
+    if let Some(reason) = coracle_api_meta::names::is_dns1123_subdomain(name).first() {
+        bail!("--node-name {name:?}: {reason}");
+    }
+    if name.len() > LABEL_BYTES_MAX {
+        bail!(
+            "--node-name {name:?}: must be no more than {LABEL_BYTES_MAX} characters, because it is also a label value"
+        );
+    }
+    Ok(())
+}
+
+fn resolve_settings(
+    options: &Options,
+    init: Option<&InitFlags>,
+    data_dir: &DataDir,
+    defaults: &Defaults,
+) -> Result<ClusterSettings> {
     check_settings(options)?;
     let text = |value: &Option<String>, fallback: &str| value.clone().unwrap_or_else(|| fallback.to_owned());
     let fresh = ClusterSettings {
@@ -291,8 +318,15 @@ fn resolve_settings(options: &Options, data_dir: &DataDir, defaults: &Defaults) 
         service_cidr: options.service_cidr.as_deref(),
         listen: options.listen.as_deref(),
     };
-    let settings = coracle_bootstrap::load_or_create_settings(data_dir, &requested, fresh)?;
+    let mut settings = coracle_bootstrap::load_or_create_settings(data_dir, &requested, fresh)?;
+    options.overlay.apply(&mut settings.network);
+    if let Some(init) = init {
+        let listen = address(&settings.listen)?;
+        init.apply(&mut settings, listen, options.listen.is_some())?;
+    }
+    coracle_supervisor::validate_network(&settings)?;
     check_disjoint(&settings.pod_cidr, &settings.service_cidr)?;
+    coracle_bootstrap::save_settings(data_dir, &settings)?;
     Ok(settings)
 }
 
@@ -310,7 +344,7 @@ fn check_disjoint(pods: &str, services: &str) -> Result<()> {
     Ok(())
 }
 
-fn check_cidr(flag: &str, text: &str) -> Result<()> {
+pub fn check_cidr(flag: &str, text: &str) -> Result<()> {
     let cidr: ipnet::IpNet =
         text.parse().with_context(|| format!("{flag} {text:?} is not a network such as 10.244.0.0/24"))?;
     let address = cidr.network();

@@ -10,6 +10,9 @@ use crate::{ClusterSettings, DataDir, Error, Result, load_settings};
 /// images, logs and volumes are not copied. The instance name is cleared, so that both clusters can run side by side.
 pub fn copy_settings(data_dir: &DataDir, target: &Path) -> Result<DataDir> {
     let settings = load_settings(data_dir)?;
+    if settings.server.is_some() {
+        return Err(Error::Worker(data_dir.root().to_owned()));
+    }
     let copy = DataDir::new(target);
     if std::fs::read_dir(target).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Error::NotEmpty(target.to_owned()));

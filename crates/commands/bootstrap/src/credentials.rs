@@ -80,6 +80,28 @@ pub fn prepare_admin(data_dir: &DataDir, now: Timestamp) -> Result<Issued> {
     LeafIssuer { data_dir, authority: &authority, issue: Authority::issue_rsa, now }.leaf("admin", &leaf)
 }
 
+/// Replaces a leaf certificate with one for the same names, and returns the old one. Does nothing if it is missing or
+/// damaged, because the next start issues it then.
+pub(crate) fn reissue(data_dir: &DataDir, name: &str, now: Timestamp) -> Result<Option<Issued>> {
+    let Some(old) = read_pair(data_dir, name)? else { return Ok(None) };
+    let Ok(info) = certificate_info(&old.cert_pem) else { return Ok(None) };
+    let (authority, _) =
+        if name == FRONT_PROXY_NAME { front_proxy_authority(data_dir, now)? } else { authority(data_dir, now)? };
+    let organizations: Vec<&str> = info.organizations.iter().map(String::as_str).collect();
+    let alt_names: Vec<String> =
+        info.dns_names.iter().cloned().chain(info.ip_addresses.iter().map(ToString::to_string)).collect();
+    let leaf = LeafParams {
+        organizations: &organizations,
+        alt_names: &alt_names,
+        client: info.client_auth,
+        server: info.server_auth,
+        ..client(&info.common_name)
+    };
+    let issued = if name == "admin" { authority.issue_rsa(&leaf, now) } else { authority.issue(&leaf, now) };
+    write_pair(data_dir, name, &issued?)?;
+    Ok(Some(old))
+}
+
 /// Returns whether a leaf certificate is near expiry, not yet valid, or unreadable.
 #[must_use]
 pub fn is_renewal_due(leaf: &Issued, now: Timestamp) -> bool {

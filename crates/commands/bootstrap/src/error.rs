@@ -37,6 +37,8 @@ pub enum Error {
     Control { path: PathBuf, why: String },
     #[error("the cluster in {} has no node, and so no images: it was started with --no-node", .0.display())]
     NoNode(PathBuf),
+    #[error("{} belongs to a worker, not to a control plane: start the worker with `coracle join`, or leave its cluster with `coracle reset`", .0.display())]
+    Worker(PathBuf),
     /// An error returned by the running cluster.
     #[error("{0}")]
     Refused(String),

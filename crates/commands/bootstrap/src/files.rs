@@ -55,6 +55,12 @@ pub(crate) fn write(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     })
 }
 
+/// Replaces a file that only its owner may read, atomically and durably. Creates its directory if needed.
+pub fn write_private(path: &Path, contents: &[u8]) -> Result<()> {
+    path.parent().map_or(Ok(()), create_dir)?;
+    write(path, contents, 0o600)
+}
+
 /// Reads a text file. Returns `None` if it does not exist.
 pub(crate) fn read(path: &Path) -> Result<Option<String>> {
     match fs::read_to_string(path) {

@@ -22,11 +22,12 @@ pub use credentials::{Credentials, is_renewal_due, prepare, prepare_admin};
 pub use data_dir::{DataDir, DataDirLock};
 pub use error::{Error, Result};
 pub use etcd::{EtcdLocation, retire_embedded_store};
+pub use files::write_private;
 pub use kubeconfig::{
     KubeconfigContext, KubeconfigRecord, KubeconfigTarget, check_kubeconfig, data_dir_of, merge_kubeconfig,
     merge_kubeconfig_into, record_kubeconfig, recorded_kubeconfigs, remove_from_kubeconfig,
 };
-pub use renewal::renew_admin;
+pub use renewal::{expiration_times, renew_admin, renew_leaves};
 pub use settings::{
     ClusterSettings, FORMAT_VERSION, InitSettings, NetworkSettings, RequestedSettings, check_not_lost, is_copy,
     load_or_create_settings, load_settings, mark_has_data, save_settings,

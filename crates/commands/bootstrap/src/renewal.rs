@@ -1,5 +1,6 @@
-//! Renews the admin certificate in kubeconfigs that were already written.
+//! Renews certificates, including the admin certificate in kubeconfigs that were already written.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::Path;
 
@@ -7,9 +8,36 @@ use base64::Engine as _;
 use coracle_pki::Issued;
 use jiff::Timestamp;
 
+use crate::credentials::reissue;
+use crate::files::failed;
 use crate::{DataDir, Result, prepare_admin, recorded_kubeconfigs};
 
 const KUBECONFIG_BYTES_MAX: u64 = 16 << 20;
+
+/// Replaces all leaf certificates of a control plane, due or not. The API server's goes last, because a running server
+/// watches that one.
+pub fn renew_leaves(data_dir: &DataDir, now: Timestamp) -> Result<()> {
+    if let Some(old) = reissue(data_dir, "admin", now)? {
+        renew_admin(data_dir, &old, now)?;
+    }
+    let others = ["kubelet", "apiserver-kubelet-client", "front-proxy-client", "apiserver"];
+    others.into_iter().try_for_each(|name| reissue(data_dir, name, now).map(drop))
+}
+
+/// Returns when each certificate of a data directory expires, by name; `None` for a damaged one.
+pub fn expiration_times(data_dir: &DataDir) -> Result<BTreeMap<String, Option<Timestamp>>> {
+    let (dir, mut times) = (data_dir.pki(""), BTreeMap::new());
+    for entry in std::fs::read_dir(&dir).map_err(failed("read", &dir))?.flatten() {
+        let file_name = entry.file_name().to_string_lossy().into_owned();
+        let Some(name) = file_name.strip_suffix(".crt").or_else(|| file_name.strip_suffix("-current.pem")) else {
+            continue;
+        };
+        let pem = std::fs::read(entry.path()).map_err(failed("read", &entry.path()))?;
+        let info = coracle_pki::certificate_info(&String::from_utf8_lossy(&pem));
+        times.insert(name.to_owned(), info.ok().map(|info| info.not_after));
+    }
+    Ok(times)
+}
 
 /// Renews the admin certificate if it is due, and replaces `current` in the cluster's kubeconfigs.
 pub fn renew_admin(data_dir: &DataDir, current: &Issued, now: Timestamp) -> Result<Issued> {

@@ -45,6 +45,9 @@ pub struct ClusterSettings {
     /// On a worker, the URL of the API server that it has joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<String>,
+    /// On a worker, the UID of the Node that it has registered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_uid: Option<String>,
 }
 
 /// Settings of the network between nodes, the same in the whole cluster.
@@ -92,6 +95,9 @@ pub fn load_or_create_settings(
         None => fresh,
         Some(text) => {
             let stored = parse(&path, &text)?;
+            if stored.server.is_some() {
+                return Err(Error::Worker(data_dir.root().to_owned()));
+            }
             if stored.begun || data_dir.store().exists() {
                 requested.check_against(data_dir.root(), &stored)?;
                 // A copy needs its own instance name.

@@ -30,6 +30,7 @@ use crate::{AgentOptions, Names, Registries, Step};
 pub(crate) const AGENT_ANNOTATION: &str = "coracle.local/agent";
 /// How long the node may take to become Ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const DNS_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) const DNS_PORT: u16 = 53;
 /// Source: CoreDNS' plugin `prometheus`.
 pub(crate) const DNS_MONITOR_PORT: u16 = 9153;
@@ -213,7 +214,11 @@ impl Agent {
                 bail!("the kubelet stopped before it was ready");
             }
             let name = format!("kubernetes.default.svc.{domain}");
-            crate::demo::resolve(SocketAddr::new(names.gateway, DNS_PORT), &name).await.context("query cluster DNS")
+            while let Err(error) = crate::demo::resolve(SocketAddr::new(names.gateway, DNS_PORT), &name).await {
+                tracing::warn!("waiting for cluster DNS: {error:#}");
+                tokio::time::sleep(DNS_RETRY_DELAY).await;
+            }
+            Ok(())
         };
         let limit = tokio::time::timeout(READY_TIMEOUT, ready).await;
         limit.with_context(|| format!("the node is not ready after {READY_TIMEOUT:?}"))??;
@@ -223,6 +228,7 @@ impl Agent {
 
 /// Starts the components that run on every node beside the kubelet.
 async fn start_components(context: &AgentContext<'_>) -> Result<()> {
+    start_overlay(context)?;
     start_proxy(context);
     start_provisioner(context);
     start_dns(context).await?;
@@ -264,6 +270,15 @@ async fn start_kubelet(context: &AgentContext<'_>, tls: ServingTls) -> Result<Ku
     Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")
 }
 
+fn start_overlay(context: &AgentContext<'_>) -> Result<()> {
+    let AgentContext { config, host, clients, scope, .. } = *context;
+    let overlay =
+        crate::cluster_network::ClusterNetwork::of(&config.settings)?.overlay_config(&config.settings.node_name)?;
+    let client = clients.client(Identity::Agent, "coracle-network");
+    scope.run("pod network", coracle_network::overlay::run(overlay, host.network.clone(), client, scope.stop.clone()));
+    Ok(())
+}
+
 fn start_proxy(context: &AgentContext<'_>) {
     let AgentContext { config, names, host, clients, scope, .. } = *context;
     let proxy = coracle_proxy::Config {
@@ -290,7 +305,10 @@ async fn start_dns(context: &AgentContext<'_>) -> Result<()> {
     let monitor = SocketAddr::new(names.gateway, DNS_MONITOR_PORT);
     let client = clients.client(Identity::Dns, "coracle-dns");
     let feed = coracle_dns::Feed::start(&client, &config.settings.node_name, &scope.stop);
-    crate::dns::start(dns, monitor, feed, &names.host, scope).await
+    match clients {
+        Clients::InProcess { .. } => crate::dns::start(dns, monitor, feed, &names.host, scope).await,
+        Clients::Remote(_) => crate::dns::start_in_background(dns, monitor, feed, &names.host, scope).await,
+    }
 }
 
 fn start_provisioner(context: &AgentContext<'_>) {

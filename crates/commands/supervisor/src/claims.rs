@@ -154,6 +154,12 @@ struct Peer {
     kubelet_port: Option<u16>,
 }
 
+/// Returns the pod and service CIDRs of the other clusters on this host.
+pub(crate) fn peer_cidrs(own: &DataDir) -> Vec<ipnet::IpNet> {
+    let cidrs = peers(own).into_iter().flat_map(|peer| [peer.settings.pod_cidr, peer.settings.service_cidr]);
+    cidrs.filter_map(|cidr| cidr.parse().ok()).collect()
+}
+
 fn peers(own: &DataDir) -> Vec<Peer> {
     let owners = HostPaths::standard().owners().into_iter().map(|(_, path)| path);
     let paths = crate::traces::recorded_data_dirs().into_iter().chain(owners);

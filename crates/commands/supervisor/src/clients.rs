@@ -27,6 +27,8 @@ pub(crate) enum Identity {
 pub(crate) enum Clients {
     /// Each component calls the API server of this process as the user it has upstream.
     InProcess { server: Arc<Server>, pool: Pool, node_name: String },
+    /// All components share the connection and the certificate of the node.
+    Remote(Client),
 }
 
 impl Clients {
@@ -35,6 +37,7 @@ impl Clients {
             Self::InProcess { server, pool, node_name } => {
                 Client::new(Arc::new(server.in_process(identity.user(node_name))), user_agent).with_pool(pool)
             }
+            Self::Remote(client) => client.with_user_agent(user_agent),
         }
     }
 }

@@ -37,6 +37,11 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns whether an agent runs in this process or can reach it.
+    pub(crate) fn has_agents(&self) -> bool {
+        self.node || !self.listen.ip().is_loopback()
+    }
+
     fn agent_config(&self, api: SocketAddr) -> AgentConfig {
         let api = Some(api);
         AgentConfig {
@@ -115,6 +120,12 @@ impl Cluster {
 
     async fn start_components(config: Config, mut names: Names, scope: Scope) -> Result<Self> {
         let addresses = HostAddresses::detect(&config, &names, None).await;
+        if config.settings.init.is_some() {
+            let network = crate::cluster_network::ClusterNetwork::of(&config.settings)?;
+            let own = addresses.node.iter().copied().chain([addresses.api]).filter(|ip| *ip != names.gateway);
+            network.check_addresses(&own.collect::<Vec<_>>())?;
+            coracle_network::overlay::preflight(network.overlay_config(&config.settings.node_name)?.backend).await?;
+        }
         let credentials = prepare_credentials(&config, &names, &addresses, jiff::Timestamp::now())?;
         // Generating the RSA key is slow, and it is only needed at the end.
         let data_dir = config.data_dir.clone();

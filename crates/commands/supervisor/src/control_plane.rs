@@ -14,10 +14,10 @@ use coracle_store::Store;
 use tokio::net::TcpListener;
 
 use crate::Names;
-use crate::account_options::ServiceAccountOptions;
 use crate::api_options::EncryptionStatus;
 use crate::clients::Clients;
 use crate::cluster::{Config, Scope};
+use crate::cluster_network::ClusterNetwork;
 use crate::host_address::HostAddresses;
 use crate::kubelets::Kubelets;
 use crate::metrics::LocalMetrics;
@@ -113,12 +113,12 @@ impl ControlPlane {
         scope: &Scope,
     ) -> Result<()> {
         if config.parts.controllers {
-            self.start_controllers(&config.api.accounts, credentials, scope)?;
+            self.start_controllers(config, names, credentials, scope)?;
         }
         if config.parts.scheduler {
             self.start_scheduler(scope);
         }
-        crate::addons::start(config, names, self, scope).await
+        crate::addons::start(config, names, &credentials.ca_cert_pem, self, scope).await
     }
 
     fn serve(&self, listener: TcpListener, scope: &Scope) {
@@ -150,16 +150,22 @@ impl ControlPlane {
 
     fn start_controllers(
         &self,
-        accounts: &ServiceAccountOptions,
+        config: &Config,
+        names: &Names,
         credentials: &Credentials,
         scope: &Scope,
     ) -> Result<()> {
         let manager = UserInfo::authenticated("system:kube-controller-manager", &[]);
+        let local = config.node.then_some((config.settings.node_name.as_str(), names.pod_cidr));
+        let node_ipam = match config.has_agents() {
+            true => ClusterNetwork::of(&config.settings)?.node_ipam(local, crate::claims::peer_cidrs(&config.data_dir)),
+            false => Default::default(),
+        };
         let config = coracle_controllers::Config {
             root_ca_pem: credentials.ca_cert_pem.clone(),
             ca_key_pem: credentials.ca_key_pem.clone(),
-            service_account_key_pem: accounts.signing_key(credentials)?,
-            node_ipam: Default::default(),
+            service_account_key_pem: config.api.accounts.signing_key(credentials)?,
+            node_ipam,
         };
         let server = self.server.clone();
         let account =

@@ -66,6 +66,30 @@ pub(crate) async fn start(
     names: &HostNames,
     scope: &Scope,
 ) -> Result<()> {
+    spawn_supervisor(config, monitor, feed, names, scope).await?.await?.context("start the DNS server")
+}
+
+/// Like [`start`], but does not wait for the API server. The previous process serves until the feed has synced.
+pub(crate) async fn start_in_background(
+    config: coracle_dns::Config,
+    monitor: SocketAddr,
+    feed: Feed,
+    names: &HostNames,
+    scope: &Scope,
+) -> Result<()> {
+    let first_result = spawn_supervisor(config, monitor, feed, names, scope).await?;
+    // There is no result if Coracle stops first.
+    scope.run("start the DNS server", async move { first_result.await.unwrap_or(Ok(())) });
+    Ok(())
+}
+
+async fn spawn_supervisor(
+    config: coracle_dns::Config,
+    monitor: SocketAddr,
+    feed: Feed,
+    names: &HostNames,
+    scope: &Scope,
+) -> Result<oneshot::Receiver<Result<()>>> {
     let address = *config.listen.first().context("cluster DNS has no address")?;
     let setup = Setup { config, handover_socket: names.run_dir.join(HANDOVER_SOCKET) };
     let cgroup = cgroup_path(names);
@@ -80,7 +104,7 @@ pub(crate) async fn start(
     let supervisor = Supervisor { setup, cgroup, sockets, feed, tasks: scope.tasks.clone() };
     let (started, first_result) = oneshot::channel();
     scope.tasks.spawn(scope.stop.clone().run_until_cancelled_owned(supervisor.supervise(started)));
-    first_result.await?.context("start the DNS server")
+    Ok(first_result)
 }
 
 /// Kills the DNS process and removes its cgroup and socket, after a first start that failed.

@@ -35,15 +35,13 @@ pub(crate) struct HostAddresses {
 impl HostAddresses {
     /// Looks at the host. `current` is kept where it is as good a choice as any other.
     pub async fn detect(config: &Config, names: &Names, current: Option<&Self>) -> Self {
-        let node = match config.agent.node.ips.as_slice() {
-            // Nothing depends on the host's address.
-            _ if !config.node && !config.listen.ip().is_unspecified() => vec![names.gateway],
-            [] => vec![detect_ip(names.gateway.is_ipv4(), current.map(Self::primary)).await.unwrap_or(names.gateway)],
-            [any] if any.is_unspecified() => {
-                vec![detect_ip(any.is_ipv4(), current.map(Self::primary)).await.unwrap_or(names.gateway)]
-            }
-            fixed => fixed.to_vec(),
-        };
+        // Otherwise nothing depends on the host's address.
+        let is_needed = config.node || config.listen.ip().is_unspecified();
+        let detected = node_addresses(&config.agent.node.ips, names.gateway.is_ipv4(), current.map(Self::primary));
+        let node = if is_needed { detected.await } else { None }.unwrap_or_else(|| vec![names.gateway]);
+        if let Some(api) = config.settings.init.as_ref().and_then(|init| init.advertise_address) {
+            return Self { node, api };
+        }
         let api = match config.listen.ip() {
             ip if !ip.is_unspecified() => ip,
             // An IPv4 socket does not serve the node's IPv6 address.
@@ -59,9 +57,23 @@ impl HostAddresses {
 
     /// Returns where pods and where external clients reach the API server.
     pub fn api_endpoints(&self, config: &Config, names: &Names, port: u16) -> (SocketAddr, SocketAddr) {
-        let advertised = if config.node { names.gateway } else { self.api };
+        // Workers must reach the server before their pod network works. A custom certificate is served on all addresses but
+        // the bridge's, and pods do not trust it.
+        let is_direct = config.settings.init.is_some()
+            && !config.api.certificates.has_custom_certificate()
+            && !self.api.is_loopback();
+        let advertised = if config.node && !is_direct { names.gateway } else { self.api };
         let external = if self.api.is_loopback() { advertised } else { self.api };
         (SocketAddr::new(advertised, port), SocketAddr::new(external, port))
+    }
+}
+
+/// Returns the addresses of `--node-ip`, or else one that is detected, by default in the family that `ipv4` selects.
+pub(crate) async fn node_addresses(flag: &[IpAddr], ipv4: bool, current: Option<IpAddr>) -> Option<Vec<IpAddr>> {
+    match flag {
+        [] => Some(vec![detect_ip(ipv4, current).await?]),
+        [any] if any.is_unspecified() => Some(vec![detect_ip(any.is_ipv4(), current).await?]),
+        fixed => Some(fixed.to_vec()),
     }
 }
 

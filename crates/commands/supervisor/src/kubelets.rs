@@ -21,6 +21,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Kubelets {
     local: OnceCell<(String, KubeletConnector)>,
     authority: Option<Vec<u8>>,
+    /// Without `authority`, selects by name the nodes whose certificates the cluster's CA must have signed.
+    must_verify: OnceCell<Box<dyn Fn(&str) -> bool + Send + Sync>>,
     connectors: watch::Sender<Connectors>,
 }
 
@@ -33,10 +35,10 @@ struct Connectors {
 
 impl Kubelets {
     /// Authenticates as `kube-apiserver-kubelet-client`. Kubelet certificates are verified against the CA bundle
-    /// `authority` (PEM). With `None` they are not verified, because self-signed kubelets are common.
+    /// `authority` (PEM). With `None` they are not verified, except as [`Self::verify_with_cluster_ca`] selects.
     pub fn new(credentials: &Credentials, authority: Option<Vec<u8>>) -> anyhow::Result<Self> {
         let connectors = watch::Sender::new(Self::connectors(credentials, authority.clone())?);
-        Ok(Self { local: OnceCell::new(), authority, connectors })
+        Ok(Self { local: OnceCell::new(), authority, must_verify: OnceCell::new(), connectors })
     }
 
     /// Uses a renewed client certificate for new connections.
@@ -57,7 +59,13 @@ impl Kubelets {
             let tls = config.tls().context("--kubelet-certificate-authority")?;
             anyhow::Ok(TlsConnector::from(Arc::new(tls)))
         };
-        Ok(Connectors { verifying: connector(authority)?, insecure: connector(None)? })
+        let authority = authority.unwrap_or_else(|| credentials.ca_cert_pem.clone().into_bytes());
+        Ok(Connectors { verifying: connector(Some(authority))?, insecure: connector(None)? })
+    }
+
+    pub fn verify_with_cluster_ca(&self, must_verify: impl Fn(&str) -> bool + Send + Sync + 'static) {
+        // Set once, when the control plane starts.
+        let _ = self.must_verify.set(Box::new(must_verify));
     }
 
     pub fn set_local(&self, node_name: &str, connector: KubeletConnector) {
@@ -74,7 +82,9 @@ impl Kubelets {
                     stream.set_nodelay(true)?;
                     let name = ServerName::IpAddress((*address).into());
                     let Connectors { verifying, insecure } = self.connectors.borrow().clone();
-                    let tls = if node.insecure_skip_tls_verify { insecure } else { verifying };
+                    let verify =
+                        self.authority.is_some() || self.must_verify.get().is_some_and(|must| must(&node.name));
+                    let tls = if verify && !node.insecure_skip_tls_verify { verifying } else { insecure };
                     return Ok(Box::new(tls.connect(name, stream).await?));
                 }
                 Err(error) => last_error = error,
@@ -168,6 +178,10 @@ mod tests {
             stream.read_to_string(&mut common_name).await.expect("read");
             assert_eq!(common_name, "kube-apiserver-kubelet-client");
         }
+        let selective = trusting(None).expect("kubelets");
+        selective.verify_with_cluster_ca(|name| name == "far");
+        assert!(selective.connect(&remote).await.is_err(), "the certificate is not from the cluster's CA");
+        assert!(selective.connect(&NodeTarget { name: "other".to_owned(), ..remote.clone() }).await.is_ok());
         let strict = trusting(Some(&credentials.ca_cert_pem)).expect("kubelets");
         let Err(error) = strict.connect(&remote).await else { panic!("the certificate is from another CA") };
         assert!(error.to_string().contains("UnknownIssuer"), "{error}");

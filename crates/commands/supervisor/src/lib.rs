@@ -1,9 +1,9 @@
 //! Starts the components of a cluster in order and configures them. This is the only crate that depends on all of them.
 //!
-//! [`Cluster::start`] starts a single-node cluster; [`Cluster::stop`] stops its components and leaves the pods running.
-//! [`reset`] removes it from the host. Components receive plain structs and clients; none reads flags, environment
-//! variables or files for its configuration. Each calls the API server in-process, as the user it has in upstream
-//! Kubernetes.
+//! [`Cluster`] is a control plane, by default with an agent (the components of a node) in the same process. [`Worker`] is an
+//! agent alone, on a machine that [`enroll`] has joined to a cluster. Stopping either leaves the pods running; [`reset`]
+//! removes it from the host. Components receive plain structs and clients; none reads flags, environment variables or
+//! files for its configuration.
 
 mod account_options;
 mod addons;
@@ -13,17 +13,21 @@ mod api_options;
 mod claims;
 mod clients;
 mod cluster;
+mod cluster_network;
 mod control;
 mod control_plane;
 pub mod demo;
 mod demo_image;
 mod dns;
+mod endpoint;
 mod files;
 mod host_address;
+mod join;
 mod kubelets;
 mod memory;
 mod metrics;
 mod names;
+mod node_certificates;
 mod node_options;
 mod refresh;
 #[cfg(test)]
@@ -35,26 +39,33 @@ mod rollback;
 mod scope;
 mod storage;
 mod tls_options;
+pub mod tokens;
 mod traces;
+mod worker;
 
 pub use account_options::ServiceAccountOptions;
 pub use admission_options::AdmissionOptions;
 pub use api_options::{ApiOptions, AuditWebhookOptions, OidcOptions};
 pub use claims::Defaults;
 pub use cluster::{Cluster, Components, Config, Step};
+pub use cluster_network::{first_node_cidr, validate_network};
 pub use coracle_apiserver::{
     AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, RuntimeConfig, ServingOptions, admission_plugins,
 };
 pub use coracle_image::{DEFAULT_HOSTS_DIRS, Proxies};
 pub use coracle_kubelet::Reserved;
+pub use coracle_network::overlay::Backend;
 pub use dns::{DNS_SERVER_COMMAND, dns_server_main};
+pub use endpoint::Endpoint;
 pub use host_address::is_global_unicast;
+pub use join::{Discovery, enroll, is_member, rejoin};
 pub use names::{Names, default_node_name, instance_name, is_root};
 pub use node_options::{AgentOptions, NodeOptions, ProxyAddresses, Registries};
 pub use reset::{release, reset, reset_without_settings};
 pub use storage::{StorageOptions, copy_store, move_to_etcd, restore_to_etcd};
 pub use tls_options::{CertificateOptions, NamedFiles};
 pub use traces::{HostCluster, find_host_clusters, remove_host_resources};
+pub use worker::{Worker, WorkerConfig, leave, renew_worker_certificates};
 
 /// The Kubernetes version that is served.
 pub const KUBERNETES_VERSION: &str = "v1.36.2";

@@ -34,6 +34,10 @@ pub(crate) fn prepare_credentials(
             .map(str::to_owned)
             .to_vec();
     server.push(format!("kubernetes.default.svc.{}", config.settings.cluster_domain));
+    if let Some(init) = &config.settings.init {
+        let endpoint = init.control_plane_endpoint.as_deref().map(crate::Endpoint::parse).transpose()?;
+        server.extend(endpoint.map(|endpoint| endpoint.host).into_iter().chain(init.extra_sans.iter().cloned()));
+    }
     let mut node = vec![node_name.clone(), "127.0.0.1".to_owned()];
     let node_ips = || addresses.node.iter().copied();
     let served = node_ips().filter(|_| config.listen.ip().is_unspecified());
@@ -89,7 +93,10 @@ impl Refresher {
             let changed = previous != self.addresses;
             let now = tokio::time::Instant::now();
             // Certificates first, so that they are valid for an address by the time it is published.
-            if changed || retry_at.map_or_else(|| self.is_renewal_due(Timestamp::now()), |at| at <= now) {
+            if changed
+                || retry_at
+                    .map_or_else(|| self.is_renewal_due(Timestamp::now()) || self.was_renewed_on_disk(), |at| at <= now)
+            {
                 retry_at = self.renew(Timestamp::now()).await.err().map(|error| {
                     tracing::warn!("failed to renew certificates, retrying in {RETRY_DELAY:?}: {error:#}");
                     now + RETRY_DELAY
@@ -112,6 +119,12 @@ impl Refresher {
         let Credentials { apiserver, kubelet, kubelet_client, front_proxy_client, .. } = &self.credentials;
         let leaves = [apiserver, kubelet, kubelet_client, front_proxy_client, &self.admin];
         leaves.into_iter().any(|leaf| coracle_bootstrap::is_renewal_due(leaf, now))
+    }
+
+    /// Detects `coracle certs renew`, which writes the API server's certificate last.
+    pub fn was_renewed_on_disk(&self) -> bool {
+        let stored = std::fs::read_to_string(self.config.data_dir.pki("apiserver.crt"));
+        stored.is_ok_and(|stored| stored != self.credentials.apiserver.cert_pem)
     }
 
     /// Reissues the certificates that need it and puts them into use.

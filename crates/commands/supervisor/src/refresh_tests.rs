@@ -58,4 +58,13 @@ async fn renews_certificates_without_a_restart() {
     assert!(!refresher.is_renewal_due(now));
     assert!(served_expiry(plane.plane.listen, ca_pem).await > expiry_before);
     assert_ne!(std::fs::read_to_string(&kubeconfig).expect("read"), kubeconfig_before);
+
+    let (expiry_before, kubeconfig_before) =
+        (served_expiry(plane.plane.listen, ca_pem).await, std::fs::read(&kubeconfig).expect("read"));
+    assert!(!refresher.was_renewed_on_disk());
+    coracle_bootstrap::renew_leaves(data_dir, now + SignedDuration::from_mins(1)).expect("certs renew");
+    assert!(refresher.was_renewed_on_disk());
+    refresher.renew(now).await.expect("reload");
+    assert!(served_expiry(plane.plane.listen, ca_pem).await > expiry_before);
+    assert_ne!(std::fs::read(&kubeconfig).expect("read"), kubeconfig_before);
 }

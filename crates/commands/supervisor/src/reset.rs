@@ -21,6 +21,10 @@ pub async fn reset(data_dir: &DataDir) -> Result<Vec<String>> {
     if is_copy(data_dir, &settings) {
         return reset_copied_dir(data_dir).await;
     }
+    if settings.pod_cidr.is_empty() {
+        // A worker whose join was interrupted before it had a network.
+        return reset_without_settings(data_dir).await;
+    }
     crate::traces::check_volumes_unused(data_dir, &settings.instance)?;
     let names = Names::of(&settings)?;
     let mut leftovers = Vec::new();

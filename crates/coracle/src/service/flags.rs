@@ -1,19 +1,22 @@
-//! Rewrites the flags of `up` so that they mean the same in any working directory.
+//! Rewrites the flags of a command so that they mean the same in any working directory.
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args as _, ValueHint};
+use clap::{Arg, ArgMatches, Args, ValueHint};
 
-/// Returns each flag given on the command line as `--name` or `--name=value`, with absolute paths.
-pub fn canonical(matches: &ArgMatches) -> Result<Vec<String>> {
-    let mut command = crate::up::Options::augment_args(clap::Command::new("up")).disable_help_flag(true);
+/// Returns each flag given on the command line as `--name` or `--name=value`, with absolute paths. The arguments with the
+/// IDs in `omit` are left out.
+pub fn flags_of<T: Args>(matches: &ArgMatches, omit: &[&str]) -> Result<Vec<String>> {
+    let matches =
+        std::iter::successors(Some(matches), |matches| Some(matches.subcommand()?.1)).last().unwrap_or(matches);
+    let mut command = T::augment_args(clap::Command::new("coracle")).disable_help_flag(true);
     command.build();
     let mut flags = Vec::new();
     for argument in command.get_arguments() {
         let id = argument.get_id().as_str();
-        if matches.value_source(id) != Some(ValueSource::CommandLine) {
+        if omit.contains(&id) || matches.value_source(id) != Some(ValueSource::CommandLine) {
             continue;
         }
         let name = argument.get_long().with_context(|| format!("argument {id} has no long name"))?;
@@ -51,7 +54,9 @@ mod tests {
 
     fn parse(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
         let command = crate::up::Options::augment_args(clap::Command::new("up")).no_binary_name(true);
-        let mut flags = canonical(&command.try_get_matches_from(arguments).expect("valid flags")).expect("canonical");
+        let mut flags =
+            flags_of::<crate::up::Options>(&command.try_get_matches_from(arguments).expect("valid flags"), &[])
+                .expect("canonical");
         flags.sort();
         flags
     }

@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use coracle_bootstrap::DataDir;
 
 use super::systemd::{self, systemctl};
 use super::{UNIT, unit};
@@ -43,8 +44,8 @@ impl Files {
     }
 }
 
-/// Installs or updates the service. If it does not start, the previous configuration is restored.
-pub fn install(options: &Options, mut flags: Vec<String>) -> Result<()> {
+/// Installs or updates the service of a control plane, which runs `up` or `init`.
+pub fn install_cluster(subcommand: &str, options: &Options, mut flags: Vec<String>) -> Result<()> {
     ensure!(
         !options.accept_data_loss,
         "--accept-data-loss must not apply to every start: run `coracle up --accept-data-loss` once instead"
@@ -55,21 +56,7 @@ pub fn install(options: &Options, mut flags: Vec<String>) -> Result<()> {
     options.preflight(&data_dir)?;
     let kubeconfigs = options.kubeconfigs.targets()?;
     flags.extend(options.kubeconfigs.flags_from_environment()?);
-    let current = std::env::current_exe().context("find this binary")?;
-    let binary = if is_system_binary(&current) { current.clone() } else { PathBuf::from(BINARY_COPY) };
-    let files = Files { unit: unit::unit(&binary, &flags, data_dir.root())?, environment: environment()? };
-    let previous = Files::read()?;
-    if binary != current {
-        replace(&binary, fs::File::open("/proc/self/exe").context("open this binary")?, 0o755)?;
-        say!("Copied {} to {BINARY_COPY}.", current.display());
-    }
-    let cursor = systemd::journal_cursor();
-    if let Err(error) = files.activate() {
-        let journal = systemd::journal_since(cursor.as_deref());
-        let cause = if journal.is_empty() { format!("{error:#}") } else { journal };
-        bail!("{UNIT} failed to start:\n{cause}\n{}", roll_back(previous.as_ref()));
-    }
-    let verb = if previous.is_some() { "Updated" } else { "Installed" };
+    let verb = activate(subcommand, &flags, &data_dir)?;
     say!("{verb} {UNIT}. The cluster in {} is ready and starts at boot.", data_dir.root().display());
     let written = coracle_bootstrap::recorded_kubeconfigs(&data_dir)?;
     for target in &kubeconfigs {
@@ -81,6 +68,26 @@ pub fn install(options: &Options, mut flags: Vec<String>) -> Result<()> {
     }
     say!("Log: journalctl -u coracle");
     Ok(())
+}
+
+/// Makes the service run a subcommand. If it does not start, the previous configuration is restored. Returns the verb that
+/// describes the change.
+pub fn activate(subcommand: &str, flags: &[String], data_dir: &DataDir) -> Result<&'static str> {
+    let current = std::env::current_exe().context("find this binary")?;
+    let binary = if is_system_binary(&current) { current.clone() } else { PathBuf::from(BINARY_COPY) };
+    let files = Files { unit: unit::unit(&binary, subcommand, flags, data_dir.root())?, environment: environment()? };
+    let previous = Files::read()?;
+    if binary != current {
+        replace(&binary, fs::File::open("/proc/self/exe").context("open this binary")?, 0o755)?;
+        say!("Copied {} to {BINARY_COPY}.", current.display());
+    }
+    let cursor = systemd::journal_cursor();
+    if let Err(error) = files.activate() {
+        let journal = systemd::journal_since(cursor.as_deref());
+        let cause = if journal.is_empty() { format!("{error:#}") } else { journal };
+        bail!("{UNIT} failed to start:\n{cause}\n{}", roll_back(previous.as_ref()));
+    }
+    Ok(if previous.is_some() { "Updated" } else { "Installed" })
 }
 
 /// Stops and removes the service.

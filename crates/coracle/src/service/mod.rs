@@ -10,7 +10,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{ArgMatches, Subcommand};
 
-pub use systemd::{is_supervised, notify_ready};
+pub use flags::flags_of;
+pub use install::{activate, install_cluster};
+pub use systemd::{is_supervised, notify_ready, should_install};
 
 const UNIT: &str = "coracle.service";
 
@@ -28,8 +30,7 @@ pub enum Command {
 pub fn run(command: &Command, matches: &ArgMatches) -> Result<ExitCode> {
     match command {
         Command::Install(options) => {
-            let leaf = std::iter::successors(Some(matches), |matches| Some(matches.subcommand()?.1)).last();
-            install::install(options, flags::canonical(leaf.unwrap_or(matches))?)?;
+            install_cluster("up", options, flags_of::<crate::up::Options>(matches, &[])?)?;
         }
         Command::Uninstall => install::uninstall()?,
     }

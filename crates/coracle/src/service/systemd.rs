@@ -12,11 +12,20 @@ use super::UNIT;
 
 const JOURNAL_LINES_MAX: usize = 30;
 
+/// Source: sd_booted(3).
+fn is_booted() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+/// Returns whether `init` and `join` install the service instead of running in the foreground.
+pub fn should_install() -> bool {
+    is_booted() && !is_supervised()
+}
+
 /// Fails unless this process can manage system services.
 pub fn check_available() -> Result<()> {
-    // Source: sd_booted(3).
     ensure!(
-        Path::new("/run/systemd/system").is_dir(),
+        is_booted(),
         "this host does not run systemd: have its service manager run `coracle up`, and stop only the main process"
     );
     ensure!(coracle_supervisor::is_root(), "managing the service needs root: run this with sudo");

@@ -7,11 +7,11 @@ use anyhow::{Result, ensure};
 /// Only root can read it, as proxy URLs may hold passwords.
 pub const ENVIRONMENT_FILE: &str = "/etc/systemd/system/coracle.service.env";
 
-/// Renders the unit that runs `binary up` with `flags`.
-pub fn unit(binary: &Path, flags: &[String], data_dir: &Path) -> Result<String> {
+/// Renders the unit that runs a subcommand of `binary` with `flags`.
+pub fn unit(binary: &Path, subcommand: &str, flags: &[String], data_dir: &Path) -> Result<String> {
     let binary = quote(&binary.to_string_lossy())?;
     let data_dir = quote(&data_dir.to_string_lossy())?;
-    let mut command = format!("{binary} up");
+    let mut command = format!("{binary} {subcommand}");
     for flag in flags {
         // Command lines also expand variables.
         command = format!("{command} \\\n    {}", quote(flag)?.replace('$', "$$"));
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn quotes_what_systemd_would_interpret() {
         let flags = ["--no-node".to_owned(), r#"--data-dir=/a b/100%/$HOME/"x"\"#.to_owned()];
-        let text = unit(Path::new("/usr/bin/coracle"), &flags, Path::new("/a b/100%")).expect("unit");
+        let text = unit(Path::new("/usr/bin/coracle"), "up", &flags, Path::new("/a b/100%")).expect("unit");
         let command = r#"
 ExecStart=/usr/bin/coracle up \
     --no-node \
@@ -91,7 +91,7 @@ ExecStart=/usr/bin/coracle up \
 
     #[test]
     fn rejects_line_breaks() {
-        assert!(unit(Path::new("/usr/bin/coracle"), &["--log=a\nb".to_owned()], Path::new("/data")).is_err());
+        assert!(unit(Path::new("/usr/bin/coracle"), "up", &["--log=a\nb".to_owned()], Path::new("/data")).is_err());
         assert!(environment(&[("NO_PROXY".to_owned(), "a\nb".to_owned())]).is_err());
     }
 }

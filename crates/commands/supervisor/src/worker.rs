@@ -1,0 +1,258 @@
+//! Lifecycle of a worker: an agent whose control plane runs on another machine.
+//!
+//! A worker that has joined starts even if the API server is unreachable, from the settings that it stored. Its pods, the
+//! Service rules and the previous DNS process then keep working until the link is back.
+
+mod membership;
+pub(crate) mod registration;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use coracle_api_types::Object as _;
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_bootstrap::DataDir;
+use coracle_client::{Api, Client, Informer, ListParams};
+use coracle_kubelet::Updater;
+use ipnet::IpNet;
+pub(crate) use membership::Membership;
+pub use membership::{leave, renew_worker_certificates};
+use tokio::sync::watch;
+
+use crate::agent::{Agent, AgentConfig, NodeHost};
+use crate::claims::Claims;
+use crate::clients::Clients;
+use crate::cluster_network::ClusterNetwork;
+use crate::host_address::NetworkEvents;
+use crate::names::{HostNames, pod_cidr_of};
+use crate::node_certificates::Purpose;
+use crate::rollback::NodeRollback;
+use crate::scope::Scope;
+use crate::{AgentOptions, HostCluster, Names, NodeOptions, Step};
+
+/// A worker that has joined waits this long for the API server before it starts without it.
+const OFFLINE_AFTER: Duration = Duration::from_secs(5);
+/// How often the host's addresses are checked if no notification arrives.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Configuration of a worker, apart from what [`crate::enroll`] has stored.
+#[derive(Debug, Clone)]
+pub struct WorkerConfig {
+    pub data_dir: DataDir,
+    pub agent: AgentOptions,
+    /// Whether the first start fails if the control plane cannot connect to the kubelet.
+    pub check_kubelet_port: bool,
+}
+
+/// A running worker.
+pub struct Worker {
+    steps: Vec<Step>,
+    is_ready: bool,
+    scope: Scope,
+    _agent: Agent,
+}
+
+impl Worker {
+    /// Starts the agent and returns once the node is Ready, or at once if the API server is unreachable. Returns `None` if
+    /// `interrupted` completes first. A failed or interrupted start is rolled back; a first one also deletes its Node.
+    pub async fn start(config: WorkerConfig, interrupted: impl Future<Output = ()>) -> Result<Option<Self>> {
+        config.agent.check_host()?;
+        let mut member = Membership::load(&config.data_dir)?;
+        if coracle_bootstrap::is_copy(&config.data_dir, &member.settings) {
+            bail!(
+                "{} is a copy of another node's data directory: join with an empty one",
+                config.data_dir.root().display()
+            );
+        }
+        config.data_dir.root().clone_into(&mut member.settings.root);
+        let rollback = NodeRollback::begin(&config.data_dir, &member.settings).await?;
+        let scope = Scope::default();
+        let started = tokio::select! {
+            started = Self::start_components(&config, member, scope.clone()) => started.map(Some),
+            reason = scope.failure() => Err(anyhow::anyhow!(reason)),
+            () = interrupted => Ok(None),
+        };
+        if !matches!(started, Ok(Some(_))) {
+            scope.shut_down().await;
+            rollback.undo(&scope).await;
+            if coracle_bootstrap::load_settings(&config.data_dir).is_ok_and(|settings| !settings.begun)
+                && let Err(error) = leave(&config.data_dir).await
+            {
+                tracing::warn!("{error:#}");
+            }
+        }
+        started
+    }
+
+    async fn start_components(config: &WorkerConfig, mut member: Membership, scope: Scope) -> Result<Self> {
+        let WorkerConfig { data_dir, agent: options, .. } = config;
+        let client = member.client()?;
+        let is_online = update_settings(&mut member, &client).await?;
+        let network = ClusterNetwork::of(&member.settings)?;
+        let ips = registration::node_ips(&options.node, &network, None).await?;
+        let ipv6 = ips.iter().chain(&options.node.ips).any(IpAddr::is_ipv6);
+        let claims = Claims::acquire(data_dir, &member.settings.instance, ipv6).await?;
+        let mut steps = Vec::new();
+        if is_online {
+            register(config, &mut member, &client, &ips, claims.kubelet_listener.local_addr()?.port()).await?;
+            steps.push(Step::done("API server", member.settings.server.clone().unwrap_or_default()));
+        }
+        let serving = match member.certificates.load(Purpose::Serving).filter(|_| member.settings.begun) {
+            Some(stored) => stored,
+            None => member.certificates.request_serving(&client, &ips, config.check_kubelet_port).await?,
+        };
+        let mut names = Names::of(&member.settings)?;
+        let agent_config = AgentConfig {
+            data_dir: data_dir.clone(),
+            settings: member.settings.clone(),
+            options: options.clone(),
+            api: None,
+        };
+        let host = NodeHost::prepare(&agent_config, &mut names, claims, ips.clone(), &scope).await?;
+        steps.push(Step::done("network", format!("pods {}, services {}", names.pod_cidr, names.service_cidr)));
+        // Pods can run from here on.
+        coracle_bootstrap::mark_has_data(data_dir)?;
+        let (tls, clients) = (member.serving_tls(&serving.issued), Clients::Remote(client.clone()));
+        let agent = Agent::start(&agent_config, &names, &host, tls, &clients, &scope).await?;
+        steps.extend(host.steps(&agent_config)?);
+
+        let (addresses, kubelet) = (watch::Sender::new(ips), agent.kubelet.updater());
+        start_rotation(&member, &client, addresses.subscribe(), kubelet.clone(), &scope);
+        scope.spawn(follow_addresses(options.node.clone(), network, addresses, kubelet));
+        watch_own_node(&client, &member.settings.node_name, names.pod_cidr, &scope);
+        if is_online {
+            steps.push(agent.wait_ready(&agent_config, &names).await?);
+        }
+        scope.spawn(crate::memory::release_when_idle());
+        Ok(Self { steps, is_ready: is_online, scope, _agent: agent })
+    }
+
+    #[must_use]
+    pub fn steps(&self) -> &[Step] {
+        &self.steps
+    }
+
+    /// Returns `false` if the worker started without the API server.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.is_ready
+    }
+
+    /// Waits until a component fails, and returns its error message.
+    pub async fn failed(&self) -> String {
+        self.scope.failure().await
+    }
+
+    /// Stops all components. Pods keep running.
+    pub async fn stop(self) {
+        self.scope.shut_down().await;
+    }
+}
+
+/// Reads the cluster's current settings. Returns `false` if the worker must start with the stored ones.
+async fn update_settings(member: &mut Membership, client: &Client) -> Result<bool> {
+    let fetch = registration::fetch_network(client);
+    let fetched = match member.settings.begun {
+        true => tokio::time::timeout(OFFLINE_AFTER, fetch).await.context("no response").and_then(|result| result),
+        false => fetch.await,
+    };
+    match fetched {
+        Ok(network) => network.store_in(&mut member.settings),
+        Err(error) if member.settings.begun => {
+            tracing::warn!("starting without the API server: {error:#}");
+            return Ok(false);
+        }
+        Err(error) => return Err(error.context("read the cluster's settings")),
+    }
+    Ok(true)
+}
+
+/// Registers the Node and stores its UID and pod CIDR.
+async fn register(
+    config: &WorkerConfig,
+    member: &mut Membership,
+    client: &Client,
+    ips: &[IpAddr],
+    port: u16,
+) -> Result<()> {
+    let (data_dir, settings) = (&config.data_dir, &mut member.settings);
+    let node = registration::register(client, settings, &config.agent.node, ips, port).await?;
+    settings.node_uid = Some(node.uid().to_owned());
+    coracle_bootstrap::save_settings(data_dir, settings)?;
+    let pod_cidr = registration::wait_for_pod_cidr(client, node, &ClusterNetwork::of(settings)?).await?.to_string();
+    if settings.begun && settings.pod_cidr != pod_cidr {
+        // The Node was deleted, and its pods with it. Another node may have their addresses by now.
+        tracing::warn!(from = settings.pod_cidr, to = pod_cidr, "the node has a new pod CIDR; stopping its old pods");
+        let trace = HostCluster { instance: settings.instance.clone(), data_dir: Some(data_dir.node()) };
+        for leftover in crate::traces::remove_node_traces(&trace).await? {
+            tracing::warn!("failed to remove {leftover}");
+        }
+        crate::traces::record_data_dir(&HostNames::of(&settings.instance).run_dir, data_dir.root())?;
+    }
+    settings.pod_cidr = pod_cidr;
+    Ok(coracle_bootstrap::save_settings(data_dir, settings)?)
+}
+
+fn start_rotation(
+    member: &Membership,
+    client: &Client,
+    ips: watch::Receiver<Vec<IpAddr>>,
+    kubelet: Updater,
+    scope: &Scope,
+) {
+    let (certificates, member) = (member.certificates.clone(), member.clone());
+    scope.spawn(certificates.clone().rotate_client(client.clone()));
+    scope.spawn(
+        certificates
+            .rotate_serving(client.clone(), ips, move |issued| Ok(kubelet.set_tls(&member.serving_tls(issued))?)),
+    );
+}
+
+/// Publishes the host's address whenever it changes.
+async fn follow_addresses(
+    options: NodeOptions,
+    network: ClusterNetwork,
+    addresses: watch::Sender<Vec<IpAddr>>,
+    kubelet: Updater,
+) {
+    let events = NetworkEvents::subscribe()
+        .inspect_err(|error| tracing::warn!(%error, "failed to watch the host's addresses; polling instead"))
+        .ok();
+    loop {
+        let timer = tokio::time::sleep(ADDRESS_CHECK_INTERVAL);
+        match &events {
+            Some(events) => tokio::select! { () = events.changed() => {}, () = timer => {} },
+            None => timer.await,
+        }
+        let current = addresses.borrow().clone();
+        // While the host has no address, the last one stays.
+        let Ok(ips) = registration::node_ips(&options, &network, current.first().copied()).await else { continue };
+        if ips != current {
+            tracing::warn!(from = %current[0], to = %ips[0], "the host's address changed");
+            kubelet.set_node_ips(&ips);
+            addresses.send_replace(ips);
+        }
+    }
+}
+
+/// Fails the worker if its Node gets another pod CIDR, which takes a new start.
+fn watch_own_node(client: &Client, node_name: &str, pod_cidr: IpNet, scope: &Scope) {
+    let own = ListParams::default().fields(&format!("metadata.name={node_name}"));
+    let nodes = Informer::<Node>::start(Api::all(client), own, scope.stop.clone());
+    let watch = scope.stop.clone().run_until_cancelled_owned(async move {
+        let mut changes = nodes.subscribe();
+        loop {
+            for change in changes.next().await {
+                let Some(node) = change.new else {
+                    tracing::warn!("the Node was deleted: start Coracle again to register it, or run `coracle reset`");
+                    continue;
+                };
+                if let Some(assigned) = pod_cidr_of(&node, pod_cidr.addr()).filter(|assigned| *assigned != pod_cidr) {
+                    return format!("the pod CIDR changed from {pod_cidr} to {assigned}: start Coracle again");
+                }
+            }
+        }
+    });
+    scope.run("node", async move { watch.await.map_or(Ok(()), Err) });
+}

@@ -1,0 +1,81 @@
+//! What a worker has stored about the cluster that it joined.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_bootstrap::{ClusterSettings, DataDir};
+use coracle_client::{Api, Client, ClientConfig, DeleteParams};
+use coracle_kubelet::ServingTls;
+use coracle_pki::Issued;
+
+use super::registration::addresses_of;
+use crate::node_certificates::{NodeCertificates, Purpose};
+
+/// How long the API server may take to delete the Node.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The settings and credentials of a worker. They hold no key but the node's own.
+#[derive(Debug, Clone)]
+pub(crate) struct Membership {
+    pub settings: ClusterSettings,
+    pub ca_pem: String,
+    pub certificates: NodeCertificates,
+}
+
+impl Membership {
+    pub fn load(data_dir: &DataDir) -> Result<Self> {
+        let settings = coracle_bootstrap::load_settings(data_dir)?;
+        let path = data_dir.pki("ca.crt");
+        let ca_pem = std::fs::read_to_string(&path).with_context(|| {
+            format!("read {}: copy it from the control plane, or run `coracle reset` and join again", path.display())
+        })?;
+        Ok(Self { certificates: NodeCertificates::new(&data_dir.pki(""), &settings.node_name), settings, ca_pem })
+    }
+
+    /// Returns a client that authenticates as the node.
+    pub fn client(&self) -> Result<Client> {
+        let server = self.settings.server.clone().context("the node is not a worker")?;
+        ensure!(self.certificates.load(Purpose::Client).is_some(), self.certificates.expired_message());
+        let config = ClientConfig { server, ca_pem: Some(self.ca_pem.clone().into_bytes()), ..ClientConfig::default() };
+        Ok(Client::connect(self.certificates.client_config(config), "coracle")?)
+    }
+
+    pub fn serving_tls(&self, issued: &Issued) -> ServingTls {
+        ServingTls {
+            cert_chain_pem: issued.cert_pem.clone().into_bytes(),
+            key_pem: issued.key_pem.clone().into_bytes(),
+            client_ca_pem: self.ca_pem.clone().into_bytes(),
+        }
+    }
+}
+
+/// Deletes the Node that the worker in `data_dir` registered. Does nothing for any other data directory.
+pub async fn leave(data_dir: &DataDir) -> Result<()> {
+    let Ok(settings) = coracle_bootstrap::load_settings(data_dir) else { return Ok(()) };
+    let Some(uid) = settings.node_uid.as_ref().filter(|_| !coracle_bootstrap::is_copy(data_dir, &settings)) else {
+        return Ok(());
+    };
+    let delete = async {
+        let api = Api::<Node>::all(&Membership::load(data_dir)?.client()?);
+        // Another machine may have joined under the name since.
+        match api.delete(&settings.node_name, &DeleteParams::uid(uid)).await {
+            Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.into()),
+            _ => anyhow::Ok(()),
+        }
+    };
+    let deleted = tokio::time::timeout(LEAVE_TIMEOUT, delete).await.context("the API server did not respond");
+    deleted.and_then(|result| result).with_context(|| {
+        format!("the Node is still in the cluster: remove it with `kubectl delete node {}`", settings.node_name)
+    })
+}
+
+/// Replaces both certificates of a worker, which may be running.
+pub async fn renew_worker_certificates(data_dir: &DataDir) -> Result<()> {
+    let member = Membership::load(data_dir)?;
+    ensure!(member.certificates.has_valid_client(), member.certificates.expired_message());
+    let client = member.client()?;
+    let node = Api::<Node>::all(&client).get(&member.settings.node_name).await.context("read the Node")?;
+    member.certificates.request_serving(&client, &addresses_of(&node).collect::<Vec<_>>(), false).await?;
+    member.certificates.request_client(&client).await.map(drop)
+}

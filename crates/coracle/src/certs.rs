@@ -1,0 +1,52 @@
+//! `coracle certs`: shows and renews the certificates in a data directory.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Subcommand;
+use coracle_bootstrap::DataDir;
+use jiff::Timestamp;
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Shows when each certificate of this machine expires. Fails if one has expired or is damaged.
+    CheckExpiration(coracle_cli::Place),
+    /// Replaces this machine's certificates, except the CAs. Coracle also does so by itself before they expire.
+    Renew(coracle_cli::Place),
+}
+
+pub async fn run(command: Command) -> Result<ExitCode> {
+    let (Command::CheckExpiration(location) | Command::Renew(location)) = &command;
+    let data_dir = location.folder(coracle_supervisor::is_root())?;
+    let is_worker = coracle_bootstrap::load_settings(&data_dir)?.server.is_some();
+    if let Command::Renew(_) = command {
+        match is_worker {
+            true => coracle_supervisor::renew_worker_certificates(&data_dir).await?,
+            false => coracle_bootstrap::renew_leaves(&data_dir, Timestamp::now())?,
+        }
+        say!("Renewed the certificates. A running Coracle uses them within 30 seconds.\n");
+    }
+    print_expiration(&data_dir)
+}
+
+fn print_expiration(data_dir: &DataDir) -> Result<ExitCode> {
+    let certificates = coracle_bootstrap::expiration_times(data_dir)?;
+    say!("{:<26} {:<22} RESIDUAL TIME", "CERTIFICATE", "EXPIRES");
+    for (name, expires) in &certificates {
+        match expires {
+            Some(expires) => say!("{name:<26} {:<22} {}", expires.to_string(), time_left(*expires)),
+            None => say!("{name:<26} <damaged>"),
+        }
+    }
+    let all_valid = certificates.values().all(|expires| expires.is_some_and(|expires| expires > Timestamp::now()));
+    Ok(if all_valid { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Formats the time until `end` in its largest unit.
+pub fn time_left(end: Timestamp) -> String {
+    let seconds = end.as_second() - Timestamp::now().as_second();
+    let unit = [(2 * 86400, 86400, 'd'), (2 * 3600, 3600, 'h'), (120, 60, 'm'), (1, 1, 's')]
+        .into_iter()
+        .find(|(min, ..)| seconds >= *min);
+    unit.map_or_else(|| "<expired>".to_owned(), |(_, size, suffix)| format!("{}{suffix}", seconds / size))
+}

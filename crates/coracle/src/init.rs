@@ -1,0 +1,147 @@
+//! `coracle init`: runs a cluster that other machines can join.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::{ArgMatches, Args};
+use coracle_bootstrap::ClusterSettings;
+use coracle_client::Client;
+use coracle_supervisor::Endpoint;
+use coracle_supervisor::tokens::{self, BootstrapToken};
+use ipnet::IpNet;
+
+const TOKEN_DESCRIPTION: &str = "Created by coracle init";
+/// A token of an earlier run is shown again if it is valid for at least this long.
+const TOKEN_LIFETIME_MIN: Duration = Duration::from_secs(3600);
+
+#[derive(Debug, Args)]
+#[group(id = "init")]
+pub struct Options {
+    #[command(flatten)]
+    init: InitFlags,
+    #[command(flatten)]
+    up: crate::up::Options,
+}
+
+/// The flags that `init` has beyond those of `up`, with kubeadm's names. The cluster keeps them for later starts.
+#[derive(Debug, Args)]
+pub struct InitFlags {
+    /// Address or DNS name through which nodes reach the API server [default: the advertise address].
+    #[arg(long, value_name = "HOST[:PORT]")]
+    control_plane_endpoint: Option<String>,
+    /// Address that the API server publishes to pods and nodes [default: this node's address].
+    #[arg(long, value_name = "IP")]
+    apiserver_advertise_address: Option<IpAddr>,
+    /// Port of the API server, on all addresses [default: 6443, or the next free port].
+    #[arg(long, value_name = "PORT", conflicts_with = "listen", value_parser = clap::value_parser!(u16).range(1..))]
+    apiserver_bind_port: Option<u16>,
+    /// Further DNS names and IP addresses for the API server's certificate.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    apiserver_cert_extra_sans: Vec<String>,
+    /// IP range of the pods of all nodes; each node gets a /24 (IPv6: /64) of it [default: 10.244.0.0/16].
+    #[arg(long, value_name = "CIDR")]
+    pod_network_cidr: Option<String>,
+    /// Bootstrap token for the join command, such as abcdef.0123456789abcdef [default: a random one].
+    #[arg(long, value_name = "TOKEN", value_parser = BootstrapToken::parse)]
+    token: Option<BootstrapToken>,
+    /// How long the token is valid; 0 for ever.
+    #[arg(long, value_name = "DURATION", value_parser = crate::api_flags::duration, default_value = "24h")]
+    token_ttl: Duration,
+    /// Runs in the foreground, as on a host without systemd, instead of installing the service.
+    #[arg(long)]
+    foreground: bool,
+}
+
+pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
+    options.init.validate()?;
+    if options.init.foreground || !crate::service::should_install() {
+        return crate::up::run_with(options.up, Some(&options.init)).await;
+    }
+    // Every user can read the unit, so it gets no token.
+    let mut flags = crate::service::flags_of::<Options>(matches, &["token", "token_ttl"])?;
+    flags.push("--foreground".to_owned());
+    crate::service::install_cluster("init", &options.up, flags)?;
+    let admin = crate::token::admin_client(&options.up.data_dir()?)?;
+    options.init.print_join_command(&admin).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+impl InitFlags {
+    fn validate(&self) -> Result<()> {
+        self.control_plane_endpoint.as_deref().map(Endpoint::parse).transpose().context("--control-plane-endpoint")?;
+        if let Some(ip) = self.apiserver_advertise_address.filter(|ip| !coracle_supervisor::is_global_unicast(ip)) {
+            bail!(
+                "--apiserver-advertise-address {ip}: other machines cannot reach a loopback, link-local or unspecified address"
+            );
+        }
+        for name in &self.apiserver_cert_extra_sans {
+            let is_dns_name =
+                coracle_api_meta::names::is_dns1123_subdomain(name.strip_prefix("*.").unwrap_or(name)).is_empty();
+            ensure!(
+                is_dns_name || name.parse::<IpAddr>().is_ok(),
+                "--apiserver-cert-extra-sans {name:?} is neither an IP address nor a DNS name in lower case"
+            );
+        }
+        self.first_pod_cidr().map(drop)
+    }
+
+    /// Returns the range of the first node of a new cluster, if `--pod-network-cidr` determines it.
+    pub fn first_pod_cidr(&self) -> Result<Option<IpNet>> {
+        let Some(cidr) = &self.pod_network_cidr else { return Ok(None) };
+        crate::up::check_cidr("--pod-network-cidr", cidr)?;
+        coracle_supervisor::first_node_cidr(cidr.parse()?).map(Some)
+    }
+
+    /// Merges the flags into the settings of a new or existing cluster. `keep_listen` is whether `--listen` was given.
+    pub fn apply(&self, settings: &mut ClusterSettings, listen: SocketAddr, keep_listen: bool) -> Result<()> {
+        if let (Some(stored), Some(requested)) = (&settings.cluster_cidr, &self.pod_network_cidr) {
+            ensure!(
+                stored == requested,
+                "the cluster has --pod-network-cidr {stored}, not {requested}: omit the flag, or create a new cluster after `coracle reset`"
+            );
+        }
+        settings.cluster_cidr = settings.cluster_cidr.take().or_else(|| self.pod_network_cidr.clone());
+        if keep_listen {
+            ensure!(
+                !listen.ip().is_loopback(),
+                "--listen {listen}: other machines cannot reach a loopback address: omit the flag"
+            );
+        } else if listen.ip().is_loopback() || self.apiserver_bind_port.is_some() {
+            let is_ipv6 =
+                settings.pod_cidr.contains(':') || self.apiserver_advertise_address.is_some_and(|ip| ip.is_ipv6());
+            let any: IpAddr = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+            settings.listen = SocketAddr::new(any, self.apiserver_bind_port.unwrap_or(listen.port())).to_string();
+        }
+        let init = settings.init.get_or_insert_default();
+        init.control_plane_endpoint = self.control_plane_endpoint.clone().or(init.control_plane_endpoint.take());
+        init.advertise_address = self.apiserver_advertise_address.or(init.advertise_address);
+        if !self.apiserver_cert_extra_sans.is_empty() {
+            init.extra_sans.clone_from(&self.apiserver_cert_extra_sans);
+        }
+        Ok(())
+    }
+
+    /// Creates a token unless an earlier run has, and prints how to join with it.
+    pub async fn print_join_command(&self, admin: &Client) -> Result<()> {
+        let soon = jiff::Timestamp::now() + TOKEN_LIFETIME_MIN;
+        let is_reusable = |stored: &tokens::TokenInfo| match &self.token {
+            Some(token) => stored.token == *token,
+            None => stored.description == TOKEN_DESCRIPTION && stored.expires.is_none_or(|expires| expires > soon),
+        };
+        let token = match tokens::list(admin).await?.into_iter().find(is_reusable) {
+            Some(stored) => stored.token,
+            None => {
+                let token = self.token.clone().map_or_else(tokens::generate, Ok)?;
+                tokens::create(admin, &token, self.token_ttl, TOKEN_DESCRIPTION).await?;
+                token
+            }
+        };
+        say!(
+            "\nTo add a machine to the cluster, run on it as root:\n\n  {}\n",
+            tokens::join_command(admin, &token).await?
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,24 @@
+//! Flags of the network between nodes.
+
+use clap::Args;
+use coracle_bootstrap::NetworkSettings;
+use coracle_supervisor::Backend;
+
+#[derive(Debug, Args)]
+pub struct OverlayFlags {
+    /// How pod traffic travels between nodes: `vxlan` works on any network; `host-gw` needs all nodes in one subnet. The
+    /// cluster keeps the value, and workers take it up when they start [default: vxlan].
+    #[arg(long, value_name = "BACKEND")]
+    network: Option<Backend>,
+    /// Encapsulates only the traffic between nodes of different subnets [default: false].
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    network_cross_subnet: Option<bool>,
+}
+
+impl OverlayFlags {
+    /// Overrides the stored settings with the flags that were given.
+    pub fn apply(&self, settings: &mut NetworkSettings) {
+        settings.backend = self.network.map(|backend| backend.to_string()).or(settings.backend.take());
+        settings.cross_subnet = self.network_cross_subnet.unwrap_or(settings.cross_subnet);
+    }
+}

@@ -1,0 +1,121 @@
+//! Clusters of several machines, made with `coracle init` and `coracle join`.
+
+mod bad_input;
+mod host;
+mod kubeadm;
+mod workloads;
+
+use anyhow::{Result, ensure};
+use coracle_pki::{Authority, LeafParams};
+use coracle_testkit::Lab;
+use host::{Host, TIMEOUT};
+use jiff::{SignedDuration, Timestamp};
+
+#[test]
+fn a_cluster_of_up_grows_to_three_machines() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut hosts = [Host::new(&lab, "first")?, Host::new(&lab, "second")?, Host::new(&lab, "third")?];
+    let result = scenario(&mut hosts);
+    host::with_logs(result, &hosts)
+}
+
+fn scenario(hosts: &mut [Host; 3]) -> Result<()> {
+    grow(hosts)?;
+    workloads::check(hosts)?;
+    let [first, second, third] = hosts;
+    workers_have_only_their_own_permissions(first, second)?;
+    certificates_rotate(first, second)?;
+    node_recovers_from_expired_certificates(first, second)?;
+    workloads::survive_a_partition(first, third)?;
+    third.stop()?;
+    third.sh("coracle reset --data-dir data --yes")?;
+    third.assert_untouched()?;
+    first.prints("kubectl get nodes -o name", "node/first\nnode/second")?;
+    first.prints("kubectl -n kube-system get endpointslices -o name | grep -c kube-dns", "2")
+}
+
+/// The first machine starts with `up` and keeps its pod when it is opened to workers.
+fn grow([first, second, third]: &mut [Host; 3]) -> Result<()> {
+    first.start("up", "Ready after")?;
+    workloads::deploy(first)?;
+    let identity = "kubectl get pods --field-selector spec.nodeName=first \
+                    -o jsonpath='{.items[*].status.podIP} {.items[*].status.containerStatuses[0].containerID}'";
+    let before = first.sh(identity)?;
+    first.stop()?;
+    let init = format!("init --foreground --control-plane-endpoint {}", first.machine.address());
+    let join = host::join_arguments(&first.start(&init, "--discovery-token-ca-cert-hash")?)?;
+    for worker in [second, third] {
+        worker.start(&format!("{join} --foreground"), "Ready after")?;
+    }
+    let nodes = r#"kubectl get nodes -o jsonpath='{range .items[*]}{.spec.podCIDR}={.status.conditions[?(@.type=="Ready")].status} {end}'"#;
+    first.prints(nodes, "10.244.0.0/24=True 10.244.1.0/24=True 10.244.2.0/24=True")?;
+    ensure!(first.sh(identity)? == before, "the first node's pod has changed from {before}");
+    Ok(())
+}
+
+fn workers_have_only_their_own_permissions(first: &Host, worker: &Host) -> Result<()> {
+    worker.prints("ls data/pki", "ca.crt\nkubelet-client-current.pem\nkubelet-server-current.pem")?;
+    let as_node = format!(
+        "kubectl --server https://{}:6443 --certificate-authority data/pki/ca.crt \
+         --client-certificate data/pki/kubelet-client-current.pem --client-key data/pki/kubelet-client-current.pem",
+        first.machine.address()
+    );
+    worker.fails(&format!("{as_node} get secrets --all-namespaces"), "forbidden")?;
+    worker.fails(&format!("{as_node} delete node third --dry-run=server"), "is not allowed to modify node")?;
+    let volume = "{apiVersion: v1, kind: PersistentVolume, metadata: {name: other}, \
+                  spec: {capacity: {storage: 1}, accessModes: [ReadWriteOnce], hostPath: {path: /tmp/other}}}";
+    let create = format!("echo '---\n{volume}' | {as_node} create --dry-run=server --validate=false -f -");
+    worker.fails(&create, "a node may only write its own local volumes")?;
+    worker.fails("coracle token list --data-dir data", "run this on the control plane")
+}
+
+/// Replaces a certificate of the worker with one that was valid for 100 hours from `hours_ago`.
+fn age_certificate(first: &Host, worker: &Host, file: &str, hours_ago: i64) -> Result<()> {
+    let read = |name: &str| std::fs::read_to_string(first.machine.data_dir().join("pki").join(name));
+    let leaf = LeafParams {
+        common_name: &format!("system:node:{}", worker.machine.name()),
+        organizations: &["system:nodes"],
+        alt_names: &[worker.machine.address().to_string()],
+        client: true,
+        server: true,
+        valid_for: SignedDuration::from_hours(100),
+    };
+    let authority = Authority::load(&read("ca.crt")?, &read("ca.key")?)?;
+    let issued = authority.issue(&leaf, Timestamp::now() - SignedDuration::from_hours(hours_ago))?;
+    let temporary = worker.machine.dir().join("aged.pem");
+    std::fs::write(&temporary, issued.cert_pem + &issued.key_pem)?;
+    Ok(std::fs::rename(temporary, worker.machine.data_dir().join("pki").join(file))?)
+}
+
+const CERTIFICATES: [&str; 2] = ["kubelet-client-current.pem", "kubelet-server-current.pem"];
+const COUNT_FRESH: &str = "coracle certs check-expiration --data-dir data | grep -c 'kubelet.* 36[45]d'";
+
+/// Waits until the worker's kubelet presents the certificate that is on its disk, and the API server accepts it.
+fn wait_until_served(first: &Host, worker: &Host) -> Result<()> {
+    let served = "openssl s_client -connect 127.0.0.1:10250 </dev/null 2>/dev/null | openssl x509 -noout -serial";
+    let stored = "openssl x509 -noout -serial -in data/pki/kubelet-server-current.pem";
+    worker.prints(&format!("set +o pipefail; test \"$({served})\" = \"$({stored})\""), "")?;
+    first.prints(&format!("kubectl exec {} -- echo verified", worker.machine.name()), "verified")
+}
+
+fn certificates_rotate(first: &Host, worker: &Host) -> Result<()> {
+    CERTIFICATES.iter().try_for_each(|file| age_certificate(first, worker, file, 95))?;
+    worker.prints(COUNT_FRESH, "2")?;
+    let digests = || worker.sh("sha256sum data/pki/*.pem");
+    let before = digests()?;
+    worker.sh("coracle certs renew --data-dir data")?;
+    ensure!(digests()?.lines().all(|line| !before.contains(line)), "`certs renew` has kept a certificate");
+    wait_until_served(first, worker)
+}
+
+fn node_recovers_from_expired_certificates(first: &Host, worker: &mut Host) -> Result<()> {
+    worker.stop()?;
+    CERTIFICATES.iter().try_for_each(|file| age_certificate(first, worker, file, 101))?;
+    worker.fails("coracle certs check-expiration --data-dir data", "<expired>")?;
+    worker.start("join --foreground", "Started after")?;
+    worker.process()?.wait_for_log("has expired or is damaged: run `coracle token create", TIMEOUT)?;
+    let join = host::join_arguments(&first.sh("coracle token create --print-join-command")?)?;
+    worker.prints(&format!("coracle {join} --data-dir data"), "Renewed the certificate of the running node.")?;
+    worker.prints(COUNT_FRESH, "2")?;
+    wait_until_served(first, worker)
+}
