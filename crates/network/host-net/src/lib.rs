@@ -25,7 +25,9 @@ pub use host::{
     Admitted, BridgeSpec, DeviceRoute, FirewallFinding, HostNet, PodAttachment, PodInterface, Port, UdpFlow, VethSpec,
 };
 pub use kernel::Kernel;
-pub use peers::{Mac, Opening, RouteEntry, RouteTable, TunnelKind, TunnelSpec, VxlanPeers};
+pub use peers::{
+    Mac, Opening, PublicKey, RouteEntry, RouteTable, TunnelKind, TunnelSpec, VxlanPeers, WireguardPeer, WireguardState,
+};
 pub use recorder::Recorder;
 pub use ruleset_events::{RulesetEvent, RulesetEvents};
 pub use tun::Tun;

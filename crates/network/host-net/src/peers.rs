@@ -1,6 +1,6 @@
 //! What connects this host to other nodes: routes, tunnel devices and openings in firewalls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
@@ -11,6 +11,9 @@ use crate::Error;
 
 /// An Ethernet address.
 pub type Mac = [u8; 6];
+
+/// A WireGuard public key.
+pub type PublicKey = [u8; 32];
 
 /// A route of the main table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +57,7 @@ pub enum TunnelKind {
     Ipip {
         local: Ipv4Addr,
     },
+    Wireguard,
     /// Created by [`crate::Tun::open`].
     Tun,
 }
@@ -74,6 +78,20 @@ pub struct VxlanPeers {
     pub neighbors: BTreeMap<IpAddr, Mac>,
     /// The tunnel endpoint of each MAC address.
     pub fdb: BTreeMap<Mac, SocketAddr>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WireguardPeer {
+    pub endpoint: SocketAddr,
+    /// The networks that are sent to the peer, and accepted from it.
+    pub allowed: BTreeSet<IpNet>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WireguardState {
+    pub public_key: PublicKey,
+    /// By peer, including handshakes and keepalives.
+    pub received_bytes: BTreeMap<PublicKey, u64>,
 }
 
 /// Traffic between nodes that the firewalls of other programs must accept.

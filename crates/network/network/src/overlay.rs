@@ -4,17 +4,23 @@
 //! there. Nodes publish their tunnel endpoints in flannel's annotations. Nothing is created while the cluster has one
 //! node, and everything stays in place when the agent stops; [`crate::reset`] removes it.
 //!
-//! `nodes` parses Nodes, `plan` and `rules` decide, and `sync` applies the result to the kernel.
+//! `nodes` parses Nodes, `plan` and `rules` decide, and `sync` applies the result to the kernel. `bgp`,
+//! `mesh` and `udp` hold what only those backends need.
 
+mod bgp;
 mod config;
+mod devices;
 pub(crate) mod firewall;
+mod mesh;
 pub(crate) mod names;
 mod nodes;
 mod plan;
 mod rules;
+mod status;
 mod sync;
 mod udp;
 mod watch;
 
 pub use config::{Backend, Config, preflight};
+pub use status::{Status, status};
 pub use watch::run;

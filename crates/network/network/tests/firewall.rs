@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use coracle_cri::{PodNetwork, PodNetworkRequest, PortMapping, Protocol};
 use coracle_host_net::lab::Namespace;
-use coracle_host_net::{FirewallFinding, HostNet, Kernel};
+use coracle_host_net::{FirewallFinding, HostNet, Kernel, Opening};
 use coracle_network::{Config, Network, reset};
 use tempfile::TempDir;
 
@@ -278,6 +278,14 @@ fn firewalld_trusts_the_bridge_across_reloads_and_restarts() {
     lab.daemon(FIREWALLD);
     wait("the bridge in the trusted zone", || trusted(&lab).as_deref() == Ok("coracle0"));
     lab.assert_connected("firewalld after a restart");
+    let openings = [Opening::Udp(8472), Opening::Protocol(4), Opening::Network("10.244.1.0/24".parse().expect("CIDR"))];
+    let opened = "echo $(for list in ports protocols; do firewall-cmd --zone=public --list-$list; done
+                  firewall-cmd --zone=trusted --list-sources)";
+    for (desired, expected) in [(openings.to_vec(), "8472/udp 4 10.244.1.0/24"), (Vec::new(), "")] {
+        let admitted = lab.with_kernel(async move |kernel| kernel.set_openings("coracle0", &desired, &openings).await);
+        assert_eq!(admitted.expect("openings").unhandled, []);
+        assert_eq!(lab.sh(opened).trim(), expected);
+    }
     lab.reset();
     assert_eq!(trusted(&lab).as_deref(), Ok(""));
     assert!(!lab.sh(DUMP).contains("coracle"));

@@ -10,6 +10,7 @@ mod pod;
 mod tables;
 mod tunnels;
 mod wire;
+mod wireguard;
 
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use nlink::netlink::link::{IpipLink, VxlanLink};
+use nlink::netlink::link::{IpipLink, VxlanLink, WireguardLink};
 use nlink::netlink::messages::LinkMessage;
 use nlink::netlink::neigh::{Neighbor, NeighborConfig};
 use nlink::netlink::{InterfaceRef, MessageBuilder};
@@ -72,12 +72,12 @@ impl Kernel {
         Ok(())
     }
 
-    /// Fails if the kernel cannot create IP-in-IP devices.
-    pub async fn check_ipip_support(&self) -> Result<()> {
-        const PROBE: &str = "cor-ipip-probe";
+    /// Fails if the kernel cannot create such a device.
+    pub async fn check_tunnel_support(&self, kind: TunnelKind) -> Result<()> {
+        const PROBE: &str = "coracle-probe";
         let what = || format!("delete link {PROBE}");
         self.route.del_link_if_exists(PROBE).await.context(what)?;
-        self.add_tunnel(PROBE, TunnelKind::Ipip { local: Ipv4Addr::LOCALHOST }).await?;
+        self.add_tunnel(PROBE, kind).await?;
         self.route.del_link_if_exists(PROBE).await.map(drop).context(what)
     }
 
@@ -129,6 +129,11 @@ impl Kernel {
                 let link = IpipLink::new(name).local(local);
                 self.route.add_link(link).await.context(|| format!("create IP-in-IP device {name}"))
             }
+            TunnelKind::Wireguard => self
+                .route
+                .add_link(WireguardLink::new(name))
+                .await
+                .context(|| format!("create WireGuard device {name}")),
             TunnelKind::Tun => Err(Error::Invalid(format!("TUN device {name} was deleted"))),
         }
     }
@@ -146,6 +151,7 @@ fn kind_of(link: &LinkMessage) -> Option<TunnelKind> {
             mac: link.address()?.try_into().ok()?,
         }),
         "ipip" => Some(TunnelKind::Ipip { local: ipv4(IFLA_IPTUN_LOCAL)? }),
+        "wireguard" => Some(TunnelKind::Wireguard),
         "tun" => Some(TunnelKind::Tun),
         _ => None,
     }

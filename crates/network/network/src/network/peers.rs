@@ -17,6 +17,11 @@ impl Network {
         self.state().pools.iter().map(Pool::cidr).collect()
     }
 
+    /// The MTU of new pods.
+    pub(crate) fn mtu(&self) -> u32 {
+        self.mtu.load(Ordering::Relaxed)
+    }
+
     /// Lowers the MTU of new pods. Running pods learn it by path MTU discovery from this node.
     pub(crate) fn limit_mtu(&self, mtu: u32) {
         self.mtu.fetch_min(mtu, Ordering::Relaxed);

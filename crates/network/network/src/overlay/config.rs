@@ -1,13 +1,18 @@
 //! The choice of backend, and what each needs from the host.
 
 use std::fmt;
+use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-use coracle_host_net::{Opening, Tun};
+use coracle_host_net::{Kernel, Opening, Tun, TunnelKind};
 use coracle_nft::Family;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
+
+pub(super) const BGP_PORT: u16 = 179;
+/// The IP protocol number of IP-in-IP.
+const PROTOCOL_IPIP: u8 = 4;
 
 /// How packets travel between nodes. All nodes of a cluster use the same backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +25,12 @@ pub enum Backend {
     HostGw,
     /// IP packets in UDP datagrams, forwarded by the agent. Compatible with flannel.
     Udp,
+    /// Plain routes, distributed by BGP.
+    Bgp,
+    /// IP-in-IP in the kernel, with routes distributed by BGP.
+    Ipip,
+    /// WireGuard in the kernel, relayed through a third node where a link is broken.
+    Mesh,
 }
 
 /// The settings of one node.
@@ -32,7 +43,8 @@ pub struct Config {
 }
 
 impl Backend {
-    pub const ALL: [Backend; 3] = [Backend::Vxlan, Backend::HostGw, Backend::Udp];
+    pub const ALL: [Backend; 6] =
+        [Backend::Vxlan, Backend::HostGw, Backend::Udp, Backend::Bgp, Backend::Ipip, Backend::Mesh];
 
     /// The value of `--network`.
     pub fn name(self) -> &'static str {
@@ -40,7 +52,14 @@ impl Backend {
             Backend::Vxlan => "vxlan",
             Backend::HostGw => "host-gw",
             Backend::Udp => "udp",
+            Backend::Bgp => "bgp",
+            Backend::Ipip => "ipip",
+            Backend::Mesh => "mesh",
         }
+    }
+
+    pub(super) fn uses_bgp(self) -> bool {
+        matches!(self, Backend::Bgp | Backend::Ipip)
     }
 
     /// The bytes that the tunnel adds to a packet on an underlay of this family.
@@ -48,11 +67,14 @@ impl Backend {
         const UDP: u32 = 8;
         const VXLAN: u32 = 8;
         const ETHERNET: u32 = 14;
+        const WIREGUARD: u32 = 32;
         let ip = if underlay == Family::Ip { 20 } else { 40 };
         match self {
             Backend::Vxlan => ip + UDP + VXLAN + ETHERNET,
-            Backend::HostGw => 0,
             Backend::Udp => ip + UDP,
+            Backend::Mesh => ip + UDP + WIREGUARD,
+            Backend::Ipip if underlay == Family::Ip => ip,
+            Backend::HostGw | Backend::Bgp | Backend::Ipip => 0,
         }
     }
 
@@ -62,12 +84,15 @@ impl Backend {
             Backend::Vxlan => Some(8472),
             Backend::HostGw => None,
             Backend::Udp => Some(8285),
+            Backend::Bgp | Backend::Ipip => Some(BGP_PORT),
+            Backend::Mesh => Some(51820),
         }
     }
 
     /// What a node that listens on `port` receives from other nodes, apart from plain pod traffic.
     pub(super) fn openings(self, port: Option<u16>) -> Vec<Opening> {
-        port.map(Opening::Udp).into_iter().collect()
+        let port = port.map(if self.uses_bgp() { Opening::Tcp } else { Opening::Udp });
+        port.into_iter().chain((self == Backend::Ipip).then_some(Opening::Protocol(PROTOCOL_IPIP))).collect()
     }
 }
 
@@ -91,9 +116,9 @@ impl FromStr for Backend {
 impl Config {
     /// Fails if the settings contradict each other.
     pub fn validate(&self) -> Result<(), Error> {
-        if self.cross_subnet && self.backend != Backend::Vxlan {
+        if self.cross_subnet && !matches!(self.backend, Backend::Vxlan | Backend::Ipip) {
             return Err(Error::Overlay(format!(
-                "--network-cross-subnet does not apply to --network {}: omit it, or choose vxlan",
+                "--network-cross-subnet does not apply to --network {}: omit it, or choose vxlan or ipip",
                 self.backend
             )));
         }
@@ -104,7 +129,11 @@ impl Config {
 /// Fails if this host cannot run the backend.
 pub async fn preflight(backend: Backend) -> Result<(), Error> {
     let (checked, module) = match backend {
-        Backend::Vxlan | Backend::HostGw => return Ok(()),
+        Backend::Vxlan | Backend::HostGw | Backend::Bgp => return Ok(()),
+        Backend::Ipip => {
+            (Kernel::new()?.check_tunnel_support(TunnelKind::Ipip { local: Ipv4Addr::LOCALHOST }).await, "ipip")
+        }
+        Backend::Mesh => (Kernel::new()?.check_tunnel_support(TunnelKind::Wireguard).await, "wireguard"),
         Backend::Udp => (Tun::check_support(), "tun"),
     };
     checked.map_err(|error| {

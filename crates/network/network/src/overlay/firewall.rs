@@ -48,6 +48,7 @@ pub(crate) async fn remove_all(host: &dyn HostNet, names: &Names) -> Vec<Error> 
         results.push(host.apply(family, &names.table, &[Change::DeleteTable]).await);
     }
     let mut errors: Vec<Error> = results.into_iter().filter_map(Result::err).map(Error::from).collect();
+    errors.extend(super::status::write_record(names, None).err());
     let was_open = !read_record(names).is_empty();
     match open(host, names, &[], &[]).await {
         Ok(closed) if was_open => {

@@ -33,9 +33,13 @@ impl Names {
         self.device("ip4")
     }
 
+    pub(crate) fn wireguard(&self) -> String {
+        self.device("wg")
+    }
+
     /// The devices of all backends.
-    pub(crate) fn devices(&self) -> [String; 4] {
-        [self.vxlan(Family::Ip), self.vxlan(Family::Ip6), self.tun(), self.ipip()]
+    pub(crate) fn devices(&self) -> [String; 5] {
+        [self.vxlan(Family::Ip), self.vxlan(Family::Ip6), self.tun(), self.ipip(), self.wireguard()]
     }
 
     fn device(&self, suffix: &str) -> String {

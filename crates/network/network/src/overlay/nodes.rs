@@ -1,11 +1,12 @@
 //! What the overlay reads from a Node, and the annotations that it publishes. Source: flannel's `pkg/subnet/kube`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
-use coracle_host_net::Mac;
+use coracle_host_net::{Mac, PublicKey};
 use coracle_json::{Value, json};
 use coracle_nft::Family;
 use ipnet::IpNet;
@@ -24,11 +25,14 @@ const ENDPOINT_KEYS: [(Family, &str, &str); 2] = [
 ];
 /// Set when the backend's default port is taken, as by another cluster on the host.
 const PORT: &str = "coracle.local/network-port";
+/// The nodes from which a `mesh` node receives nothing, separated by commas.
+const SILENT_NODES: &str = "coracle.local/network-silent-nodes";
 
 /// The parts of a Node that affect routing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct NodeInfo {
     pub(super) name: String,
+    pub(super) labels: BTreeMap<String, String>,
     /// The internal addresses, then the external ones.
     pub(super) addresses: Vec<IpAddr>,
     pub(super) pod_cidrs: Vec<IpNet>,
@@ -43,6 +47,8 @@ pub(super) struct Published {
     /// The VNI and the MAC address of the VXLAN device.
     pub(super) vteps: BTreeMap<Family, (u32, Mac)>,
     pub(super) port: Option<u16>,
+    pub(super) public_key: Option<PublicKey>,
+    pub(super) silent_nodes: BTreeSet<String>,
 }
 
 impl NodeInfo {
@@ -54,6 +60,7 @@ impl NodeInfo {
         let cidrs = cidrs.unwrap_or_default().iter().filter_map(|cidr| cidr.parse::<IpNet>().ok());
         NodeInfo {
             name: node.name().to_owned(),
+            labels: node.metadata.labels.clone().unwrap_or_default(),
             addresses: addresses.filter_map(|address| address.address.parse().ok()).collect(),
             pod_cidrs: cidrs.map(|cidr| cidr.trunc()).collect(),
             published: node.metadata.annotations.as_ref().map(Published::parse).unwrap_or_default(),
@@ -79,7 +86,9 @@ impl NodeInfo {
 
 impl Published {
     fn parse(annotations: &BTreeMap<String, String>) -> Published {
+        let silent_nodes = annotations.get(SILENT_NODES).into_iter().flat_map(|names| names.split(','));
         let mut published = Published {
+            silent_nodes: silent_nodes.map(str::to_owned).collect(),
             backend: annotations.get(BACKEND_TYPE).cloned(),
             port: annotations.get(PORT).and_then(|port| port.parse().ok()).filter(|port| *port != 0),
             ..Published::default()
@@ -88,25 +97,28 @@ impl Published {
             let address = annotations.get(address_key).and_then(|address| address.parse::<IpAddr>().ok());
             let address = address.filter(|address| Family::of(*address) == family);
             published.addresses.extend(address.map(|address| (family, address)));
-            published
-                .vteps
-                .extend(annotations.get(data_key).and_then(|data| parse_vtep(data)).map(|vtep| (family, vtep)));
+            let data: Option<Value> =
+                annotations.get(data_key).and_then(|data| coracle_json::from_slice(data.as_bytes()).ok());
+            published.vteps.extend(data.as_ref().and_then(parse_vtep).map(|vtep| (family, vtep)));
+            published.public_key = published.public_key.or_else(|| parse_public_key(data.as_ref()?));
         }
         published
     }
 
     /// A merge patch of the Node that sets these annotations and removes the others.
     pub(super) fn patch(&self) -> Value {
+        let silent_nodes = self.silent_nodes.iter().cloned().reduce(|names, name| names + "," + &name);
         let mut annotations: BTreeMap<&str, Option<String>> = BTreeMap::from([
             (MANAGED, Some("true".to_owned())),
             (BACKEND_TYPE, self.backend.clone()),
+            (SILENT_NODES, silent_nodes),
             (PORT, self.port.map(|port| port.to_string())),
         ]);
         for (family, address_key, data_key) in ENDPOINT_KEYS {
             let address = self.addresses.get(&family);
             let data = match self.vteps.get(&family) {
                 Some((vni, mac)) => json!({"VNI": vni, "VtepMAC": mac.map(|byte| format!("{byte:02x}")).join(":")}),
-                None => Value::Null,
+                None => self.public_key.map_or(Value::Null, |key| json!({"PublicKey": BASE64_STANDARD.encode(key)})),
             };
             annotations.insert(address_key, address.map(IpAddr::to_string));
             annotations.insert(data_key, address.map(|_| data.to_string()));
@@ -119,8 +131,11 @@ impl Published {
     }
 }
 
-fn parse_vtep(data: &str) -> Option<(u32, Mac)> {
-    let data: Value = coracle_json::from_slice(data.as_bytes()).ok()?;
+fn parse_public_key(data: &Value) -> Option<PublicKey> {
+    BASE64_STANDARD.decode(data.get("PublicKey")?.as_str()?).ok()?.try_into().ok()
+}
+
+fn parse_vtep(data: &Value) -> Option<(u32, Mac)> {
     let bytes = data.get("VtepMAC")?.as_str()?.split(':').map(|byte| u8::from_str_radix(byte, 16).ok());
     let mac: Mac = bytes.collect::<Option<Vec<u8>>>()?.try_into().ok()?;
     let vni = data.get("VNI").map_or(Some(VNI), |vni| u32::try_from(vni.as_u64()?).ok())?;
@@ -156,6 +171,21 @@ mod tests {
         let mut written = read.patch()["metadata"]["annotations"].clone();
         written.as_object_mut().expect("an object").retain(|_, value| !value.is_null());
         assert_eq!(written, annotations);
+    }
+
+    #[test]
+    fn mesh_annotations_round_trip() {
+        let written = Published {
+            backend: Some("mesh".to_owned()),
+            addresses: [(Family::Ip, [192, 0, 2, 7].into())].into(),
+            port: Some(51821),
+            public_key: Some([7; 32]),
+            silent_nodes: ["a".to_owned(), "b".to_owned()].into(),
+            ..Published::default()
+        };
+        let mut node = written.patch();
+        node["metadata"]["annotations"].as_object_mut().expect("an object").retain(|_, value| !value.is_null());
+        assert_eq!(published(node), written);
     }
 
     #[test]

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use coracle_host_net::{RouteEntry, RouteTable, VxlanPeers};
+use coracle_host_net::{PublicKey, RouteEntry, RouteTable, VxlanPeers, WireguardPeer};
 use coracle_nft::Family;
 use ipnet::IpNet;
 
 use super::names::Names;
 use super::nodes::{NodeInfo, VNI};
-use super::{Backend, Config};
+use super::{Backend, Config, mesh, udp};
 
 pub(super) struct Inputs<'a> {
     pub(super) config: &'a Config,
@@ -20,6 +20,8 @@ pub(super) struct Inputs<'a> {
     /// The other nodes, sorted by name.
     pub(super) peers: &'a [&'a NodeInfo],
     pub(super) routes: &'a RouteTable,
+    /// The next hop of each prefix that BGP has learned.
+    pub(super) learned: &'a BTreeMap<IpNet, IpAddr>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -31,6 +33,7 @@ pub(super) struct Plan {
     pub(super) vxlan: BTreeMap<Family, VxlanPeers>,
     /// Where the agent sends the packets for each pod CIDR.
     pub(super) endpoints: BTreeMap<IpNet, SocketAddr>,
+    pub(super) wireguard: BTreeMap<PublicKey, WireguardPeer>,
     /// Why pods are unreachable, with the remedy.
     pub(super) problems: BTreeSet<String>,
 }
@@ -45,6 +48,13 @@ pub(super) fn plan(inputs: &Inputs<'_>) -> Plan {
             }
         }
     }
+    for (prefix, next_hop) in inputs.learned.iter().filter(|(prefix, _)| has_local_family(inputs, prefix)) {
+        if let Err(reason) =
+            planner.learned_route(*prefix, *next_hop).map(|route| planner.plan.routes.insert(*prefix, route))
+        {
+            planner.plan.problems.insert(format!("The BGP route to {prefix} is not used: {reason}"));
+        }
+    }
     planner.plan
 }
 
@@ -57,6 +67,8 @@ struct Planner<'a> {
     foreign: BTreeMap<IpNet, &'a RouteEntry>,
     /// The addresses of all nodes, except those inside the node's own pod CIDR.
     node_addresses: BTreeSet<IpAddr>,
+    /// The node of each pod CIDR.
+    owners: BTreeMap<IpNet, &'a NodeInfo>,
     plan: Plan,
 }
 
@@ -71,15 +83,17 @@ impl<'a> Planner<'a> {
             // The kernel lists the preferred route of a prefix first.
             foreign: inputs.routes.foreign.iter().rev().map(|route| (route.net, route)).collect(),
             node_addresses: nodes.flat_map(outside_pods).collect(),
+            owners: BTreeMap::new(),
             plan: Plan::default(),
         }
     }
 
-    fn add_peer(&mut self, peer: &NodeInfo, cidr: IpNet) -> Result<(), String> {
+    fn add_peer(&mut self, peer: &'a NodeInfo, cidr: IpNet) -> Result<(), String> {
         self.check_destination(cidr)?;
         if !self.plan.peer_cidrs.insert(cidr) {
             return Err("another node has the same pod CIDR; delete one of them and join it again".to_owned());
         }
+        self.owners.insert(cidr, peer);
         let backend = self.inputs.config.backend;
         if let Some(other) = peer.published.backend.as_ref().filter(|other| *other != backend.name()) {
             return Err(format!("it uses the network backend {other:?} and this node uses {backend}; use one for all"));
@@ -96,6 +110,8 @@ impl<'a> Planner<'a> {
             Backend::Vxlan if self.inputs.config.cross_subnet && direct.is_some() => direct,
             Backend::Vxlan => self.add_vxlan_peer(peer, cidr)?,
             Backend::Udp => self.add_tun_peer(peer, cidr)?,
+            Backend::Mesh => self.add_mesh_peer(peer, cidr)?,
+            Backend::Bgp | Backend::Ipip => None,
         };
         self.plan.routes.extend(route.map(|route| (cidr, route)));
         Ok(())
@@ -128,13 +144,13 @@ impl<'a> Planner<'a> {
         Some(RouteEntry { net, gateway: Some(gateway), device: link.device.clone(), onlink: false })
     }
 
-    /// The peer's tunnel endpoint: of the pod CIDR's family if both nodes have it, otherwise of the other. `None` until
+    /// The peer's tunnel endpoint: of the preferred family if both nodes have it, otherwise of the other. `None` until
     /// the peer's agent has published one.
-    fn underlay(&self, peer: &NodeInfo, cidr: IpNet) -> Result<Option<SocketAddr>, String> {
+    fn underlay(&self, peer: &NodeInfo, preferred: Family) -> Result<Option<SocketAddr>, String> {
         if peer.published.addresses.is_empty() {
             return Ok(None);
         }
-        let families = if cidr.addr().is_ipv4() { [Family::Ip, Family::Ip6] } else { [Family::Ip6, Family::Ip] };
+        let families = [preferred, Family::Ip, Family::Ip6];
         let own = self.inputs.local.primary_addresses();
         let mut shared = families.iter().filter(|family| own.contains_key(family));
         let address = shared.find_map(|family| peer.published.addresses.get(family));
@@ -144,7 +160,7 @@ impl<'a> Planner<'a> {
 
     /// As in flannel, the next hop is the network address of the peer's pod CIDR.
     fn add_vxlan_peer(&mut self, peer: &NodeInfo, cidr: IpNet) -> Result<Option<RouteEntry>, String> {
-        let Some(endpoint) = self.underlay(peer, cidr)? else { return Ok(None) };
+        let Some(endpoint) = self.underlay(peer, Family::of(cidr.addr()))? else { return Ok(None) };
         let family = Family::of(endpoint.ip());
         let vtep = peer.published.vteps.get(&family);
         let (vni, mac) = *vtep.ok_or("its backend-data annotation is invalid; restart its agent")?;
@@ -161,9 +177,58 @@ impl<'a> Planner<'a> {
     }
 
     fn add_tun_peer(&mut self, peer: &NodeInfo, cidr: IpNet) -> Result<Option<RouteEntry>, String> {
-        let Some(endpoint) = self.underlay(peer, cidr)? else { return Ok(None) };
+        let Some(endpoint) = self.underlay(peer, Family::of(cidr.addr()))? else { return Ok(None) };
         self.plan.endpoints.insert(cidr, endpoint);
         Ok(Some(RouteEntry { net: cidr, gateway: None, device: self.inputs.names.tun(), onlink: false }))
+    }
+
+    /// The pod CIDR goes to the peer or to its relay; the probe address always goes to the peer.
+    fn add_mesh_peer(&mut self, peer: &'a NodeInfo, cidr: IpNet) -> Result<Option<RouteEntry>, String> {
+        if !self.allow(peer, mesh::probe_address(&cidr).into())? {
+            return Ok(None);
+        }
+        let next_hop = mesh::next_hop(self.inputs.local, peer, self.inputs.peers);
+        if next_hop.is_none() {
+            let (name, port) = (&peer.name, peer.published.port_for(Backend::Mesh));
+            let problem = format!(
+                "Node {name} does not respond, and no node can relay to it: check that it runs and that its UDP port {port} is open"
+            );
+            self.plan.problems.insert(problem);
+        }
+        self.allow(next_hop.unwrap_or(peer), cidr)?;
+        Ok(Some(RouteEntry { net: cidr, gateway: None, device: self.inputs.names.wireguard(), onlink: false }))
+    }
+
+    /// Sends the network to the node over WireGuard. Returns `false` if the node has not published its key.
+    fn allow(&mut self, node: &NodeInfo, net: IpNet) -> Result<bool, String> {
+        let (Some(key), Some(endpoint)) = (node.published.public_key, self.underlay(node, Family::Ip)?) else {
+            return Ok(false);
+        };
+        self.plan
+            .wireguard
+            .entry(key)
+            .or_insert(WireguardPeer { endpoint, allowed: BTreeSet::new() })
+            .allowed
+            .insert(net);
+        Ok(true)
+    }
+
+    /// IP-in-IP ends at the node that has the pod CIDR, whichever router announced it. A next hop that is not on a link
+    /// of the host is reached through the host's own gateway for it.
+    fn learned_route(&self, net: IpNet, next_hop: IpAddr) -> Result<RouteEntry, String> {
+        self.check_destination(net)?;
+        let Config { backend, cross_subnet, .. } = *self.inputs.config;
+        if backend == Backend::Ipip
+            && net.addr().is_ipv4()
+            && let Some(endpoint) =
+                udp::lookup(&self.owners, net.network()).and_then(|owner| owner.endpoint(Family::Ip))
+        {
+            let tunneled = RouteEntry { net, gateway: Some(endpoint), device: self.inputs.names.ipip(), onlink: true };
+            return Ok(self.direct_route(net, endpoint).filter(|_| cross_subnet).unwrap_or(tunneled));
+        }
+        let route = self.lookup(next_hop).filter(|route| !route.device.is_empty());
+        let route = route.ok_or_else(|| format!("this host has no route to the next hop {next_hop}"))?;
+        Ok(RouteEntry { net, gateway: route.gateway.or(Some(next_hop)), ..route.clone() })
     }
 }
 

@@ -1,23 +1,19 @@
 //! Brings the kernel in line with the plan.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
-use coracle_host_net::{HostNet, Kernel, Opening, RouteEntry, RulesetEvent, Tun, TunnelKind, TunnelSpec, VxlanPeers};
+use coracle_host_net::{HostNet, Kernel, Opening, RouteEntry, RulesetEvent, TunnelKind, TunnelSpec, VxlanPeers};
 use coracle_nft::{Change, Family, Parts};
 use ipnet::IpNet;
-use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::names::Names;
-use super::nodes::{NodeInfo, Published, VNI, vtep_mac};
+use super::nodes::{NodeInfo, Published};
 use super::plan::{self, Plan};
-use super::{Backend, Config, firewall, rules, udp};
+use super::{Backend, Config, bgp, devices, firewall, mesh, rules, udp};
 use crate::{Error, Network};
-
-/// How many consecutive ports are tried, from the backend's default.
-const PORTS_MAX: u16 = 16;
 
 /// The overlay of a node that has peers.
 pub(super) struct Overlay {
@@ -32,13 +28,19 @@ pub(super) struct Overlay {
     /// What the firewalls were last opened for; `None` if they need a check.
     opened: Option<(Vec<String>, Vec<Opening>)>,
     firewall_problems: Vec<String>,
-    forwarder: Option<Forwarder>,
+    forwarder: Option<udp::Forwarder>,
+    speaker: Option<bgp::Driver>,
+    liveness: mesh::Liveness,
 }
 
-/// The task that forwards the packets of the TUN device.
-struct Forwarder {
-    routes: watch::Sender<udp::Routes>,
-    task: AbortOnDropHandle<()>,
+/// The API objects that a sync reads.
+#[derive(Clone, Copy)]
+pub(super) struct View<'a> {
+    pub(super) local: &'a NodeInfo,
+    /// Sorted by name.
+    pub(super) peers: &'a [&'a NodeInfo],
+    /// Present for the backends that use BGP.
+    pub(super) bgp: Option<&'a bgp::Settings>,
 }
 
 /// The result of a sync.
@@ -60,6 +62,8 @@ impl Overlay {
             opened: None,
             firewall_problems: Vec::new(),
             forwarder: None,
+            speaker: None,
+            liveness: mesh::Liveness::default(),
         }
     }
 
@@ -69,83 +73,90 @@ impl Overlay {
         self.opened = None;
     }
 
-    pub(super) async fn sync(&mut self, local: &NodeInfo, peers: &[&NodeInfo]) -> Result<Synced, Error> {
-        let (backend, pod_cidrs) = (self.config.backend, self.network.pod_cidrs());
-        let underlay = local.primary_addresses();
-        let mtu = self.pod_mtu(&underlay).await?;
-        self.choose_port(local).await?;
-        let routes = self.kernel.route_table(&self.names.bridge).await?;
-        let (config, names) = (&self.config, &self.names);
-        let mut plan =
-            plan::plan(&plan::Inputs { config, names, local, pod_cidrs: &pod_cidrs, peers, routes: &routes });
+    /// Waits until BGP has news. Cancel safe.
+    pub(super) async fn changed(&mut self) {
+        match &mut self.speaker {
+            Some(speaker) => speaker.changed().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    pub(super) async fn sync(&mut self, view: &View<'_>) -> Result<Synced, Error> {
+        let (backend, underlay) = (self.config.backend, view.local.primary_addresses());
+        let mtu = devices::pod_mtu(&self.kernel, backend, &underlay).await?;
+        if self.port.is_none() {
+            self.port = devices::choose_port(&self.kernel, backend, &self.names, view.local.published.port).await?;
+        }
         // The filter and the exemption from masquerading must precede the first packet.
-        self.sync_tables(&peers.iter().copied().chain([local]).flat_map(NodeInfo::sources).collect()).await?;
+        let nodes = view.peers.iter().copied().chain([view.local]).flat_map(NodeInfo::sources);
+        let routers = view.bgp.into_iter().flat_map(|settings| settings.routers(view.local));
+        let sources = nodes.chain(routers).collect();
+        self.sync_tables(&sources).await?;
+        let mut plan = self.plan(view).await?;
         self.network.set_peer_cidrs(plan.peer_cidrs.iter().chain(plan.routes.keys()).copied().collect()).await?;
         self.network.limit_mtu(mtu);
         self.kernel.limit_mtu(&self.names.bridge, mtu).await?;
-        if backend == Backend::Udp {
-            self.sync_forwarder(udp::Routes { local: pod_cidrs.clone(), remote: plan.endpoints.clone() }).await?;
-        }
-        let tunnels = self.tunnels(&underlay);
-        self.sync_tunnels(&tunnels, mtu, &pod_cidrs, &plan.vxlan).await?;
+        self.sync_forwarder(&plan).await?;
+        let tunnels = devices::tunnels(&self.config, &self.names, &underlay, self.port);
+        self.sync_tunnels(&tunnels, mtu, &plan.vxlan).await?;
         self.sync_routes(&mut plan).await?;
-        self.sync_firewall(tunnels.iter().map(|(name, _)| name.clone()).collect(), &plan).await?;
+        self.sync_firewall(tunnels.keys().cloned().collect(), &plan).await?;
         plan.problems.extend(self.firewall_problems.iter().cloned());
-        let vtep = |(_, kind): &(String, TunnelKind)| match *kind {
+        let vtep = |kind: &TunnelKind| match *kind {
             TunnelKind::Vxlan { vni, local, mac, .. } => Some((Family::of(local), (vni, mac))),
             _ => None,
         };
-        let published = Published {
+        let mut published = Published {
             backend: Some(backend.to_string()),
             addresses: underlay,
-            vteps: tunnels.iter().filter_map(vtep).collect(),
+            vteps: tunnels.values().filter_map(vtep).collect(),
             port: self.port.filter(|port| Some(*port) != backend.default_port()),
+            ..Published::default()
         };
+        self.sync_mesh(view, &plan, &mut published).await?;
         Ok(Synced { published, problems: plan.problems })
     }
 
-    /// The largest packet that fits through every underlay interface.
-    async fn pod_mtu(&self, underlay: &BTreeMap<Family, IpAddr>) -> Result<u32, Error> {
-        let mut mtus = Vec::new();
-        for (family, address) in underlay {
-            let mtu = self.kernel.mtu_at(*address).await?;
-            mtus.extend(mtu.map(|mtu| mtu.saturating_sub(self.config.backend.overhead(*family))));
+    async fn plan(&mut self, view: &View<'_>) -> Result<Plan, Error> {
+        let (pod_cidrs, View { local, peers, .. }) = (self.network.pod_cidrs(), *view);
+        let routes = self.kernel.route_table(&self.names.bridge).await?;
+        let (mut status, mut retained) = (bgp::Status::default(), Vec::new());
+        if let Some(config) = view.bgp.map(|settings| settings.speaker(local, &pod_cidrs, peers)) {
+            retained.extend(routes.peers.iter().filter(|route| config.accepts(&route.net)));
+            status = self.sync_speaker(config, !routes.peers.is_empty()).await?;
         }
-        mtus.into_iter().min().ok_or_else(|| {
-            let addresses: Vec<String> = underlay.values().map(IpAddr::to_string).collect();
-            Error::Overlay(format!("no interface has the node's address {}: set --node-ip", addresses.join(" or ")))
-        })
+        let (config, names, learned) = (&self.config, &self.names, &status.routes);
+        let mut plan =
+            plan::plan(&plan::Inputs { config, names, local, pod_cidrs: &pod_cidrs, peers, routes: &routes, learned });
+        // After a restart, the previous routes carry the traffic until BGP has learned them again.
+        for route in retained.into_iter().filter(|_| !status.converged) {
+            plan.routes.entry(route.net).or_insert_with(|| route.clone());
+        }
+        plan.problems.extend(status.problems);
+        Ok(plan)
     }
 
-    /// Keeps the port of the previous run. Otherwise takes the first free one, since clusters may share the host.
-    async fn choose_port(&mut self, local: &NodeInfo) -> Result<(), Error> {
-        let (None, Some(default)) = (self.port, self.config.backend.default_port()) else { return Ok(()) };
-        for family in [Family::Ip, Family::Ip6] {
-            if let Some(TunnelKind::Vxlan { port, .. }) = self.kernel.tunnel(&self.names.vxlan(family)).await?
-                && self.config.backend == Backend::Vxlan
-            {
-                self.port = Some(port);
-                return Ok(());
-            }
+    async fn sync_speaker(&mut self, config: coracle_bgp::Config, restarted: bool) -> Result<bgp::Status, Error> {
+        if let Some(speaker) = &mut self.speaker {
+            speaker.configure(config);
+            return Ok(speaker.status());
         }
-        let is_free = |port: &u16| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, *port)).is_ok();
-        let last = default + PORTS_MAX - 1;
-        let port = local.published.port.into_iter().chain(default..=last).find(is_free);
-        let in_use = || Error::Overlay(format!("ports {default} to {last} are in use: free one for the pod network"));
-        self.port = Some(port.ok_or_else(in_use)?);
+        // After a failure, the next sync chooses a port again.
+        let Some(port) = self.port.take() else { return Ok(bgp::Status::default()) };
+        let speaker = bgp::Driver::start(config, port, restarted).await;
+        let speaker =
+            speaker.map_err(|error| Error::Overlay(format!("failed to listen on TCP port {port}: {error}")))?;
+        self.port = Some(port);
+        Ok(self.speaker.insert(speaker).status())
+    }
+
+    async fn sync_mesh(&mut self, view: &View<'_>, plan: &Plan, published: &mut Published) -> Result<(), Error> {
+        let (Backend::Mesh, Some(port)) = (self.config.backend, self.port) else { return Ok(()) };
+        let state = self.kernel.set_wireguard(&self.names.wireguard(), port, &plan.wireguard).await?;
+        let verdict = self.liveness.update(view.local, view.peers, &state.received_bytes, Instant::now());
+        verdict.probes.into_iter().for_each(mesh::probe);
+        (published.public_key, published.silent_nodes) = (Some(state.public_key), verdict.silent);
         Ok(())
-    }
-
-    fn tunnels(&self, underlay: &BTreeMap<Family, IpAddr>) -> Vec<(String, TunnelKind)> {
-        match (self.config.backend, self.port) {
-            (Backend::Vxlan, Some(port)) => {
-                let mac = vtep_mac(&self.config.node_name, port);
-                let kind = |local| TunnelKind::Vxlan { vni: VNI, port, local, mac };
-                underlay.iter().map(|(family, local)| (self.names.vxlan(*family), kind(*local))).collect()
-            }
-            (Backend::Udp, _) => vec![(self.names.tun(), TunnelKind::Tun)],
-            _ => Vec::new(),
-        }
     }
 
     async fn sync_tables(&mut self, sources: &BTreeSet<IpAddr>) -> Result<(), Error> {
@@ -168,39 +179,34 @@ impl Overlay {
         Ok(())
     }
 
-    async fn sync_forwarder(&mut self, routes: udp::Routes) -> Result<(), Error> {
-        if let Some(forwarder) = self.forwarder.as_ref().filter(|forwarder| !forwarder.task.is_finished()) {
-            forwarder.routes.send_replace(routes);
+    async fn sync_forwarder(&mut self, plan: &Plan) -> Result<(), Error> {
+        if self.config.backend != Backend::Udp {
             return Ok(());
         }
-        let port = self.port.take().unwrap_or(0);
-        let socket = udp::Socket::bind(port).await;
-        let socket = socket.map_err(|error| Error::Overlay(format!("failed to listen on UDP port {port}: {error}")))?;
-        self.port = Some(port);
-        let tun = Tun::open(&self.names.tun())?;
-        let (routes, receiver) = watch::channel(routes);
-        let task = tokio::spawn(async move {
-            if let Err(error) = udp::forward(tun, socket, receiver).await {
-                tracing::warn!(%error, "the tunnel failed; opening it again");
-            }
-        });
-        self.forwarder = Some(Forwarder { routes, task: AbortOnDropHandle::new(task) });
+        let routes = udp::Routes { local: self.network.pod_cidrs(), remote: plan.endpoints.clone() };
+        if let Some(forwarder) = self.forwarder.as_ref().filter(|forwarder| forwarder.is_running()) {
+            forwarder.set_routes(routes);
+        } else if let Some(port) = self.port.take() {
+            // After a failure, the next sync chooses a port again.
+            self.forwarder = Some(udp::Forwarder::start(&self.names.tun(), port, routes).await?);
+            self.port = Some(port);
+        }
         Ok(())
     }
 
     /// Each device gets the network addresses of the pod CIDRs, which masqueraded packets take as their source.
     async fn sync_tunnels(
         &self,
-        tunnels: &[(String, TunnelKind)],
+        tunnels: &BTreeMap<String, TunnelKind>,
         mtu: u32,
-        pod_cidrs: &[IpNet],
         vxlan: &BTreeMap<Family, VxlanPeers>,
     ) -> Result<(), Error> {
-        for device in self.names.devices().iter().filter(|device| tunnels.iter().all(|(name, _)| name != *device)) {
+        for device in self.names.devices().iter().filter(|device| !tunnels.contains_key(*device)) {
             firewall::remove_device(&self.kernel, device).await?;
         }
         for (name, kind) in tunnels {
-            let addresses = pod_cidrs.iter().map(IpNet::network).collect();
+            let mut addresses: Vec<IpAddr> = self.network.pod_cidrs().iter().map(IpNet::network).collect();
+            addresses.retain(|address| address.is_ipv4() || !matches!(kind, TunnelKind::Ipip { .. }));
             self.kernel.ensure_tunnel(&TunnelSpec { name: name.clone(), kind: *kind, mtu, addresses }).await?;
             if let TunnelKind::Vxlan { local, .. } = kind {
                 let none = VxlanPeers::default();

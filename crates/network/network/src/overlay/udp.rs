@@ -8,8 +8,11 @@ use coracle_host_net::Tun;
 use ipnet::IpNet;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
 
-pub(super) const PACKET_BYTES_MAX: usize = 65_535;
+use crate::Error;
+
+const PACKET_BYTES_MAX: usize = 65_535;
 
 /// Where packets may go.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -18,14 +21,43 @@ pub(super) struct Routes {
     pub(super) remote: BTreeMap<IpNet, SocketAddr>,
 }
 
+/// The task that forwards the packets of the TUN device.
+pub(super) struct Forwarder {
+    routes: watch::Sender<Routes>,
+    task: AbortOnDropHandle<()>,
+}
+
+impl Forwarder {
+    pub(super) async fn start(device: &str, port: u16, routes: Routes) -> Result<Forwarder, Error> {
+        let socket = Socket::bind(port).await;
+        let socket = socket.map_err(|error| Error::Overlay(format!("failed to listen on UDP port {port}: {error}")))?;
+        let tun = Tun::open(device)?;
+        let (routes, receiver) = watch::channel(routes);
+        let task = tokio::spawn(async move {
+            if let Err(error) = forward(tun, socket, receiver).await {
+                tracing::warn!(%error, "the tunnel failed; opening it again");
+            }
+        });
+        Ok(Forwarder { routes, task: AbortOnDropHandle::new(task) })
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        !self.task.is_finished()
+    }
+
+    pub(super) fn set_routes(&self, routes: Routes) {
+        self.routes.send_replace(routes);
+    }
+}
+
 /// A UDP socket for both families, or for IPv4 on a host without IPv6.
-pub(super) struct Socket {
+struct Socket {
     socket: UdpSocket,
     dual_stack: bool,
 }
 
 impl Socket {
-    pub(super) async fn bind(port: u16) -> io::Result<Socket> {
+    async fn bind(port: u16) -> io::Result<Socket> {
         match UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).await {
             Ok(socket) => Ok(Socket { socket, dual_stack: true }),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(error),
@@ -34,13 +66,13 @@ impl Socket {
     }
 
     /// Cancel safe.
-    pub(super) async fn recv(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+    async fn recv(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         let (length, from) = self.socket.recv_from(buffer).await?;
         Ok((length, SocketAddr::new(from.ip().to_canonical(), from.port())))
     }
 
     /// A datagram that cannot be sent at once is lost, as on any link.
-    pub(super) fn send(&self, datagram: &[u8], to: SocketAddr) {
+    fn send(&self, datagram: &[u8], to: SocketAddr) {
         let to = match to.ip() {
             IpAddr::V4(address) if self.dual_stack => SocketAddr::new(address.to_ipv6_mapped().into(), to.port()),
             _ => to,
@@ -52,7 +84,7 @@ impl Socket {
 }
 
 /// Forwards packets until the device or the socket fails. The overlay's table drops datagrams of other hosts.
-pub(super) async fn forward(tun: Tun, socket: Socket, routes: watch::Receiver<Routes>) -> io::Result<()> {
+async fn forward(tun: Tun, socket: Socket, routes: watch::Receiver<Routes>) -> io::Result<()> {
     let (mut outgoing, mut incoming) = (vec![0; PACKET_BYTES_MAX], vec![0; PACKET_BYTES_MAX]);
     loop {
         tokio::select! {
@@ -68,7 +100,7 @@ pub(super) async fn forward(tun: Tun, socket: Socket, routes: watch::Receiver<Ro
 }
 
 /// Passes a packet to the kernel if it is for a local pod, so that the tunnel leads nowhere else.
-pub(super) fn deliver(tun: &Tun, local: &[IpNet], packet: &[u8]) {
+fn deliver(tun: &Tun, local: &[IpNet], packet: &[u8]) {
     if destination(packet).is_some_and(|address| local.iter().any(|cidr| cidr.contains(&address)))
         && let Err(error) = tun.send(packet)
     {
@@ -83,7 +115,7 @@ pub(super) fn lookup<T>(cidrs: &BTreeMap<IpNet, T>, address: IpAddr) -> Option<&
 }
 
 /// The destination address of an IP packet.
-pub(super) fn destination(packet: &[u8]) -> Option<IpAddr> {
+fn destination(packet: &[u8]) -> Option<IpAddr> {
     match packet.first()? >> 4 {
         4 => Some((*packet.get(16..)?.first_chunk::<4>()?).into()),
         6 => Some((*packet.get(24..)?.first_chunk::<16>()?).into()),

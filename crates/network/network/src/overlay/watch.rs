@@ -4,16 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api_types::k8s_openapi::api::core::v1::Node;
-use coracle_client::{Api, Change, Client, EventRecorder, Informer, ListParams, Patch, PatchParams, reference_to};
+use coracle_api_types::Object;
+use coracle_api_types::k8s_openapi::api::core::v1::{ConfigMap, Node};
+use coracle_client::{
+    Api, Change, Changes, Client, EventRecorder, Informer, ListParams, Patch, PatchParams, reference_to,
+};
 use coracle_host_net::{HostNet as _, Kernel, RulesetEvents};
+use coracle_nft::Family;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::names::Names;
 use super::nodes::{NodeInfo, Published};
-use super::sync::Overlay;
-use super::{Config, firewall};
+use super::status::{self, Record};
+use super::sync::{Overlay, View};
+use super::{Config, bgp, firewall};
 use crate::{Error, Network};
 
 /// Interval of the check for routes and devices that were removed, as happens when a link goes down.
@@ -23,17 +28,26 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const POD_CIDR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// An unreachable API server must not hold up repairs.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the first list of a resource may take before that is a problem.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The reason of the Events on the local Node.
 const REASON: &str = "PodNetworkProblem";
 
 /// Connects the node's pods with those of the other nodes until `stop`. Routes and devices stay in place afterwards.
 ///
-/// The client must be allowed to list and watch Nodes, to patch the status of its own, and to create Events. Fails only
-/// if the configuration is invalid; other errors are retried and reported as Events.
+/// The client must be allowed to list and watch Nodes, to patch the status of its own, to create Events and,
+/// for BGP, to list and watch the ConfigMap `kube-system/coracle-bgp`. Fails only if the configuration is
+/// invalid; other errors are retried and reported as Events.
 pub async fn run(config: Config, network: Arc<Network>, client: Client, stop: CancellationToken) -> Result<(), Error> {
     config.validate()?;
     let informer = Informer::start(Api::all(&client), ListParams::default(), stop.clone());
+    let bgp_config_map = config.backend.uses_bgp().then(|| {
+        let by_name = ListParams::default().fields(&format!("metadata.name={}", bgp::CONFIG_MAP));
+        Informer::start(Api::namespaced(&client, bgp::CONFIG_MAP_NAMESPACE), by_name, stop.clone())
+    });
     let watcher = Watcher {
+        bgp_config_map,
+        bgp_settings: None,
         events: EventRecorder::new(&client, "coracle-network", &config.node_name),
         config,
         network,
@@ -43,6 +57,7 @@ pub async fn run(config: Config, network: Arc<Network>, client: Client, stop: Ca
         state: State::Unknown,
         ruleset_events: RulesetEvents::never(),
         reported: BTreeSet::new(),
+        record: None,
     };
     // Boxed, so that the caller's future stays small.
     stop.run_until_cancelled(Box::pin(watcher.run())).await;
@@ -56,9 +71,14 @@ struct Watcher {
     events: EventRecorder,
     informer: Informer<Node>,
     nodes: BTreeMap<String, NodeInfo>,
+    bgp_config_map: Option<Informer<ConfigMap>>,
+    /// The last valid settings.
+    bgp_settings: Option<bgp::Settings>,
     state: State,
     ruleset_events: RulesetEvents,
     reported: BTreeSet<String>,
+    /// What `coracle net status` reads.
+    record: Option<Record>,
 }
 
 enum State {
@@ -69,9 +89,39 @@ enum State {
     Active(Box<Overlay>),
 }
 
+impl State {
+    async fn changed(&mut self) {
+        match self {
+            State::Active(overlay) => overlay.changed().await,
+            State::Unknown | State::Idle => std::future::pending().await,
+        }
+    }
+}
+
+async fn next_change(changes: &mut Option<Changes<ConfigMap>>) {
+    match changes {
+        Some(changes) => drop(changes.next().await),
+        None => std::future::pending().await,
+    }
+}
+
+async fn wait_listed<K: Object>(informer: &Informer<K>) {
+    if timeout(LIST_TIMEOUT, informer.wait_synced()).await.is_err() {
+        tracing::warn!(
+            resource = K::PLURAL,
+            "the network between nodes waits for a list; check the API server and the node's permissions"
+        );
+        informer.wait_synced().await;
+    }
+}
+
 impl Watcher {
     async fn run(mut self) {
-        self.informer.wait_synced().await;
+        wait_listed(&self.informer).await;
+        if let Some(informer) = &self.bgp_config_map {
+            wait_listed(informer).await;
+        }
+        let mut bgp_changes = self.bgp_config_map.as_ref().map(Informer::subscribe);
         let mut changes = self.informer.subscribe();
         self.update_nodes(changes.take());
         let mut next_sync = Some(Instant::now());
@@ -87,6 +137,8 @@ impl Watcher {
                         overlay.note_ruleset_event(&event);
                     }
                 }
+                () = next_change(&mut bgp_changes) => {}
+                () = self.state.changed() => {}
                 () = sleep_until(next_sync.unwrap_or_else(Instant::now)), if next_sync.is_some() => {}
             }
             let network = self.network.clone();
@@ -96,6 +148,7 @@ impl Watcher {
                 self.report(self.reported.iter().cloned().chain([problem]).collect());
                 Some(RETRY_DELAY)
             });
+            self.update_record();
             next_sync = delay.map(|delay| Instant::now() + delay);
         }
     }
@@ -117,13 +170,18 @@ impl Watcher {
 
     /// Returns when to sync again even if nothing changes.
     async fn sync(&mut self) -> Result<Option<Duration>, Error> {
+        let invalid_settings = self.update_bgp_settings()?;
         let Some(local) = self.nodes.get(&self.config.node_name).filter(|local| !local.addresses.is_empty()) else {
             return Ok(None);
         };
         let is_peer = |node: &&NodeInfo| node.name != local.name && !node.addresses.is_empty();
         let peers: Vec<&NodeInfo> = self.nodes.values().filter(is_peer).collect();
-        if peers.iter().all(|peer| peer.pod_cidrs.is_empty()) {
-            return self.deactivate().await.map(|()| None);
+        let view = View { local, peers: &peers, bgp: self.bgp_settings.as_ref() };
+        let has_routers = view.bgp.is_some_and(|settings| settings.routers(local).next().is_some());
+        if !has_routers && peers.iter().all(|peer| peer.pod_cidrs.is_empty()) {
+            self.deactivate().await?;
+            self.report(invalid_settings.into_iter().collect());
+            return Ok(None);
         }
         if self.network.pod_cidrs().is_empty() {
             return Ok(Some(POD_CIDR_POLL_INTERVAL).filter(|_| !local.pod_cidrs.is_empty()));
@@ -136,14 +194,25 @@ impl Watcher {
                 Box::new(Overlay::new(self.config.clone(), self.network.clone(), kernel))
             }
         };
-        let synced = overlay.sync(local, &peers).await;
+        let synced = overlay.sync(&view).await;
         self.state = State::Active(overlay);
         let synced = synced?;
         if local.published != synced.published {
             self.publish(&synced.published).await?;
         }
-        self.report(synced.problems);
+        self.report(synced.problems.into_iter().chain(invalid_settings).collect());
         Ok(Some(REPAIR_INTERVAL))
+    }
+
+    /// Invalid settings are returned as a problem while earlier ones can be used, and as an error otherwise.
+    fn update_bgp_settings(&mut self) -> Result<Option<String>, Error> {
+        let Some(informer) = &self.bgp_config_map else { return Ok(None) };
+        match bgp::Settings::of(informer.get(bgp::CONFIG_MAP_NAMESPACE, bgp::CONFIG_MAP).as_deref()) {
+            Ok(settings) => self.bgp_settings = Some(settings),
+            Err(problem) if self.bgp_settings.is_some() => return Ok(Some(problem)),
+            Err(problem) => return Err(Error::Overlay(problem)),
+        }
+        Ok(None)
     }
 
     /// Removes everything once the last peer is gone.
@@ -162,7 +231,6 @@ impl Watcher {
             }
         }
         self.state = State::Idle;
-        self.reported.clear();
         Ok(())
     }
 
@@ -175,6 +243,27 @@ impl Watcher {
             Err(elapsed) => elapsed.to_string(),
         };
         Err(Error::Overlay(format!("failed to annotate the Node: {reason}")))
+    }
+
+    fn update_record(&mut self) {
+        let families: Vec<Family> = self.network.pod_cidrs().iter().map(|cidr| Family::of(cidr.addr())).collect();
+        let mut peers = Vec::new();
+        for node in self.nodes.values().filter(|node| node.name != self.config.node_name) {
+            for cidr in node.pod_cidrs.iter().filter(|cidr| families.contains(&Family::of(cidr.addr()))) {
+                let address = node.endpoint(Family::of(cidr.addr())).or(node.addresses.first().copied());
+                peers.extend(address.map(|address| (node.name.clone(), address, cidr.to_string())));
+            }
+        }
+        let Config { node_name: node, backend, .. } = self.config.clone();
+        let problems = self.reported.iter().cloned().collect();
+        let record = Record { node, backend, mtu: self.network.mtu(), peers, problems };
+        let record = Some(record).filter(|_| matches!(self.state, State::Active(_)));
+        if self.record != record {
+            if let Err(error) = status::write_record(&Names::of(self.network.config()), record.as_ref()) {
+                tracing::warn!(%error, "failed to record the status of the network between nodes");
+            }
+            self.record = record;
+        }
     }
 
     /// Logs each problem once, and records it as an Event.

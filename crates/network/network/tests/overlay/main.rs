@@ -1,6 +1,8 @@
 //! Real traffic between the pods of several nodes, each a network namespace.
 
 mod api;
+mod bgp;
+mod guest;
 mod site;
 
 use std::io::{Read as _, Write as _};
@@ -28,17 +30,25 @@ fn iptables_firewall(program: &str) -> String {
 
 /// The life of a cluster whose hosts have three kinds of firewall.
 fn lifecycle(cluster: &Cluster, pod_mtu: u32) {
+    let firewalls = [NFT_FIREWALL, &iptables_firewall("iptables-nft"), &iptables_firewall("iptables-legacy -w")];
+    lifecycle_behind(cluster, pod_mtu, firewalls);
+}
+
+fn lifecycle_behind(cluster: &Cluster, pod_mtu: u32, firewalls: [&str; 3]) {
     let switch = Switch::new();
     let hosts = [1, 2, 3].map(|number| switch.host(number));
-    let firewalls =
-        [NFT_FIREWALL.to_owned(), iptables_firewall("iptables-nft"), iptables_firewall("iptables-legacy -w")];
     let before: Vec<String> =
         hosts.iter().zip(&firewalls).map(|(host, script)| host.sh(script) + &host.dump()).collect();
     let mut a = cluster.join(&hosts[0]);
     let alone = a.host.dump();
     let (mut b, mut c) = (cluster.join(&hosts[1]), cluster.join(&hosts[2]));
     wait_connected(&[&a, &b, &c]);
-    b.host.sh("iptables-nft -S");
+    if firewalls[1].contains("iptables-nft") {
+        // Fails if iptables cannot parse the inserted rules.
+        b.host.sh("iptables-nft -S");
+    }
+
+    a.wait_status("   yes, ");
 
     // Hosts and the pods of other nodes reach each other.
     a.wait_reply(&a.host.netns, "10.244.2.2:80", "node2 10.244.1.1");
@@ -114,6 +124,11 @@ fn host_gw_lifecycle() {
 #[test]
 fn udp_lifecycle() {
     lifecycle(&Cluster::new(Backend::Udp), 1452);
+}
+
+#[test]
+fn bgp_lifecycle() {
+    lifecycle(&Cluster::new(Backend::Bgp), 1500);
 }
 
 #[test]
@@ -218,4 +233,19 @@ fn reports_a_node_that_it_cannot_route_to() {
     cluster.api.merge("nodes", "far", &json!({"spec": {"podCIDR": "10.244.7.0/24"}, "status": status}));
     cluster.wait_event("No route to the pods of node far (10.244.7.0/24): it has no address in a subnet");
     wait_connected(&[&a, &b]);
+}
+
+#[test]
+fn status_finds_an_mtu_black_hole_and_a_dead_node() {
+    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Vxlan));
+    let a = cluster.join(&switch.host(1));
+    a.wait_status("none");
+    let b = cluster.join(&switch.host(2));
+    wait_connected(&[&a, &b]);
+    a.wait_status("10.244.2.0/24 via 10.244.2.0 dev cor244-vx4 onlink");
+    wait("a healthy status", || check(a.wait_status("Pod MTU:  1430"), String::new()));
+    switch.sh("ip link set port2 mtu 1300");
+    assert!(!a.wait_status("no: packets of 1430 bytes are lost"));
+    switch.sh("ip link set port2 down");
+    a.wait_status("no: no reply");
 }

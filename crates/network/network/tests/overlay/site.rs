@@ -56,6 +56,10 @@ impl Switch {
         switch
     }
 
+    pub fn sh(&self, script: &str) {
+        sh(&self.0, script);
+    }
+
     pub fn host(&self, number: u8) -> Host {
         let host = Host { netns: Arc::new(Namespace::new()), number };
         let path = host.netns.path().display();
@@ -76,8 +80,8 @@ impl Host {
 
     /// The links, routes and firewall rules.
     pub fn dump(&self) -> String {
-        self.sh("ip -o link | cut -d: -f2; ip route; ip -6 route; nft -s list ruleset 2>/dev/null
-                 iptables-legacy-save | grep '^-' || true")
+        self.sh("ip -o link | cut -d: -f2 | grep -v tunl0; ip route; ip -6 route; nft -s list ruleset 2>/dev/null
+                 iptables-legacy-save 2>/dev/null | grep '^-' || true")
     }
 }
 
@@ -163,6 +167,19 @@ impl Node {
         let config = self.config.clone();
         let reset = async move || coracle_network::reset(&config, &Kernel::new().expect("netlink")).await;
         assert_eq!(self.host.netns.block_on(reset), []);
+    }
+
+    /// Waits until the status contains the text, and returns whether it is healthy.
+    pub fn wait_status(&self, text: &str) -> bool {
+        let mut healthy = false;
+        wait(&format!("{text:?} in the status"), || {
+            let config = self.config.clone();
+            let status = self.host.netns.block_on(async move || overlay::status(&config).await.expect("a status"));
+            healthy = status.as_ref().is_some_and(overlay::Status::is_healthy);
+            let printed = status.map_or("none".to_owned(), |status| status.to_string());
+            check(printed.contains(text), printed)
+        });
+        healthy
     }
 
     pub fn pod_ips(&self) -> [String; 2] {

@@ -12,9 +12,16 @@ fn node(name: &str, address: &str, cidr: &str, backend: Backend) -> NodeInfo {
         backend: Some(backend.to_string()),
         addresses: [(family, address)].into(),
         vteps: [(family, (VNI, [2, 0, 0, 0, 0, name.as_bytes()[0]]))].into(),
+        public_key: Some([name.as_bytes()[0]; 32]),
         ..Published::default()
     };
-    NodeInfo { name: name.to_owned(), addresses: vec![address], pod_cidrs: vec![net(cidr)], published }
+    NodeInfo {
+        name: name.to_owned(),
+        addresses: vec![address],
+        pod_cidrs: vec![net(cidr)],
+        published,
+        ..NodeInfo::default()
+    }
 }
 
 fn net(text: &str) -> IpNet {
@@ -36,6 +43,7 @@ fn check(backend: Backend, cross_subnet: bool, peers: &[NodeInfo], expected: &Ex
         route("192.0.2.0/24", "", "eth0"),
         route("10.244.9.0/24", "", "docker0"),
     ];
+    let learned = peers.iter().filter(|_| backend.uses_bgp()).map(|peer| (peer.pod_cidrs[0], peer.addresses[0]));
     let plan = plan(&Inputs {
         config: &Config { node_name: "a".to_owned(), backend, cross_subnet },
         names: &Names::of(&crate::Config::default()),
@@ -43,12 +51,14 @@ fn check(backend: Backend, cross_subnet: bool, peers: &[NodeInfo], expected: &Ex
         pod_cidrs: &[net("10.244.1.0/24")],
         peers: &peers.iter().collect::<Vec<_>>(),
         routes: &RouteTable { peers: Vec::new(), foreign },
+        learned: &learned.collect(),
     });
     let mut lines: Vec<String> = plan.routes.values().map(RouteEntry::to_string).collect();
     for entries in plan.vxlan.values() {
         lines.extend(entries.neighbors.iter().map(|(hop, mac)| format!("{hop} is at {}", entries.fdb[mac])));
     }
     lines.extend(plan.endpoints.iter().map(|(cidr, endpoint)| format!("{cidr} is at {endpoint}")));
+    lines.extend(plan.wireguard.values().map(|peer| format!("{:?} are at {}", peer.allowed, peer.endpoint)));
     lines.extend(plan.problems);
     expected.assert_eq(&lines.join("\n"));
 }
@@ -92,6 +102,38 @@ fn udp_waits_for_the_peers_annotations() {
         10.244.3.0/24 dev coracle0-tun
         10.244.3.0/24 is at 198.51.100.3:8285"#]];
     check(Backend::Udp, false, &peers, &expected);
+}
+
+#[test]
+fn bgp_resolves_distant_next_hops() {
+    let expected = expect![[r#"
+        10.244.2.0/24 via 192.0.2.2 dev eth0
+        10.244.3.0/24 via 192.0.2.254 dev eth0"#]];
+    check(Backend::Bgp, false, &near_and_far(Backend::Bgp), &expected);
+}
+
+#[test]
+fn ipip_tunnels_always_or_across_subnets() {
+    let always = expect![[r#"
+        10.244.2.0/24 via 192.0.2.2 dev coracle0-ip4 onlink
+        10.244.3.0/24 via 198.51.100.3 dev coracle0-ip4 onlink"#]];
+    check(Backend::Ipip, false, &near_and_far(Backend::Ipip), &always);
+    let across = expect![[r#"
+        10.244.2.0/24 via 192.0.2.2 dev eth0
+        10.244.3.0/24 via 198.51.100.3 dev coracle0-ip4 onlink"#]];
+    check(Backend::Ipip, true, &near_and_far(Backend::Ipip), &across);
+}
+
+#[test]
+fn mesh_relays_pods_but_not_probes() {
+    let mut peers = near_and_far(Backend::Mesh);
+    peers[1].published.silent_nodes.insert("a".to_owned());
+    let expected = expect![[r#"
+        10.244.2.0/24 dev coracle0-wg
+        10.244.3.0/24 dev coracle0-wg
+        {10.244.2.0/24, 10.244.2.255/32, 10.244.3.0/24} are at 192.0.2.2:51820
+        {10.244.3.255/32} are at 198.51.100.3:51820"#]];
+    check(Backend::Mesh, false, &peers, &expected);
 }
 
 #[test]

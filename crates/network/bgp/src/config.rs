@@ -1,0 +1,42 @@
+//! The configuration of a speaker.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::IpNet;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    pub as_number: u32,
+    /// Also the cluster ID of a route reflector.
+    pub router_id: Ipv4Addr,
+    /// A reflector passes its best routes on, and all its internal peers are clients. Any other speaker announces
+    /// only its own networks.
+    pub reflector: bool,
+    /// The speaker's own networks.
+    pub networks: Vec<IpNet>,
+    /// The speaker's addresses, at most one per family. Without one, it announces no network of that family.
+    pub next_hops: Vec<IpAddr>,
+    /// Only routes inside these networks are used.
+    pub accepted: BTreeSet<IpNet>,
+    pub peers: BTreeMap<IpAddr, PeerConfig>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PeerConfig {
+    pub as_number: u32,
+    pub port: u16,
+}
+
+impl Config {
+    /// Whether a route to the prefix may be used.
+    #[must_use]
+    pub fn accepts(&self, prefix: &IpNet) -> bool {
+        std::iter::successors(Some(*prefix), IpNet::supernet).any(|net| self.accepted.contains(&net))
+            && !self.networks.iter().any(|own| own.contains(prefix))
+    }
+
+    pub(crate) fn next_hop(&self, prefix: &IpNet) -> Option<IpAddr> {
+        self.next_hops.iter().copied().find(|address| address.is_ipv4() == prefix.addr().is_ipv4())
+    }
+}

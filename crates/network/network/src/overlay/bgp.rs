@@ -1,0 +1,7 @@
+//! Route distribution for the `bgp` and `ipip` backends. The protocol itself is in the `bgp` crate.
+
+mod driver;
+mod settings;
+
+pub(super) use driver::{Driver, Status};
+pub(super) use settings::{CONFIG_MAP, CONFIG_MAP_NAMESPACE, Settings};

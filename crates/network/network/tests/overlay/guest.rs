@@ -1,0 +1,95 @@
+//! The backends that need IP-in-IP or WireGuard, which the test host's kernel may lack.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::time::Duration;
+
+use coracle_guest::{File, Guest, Options};
+use coracle_host_net::lab::Namespace;
+use coracle_network::overlay::{Backend, preflight};
+
+use crate::site::{Cluster, Switch, check, sh, wait, wait_connected};
+use crate::{NFT_FIREWALL, lifecycle_behind};
+
+const IN_GUEST: &str = "CORACLE_IN_GUEST";
+const TIMEOUT: Duration = Duration::from_secs(900);
+
+/// Runs the test again inside a guest. Returns `false` when this is that run.
+fn ran_in_guest(test: &str) -> bool {
+    if std::env::var_os(IN_GUEST).is_some() {
+        return false;
+    }
+    let suite = File { source: std::env::current_exe().expect("this binary"), target: "/root/suite".to_owned() };
+    let guest = Guest::start(&Options { files: [vec![suite], programs()].concat(), ..Options::default() });
+    let script =
+        format!("{IN_GUEST}=1 RUST_BACKTRACE=0 PATH=/sbin:/bin /root/suite --ignored --exact guest::{test} 2>&1");
+    let output = guest.expect("a guest").ok(&script, TIMEOUT).expect("the test passes in the guest");
+    assert!(output.contains("1 passed"), "{output}");
+    true
+}
+
+/// The host's programs that the tests run, with their libraries. busybox has no `nft`, and its `ip` is incomplete.
+fn programs() -> Vec<File> {
+    let script = "for name in sh ip bridge nft; do path=$(command -v $name); echo /sbin/$name $path
+                  ldd $path | grep -o '/[^ ]*' | sed 's/.*/& &/'; done";
+    let listing = Command::new("sh").args(["-ec", script]).output().expect("sh").stdout;
+    let listing = String::from_utf8_lossy(&listing);
+    let paths: BTreeMap<&str, &str> = listing.lines().filter_map(|line| line.split_once(' ')).collect();
+    let file = |(target, source): (&str, &str)| File {
+        source: std::fs::canonicalize(source).expect(source),
+        target: target.to_owned(),
+    };
+    paths.into_iter().map(file).collect()
+}
+
+#[test]
+fn preflight_agrees_with_the_kernel() {
+    for (backend, kind) in [(Backend::Ipip, "ipip"), (Backend::Mesh, "wireguard")] {
+        let host = Namespace::new();
+        let supported = sh(
+            &host,
+            &format!(
+                "ip link add test type {kind} local 192.0.2.1 2>&1 || ip link add test type {kind} 2>&1 || echo no"
+            ),
+        );
+        match host.block_on(async move || preflight(backend).await) {
+            Ok(()) => assert!(!supported.ends_with("no\n"), "{supported}"),
+            Err(error) => assert!(
+                supported.ends_with("no\n") && error.to_string().contains(&format!("modprobe {kind}")),
+                "{error}"
+            ),
+        }
+        assert!(!sh(&host, "ip link").contains("probe"));
+    }
+}
+
+#[test]
+#[ignore = "slow: scripts/test-slow runs it"]
+fn ipip_lifecycle() {
+    if !ran_in_guest("ipip_lifecycle") {
+        preflight_agrees_with_the_kernel();
+        lifecycle_behind(&Cluster::new(Backend::Ipip), 1480, [NFT_FIREWALL; 3]);
+    }
+}
+
+#[test]
+#[ignore = "slow: scripts/test-slow runs it"]
+fn mesh_lifecycle_and_relay() {
+    if ran_in_guest("mesh_lifecycle_and_relay") {
+        return;
+    }
+    lifecycle_behind(&Cluster::new(Backend::Mesh), 1420, [NFT_FIREWALL; 3]);
+    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Mesh));
+    let [a, b, c] = [1, 2, 3].map(|number| cluster.join(&switch.host(number)));
+    wait_connected(&[&a, &b, &c]);
+    a.host.sh("ip route add blackhole 192.0.2.3");
+    c.host.sh("ip route add blackhole 192.0.2.1");
+    wait_connected(&[&a, &b, &c]);
+    let silent = || cluster.api.list("nodes").iter().any(|node| node.to_string().contains("network-silent-nodes"));
+    assert!(silent());
+    a.host.sh("ip route del blackhole 192.0.2.3");
+    c.host.sh("ip route del blackhole 192.0.2.1");
+    wait("the direct link to be used again", || check(!silent(), String::new()));
+    b.host.sh("ip link set eth0 down");
+    wait_connected(&[&a, &c]);
+}
