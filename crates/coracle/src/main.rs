@@ -24,6 +24,7 @@ mod feature_gates;
 mod init;
 mod join;
 mod kubeconfigs;
+mod net;
 mod node_flags;
 mod overlay_flags;
 #[cfg(test)]
@@ -69,6 +70,9 @@ enum Command {
     /// Shows and renews this machine's certificates.
     #[command(subcommand)]
     Certs(certs::Command),
+    /// Inspects the network between nodes.
+    #[command(subcommand)]
+    Net(net::Command),
     /// Runs the cluster as a systemd service.
     #[command(subcommand)]
     Service(service::Command),
@@ -188,6 +192,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::Token(command) => token::run(command).await,
             Command::Certs(command) => certs::run(command).await,
             Command::Service(command) => service::run(&command, matches),
+            Command::Net(command) => net::run(command).await,
             Command::Doctor(options) => doctor::run(options).await,
             Command::Completion { shell } => print_completion(shell),
             Command::Reset(options) => reset::run(options).await,

@@ -6,11 +6,13 @@ use coracle_supervisor::Backend;
 
 #[derive(Debug, Args)]
 pub struct OverlayFlags {
-    /// How pod traffic travels between nodes: `vxlan` works on any network; `host-gw` needs all nodes in one subnet. The
-    /// cluster keeps the value, and workers take it up when they start [default: vxlan].
+    /// How pod traffic travels between nodes: `vxlan` works on any network; `host-gw` needs all nodes in one subnet;
+    /// `bgp` announces routes to nodes and routers; `ipip` adds an IP-in-IP tunnel to that; `mesh` encrypts with
+    /// WireGuard; `udp` tunnels in user space. The cluster keeps the value, and workers take it up when they start
+    /// [default: vxlan].
     #[arg(long, value_name = "BACKEND")]
     network: Option<Backend>,
-    /// Encapsulates only the traffic between nodes of different subnets [default: false].
+    /// With `vxlan` or `ipip`, encapsulates only the traffic between nodes of different subnets [default: false].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     network_cross_subnet: Option<bool>,
 }
