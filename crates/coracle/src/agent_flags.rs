@@ -42,7 +42,7 @@ impl AgentFlags {
 }
 
 /// Source: `--pod-max-pids` of the kubelet.
-fn pids_max(requested: i64) -> Result<Option<u64>> {
+pub fn pids_max(requested: i64) -> Result<Option<u64>> {
     match u64::try_from(requested) {
         Ok(0) => bail!("--pod-max-pids 0: must be positive, or -1"),
         Ok(max) => Ok(Some(max)),

@@ -16,6 +16,7 @@ mod agent_flags;
 mod api_flags;
 mod backup;
 mod certs;
+mod components;
 mod demo;
 mod dns;
 mod doctor;
@@ -76,6 +77,8 @@ enum Command {
     /// Runs the cluster as a systemd service.
     #[command(subcommand)]
     Service(service::Command),
+    #[command(flatten)]
+    Component(components::Command),
     /// Checks whether this host can run a cluster, and prints a remedy for each problem.
     Doctor(doctor::Options),
     /// Stops all pods, deletes the cluster's data and undoes all changes to this host. A worker leaves its cluster.
@@ -140,6 +143,14 @@ fn main() -> ExitCode {
 
 /// Checks and removes the flags of kube-apiserver that `up`, `init` and `service install` accept but have no use for.
 fn strip_upstream_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> {
+    if let [_, command, flags @ ..] = arguments.as_slice()
+        && let Some(translated) = components::translate(command, flags)
+    {
+        let translated = translated?;
+        translated.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
+        arguments.splice(2.., translated.arguments);
+        return Ok(arguments);
+    }
     let first_flag = match arguments.as_slice() {
         [_, command, ..] if command == "up" || command == "init" => 2,
         [_, command, verb, ..] if command == "service" && verb == "install" => 3,
@@ -193,6 +204,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::Certs(command) => certs::run(command).await,
             Command::Service(command) => service::run(&command, matches),
             Command::Net(command) => net::run(command).await,
+            Command::Component(command) => components::run(command).await,
             Command::Doctor(options) => doctor::run(options).await,
             Command::Completion { shell } => print_completion(shell),
             Command::Reset(options) => reset::run(options).await,

@@ -66,6 +66,13 @@ pub struct Options {
     #[command(flatten)]
     agent: crate::agent_flags::AgentFlags,
     #[command(flatten)]
+    api: ApiServerFlags,
+}
+
+// The flags of the API server, which `coracle apiserver` shares.
+#[derive(Debug, Args)]
+pub struct ApiServerFlags {
+    #[command(flatten)]
     api: crate::api_flags::ApiFlags,
     #[command(flatten)]
     serving: crate::serving_flags::ServingFlags,
@@ -92,7 +99,7 @@ impl Options {
         tracing_subscriber::EnvFilter::try_new(&self.log).context("--log")?;
         check_settings(self)?;
         self.agent.options(&self.data_dir()?, self.pod_cidr.as_deref())?;
-        api(self).map(drop)
+        self.api.options().map(drop)
     }
 }
 
@@ -234,23 +241,25 @@ async fn start(
         settings,
         node: !options.no_node,
         parts: Components { scheduler: !options.no_scheduler, controllers: !options.no_controllers },
-        api: api(options)?,
+        api: options.api.options()?,
         accept_data_loss: options.accept_data_loss,
     };
     Cluster::start(config, interrupted).await
 }
 
-fn api(options: &Options) -> Result<ApiOptions> {
-    let serving =
-        ServingOptions { runtime_config: options.admission.runtime_config()?, ..options.serving.options(flags())? };
-    Ok(ApiOptions {
-        serving,
-        admission: options.admission.options()?,
-        certificates: options.tls.options()?,
-        event_ttl: options.serving.event_ttl(),
-        node_ports: options.serving.node_ports(),
-        ..options.api.options()?
-    })
+impl ApiServerFlags {
+    pub fn options(&self) -> Result<ApiOptions> {
+        let serving =
+            ServingOptions { runtime_config: self.admission.runtime_config()?, ..self.serving.options(flags())? };
+        Ok(ApiOptions {
+            serving,
+            admission: self.admission.options()?,
+            certificates: self.tls.options()?,
+            event_ttl: self.serving.event_ttl(),
+            node_ports: self.serving.node_ports(),
+            ..self.api.options()?
+        })
+    }
 }
 
 fn flags() -> Vec<(String, String)> {

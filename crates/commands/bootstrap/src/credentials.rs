@@ -72,6 +72,12 @@ pub fn prepare(
     })
 }
 
+/// Loads or creates only the encryption key, for an API server whose certificates come from elsewhere.
+pub fn prepare_encryption_key(data_dir: &DataDir, accept_data_loss: bool) -> Result<String> {
+    create_dir(&data_dir.pki(""))?;
+    encryption_key(data_dir, accept_data_loss)
+}
+
 /// Loads or issues the certificate for kubeconfigs, `kubernetes-admin` in `system:masters`. Call [`prepare`] first. The
 /// key is RSA, like kubeadm's, because Java clients need extra libraries for other types; generating it is slow.
 pub fn prepare_admin(data_dir: &DataDir, now: Timestamp) -> Result<Issued> {

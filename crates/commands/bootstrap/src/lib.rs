@@ -18,7 +18,7 @@ mod snapshot;
 mod user;
 
 pub use backup::copy_settings;
-pub use credentials::{Credentials, is_renewal_due, prepare, prepare_admin};
+pub use credentials::{Credentials, is_renewal_due, prepare, prepare_admin, prepare_encryption_key};
 pub use data_dir::{DataDir, DataDirLock};
 pub use error::{Error, Result};
 pub use etcd::{EtcdLocation, retire_embedded_store};

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::claims::Claims;
 use crate::clients::{Clients, Identity};
+use crate::names::HostNames;
 use crate::scope::Scope;
 use crate::{AgentOptions, Names, Registries, Step};
 
@@ -104,13 +105,13 @@ pub(crate) fn is_ready(node: &Node) -> bool {
 }
 
 /// Returns the runtime's directories and resource names.
-pub(crate) fn runtime_config(data_dir: &DataDir, shim: &Path, names: &Names) -> coracle_runtime::Config {
+pub(crate) fn runtime_config(data_dir: &DataDir, shim: &Path, names: &HostNames) -> coracle_runtime::Config {
     coracle_runtime::Config {
         data_dir: data_dir.node().join("runtime"),
-        run_dir: names.host.run_dir.join("runtime"),
+        run_dir: names.run_dir.join("runtime"),
         shim_exe: shim.to_owned(),
-        shim_cgroup: format!("{}/shims", names.host.cgroup_root),
-        netns_prefix: names.host.netns_prefix.clone(),
+        shim_cgroup: format!("{}/shims", names.cgroup_root),
+        netns_prefix: names.netns_prefix.clone(),
     }
 }
 
@@ -132,7 +133,7 @@ pub(crate) fn proxy_config(node_name: &str, names: &Names) -> coracle_proxy::Con
 }
 
 /// Keeps the host's routes in sync with the ServiceCIDR objects.
-async fn sync_service_cidrs(network: Arc<Network>, client: Client, stop: CancellationToken) {
+pub(crate) async fn sync_service_cidrs(network: Arc<Network>, client: Client, stop: CancellationToken) {
     let networks = Informer::<ServiceCIDR>::start(Api::all(&client), ListParams::default(), stop);
     let mut changes = networks.subscribe();
     loop {
@@ -198,7 +199,7 @@ impl Agent {
             tracing::warn!(%error, "failed to save the registry settings for image commands");
         }
         let pod_network: Arc<dyn PodNetwork> = host.network.clone();
-        let settings = runtime_config(&config.data_dir, &config.options.shim, names);
+        let settings = runtime_config(&config.data_dir, &config.options.shim, &names.host);
         let runtime = Runtime::start(settings, images, pod_network).await.context("start the runtime")?;
         let context = AgentContext { config, names, host, runtime: &runtime, clients, scope };
         let kubelet = start_kubelet(&context, tls).await?;

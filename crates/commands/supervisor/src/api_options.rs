@@ -12,7 +12,7 @@ use coracle_apiserver::{
     AccessConfig, AuditConfig, AuditMode, AuditPolicy, AuditWebhook, Authentication, Authorization, FRONT_PROXY_NAME,
     OidcFlags, RequestHeader, Server, ServingOptions, StorageEncryption, TokenWebhook, WebhookTimes,
 };
-use coracle_bootstrap::Credentials;
+use coracle_bootstrap::{Credentials, DataDir};
 use coracle_client::{ClientConfig, Kubeconfig};
 use coracle_encryption::{ClusterKey, Encryption};
 use rustls::pki_types::CertificateDer;
@@ -20,7 +20,7 @@ use rustls::pki_types::pem::PemObject as _;
 
 use crate::account_options::ServiceAccountOptions;
 use crate::admission_options::AdmissionOptions;
-use crate::cluster::{Config, Scope};
+use crate::cluster::Scope;
 use crate::files;
 use crate::tls_options::CertificateOptions;
 
@@ -296,8 +296,8 @@ impl ApiOptions {
         parse_tokens(&text).with_context(|| format!("{TOKENS} {}", path.display()))
     }
 
-    pub(crate) fn audit(&self, config: &Config) -> Result<AuditConfig> {
-        let path = self.audit_log_path.clone().unwrap_or_else(|| config.data_dir.audit_log());
+    pub(crate) fn audit(&self, data_dir: &DataDir) -> Result<AuditConfig> {
+        let path = self.audit_log_path.clone().unwrap_or_else(|| data_dir.audit_log());
         let mut audit = AuditConfig::new(path);
         if let Some(path) = &self.audit_policy_file {
             let text = files::read("--audit-policy-file", path)?;

@@ -227,7 +227,7 @@ impl Cluster {
     }
 }
 
-async fn close(store: &dyn Store) {
+pub(crate) async fn close(store: &dyn Store) {
     if tokio::time::timeout(STOP_TIMEOUT, store.close()).await.is_err() {
         tracing::warn!("timed out closing the store; the next start recovers it from the WAL");
     }

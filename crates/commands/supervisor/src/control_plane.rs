@@ -9,6 +9,7 @@ use coracle_api_meta::UserInfo;
 use coracle_apiserver::{DirectDialer, FrontProxy, Server, ServingOptions};
 use coracle_bootstrap::Credentials;
 use coracle_client::{Client, Pool};
+use coracle_driver::LeaderElection;
 use coracle_metrics::Metrics;
 use coracle_store::Store;
 use tokio::net::TcpListener;
@@ -20,13 +21,14 @@ use crate::cluster::{Config, Scope};
 use crate::cluster_network::ClusterNetwork;
 use crate::host_address::HostAddresses;
 use crate::kubelets::Kubelets;
+use crate::leader;
 use crate::metrics::LocalMetrics;
 use crate::refresh::serving_certificate;
 use crate::storage::{self, StoreConfig};
 
-const EVENT_TTL: Duration = Duration::from_secs(3600);
+pub(crate) const EVENT_TTL: Duration = Duration::from_secs(3600);
 /// Source: `--service-node-port-range`.
-const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
+pub(crate) const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
 
 pub(crate) struct ControlPlane {
     pub server: Arc<Server>,
@@ -77,7 +79,7 @@ impl ControlPlane {
                 static_tokens: config.api.static_tokens()?,
                 anonymous: config.api.anonymous(),
                 access: config.api.access(credentials)?,
-                audit: Some(config.api.audit(config)?),
+                audit: Some(config.api.audit(&config.data_dir)?),
                 event_ttl: config.api.event_ttl.unwrap_or(EVENT_TTL),
                 nodes: kubelets.clone(),
                 pods: Arc::new(DirectDialer),
@@ -116,7 +118,7 @@ impl ControlPlane {
             self.start_controllers(config, names, credentials, scope)?;
         }
         if config.parts.scheduler {
-            self.start_scheduler(scope);
+            self.start_scheduler(config, scope);
         }
         crate::addons::start(config, names, &credentials.ca_cert_pem, self, scope).await
     }
@@ -161,28 +163,36 @@ impl ControlPlane {
             true => ClusterNetwork::of(&config.settings)?.node_ipam(local, crate::claims::peer_cidrs(&config.data_dir)),
             false => Default::default(),
         };
-        let config = coracle_controllers::Config {
+        let settings = coracle_controllers::Config {
             root_ca_pem: credentials.ca_cert_pem.clone(),
+            signing_cert_pem: None,
             ca_key_pem: credentials.ca_key_pem.clone(),
             service_account_key_pem: config.api.accounts.signing_key(credentials)?,
             node_ipam,
         };
-        let server = self.server.clone();
-        let account =
-            move |name: &str| Client::new(Arc::new(server.in_process(system_account(name))), "kube-controller-manager");
-        let clients = coracle_controllers::Clients {
-            manager: self.client(manager, "kube-controller-manager"),
-            account: Arc::new(account),
-        };
-        let controllers = coracle_controllers::start(config, clients, scope.stop.clone());
+        let (server, manager) = (self.server.clone(), self.client(manager, "kube-controller-manager"));
+        let election = election(config, &*self.store, "kube-controller-manager");
+        let controllers = leader::run(election, manager.clone(), scope.stop.clone(), move |term| {
+            let (server, fence) = (server.clone(), term.clone());
+            let account = move |name: &str| {
+                Client::new(Arc::new(server.in_process(system_account(name))), "kube-controller-manager").until(&fence)
+            };
+            let clients = coracle_controllers::Clients { manager: manager.until(&term), account: Arc::new(account) };
+            coracle_controllers::start(settings.clone(), clients, term)
+        });
         scope.run("controllers", controllers);
         Ok(())
     }
 
-    fn start_scheduler(&self, scope: &Scope) {
+    fn start_scheduler(&self, config: &Config, scope: &Scope) {
         let scheduler = UserInfo::authenticated("system:kube-scheduler", &[]);
         let client = self.client(scheduler, "kube-scheduler");
-        let scheduler = coracle_scheduler::start(coracle_scheduler::Config::default(), client, scope.stop.clone());
+        let scheduler = leader::run(
+            election(config, &*self.store, "kube-scheduler"),
+            client.clone(),
+            scope.stop.clone(),
+            move |term| coracle_scheduler::start(coracle_scheduler::Config::default(), client.until(&term), term),
+        );
         scope.run("scheduler", scheduler);
     }
 
@@ -200,6 +210,17 @@ impl ControlPlane {
     pub async fn shut_down(&self) {
         self.server.shut_down().await;
     }
+}
+
+/// Returns the election for a component, if other instances of it may run: under `init`, and on a shared store.
+fn election(config: &Config, store: &dyn Store, lease: &str) -> Option<LeaderElection> {
+    let suffix = if store.is_shared() {
+        uuid::Uuid::new_v4().to_string()
+    } else {
+        // Only this process has the store. With the same identity, a restart need not wait for the Lease to expire.
+        config.settings.init.as_ref().map(|_| config.settings.instance.clone())?
+    };
+    Some(LeaderElection::new(lease, &format!("{}_{suffix}", config.settings.node_name)))
 }
 
 /// Returns the user of a service account in `kube-system`.

@@ -90,7 +90,7 @@ pub(crate) fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
-async fn detect_ip(ipv4: bool, current: Option<IpAddr>) -> Option<IpAddr> {
+pub(crate) async fn detect_ip(ipv4: bool, current: Option<IpAddr>) -> Option<IpAddr> {
     let source = default_route_source(ipv4);
     if source.is_some() && (ipv4 || source == current) {
         return source;

@@ -3,7 +3,7 @@
 //! [`Cluster`] is a control plane, by default with an agent (the components of a node) in the same process. [`Worker`] is an
 //! agent alone, on a machine that [`enroll`] has joined to a cluster. Stopping either leaves the pods running; [`reset`]
 //! removes it from the host. Components receive plain structs and clients; none reads flags, environment variables or
-//! files for its configuration.
+//! files for its configuration. [`standalone`] runs one component alone.
 
 mod account_options;
 mod addons;
@@ -24,6 +24,7 @@ mod files;
 mod host_address;
 mod join;
 mod kubelets;
+mod leader;
 mod memory;
 mod metrics;
 mod names;
@@ -38,6 +39,7 @@ mod reload_tests;
 mod reset;
 mod rollback;
 mod scope;
+pub mod standalone;
 mod storage;
 mod tls_options;
 pub mod tokens;

@@ -94,7 +94,7 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
         Ok(_) if !data_dir.node().exists() => {}
         Ok(network) => {
             let images = open_images(data_dir, Default::default()).await.context("open the images")?;
-            let runtime = Runtime::start(runtime_config(data_dir, &shim, names), images, network).await;
+            let runtime = Runtime::start(runtime_config(data_dir, &shim, &names.host), images, network).await;
             match runtime {
                 Ok(runtime) => leftovers.extend(runtime.reset().await),
                 Err(error) => leftovers.push(format!("pods: {error}")),

@@ -35,7 +35,8 @@ pub fn start(context: &Context) {
 }
 
 fn start_requests(context: &Context) {
-    let Ok(authority) = Authority::load(&context.config.root_ca_pem, &context.config.ca_key_pem) else {
+    let cert_pem = context.config.signing_cert_pem.as_ref().unwrap_or(&context.config.root_ca_pem);
+    let Ok(authority) = Authority::load(cert_pem, &context.config.ca_key_pem) else {
         // Without the CA key, signing is left to an external signer.
         return;
     };

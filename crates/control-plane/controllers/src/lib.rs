@@ -37,7 +37,9 @@ use informers::Informers;
 pub struct Config {
     /// PEM of the CA that clients in pods use to verify the API server.
     pub root_ca_pem: String,
-    /// PEM of that CA's key. If empty, CSRs are left to an external signer.
+    /// PEM of the CA that signs CSRs. `None` uses `root_ca_pem`.
+    pub signing_cert_pem: Option<String>,
+    /// PEM of the signing CA's key. If empty, CSRs are left to an external signer.
     pub ca_key_pem: String,
     /// PEM of the key that signs ServiceAccount tokens. If empty, token Secrets are not populated.
     pub service_account_key_pem: String,

@@ -1,0 +1,175 @@
+//! The API server alone, with the resource metrics API. It holds no CA key and creates no add-ons.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail};
+use coracle_apiserver::{DirectDialer, FrontProxy, Server, ServingOptions};
+use coracle_bootstrap::{Credentials, DataDir, DataDirLock};
+use coracle_client::Client;
+use coracle_metrics::Metrics;
+use coracle_pki::Issued;
+use coracle_store::Store;
+use ipnet::IpNet;
+
+use super::KeyPairFiles;
+use super::certificates::{read_ca_bundle, read_key_pair, watch_key_pair};
+use crate::ApiOptions;
+use crate::api_options::EncryptionStatus;
+use crate::control_plane::{EVENT_TTL, NODE_PORTS, system_account};
+use crate::kubelets::Kubelets;
+use crate::metrics::LocalMetrics;
+use crate::refresh::serving_certificate;
+use crate::scope::{STOP_TIMEOUT, Scope};
+use crate::storage::{self, StoreConfig};
+
+/// Exists once the store does. From then on, a missing store means data loss.
+const STORE_MARKER: &str = "store-created";
+
+/// Configuration of `coracle apiserver`.
+pub struct ApiServerConfig {
+    pub data_dir: DataDir,
+    pub listen: SocketAddr,
+    /// `None` selects the address of `listen`, or else that of the default route.
+    pub advertise: Option<IpAddr>,
+    pub service_cidr: IpNet,
+    /// `None` uses the serving certificate.
+    pub kubelet_client: Option<KeyPairFiles>,
+    pub proxy_client: Option<KeyPairFiles>,
+    pub accept_data_loss: bool,
+    pub api: ApiOptions,
+}
+
+pub(super) struct Running {
+    server: Arc<Server>,
+    store: Arc<dyn Store>,
+    _lock: DataDirLock,
+}
+
+impl Running {
+    pub async fn stop(self, scope: &Scope) {
+        self.server.shut_down().await;
+        scope.shut_down().await;
+        crate::cluster::close(&*self.store).await;
+        if tokio::time::timeout(STOP_TIMEOUT, self.server.close_audit()).await.is_err() {
+            tracing::warn!("timed out flushing audit events");
+        }
+    }
+}
+
+pub(super) async fn start(mut config: ApiServerConfig, scope: &Scope) -> Result<Running> {
+    let certificates = &mut config.api.certificates;
+    // This is the cluster's certificate rather than an additional one.
+    let (Some(cert), Some(key)) = (certificates.cert_file.take(), certificates.private_key_file.take()) else {
+        bail!("--tls-cert-file and --tls-private-key-file are required");
+    };
+    let serving = KeyPairFiles { cert, key };
+    let credentials = read_credentials(&config, &serving)?;
+    if config.data_dir.exists() {
+        bail!(
+            "{} belongs to a cluster of `coracle up` or `init`: choose another --data-dir",
+            config.data_dir.root().display()
+        );
+    }
+    let advertised = super::host_ip(config.advertise.or(Some(config.listen.ip())), "--advertise-address").await?;
+    let metrics = Arc::new(LocalMetrics::default());
+    let settings = server_config(&config, &credentials, advertised, metrics.clone())?;
+    let listener = super::bind(config.listen, "--bind-address and --secure-port").await?;
+
+    let lock = config.data_dir.lock()?;
+    let key = coracle_bootstrap::prepare_encryption_key(&config.data_dir, config.accept_data_loss)?;
+    let encryption = config.api.encryption(&key, scope)?;
+    let marker = config.data_dir.pki(STORE_MARKER);
+    let store = StoreConfig {
+        api: &config.api,
+        data_dir: &config.data_dir,
+        cluster_key: &key,
+        must_exist: marker.exists(),
+        accept_data_loss: config.accept_data_loss,
+    };
+    let store = storage::open(&store, encryption.clone(), scope).await?;
+    coracle_bootstrap::write_private(&marker, b"")?;
+    let settings = coracle_apiserver::Config { encryption: Some(Arc::new(EncryptionStatus(encryption))), ..settings };
+    let server = Server::new(settings, store.clone()).await?;
+    config.api.watch_files(&server, scope)?;
+    let (renewed, front_proxy) = (server.clone(), serving_certificate(&credentials.front_proxy_client));
+    watch_key_pair(&serving, scope, move |issued| {
+        Ok(renewed.renew_certificates(&serving_certificate(issued), &front_proxy)?)
+    })?;
+
+    let served = server.clone();
+    scope.tasks.spawn(async move { served.serve(listener).await });
+    let client = Client::new(Arc::new(server.in_process(system_account("metrics-server"))), "coracle-metrics");
+    let collector = Metrics::new(client);
+    metrics.set(collector.clone());
+    scope.tasks.spawn(collector.run(scope.stop.clone()));
+    tracing::info!(%advertised, "serving on https://{}", config.listen);
+    Ok(Running { server, store, _lock: lock })
+}
+
+/// Reads the user's files. What a cluster of `up` has in addition stays empty.
+fn read_credentials(config: &ApiServerConfig, serving: &KeyPairFiles) -> Result<Credentials> {
+    let api = &config.api;
+    let client_ca = api.certificates.client_ca_file.as_ref().context("--client-ca-file is required")?;
+    api.accounts.signing_key_file.as_ref().context("--service-account-signing-key-file is required")?;
+    let apiserver = read_key_pair(serving, "--tls-cert-file", "--tls-private-key-file")?;
+    let none = || Issued { cert_pem: String::new(), key_pem: String::new() };
+    let kubelet_client = match &config.kubelet_client {
+        Some(files) => read_key_pair(files, "--kubelet-client-certificate", "--kubelet-client-key")?,
+        None => apiserver.clone(),
+    };
+    let front_proxy_client = match &config.proxy_client {
+        Some(files) => read_key_pair(files, "--proxy-client-cert-file", "--proxy-client-key-file")?,
+        None => none(),
+    };
+    let proxy_ca = api.requestheader_client_ca_file.as_ref();
+    let proxy_ca = proxy_ca.map(|path| read_ca_bundle("--requestheader-client-ca-file", path)).transpose()?;
+    Ok(Credentials {
+        ca_cert_pem: read_ca_bundle("--client-ca-file", client_ca)?,
+        ca_key_pem: String::new(),
+        service_account_key_pem: String::new(),
+        encryption_key: String::new(),
+        apiserver,
+        kubelet: none(),
+        kubelet_client,
+        front_proxy_ca_cert_pem: proxy_ca.unwrap_or_default(),
+        front_proxy_client,
+    })
+}
+
+/// Builds the configuration, apart from encryption. Reads every file that it names, and changes nothing.
+fn server_config(
+    config: &ApiServerConfig,
+    credentials: &Credentials,
+    advertised: IpAddr,
+    metrics: Arc<LocalMetrics>,
+) -> Result<coracle_apiserver::Config> {
+    let (api, address) = (&config.api, SocketAddr::new(advertised, config.listen.port()));
+    let mut access = api.access(credentials)?;
+    access.request_header = access.request_header.filter(|_| api.requestheader_client_ca_file.is_some());
+    Ok(coracle_apiserver::Config {
+        serving: serving_certificate(&credentials.apiserver),
+        client_ca_pem: credentials.ca_cert_pem.clone(),
+        cluster_ca_pem: credentials.ca_cert_pem.clone(),
+        front_proxy: config.proxy_client.as_ref().map(|_| FrontProxy {
+            ca_pem: credentials.front_proxy_ca_cert_pem.clone(),
+            client: serving_certificate(&credentials.front_proxy_client),
+        }),
+        token_keys: Arc::new(api.accounts.keys(credentials)?),
+        tokens: api.accounts.config()?,
+        advertise: address,
+        external_address: address,
+        service_cidr: config.service_cidr,
+        node_ports: api.node_ports.clone().unwrap_or(NODE_PORTS),
+        static_tokens: api.static_tokens()?,
+        anonymous: api.anonymous(),
+        access,
+        audit: Some(api.audit(&config.data_dir)?),
+        event_ttl: api.event_ttl.unwrap_or(EVENT_TTL),
+        nodes: Arc::new(Kubelets::new(credentials, api.kubelet_ca_bundle()?)?),
+        pods: Arc::new(DirectDialer),
+        metrics: Some(metrics),
+        options: ServingOptions { tls: api.certificates.tls(Vec::new())?, ..api.serving.clone() },
+        encryption: None,
+    })
+}

@@ -1,0 +1,60 @@
+//! Cluster DNS alone. It only reads the API.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result};
+use coracle_dns::{Feed, FeedReader, Server, Sockets, Upstreams};
+use coracle_monitor::Endpoints;
+
+use super::Connection;
+use crate::scope::Scope;
+
+const FEED_BUFFER_BYTES: usize = 64 << 10;
+
+/// Configuration of `coracle dns`.
+#[derive(Debug, Clone)]
+pub struct DnsConfig {
+    pub connection: Connection,
+    /// The pods of this node get outside names with their first query.
+    pub node_name: String,
+    /// `None` selects the address of the default route.
+    pub address: Option<IpAddr>,
+    pub port: u16,
+    pub metrics: SocketAddr,
+    pub cluster_domain: String,
+    pub resolv_conf: PathBuf,
+}
+
+pub(super) async fn start(config: DnsConfig, scope: &Scope) -> Result<()> {
+    let client = config.connection.connect("coracle-dns")?;
+    let address = SocketAddr::new(super::host_ip(config.address, "--bind-address").await?, config.port);
+    let sockets = Sockets::bind(address).context("choose another address with --bind-address or --dns-port")?;
+    let server = Server::new(&coracle_dns::Config {
+        listen: vec![address],
+        cluster_domain: config.cluster_domain,
+        upstreams: Upstreams::ResolvConf(config.resolv_conf),
+        ..coracle_dns::Config::default()
+    })?;
+    let measured = server.clone();
+    let endpoints = Endpoints::new(move || measured.metrics() + &coracle_client::metrics::encode());
+    super::serve_plain(super::bind(config.metrics, "--metrics-bind-address").await?, &endpoints, scope);
+
+    let feed = Feed::start(&client, &config.node_name, &scope.stop);
+    let (writer, reader) = tokio::io::duplex(FEED_BUFFER_BYTES);
+    let (stop, index) = (scope.stop.clone(), server.clone());
+    let follow = async move {
+        let mut reader = FeedReader::new(reader);
+        reader.load(&index).await?;
+        endpoints.set_ready(true);
+        tracing::info!("serving DNS on {address}");
+        reader.follow(&index).await
+    };
+    scope.run("DNS records", async move {
+        let update = async { tokio::try_join!(feed.write_to(writer), follow).map(drop) };
+        stop.run_until_cancelled(update).await.unwrap_or(Ok(()))
+    });
+    let stop = scope.stop.clone();
+    scope.run("DNS server", async move { sockets.serve(&server, &stop).await });
+    Ok(())
+}

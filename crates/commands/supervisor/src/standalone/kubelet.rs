@@ -1,0 +1,152 @@
+//! The kubelet and its container runtime alone.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use coracle_bootstrap::{DataDir, DataDirLock};
+use coracle_client::Client;
+use coracle_kubelet::{Deps, Kubelet, ServingTls};
+use coracle_monitor::Response;
+use coracle_pki::Issued;
+use coracle_runtime::Runtime;
+use tokio::sync::watch;
+
+use super::certificates::{read_ca_bundle, read_key_pair, self_signed, watch_key_pair};
+use super::network_socket::{self, RemoteNetwork};
+use super::{Connection, KeyPairFiles, kubelet_credentials};
+use crate::Registries;
+use crate::claims::Claims;
+use crate::names::{HostNames, instance_name};
+use crate::node_certificates::{NodeCertificates, Purpose};
+use crate::scope::Scope;
+
+/// Configuration of `coracle kubelet`.
+pub struct KubeletConfig {
+    pub connection: Connection,
+    pub data_dir: DataDir,
+    /// Its directories, sockets, certificate and registry credentials are filled in from the other fields.
+    pub settings: coracle_kubelet::Config,
+    pub registries: Registries,
+    /// The binary that runs as the container shim.
+    pub shim: PathBuf,
+    pub listen: SocketAddr,
+    pub healthz: Option<SocketAddr>,
+    pub bootstrap_kubeconfig: Option<PathBuf>,
+    pub rotate_certificates: bool,
+    pub rotate_server_certificates: bool,
+    pub cert_dir: PathBuf,
+    /// The serving certificate. `None` generates a self-signed one.
+    pub certificate: Option<KeyPairFiles>,
+    /// `None` uses the kubeconfig's CA.
+    pub client_ca_file: Option<PathBuf>,
+}
+
+pub(super) struct Running {
+    _kubelet: Kubelet,
+    _lock: DataDirLock,
+}
+
+pub(super) async fn start(config: KubeletConfig, scope: &Scope) -> Result<Running> {
+    coracle_host::cgroup::Cgroups::discover()?;
+    crate::host_address::validate_node_ips(&config.settings.node_ips)?;
+    let node_ips = match config.settings.node_ips.as_slice() {
+        ips @ ([] | [_]) => vec![super::host_ip(ips.first().copied(), "--node-ip").await?],
+        ips => ips.to_vec(),
+    };
+    let certificates = NodeCertificates::new(&config.cert_dir, &config.settings.node_name);
+    let serving = serving_certificate(&config, &certificates, &node_ips)?;
+    let client_ca = config.client_ca_file.as_ref().map(|path| read_ca_bundle("--client-ca-file", path)).transpose()?;
+
+    let lock = config.data_dir.lock()?;
+    let instance = instance_name(config.data_dir.root());
+    let names = HostNames::of(&instance);
+    crate::traces::record_data_dir(&names.run_dir, config.data_dir.root())?;
+    // Before the credentials, whose files may be below the kubelet's root.
+    let settings = claim_host(&config, &instance, &names).await?;
+    if let Some(address) = config.healthz {
+        let respond = |path: &str| if path == "/healthz" { Response::text("ok") } else { Response::not_found() };
+        scope.spawn(coracle_monitor::serve(super::bind(address, "--healthz-port").await?, respond));
+    }
+    let connection = kubelet_credentials::prepare(&config, &certificates).await?;
+    let client_ca = client_ca.map(String::into_bytes).or_else(|| connection.ca_pem.clone());
+    let client_ca = client_ca.context("the kubeconfig has no certificate authority: set --client-ca-file")?;
+    let client = Client::connect(connection, "kubelet").context("--kubeconfig")?;
+
+    let runtime = start_runtime(&config, &names, scope).await?;
+    let tls = Some(serving_tls(&serving, &client_ca));
+    let settings = coracle_kubelet::Config { node_ips: node_ips.clone(), tls, ..settings };
+    let deps = Deps { client: client.clone(), runtime: runtime.clone(), images: runtime.clone() };
+    let kubelet = Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")?;
+    crate::control::serve(&instance, &runtime, scope)?;
+    scope.spawn(crate::memory::release_when_idle());
+
+    let updater = kubelet.updater();
+    let install = move |issued: &Issued| anyhow::Ok(updater.set_tls(&serving_tls(issued, &client_ca))?);
+    if let Some(files) = &config.certificate {
+        watch_key_pair(files, scope, install)?;
+    } else if config.rotate_server_certificates {
+        scope.spawn(certificates.clone().rotate_serving(client.clone(), watch::channel(node_ips).1, install));
+    }
+    if config.rotate_certificates {
+        scope.spawn(certificates.rotate_client(client));
+    }
+    tracing::info!(node = config.settings.node_name, "serving on https://{}", config.listen);
+    Ok(Running { _kubelet: kubelet, _lock: lock })
+}
+
+/// Claims the kubelet's directories and port, and returns the settings with them.
+async fn claim_host(config: &KubeletConfig, instance: &str, names: &HostNames) -> Result<coracle_kubelet::Config> {
+    let claims = Claims::acquire(&config.data_dir, instance, config.listen.is_ipv6()).await?;
+    let root_dir = crate::claims::kubelet_dir(&config.data_dir);
+    std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;
+    claims.expose_root(&config.data_dir).await?;
+    // The configured address replaces the port that was chosen automatically.
+    let Claims { logs, kubelet_listener, .. } = claims;
+    drop(kubelet_listener);
+    let listener = super::bind(config.listen, "--address and --port").await?.into_std()?;
+    let host_sockets: Vec<SocketAddr> = [config.listen].into_iter().chain(config.healthz).collect();
+    let sockets: Vec<String> = host_sockets.iter().map(SocketAddr::to_string).collect();
+    Ok(coracle_kubelet::Config {
+        root_dir,
+        logs,
+        listener: Some(Arc::new(listener)),
+        annotations: [(coracle_scheduler::HOST_SOCKETS_ANNOTATION.to_owned(), sockets.join(","))].into(),
+        host_sockets,
+        cgroup_root: names.cgroup_root.trim_start_matches('/').to_owned(),
+        node_credentials: config.registries.node_credentials.clone(),
+        credential_providers: config.registries.credential_providers.clone(),
+        version: crate::KUBERNETES_VERSION.to_owned(),
+        ..config.settings.clone()
+    })
+}
+
+async fn start_runtime(config: &KubeletConfig, names: &HostNames, scope: &Scope) -> Result<Arc<Runtime>> {
+    let images = crate::agent::open_images(&config.data_dir, config.registries.clone()).await;
+    let network = Arc::new(RemoteNetwork::new(network_socket::path(names)));
+    let settings = crate::agent::runtime_config(&config.data_dir, &config.shim, names);
+    let runtime = Runtime::start(settings, images.context("open the images")?, network.clone()).await;
+    scope.spawn(network.follow_restarts());
+    runtime.context("start the runtime")
+}
+
+/// A self-signed certificate also serves until a requested one is approved.
+fn serving_certificate(config: &KubeletConfig, certificates: &NodeCertificates, ips: &[IpAddr]) -> Result<Issued> {
+    if let Some(files) = &config.certificate {
+        return read_key_pair(files, "--tls-cert-file", "--tls-private-key-file");
+    }
+    if let Some(requested) = certificates.load(Purpose::Serving).filter(|_| config.rotate_server_certificates) {
+        return Ok(requested.issued);
+    }
+    let names = [config.settings.node_name.clone()].into_iter().chain(ips.iter().map(IpAddr::to_string));
+    self_signed(&names.collect::<Vec<_>>())
+}
+
+fn serving_tls(issued: &Issued, client_ca: &[u8]) -> ServingTls {
+    ServingTls {
+        cert_chain_pem: issued.cert_pem.clone().into_bytes(),
+        key_pem: issued.key_pem.clone().into_bytes(),
+        client_ca_pem: client_ca.to_vec(),
+    }
+}

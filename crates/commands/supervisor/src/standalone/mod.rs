@@ -1,0 +1,159 @@
+//! Runs one component alone, from certificates and kubeconfigs that the user provides.
+//!
+//! Each submodule has the component's configuration and a `start` function that spawns its tasks into a scope.
+
+mod apiserver;
+mod certificates;
+mod dns;
+mod kubelet;
+mod kubelet_credentials;
+mod leaders;
+mod network;
+mod network_socket;
+mod proxy;
+mod secure_port;
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use coracle_client::{Client, ClientConfig, Kubeconfig};
+use coracle_monitor::Endpoints;
+use tokio::net::TcpListener;
+
+pub use apiserver::ApiServerConfig;
+pub use coracle_controllers::NodeIpam;
+pub use coracle_driver::LeaderElection;
+pub use coracle_kubelet::Config as KubeletSettings;
+pub use coracle_network::overlay::{Backend, Config as OverlayConfig};
+pub use dns::DnsConfig;
+pub use kubelet::KubeletConfig;
+pub use leaders::{ControllerManagerConfig, SchedulerConfig};
+pub use network::NetworkConfig;
+pub use proxy::ProxyConfig;
+pub use secure_port::SecurePort;
+
+use crate::scope::Scope;
+
+/// A component and its configuration.
+pub enum Component {
+    ApiServer(Box<ApiServerConfig>),
+    ControllerManager(Box<ControllerManagerConfig>),
+    Scheduler(Box<SchedulerConfig>),
+    Kubelet(Box<KubeletConfig>),
+    Proxy(ProxyConfig),
+    Dns(DnsConfig),
+    Network(NetworkConfig),
+}
+
+/// How a component reaches the API server.
+#[derive(Debug, Clone, Default)]
+pub struct Connection {
+    /// `None` uses the service account of the pod that the process runs in.
+    pub kubeconfig: Option<PathBuf>,
+    /// URLs that replace the kubeconfig's server. The first is preferred.
+    pub servers: Vec<String>,
+}
+
+/// A certificate chain and its private key.
+#[derive(Debug, Clone)]
+pub struct KeyPairFiles {
+    pub cert: PathBuf,
+    pub key: PathBuf,
+}
+
+/// What has to live until the component's tasks have ended.
+enum Running {
+    Tasks,
+    ApiServer(Box<apiserver::Running>),
+    Kubelet(Box<kubelet::Running>),
+}
+
+/// Runs a component until `shutdown` completes or the component fails.
+pub async fn run(component: Component, shutdown: impl Future<Output = ()>) -> Result<()> {
+    let scope = Scope::default();
+    let mut running = Running::Tasks;
+    let result = tokio::select! {
+        result = async {
+            running = start(component, &scope).await?;
+            std::future::pending::<Result<()>>().await
+        } => result,
+        message = scope.failure() => Err(anyhow!(message)),
+        () = shutdown => Ok(()),
+    };
+    match running {
+        Running::ApiServer(server) => server.stop(&scope).await,
+        Running::Kubelet(kubelet) => {
+            scope.shut_down().await;
+            drop(kubelet);
+        }
+        Running::Tasks => scope.shut_down().await,
+    }
+    result
+}
+
+async fn start(component: Component, scope: &Scope) -> Result<Running> {
+    match component {
+        Component::ApiServer(config) => return Ok(Running::ApiServer(apiserver::start(*config, scope).await?.into())),
+        Component::Kubelet(config) => return Ok(Running::Kubelet(kubelet::start(*config, scope).await?.into())),
+        Component::ControllerManager(config) => leaders::start_controllers(*config, scope).await?,
+        Component::Scheduler(config) => leaders::start_scheduler(*config, scope).await?,
+        Component::Proxy(config) => proxy::start(config, scope).await?,
+        Component::Dns(config) => dns::start(config, scope).await?,
+        Component::Network(config) => network::start(config, scope).await?,
+    }
+    Ok(Running::Tasks)
+}
+
+impl Connection {
+    fn load(&self) -> Result<ClientConfig> {
+        let mut config = match &self.kubeconfig {
+            Some(path) => load_kubeconfig("--kubeconfig", path)?,
+            None => ClientConfig::in_cluster().context("--kubeconfig is required outside a pod")?,
+        };
+        self.apply_servers(&mut config)?;
+        Ok(config)
+    }
+
+    fn apply_servers(&self, config: &mut ClientConfig) -> Result<()> {
+        if let Some(first) = self.servers.first() {
+            config.server.clone_from(first);
+            config.fallback_servers.set(&self.servers).context("--master")?;
+        }
+        Ok(())
+    }
+
+    fn connect(&self, user_agent: &str) -> Result<Client> {
+        Client::connect(self.load()?, user_agent).context("--kubeconfig")
+    }
+}
+
+fn load_kubeconfig(flag: &str, path: &Path) -> Result<ClientConfig> {
+    let context = || format!("{flag} {}", path.display());
+    let kubeconfig = Kubeconfig::load(path).context(flag.to_owned())?;
+    let config = kubeconfig.client_config(None, path.parent().unwrap_or(Path::new("."))).with_context(context)?;
+    if config.client_cert_pem.is_none() && config.bearer_token().is_none() {
+        bail!("{}: the user has no client certificate or token; exec plugins are not supported", context());
+    }
+    Ok(config)
+}
+
+/// Binds a TCP socket. `flag` is the one that chooses another address.
+async fn bind(address: SocketAddr, flag: &str) -> Result<TcpListener> {
+    TcpListener::bind(address).await.with_context(|| format!("listen on {address} (see {flag})"))
+}
+
+/// Serves the endpoints over plain HTTP until the component stops.
+fn serve_plain(listener: TcpListener, endpoints: &Endpoints, scope: &Scope) {
+    let endpoints = endpoints.clone();
+    scope.spawn(coracle_monitor::serve(listener, move |path| endpoints.respond(path)));
+}
+
+/// Returns `chosen`, or else the address of the default route. An unspecified address selects only the IP family.
+async fn host_ip(chosen: Option<IpAddr>, flag: &str) -> Result<IpAddr> {
+    if let Some(ip) = chosen.filter(|ip| !ip.is_unspecified()) {
+        return Ok(ip);
+    }
+    let detected = crate::host_address::detect_ip(chosen.is_none_or(|ip| ip.is_ipv4()), None).await;
+    detected.with_context(|| format!("failed to find this host's address: set {flag}"))
+}

@@ -1,0 +1,74 @@
+//! The pod network alone: the bridge, the pods' addresses and host ports, and the routes to other nodes.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_bootstrap::DataDir;
+use coracle_client::{Api, Client, Informer, ListParams};
+use coracle_host_net::Kernel;
+use coracle_monitor::Endpoints;
+use coracle_network::{Network, overlay};
+use ipnet::IpNet;
+
+use super::{Connection, network_socket};
+use crate::names::{HostNames, instance_name};
+use crate::scope::Scope;
+
+/// Configuration of `coracle network`.
+#[derive(Clone)]
+pub struct NetworkConfig {
+    pub connection: Connection,
+    /// The kubelet's, after which the bridge, the nftables table and the socket are named.
+    pub data_dir: DataDir,
+    pub overlay: overlay::Config,
+    pub metrics: SocketAddr,
+}
+
+pub(super) async fn start(config: NetworkConfig, scope: &Scope) -> Result<()> {
+    let client = config.connection.connect("coracle-network")?;
+    config.overlay.validate()?;
+    overlay::preflight(config.overlay.backend).await?;
+    let endpoints = Endpoints::new(coracle_client::metrics::encode);
+    super::serve_plain(super::bind(config.metrics, "--metrics-bind-address").await?, &endpoints, scope);
+
+    let pod_cidrs = assigned_pod_cidrs(&client, &config.overlay.node_name, scope).await?;
+    let names = HostNames::of(&instance_name(config.data_dir.root()));
+    crate::traces::record_data_dir(&names.run_dir, config.data_dir.root())?;
+    let listener = network_socket::listen(&network_socket::path(&names))?;
+    let settings = coracle_network::Config { pod_cidrs: pod_cidrs.clone(), ..names.network_config() };
+    let host = Arc::new(Kernel::new().context("open netlink")?);
+    let network = Network::start(settings, host).await.context("set up the pod network")?;
+
+    scope.spawn(crate::agent::sync_service_cidrs(network.clone(), client.clone(), scope.stop.clone()));
+    scope.run("overlay", overlay::run(config.overlay, network.clone(), client, scope.stop.clone()));
+    scope.spawn(network_socket::serve(listener, network));
+    endpoints.set_ready(true);
+    tracing::info!(?pod_cidrs, bridge = names.bridge, "the pod network is up");
+    Ok(())
+}
+
+/// Waits until the Node exists and has pod CIDRs, which never change afterwards.
+async fn assigned_pod_cidrs(client: &Client, node_name: &str, scope: &Scope) -> Result<Vec<IpNet>> {
+    let stop = scope.stop.child_token();
+    let _guard = stop.clone().drop_guard();
+    let params = ListParams::default().fields(&format!("metadata.name={node_name}"));
+    let informer = Informer::<Node>::start(Api::all(client), params, stop);
+    let mut changes = informer.subscribe();
+    informer.wait_synced().await;
+    let mut logged = false;
+    loop {
+        let cidrs = informer.get("", node_name).and_then(|node| node.spec.as_ref()?.pod_cidrs.clone());
+        if let Some(cidrs) = cidrs.filter(|cidrs| !cidrs.is_empty()) {
+            let parse = |cidr: &String| cidr.parse().with_context(|| format!("pod CIDR {cidr:?} of Node {node_name}"));
+            return cidrs.iter().map(parse).collect();
+        }
+        if !std::mem::replace(&mut logged, true) {
+            tracing::info!(
+                "waiting for spec.podCIDRs of Node {node_name}, which the controller manager sets with --allocate-node-cidrs"
+            );
+        }
+        changes.next().await;
+    }
+}

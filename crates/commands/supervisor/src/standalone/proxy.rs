@@ -1,0 +1,61 @@
+//! The service proxy alone.
+
+use std::net::SocketAddr;
+
+use anyhow::Result;
+use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
+use coracle_bootstrap::DataDir;
+use coracle_client::{Api, Client, Informer, ListParams};
+use coracle_network::Proto;
+use ipnet::IpNet;
+
+use super::Connection;
+use crate::names::{HostNames, instance_name};
+use crate::scope::Scope;
+
+/// Configuration of `coracle proxy`.
+#[derive(Debug, Clone)]
+pub struct ProxyConfig {
+    pub connection: Connection,
+    /// The kubelet's, after which the nftables table is named.
+    pub data_dir: DataDir,
+    pub node_name: String,
+    pub cluster_cidrs: Vec<IpNet>,
+    pub healthz: SocketAddr,
+    pub metrics: SocketAddr,
+}
+
+pub(super) async fn start(config: ProxyConfig, scope: &Scope) -> Result<()> {
+    let client = config.connection.connect("kube-proxy")?;
+    // The proxy itself would wait for a port that is in use.
+    super::bind(config.healthz, "--healthz-bind-address").await?;
+    super::bind(config.metrics, "--metrics-bind-address").await?;
+    let names = HostNames::of(&instance_name(config.data_dir.root()));
+    let settings = coracle_proxy::Config {
+        pod_cidrs: config.cluster_cidrs,
+        service_cidrs: primary_service_cidrs(&client, scope).await,
+        healthz: Some(config.healthz),
+        metrics: Some(config.metrics),
+        host_sockets: vec![(Proto::Tcp, config.healthz), (Proto::Tcp, config.metrics)],
+        ..names.proxy_config(&config.node_name)
+    };
+    tracing::info!(node = config.node_name, service_cidrs = ?settings.service_cidrs, "proxying Services");
+    scope.run("service rules", coracle_proxy::run(settings, client, scope.stop.clone()));
+    Ok(())
+}
+
+/// Waits for the ServiceCIDR `kubernetes`, which determines the IP families to serve.
+async fn primary_service_cidrs(client: &Client, scope: &Scope) -> Vec<IpNet> {
+    let stop = scope.stop.child_token();
+    let _guard = stop.clone().drop_guard();
+    let params = ListParams::default().fields("metadata.name=kubernetes");
+    let informer = Informer::<ServiceCIDR>::start(Api::all(client), params, stop);
+    let mut changes = informer.subscribe();
+    loop {
+        changes.next().await;
+        let cidrs = coracle_proxy::service_cidrs(&informer);
+        if !cidrs.is_empty() {
+            return cidrs;
+        }
+    }
+}

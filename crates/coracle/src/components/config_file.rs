@@ -1,0 +1,109 @@
+//! Reads a component's configuration file, such as a KubeletConfiguration, as a list of flags.
+
+use std::io::Read as _;
+use std::path::Path;
+
+use coracle_api_meta::{Value, yaml};
+
+use super::compat::{Flag, Translated};
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The format of a configuration file.
+pub struct ConfigFile {
+    pub api_version: &'static str,
+    pub kind: &'static str,
+    /// Dotted paths of fields, and their flags. Lists and maps become comma-separated values.
+    pub values: &'static [(&'static str, &'static str)],
+    /// Likewise, for file names, which are relative to the configuration file.
+    pub paths: &'static [(&'static str, &'static str)],
+    /// Fields that must not be ignored. Other unknown fields get a warning.
+    pub rejected: &'static [&'static str],
+}
+
+impl ConfigFile {
+    pub fn fields(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        self.values.iter().chain(self.paths).copied()
+    }
+
+    pub fn load(&self, path: &Path) -> Result<Translated, String> {
+        let mut bytes = Vec::new();
+        let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+        if read.map_err(|error| error.to_string())? as u64 > FILE_BYTES_MAX {
+            return Err(format!("larger than {FILE_BYTES_MAX} bytes"));
+        }
+        let document = yaml::first(&yaml::text(&bytes)?)?;
+        if let Some(duplicate) = document.duplicates.first() {
+            return Err(duplicate.clone());
+        }
+        let root = document.value;
+        if root["apiVersion"].as_str() != Some(self.api_version) || root["kind"].as_str() != Some(self.kind) {
+            return Err(format!("expected apiVersion {} and kind {}", self.api_version, self.kind));
+        }
+        let mut translated = Translated::default();
+        for (name, value) in root.as_object().into_iter().flat_map(|fields| fields.iter()) {
+            if name != "apiVersion" && name != "kind" {
+                self.visit(name, value, path, &mut translated)?;
+            }
+        }
+        Ok(translated)
+    }
+
+    fn visit(&self, field: &str, value: &Value, file: &Path, out: &mut Translated) -> Result<(), String> {
+        let origin = format!("{}: {field}", file.display());
+        // An empty `resolvConf` disables the file. Other zero values select the default.
+        if is_zero(value) && !(field == "resolvConf" && value.as_str().is_some()) {
+            return Ok(());
+        }
+        if let Some((_, flag)) = self.fields().find(|(known, _)| *known == field) {
+            let mut text = flag_value(value).ok_or_else(|| format!("{field}: unexpected nested value"))?;
+            if self.paths.iter().any(|(known, _)| *known == field) && !text.is_empty() {
+                text = file.parent().unwrap_or(Path::new("")).join(text).to_string_lossy().into_owned();
+            }
+            out.flags.push(Flag { name: flag.to_owned(), value: Some(text), origin });
+        } else if self.rejected.contains(&field) {
+            return Err(format!("{field} is not supported"));
+        } else if let Some(fields) = value.as_object() {
+            for (name, value) in fields.iter() {
+                self.visit(&format!("{field}.{name}"), value, file, out)?;
+            }
+        } else if let Some(items) = value.as_array().filter(|items| items.iter().all(|item| item.as_object().is_some()))
+        {
+            for (index, item) in items.iter().enumerate() {
+                self.visit(&format!("{field}[{index}]"), item, file, out)?;
+            }
+        } else {
+            out.warnings.push(format!("{origin} has no effect: the field is unknown or not supported"));
+        }
+        Ok(())
+    }
+}
+
+fn is_zero(value: &Value) -> bool {
+    value.is_null()
+        || matches!(value.as_str(), Some("" | "0s"))
+        || value.as_array().is_some_and(|items| items.is_empty())
+        || value.as_object().is_some_and(|fields| fields.is_empty())
+}
+
+/// Formats a value as upstream's flag of the same meaning takes it.
+fn flag_value(value: &Value) -> Option<String> {
+    let items: Option<Vec<String>> = if let Some(items) = value.as_array() {
+        items.iter().map(|item| taint(item).or_else(|| scalar(item))).collect()
+    } else if let Some(fields) = value.as_object() {
+        fields.iter().map(|(name, value)| Some(format!("{name}={}", scalar(value)?))).collect()
+    } else {
+        return scalar(value);
+    };
+    items.map(|items| items.join(","))
+}
+
+fn scalar(value: &Value) -> Option<String> {
+    let is_nested = value.as_array().is_some() || value.as_object().is_some();
+    (!is_nested).then(|| value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+}
+
+fn taint(item: &Value) -> Option<String> {
+    let (key, effect) = (item["key"].as_str()?, item["effect"].as_str()?);
+    Some(format!("{key}={}:{effect}", item["value"].as_str().unwrap_or_default()))
+}

@@ -1,0 +1,273 @@
+//! The upstream flags that each component does not implement, and the fields of its configuration file.
+//! Source: `--help` of the components of 1.36, and `k8s.io/{kubelet,kube-proxy,kube-scheduler}/config`.
+
+use super::compat::{Compat, Unsupported};
+use super::config_file::ConfigFile;
+
+type Names = &'static [&'static str];
+
+const fn warn(flags: Names, accepted: Names, reason: &'static str) -> Unsupported {
+    Unsupported { flags, accepted, is_fatal: false, reason }
+}
+
+const fn reject(flags: Names, accepted: Names, reason: &'static str) -> Unsupported {
+    Unsupported { flags, accepted, is_fatal: true, reason }
+}
+
+const CLIENT: &[Unsupported] = &[
+    warn(&["kube-api-qps", "kube-api-burst"], &["0"], "only the API server limits the request rate"),
+    warn(&["kube-api-content-type"], &["application/json"], "requests are in JSON"),
+    warn(&["profiling", "contention-profiling"], &["false"], "profiles are not served"),
+    warn(&["log-flush-frequency", "vmodule"], &[], "use --log"),
+    reject(&["logging-format"], &["text"], "logs are text"),
+];
+
+const LEADER: &[Unsupported] = &[
+    warn(
+        &[
+            "requestheader-client-ca-file",
+            "requestheader-allowed-names",
+            "requestheader-username-headers",
+            "requestheader-group-headers",
+            "requestheader-extra-headers-prefix",
+        ],
+        &[],
+        "this port accepts tokens and the certificates of --client-ca-file",
+    ),
+    warn(&["cert-dir"], &[], "a self-signed certificate is kept in memory"),
+    warn(&["tls-cipher-suites", "tls-min-version"], &["VersionTLS12"], "TLS 1.2 and 1.3 are served, with AEAD ciphers"),
+    reject(&["leader-elect-resource-lock"], &["leases"], "the lock is a Lease"),
+];
+
+pub const API_SERVER: Compat = Compat {
+    unsupported: &[&[
+        warn(&["apiserver-count"], &[], "the servers find each other"),
+        warn(&["cert-dir"], &[], "certificates come from --tls-cert-file"),
+        warn(&["kubelet-preferred-address-types"], &["InternalIP"], "kubelets are reached at their InternalIP"),
+        warn(&["kubelet-timeout"], &["5s"], "the timeout is 5s"),
+        reject(&["cloud-provider"], &["", "external"], "there are no built-in cloud providers"),
+    ]],
+    config_file: None,
+};
+
+pub const CONTROLLER_MANAGER: Compat = Compat {
+    unsupported: &[
+        CLIENT,
+        LEADER,
+        &[
+            warn(&["cluster-name"], &["kubernetes"], "only cloud providers use it"),
+            warn(&["cluster-signing-duration"], &["8760h", "8760h0m0s"], "certificates are valid for a year at most"),
+            warn(
+                &[
+                    "node-monitor-grace-period",
+                    "node-monitor-period",
+                    "node-startup-grace-period",
+                    "node-eviction-rate",
+                    "terminated-pod-gc-threshold",
+                    "horizontal-pod-autoscaler-sync-period",
+                    "concurrent-deployment-syncs",
+                    "concurrent-gc-syncs",
+                    "concurrent-service-syncs",
+                ],
+                &[],
+                "the controllers' periods, limits and worker counts are fixed",
+            ),
+            warn(&["flex-volume-plugin-dir"], &[], "FlexVolume is not supported"),
+            reject(&["controllers"], &["*", "*,bootstrapsigner,tokencleaner"], "all controllers always run"),
+            reject(&["cloud-provider"], &["", "external"], "there are no built-in cloud providers"),
+            reject(&["cidr-allocator-type"], &["RangeAllocator"], "ranges come from --cluster-cidr"),
+        ],
+    ],
+    config_file: None,
+};
+
+pub const SCHEDULER: Compat = Compat {
+    unsupported: &[CLIENT, LEADER],
+    config_file: Some(&ConfigFile {
+        api_version: "kubescheduler.config.k8s.io/v1",
+        kind: "KubeSchedulerConfiguration",
+        values: &[
+            ("clientConnection.burst", "kube-api-burst"),
+            ("clientConnection.contentType", "kube-api-content-type"),
+            ("clientConnection.kubeconfig", "kubeconfig"),
+            ("clientConnection.qps", "kube-api-qps"),
+            ("enableContentionProfiling", "contention-profiling"),
+            ("enableProfiling", "profiling"),
+            ("leaderElection.leaderElect", "leader-elect"),
+            ("leaderElection.leaseDuration", "leader-elect-lease-duration"),
+            ("leaderElection.renewDeadline", "leader-elect-renew-deadline"),
+            ("leaderElection.resourceLock", "leader-elect-resource-lock"),
+            ("leaderElection.resourceName", "leader-elect-resource-name"),
+            ("leaderElection.resourceNamespace", "leader-elect-resource-namespace"),
+            ("leaderElection.retryPeriod", "leader-elect-retry-period"),
+            ("profiles[0].schedulerName", "scheduler-name"),
+        ],
+        paths: &[],
+        rejected: &["extenders", "profiles[0].pluginConfig", "profiles[0].plugins", "profiles[1]"],
+    }),
+};
+
+pub const KUBELET: Compat = Compat {
+    unsupported: &[
+        CLIENT,
+        &[
+            warn(
+                &[
+                    "container-runtime-endpoint",
+                    "image-service-endpoint",
+                    "pod-infra-container-image",
+                    "runtime-request-timeout",
+                ],
+                &[],
+                "pods run on the built-in runtime",
+            ),
+            warn(&["cgroup-driver"], &["cgroupfs"], "cgroups are managed directly, outside systemd's slices"),
+            warn(&["cgroup-root", "kubelet-cgroups", "runtime-cgroups"], &[], "cgroups are named after --data-dir"),
+            warn(&["root-dir"], &["/var/lib/kubelet"], "the files of pods are in --data-dir"),
+            warn(&["pod-cidr"], &[], "`coracle network` uses spec.podCIDRs of the Node"),
+            warn(&["fail-swap-on", "fail-cgroupv1"], &["false"], "the kubelet starts regardless"),
+            warn(&["read-only-port"], &["0"], "there is no unauthenticated port"),
+            warn(&["serialize-image-pulls"], &["false"], "use --max-parallel-image-pulls=1"),
+            warn(&["hairpin-mode"], &[], "pods always reach themselves through their Services"),
+            warn(&["node-status-update-frequency"], &["10s"], "the period is fixed"),
+            warn(&["volume-plugin-dir"], &[], "FlexVolume is not supported"),
+            warn(
+                &["tls-cipher-suites", "tls-min-version"],
+                &["VersionTLS12"],
+                "TLS 1.2 and 1.3 are served, with AEAD ciphers",
+            ),
+            reject(&["anonymous-auth"], &["false"], "the kubelet's API always requires credentials"),
+            reject(&["authentication-token-webhook"], &["true"], "the API server always reviews tokens"),
+            reject(&["authorization-mode"], &["Webhook"], "the API server always authorizes requests"),
+            reject(&["register-node"], &["true"], "the kubelet always registers its Node"),
+            reject(&["enable-server", "enable-debugging-handlers"], &["true"], "the kubelet's API is always served"),
+            reject(&["cgroups-per-qos"], &["true"], "pods always have QoS cgroups"),
+            reject(&["cloud-provider"], &[""], "the kubelet does not wait for a cloud controller"),
+            reject(&["seccomp-default"], &["false"], "pods must request a seccomp profile"),
+            reject(
+                &["cpu-manager-policy", "memory-manager-policy", "topology-manager-policy"],
+                &["none", "None"],
+                "CPUs and memory are not pinned",
+            ),
+            reject(&["config-dir"], &[""], "merge the files into --config"),
+        ],
+    ],
+    config_file: Some(&ConfigFile {
+        api_version: "kubelet.config.k8s.io/v1beta1",
+        kind: "KubeletConfiguration",
+        values: &[
+            ("address", "address"),
+            ("authentication.anonymous.enabled", "anonymous-auth"),
+            ("authentication.webhook.enabled", "authentication-token-webhook"),
+            ("authorization.mode", "authorization-mode"),
+            ("cgroupDriver", "cgroup-driver"),
+            ("cgroupRoot", "cgroup-root"),
+            ("cgroupsPerQOS", "cgroups-per-qos"),
+            ("clusterDNS", "cluster-dns"),
+            ("clusterDomain", "cluster-domain"),
+            ("containerLogMaxFiles", "container-log-max-files"),
+            ("containerLogMaxSize", "container-log-max-size"),
+            ("containerRuntimeEndpoint", "container-runtime-endpoint"),
+            ("cpuManagerPolicy", "cpu-manager-policy"),
+            ("enableDebuggingHandlers", "enable-debugging-handlers"),
+            ("enableServer", "enable-server"),
+            ("evictionHard", "eviction-hard"),
+            ("evictionPressureTransitionPeriod", "eviction-pressure-transition-period"),
+            ("failCgroupV1", "fail-cgroupv1"),
+            ("failSwapOn", "fail-swap-on"),
+            ("featureGates", "feature-gates"),
+            ("hairpinMode", "hairpin-mode"),
+            ("healthzBindAddress", "healthz-bind-address"),
+            ("healthzPort", "healthz-port"),
+            ("imageGCHighThresholdPercent", "image-gc-high-threshold"),
+            ("imageGCLowThresholdPercent", "image-gc-low-threshold"),
+            ("kubeAPIBurst", "kube-api-burst"),
+            ("kubeAPIQPS", "kube-api-qps"),
+            ("kubeReserved", "kube-reserved"),
+            ("logging.format", "logging-format"),
+            ("logging.verbosity", "v"),
+            ("maxParallelImagePulls", "max-parallel-image-pulls"),
+            ("maxPods", "max-pods"),
+            ("memoryManagerPolicy", "memory-manager-policy"),
+            ("nodeStatusUpdateFrequency", "node-status-update-frequency"),
+            ("podCIDR", "pod-cidr"),
+            ("podPidsLimit", "pod-max-pids"),
+            ("port", "port"),
+            ("readOnlyPort", "read-only-port"),
+            ("registerNode", "register-node"),
+            ("registerWithTaints", "register-with-taints"),
+            ("rotateCertificates", "rotate-certificates"),
+            ("runtimeRequestTimeout", "runtime-request-timeout"),
+            ("seccompDefault", "seccomp-default"),
+            ("serializeImagePulls", "serialize-image-pulls"),
+            ("serverTLSBootstrap", "rotate-server-certificates"),
+            ("systemReserved", "system-reserved"),
+            ("topologyManagerPolicy", "topology-manager-policy"),
+        ],
+        paths: &[
+            ("authentication.x509.clientCAFile", "client-ca-file"),
+            ("resolvConf", "resolv-conf"),
+            ("staticPodPath", "pod-manifest-path"),
+            ("tlsCertFile", "tls-cert-file"),
+            ("tlsPrivateKeyFile", "tls-private-key-file"),
+        ],
+        rejected: &["staticPodURL"],
+    }),
+};
+
+pub const PROXY: Compat = Compat {
+    unsupported: &[
+        CLIENT,
+        &[
+            warn(&["proxy-mode"], &["nftables"], "the rules are always in nftables"),
+            warn(&["bind-address"], &["0.0.0.0", "::"], "the IP families are those of the ServiceCIDR `kubernetes`"),
+            warn(
+                &[
+                    "iptables-sync-period",
+                    "iptables-min-sync-period",
+                    "ipvs-sync-period",
+                    "ipvs-min-sync-period",
+                    "ipvs-scheduler",
+                ],
+                &[],
+                "changes are applied at once, and endpoints are chosen at random",
+            ),
+            warn(&["conntrack-max-per-core", "conntrack-min"], &["0"], "the host's conntrack settings are left alone"),
+            warn(&["masquerade-all"], &["false"], "only traffic from outside --cluster-cidr is masqueraded"),
+            reject(&["nodeport-addresses"], &["", "0.0.0.0/0"], "node ports are served on all addresses"),
+            reject(&["detect-local-mode"], &["ClusterCIDR"], "pods are recognized by --cluster-cidr"),
+            reject(&["cleanup"], &["false"], "use `coracle reset`"),
+        ],
+    ],
+    config_file: Some(&ConfigFile {
+        api_version: "kubeproxy.config.k8s.io/v1alpha1",
+        kind: "KubeProxyConfiguration",
+        values: &[
+            ("bindAddress", "bind-address"),
+            ("clientConnection.burst", "kube-api-burst"),
+            ("clientConnection.contentType", "kube-api-content-type"),
+            ("clientConnection.kubeconfig", "kubeconfig"),
+            ("clientConnection.qps", "kube-api-qps"),
+            ("clusterCIDR", "cluster-cidr"),
+            ("conntrack.maxPerCore", "conntrack-max-per-core"),
+            ("conntrack.min", "conntrack-min"),
+            ("detectLocalMode", "detect-local-mode"),
+            ("enableProfiling", "profiling"),
+            ("featureGates", "feature-gates"),
+            ("healthzBindAddress", "healthz-bind-address"),
+            ("hostnameOverride", "hostname-override"),
+            ("iptables.masqueradeAll", "masquerade-all"),
+            ("logging.format", "logging-format"),
+            ("logging.verbosity", "v"),
+            ("metricsBindAddress", "metrics-bind-address"),
+            ("mode", "proxy-mode"),
+            ("nftables.masqueradeAll", "masquerade-all"),
+            ("nodePortAddresses", "nodeport-addresses"),
+        ],
+        paths: &[],
+        rejected: &[],
+    }),
+};
+
+/// For `dns` and `network`, which have no upstream counterpart with flags.
+pub const OTHER: Compat = Compat { unsupported: &[], config_file: None };

@@ -1,0 +1,103 @@
+use clap::{CommandFactory as _, Parser};
+
+use super::*;
+
+#[derive(Parser)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+/// Parses a command line in which `FILE` stands for a file with the content `config` and `DIR` for its directory.
+fn parse(line: &str, config: &str) -> Result<(Component, Vec<String>), String> {
+    let dir = tempfile::tempdir().expect("directory");
+    let (file, dir) = (dir.path().join("config.yaml"), dir.path().to_str().expect("UTF-8"));
+    std::fs::write(&file, config).expect("write");
+    let expand = |word: &str| word.replace("FILE", "DIR/config.yaml").replace("DIR", dir);
+    let words: Vec<String> = line.split_whitespace().map(expand).collect();
+    let shorten = |message: String| message.replace(&format!("{dir}/"), "");
+    let translated = translate(&words[0], &words[1..]).expect("a component").map_err(shorten)?;
+    let arguments = ["coracle".to_owned(), words[0].clone()].into_iter().chain(translated.arguments);
+    let parsed = Arguments::try_parse_from(arguments).map_err(|error| error.to_string())?;
+    let component = parsed.command.component().map_err(|error| format!("{error:#}"))?;
+    Ok((component, translated.warnings.into_iter().map(shorten).collect()))
+}
+
+const KUBELET: &str = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
+const SCHEDULER: &str = "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n";
+
+#[test]
+fn flags_override_the_kubelet_configuration() {
+    let config = format!(
+        "{KUBELET}authentication: {{anonymous: {{enabled: false}}, webhook: {{cacheTTL: 0s}}, x509: {{clientCAFile: ca.pem}}}}
+cgroupDriver: systemd
+clusterDNS: [10.32.0.10, 10.32.0.11]
+evictionHard: {{memory.available: 1Mi, nodefs.available: 7%}}
+kubeReserved: {{cpu: 100m}}
+maxPods: 16
+memorySwap: {{swapBehavior: NoSwap}}
+port: 1234
+registerWithTaints: [{{key: a, effect: NoSchedule}}]
+resolvConf: ''"
+    );
+    let parsed = parse("kubelet --config FILE --data-dir DIR --port 4321 -v 2 --pod-max-pids -1", &config);
+    let (Component::Kubelet(kubelet), warnings) = parsed.expect("valid") else { panic!("another component") };
+    let settings = &kubelet.settings;
+    assert_eq!((kubelet.listen.port(), settings.pods_max, settings.cluster_dns.len()), (4321, 16, 2));
+    assert_eq!((settings.eviction_memory_available, settings.eviction_disk_available_percent), (1 << 20, 7));
+    assert_eq!((settings.reserved.cpu_millis, settings.taints.len()), (100, 1));
+    assert_eq!(settings.resolv_conf.to_str(), Some("/dev/null"));
+    assert_eq!(kubelet.client_ca_file, Some(kubelet.data_dir.root().join("ca.pem")));
+    let expected = [
+        "config.yaml: memorySwap.swapBehavior has no effect: the field is unknown or not supported",
+        "config.yaml: cgroupDriver has no effect: cgroups are managed directly, outside systemd's slices",
+    ];
+    assert_eq!(warnings, expected);
+}
+
+#[test]
+fn reads_the_scheduler_configuration() {
+    let config = format!("{SCHEDULER}leaderElection: {{leaseDuration: 1m}}\nprofiles: [{{schedulerName: other}}]");
+    let (Component::Scheduler(scheduler), _) = parse("scheduler --config=FILE", &config).expect("valid") else {
+        panic!("another component")
+    };
+    let lease = scheduler.election.expect("elects by default").lease_duration;
+    assert_eq!((scheduler.scheduler_name.as_str(), lease.as_secs()), ("other", 60));
+}
+
+#[test]
+fn rejects_by_name() {
+    let anonymous = format!("{KUBELET}authentication: {{anonymous: {{enabled: true}}}}");
+    let plugins = format!("{SCHEDULER}profiles: [{{plugins: {{score: {{disabled: [{{name: '*'}}]}}}}}}]");
+    for (line, config, message) in [
+        ("kubelet --config FILE", anonymous.as_str(), "authentication.anonymous.enabled=true is not supported"),
+        ("kubelet --config FILE", SCHEDULER, "expected apiVersion kubelet.config.k8s.io/v1beta1"),
+        ("kubelet --config FILE", "a: 1\na: 2", "already set"),
+        ("kubelet --config DIR/missing", "", "--config missing: No such file"),
+        ("kubelet --data-dir DIR --eviction-hard memory.available<5%", "", "instead of a percentage"),
+        ("kubelet --no-such-flag=1", "", "--no-such-flag"),
+        ("scheduler --config FILE", plugins.as_str(), "profiles[0].plugins is not supported"),
+        ("scheduler --leader-elect-renew-deadline 1m", "", "leaseDuration must be greater"),
+        ("controller-manager --controllers=*,-job", "", "--controllers=*,-job is not supported"),
+        ("controller-manager --allocate-node-cidrs", "", "needs --cluster-cidr"),
+        ("proxy --cluster-cidr 10.0.0.1/8", "", "did you mean 10.0.0.0/8"),
+        ("apiserver --secure-port 443 --allow-privileged=false", "", "--allow-privileged is always true"),
+        ("dns stray", "", "unexpected argument"),
+    ] {
+        let error = parse(line, config).err().unwrap_or_default();
+        assert!(error.contains(message), "{line}: {error}");
+    }
+}
+
+#[test]
+fn every_field_is_a_flag_or_unsupported() {
+    let commands = Arguments::command();
+    for (name, compat) in [("kubelet", tables::KUBELET), ("proxy", tables::PROXY), ("scheduler", tables::SCHEDULER)] {
+        let command = commands.find_subcommand(name).expect("subcommand");
+        for (field, flag) in compat.config_file.expect("a file").fields().filter(|(_, flag)| *flag != "feature-gates") {
+            let is_flag = command.get_arguments().any(|argument| argument.get_long() == Some(flag));
+            let is_unsupported = compat.unsupported.iter().copied().flatten().any(|rule| rule.flags.contains(&flag));
+            assert!(is_flag != is_unsupported, "{name}: {field}");
+        }
+    }
+}
