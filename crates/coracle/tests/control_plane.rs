@@ -58,7 +58,7 @@ fn objects_without_effect_get_a_warning() {
         stderr.contains("Warning:") && stderr.contains("has no effect")
     };
     let networking = "networking.k8s.io/v1";
-    assert!(is_warned(networking, "NetworkPolicy", "deny", json!({"podSelector": {}})));
+    assert!(!is_warned(networking, "NetworkPolicy", "deny", json!({"podSelector": {}})));
 
     let ports = json!([{"port": 80}]);
     assert!(!is_warned("v1", "Service", "web", json!({"ports": ports})));

@@ -13,7 +13,6 @@ use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
 use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_client::{Api, Client, Informer, ListParams};
-use coracle_cri::PodNetwork;
 use coracle_host_net::Kernel;
 use coracle_image::ImageStore;
 use coracle_kubelet::{Kubelet, ServingTls};
@@ -198,7 +197,8 @@ impl Agent {
         if let Err(error) = images.save_registries() {
             tracing::warn!(%error, "failed to save the registry settings for image commands");
         }
-        let pod_network: Arc<dyn PodNetwork> = host.network.clone();
+        let (node_name, client) = (&config.settings.node_name, clients.client(Identity::Agent, "coracle-network"));
+        let pod_network = crate::network_policy::start(node_name, &names.host, host.network.clone(), client, scope)?;
         let settings = runtime_config(&config.data_dir, &config.options.shim, &names.host);
         let runtime = Runtime::start(settings, images, pod_network).await.context("start the runtime")?;
         let context = AgentContext { config, names, host, runtime: &runtime, clients, scope };

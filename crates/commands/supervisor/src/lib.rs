@@ -28,6 +28,7 @@ mod leader;
 mod memory;
 mod metrics;
 mod names;
+mod network_policy;
 mod network_status;
 mod node_certificates;
 mod node_options;

@@ -15,6 +15,7 @@ pub struct HostNames {
     pub bridge: String,
     pub network_table: String,
     pub proxy_table: String,
+    pub policy_table: String,
     /// Parent of all pod cgroups, such as `/coracle`.
     pub cgroup_root: String,
     /// Directory of sockets and other state that does not survive a reboot.
@@ -31,6 +32,7 @@ impl HostNames {
             bridge,
             network_table: format!("{instance}-network"),
             proxy_table: format!("{instance}-proxy"),
+            policy_table: format!("{instance}-policy"),
             cgroup_root: format!("/{instance}"),
             run_dir: Path::new("/run").join(instance),
             netns_prefix: instance.to_owned(),

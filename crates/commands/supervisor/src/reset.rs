@@ -116,6 +116,7 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
     if let Err(error) = coracle_proxy::reset(&proxy_config(&settings.node_name, names), &*host).await {
         leftovers.push(format!("service rules: {error:#}"));
     }
+    leftovers.extend(crate::network_policy::reset(&names.host, &host).await);
     let network = coracle_network::reset(&network_config, &*host).await;
     leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.reason)));
     let mounts = coracle_host::mount::umount_below(data_dir.root());

@@ -150,7 +150,7 @@ fn instance_of(name: &str) -> Option<String> {
     let candidates = hash.map(|hash| format!("coracle-{hash}")).into_iter().chain(["coracle".to_owned()]);
     candidates.into_iter().find(|instance| {
         let names = HostNames::of(instance);
-        let tables = [&names.network_table, &names.proxy_table];
+        let tables = [&names.network_table, &names.proxy_table, &names.policy_table];
         name == instance || tables.iter().any(|table| *table == name) || coracle_runtime::is_netns_name(instance, name)
     })
 }
@@ -173,6 +173,7 @@ pub(crate) async fn remove_node_traces(trace: &HostCluster) -> Result<Vec<String
     if let Err(error) = coracle_proxy::reset(&names.proxy_config(""), &host).await {
         leftovers.push(format!("service rules: {error:#}"));
     }
+    leftovers.extend(crate::network_policy::reset(&names, &host).await);
     let network = coracle_network::reset(&names.network_config(), &host).await;
     leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.reason)));
     leftovers.extend(crate::reset::remove_dir(&names.run_dir));

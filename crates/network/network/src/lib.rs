@@ -43,5 +43,6 @@ mod rules;
 pub use config::Config;
 pub use coracle_nft::Proto;
 pub use error::Error;
+pub use names::veth_name;
 pub use network::Network;
 pub use reset::{Leftover, reset};

@@ -5,8 +5,9 @@ use std::net::IpAddr;
 /// The host end of a pod's veth is named with this prefix and a hash of the sandbox ID.
 pub(crate) const VETH_PREFIX: &str = "cor";
 
-/// Derived from the sandbox ID, so that the link can be deleted without any record. FNV-1a, truncated to fit.
-pub(crate) fn veth_name(sandbox_id: &str) -> String {
+/// The name of a sandbox's port on the bridge. It is derived from the ID, so that the link can be deleted without any
+/// record. FNV-1a, truncated to fit.
+pub fn veth_name(sandbox_id: &str) -> String {
     format!("{VETH_PREFIX}{:012x}", fnv1a(sandbox_id) >> 16)
 }
 

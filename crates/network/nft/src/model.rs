@@ -121,6 +121,8 @@ pub enum Expr {
     },
     /// `ct state new`.
     CtNew,
+    /// `ct state established,related`.
+    CtEstablished,
     /// `ct state invalid`.
     CtInvalid,
     /// `ct status dnat`, or not.
@@ -238,6 +240,8 @@ pub struct Set {
     pub data: SetData,
     /// For a dynamic set: the time after which an element expires.
     pub timeout_seconds: Option<u32>,
+    /// Whether the keys are ranges. Such a set has a key of one field, and its ranges must not overlap.
+    pub interval: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -263,6 +267,10 @@ pub enum Value {
     Address(IpAddr),
     Proto(Proto),
     Port(u16),
+    /// The first and the last address, in an interval set.
+    AddressRange(IpAddr, IpAddr),
+    /// The first and the last port, in an interval set.
+    PortRange(u16, u16),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -344,20 +352,25 @@ const COMMENT_BYTES_MAX: usize = 127;
 
 impl Set {
     pub fn plain(key: Vec<Type>) -> Set {
-        Set { key, data: SetData::None, timeout_seconds: None }
+        Set { key, data: SetData::None, timeout_seconds: None, interval: false }
     }
 
     pub fn verdicts(key: Vec<Type>) -> Set {
-        Set { key, data: SetData::Verdict, timeout_seconds: None }
+        Set { key, data: SetData::Verdict, timeout_seconds: None, interval: false }
     }
 
     pub fn map(key: Vec<Type>, data: Vec<Type>) -> Set {
-        Set { key, data: SetData::Values(data), timeout_seconds: None }
+        Set { key, data: SetData::Values(data), timeout_seconds: None, interval: false }
     }
 
     /// A dynamic set, which [`Expr::Update`] fills from packets.
     pub fn dynamic(key: Vec<Type>, timeout_seconds: u32) -> Set {
-        Set { key, data: SetData::None, timeout_seconds: Some(timeout_seconds) }
+        Set { key, data: SetData::None, timeout_seconds: Some(timeout_seconds), interval: false }
+    }
+
+    /// The same set or map, with ranges as keys.
+    pub fn of_ranges(self) -> Set {
+        Set { interval: true, ..self }
     }
 }
 

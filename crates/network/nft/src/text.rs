@@ -35,6 +35,9 @@ impl Table {
         };
         writeln!(f, "\t{keyword} {name} {{")?;
         writeln!(f, "\t\ttype {}{data};", types(&set.key))?;
+        if set.interval {
+            writeln!(f, "\t\tflags interval;")?;
+        }
         if let Some(seconds) = set.timeout_seconds {
             writeln!(f, "\t\tsize 65535;\n\t\tflags dynamic,timeout;\n\t\ttimeout {seconds}s;")?;
         }
@@ -104,6 +107,7 @@ fn expr_text(family: Family, expr: &Expr) -> String {
         Expr::SourceLocal { not } => format!("fib saddr type {}local", ne(*not)),
         Expr::DestinationLocal { not } => format!("fib daddr type {}local", ne(*not)),
         Expr::CtNew => "ct state new".to_owned(),
+        Expr::CtEstablished => "ct state established,related".to_owned(),
         Expr::CtInvalid => "ct state invalid".to_owned(),
         Expr::CtDnat { not: false } => "ct status dnat".to_owned(),
         Expr::CtDnat { not: true } => "ct status & dnat == 0".to_owned(),
@@ -195,6 +199,10 @@ impl Display for Value {
             Value::Address(address) => write!(f, "{address}"),
             Value::Proto(proto) => f.write_str(proto.name()),
             Value::Port(port) => write!(f, "{port}"),
+            Value::AddressRange(first, last) if first == last => write!(f, "{first}"),
+            Value::AddressRange(first, last) => write!(f, "{first}-{last}"),
+            Value::PortRange(first, last) if first == last => write!(f, "{first}"),
+            Value::PortRange(first, last) => write!(f, "{first}-{last}"),
         }
     }
 }

@@ -12,9 +12,9 @@ const AGENT_ROLE: &str = "coracle:node-agent";
 
 /// API group and resources that every agent, a worker's included, may list and watch in the whole cluster.
 const AGENT_READS: &[(&str, &[&str])] = &[
-    ("", &["namespaces", "nodes", "services"]),
+    ("", &["namespaces", "nodes", "pods", "services"]),
     ("discovery.k8s.io", &["endpointslices"]),
-    ("networking.k8s.io", &["servicecidrs"]),
+    ("networking.k8s.io", &["networkpolicies", "servicecidrs"]),
 ];
 
 /// The ConfigMaps in `kube-system` that every agent may read.

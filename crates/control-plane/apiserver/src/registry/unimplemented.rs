@@ -5,8 +5,6 @@ use coracle_api_meta::Value;
 use super::resources::{Resource, collection};
 use crate::http::Ctx;
 
-const NETWORK_POLICY: &str =
-    "this NetworkPolicy has no effect: Coracle's pod network does not enforce network policies";
 const INGRESS: &str =
     "this Ingress has no effect until an ingress controller is installed: Coracle does not include one";
 const LOAD_BALANCER: &str = "type LoadBalancer has no effect until a load balancer controller is installed: \
@@ -15,7 +13,6 @@ const LOAD_BALANCER: &str = "type LoadBalancer has no effect until a load balanc
 /// Adds a warning to the response when an object is created or its spec changes.
 pub(super) fn warn(ctx: &Ctx, resource: &Resource, new: &Value, old: Option<&Value>) {
     let warning = match (&*resource.group, &*resource.plural) {
-        ("networking.k8s.io", "networkpolicies") => NETWORK_POLICY,
         ("networking.k8s.io", "ingresses") if !has_ingress_class(ctx, new) => INGRESS,
         // A Service that names a class, or has an address, is served by a controller that the user installed.
         ("", "services")

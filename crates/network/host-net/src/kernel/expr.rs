@@ -39,6 +39,7 @@ const ROUTE_LOCAL: u32 = 2;
 /// `NF_CT_STATE_BIT` of an invalid and of a new connection.
 const CT_STATE_INVALID: u32 = 1;
 const CT_STATE_NEW: u32 = 8;
+const CT_STATE_ESTABLISHED_OR_RELATED: u32 = 2 | 4;
 /// `IPS_DST_NAT`.
 const CT_STATUS_DNAT: u32 = 1 << 5;
 /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`.
@@ -77,6 +78,7 @@ fn lower_one(family: Family, expr: &Expr, anonymous_map: u32, out: &mut Vec<nl::
         Expr::SourceLocal { not } => local(FibFlags::SADDR, *not, out),
         Expr::DestinationLocal { not } => local(FibFlags::DADDR, *not, out),
         Expr::CtNew => ct_bits(CtKey::State, CT_STATE_NEW, false, out),
+        Expr::CtEstablished => ct_bits(CtKey::State, CT_STATE_ESTABLISHED_OR_RELATED, false, out),
         Expr::CtInvalid => ct_bits(CtKey::State, CT_STATE_INVALID, false, out),
         Expr::CtDnat { not } => ct_bits(CtKey::Status, CT_STATUS_DNAT, *not, out),
         Expr::Mark { value, mask, not } => {

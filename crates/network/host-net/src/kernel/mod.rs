@@ -7,6 +7,7 @@ mod links;
 mod monitor;
 mod peer_routes;
 mod pod;
+mod port_guard;
 mod tables;
 mod tunnels;
 mod wire;

@@ -16,7 +16,7 @@ use crate::error::Context;
 
 /// Elements per message: their nested attribute must stay below 64 KiB, and an element with a chain name takes up to
 /// 200 bytes.
-const ELEMENTS_PER_MESSAGE_MAX: usize = 250;
+pub(super) const ELEMENTS_PER_MESSAGE_MAX: usize = 250;
 /// Maximum size of a dynamic set.
 const DYNAMIC_SET_SIZE_MAX: u32 = 65_535;
 /// The IDs of our anonymous maps start above those that the library assigns to sets.
@@ -122,7 +122,7 @@ impl Builder<'_> {
 }
 
 /// Creates the table if it is missing, so that deleting it always succeeds.
-fn ensure_table(transaction: Transaction, table: &str, family: nl::Family) -> Transaction {
+pub(super) fn ensure_table(transaction: Transaction, table: &str, family: nl::Family) -> Transaction {
     let attrs = Attrs::new().text(1, table).finish();
     transaction.raw(RawMessage::new(NFT_MSG_NEWTABLE, family).flags(NLM_F_CREATE).attrs(attrs))
 }
@@ -163,6 +163,7 @@ fn declare(family: nl::Family, table: &str, name: &str, set: &Set) -> nl::Set {
             declared.map(SetDataType::Value(concat_type(types)))
         }
     };
+    let declared = if set.interval { declared.interval() } else { declared };
     match set.timeout_seconds {
         Some(seconds) => declared.dynamic().timeout(Duration::from_secs(seconds.into())).size(DYNAMIC_SET_SIZE_MAX),
         None => declared,
@@ -172,6 +173,8 @@ fn declare(family: nl::Family, table: &str, name: &str, set: &Set) -> nl::Set {
 /// A partial declaration of a set, enough for the library to validate elements against it.
 fn reference(family: nl::Family, table: &str, name: &str, key: &Key, data: Option<&Data>) -> nl::Set {
     let named = nl::Set::new(table, name).family(family).key_type(concat_type(key.iter().map(value_type).collect()));
+    let is_range = matches!(key[..], [Value::AddressRange(..) | Value::PortRange(..)]);
+    let named = if is_range { named.interval() } else { named };
     match data {
         None => named,
         Some(Data::Verdict(_)) => named.vmap(),
@@ -196,10 +199,10 @@ fn key_type(family: nl::Family, of: Type) -> SetKeyType {
 
 fn value_type(value: &Value) -> SetKeyType {
     match value {
-        Value::Address(address) if address.is_ipv6() => SetKeyType::Ipv6Addr,
-        Value::Address(_) => SetKeyType::Ipv4Addr,
+        Value::Address(address) | Value::AddressRange(address, _) if address.is_ipv6() => SetKeyType::Ipv6Addr,
+        Value::Address(_) | Value::AddressRange(..) => SetKeyType::Ipv4Addr,
         Value::Proto(_) => SetKeyType::InetProto,
-        Value::Port(_) => SetKeyType::InetService,
+        Value::Port(_) | Value::PortRange(..) => SetKeyType::InetService,
     }
 }
 
@@ -223,6 +226,8 @@ fn value(value: &Value) -> SetElement {
         Value::Address(std::net::IpAddr::V6(v6)) => SetElement::ipv6(*v6),
         Value::Proto(proto) => SetElement::inet_proto(proto.number()),
         Value::Port(port) => SetElement::port(*port),
+        Value::AddressRange(first, last) => SetElement::range(wire::octets(*first), wire::octets(*last)),
+        Value::PortRange(first, last) => SetElement::port_range(*first, *last),
     }
 }
 

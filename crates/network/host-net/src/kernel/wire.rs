@@ -62,12 +62,16 @@ pub(super) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(other, _)| *other == kind).map(|(_, payload)| payload)
 }
 
-/// `NFTA_DATA_VALUE` of an address and a port, each padded to 32 bits.
-pub(super) fn socket(socket: SocketAddr) -> Attrs {
-    let mut bytes = match socket.ip() {
+pub(super) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
-    };
+    }
+}
+
+/// `NFTA_DATA_VALUE` of an address and a port, each padded to 32 bits.
+pub(super) fn socket(socket: SocketAddr) -> Attrs {
+    let mut bytes = octets(socket.ip());
     bytes.extend(socket.port().to_be_bytes());
     bytes.extend([0, 0]);
     Attrs::new().bytes(1, &bytes)

@@ -1,0 +1,344 @@
+//! The chains and sets for the node's pods: all of the table except the pods that are peers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use coracle_api_meta::ObjectKey;
+use coracle_nft::{Data, Expr, Field, Key, Parts, Proto, Rule, Set, Type, Value, Verdict};
+
+use crate::Settings;
+use crate::base::{self, DNS_SERVERS, HAIRPINS};
+use crate::endpoint::{Endpoint, Labels, LocalPod, NamedPorts, Workload};
+use crate::policy::{Allow, Direction, Peer, Peers, Policy, Port};
+use crate::ranges::{self, Range};
+
+/// Maximum number of pairs of a peer and a port interval in one profile. Overlapping port ranges make this grow with
+/// the square of a policy's size.
+const PROFILE_ENTRIES_MAX: usize = 1 << 17;
+/// The namespace of the pod that cluster DNS counts as.
+pub(crate) const DNS_NAMESPACE: &str = "kube-system";
+const DNS_PORT: u16 = 53;
+
+/// By namespace, then by name.
+pub(crate) type Policies = BTreeMap<String, BTreeMap<String, Policy>>;
+
+pub(crate) struct Inputs<'a> {
+    pub(crate) settings: &'a Settings,
+    pub(crate) policies: &'a Policies,
+    pub(crate) local_pods: &'a BTreeMap<IpAddr, LocalPod>,
+    pub(crate) dns_servers: &'a BTreeSet<IpAddr>,
+    pub(crate) dns_namespace_labels: Option<Arc<Labels>>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Layout {
+    pub(crate) parts: Parts,
+    /// The sets whose elements are pods, by name.
+    pub(crate) pod_sets: BTreeMap<String, PodSet>,
+    /// The policies that were left out of a profile because of [`PROFILE_ENTRIES_MAX`].
+    pub(crate) oversized: BTreeSet<ObjectKey>,
+    names: BTreeMap<Identity, String>,
+    last_number: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PodSet {
+    /// The addresses of the pods that these peers select.
+    Addresses(Peers),
+    /// Address, protocol and number of the ports that have these names on these peers.
+    NamedPorts(BTreeMap<(Proto, String), Peers>),
+}
+
+impl PodSet {
+    /// Whether pods of the namespace can be in the set.
+    pub(crate) fn covers_namespace(&self, name: &str, labels: Option<&Labels>) -> bool {
+        match self {
+            PodSet::Addresses(peers) => peers.iter().any(|peer| peer.covers_namespace(name, labels)),
+            PodSet::NamedPorts(ports) => ports.values().flatten().any(|peer| peer.covers_namespace(name, labels)),
+        }
+    }
+
+    /// The elements that one pod contributes.
+    pub(crate) fn keys(&self, address: IpAddr, endpoint: &Endpoint) -> Vec<Key> {
+        let is_among = |peers: &Peers| peers.iter().any(|peer| peer.matches(address, endpoint));
+        match self {
+            PodSet::Addresses(peers) if is_among(peers) => vec![vec![Value::Address(address)]],
+            PodSet::Addresses(_) => Vec::new(),
+            PodSet::NamedPorts(allowed) => {
+                let ports = endpoint.workload.ports.iter();
+                ports
+                    .filter(|(name, protocol, _)| allowed.get(&(*protocol, name.clone())).is_some_and(is_among))
+                    .map(|(_, protocol, port)| {
+                        vec![Value::Address(address), Value::Proto(*protocol), Value::Port(*port)]
+                    })
+                    .collect()
+            }
+        }
+    }
+}
+
+/// What a chain or set stands for. It keeps its name for as long as it is in use. Names are numbered rather than
+/// hashed, so that no policy can be made to collide with another.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Identity {
+    Profile { direction: Direction, namespace: String, policies: Vec<String>, ports: NamedPorts },
+    Peers(Direction, Peers),
+    Ports(Vec<(u16, u16, String)>),
+    Blocks(Vec<Range>),
+    Pods(PodSet),
+}
+
+impl Identity {
+    fn prefix(&self) -> &'static str {
+        match self {
+            Identity::Profile { direction, .. } => direction.name(),
+            Identity::Peers(..) => "peers",
+            Identity::Ports(_) => "ports",
+            Identity::Blocks(_) => "blocks",
+            Identity::Pods(PodSet::Addresses(_)) => "pods",
+            Identity::Pods(PodSet::NamedPorts(_)) => "named-ports",
+        }
+    }
+}
+
+/// What a set of policies allows.
+#[derive(Default)]
+struct Profile {
+    any_port: Peers,
+    /// Each key starts an interval of ports that ends before the next key of the protocol.
+    by_port: BTreeMap<(Proto, u16), Peers>,
+    /// Named ports of egress rules, which each peer resolves for itself.
+    named_ports: BTreeMap<(Proto, String), Peers>,
+    entries: usize,
+}
+
+impl Profile {
+    /// Returns `None`, having added only a part, once the profile is too large.
+    fn add(&mut self, rule: &Allow, direction: Direction, pod: &Workload) -> Option<()> {
+        for port in &rule.ports {
+            match (port, direction) {
+                (Port::Any, _) => self.any_port.extend(rule.peers.iter().cloned()),
+                (Port::Range(protocol, first, last), _) => self.add_range(*protocol, *first, *last, &rule.peers)?,
+                (Port::Named(protocol, name), Direction::Ingress) => {
+                    for number in pod.ports_named(name, *protocol) {
+                        self.add_range(*protocol, number, number, &rule.peers)?;
+                    }
+                }
+                (Port::Named(protocol, name), Direction::Egress) => {
+                    self.count(rule.peers.len())?;
+                    self.named_ports.entry((*protocol, name.clone())).or_default().extend(rule.peers.iter().cloned());
+                }
+            }
+        }
+        Some(())
+    }
+
+    fn add_range(&mut self, protocol: Proto, first: u16, last: u16, peers: &Peers) -> Option<()> {
+        for start in [Some(first), last.checked_add(1)].into_iter().flatten() {
+            if !self.by_port.contains_key(&(protocol, start)) {
+                let inherited = self.peers_at(protocol, start).cloned().unwrap_or_default();
+                self.count(inherited.len())?;
+                self.by_port.insert((protocol, start), inherited);
+            }
+        }
+        let covered = (protocol, first)..=(protocol, last);
+        self.count(self.by_port.range(covered.clone()).count() * peers.len())?;
+        self.by_port.range_mut(covered).for_each(|(_, allowed)| allowed.extend(peers.iter().cloned()));
+        Some(())
+    }
+
+    fn count(&mut self, entries: usize) -> Option<()> {
+        self.entries = Some(self.entries + entries).filter(|total| *total <= PROFILE_ENTRIES_MAX)?;
+        Some(())
+    }
+
+    fn peers_at(&self, protocol: Proto, port: u16) -> Option<&Peers> {
+        self.by_port.range((protocol, 0)..=(protocol, port)).next_back().map(|(_, peers)| peers)
+    }
+
+    fn intervals(&self, protocol: Proto) -> Vec<(u16, u16, &Peers)> {
+        let mut starts = self.by_port.range((protocol, 0)..=(protocol, u16::MAX)).peekable();
+        let mut intervals = Vec::new();
+        while let Some(((_, first), peers)) = starts.next() {
+            let last = starts.peek().map_or(u16::MAX, |((_, next), _)| next - 1);
+            if !peers.is_empty() {
+                intervals.push((*first, last, peers));
+            }
+        }
+        intervals
+    }
+}
+
+impl Layout {
+    /// Builds the layout that follows this one.
+    pub(crate) fn next(&self, inputs: &Inputs<'_>) -> Layout {
+        let parts = base::base(&inputs.settings.bridge);
+        let layout = Layout { parts, last_number: self.last_number, ..Layout::default() };
+        let mut builder = Builder { inputs, previous: &self.names, layout };
+        for address in inputs.dns_servers {
+            builder.layout.parts.element(DNS_SERVERS, vec![Value::Address(*address)], None);
+        }
+        for (address, pod) in inputs.local_pods {
+            let address = Value::Address(*address);
+            builder.layout.parts.element(HAIRPINS, vec![address, address], None);
+            for direction in Direction::BOTH {
+                let verdict = Data::Verdict(builder.verdict(pod, direction));
+                builder.layout.parts.element(&base::pods_map(direction), vec![address], Some(verdict));
+            }
+        }
+        builder.layout
+    }
+}
+
+struct Builder<'a> {
+    inputs: &'a Inputs<'a>,
+    previous: &'a BTreeMap<Identity, String>,
+    layout: Layout,
+}
+
+impl Builder<'_> {
+    /// Returns the name of a chain or set, and calls `add` if it is not in the layout yet.
+    fn intern(&mut self, identity: Identity, add: impl FnOnce(&mut Self, &str)) -> String {
+        if let Some(name) = self.layout.names.get(&identity) {
+            return name.clone();
+        }
+        let name = self.previous.get(&identity).cloned().unwrap_or_else(|| {
+            self.layout.last_number += 1;
+            format!("{}-{}", identity.prefix(), self.layout.last_number)
+        });
+        self.layout.names.insert(identity, name.clone());
+        add(self, &name);
+        name
+    }
+
+    fn verdict(&mut self, pod: &LocalPod, direction: Direction) -> Verdict {
+        let in_namespace = self.inputs.policies.get(&pod.namespace).into_iter().flatten();
+        let mut isolating = in_namespace.filter_map(|(name, policy)| Some((name, policy, policy.rules(direction)?)));
+        let Some(workload) = &pod.workload else {
+            return if isolating.next().is_some() { Verdict::Drop } else { Verdict::Return };
+        };
+        let selecting = isolating.filter(|(_, policy, _)| policy.pods.matches(&workload.labels));
+        let selecting: Vec<(&String, &[Allow])> = selecting.map(|(name, _, rules)| (name, rules)).collect();
+        if selecting.is_empty() {
+            return Verdict::Return;
+        }
+        let policies: Vec<String> = selecting.iter().map(|(name, _)| (*name).clone()).collect();
+        let comment = format!("{}: {}", pod.namespace, policies.join(", "));
+        let ports = if direction == Direction::Ingress { workload.ports.clone() } else { NamedPorts::new() };
+        let identity = Identity::Profile { direction, namespace: pod.namespace.clone(), policies, ports };
+        Verdict::Goto(self.intern(identity, |builder, chain| {
+            let mut profile = Profile::default();
+            for (name, rules) in selecting {
+                if rules.iter().try_for_each(|rule| profile.add(rule, direction, workload)).is_none() {
+                    builder.layout.oversized.insert(ObjectKey::new(&pod.namespace, name));
+                }
+            }
+            let mut rules = builder.profile_rules(&profile, direction);
+            rules.push(Rule::new(vec![Expr::Counter, Expr::drop()]).comment(&comment));
+            builder.layout.parts.chain(chain, rules);
+        }))
+    }
+
+    fn profile_rules(&mut self, profile: &Profile, direction: Direction) -> Vec<Rule> {
+        let mut rules = self.peer_rules(&profile.any_port, direction);
+        if direction == Direction::Egress {
+            rules.extend(self.dns_rules(profile));
+        }
+        if !profile.named_ports.is_empty() {
+            let set = self.pod_set(PodSet::NamedPorts(profile.named_ports.clone()));
+            rules.push(allow_if_in(vec![Field::Destination, Field::L4Proto, Field::DestinationPort], set));
+        }
+        for protocol in [Proto::Tcp, Proto::Udp, Proto::Sctp] {
+            let intervals = profile.intervals(protocol).into_iter();
+            let intervals: Vec<(u16, u16, String)> =
+                intervals.map(|(first, last, peers)| (first, last, self.peers_chain(peers, direction))).collect();
+            if !intervals.is_empty() {
+                let lookup = Expr::VerdictMap { fields: vec![Field::DestinationPort], map: self.ports_map(intervals) };
+                rules.push(Rule::new(vec![Expr::L4Proto(protocol), lookup]));
+            }
+        }
+        rules
+    }
+
+    /// Cluster DNS runs on the nodes. Policies written for CoreDNS must work, so its port 53 counts as such a pod's.
+    fn dns_rules(&self, profile: &Profile) -> Vec<Rule> {
+        let labels = Labels::from([("k8s-app".to_owned(), "kube-dns".to_owned())]);
+        let pod = Endpoint {
+            namespace: DNS_NAMESPACE.to_owned(),
+            namespace_labels: self.inputs.dns_namespace_labels.clone(),
+            workload: Arc::new(Workload { labels, ports: NamedPorts::new() }),
+        };
+        let mut rules = Vec::new();
+        for (protocol, name) in [(Proto::Udp, "dns"), (Proto::Tcp, "dns-tcp")] {
+            let mut by_number = profile.peers_at(protocol, DNS_PORT).into_iter().flatten().chain(&profile.any_port);
+            let mut by_name = profile.named_ports.get(&(protocol, name.to_owned())).into_iter().flatten();
+            if by_name.any(|peer| **peer == Peer::Any || peer.selects(&pod)) || by_number.any(|peer| peer.selects(&pod))
+            {
+                let mut rule = allow_if_in(vec![Field::Destination], DNS_SERVERS.to_owned());
+                rule.exprs.splice(..0, [Expr::L4Proto(protocol), Expr::DestinationPort(DNS_PORT)]);
+                rules.push(rule);
+            }
+        }
+        rules
+    }
+
+    fn ports_map(&mut self, intervals: Vec<(u16, u16, String)>) -> String {
+        self.intern(Identity::Ports(intervals.clone()), |builder, map| {
+            builder.layout.parts.set(map, Set::verdicts(vec![Type::Port]).of_ranges());
+            for (first, last, chain) in intervals {
+                let verdict = Some(Data::Verdict(Verdict::Goto(chain)));
+                builder.layout.parts.element(map, vec![Value::PortRange(first, last)], verdict);
+            }
+        })
+    }
+
+    fn peers_chain(&mut self, peers: &Peers, direction: Direction) -> String {
+        self.intern(Identity::Peers(direction, peers.clone()), |builder, chain| {
+            let mut rules = builder.peer_rules(peers, direction);
+            rules.push(Rule::new(vec![Expr::Counter, Expr::drop()]));
+            builder.layout.parts.chain(chain, rules);
+        })
+    }
+
+    /// The rules that allow packets of these peers.
+    fn peer_rules(&mut self, peers: &Peers, direction: Direction) -> Vec<Rule> {
+        let (mut selectors, mut blocks) = (Peers::new(), Vec::new());
+        for peer in peers {
+            match &**peer {
+                Peer::Any => return vec![Rule::new(vec![Expr::r#return()])],
+                Peer::Pods(..) => selectors.extend([peer.clone()]),
+                Peer::Block(block) => blocks.extend(block),
+            }
+        }
+        let pods = (!selectors.is_empty()).then(|| self.pod_set(PodSet::Addresses(selectors)));
+        let blocks = (!blocks.is_empty()).then(|| self.block_set(ranges::merge(blocks)));
+        pods.into_iter().chain(blocks).map(|set| allow_if_in(vec![direction.peer_field()], set)).collect()
+    }
+
+    fn pod_set(&mut self, pods: PodSet) -> String {
+        self.intern(Identity::Pods(pods.clone()), |builder, name| {
+            let key = match pods {
+                PodSet::Addresses(_) => vec![Type::Address],
+                PodSet::NamedPorts(_) => vec![Type::Address, Type::Proto, Type::Port],
+            };
+            builder.layout.parts.set(name, Set::plain(key));
+            builder.layout.pod_sets.insert(name.to_owned(), pods);
+        })
+    }
+
+    fn block_set(&mut self, blocks: Vec<Range>) -> String {
+        let family = self.inputs.settings.family;
+        self.intern(Identity::Blocks(blocks.clone()), |builder, name| {
+            builder.layout.parts.set(name, Set::plain(vec![Type::Address]).of_ranges());
+            for (first, last) in blocks {
+                let range = Value::AddressRange(ranges::address(family, first), ranges::address(family, last));
+                builder.layout.parts.element(name, vec![range], None);
+            }
+        })
+    }
+}
+
+fn allow_if_in(fields: Vec<Field>, set: String) -> Rule {
+    Rule::new(vec![Expr::InSet { fields, set, not: false }, Expr::r#return()])
+}

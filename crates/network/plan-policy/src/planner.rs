@@ -1,0 +1,259 @@
+//! Tracks the inputs and turns their changes into changes of the table.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use coracle_api_meta::ObjectKey;
+use coracle_api_types::Object as _;
+use coracle_api_types::k8s_openapi::api::core::v1::{Namespace, Pod};
+use coracle_api_types::k8s_openapi::api::networking::v1::NetworkPolicy;
+use coracle_nft::{Change, Family, Parts};
+
+use crate::Settings;
+use crate::endpoint::{self, Endpoint, Labels, LocalPod, Workload};
+use crate::layout::{DNS_NAMESPACE, Inputs, Layout, PodSet, Policies};
+use crate::policy::Policy;
+
+/// A policy that allows less than it says.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Warning {
+    pub policy: ObjectKey,
+    pub reason: &'static str,
+    pub message: String,
+}
+
+/// A pod of another node whose status names an address.
+#[derive(Debug)]
+struct Claim {
+    /// The status of a deleted pod may name an address that a newer pod has taken over. The greatest rank wins.
+    rank: (bool, i64),
+    workload: Arc<Workload>,
+}
+
+/// The table of one address family.
+#[derive(Debug)]
+pub struct Planner {
+    settings: Settings,
+    policies: Policies,
+    namespaces: BTreeMap<String, Arc<Labels>>,
+    local_pods: BTreeMap<IpAddr, LocalPod>,
+    dns_servers: BTreeSet<IpAddr>,
+    claims: BTreeMap<IpAddr, BTreeMap<ObjectKey, Claim>>,
+    /// The state of the last plan.
+    layout: Layout,
+    endpoints: BTreeMap<IpAddr, Endpoint>,
+    /// The keys of `endpoints`, by namespace.
+    by_namespace: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// What has changed since the last plan.
+    layout_is_stale: bool,
+    stale_addresses: BTreeSet<IpAddr>,
+    warnings: Vec<Warning>,
+}
+
+impl Planner {
+    pub fn new(settings: Settings) -> Planner {
+        Planner {
+            settings,
+            policies: Policies::new(),
+            namespaces: BTreeMap::new(),
+            local_pods: BTreeMap::new(),
+            dns_servers: BTreeSet::new(),
+            claims: BTreeMap::new(),
+            layout: Layout::default(),
+            endpoints: BTreeMap::new(),
+            by_namespace: BTreeMap::new(),
+            layout_is_stale: true,
+            stale_addresses: BTreeSet::new(),
+            warnings: Vec::new(),
+        }
+    }
+
+    pub fn family(&self) -> Family {
+        self.settings.family
+    }
+
+    fn is_own_family(&self, address: IpAddr) -> bool {
+        Family::of(address) == self.settings.family
+    }
+
+    /// Records a NetworkPolicy; `None` when it was deleted.
+    pub fn set_policy(&mut self, key: &ObjectKey, policy: Option<&NetworkPolicy>) {
+        self.layout_is_stale |= self.local_pods.values().any(|pod| pod.namespace == key.namespace);
+        let in_namespace = self.policies.entry(key.namespace.clone()).or_default();
+        let Some(policy) = policy else {
+            in_namespace.remove(&key.name);
+            if in_namespace.is_empty() {
+                self.policies.remove(&key.namespace);
+            }
+            return;
+        };
+        let policy = Policy::new(policy, self.settings.family);
+        if let Some(cidr) = policy.invalid_cidrs.first() {
+            let message = format!("the ipBlock with {cidr:?} matches nothing: write the CIDR in its standard form");
+            self.warnings.push(Warning { policy: key.clone(), reason: "InvalidCIDR", message });
+        }
+        in_namespace.insert(key.name.clone(), policy);
+    }
+
+    /// Records a Namespace; `None` when it was deleted.
+    pub fn set_namespace(&mut self, name: &str, namespace: Option<&Namespace>) {
+        let labels = namespace.map(|namespace| Arc::new(namespace.metadata.labels.clone().unwrap_or_default()));
+        if self.namespaces.get(name) == labels.as_ref() {
+            return;
+        }
+        match labels {
+            Some(labels) => self.namespaces.insert(name.to_owned(), labels),
+            None => self.namespaces.remove(name),
+        };
+        self.stale_addresses.extend(self.by_namespace.get(name).into_iter().flatten());
+        self.layout_is_stale |= name == DNS_NAMESPACE;
+    }
+
+    /// Records a change of a Pod. Those of this node are ignored: [`Self::set_local_pods`] knows their addresses sooner.
+    pub fn set_pod(&mut self, old: Option<&Pod>, new: Option<&Pod>) {
+        if let Some((address, key)) = old.and_then(|pod| self.claim_of(pod))
+            && let Some(claims) = self.claims.get_mut(&address)
+        {
+            claims.remove(&key);
+            if claims.is_empty() {
+                self.claims.remove(&address);
+            }
+            self.stale_addresses.insert(address);
+        }
+        if let Some(pod) = new
+            && let Some((address, key)) = self.claim_of(pod)
+        {
+            let created = pod.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second());
+            let rank = (pod.metadata.deletion_timestamp.is_none(), created);
+            self.claims.entry(address).or_default().insert(key, Claim { rank, workload: Arc::new(Workload::of(pod)) });
+            self.stale_addresses.insert(address);
+        }
+    }
+
+    fn claim_of(&self, pod: &Pod) -> Option<(IpAddr, ObjectKey)> {
+        if pod.spec.as_ref()?.node_name.as_ref() == Some(&self.settings.node_name) {
+            return None;
+        }
+        let address = endpoint::addresses(pod).into_iter().find(|address| self.is_own_family(*address))?;
+        Some((address, ObjectKey::new(pod.namespace(), pod.name())))
+    }
+
+    /// Sets the sandboxes of this node, by address.
+    pub fn set_local_pods(&mut self, pods: &BTreeMap<IpAddr, LocalPod>) {
+        let mut pods = pods.clone();
+        pods.retain(|address, _| self.is_own_family(*address));
+        if pods != self.local_pods {
+            let changed = |address: &&IpAddr| pods.get(address) != self.local_pods.get(address);
+            self.stale_addresses.extend(pods.keys().chain(self.local_pods.keys()).filter(changed));
+            self.local_pods = pods;
+            self.layout_is_stale = true;
+        }
+    }
+
+    /// Sets the addresses of the nodes' DNS servers.
+    pub fn set_dns_servers(&mut self, addresses: &[IpAddr]) {
+        let servers = addresses.iter().copied().filter(|address| self.is_own_family(*address)).collect();
+        self.layout_is_stale |= servers != self.dns_servers;
+        self.dns_servers = servers;
+    }
+
+    /// Returns the changes since the last call, for one transaction. The first call starts from an empty table.
+    pub fn plan(&mut self) -> Vec<Change> {
+        let (mut changes, mut new_sets) = (Vec::new(), BTreeSet::new());
+        if std::mem::take(&mut self.layout_is_stale) {
+            let layout = self.next_layout();
+            changes = self.layout.parts.changes_to(&layout.parts);
+            new_sets.extend(layout.pod_sets.keys().filter(|name| !self.layout.pod_sets.contains_key(*name)).cloned());
+            self.layout = layout;
+        }
+        let (mut before, mut after) = (Parts::default(), Parts::default());
+        for address in std::mem::take(&mut self.stale_addresses) {
+            let new = self.endpoint_at(address);
+            if new.as_ref() == self.endpoints.get(&address) {
+                continue;
+            }
+            for (name, set) in self.layout.pod_sets.iter().filter(|(name, _)| !new_sets.contains(*name)) {
+                for (parts, endpoint) in [(&mut before, self.endpoints.get(&address)), (&mut after, new.as_ref())] {
+                    let keys = endpoint.map(|endpoint| set.keys(address, endpoint)).unwrap_or_default();
+                    keys.into_iter().for_each(|key| parts.element(name, key, None));
+                }
+            }
+            self.replace_endpoint(address, new);
+        }
+        for (name, set) in self.layout.pod_sets.iter().filter(|(name, _)| new_sets.contains(*name)) {
+            self.fill(name, set, &mut after);
+        }
+        changes.extend(before.changes_to(&after));
+        changes
+    }
+
+    fn next_layout(&mut self) -> Layout {
+        let layout = self.layout.next(&Inputs {
+            settings: &self.settings,
+            policies: &self.policies,
+            local_pods: &self.local_pods,
+            dns_servers: &self.dns_servers,
+            dns_namespace_labels: self.namespaces.get(DNS_NAMESPACE).cloned(),
+        });
+        for policy in layout.oversized.difference(&self.layout.oversized) {
+            let message = "some rules allow nothing: the policies of a pod have too many combinations of peers and \
+                ports; use fewer overlapping port ranges";
+            self.warnings.push(Warning { policy: policy.clone(), reason: "TooManyRules", message: message.to_owned() });
+        }
+        layout
+    }
+
+    fn endpoint_at(&self, address: IpAddr) -> Option<Endpoint> {
+        let (namespace, workload) = match self.local_pods.get(&address) {
+            Some(pod) => (&pod.namespace, pod.workload.as_ref()?),
+            None => {
+                let (key, claim) = self.claims.get(&address)?.iter().max_by_key(|(_, claim)| claim.rank)?;
+                (&key.namespace, &claim.workload)
+            }
+        };
+        let namespace_labels = self.namespaces.get(namespace).cloned();
+        Some(Endpoint { namespace: namespace.clone(), namespace_labels, workload: workload.clone() })
+    }
+
+    fn replace_endpoint(&mut self, address: IpAddr, new: Option<Endpoint>) {
+        if let Some(old) = self.endpoints.remove(&address)
+            && let Some(addresses) = self.by_namespace.get_mut(&old.namespace)
+        {
+            addresses.remove(&address);
+            if addresses.is_empty() {
+                self.by_namespace.remove(&old.namespace);
+            }
+        }
+        if let Some(new) = new {
+            self.by_namespace.entry(new.namespace.clone()).or_default().insert(address);
+            self.endpoints.insert(address, new);
+        }
+    }
+
+    /// Adds all elements of a set of pods.
+    fn fill(&self, name: &str, set: &PodSet, parts: &mut Parts) {
+        for (namespace, addresses) in &self.by_namespace {
+            if !set.covers_namespace(namespace, self.namespaces.get(namespace).map(Arc::as_ref)) {
+                continue;
+            }
+            for (address, endpoint) in addresses.iter().filter_map(|address| self.endpoints.get_key_value(address)) {
+                set.keys(*address, endpoint).into_iter().for_each(|key| parts.element(name, key, None));
+            }
+        }
+    }
+
+    /// The whole table, as of the last [`Self::plan`].
+    pub fn full_table(&self) -> Parts {
+        let mut parts = self.layout.parts.clone();
+        for (name, set) in &self.layout.pod_sets {
+            self.fill(name, set, &mut parts);
+        }
+        parts
+    }
+
+    /// Takes the warnings that arose since the last call.
+    pub fn take_warnings(&mut self) -> Vec<Warning> {
+        std::mem::take(&mut self.warnings)
+    }
+}

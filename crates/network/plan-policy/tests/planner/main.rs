@@ -1,0 +1,221 @@
+//! The planner's tables, evaluated by a model of nftables.
+
+mod generated;
+mod kernel;
+mod reference;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use coracle_api_meta::ObjectKey;
+use coracle_api_types::Object as _;
+use coracle_api_types::k8s_openapi::api::core::v1::Pod;
+use coracle_json::{Value, json};
+use coracle_nft::{Change, Family, Proto, Table};
+use coracle_plan_policy::{LocalPod, Planner, Settings, Workload};
+use kernel::{Kernel, Packet};
+
+const WEB: &str = "10.244.0.2";
+const REMOTE: &str = "10.244.1.2";
+
+/// A planner, and the same objects for the reference.
+struct Fixture {
+    planner: Planner,
+    local_pods: BTreeMap<IpAddr, LocalPod>,
+    kernel: Kernel,
+    cluster: reference::Cluster,
+}
+
+impl Fixture {
+    fn new() -> Fixture {
+        let settings = Settings { family: Family::Ip, node_name: "here".to_owned(), bridge: "coracle0".to_owned() };
+        let (local_pods, kernel, cluster) = Default::default();
+        Fixture { planner: Planner::new(settings), local_pods, kernel, cluster }
+    }
+
+    /// With one local pod in the namespace `x`.
+    fn with_web() -> Fixture {
+        let mut fixture = Fixture::new();
+        fixture.set_pod(WEB, Some(pod("x", WEB, json!({"app": "web"}), Vec::new())));
+        fixture
+    }
+
+    fn set_namespace(&mut self, name: &str, labels: Value) {
+        let object = coracle_json::from_value(json!({"metadata": {"name": name, "labels": labels}}));
+        self.planner.set_namespace(name, Some(&object.expect("a Namespace")));
+        self.cluster.namespaces.insert(name.to_owned(), labels);
+    }
+
+    fn set_policy(&mut self, namespace: &str, name: &str, spec: Option<Value>) {
+        let object = spec.map(|spec| json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec}));
+        let typed = object.clone().map(|object| coracle_json::from_value(object).expect("a NetworkPolicy"));
+        self.planner.set_policy(&ObjectKey::new(namespace, name), typed.as_ref());
+        let key = (namespace.to_owned(), name.to_owned());
+        self.cluster.policies.remove(&key);
+        self.cluster.policies.extend(object.map(|object| (key, object)));
+    }
+
+    fn set_pod(&mut self, address: &str, object: Option<Value>) {
+        let address = ip(address);
+        let (old, new) = (self.cluster.pods.remove(&address).map(typed), object.clone().map(typed));
+        self.cluster.pods.extend(object.map(|object| (address, object)));
+        self.planner.set_pod(old.as_ref(), new.as_ref());
+        self.local_pods.remove(&address);
+        if let Some(pod) = new.filter(|_| is_local(address)) {
+            let workload = Some(Arc::new(Workload::of(&pod)));
+            self.local_pods.insert(address, LocalPod { namespace: pod.namespace().to_owned(), workload });
+        }
+        self.planner.set_local_pods(&self.local_pods);
+    }
+
+    /// Applies the next plan, which must lead to the same table as a rebuild.
+    fn plan(&mut self) -> Vec<Change> {
+        let changes = self.planner.plan();
+        self.kernel.apply(changes.clone());
+        assert_eq!(self.kernel.parts, self.planner.full_table());
+        changes
+    }
+
+    fn accepts(&self, source: &str, destination: &str, protocol: Proto, port: u16) -> bool {
+        self.kernel.evaluate("filter-forward", &packet(ip(source), ip(destination), Some(protocol), port)).0
+    }
+
+    fn text(&self) -> String {
+        Table { family: Family::Ip, name: "policy".to_owned(), parts: self.kernel.parts.clone() }.to_string()
+    }
+}
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().expect("an address")
+}
+
+fn is_local(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V4(v4) if v4.octets().starts_with(&[10, 244, 0]))
+}
+
+fn packet(source: IpAddr, destination: IpAddr, protocol: Option<Proto>, port: u16) -> Packet {
+    Packet { source, destination, protocol, port, from_bridge: is_local(source), to_bridge: is_local(destination) }
+}
+
+fn pod(namespace: &str, address: &str, labels: Value, ports: Vec<Value>) -> Value {
+    let node = if is_local(ip(address)) { "here" } else { "there" };
+    json!({"metadata": {"namespace": namespace, "name": address, "labels": labels},
+        "spec": {"nodeName": node, "containers": [{"name": "main", "ports": ports}]},
+        "status": {"phase": "Running", "podIPs": [{"ip": address}]}})
+}
+
+fn typed(pod: Value) -> Pod {
+    coracle_json::from_value(pod).expect("a Pod")
+}
+
+fn ingress(rule: Value) -> Option<Value> {
+    Some(json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [rule]}))
+}
+
+fn from_clients() -> Option<Value> {
+    ingress(json!({"from": [{"podSelector": {"matchLabels": {"app": "client"}}}], "ports": [{"port": 80}]}))
+}
+
+#[test]
+fn a_remote_pod_changes_one_element() {
+    let mut fixture = Fixture::with_web();
+    fixture.set_policy("x", "p", from_clients());
+    fixture.plan();
+    fixture.set_pod(REMOTE, Some(pod("x", REMOTE, json!({"app": "client"}), Vec::new())));
+    assert!(matches!(&fixture.plan()[..], [Change::AddElements { elements, .. }] if elements.len() == 1));
+    fixture.set_policy("y", "unrelated", from_clients());
+    fixture.set_policy("x", "p", from_clients());
+    assert_eq!(fixture.plan(), []);
+    fixture.set_pod(REMOTE, None);
+    assert!(matches!(&fixture.plan()[..], [Change::DeleteElements { keys, .. }] if keys.len() == 1));
+}
+
+#[test]
+fn the_rules_per_connection_do_not_grow_with_the_policies() {
+    let rules_met = |policies: u16| {
+        let mut fixture = Fixture::with_web();
+        for number in 1..=policies {
+            let from = json!([{"podSelector": {"matchLabels": {"app": number.to_string()}}}]);
+            fixture.set_policy("x", &number.to_string(), ingress(json!({"from": from, "ports": [{"port": number}]})));
+        }
+        fixture.set_pod(REMOTE, Some(pod("x", REMOTE, json!({"app": policies.to_string()}), Vec::new())));
+        fixture.plan();
+        assert_eq!(fixture.planner.take_warnings(), []);
+        fixture.kernel.evaluate("filter-forward", &packet(ip(REMOTE), ip(WEB), Some(Proto::Tcp), policies))
+    };
+    assert_eq!([rules_met(1), rules_met(5000)], [(true, 7); 2]);
+}
+
+#[test]
+fn only_the_current_holder_of_an_address_is_a_peer() {
+    let client = pod("x", REMOTE, json!({"app": "client"}), Vec::new());
+    let accepts = |pods: &[Value]| {
+        let mut fixture = Fixture::with_web();
+        fixture.set_policy("x", "p", from_clients());
+        pods.iter().for_each(|pod| fixture.planner.set_pod(None, Some(&typed(pod.clone()))));
+        fixture.plan();
+        fixture.accepts(REMOTE, WEB, Proto::Tcp, 80)
+    };
+    let changed = |part: &str, field: &str, value: Value| {
+        let mut pod = client.clone();
+        pod[part][field] = value;
+        pod
+    };
+    assert!(accepts(std::slice::from_ref(&client)));
+    assert!(!accepts(&[changed("status", "phase", json!("Succeeded"))]));
+    assert!(!accepts(&[changed("spec", "hostNetwork", json!(true))]));
+    let terminating = changed("metadata", "deletionTimestamp", json!("2026-01-01T00:00:00Z"));
+    assert!(accepts(std::slice::from_ref(&terminating)));
+    assert!(!accepts(&[terminating, pod("a", REMOTE, json!({}), Vec::new())]));
+}
+
+#[test]
+fn a_sandbox_without_a_pod_is_isolated_where_its_namespace_has_policies() {
+    let mut fixture = Fixture::new();
+    fixture.set_policy("x", "p", ingress(json!({})));
+    let unknown = LocalPod { namespace: "x".to_owned(), workload: None };
+    fixture.planner.set_local_pods(&BTreeMap::from([(ip(WEB), unknown)]));
+    fixture.plan();
+    assert!(!fixture.accepts(REMOTE, WEB, Proto::Tcp, 80));
+    assert!(fixture.accepts(WEB, REMOTE, Proto::Tcp, 80));
+}
+
+#[test]
+fn cluster_dns_counts_as_a_coredns_pod_on_port_53() {
+    const SERVER: &str = "10.244.1.1";
+    let accepts = |rule: Value| {
+        let mut fixture = Fixture::with_web();
+        fixture.planner.set_dns_servers(&[ip(SERVER)]);
+        fixture.set_policy("x", "p", Some(json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": [rule]})));
+        fixture.plan();
+        fixture.set_namespace("kube-system", json!({"kubernetes.io/metadata.name": "kube-system"}));
+        fixture.plan();
+        [(Proto::Udp, 53), (Proto::Tcp, 53), (Proto::Tcp, 22)].map(|(of, port)| fixture.accepts(WEB, SERVER, of, port))
+    };
+    let to = |app: &str| {
+        json!([{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}},
+            "podSelector": {"matchLabels": {"k8s-app": app}}}])
+    };
+    assert_eq!(accepts(json!({"to": to("kube-dns")})), [true, true, false]);
+    assert_eq!(
+        accepts(json!({"to": to("kube-dns"), "ports": [{"protocol": "UDP", "port": 53}]})),
+        [true, false, false]
+    );
+    assert_eq!(accepts(json!({"ports": [{"port": "dns-tcp"}]})), [false, true, false]);
+    assert_eq!(accepts(json!({"to": to("other")})), [false; 3]);
+}
+
+#[test]
+fn bad_policies_allow_less_and_get_a_warning() {
+    let mut fixture = Fixture::with_web();
+    let block = json!({"cidr": "10.0.0.0/8", "except": ["10.244.0001.0/24"]});
+    fixture.set_policy("x", "cidr", ingress(json!({"from": [{"ipBlock": block}]})));
+    let ports: Vec<Value> = (1..1000).map(|port| json!({"port": port, "endPort": port + 1000})).collect();
+    fixture.set_policy("x", "large", ingress(json!({"from": [{"podSelector": {}}], "ports": ports})));
+    fixture.plan();
+    let warnings = fixture.planner.take_warnings();
+    let warnings: Vec<(&str, &str)> = warnings.iter().map(|warning| (&*warning.policy.name, warning.reason)).collect();
+    assert_eq!(warnings, [("cidr", "InvalidCIDR"), ("large", "TooManyRules")]);
+    assert!(!fixture.accepts(REMOTE, WEB, Proto::Tcp, 80));
+}
