@@ -30,6 +30,7 @@ mod node_flags;
 mod overlay_flags;
 #[cfg(test)]
 mod reference;
+mod proxy_flags;
 mod registries;
 mod reset;
 mod service;

@@ -284,6 +284,8 @@ fn start_proxy(context: &AgentContext<'_>) {
     let AgentContext { config, names, host, clients, scope, .. } = *context;
     let proxy = coracle_proxy::Config {
         host_sockets: guarded_sockets(config, names),
+        mode: config.options.proxy_backend.mode,
+        ipvs_scheduler: config.options.proxy_backend.ipvs_scheduler.clone(),
         healthz: Some(config.options.proxy.healthz),
         metrics: Some(config.options.proxy.metrics),
         ..proxy_config(&config.settings.node_name, names)

@@ -59,13 +59,14 @@ pub use coracle_apiserver::{
 pub use coracle_image::{DEFAULT_HOSTS_DIRS, Proxies};
 pub use coracle_kubelet::Reserved;
 pub use coracle_network::overlay::Backend;
+pub use coracle_proxy::{IPVS_SCHEDULERS, Mode as ProxyMode};
 pub use dns::{DNS_SERVER_COMMAND, dns_server_main};
 pub use endpoint::Endpoint;
 pub use host_address::is_global_unicast;
 pub use join::{Discovery, enroll, is_member, rejoin};
 pub use names::{Names, default_node_name, instance_name, is_root};
 pub use network_status::network_status;
-pub use node_options::{AgentOptions, NodeOptions, ProxyAddresses, Registries};
+pub use node_options::{AgentOptions, NodeOptions, ProxyAddresses, ProxyBackend, Registries};
 pub use reset::{release, reset, reset_without_settings};
 pub use storage::{StorageOptions, copy_store, move_to_etcd, restore_to_etcd};
 pub use tls_options::{CertificateOptions, NamedFiles};

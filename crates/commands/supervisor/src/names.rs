@@ -54,11 +54,7 @@ impl HostNames {
         coracle_proxy::Config {
             node_name: node_name.to_owned(),
             table: self.proxy_table.clone(),
-            pod_cidrs: Vec::new(),
-            service_cidrs: Vec::new(),
-            healthz: None,
-            metrics: None,
-            host_sockets: Vec::new(),
+            ..coracle_proxy::Config::default()
         }
     }
 }

@@ -17,6 +17,7 @@ pub struct AgentOptions {
     pub resolv_conf: PathBuf,
     pub registries: Registries,
     pub proxy: ProxyAddresses,
+    pub proxy_backend: ProxyBackend,
     /// PID limit per pod; `None` for the kubelet's default.
     pub pod_pids_max: Option<u64>,
 }
@@ -41,6 +42,13 @@ pub struct NodeOptions {
     pub taints: Vec<Taint>,
     /// Sum of `--kube-reserved` and `--system-reserved`.
     pub reserved: Reserved,
+}
+
+/// How the service proxy programs the kernel.
+#[derive(Debug, Clone, Default)]
+pub struct ProxyBackend {
+    pub mode: coracle_proxy::Mode,
+    pub ipvs_scheduler: String,
 }
 
 /// Health and metrics addresses of the service proxy.

@@ -1,4 +1,4 @@
-//! NetworkPolicies between real pods on two machines.
+//! NetworkPolicies between real pods on two machines, whose service proxies are in different modes.
 
 #[allow(dead_code, reason = "shared with the cluster tests")]
 #[path = "../cluster/host.rs"]
@@ -20,12 +20,13 @@ fn policies_hold_on_two_machines() -> Result<()> {
 }
 
 fn scenario([first, second]: &mut [Host; 2]) -> Result<()> {
-    let init = format!("init --foreground --control-plane-endpoint {}", first.machine.address());
+    let init = format!("init --foreground --proxy-mode iptables --control-plane-endpoint {}", first.machine.address());
     let join = host::join_arguments(&first.start(&init, "--discovery-token-ca-cert-hash")?)?;
     second.start(&format!("{join} --foreground"), "Ready after")?;
     first.load_image()?;
     second.load_image()?;
     deploy(first)?;
+    first.sh("iptables -t nat -S KUBE-SERVICES")?;
     ensure!(!second.sh("nft list tables")?.contains("policy"), "there are rules without a policy");
     deny_all(first, second)?;
     allow_ingress(first, second)?;

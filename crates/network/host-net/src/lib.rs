@@ -5,17 +5,20 @@
 //!
 //! Coracle's own rules are never read back. The planners keep the desired tables as `coracle_nft` values, and a
 //! transaction moves a table atomically from one value to the next. Programs are run only for the firewalls that
-//! netlink cannot change: firewalld and legacy iptables. The netlink library, `nlink`, often breaks its interface and
+//! netlink cannot change: firewalld and legacy iptables, and for the proxy's iptables mode. The netlink library, `nlink`, often breaks its interface and
 //! is not exposed.
 //!
 //! This crate never decides what the network should look like and knows nothing of Kubernetes.
 
 mod error;
 mod host;
+pub mod iptables;
+pub mod ipvs;
 mod kernel;
 #[cfg(feature = "lab")]
 pub mod lab;
 mod peers;
+mod program;
 mod recorder;
 mod ruleset_events;
 mod tun;

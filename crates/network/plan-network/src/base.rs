@@ -2,7 +2,7 @@
 
 use coracle_nft::{ChainHook, Expr, Family, Field, Hook, Parts, Rule, Set, Type};
 
-use crate::Settings;
+use crate::{Mode, Settings, ipvs};
 
 /// The bit of the packet mark that requests masquerading. Source: upstream's default of `--iptables-masquerade-bit`.
 pub(crate) const MARK_MASQUERADE: u32 = 0x4000;
@@ -29,6 +29,9 @@ pub(crate) fn base(settings: &Settings) -> Parts {
     sets(&mut parts);
     nat_chains(settings, &mut parts);
     filter_chains(settings, &mut parts);
+    if settings.mode == Mode::Ipvs {
+        ipvs::add_chains(&mut parts);
+    }
     parts
 }
 
@@ -45,7 +48,7 @@ fn sets(parts: &mut Parts) {
     parts.set(HAIRPINS, Set::plain(vec![Type::Address, Type::Address]));
 }
 
-fn by_address(map: &str) -> Expr {
+pub(crate) fn by_address(map: &str) -> Expr {
     let fields = vec![Field::Destination, Field::L4Proto, Field::DestinationPort];
     Expr::VerdictMap { fields, map: map.to_owned() }
 }
@@ -73,7 +76,12 @@ fn nat_chains(settings: &Settings, parts: &mut Parts) {
     let unmarked = Expr::Mark { value: 0, mask: MARK_MASQUERADE, not: false };
     let to_itself =
         Expr::InSet { fields: vec![Field::Source, Field::Destination], set: HAIRPINS.to_owned(), not: false };
-    let hairpin = Rule::new(vec![Expr::CtDnat { not: false }, to_itself, Expr::Masquerade]);
+    // IPVS does not record its translation in the connection's status.
+    let translated = match settings.mode {
+        Mode::Ipvs => Expr::OutInterface { name: "lo".to_owned(), not: true },
+        Mode::Nftables | Mode::Iptables => Expr::CtDnat { not: false },
+    };
+    let hairpin = Rule::new(vec![translated, to_itself, Expr::Masquerade]);
     let postrouting = vec![
         hairpin.comment("an endpoint that calls its own Service"),
         Rule::new(vec![unmarked, Expr::r#return()]),

@@ -1,4 +1,4 @@
-//! Plans the nftables rules for Services and their EndpointSlices.
+//! Plans the rules for Services and their EndpointSlices, for nftables, iptables or IPVS.
 //!
 //! The [`Planner`] holds each Service's part of the table. [`Planner::set`] takes one Service with its slices and
 //! returns the changes for one transaction; [`Planner::full_table`] returns the whole table. [`Settings`] has the
@@ -13,27 +13,57 @@
 //! between two such parts: a few netlink messages, regardless of the table's size. When two Services claim the same
 //! address and port, the first by name wins.
 //!
+//! The other modes start from the same decisions, which [`Planner::ports`] lists. [`iptables`] renders them as rules.
+//! [`ipvs`] turns them into virtual servers, beside a variant of the table that leaves the choice of an endpoint to IPVS.
+//!
 //! Endpoint selection, local traffic policies, terminating endpoints and zone hints behave as in upstream's kube-proxy.
 //! This crate uses no netlink, clock or API client.
 
 mod base;
 mod endpoints;
+pub mod iptables;
+pub mod ipvs;
 mod name;
 mod planner;
+mod ports;
 mod service;
 mod service_rules;
 
 pub use name::ServiceName;
 pub use planner::{HealthCheck, Planner};
+pub use ports::ServicePort;
 
 use std::net::SocketAddr;
 
 use coracle_nft::{Family, Proto};
 use ipnet::IpNet;
 
+/// The part of the kernel that translates Service addresses.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Mode {
+    #[default]
+    Nftables,
+    Iptables,
+    Ipvs,
+}
+
+impl Mode {
+    pub const ALL: [Mode; 3] = [Mode::Nftables, Mode::Iptables, Mode::Ipvs];
+
+    /// The value of kube-proxy's `--proxy-mode`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Mode::Nftables => "nftables",
+            Mode::Iptables => "iptables",
+            Mode::Ipvs => "ipvs",
+        }
+    }
+}
+
 /// The inputs of the rules that do not come from Services.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
+    pub mode: Mode,
     pub family: Family,
     pub node: Node,
     /// Packets to an unallocated address in these networks are dropped.

@@ -43,7 +43,7 @@ pub(crate) fn chain_name(prefix: &str, what: &str) -> String {
 }
 
 /// 64-bit FNV-1a in base 32. Kubernetes names are ASCII, so truncating at any byte is safe.
-fn hash(text: &str) -> String {
+pub(crate) fn hash(text: &str) -> String {
     const DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
     let hash = text
         .bytes()

@@ -9,6 +9,8 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::base::{CLUSTER_IPS, FIREWALL_IPS, NO_ENDPOINT_SERVICES, SERVICE_IPS, base};
+use crate::ipvs::VIRTUAL_SERVERS;
+use crate::ports::{self, ServicePort};
 use crate::service::ServiceView;
 use crate::service_rules::ServiceRules;
 use crate::{ServiceName, Settings};
@@ -104,7 +106,7 @@ impl Planner {
     fn at_cluster_ips(&self, elements: &Elements) -> Vec<ElementKey> {
         let mut found = Vec::new();
         for (_, address) in elements.keys().filter(|(set, _)| set == CLUSTER_IPS) {
-            for set in [SERVICE_IPS, NO_ENDPOINT_SERVICES, FIREWALL_IPS] {
+            for set in [SERVICE_IPS, NO_ENDPOINT_SERVICES, FIREWALL_IPS, VIRTUAL_SERVERS] {
                 let keys = self.claims.range((set.to_owned(), address.clone())..).map(|(key, _)| key);
                 found.extend(keys.take_while(|(of, key)| of == set && key.starts_with(address)).cloned());
             }
@@ -131,6 +133,11 @@ impl Planner {
         let winners = self.claims.keys().filter_map(|key| Some((key.clone(), self.winner(key)?.clone())));
         table.elements.extend(winners);
         table
+    }
+
+    /// The ports of all Services, each with the addresses that it wins. Empty in nftables mode.
+    pub fn ports(&self) -> Vec<ServicePort> {
+        ports::without_conflicts(self.by_service.values().flat_map(|rules| &rules.ports).cloned().collect())
     }
 
     /// The Services that are in the table.

@@ -1,14 +1,15 @@
 //! The rules of one Service.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_nft::{Data, Expr, Family, Field, Parts, Rule, Set, Type, Value, Verdict};
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::Settings;
+use crate::ports::ServicePort;
+use crate::{Mode, Settings, ipvs};
 use crate::base::{
     CLUSTER_IPS, FIREWALL_IPS, HAIRPINS, MARK_FOR_MASQUERADE, NO_ENDPOINT_NODEPORTS, NO_ENDPOINT_SERVICES, REJECT,
     SERVICE_IPS, SERVICE_NODEPORTS,
@@ -28,6 +29,8 @@ const ENTRIES_PER_CHAIN: usize = 16;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ServiceRules {
     pub(crate) parts: Parts,
+    /// Empty in nftables mode.
+    pub(crate) ports: Vec<ServicePort>,
     /// The valid UDP targets by destination address and port. An address of `None` is any local address.
     pub(crate) udp: BTreeMap<(Option<IpAddr>, u16), Arc<BTreeSet<SocketAddr>>>,
     pub(crate) health_check: Option<(u16, HealthCheck)>,
@@ -50,6 +53,9 @@ impl ServiceRules {
             local_ready = local_ready.max(selected.local_ready);
             let builder = Builder { settings, service, port, selected: &selected, id: String::new() };
             Builder { id: port_name(&service.name, &port.name, port.protocol), ..builder }.build(&mut service_rules);
+            if settings.mode != Mode::Nftables {
+                service_rules.ports.push(ServicePort::new(service, port, selected));
+            }
         }
         service_rules.health_check = service.health_check_node_port.filter(|_| service.external_local).map(|port| {
             let service = service.name.clone();
@@ -113,9 +119,20 @@ impl Builder<'_> {
                 self.add_verdict(SERVICE_NODEPORTS, NO_ENDPOINT_NODEPORTS, key, &external, &mut service_rules.parts);
             }
         }
+        if self.settings.mode == Mode::Ipvs {
+            self.steer_to_ipvs(&internal, &addresses, &mut service_rules.parts);
+        }
         self.firewall(&mut service_rules.parts);
         self.endpoints(&mut service_rules.parts);
         self.add_udp_targets(&addresses, service_rules);
+    }
+
+    fn steer_to_ipvs(&self, internal: &Target, addresses: &BTreeSet<IpAddr>, parts: &mut Parts) {
+        let external = if self.service.external_local { &self.selected.local } else { &self.selected.cluster };
+        for address in addresses {
+            ipvs::steer(self.key(*address), !external.is_empty(), parts);
+        }
+        ipvs::steer(self.key(self.service.cluster_ip), matches!(internal, Target::Chain(_)), parts);
     }
 
     fn key(&self, address: IpAddr) -> Vec<Value> {
@@ -148,20 +165,39 @@ impl Builder<'_> {
         if endpoints.is_empty() {
             return if local { Target::Drop } else { Target::Reject };
         }
+        if self.settings.mode == Mode::Ipvs {
+            let chain = chain_name("ipvs", &self.id);
+            parts.chain(chain.clone(), [self.masquerade_outsiders(), vec![Rule::new(vec![Expr::accept()])]].concat());
+            return Target::Chain(chain);
+        }
+        Target::Chain(self.balancing_chain(prefix, endpoints, parts))
+    }
+
+    fn balancing_chain(&self, prefix: &str, endpoints: &[SocketAddr], parts: &mut Parts) -> String {
         let chain = chain_name(prefix, &self.id);
         parts.chain(chain.clone(), self.balance(endpoints));
-        Target::Chain(chain)
+        chain
+    }
+
+    /// The chain that translates to any endpoint without IPVS, whose choice cannot depend on the client.
+    fn any_endpoint(&self, parts: &mut Parts) -> Option<String> {
+        let endpoints = &self.selected.cluster;
+        (!endpoints.is_empty()).then(|| self.balancing_chain("service", endpoints, parts))
+    }
+
+    fn masquerade_outsiders(&self) -> Vec<Rule> {
+        let nets = self.settings.node.pod_cidrs.iter().filter(|net| Family::of(net.addr()) == self.settings.family);
+        let rule = |net: &IpNet| {
+            let to_cluster_ip = Expr::Destination { net: IpNet::from(self.service.cluster_ip), not: false };
+            Rule::new(vec![to_cluster_ip, Expr::Source { net: *net, not: true }, Expr::jump(MARK_FOR_MASQUERADE)])
+        };
+        nets.map(rule).collect()
     }
 
     /// Picks a random endpoint. With session affinity, known clients go to their previous endpoint, which needs a chain
     /// per endpoint.
     fn balance(&self, endpoints: &[SocketAddr]) -> Vec<Rule> {
-        let mut rules = Vec::new();
-        for net in self.settings.node.pod_cidrs.iter().filter(|net| Family::of(net.addr()) == self.settings.family) {
-            let to_cluster_ip = Expr::Destination { net: IpNet::from(self.service.cluster_ip), not: false };
-            let from_outside_pods = Expr::Source { net: *net, not: true };
-            rules.push(Rule::new(vec![to_cluster_ip, from_outside_pods, Expr::jump(MARK_FOR_MASQUERADE)]));
-        }
+        let mut rules = self.masquerade_outsiders();
         let Some(seconds) = self.service.affinity_seconds else {
             let to = match endpoints {
                 [only] => Expr::Dnat { address: only.ip(), port: only.port() },
@@ -210,6 +246,14 @@ impl Builder<'_> {
 
     fn external_cluster(&self, parts: &mut Parts) -> Vec<Rule> {
         let mut rules = vec![Rule::new(vec![Expr::jump(MARK_FOR_MASQUERADE)])];
+        // IPVS does not forward packets from a loopback address.
+        if self.settings.mode == Mode::Ipvs
+            && self.settings.family == Family::Ip
+            && let Some(chain) = self.any_endpoint(parts)
+        {
+            let net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8).into();
+            rules.push(Rule::new(vec![Expr::Destination { net, not: false }, Expr::goto(chain)]));
+        }
         if let Target::Chain(chain) = self.policy(false, parts) {
             rules.push(Rule::new(vec![Expr::goto(chain)]));
         }
@@ -218,7 +262,7 @@ impl Builder<'_> {
 
     fn external_local(&self, parts: &mut Parts) -> Vec<Rule> {
         let mut rules = Vec::new();
-        if let Target::Chain(cluster) = self.policy(false, parts) {
+        if let Some(cluster) = self.any_endpoint(parts) {
             let nets = self.settings.node.pod_cidrs.iter();
             for net in nets.filter(|net| Family::of(net.addr()) == self.settings.family) {
                 let from_pods = Expr::Source { net: *net, not: false };
@@ -271,6 +315,11 @@ impl Builder<'_> {
 
     /// Adds the hairpin element of each endpoint in use, and its chain and set under session affinity.
     fn endpoints(&self, parts: &mut Parts) {
+        if parts.chains.contains_key(&chain_name("ipvs", &self.id)) {
+            for endpoint in self.selected.cluster.iter().chain(&self.selected.local) {
+                parts.element(HAIRPINS, vec![Value::Address(endpoint.ip()); 2], None);
+            }
+        }
         for endpoint in self.endpoints_used(parts) {
             let address = endpoint.ip();
             parts.element(HAIRPINS, vec![Value::Address(address), Value::Address(address)], None);

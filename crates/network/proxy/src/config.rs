@@ -3,11 +3,18 @@
 use std::net::SocketAddr;
 
 use coracle_nft::Proto;
+use coracle_plan_network::Mode;
 use ipnet::IpNet;
+
+/// The IPVS schedulers that can be chosen; the first is the default.
+pub const IPVS_SCHEDULERS: [&str; 11] = ["rr", "wrr", "lc", "wlc", "lblc", "lblcr", "sh", "dh", "sed", "nq", "mh"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     pub node_name: String,
+    pub mode: Mode,
+    /// One of [`IPVS_SCHEDULERS`].
+    pub ipvs_scheduler: String,
     /// Name of the nftables table.
     pub table: String,
     /// Traffic to a ClusterIP from outside these networks is masqueraded. If empty, none is.
@@ -26,6 +33,8 @@ impl Default for Config {
     fn default() -> Config {
         Config {
             node_name: String::new(),
+            mode: Mode::default(),
+            ipvs_scheduler: IPVS_SCHEDULERS[0].to_owned(),
             table: "coracle-proxy".to_owned(),
             pod_cidrs: Vec::new(),
             service_cidrs: Vec::new(),

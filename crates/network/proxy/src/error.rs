@@ -4,6 +4,8 @@
 pub enum Error {
     #[error("{}", .0.chain())]
     Host(coracle_host_net::Error),
+    #[error("--proxy-mode {} cannot be used: {cause}; {remedy}, or use --proxy-mode nftables", mode.name())]
+    Unavailable { mode: crate::Mode, cause: String, remedy: &'static str },
 }
 
 impl From<coracle_host_net::Error> for Error {

@@ -10,17 +10,23 @@
 //! The table of an earlier run stays until the informers have synced, and is then replaced in one transaction, so a
 //! restart does not disrupt traffic. When a transaction fails, the whole table is rebuilt.
 //!
+//! [`Config::mode`] selects nftables, iptables or IPVS. What another mode left is removed after the first sync.
+//!
 //! Node ports are served on every address of the node, including `127.0.0.1`, with help from the `network` crate. The
 //! proxy never allocates addresses, and ignores objects labelled for another proxy.
 
 mod config;
 mod error;
 mod health;
+mod iptables;
+mod ipvs;
+mod modes;
 mod rules;
 mod run;
 mod status;
 
-pub use config::Config;
+pub use config::{Config, IPVS_SCHEDULERS};
+pub use coracle_plan_network::Mode;
 pub use error::Error;
 pub use rules::Rules;
 pub use run::{reset, run, run_on, service_cidrs};

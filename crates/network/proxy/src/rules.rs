@@ -11,7 +11,9 @@ use coracle_nft::{Change, Family};
 use coracle_plan_network::{HealthCheck, Node, Planner, ServiceName, Settings};
 use ipnet::IpNet;
 
-use crate::{Config, Error};
+use crate::iptables::IptablesRules;
+use crate::ipvs::VirtualServers;
+use crate::{Config, Error, Mode, modes};
 
 /// Source: `LabelServiceName` of discovery/v1.
 const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -22,6 +24,9 @@ const LABEL_HEADLESS: &str = "service.kubernetes.io/headless";
 pub struct Rules {
     host: Arc<dyn HostNet>,
     table: String,
+    mode: Mode,
+    /// Whether what other modes left on the host has been removed.
+    cleaned_up: bool,
     families: Vec<FamilyRules>,
     /// The configured service CIDRs.
     service_cidrs: Vec<IpNet>,
@@ -36,6 +41,10 @@ pub struct Rules {
 
 struct FamilyRules {
     planner: Planner,
+    /// Set in iptables mode, which has no table.
+    iptables: Option<IptablesRules>,
+    /// Set in IPVS mode.
+    ipvs: Option<VirtualServers>,
     /// Whether the kernel's table matches the planner's state.
     installed: bool,
     /// The `udp_generation` of the last check for stale flows.
@@ -54,12 +63,16 @@ impl Rules {
         let families = families.into_iter().map(|family| {
             let node = Node { name: config.node_name.clone(), zone: None, pod_cidrs: config.pod_cidrs.clone() };
             let (service_cidrs, host_sockets) = (of_family(&service_cidrs, family), config.host_sockets.clone());
-            let settings = Settings { family, node, service_cidrs, host_sockets };
-            FamilyRules { planner: Planner::new(settings), installed: false, flows_checked: 0 }
+            let settings = Settings { mode: config.mode, family, node, service_cidrs, host_sockets };
+            let iptables = (config.mode == Mode::Iptables).then(|| IptablesRules::new(family, &config.table));
+            let ipvs = (config.mode == Mode::Ipvs).then(|| VirtualServers::new(family, config));
+            FamilyRules { planner: Planner::new(settings), iptables, ipvs, installed: false, flows_checked: 0 }
         });
         Rules {
             host,
             table: config.table.clone(),
+            mode: config.mode,
+            cleaned_up: false,
             families: families.collect(),
             service_cidrs,
             services: BTreeMap::new(),
@@ -67,6 +80,19 @@ impl Rules {
             dirty: BTreeSet::new(),
             skipped_ports: Vec::new(),
         }
+    }
+
+    /// Fails if the host cannot run the configured mode.
+    pub async fn check_mode(&mut self) -> Result<(), Error> {
+        for family in &mut self.families {
+            if let Some(iptables) = &family.iptables {
+                iptables.check().await?;
+            }
+            if let Some(ipvs) = &mut family.ipvs {
+                ipvs.connect().await?;
+            }
+        }
+        Ok(())
     }
 
     /// Records a Service; `None` when it was deleted.
@@ -144,8 +170,17 @@ impl Rules {
             changes.push(of_family);
         }
         self.skipped_ports = dirty.iter().filter_map(|name| self.with_skipped_ports(name)).collect();
+        // Changes are planned only once, so a failure in one family must not skip the other.
+        let mut result = Ok(());
         for (index, changes) in changes.into_iter().enumerate() {
-            self.install(index, &changes).await?;
+            result = result.and(self.install(index, &changes).await);
+        }
+        result?;
+        if !self.cleaned_up {
+            modes::remove_all_except(Some(self.mode), &self.table, &*self.host).await?;
+            self.cleaned_up = true;
+        }
+        for index in 0..self.families.len() {
             self.delete_stale_flows(index).await?;
         }
         Ok(())
@@ -163,27 +198,28 @@ impl Rules {
 
     async fn install(&mut self, index: usize, changes: &[Change]) -> Result<(), Error> {
         let Some(family) = self.families.get_mut(index) else { return Ok(()) };
-        let of = family.planner.settings().family;
-        if family.installed {
-            match self.host.apply(of, &self.table, changes).await {
-                Ok(()) => return Ok(()),
-                Err(error) => {
-                    tracing::warn!(error = error.chain(), "failed to update the Service rules; rebuilding them")
-                }
-            }
-            family.installed = false;
+        if let Some(iptables) = &mut family.iptables {
+            return iptables.sync(&family.planner, &*self.host).await;
         }
-        let mut all = vec![Change::ReplaceTable];
-        all.extend(family.planner.full_table().changes_from_empty());
-        self.host.apply(of, &self.table, &all).await?;
-        family.installed = true;
-        Ok(())
+        // The table first: its changes are planned only once, whereas IPVS catches up after a failure.
+        family.install_table(&*self.host, &self.table, changes).await?;
+        match &mut family.ipvs {
+            Some(ipvs) => ipvs.sync(&family.planner, &*self.host).await,
+            None => Ok(()),
+        }
     }
 
     /// Rebuilds the table if another program changed or deleted it.
     pub async fn repair(&mut self, ruleset_event: &RulesetEvent) -> Result<(), Error> {
         for family in &mut self.families {
             let of = family.planner.settings().family;
+            if self.mode != Mode::Nftables
+                && (*ruleset_event == RulesetEvent::Unknown
+                    || !modes::is_marked(self.mode, of, &self.table, &*self.host).await?)
+            {
+                family.iptables.iter_mut().for_each(IptablesRules::verify_on_next_sync);
+                family.ipvs.iter_mut().for_each(VirtualServers::verify_on_next_sync);
+            }
             let changed_externally = ruleset_event.affects(of, &self.table);
             if family.installed && (changed_externally || !self.host.has_table(of, &self.table).await?) {
                 tracing::warn!(
@@ -222,6 +258,22 @@ impl Rules {
     /// The health checks, by node port.
     pub fn health_checks(&self) -> BTreeMap<u16, HealthCheck> {
         self.families.iter().flat_map(|family| family.planner.health_checks()).collect()
+    }
+}
+
+impl FamilyRules {
+    async fn install_table(&mut self, host: &dyn HostNet, table: &str, changes: &[Change]) -> Result<(), Error> {
+        let family = self.planner.settings().family;
+        if self.installed {
+            let Err(error) = host.apply(family, table, changes).await else { return Ok(()) };
+            tracing::warn!(error = error.chain(), "failed to update the Service rules; rebuilding them");
+            self.installed = false;
+        }
+        let mut all = vec![Change::ReplaceTable];
+        all.extend(self.planner.full_table().changes_from_empty());
+        host.apply(family, table, &all).await?;
+        self.installed = true;
+        Ok(())
     }
 }
 

@@ -8,7 +8,6 @@ use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
 use coracle_client::{Api, Change, Changes, Client, EventRecorder, Informer, ListParams, reference_to};
 use coracle_host_net::{HostNet, Kernel, RulesetEvent, RulesetEvents};
-use coracle_nft::{Change as TableChange, Family};
 use ipnet::IpNet;
 use tokio_util::sync::CancellationToken;
 
@@ -40,21 +39,19 @@ pub async fn run_on(
     host: Arc<dyn HostNet>,
     stop: CancellationToken,
 ) -> Result<(), Error> {
+    let mut rules = Rules::new(&config, host.clone());
+    rules.check_mode().await?;
     let informers = Informers::start(&config, &client, &stop);
     let ruleset_events = host.ruleset_events();
-    let rules = Rules::new(&config, host);
-    let status = Status::default();
+    let status = Status::new(config.mode);
     status::start(&status, config.healthz, config.metrics, &stop);
     stop.run_until_cancelled(informers.sync_loop(rules, ruleset_events, status)).await;
     Ok(())
 }
 
-/// Removes the tables.
+/// Removes what any mode has added to the host.
 pub async fn reset(config: &Config, host: &dyn HostNet) -> Result<(), Error> {
-    for family in [Family::Ip, Family::Ip6] {
-        host.apply(family, &config.table, &[TableChange::DeleteTable]).await?;
-    }
-    Ok(())
+    crate::modes::remove_all_except(None, &config.table, host).await
 }
 
 /// The CIDRs of all ServiceCIDR objects.

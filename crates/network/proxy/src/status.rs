@@ -24,6 +24,7 @@ pub(crate) struct Status(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
+    mode: crate::Mode,
     updated: Option<Timestamp>,
     /// The time of the first failure since the last successful sync.
     failing_since: Option<Timestamp>,
@@ -57,6 +58,10 @@ impl Default for Metrics {
 }
 
 impl Status {
+    pub(crate) fn new(mode: crate::Mode) -> Self {
+        Self(Arc::new(Mutex::new(State { mode, ..State::default() })))
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -120,7 +125,7 @@ impl Status {
     fn debug(&self, path: &str) -> Response {
         match path {
             "/healthz" => Response::text("ok"),
-            "/proxyMode" => Response::text("nftables"),
+            "/proxyMode" => Response::text(self.state().mode.name()),
             "/metrics" => Response::text(&self.metrics()),
             _ => Response::not_found(),
         }

@@ -10,7 +10,6 @@ mod legacy;
 mod nftables;
 mod openings;
 mod plan;
-mod program;
 
 use nlink::netlink::{Connection, Nftables};
 

@@ -10,7 +10,7 @@ mod pod;
 mod port_guard;
 mod tables;
 mod tunnels;
-mod wire;
+pub(crate) mod wire;
 mod wireguard;
 
 use std::net::IpAddr;

@@ -10,14 +10,14 @@ const NESTED: u16 = 0x8000;
 
 /// Attributes of one message or nest, encoded.
 #[derive(Default)]
-pub(super) struct Attrs(Vec<u8>);
+pub(crate) struct Attrs(Vec<u8>);
 
 impl Attrs {
-    pub(super) fn new() -> Attrs {
+    pub(crate) fn new() -> Attrs {
         Attrs::default()
     }
 
-    pub(super) fn bytes(mut self, kind: u16, payload: &[u8]) -> Attrs {
+    pub(crate) fn bytes(mut self, kind: u16, payload: &[u8]) -> Attrs {
         // The length has 16 bits. Callers split long lists of elements first (see `tables`).
         let length = u16::try_from(payload.len() + 4).unwrap_or(u16::MAX);
         self.0.extend_from_slice(&length.to_ne_bytes());
@@ -27,27 +27,27 @@ impl Attrs {
         self
     }
 
-    pub(super) fn number(self, kind: u16, value: u32) -> Attrs {
+    pub(crate) fn number(self, kind: u16, value: u32) -> Attrs {
         self.bytes(kind, &value.to_be_bytes())
     }
 
-    pub(super) fn text(self, kind: u16, text: &str) -> Attrs {
+    pub(crate) fn text(self, kind: u16, text: &str) -> Attrs {
         let mut bytes = text.as_bytes().to_vec();
         bytes.push(0);
         self.bytes(kind, &bytes)
     }
 
-    pub(super) fn nest(self, kind: u16, inner: Attrs) -> Attrs {
+    pub(crate) fn nest(self, kind: u16, inner: Attrs) -> Attrs {
         self.bytes(kind | NESTED, &inner.0)
     }
 
-    pub(super) fn finish(self) -> Vec<u8> {
+    pub(crate) fn finish(self) -> Vec<u8> {
         self.0
     }
 }
 
 /// Iterates over the types and payloads of encoded attributes, up to the first malformed one.
-pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let [a, b, c, d] = *bytes.first_chunk()?;
         let length = usize::from(u16::from_ne_bytes([a, b]));
@@ -58,11 +58,11 @@ pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
 }
 
 /// Returns the payload of the first attribute of the type.
-pub(super) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
+pub(crate) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(other, _)| *other == kind).map(|(_, payload)| payload)
 }
 
-pub(super) fn octets(address: IpAddr) -> Vec<u8> {
+pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
@@ -70,7 +70,7 @@ pub(super) fn octets(address: IpAddr) -> Vec<u8> {
 }
 
 /// `NFTA_DATA_VALUE` of an address and a port, each padded to 32 bits.
-pub(super) fn socket(socket: SocketAddr) -> Attrs {
+pub(crate) fn socket(socket: SocketAddr) -> Attrs {
     let mut bytes = octets(socket.ip());
     bytes.extend(socket.port().to_be_bytes());
     bytes.extend([0, 0]);
@@ -78,7 +78,7 @@ pub(super) fn socket(socket: SocketAddr) -> Attrs {
 }
 
 /// `NFTA_DATA_VERDICT` with its code and chain.
-pub(super) fn verdict(verdict: &Verdict) -> Attrs {
+pub(crate) fn verdict(verdict: &Verdict) -> Attrs {
     let (code, chain) = match verdict {
         Verdict::Drop => (0, None),
         Verdict::Accept => (1, None),

@@ -3,8 +3,7 @@
 //! Only the runtime configuration changes. The binding survives `firewall-cmd --reload`; a restart of the daemon recreates its
 //! table, which makes the network bind the bridge again.
 
-use super::program;
-use crate::{Opening, Result};
+use crate::{Opening, Result, program};
 
 const PROGRAM: &str = "firewall-cmd";
 const ZONE: &str = "--zone=trusted";

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use super::plan::{self, Action, Chains, Edit, Hook, Rule, Side};
-use super::{openings, program};
-use crate::{Opening, Result};
+use super::openings;
+use crate::{Opening, Result, program};
 
 /// Waits for the xtables lock.
 const WAIT: &str = "-w";

@@ -1,4 +1,6 @@
-//! Real traffic through Services, between real network namespaces.
+//! Real traffic through Services, between real network namespaces, in every proxy mode.
+
+mod modes;
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -12,20 +14,21 @@ use coracle_host_net::Kernel;
 use coracle_host_net::lab::Namespace;
 use coracle_json::{Value, json};
 use coracle_network::Network;
-use coracle_proxy::{Config, Rules};
+use coracle_proxy::{Config, Mode, Rules};
 
 const HOST: &str = "192.0.2.1";
 const OUTSIDE: &str = "192.0.2.2";
 
 /// A host with three pods, and an outside client.
 struct Fixture {
+    config: Config,
     host: Namespace,
     outside: Namespace,
     pods: Vec<Namespace>,
 }
 
 impl Fixture {
-    fn new() -> Fixture {
+    fn new(mode: Mode) -> Fixture {
         let (host, outside) = (Namespace::new(), Namespace::new());
         let pods: Vec<Namespace> = (0..3).map(|_| Namespace::new()).collect();
         let requests: Vec<PodNetworkRequest> = pods.iter().enumerate().map(|(i, pod)| request(i, pod)).collect();
@@ -47,7 +50,7 @@ impl Fixture {
             pod.serve_tcp(80, &format!("pod{i}"));
             pod.serve_udp(53, &format!("pod{i}"));
         }
-        Fixture { host, outside, pods }
+        Fixture { config: Config { mode, ..config() }, host, outside, pods }
     }
 
     /// Syncs as a proxy that starts with these objects.
@@ -57,8 +60,9 @@ impl Fixture {
 
     /// The same, followed by a sync of the `later` objects.
     fn proxy_then(&self, objects: Vec<(Value, Vec<Value>)>, later: Vec<(Value, Vec<Value>)>) {
+        let config = self.config.clone();
         self.host.block_on(async move || {
-            let mut rules = Rules::new(&config(), Arc::new(Kernel::new().expect("netlink")));
+            let mut rules = Rules::new(&config, Arc::new(Kernel::new().expect("netlink")));
             let first = set(&mut rules, objects, &[]);
             rules.sync().await.expect("sync");
             if !later.is_empty() {
@@ -157,9 +161,39 @@ fn strings(items: &[&str]) -> BTreeSet<String> {
     items.iter().map(|item| (*item).to_owned()).collect()
 }
 
-#[test]
-fn cluster_ip_balances_traffic_from_every_source() {
-    let fixture = Fixture::new();
+/// Set when the tests run in a guest, whose kernel has IPVS.
+const IN_GUEST: &str = "CORACLE_TEST_IN_GUEST";
+
+fn modes() -> Vec<Mode> {
+    if std::env::var_os(IN_GUEST).is_some() { vec![Mode::Ipvs] } else { vec![Mode::Nftables, Mode::Iptables] }
+}
+
+macro_rules! in_every_mode {
+    ($($name:ident),* $(,)?) => {
+        mod scenario {$(
+            #[test]
+            fn $name() {
+                for mode in crate::modes() {
+                    println!("in mode {}", mode.name());
+                    crate::$name(&crate::Fixture::new(mode));
+                }
+            }
+        )*}
+    };
+}
+
+in_every_mode!(
+    cluster_ip_balances_traffic_from_every_source,
+    node_ports_are_served_on_every_address,
+    the_local_policy_keeps_the_client_address,
+    load_balancer_source_ranges_are_enforced,
+    session_affinity_keeps_a_client_at_one_endpoint,
+    without_endpoints_connections_are_refused,
+    udp_flows_move_off_a_removed_endpoint,
+    dual_stack_services,
+);
+
+fn cluster_ip_balances_traffic_from_every_source(fixture: &Fixture) {
     fixture.proxy(vec![(service("web", "10.96.0.1", json!({})), vec![slice("web", http(), &[0, 1])])]);
     let to = "10.96.0.1:8000";
     assert_eq!(fixture.replies(&fixture.pods[2], to, 40), strings(&["pod0 10.244.0.4", "pod1 10.244.0.4"]));
@@ -174,9 +208,7 @@ fn cluster_ip_balances_traffic_from_every_source() {
     assert_eq!(fixture.host.call_tcp("10.96.0.1:8001"), "ConnectionRefused");
 }
 
-#[test]
-fn node_ports_are_served_on_every_address() {
-    let fixture = Fixture::new();
+fn node_ports_are_served_on_every_address(fixture: &Fixture) {
     let spec = json!({"type": "NodePort"});
     fixture.proxy(vec![(service("web", "10.96.0.1", spec), vec![slice("web", http(), &[0])])]);
     assert_eq!(fixture.outside.call_tcp(&format!("{HOST}:30080")), "pod0 10.244.0.1");
@@ -187,9 +219,7 @@ fn node_ports_are_served_on_every_address() {
     assert_eq!(fixture.pods[0].call_tcp(&format!("{HOST}:30080")), "pod0 10.244.0.1");
 }
 
-#[test]
-fn the_local_policy_keeps_the_client_address() {
-    let fixture = Fixture::new();
+fn the_local_policy_keeps_the_client_address(fixture: &Fixture) {
     let spec = json!({"type": "NodePort", "externalTrafficPolicy": "Local", "externalIPs": ["203.0.113.9"]});
     fixture.proxy(vec![(service("web", "10.96.0.1", spec), vec![slice("web", http(), &[0])])]);
     assert_eq!(fixture.outside.call_tcp(&format!("{HOST}:30080")), format!("pod0 {OUTSIDE}"));
@@ -197,9 +227,7 @@ fn the_local_policy_keeps_the_client_address() {
     assert_eq!(fixture.pods[1].call_tcp("203.0.113.9:8000"), "pod0 10.244.0.3");
 }
 
-#[test]
-fn load_balancer_source_ranges_are_enforced() {
-    let fixture = Fixture::new();
+fn load_balancer_source_ranges_are_enforced(fixture: &Fixture) {
     let with_ranges = |ranges: Value| {
         let spec = json!({"type": "LoadBalancer", "loadBalancerSourceRanges": ranges});
         let mut service = service("web", "10.96.0.1", spec);
@@ -212,9 +240,7 @@ fn load_balancer_source_ranges_are_enforced() {
     assert_eq!(fixture.outside.call_tcp("203.0.113.9:8000"), "pod0 10.244.0.1");
 }
 
-#[test]
-fn session_affinity_keeps_a_client_at_one_endpoint() {
-    let fixture = Fixture::new();
+fn session_affinity_keeps_a_client_at_one_endpoint(fixture: &Fixture) {
     let spec = json!({"sessionAffinity": "ClientIP"});
     let slices = vec![slice("web", http(), &[0, 1, 2])];
     fixture.proxy_then(
@@ -227,9 +253,7 @@ fn session_affinity_keeps_a_client_at_one_endpoint() {
     assert_eq!(fixture.replies(&fixture.host, "10.96.0.1:8000", 60).len(), 3);
 }
 
-#[test]
-fn without_endpoints_connections_are_refused() {
-    let fixture = Fixture::new();
+fn without_endpoints_connections_are_refused(fixture: &Fixture) {
     let spec = json!({"type": "NodePort"});
     fixture.proxy_then(
         vec![(service("web", "10.96.0.1", spec.clone()), vec![slice("web", http(), &[0])])],
@@ -241,9 +265,7 @@ fn without_endpoints_connections_are_refused() {
     assert_eq!(fixture.pods[1].call_udp("10.96.0.1:8000", 0), "ConnectionRefused");
 }
 
-#[test]
-fn udp_flows_move_off_a_removed_endpoint() {
-    let fixture = Fixture::new();
+fn udp_flows_move_off_a_removed_endpoint(fixture: &Fixture) {
     let udp = json!([{"name": "dns", "port": 53, "protocol": "UDP"}]);
     let dns = || service("dns", "10.96.0.10", json!({"ports": udp}));
     let port = json!({"name": "dns", "port": 53, "protocol": "UDP"});
@@ -256,9 +278,7 @@ fn udp_flows_move_off_a_removed_endpoint() {
     assert_eq!(fixture.pods[2].call_udp("10.96.0.10:53", 5353), "pod1 10.244.0.4", "from the same port");
 }
 
-#[test]
-fn dual_stack_services() {
-    let fixture = Fixture::new();
+fn dual_stack_services(fixture: &Fixture) {
     let spec = json!({"type": "NodePort", "clusterIPs": ["10.96.0.1", "fd00:10:96::1"]});
     let mut v6 = slice("web", http(), &[]);
     v6["metadata"]["name"] = json!("web-v6");

@@ -1,0 +1,69 @@
+//! The routing rule that delivers marked packets locally. Source: `linux/rtnetlink.h`, `linux/fib_rules.h`.
+
+use std::io::{self, ErrorKind};
+
+use coracle_nft::Family;
+use nix::sys::socket::SockProtocol;
+
+use super::address_family;
+use super::socket::{NLM_F_ACK, Socket};
+use crate::Result;
+use crate::error::Context;
+use crate::kernel::wire::Attrs;
+
+const RTM_NEWROUTE: u16 = 24;
+const RTM_DELROUTE: u16 = 25;
+const RTM_NEWRULE: u16 = 32;
+const RTM_DELRULE: u16 = 33;
+const NLM_F_CREATE_EXCLUSIVE: u16 = 0x600;
+/// Before the rules of most other programs, and long before the main table.
+const RULE_PRIORITY: u32 = 90;
+const LOOPBACK_INDEX: u32 = 1;
+
+/// `fwmark MARK/MARK lookup TABLE`, and `local default dev lo` in that table.
+#[derive(Debug, Clone, Copy)]
+pub struct LocalDelivery {
+    pub family: Family,
+    pub mark: u32,
+    pub table: u32,
+}
+
+impl LocalDelivery {
+    pub fn add(self) -> Result<()> {
+        let result = self.send([RTM_NEWROUTE, RTM_NEWRULE], NLM_F_CREATE_EXCLUSIVE);
+        result.context(|| format!("add routing table {} and its rule", self.table))
+    }
+
+    pub fn remove(self) -> Result<()> {
+        let result = self.send([RTM_DELROUTE, RTM_DELRULE], 0);
+        result.context(|| format!("remove routing table {} and its rule", self.table))
+    }
+
+    fn send(self, [route_kind, rule_kind]: [u16; 2], flags: u16) -> io::Result<()> {
+        const RTPROT_STATIC: u8 = 4;
+        const RT_SCOPE_HOST: u8 = 254;
+        const RTN_LOCAL: u8 = 2;
+        const FR_ACT_TO_TBL: u8 = 1;
+        const OIF: u16 = 4;
+        const PRIORITY: u16 = 6;
+        const FWMARK: u16 = 10;
+        const TABLE: u16 = 15;
+        const FWMASK: u16 = 16;
+        let message = |[protocol, scope, kind]: [u8; 3], numbers: &[(u16, u32)]| {
+            let header = [address_family(self.family) as u8, 0, 0, 0, 0, protocol, scope, kind, 0, 0, 0, 0];
+            let attrs = numbers.iter().fold(Attrs::new(), |attrs, (kind, value)| attrs.bytes(*kind, &value.to_ne_bytes()));
+            [&header[..], &attrs.finish()].concat()
+        };
+        let route = message([RTPROT_STATIC, RT_SCOPE_HOST, RTN_LOCAL], &[(TABLE, self.table), (OIF, LOOPBACK_INDEX)]);
+        let selector = [(TABLE, self.table), (PRIORITY, RULE_PRIORITY), (FWMARK, self.mark), (FWMASK, self.mark)];
+        let mut socket = Socket::open(SockProtocol::NetlinkRoute)?;
+        for (kind, payload) in [(route_kind, route), (rule_kind, message([0, 0, FR_ACT_TO_TBL], &selector))] {
+            match socket.request(kind, flags | NLM_F_ACK, &payload) {
+                Err(error) if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::NotFound) => {}
+                Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {}
+                result => drop(result?),
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,79 @@
+//! The IPVS mode: virtual servers, and the chains that lead packets to them.
+//!
+//! IPVS sees only packets that the host sends or receives. Packets to a virtual server therefore get [`MARK_LOCAL`], for
+//! which a routing rule selects local delivery. Unlike with addresses on a dummy interface, the host does not answer ARP
+//! for Service addresses, and neither its sockets nor host ports are reachable on them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use coracle_nft::{ChainHook, Data, Expr, Family, Hook, Key, Parts, Proto, Rule, Set, Type, Verdict};
+
+use crate::Planner;
+use crate::base::by_address;
+
+/// The bit of the packet mark that requests local delivery.
+pub const MARK_LOCAL: u32 = 0x1000;
+/// After DNAT at -100, which takes precedence.
+const PRIORITY_STEER: i32 = -90;
+/// Before IPVS at 98, so that the mark does not affect the route of a tunnel's packet.
+const PRIORITY_UNMARK: i32 = 0;
+
+pub(crate) const VIRTUAL_SERVERS: &str = "virtual-servers";
+const TO_IPVS: &str = "to-ipvs";
+const DRAINING: &str = "to-ipvs-if-established";
+
+/// The protocol and address that clients connect to.
+pub type Frontend = (Proto, SocketAddr);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VirtualServer {
+    pub persistence_seconds: Option<u32>,
+    pub real_servers: BTreeSet<SocketAddr>,
+}
+
+/// The virtual servers of all Services. Node ports get one for each of the host's addresses.
+pub fn virtual_servers(planner: &Planner, host_addresses: &[IpAddr]) -> BTreeMap<Frontend, VirtualServer> {
+    let settings = planner.settings();
+    let is_link_local = |address: &IpAddr| matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
+    let is_usable = |ip: &&IpAddr| Family::of(**ip) == settings.family && !ip.is_loopback() && !is_link_local(ip);
+    let node_addresses: Vec<IpAddr> = host_addresses.iter().filter(is_usable).copied().collect();
+    let is_host_socket = |protocol: Proto, address: SocketAddr| {
+        settings.host_sockets.iter().any(|(own_protocol, own)| {
+            let on_all = own.ip().is_unspecified() && host_addresses.contains(&address.ip());
+            (*own_protocol, own.port()) == (protocol, address.port()) && (on_all || own.ip() == address.ip())
+        })
+    };
+    let mut servers = BTreeMap::new();
+    for port in planner.ports() {
+        let by_address = port.external_addresses().map(|address| SocketAddr::new(address, port.port));
+        let node_ports = node_addresses.iter().filter_map(|address| Some(SocketAddr::new(*address, port.node_port?)));
+        let external = by_address.chain(node_ports).map(|address| (address, port.external_local));
+        for (address, local) in external.chain([(SocketAddr::new(port.cluster_ip, port.port), port.internal_local)]) {
+            if !is_host_socket(port.protocol, address) {
+                servers.entry((port.protocol, address)).or_insert_with(|| VirtualServer {
+                    persistence_seconds: port.affinity_seconds,
+                    real_servers: port.endpoints(local).iter().copied().collect(),
+                });
+            }
+        }
+    }
+    servers
+}
+
+pub(crate) fn add_chains(parts: &mut Parts) {
+    parts.set(VIRTUAL_SERVERS, Set::verdicts(vec![Type::Address, Type::Proto, Type::Port]));
+    parts.chain(TO_IPVS, vec![Rule::new(vec![Expr::MarkOr(MARK_LOCAL)])]);
+    parts.chain(DRAINING, vec![Rule::new(vec![Expr::CtEstablished, Expr::MarkOr(MARK_LOCAL)])]);
+    let steer = vec![Rule::new(vec![by_address(VIRTUAL_SERVERS)])];
+    parts.base_chain("ipvs-prerouting", ChainHook::filter(Hook::Prerouting, PRIORITY_STEER), steer);
+    let marked = Expr::Mark { value: 0, mask: MARK_LOCAL, not: true };
+    let unmark = vec![Rule::new(vec![marked, Expr::MarkXor(MARK_LOCAL)])];
+    parts.base_chain("ipvs-input", ChainHook::filter(Hook::Input, PRIORITY_UNMARK), unmark);
+}
+
+/// Without endpoints, new connections stay on the forwarding path, where they are rejected.
+pub(crate) fn steer(key: Key, has_endpoints: bool, parts: &mut Parts) {
+    let chain = if has_endpoints { TO_IPVS } else { DRAINING };
+    parts.element(VIRTUAL_SERVERS, key, Some(Data::Verdict(Verdict::Goto(chain.to_owned()))));
+}

@@ -1,0 +1,63 @@
+//! Keeps the chains of the iptables mode in sync.
+
+use coracle_host_net::{HostNet, iptables as programs};
+use coracle_nft::Family;
+use coracle_plan_network::Planner;
+use coracle_plan_network::iptables::{self, Listing, Ruleset};
+
+use crate::{Error, Mode, modes};
+
+pub(crate) struct IptablesRules {
+    family: Family,
+    /// The name of the proxy's nftables table, which is unique on the host.
+    owner: String,
+    written: Ruleset,
+    /// Whether the host's chains can be taken to be `written`.
+    verified: bool,
+}
+
+impl IptablesRules {
+    pub(crate) fn new(family: Family, owner: &str) -> IptablesRules {
+        IptablesRules { family, owner: owner.to_owned(), written: Ruleset::default(), verified: false }
+    }
+
+    pub(crate) async fn check(&self) -> Result<(), Error> {
+        self.list().await.map(drop)
+    }
+
+    async fn list(&self) -> Result<Listing, Error> {
+        let unavailable = |cause, remedy| Error::Unavailable { mode: Mode::Iptables, cause, remedy };
+        let saved = programs::save(self.family).await.map_err(|error| unavailable(error.chain(), "install iptables"))?;
+        let listing = Listing::parse(&saved, &self.owner);
+        if listing.is_foreign() {
+            let cause = "the chain KUBE-SERVICES belongs to another service proxy".to_owned();
+            return Err(unavailable(cause, "stop that proxy and remove its rules"));
+        }
+        Ok(listing)
+    }
+
+    pub(crate) fn verify_on_next_sync(&mut self) {
+        self.verified = false;
+    }
+
+    pub(crate) async fn sync(&mut self, planner: &Planner, host: &dyn HostNet) -> Result<(), Error> {
+        let desired = iptables::ruleset(planner, &self.owner);
+        let input = if self.verified {
+            self.written.changes_to(&desired)
+        } else {
+            let listing = self.list().await?;
+            modes::mark(Mode::Iptables, self.family, &self.owner, host).await?;
+            listing.repair(&self.written, &desired)
+        };
+        // After a failure, one of the two tables may have been committed.
+        (self.written, self.verified) = (Ruleset::default(), false);
+        programs::restore(self.family, &input).await?;
+        (self.written, self.verified) = (desired, true);
+        Ok(())
+    }
+}
+
+pub(crate) async fn remove(family: Family, owner: &str) -> Result<(), Error> {
+    let listing = Listing::parse(&programs::save(family).await?, owner);
+    Ok(programs::restore(family, &listing.removal()).await?)
+}
