@@ -4,20 +4,28 @@
 //! that it replaces. Both ends are the same binary: the format is not stable.
 
 use std::io;
+use std::time::Duration;
 
-use coracle_api_types::k8s_openapi::api::core::v1::{Namespace, Pod, Service};
+use coracle_api_types::k8s_openapi::api::core::v1::{ConfigMap, Namespace, Pod, Service};
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
-use coracle_client::{Api, Change, Client, Informer, ListParams};
+use coracle_client::{Api, Change, Client, EventRecorder, Informer, ListParams, reference_to};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, BufWriter};
 use tokio_util::sync::CancellationToken;
 
 use crate::Server;
 use crate::index::Update;
+use crate::overrides::Entries;
+
+/// The name of the ConfigMap in `kube-system` that has stub domains, upstream servers and hosts entries.
+pub const CONFIG_MAP: &str = "kube-dns";
+/// How long the initial state waits for the ConfigMap, which the client may not be allowed to read.
+const CONFIG_MAP_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Message {
     Update(Update),
+    Overrides(Entries),
     /// The initial state is complete.
     Synced,
 }
@@ -29,13 +37,20 @@ pub struct Feed {
     namespaces: Informer<Namespace>,
     /// The pods of this node, for their search paths.
     pods: Informer<Pod>,
+    config_map: Informer<ConfigMap>,
+    client: Client,
+    node_name: String,
 }
 
 impl Feed {
     /// Starts informers that run until `stop`.
     pub fn start(client: &Client, node_name: &str, stop: &CancellationToken) -> Feed {
         let on_node = ListParams::default().fields(&format!("spec.nodeName={node_name}"));
+        let by_name = ListParams::default().fields(&format!("metadata.name={CONFIG_MAP}"));
         Feed {
+            config_map: Informer::start(Api::namespaced(client, "kube-system"), by_name, stop.clone()),
+            client: client.clone(),
+            node_name: node_name.to_owned(),
             services: Informer::start(Api::all(client), ListParams::default(), stop.clone()),
             slices: Informer::start(Api::all(client), ListParams::default(), stop.clone()),
             namespaces: Informer::start(Api::all(client), ListParams::default(), stop.clone()),
@@ -48,12 +63,15 @@ impl Feed {
         self.services.wait_synced().await;
         self.slices.wait_synced().await;
         self.namespaces.wait_synced().await;
+        let _ = tokio::time::timeout(CONFIG_MAP_TIMEOUT, self.config_map.wait_synced()).await;
+        let (mut config_map, mut events) = (self.config_map.subscribe(), None);
         let (mut services, mut slices) = (self.services.subscribe(), self.slices.subscribe());
         let (mut namespaces, mut pods) = (self.namespaces.subscribe(), self.pods.subscribe());
         let mut writer = BufWriter::new(writer);
         let mut initial = messages(&namespaces.take(), namespace);
         initial.extend(messages(&services.take(), service));
         initial.extend(messages(&slices.take(), slice));
+        initial.extend(self.overrides(&config_map.take(), &mut events));
         initial.push(Message::Synced);
         write(&mut writer, initial).await?;
         loop {
@@ -62,9 +80,23 @@ impl Feed {
                 changes = services.next() => messages(&changes, service),
                 changes = slices.next() => messages(&changes, slice),
                 changes = pods.next() => messages(&changes, pod),
+                changes = config_map.next() => self.overrides(&changes, &mut events).into_iter().collect(),
             };
             write(&mut writer, next).await?;
         }
+    }
+
+    /// Converts a change of the ConfigMap, and reports its invalid entries. `events` is created on first use.
+    fn overrides(&self, changes: &[Change<ConfigMap>], events: &mut Option<EventRecorder>) -> Option<Message> {
+        let Some(config_map) = &changes.last()?.new else { return Some(Message::Overrides(Entries::default())) };
+        let (entries, errors) = config_map.data.as_ref().map(Entries::parse).unwrap_or_default();
+        if let Some(first) = errors.first() {
+            let message = format!("invalid entries are ignored ({} in all): {first}", errors.len());
+            tracing::warn!("ConfigMap kube-system/{CONFIG_MAP}: {message}");
+            let events = events.get_or_insert_with(|| EventRecorder::new(&self.client, "coracle-dns", &self.node_name));
+            events.warning(&reference_to(&**config_map), "InvalidConfiguration", &message);
+        }
+        Some(Message::Overrides(entries))
     }
 }
 
@@ -97,6 +129,14 @@ async fn write(writer: &mut (impl AsyncWrite + Unpin), messages: Vec<Message>) -
     writer.flush().await
 }
 
+fn apply(server: &Server, message: Message) {
+    match message {
+        Message::Update(update) => server.update(|index| index.apply(update)),
+        Message::Overrides(entries) => server.set_overrides(entries),
+        Message::Synced => server.set_complete(),
+    }
+}
+
 /// The receiving end of a [`Feed`].
 pub struct FeedReader<R>(BufReader<R>);
 
@@ -107,19 +147,16 @@ impl<R: AsyncRead + Unpin> FeedReader<R> {
 
     /// Loads the initial state into the server. Fails when the stream ends before that is complete.
     pub async fn load(&mut self, server: &Server) -> io::Result<()> {
-        while let Message::Update(update) = self.next().await?.ok_or(io::ErrorKind::UnexpectedEof)? {
-            server.update(|index| index.apply(update));
+        while !server.is_complete() {
+            apply(server, self.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?);
         }
-        server.set_complete();
         Ok(())
     }
 
     /// Applies changes until the stream ends. The server keeps the last state.
     pub async fn follow(&mut self, server: &Server) -> io::Result<()> {
         while let Some(message) = self.next().await? {
-            if let Message::Update(update) = message {
-                server.update(|index| index.apply(update));
-            }
+            apply(server, message);
         }
         Ok(())
     }

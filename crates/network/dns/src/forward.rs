@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use crate::cache::{Cache, Question};
 use crate::message::{Code, Sections};
+use crate::overrides::Overrides;
 use crate::resolv::UpstreamConfig;
 
 /// The default timeout of a pod's resolver. Source: resolv.conf(5).
@@ -21,6 +22,7 @@ const IN_FLIGHT_MAX: usize = 1024;
 
 pub(crate) struct Forwarder {
     config: UpstreamConfig,
+    overrides: Mutex<Arc<Overrides>>,
     resolver: Resolver,
     /// Responses, and the configuration under which they were received.
     cache: Mutex<(Cache, Arc<ResolvConf>)>,
@@ -40,7 +42,13 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Forwarder {
     pub(crate) fn new(config: UpstreamConfig) -> Forwarder {
-        Forwarder { config, resolver: Resolver::default(), cache: Mutex::default(), in_flight: Mutex::default() }
+        let (overrides, resolver, cache, in_flight) = Default::default();
+        Forwarder { config, overrides, resolver, cache, in_flight }
+    }
+
+    pub(crate) fn set_overrides(&self, overrides: Overrides) {
+        *locked(&self.overrides) = Arc::new(overrides);
+        locked(&self.cache).0 = Cache::default();
     }
 
     /// The host's resolver configuration.
@@ -53,8 +61,11 @@ impl Forwarder {
         locked(&self.cache).0.len()
     }
 
-    /// Returns the cached response. A change of the configuration, as when a VPN connects, empties the cache.
+    /// Returns the hosts entry or the cached response. A change of the configuration, as when a VPN connects, empties the cache.
     pub(crate) fn cached(&self, question: &Question) -> Option<Sections> {
+        if let Some(sections) = locked(&self.overrides).answer(question) {
+            return Some(sections);
+        }
         let conf = self.conf();
         let mut cache = locked(&self.cache);
         if !Arc::ptr_eq(&cache.1, &conf) {
@@ -92,9 +103,12 @@ impl Forwarder {
         drop(in_flight);
         let forwarder = self.clone();
         tokio::spawn(async move {
-            let outcome = match forwarder.query_upstream(&question).await {
+            let overrides = locked(&forwarder.overrides).clone();
+            let outcome = match forwarder.query_upstream(&question, &overrides).await {
                 Some(sections) => {
-                    locked(&forwarder.cache).0.put(question.clone(), &sections, Instant::now());
+                    if Arc::ptr_eq(&overrides, &locked(&forwarder.overrides)) {
+                        locked(&forwarder.cache).0.put(question.clone(), &sections, Instant::now());
+                    }
                     Outcome::Answer(Arc::new(sections))
                 }
                 None => Outcome::Failed,
@@ -105,8 +119,11 @@ impl Forwarder {
         Some(receiver)
     }
 
-    async fn query_upstream(&self, question: &Question) -> Option<Sections> {
-        let conf = self.conf();
+    async fn query_upstream(&self, question: &Question, overrides: &Overrides) -> Option<Sections> {
+        let conf = match overrides.servers(&question.name) {
+            Some(servers) => Arc::new(self.config.with_servers(servers)),
+            None => self.conf(),
+        };
         if conf.nameservers.is_empty() {
             return None;
         }

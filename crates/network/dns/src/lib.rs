@@ -26,6 +26,7 @@ mod index;
 mod lookup;
 mod message;
 mod metrics;
+mod overrides;
 mod resolv;
 mod searches;
 mod semaphore;
@@ -35,7 +36,7 @@ mod sockets;
 
 pub use config::{Config, Upstreams};
 pub use error::Error;
-pub use feed::{Feed, FeedReader};
+pub use feed::{CONFIG_MAP, Feed, FeedReader};
 pub use index::Index;
 pub use server::Server;
 pub use service::{DnsService, ensure_service, prune_endpoints};

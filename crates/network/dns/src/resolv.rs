@@ -31,6 +31,15 @@ impl UpstreamConfig {
         UpstreamConfig { upstreams, own, state: Mutex::default() }
     }
 
+    /// Returns the configuration with other servers.
+    pub(crate) fn with_servers(&self, servers: &[SocketAddr]) -> ResolvConf {
+        let others = servers.iter().filter(|server| !self.own.contains(server));
+        ResolvConf {
+            nameservers: others.map(|server| (*server).into()).collect(),
+            ..ResolvConf::clone(&self.current())
+        }
+    }
+
     /// Returns the configuration; the same `Arc` until it changes. An empty server list means that there is no upstream.
     pub(crate) fn current(&self) -> Arc<ResolvConf> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);

@@ -20,6 +20,7 @@ use crate::index::Index;
 use crate::lookup::{Lookup, Zone};
 use crate::message::{self, Code, Parsed, Request, Sections, Transport};
 use crate::metrics::Metrics;
+use crate::overrides::{Entries, Overrides};
 use crate::resolv::UpstreamConfig;
 use crate::semaphore::FairSemaphore;
 use crate::{Config, Error};
@@ -80,6 +81,10 @@ impl Server {
     /// Modifies the index.
     pub fn update(&self, change: impl FnOnce(&mut Index)) {
         change(&mut self.index.write().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    pub(crate) fn set_overrides(&self, entries: Entries) {
+        self.forwarder.set_overrides(Overrides::new(entries));
     }
 
     /// Marks the index as complete: names that are not in it get NXDOMAIN.

@@ -87,6 +87,45 @@ async fn names_follow_their_objects() {
     running.await.expect("no panic").expect("no error");
 }
 
+/// Starts a server that follows the API and has no upstream servers of its own.
+async fn start_server(api: &FakeApi) -> SocketAddr {
+    let sockets = Sockets::bind((Ipv4Addr::LOCALHOST, 0).into()).expect("bind");
+    let address = sockets.local_addr().expect("local address");
+    let config = Config { listen: vec![address], upstreams: Upstreams::Fixed(Vec::new()), ..Config::default() };
+    let (server, stop) = (Server::new(&config).expect("server"), CancellationToken::new());
+    let (reader, writer) = tokio::io::duplex(64);
+    let feed = Feed::start(&api.client(), "node-1", &stop);
+    tokio::spawn(async move { feed.write_to(writer).await });
+    let mut reader = FeedReader::new(reader);
+    reader.load(&server).await.expect("initial state");
+    tokio::spawn(async move { tokio::try_join!(reader.follow(&server), sockets.serve(&server, &stop)) });
+    address
+}
+
+#[tokio::test]
+async fn the_config_map_sets_stub_domains_upstreams_and_hosts() {
+    const CONFIG_MAPS: &str = "/api/v1/configmaps";
+    let configure = |api: &FakeApi, data: coracle_json::Value| {
+        api.put(CONFIG_MAPS, json!({"metadata": {"name": "kube-dns", "namespace": "kube-system"}, "data": data}));
+    };
+    let mut others = Vec::new();
+    for address in ["192.0.2.1", "192.0.2.2"] {
+        let api = FakeApi::default();
+        configure(&api, json!({"hosts": format!("{address} db.corp.example www.example")}));
+        others.push(json!([start_server(&api).await.to_string()]));
+    }
+    let api = FakeApi::default();
+    let server = start_server(&api).await;
+    let stubs = json!({"corp.example": others[0]}).to_string();
+    configure(&api, json!({"stubDomains": stubs, "upstreamNameservers": others[1].to_string()}));
+    wait_for_result(server, "db.corp.example.", "192.0.2.1").await;
+    wait_for_result(server, "www.example.", "192.0.2.2").await;
+    configure(&api, json!({"stubDomains": stubs, "hosts": "nonsense\n192.0.2.3 DB.corp.example"}));
+    wait_for_result(server, "db.corp.example.", "192.0.2.3").await;
+    api.delete(CONFIG_MAPS, "kube-system", "kube-dns");
+    wait_for_result(server, "db.corp.example.", &format!("{:?}", ResponseCode::ServFail)).await;
+}
+
 #[tokio::test]
 async fn ensure_service_creates_and_updates() {
     let api = FakeApi::default();

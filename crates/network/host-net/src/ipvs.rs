@@ -135,7 +135,13 @@ impl Ipvs {
     }
 
     /// Adds a real server, or changes the weight of one that `exists`.
-    pub fn set_real_server(&mut self, frontend: Frontend, address: SocketAddr, weight: u32, exists: bool) -> Result<()> {
+    pub fn set_real_server(
+        &mut self,
+        frontend: Frontend,
+        address: SocketAddr,
+        weight: u32,
+        exists: bool,
+    ) -> Result<()> {
         const MASQUERADE: u32 = 0;
         let numbers = [
             (dest::FORWARDING_METHOD, MASQUERADE),
@@ -150,11 +156,19 @@ impl Ipvs {
         self.change_real_server(DEL_DEST, frontend, address, &[])
     }
 
-    fn change_real_server(&mut self, command: u8, frontend: Frontend, to: SocketAddr, numbers: &[(u16, u32)]) -> Result<()> {
+    fn change_real_server(
+        &mut self,
+        command: u8,
+        frontend: Frontend,
+        to: SocketAddr,
+        numbers: &[(u16, u32)],
+    ) -> Result<()> {
         let attrs = Attrs::new().bytes(dest::ADDRESS, &padded(to.ip())).bytes(dest::PORT, &to.port().to_be_bytes());
         let attrs = numbers.iter().fold(attrs, |attrs, (kind, value)| attrs.bytes(*kind, &value.to_ne_bytes()));
         let attrs = Attrs::new().nest(ATTR_SERVICE, identify(frontend)).nest(ATTR_DEST, attrs);
-        self.request(command, NLM_F_ACK, attrs).map(drop).context(|| format!("change real server {to} of {}", frontend.1))
+        self.request(command, NLM_F_ACK, attrs)
+            .map(drop)
+            .context(|| format!("change real server {to} of {}", frontend.1))
     }
 
     fn request(&mut self, command: u8, flags: u16, attrs: Attrs) -> io::Result<Vec<Vec<u8>>> {
@@ -178,7 +192,9 @@ fn family_id(socket: &mut Socket) -> io::Result<Option<u16>> {
     const FAMILY_ID: u16 = 1;
     const FAMILY_NAME: u16 = 2;
     match socket.request(CONTROLLER, NLM_F_ACK, &generic(GET_FAMILY, Attrs::new().text(FAMILY_NAME, "IPVS"))) {
-        Ok(found) => Ok(found.iter().find_map(|message| Some(u16::from_ne_bytes(*nested(message, FAMILY_ID)?.first_chunk()?)))),
+        Ok(found) => {
+            Ok(found.iter().find_map(|message| Some(u16::from_ne_bytes(*nested(message, FAMILY_ID)?.first_chunk()?))))
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -217,12 +233,15 @@ fn parse_socket(attrs: &[u8], family: Family, address: u16, port: u16) -> Option
 fn parse_service(attrs: &[u8]) -> Option<(Frontend, Options)> {
     let short = |kind| field(attrs, kind).map(u16::from_ne_bytes);
     let number = |kind| field(attrs, kind).map(u32::from_ne_bytes);
-    let family = [Family::Ip, Family::Ip6].into_iter().find(|of| short(service::FAMILY) == Some(address_family(*of)))?;
+    let family =
+        [Family::Ip, Family::Ip6].into_iter().find(|of| short(service::FAMILY) == Some(address_family(*of)))?;
     let mut protocols = [Proto::Tcp, Proto::Udp, Proto::Sctp].into_iter();
     let protocol = protocols.find(|protocol| short(service::PROTOCOL) == Some(protocol.number().into()))?;
     let flags = number(service::FLAGS)?;
     let options = Options {
-        scheduler: String::from_utf8_lossy(wire::attribute(attrs, service::SCHEDULER)?).trim_end_matches('\0').to_owned(),
+        scheduler: String::from_utf8_lossy(wire::attribute(attrs, service::SCHEDULER)?)
+            .trim_end_matches('\0')
+            .to_owned(),
         persistence_seconds: number(service::TIMEOUT).filter(|_| flags & service::FLAG_PERSISTENT != 0),
         owner: (flags >> 16) as u16,
     };

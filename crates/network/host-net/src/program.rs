@@ -47,6 +47,10 @@ pub(crate) async fn run_with_input(program: &Path, arguments: &[&str], input: &s
     }
     let text = String::from_utf8_lossy(if output.stderr.is_empty() { &output.stdout } else { &output.stderr });
     // iptables ends its errors with a pointer to `--help`.
-    let reason = text.trim().lines().rfind(|line| !line.starts_with("Try `")).map_or_else(|| output.status.to_string(), str::to_owned);
+    let reason = text
+        .trim()
+        .lines()
+        .rfind(|line| !line.starts_with("Try `"))
+        .map_or_else(|| output.status.to_string(), str::to_owned);
     Err(Error::Invalid(format!("{}: {reason}", what())))
 }

@@ -8,8 +8,6 @@ use coracle_nft::{Data, Expr, Family, Field, Parts, Rule, Set, Type, Value, Verd
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::ports::ServicePort;
-use crate::{Mode, Settings, ipvs};
 use crate::base::{
     CLUSTER_IPS, FIREWALL_IPS, HAIRPINS, MARK_FOR_MASQUERADE, NO_ENDPOINT_NODEPORTS, NO_ENDPOINT_SERVICES, REJECT,
     SERVICE_IPS, SERVICE_NODEPORTS,
@@ -17,7 +15,9 @@ use crate::base::{
 use crate::endpoints::PortEndpoints;
 use crate::name::{chain_name, port_name};
 use crate::planner::HealthCheck;
+use crate::ports::ServicePort;
 use crate::service::{PortView, ServiceView};
+use crate::{Mode, Settings, ipvs};
 
 /// Maximum number of addresses and endpoints over all ports of one Service. Thousands of ports with hundreds of
 /// endpoints each would exhaust the memory of every node.

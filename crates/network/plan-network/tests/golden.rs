@@ -9,7 +9,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 fn planner() -> Planner {
     Planner::new(Settings {
-        mode: Default::default(), family: Family::Ip,
+        mode: Default::default(),
+        family: Family::Ip,
         node: Node {
             name: "node-1".to_owned(),
             zone: Some("zone-a".to_owned()),

@@ -27,7 +27,8 @@ impl IptablesRules {
 
     async fn list(&self) -> Result<Listing, Error> {
         let unavailable = |cause, remedy| Error::Unavailable { mode: Mode::Iptables, cause, remedy };
-        let saved = programs::save(self.family).await.map_err(|error| unavailable(error.chain(), "install iptables"))?;
+        let saved =
+            programs::save(self.family).await.map_err(|error| unavailable(error.chain(), "install iptables"))?;
         let listing = Listing::parse(&saved, &self.owner);
         if listing.is_foreign() {
             let cause = "the chain KUBE-SERVICES belongs to another service proxy".to_owned();

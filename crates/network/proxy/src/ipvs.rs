@@ -82,7 +82,8 @@ impl VirtualServers {
         let (owner, scheduler) = (owner(&self.table), self.scheduler.clone());
         let ipvs = self.connect().await?;
         for (frontend, server) in &desired {
-            let options = Options { scheduler: scheduler.clone(), persistence_seconds: server.persistence_seconds, owner };
+            let options =
+                Options { scheduler: scheduler.clone(), persistence_seconds: server.persistence_seconds, owner };
             let existing = current.get_mut(frontend);
             if existing.as_ref().is_some_and(|existing| existing.options.owner != owner) {
                 if existing.is_some_and(|existing| existing.real_servers.replace(BTreeSet::new()).is_none()) {

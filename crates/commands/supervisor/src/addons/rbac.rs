@@ -18,7 +18,7 @@ const AGENT_READS: &[(&str, &[&str])] = &[
 ];
 
 /// The ConfigMaps in `kube-system` that every agent may read.
-const AGENT_CONFIG_MAPS: &[&str] = &[crate::cluster_network::CONFIG_MAP, "coracle-bgp"];
+const AGENT_CONFIG_MAPS: &[&str] = &[crate::cluster_network::CONFIG_MAP, "coracle-bgp", coracle_dns::CONFIG_MAP];
 
 /// Returns the agents' role and its binding to the agent of this process.
 pub(super) fn local_agent() -> [Value; 2] {

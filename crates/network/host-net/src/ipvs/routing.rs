@@ -51,7 +51,8 @@ impl LocalDelivery {
         const FWMASK: u16 = 16;
         let message = |[protocol, scope, kind]: [u8; 3], numbers: &[(u16, u32)]| {
             let header = [address_family(self.family) as u8, 0, 0, 0, 0, protocol, scope, kind, 0, 0, 0, 0];
-            let attrs = numbers.iter().fold(Attrs::new(), |attrs, (kind, value)| attrs.bytes(*kind, &value.to_ne_bytes()));
+            let attrs =
+                numbers.iter().fold(Attrs::new(), |attrs, (kind, value)| attrs.bytes(*kind, &value.to_ne_bytes()));
             [&header[..], &attrs.finish()].concat()
         };
         let route = message([RTPROT_STATIC, RT_SCOPE_HOST, RTN_LOCAL], &[(TABLE, self.table), (OIF, LOOPBACK_INDEX)]);

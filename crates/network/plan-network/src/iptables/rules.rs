@@ -26,7 +26,8 @@ pub fn ruleset(planner: &Planner, owner: &str) -> Ruleset {
     let mut rules = Ruleset::default();
     rules.0.insert(owner_chain(owner), Vec::new());
     rules.0.insert(("nat", NODE_PORTS.to_owned()), Vec::new());
-    for (table, chain) in [("nat", SERVICES), ("filter", SERVICES), ("filter", EXTERNAL_SERVICES), ("filter", FIREWALL)] {
+    for (table, chain) in [("nat", SERVICES), ("filter", SERVICES), ("filter", EXTERNAL_SERVICES), ("filter", FIREWALL)]
+    {
         rules.0.insert((table, chain.to_owned()), host_socket_exemptions(settings));
     }
     rules.nat(MARK, format!("-j MARK --or-mark {MARK_MASQUERADE:#x}"));

@@ -60,7 +60,8 @@ fn network_policies_apply_to_the_endpoint() {
         let settings = Settings { family: Family::Ip, node_name: "node-1".to_owned(), bridge: "coracle0".to_owned() };
         let mut planner = Planner::new(settings);
         let pod = LocalPod { namespace: "default".to_owned(), workload: Some(Arc::default()) };
-        planner.set_local_pods(&(2..5).map(|host| ([10, 244, 0, host].into(), pod.clone())).collect::<BTreeMap<_, _>>());
+        planner
+            .set_local_pods(&(2..5).map(|host| ([10, 244, 0, host].into(), pod.clone())).collect::<BTreeMap<_, _>>());
         let policy = json!({"metadata": {}, "spec": {"podSelector": {}, "policyTypes": ["Ingress", "Egress"],
             "ingress": [{"from": [{"ipBlock": {"cidr": "10.244.0.3/32"}}]}], "egress": [{"ports": [{"port": 80}]}]}});
         planner.set_policy(&ObjectKey::new("default", "p"), Some(&coracle_json::from_value(policy).expect("a policy")));
@@ -172,7 +173,10 @@ fn without_node_port(pods: &[usize], port: u16) -> Vec<(Value, Vec<Value>)> {
 fn schedulers_can_be_changed() {
     let mut fixture = Fixture::new(Mode::Ipvs);
     fixture.proxy(without_node_port(&[0, 1], 80));
-    assert_eq!(listing(&fixture), ["TCP 10.96.0.1:8000 rr", "-> 10.244.0.2:80 Masq 1 0 0", "-> 10.244.0.3:80 Masq 1 0 0"]);
+    assert_eq!(
+        listing(&fixture),
+        ["TCP 10.96.0.1:8000 rr", "-> 10.244.0.2:80 Masq 1 0 0", "-> 10.244.0.3:80 Masq 1 0 0"]
+    );
     for (scheduler, endpoints) in [("rr", 2), ("wrr", 2), ("lc", 2), ("sh", 1)] {
         fixture.config = Config { ipvs_scheduler: scheduler.to_owned(), ..fixture.config };
         fixture.proxy(without_node_port(&[0, 1], 80));

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use super::plan::{self, Action, Chains, Edit, Hook, Rule, Side};
 use super::openings;
+use super::plan::{self, Action, Chains, Edit, Hook, Rule, Side};
 use crate::{Opening, Result, program};
 
 /// Waits for the xtables lock.
