@@ -25,6 +25,8 @@ pub struct ProxyFlags {
     /// IP range of pods, or one of each IP family. Traffic to a ClusterIP from outside it is masqueraded.
     #[arg(long, value_name = "CIDR[,CIDR]", value_delimiter = ',', value_parser = cidr)]
     cluster_cidr: Vec<IpNet>,
+    #[command(flatten)]
+    mode: crate::proxy_flags::ProxyModeFlags,
     /// Address of /healthz and /livez.
     #[arg(long, value_name = "IP[:PORT]", default_value = "0.0.0.0:10256")]
     healthz_bind_address: String,
@@ -42,6 +44,7 @@ impl ProxyFlags {
             data_dir: self.dir.data_dir()?,
             node_name: self.node.node_name()?,
             cluster_cidrs: self.cluster_cidr,
+            backend: self.mode.backend()?,
             healthz: socket_address("--healthz-bind-address", &self.healthz_bind_address, 10256)?,
             metrics: socket_address("--metrics-bind-address", &self.metrics_bind_address, 10249)?,
         })

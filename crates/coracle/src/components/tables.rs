@@ -219,18 +219,11 @@ pub const PROXY: Compat = Compat {
     unsupported: &[
         CLIENT,
         &[
-            warn(&["proxy-mode"], &["nftables"], "the rules are always in nftables"),
             warn(&["bind-address"], &["0.0.0.0", "::"], "the IP families are those of the ServiceCIDR `kubernetes`"),
             warn(
-                &[
-                    "iptables-sync-period",
-                    "iptables-min-sync-period",
-                    "ipvs-sync-period",
-                    "ipvs-min-sync-period",
-                    "ipvs-scheduler",
-                ],
+                &["iptables-sync-period", "iptables-min-sync-period", "ipvs-sync-period", "ipvs-min-sync-period"],
                 &[],
-                "changes are applied at once, and endpoints are chosen at random",
+                "changes are applied at once",
             ),
             warn(&["conntrack-max-per-core", "conntrack-min"], &["0"], "the host's conntrack settings are left alone"),
             warn(&["masquerade-all"], &["false"], "only traffic from outside --cluster-cidr is masqueraded"),
@@ -257,6 +250,7 @@ pub const PROXY: Compat = Compat {
             ("healthzBindAddress", "healthz-bind-address"),
             ("hostnameOverride", "hostname-override"),
             ("iptables.masqueradeAll", "masquerade-all"),
+            ("ipvs.scheduler", "ipvs-scheduler"),
             ("logging.format", "logging-format"),
             ("logging.verbosity", "v"),
             ("metricsBindAddress", "metrics-bind-address"),

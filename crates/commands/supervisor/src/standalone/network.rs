@@ -1,4 +1,4 @@
-//! The pod network alone: the bridge, the pods' addresses and host ports, and the routes to other nodes.
+//! The pod network alone: the bridge, the pods' addresses and host ports, NetworkPolicies, and the routes to other nodes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -42,8 +42,10 @@ pub(super) async fn start(config: NetworkConfig, scope: &Scope) -> Result<()> {
     let network = Network::start(settings, host).await.context("set up the pod network")?;
 
     scope.spawn(crate::agent::sync_service_cidrs(network.clone(), client.clone(), scope.stop.clone()));
-    scope.run("overlay", overlay::run(config.overlay, network.clone(), client, scope.stop.clone()));
-    scope.spawn(network_socket::serve(listener, network));
+    let gated =
+        crate::network_policy::start(&config.overlay.node_name, &names, network.clone(), client.clone(), scope)?;
+    scope.run("overlay", overlay::run(config.overlay, network, client, scope.stop.clone()));
+    scope.spawn(network_socket::serve(listener, gated));
     endpoints.set_ready(true);
     tracing::info!(?pod_cidrs, bridge = names.bridge, "the pod network is up");
     Ok(())

@@ -21,6 +21,7 @@ pub struct ProxyConfig {
     pub data_dir: DataDir,
     pub node_name: String,
     pub cluster_cidrs: Vec<IpNet>,
+    pub backend: crate::ProxyBackend,
     pub healthz: SocketAddr,
     pub metrics: SocketAddr,
 }
@@ -32,6 +33,8 @@ pub(super) async fn start(config: ProxyConfig, scope: &Scope) -> Result<()> {
     super::bind(config.metrics, "--metrics-bind-address").await?;
     let names = HostNames::of(&instance_name(config.data_dir.root()));
     let settings = coracle_proxy::Config {
+        mode: config.backend.mode,
+        ipvs_scheduler: config.backend.ipvs_scheduler,
         pod_cidrs: config.cluster_cidrs,
         service_cidrs: primary_service_cidrs(&client, scope).await,
         healthz: Some(config.healthz),
