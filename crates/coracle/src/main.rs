@@ -26,11 +26,12 @@ mod init;
 mod join;
 mod kubeconfigs;
 mod net;
+mod node;
 mod node_flags;
 mod overlay_flags;
+mod proxy_flags;
 #[cfg(test)]
 mod reference;
-mod proxy_flags;
 mod registries;
 mod reset;
 mod service;
@@ -66,6 +67,9 @@ enum Command {
     Init(Box<init::Options>),
     /// Makes this machine a worker of a cluster. Under systemd it installs the service and returns.
     Join(Box<join::Options>),
+    /// Lists, adds, stops, starts and removes the nodes that `up --nodes` runs on this machine.
+    #[command(subcommand)]
+    Node(node::Command),
     /// Manages the bootstrap tokens with which machines join.
     #[command(subcommand)]
     Token(token::Command),
@@ -110,7 +114,7 @@ fn main() -> ExitCode {
     if arguments.get(1).is_some_and(|command| command == coracle_supervisor::DNS_SERVER_COMMAND) {
         return dns::server_main(arguments.get(2));
     }
-    let arguments = match strip_upstream_flags(arguments) {
+    let arguments = match node::enter_if_local_node(arguments).and_then(strip_upstream_flags) {
         Ok(arguments) => arguments,
         Err(error) => {
             eprintln!("coracle: {error}");
@@ -198,9 +202,10 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     runtime.block_on(async {
         match arguments.command {
-            Command::Up(options) => up::run(options).await,
+            Command::Up(options) => up::run(options, matches).await,
             Command::Init(options) => init::run(*options, matches).await,
             Command::Join(options) => join::run(*options, matches).await,
+            Command::Node(command) => node::run(command).await,
             Command::Token(command) => token::run(command).await,
             Command::Certs(command) => certs::run(command).await,
             Command::Service(command) => service::run(&command, matches),

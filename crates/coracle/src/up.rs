@@ -4,10 +4,10 @@ use std::io::IsTerminal as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
-use clap::Args;
+use clap::{ArgMatches, Args};
 use coracle_bootstrap::{ClusterSettings, DataDir, FORMAT_VERSION, RequestedSettings};
 use coracle_supervisor::{ApiOptions, Cluster, Components, Config, Defaults, ServingOptions, Step};
 
@@ -41,6 +41,8 @@ pub struct Options {
     service_cidr: Option<String>,
     #[command(flatten)]
     overlay: crate::overlay_flags::OverlayFlags,
+    #[command(flatten)]
+    local_nodes: crate::node::LocalNodeFlags,
     /// Runs only the control plane, which does not need root.
     #[arg(long, conflicts_with_all = crate::node_flags::IDS)]
     no_node: bool,
@@ -50,6 +52,9 @@ pub struct Options {
     /// Disables the controllers, for use with an external kube-controller-manager.
     #[arg(long)]
     no_controllers: bool,
+    /// How long a node may send no heartbeat before it is NotReady and tainted; at least 15s [default: 40s].
+    #[arg(long, value_name = "DURATION", value_parser = crate::node::grace_period, conflicts_with = "no_controllers")]
+    node_monitor_grace_period: Option<Duration>,
     /// Also deploys a small web application, calls it through its Service and prints the response.
     #[arg(long, conflicts_with_all = ["no_node", "no_scheduler", "no_controllers"])]
     demo: bool,
@@ -135,7 +140,8 @@ pub fn print_steps(steps: &[Step], started_at: Instant) {
     }
 }
 
-pub async fn run(options: Options) -> Result<ExitCode> {
+pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode> {
+    options.local_nodes.inherit(matches)?;
     run_with(options, None).await
 }
 
@@ -232,7 +238,11 @@ async fn start(
     if let Some(cidr) = init.map(InitFlags::first_pod_cidr).transpose()?.flatten() {
         defaults.pod_cidr = cidr;
     }
-    let settings = resolve_settings(options, init, data_dir, &defaults)?;
+    let mut settings = resolve_settings(options, init, data_dir, &defaults)?;
+    let local_nodes = options.local_nodes.options();
+    if !options.no_node {
+        local_nodes.configure(data_dir, &mut settings).await?;
+    }
     print_banner(data_dir);
     let config = Config {
         listen: address(&settings.listen)?,
@@ -240,7 +250,12 @@ async fn start(
         agent: options.agent.options(data_dir, Some(&settings.pod_cidr))?,
         settings,
         node: !options.no_node,
-        parts: Components { scheduler: !options.no_scheduler, controllers: !options.no_controllers },
+        local_nodes,
+        parts: Components {
+            scheduler: !options.no_scheduler,
+            controllers: !options.no_controllers,
+            node_monitor_grace_period: options.node_monitor_grace_period,
+        },
         api: options.api.options()?,
         accept_data_loss: options.accept_data_loss,
     };
@@ -333,6 +348,7 @@ fn resolve_settings(
         let listen = address(&settings.listen)?;
         init.apply(&mut settings, listen, options.listen.is_some())?;
     }
+    options.local_nodes.options().check(data_dir, &settings)?;
     coracle_supervisor::validate_network(&settings)?;
     check_disjoint(&settings.pod_cidr, &settings.service_cidr)?;
     coracle_bootstrap::save_settings(data_dir, &settings)?;

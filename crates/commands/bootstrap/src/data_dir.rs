@@ -95,6 +95,12 @@ impl DataDir {
         self.0.join("node")
     }
 
+    /// Data directories of the nodes that `up --nodes` adds.
+    #[must_use]
+    pub fn local_nodes(&self) -> PathBuf {
+        self.0.join("local-nodes")
+    }
+
     /// Directories of provisioned PVs, which hold user data.
     #[must_use]
     pub fn volumes(&self) -> PathBuf {
@@ -133,6 +139,7 @@ impl DataDir {
     pub fn entries(&self) -> Vec<PathBuf> {
         let names = [
             "node",
+            "local-nodes",
             "engine",
             "volumes",
             "store",

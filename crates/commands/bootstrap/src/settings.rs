@@ -36,6 +36,9 @@ pub struct ClusterSettings {
     /// The range from which nodes get their pod CIDRs. `None`: derived from `pod_cidr`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_cidr: Option<String>,
+    /// The network of the nodes that `up --nodes` adds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local_nodes_cidr: Option<String>,
     /// How pod traffic travels between nodes.
     #[serde(default, skip_serializing_if = "NetworkSettings::is_default")]
     pub network: NetworkSettings,

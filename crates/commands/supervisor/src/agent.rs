@@ -267,7 +267,8 @@ async fn start_kubelet(context: &AgentContext<'_>, tls: ServingTls) -> Result<Ku
         ..defaults
     };
     let client = clients.client(Identity::Kubelet, "kubelet");
-    let deps = coracle_kubelet::Deps { client, runtime: runtime.clone(), images: runtime.clone() };
+    let images = crate::local_nodes::image_service(&config.data_dir, runtime)?;
+    let deps = coracle_kubelet::Deps { client, runtime: runtime.clone(), images };
     Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")
 }
 

@@ -61,9 +61,12 @@ impl Claims {
         let host = HostPaths::standard();
         let _lock = host.lock().await;
         let recorded = Record::read(data_dir).filter(|record| record.instance == instance);
-        let standard_root = recorded.as_ref().is_none_or(|record| record.standard_root) && host.claim_root(data_dir);
+        // The host's paths are for a cluster's first node.
+        let may_claim = crate::local_nodes::cluster_of(data_dir).is_none();
+        let standard_root =
+            recorded.as_ref().map_or(may_claim, |record| record.standard_root) && host.claim_root(data_dir);
         let standard_logs =
-            recorded.as_ref().is_none_or(|record| record.standard_logs) && host.claim_logs(data_dir, instance);
+            recorded.as_ref().map_or(may_claim, |record| record.standard_logs) && host.claim_logs(data_dir, instance);
 
         let preferred = match &recorded {
             Some(record) => Some(record.kubelet_port),
@@ -154,10 +157,12 @@ struct Peer {
     kubelet_port: Option<u16>,
 }
 
-/// Returns the pod and service CIDRs of the other clusters on this host.
+/// Returns the pod, service and local node CIDRs of the other clusters on this host.
 pub(crate) fn peer_cidrs(own: &DataDir) -> Vec<ipnet::IpNet> {
-    let cidrs = peers(own).into_iter().flat_map(|peer| [peer.settings.pod_cidr, peer.settings.service_cidr]);
-    cidrs.filter_map(|cidr| cidr.parse().ok()).collect()
+    let cidrs = peers(own).into_iter().flat_map(|Peer { settings, .. }| {
+        [Some(settings.pod_cidr), Some(settings.service_cidr), settings.local_nodes_cidr]
+    });
+    cidrs.filter_map(|cidr| cidr?.parse().ok()).collect()
 }
 
 fn peers(own: &DataDir) -> Vec<Peer> {

@@ -1,7 +1,8 @@
 //! Lifecycle of a control plane and of the agent that runs in its process.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use coracle_api_meta::UserInfo;
@@ -15,6 +16,7 @@ use crate::api_options::ApiOptions;
 use crate::claims::Claims;
 use crate::control_plane::{ControlPlane, listen};
 use crate::host_address::HostAddresses;
+use crate::local_nodes::{self, LocalNodes, Switch};
 use crate::refresh::{Refresher, kubelet_tls, prepare_credentials};
 use crate::rollback::NodeRollback;
 use crate::scope::STOP_TIMEOUT;
@@ -30,6 +32,7 @@ pub struct Config {
     /// Whether to run a node.
     pub node: bool,
     pub agent: AgentOptions,
+    pub local_nodes: local_nodes::Options,
     pub parts: Components,
     pub api: ApiOptions,
     /// Start with the readable part of a damaged store, or without the objects that a lost key encrypted.
@@ -58,6 +61,8 @@ impl Config {
 pub struct Components {
     pub scheduler: bool,
     pub controllers: bool,
+    /// `None` for the controllers' default.
+    pub node_monitor_grace_period: Option<Duration>,
 }
 
 /// A completed step of the start-up.
@@ -84,6 +89,7 @@ pub struct Cluster {
     steps: Vec<Step>,
     control_plane: ControlPlane,
     agent: Option<Agent>,
+    local_nodes: Option<Arc<LocalNodes>>,
     scope: Scope,
 }
 
@@ -101,6 +107,7 @@ impl Cluster {
             true => Some(NodeRollback::begin(&config.data_dir, &config.settings).await?),
             false => None,
         };
+        let switch_owner = local_nodes::gateway(&config).map(|_| config.settings.instance.clone());
         let scope = Scope::default();
         let started = tokio::select! {
             started = Self::start_components(config, names, scope.clone()) => started.map(Some),
@@ -111,6 +118,9 @@ impl Cluster {
             if let Some(store) = scope.opened.store.get() {
                 close(&**store).await;
             }
+            if let Some(instance) = switch_owner {
+                Switch::remove_if_unused(&instance).await;
+            }
             if let Some(rollback) = rollback {
                 rollback.undo(&scope).await;
             }
@@ -118,7 +128,8 @@ impl Cluster {
         started
     }
 
-    async fn start_components(config: Config, mut names: Names, scope: Scope) -> Result<Self> {
+    async fn start_components(mut config: Config, mut names: Names, scope: Scope) -> Result<Self> {
+        let switch = Switch::start(&mut config).await?;
         let addresses = HostAddresses::detect(&config, &names, None).await;
         if config.settings.init.is_some() {
             let network = crate::cluster_network::ClusterNetwork::of(&config.settings)?;
@@ -169,7 +180,19 @@ impl Cluster {
             kubelet: agent.as_ref().map(|agent| agent.kubelet.updater()),
         };
         scope.spawn(refresher.run());
-        Ok(Self { config, names, credentials, admin, steps, control_plane, agent, scope })
+        let cluster = Self { config, names, credentials, admin, steps, control_plane, agent, local_nodes: None, scope };
+        cluster.start_local_nodes(switch).await
+    }
+
+    async fn start_local_nodes(mut self, switch: Option<Switch>) -> Result<Self> {
+        if let Some(switch) = switch {
+            let (port, ca_pem) = (self.control_plane.listen.port(), &self.credentials.ca_cert_pem);
+            let (nodes, steps) =
+                LocalNodes::start(&self.config, switch, self.admin(), port, ca_pem, &self.scope).await?;
+            self.local_nodes = Some(nodes);
+            self.steps.extend(steps);
+        }
+        Ok(self)
     }
 
     #[must_use]
@@ -218,6 +241,9 @@ impl Cluster {
 
     /// Stops all components. Pods keep running.
     pub async fn stop(self) {
+        if let Some(nodes) = &self.local_nodes {
+            nodes.stop().await;
+        }
         self.control_plane.shut_down().await;
         self.scope.shut_down().await;
         close(&*self.control_plane.store).await;

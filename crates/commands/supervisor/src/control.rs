@@ -70,11 +70,14 @@ async fn handle(runtime: &Arc<Runtime>, request: Request) -> Result<Vec<ImageRow
     match request {
         Request::ListImages => Ok(images.list().iter().flat_map(rows).collect()),
         Request::LoadImage { path, name } => {
-            let loaded = tokio::task::spawn_blocking(move || images.load(&path, name.as_deref())).await??;
+            let store = images.clone();
+            let loaded = tokio::task::spawn_blocking(move || store.load(&path, name.as_deref())).await??;
+            loaded.iter().try_for_each(|image| images.pin(image.id.as_str()))?;
             Ok(loaded.iter().flat_map(rows).collect())
         }
         Request::PullImage { image, credentials } => {
             let id = pull(&images, &image, credentials).await?.id.to_string();
+            images.pin(&id)?;
             Ok(vec![ImageRow { name: image, id, digest: String::new(), size: 0 }])
         }
         Request::RemoveImage { image, force } => {
@@ -94,6 +97,7 @@ async fn handle(runtime: &Arc<Runtime>, request: Request) -> Result<Vec<ImageRow
         }
         Request::TagImage { image, name } => {
             images.tag(&full_id(&images, image), &name)?;
+            images.pin(&name)?;
             Ok(images.find(&name).iter().flat_map(rows).collect())
         }
     }

@@ -61,6 +61,7 @@ impl ControlPlane {
         let kubelets = Arc::new(Kubelets::new(credentials, config.api.kubelet_ca_bundle()?)?);
         let metrics = Arc::new(LocalMetrics::default());
         let (advertise, outside) = addresses.api_endpoints(config, names, listen_address.port());
+        let nodes_gateway = crate::local_nodes::gateway(config);
         let server = Server::new(
             coracle_apiserver::Config {
                 serving: serving_certificate(&credentials.apiserver),
@@ -85,7 +86,10 @@ impl ControlPlane {
                 pods: Arc::new(DirectDialer),
                 metrics: Some(metrics.clone()),
                 options: ServingOptions {
-                    tls: config.api.certificates.tls(config.node.then_some(names.gateway).into_iter().collect())?,
+                    tls: config
+                        .api
+                        .certificates
+                        .tls(config.node.then_some(names.gateway).into_iter().chain(nodes_gateway).collect())?,
                     ..config.api.serving.clone()
                 },
                 encryption: Some(Arc::new(EncryptionStatus(encryption))),
@@ -100,6 +104,10 @@ impl ControlPlane {
         plane.serve(listener, scope);
         if config.node && !covers(listen_address, advertise) {
             plane.serve(listen(advertise).await?, scope);
+        }
+        let for_local_nodes = nodes_gateway.map(|ip| SocketAddr::new(ip, listen_address.port()));
+        if let Some(address) = for_local_nodes.filter(|address| !covers(listen_address, *address)) {
+            plane.serve(listen(address).await?, scope);
         }
         plane.start_metrics(&metrics, scope);
         plane.start_components(config, names, credentials, scope).await?;
@@ -169,6 +177,7 @@ impl ControlPlane {
             ca_key_pem: credentials.ca_key_pem.clone(),
             service_account_key_pem: config.api.accounts.signing_key(credentials)?,
             node_ipam,
+            node_monitor_grace_period: config.parts.node_monitor_grace_period,
         };
         let (server, manager) = (self.server.clone(), self.client(manager, "kube-controller-manager"));
         let election = election(config, &*self.store, "kube-controller-manager");

@@ -20,7 +20,7 @@ pub(crate) fn import(images: &ImageStore, name: &str) -> Result<()> {
     let (files, env) = contents(&binary)?;
     let entrypoint = vec!["/coracle".to_owned(), "demo-web".to_owned()];
     images.import_single_layer(name, &files, ProcessConfig { entrypoint, env, ..ProcessConfig::default() })?;
-    Ok(())
+    Ok(images.pin(name)?)
 }
 
 /// Returns the files and the environment with which `binary` runs as `/coracle`.

@@ -25,6 +25,7 @@ mod host_address;
 mod join;
 mod kubelets;
 mod leader;
+pub mod local_nodes;
 mod memory;
 mod metrics;
 mod names;

@@ -42,6 +42,7 @@ pub(crate) fn prepare_credentials(
     let node_ips = || addresses.node.iter().copied();
     let served = node_ips().filter(|_| config.listen.ip().is_unspecified());
     add_ips(&mut server, [names.kubernetes, names.gateway, addresses.api].into_iter().chain(served));
+    add_ips(&mut server, crate::local_nodes::gateway(config).into_iter());
     add_ips(&mut node, node_ips().chain([names.gateway]));
     coracle_bootstrap::prepare(&config.data_dir, node_name, &server, &node, now, config.accept_data_loss)
         .context("prepare credentials")

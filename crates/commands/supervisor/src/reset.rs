@@ -28,6 +28,9 @@ pub async fn reset(data_dir: &DataDir) -> Result<Vec<String>> {
     crate::traces::check_volumes_unused(data_dir, &settings.instance)?;
     let names = Names::of(&settings)?;
     let mut leftovers = Vec::new();
+    if crate::is_root() && settings.local_nodes_cidr.is_some() {
+        leftovers.extend(crate::local_nodes::power_off_all(&settings.instance).await?);
+    }
     // The bridge is created before the node directory.
     if crate::is_root() && (data_dir.node().exists() || names.host.run_dir.exists()) {
         leftovers.extend(reset_node(data_dir, &settings, &names).await?);
@@ -76,7 +79,8 @@ pub async fn release(data_dir: &DataDir, settings: ClusterSettings) -> Result<Ve
     let instance = if is_copy(data_dir, &settings) { crate::instance_name(data_dir.root()) } else { settings.instance };
     // Mounts outside the node directory are the user's: volumes may be on a separate disk.
     let trace = HostCluster { instance, data_dir: Some(data_dir.node()) };
-    let mut leftovers = crate::traces::remove_node_traces(&trace).await?;
+    let mut leftovers = crate::local_nodes::power_off_all(&trace.instance).await?;
+    leftovers.extend(crate::traces::remove_node_traces(&trace).await?);
     leftovers.extend(claims::release(Some(data_dir), &trace.instance, Logs::Keep).await);
     if data_dir.node().exists() {
         let marker = crate::traces::released_marker(data_dir);

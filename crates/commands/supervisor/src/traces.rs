@@ -57,7 +57,7 @@ pub(crate) fn forget_data_dir(run_dir: &Path) {
     }
 }
 
-fn recorded_data_dir(instance: &str) -> Option<PathBuf> {
+pub(crate) fn recorded_data_dir(instance: &str) -> Option<PathBuf> {
     let recorded = std::fs::read(HostNames::of(instance).run_dir.join(DATA_DIR_FILE)).ok()?;
     String::from_utf8(recorded).ok().map(PathBuf::from)
 }
@@ -118,6 +118,10 @@ pub async fn find_host_clusters() -> Result<Vec<HostCluster>> {
     if DataDir::new(&default_dir).exists() {
         instances.insert("coracle".to_owned(), Some(default_dir));
     }
+    // Local nodes are part of their cluster.
+    instances.retain(|_, path| {
+        path.as_deref().and_then(|path| crate::local_nodes::cluster_of(&DataDir::new(path))).is_none()
+    });
     Ok(instances.into_iter().map(|(instance, data_dir)| HostCluster { instance, data_dir }).collect())
 }
 
@@ -157,7 +161,8 @@ fn instance_of(name: &str) -> Option<String> {
 
 /// Removes a stopped cluster's host resources, but not its data. Returns what could not be removed.
 pub async fn remove_host_resources(trace: &HostCluster) -> Result<Vec<String>> {
-    let mut leftovers = remove_node_traces(trace).await?;
+    let mut leftovers = crate::local_nodes::power_off_all(&trace.instance).await?;
+    leftovers.extend(remove_node_traces(trace).await?);
     let data_dir = trace.data_dir.as_deref().map(DataDir::new);
     leftovers.extend(claims::release(data_dir.as_ref(), &trace.instance, Logs::Remove).await);
     Ok(leftovers)

@@ -45,6 +45,8 @@ pub struct Config {
     pub service_account_key_pem: String,
     /// The ranges from which nodes get their pod CIDRs.
     pub node_ipam: NodeIpam,
+    /// How long a node may be silent before it is marked `Unknown`. `None` for the default.
+    pub node_monitor_grace_period: Option<std::time::Duration>,
 }
 
 /// The identities that the controllers use with the API server.

@@ -105,6 +105,7 @@ fn start_lifecycle(context: &Context) {
     let last_heartbeat = FirstSeen::default();
     let registered = FirstSeen::default();
     let limiter = EvictionLimiter::default();
+    let grace_period = context.config.node_monitor_grace_period.unwrap_or(node_lifecycle::GRACE_PERIOD);
     let plan = move |request: &Request<ObjectKey>| {
         let name = &request.key.name;
         let Some(node) = informers.nodes.get_key(&request.key) else {
@@ -124,7 +125,7 @@ fn start_lifecycle(context: &Context) {
         if wait.is_some() {
             evictions = EvictionMode::Paused;
         }
-        let view = node_lifecycle::View { node: &node, last_heartbeat: since, pods: &pods, evictions };
+        let view = node_lifecycle::View { node: &node, last_heartbeat: since, grace_period, pods: &pods, evictions };
         let mut plan = node_lifecycle::plan(&view, request.now);
         if let Some(wait) = wait {
             plan.requeue(wait);

@@ -12,8 +12,8 @@ use coracle_plan_core::{Action, EventKind, Plan, pod};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 
-/// A node without a heartbeat for this long is marked `Unknown`.
-const GRACE_PERIOD: Duration = Duration::from_secs(40);
+/// A node without a heartbeat for this long is marked `Unknown`, by default.
+pub const GRACE_PERIOD: Duration = Duration::from_secs(40);
 /// The grace period for a node that has never posted its status.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
@@ -107,6 +107,8 @@ pub struct View<'a> {
     pub node: &'a Node,
     /// When its lease or its heartbeat was last seen to change.
     pub last_heartbeat: Timestamp,
+    /// Source: `--node-monitor-grace-period`.
+    pub grace_period: Duration,
     /// Pods on the node.
     pub pods: &'a [Arc<Pod>],
     pub evictions: EvictionMode,
@@ -126,7 +128,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     if view.node.is_deleting() {
         return plan;
     }
-    let max = if condition(view.node, "Ready").is_some() { GRACE_PERIOD } else { STARTUP_GRACE_PERIOD };
+    let max = if condition(view.node, "Ready").is_some() { view.grace_period } else { STARTUP_GRACE_PERIOD };
     match left(view.last_heartbeat, max, now) {
         Some(left) => plan.requeue(left + Duration::from_millis(10)),
         None if status(view.node, "Ready") != "Unknown" => {
@@ -339,7 +341,7 @@ mod tests {
     }
 
     fn view(node: &Node, last_heartbeat: Timestamp) -> View<'_> {
-        View { node, last_heartbeat, pods: &[], evictions: EvictionMode::Normal }
+        View { node, last_heartbeat, grace_period: GRACE_PERIOD, pods: &[], evictions: EvictionMode::Normal }
     }
 
     #[test]

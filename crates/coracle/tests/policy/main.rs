@@ -133,6 +133,8 @@ fn restrict_egress(first: &Host) -> Result<()> {
     let to_dns = json!({"to": [{"namespaceSelector": {}, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}}]});
     apply(first, &[egress(&[&to_web, &to_dns])])?;
     expect(first, "far", &[("web:8000", "web"); 4])?;
-    first.sh(&format!("kubectl -n kube-system create configmap kube-dns --from-literal 'hosts={cluster_ip} web.test'"))?;
+    first.sh(&format!(
+        "kubectl -n kube-system create configmap kube-dns --from-literal 'hosts={cluster_ip} web.test'"
+    ))?;
     expect(first, "far", &[("web.test:8000", "web"); 8])
 }
