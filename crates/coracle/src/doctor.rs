@@ -106,6 +106,10 @@ fn ports(options: &Options, data_dir: &DataDir) -> Vec<Port> {
         Some(address) => tcp(address, "the API server", Severity::Error, "stop it, or choose another with --listen"),
         None => tcp(DEFAULT_LISTEN, "the API server", Severity::Warning, fallback),
     }];
+    if settings.as_ref().is_some_and(|settings| settings.server.is_some()) {
+        // A worker runs no API server.
+        ports.clear();
+    }
     if options.no_node {
         return ports;
     }

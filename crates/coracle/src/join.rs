@@ -43,6 +43,9 @@ pub struct Options {
     /// Data directory of the node.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/coracle")]
     data_dir: PathBuf,
+    /// Kubeconfig to add the context `coracle` to at every start, with the permissions of the node [default: none].
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
     /// Name of this node [default: the hostname].
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
@@ -114,6 +117,7 @@ pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
     let data_dir = DataDir::new(&crate::up::absolute(&options.data_dir)?);
     let discovery = options.discovery()?;
     options.agent.options(&data_dir, None)?;
+    options.kubeconfig.as_deref().map_or(Ok(()), coracle_bootstrap::check_kubeconfig)?;
     let is_member = coracle_supervisor::is_member(&data_dir, options.node_name.as_deref())?;
     if discovery.is_none() && !data_dir.exists() {
         bail!(
@@ -200,6 +204,12 @@ async fn run_worker(
         failed => return undo(Some(lock), failed.map(|_| code)),
     };
     crate::up::print_steps(worker.steps(), started_at);
+    if let Some(path) = &options.kubeconfig
+        && let Err(error) =
+            crate::up::absolute(path).and_then(|path| coracle_supervisor::write_node_kubeconfig(data_dir, &path))
+    {
+        eprintln!("coracle: the context is not in {}: {error:#}", path.display());
+    }
     crate::service::notify_ready();
     let elapsed = started_at.elapsed().as_millis();
     match worker.is_ready() {

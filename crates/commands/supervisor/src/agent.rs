@@ -320,6 +320,7 @@ fn start_provisioner(context: &AgentContext<'_>) {
     let volumes = coracle_provisioner::Config {
         node_name: config.settings.node_name.clone(),
         volumes_dir: config.data_dir.volumes(),
+        reclaim_manual_volumes: config.api.is_some(),
     };
     let client = clients.client(Identity::Provisioner, "local-path-provisioner");
     scope.run("volumes", coracle_provisioner::run(volumes, client, scope.stop.clone()));

@@ -72,7 +72,7 @@ pub use reset::{release, reset, reset_without_settings};
 pub use storage::{StorageOptions, copy_store, move_to_etcd, restore_to_etcd};
 pub use tls_options::{CertificateOptions, NamedFiles};
 pub use traces::{HostCluster, find_host_clusters, remove_host_resources};
-pub use worker::{Worker, WorkerConfig, leave, renew_worker_certificates};
+pub use worker::{Worker, WorkerConfig, leave, renew_worker_certificates, write_node_kubeconfig};
 
 /// The Kubernetes version that is served.
 pub const KUBERNETES_VERSION: &str = "v1.36.2";

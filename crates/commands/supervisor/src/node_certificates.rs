@@ -28,6 +28,8 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The files and the wall clock are read this often, because timers ignore suspend and clock steps.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// With a fast clock, or a CA that is about to expire, a new certificate is due at once.
+const ROTATION_INTERVAL_MIN: Duration = Duration::from_secs(60);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
 /// One of a node's two certificates.
@@ -162,7 +164,7 @@ impl NodeCertificates {
         loop {
             let (current, now) = (self.load(Purpose::Client), Timestamp::now());
             match current {
-                Some(current) if !current.is_rotation_due(now) => retry = Retry::default(),
+                Some(current) if !current.is_rotation_due(now) => {}
                 _ if !retry.is_due() => {}
                 Some(current) if !current.is_expired(now) => retry.record(self.request_client(&client).await),
                 _ => retry.record(Err(anyhow::anyhow!(self.expired_message()))),
@@ -208,7 +210,7 @@ impl NodeCertificates {
     }
 }
 
-/// Backoff between failed rotations.
+/// The delay between attempts to rotate.
 #[derive(Default)]
 struct Retry {
     /// The last delay, and when it ends.
@@ -224,7 +226,7 @@ impl Retry {
         self.backoff = match result {
             Ok(certificate) => {
                 tracing::info!(expires = %certificate.info.not_after, "rotated a certificate of the node");
-                None
+                Some((CHECK_INTERVAL, Instant::now() + ROTATION_INTERVAL_MIN))
             }
             Err(error) => {
                 let delay = self.backoff.map_or(CHECK_INTERVAL, |(delay, _)| (delay * 2).min(RETRY_DELAY_MAX));

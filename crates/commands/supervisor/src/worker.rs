@@ -17,7 +17,7 @@ use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_kubelet::Updater;
 use ipnet::IpNet;
 pub(crate) use membership::Membership;
-pub use membership::{leave, renew_worker_certificates};
+pub use membership::{leave, renew_worker_certificates, write_node_kubeconfig};
 use tokio::sync::watch;
 
 use crate::agent::{Agent, AgentConfig, NodeHost};

@@ -23,13 +23,14 @@ fn scenario(hosts: &mut [Host; 3]) -> Result<()> {
     grow(hosts)?;
     workloads::check(hosts)?;
     let [first, second, third] = hosts;
-    workers_have_only_their_own_permissions(first, second)?;
+    workers_have_only_their_own_permissions(second)?;
     certificates_rotate(first, second)?;
     node_recovers_from_expired_certificates(first, second)?;
     workloads::survive_a_partition(first, third)?;
     third.stop()?;
     third.sh("coracle reset --data-dir data --yes")?;
     third.assert_untouched()?;
+    third.sh("test ! -e node.conf")?;
     first.prints("kubectl get nodes -o name", "node/first\nnode/second")?;
     first.prints("kubectl -n kube-system get endpointslices -o name | grep -c kube-dns", "2")
 }
@@ -45,7 +46,7 @@ fn grow([first, second, third]: &mut [Host; 3]) -> Result<()> {
     let init = format!("init --foreground --control-plane-endpoint {}", first.machine.address());
     let join = host::join_arguments(&first.start(&init, "--discovery-token-ca-cert-hash")?)?;
     for worker in [second, third] {
-        worker.start(&format!("{join} --foreground"), "Ready after")?;
+        worker.start(&format!("{join} --foreground --kubeconfig node.conf"), "Ready after")?;
     }
     let nodes = r#"kubectl get nodes -o jsonpath='{range .items[*]}{.spec.podCIDR}={.status.conditions[?(@.type=="Ready")].status} {end}'"#;
     first.prints(nodes, "10.244.0.0/24=True 10.244.1.0/24=True 10.244.2.0/24=True")?;
@@ -53,13 +54,9 @@ fn grow([first, second, third]: &mut [Host; 3]) -> Result<()> {
     Ok(())
 }
 
-fn workers_have_only_their_own_permissions(first: &Host, worker: &Host) -> Result<()> {
+fn workers_have_only_their_own_permissions(worker: &Host) -> Result<()> {
     worker.prints("ls data/pki", "ca.crt\nkubelet-client-current.pem\nkubelet-server-current.pem")?;
-    let as_node = format!(
-        "kubectl --server https://{}:6443 --certificate-authority data/pki/ca.crt \
-         --client-certificate data/pki/kubelet-client-current.pem --client-key data/pki/kubelet-client-current.pem",
-        first.machine.address()
-    );
+    let as_node = "kubectl --kubeconfig node.conf";
     worker.fails(&format!("{as_node} get secrets --all-namespaces"), "forbidden")?;
     worker.fails(&format!("{as_node} delete node third --dry-run=server"), "is not allowed to modify node")?;
     let volume = "{apiVersion: v1, kind: PersistentVolume, metadata: {name: other}, \

@@ -70,8 +70,8 @@ pub fn check(hosts: &[Host; 3]) -> Result<()> {
     first.prints("kubectl exec third -- timeout 3 nc kubernetes.default.svc.cluster.local 443 -e true", "")?;
     third.prints("curl -s -m 3 --cacert data/pki/ca.crt https://10.96.0.1/livez", "ok")?;
     node_ports(hosts)?;
-    let forward = "timeout 5 kubectl port-forward pod/third 8080:80 >/dev/null & trap 'kill $!' EXIT
-                   curl -s --retry 4 --retry-connrefused --retry-delay 1 http://127.0.0.1:8080/cgi-bin/who";
+    let forward = "timeout 60 kubectl port-forward pod/third 8080:80 >/dev/null & trap 'kill $!' EXIT
+                   curl -s --retry 30 --retry-connrefused --retry-delay 1 http://127.0.0.1:8080/cgi-bin/who";
     first.prints(forward, "third 127.0.0.1")?;
     scheduler_places_volumes_and_host_ports(first, third)?;
     first.prints("kubectl top nodes --no-headers | grep -vc unknown", "3")

@@ -26,4 +26,6 @@ pub struct Config {
     pub node_name: String,
     /// Holds one directory per volume.
     pub volumes_dir: PathBuf,
+    /// Whether to reclaim the PVs that users created, as kube-controller-manager does on its own machine.
+    pub reclaim_manual_volumes: bool,
 }

@@ -122,7 +122,7 @@ pub(crate) enum Reclaim {
 pub(crate) fn plan_reclaim(volume: &PersistentVolume, has_claim: bool, config: &Config) -> Reclaim {
     let Some(spec) = &volume.spec else { return Reclaim::Keep };
     if volume.annotation(PROVISIONED_BY).is_none() {
-        return plan_host_path_reclaim(volume, has_claim);
+        return if config.reclaim_manual_volumes { plan_host_path_reclaim(volume, has_claim) } else { Reclaim::Keep };
     }
     if volume.annotation(PROVISIONED_BY) != Some(PROVISIONER) || !is_on_node(volume, &config.node_name) {
         return Reclaim::Keep;
@@ -196,7 +196,7 @@ mod tests {
     }
 
     fn config() -> Config {
-        Config { node_name: "n1".to_owned(), volumes_dir: "/data/volumes".into() }
+        Config { node_name: "n1".to_owned(), volumes_dir: "/data/volumes".into(), reclaim_manual_volumes: true }
     }
 
     fn class(mode: &str) -> StorageClass {
@@ -276,7 +276,10 @@ mod tests {
                 "spec": {"hostPath": {"path": path}, "persistentVolumeReclaimPolicy": policy},
                 "status": {"phase": "Released"},
             });
-            assert_eq!(plan_reclaim(&read(volume), false, &config()), expected, "{path}");
+            let volume = read(volume);
+            assert_eq!(plan_reclaim(&volume, false, &config()), expected, "{path}");
+            let worker = Config { reclaim_manual_volumes: false, ..config() };
+            assert_eq!(plan_reclaim(&volume, false, &worker), Reclaim::Keep, "{path}");
         };
         let only = |path: &str| {
             Reclaim::Reject(format!("host_path deleter only supports /tmp/.+ but received provided {path}"))

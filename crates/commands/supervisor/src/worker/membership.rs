@@ -1,10 +1,11 @@
 //! What a worker has stored about the cluster that it joined.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
-use coracle_bootstrap::{ClusterSettings, DataDir};
+use coracle_bootstrap::{ClusterSettings, DataDir, KubeconfigContext};
 use coracle_client::{Api, Client, ClientConfig, DeleteParams};
 use coracle_kubelet::ServingTls;
 use coracle_pki::Issued;
@@ -68,6 +69,24 @@ pub async fn leave(data_dir: &DataDir) -> Result<()> {
     deleted.and_then(|result| result).with_context(|| {
         format!("the Node is still in the cluster: remove it with `kubectl delete node {}`", settings.node_name)
     })
+}
+
+/// Merges a context with the node's current certificate into a kubeconfig. `coracle reset` removes it again.
+pub fn write_node_kubeconfig(data_dir: &DataDir, path: &Path) -> Result<()> {
+    let member = Membership::load(data_dir)?;
+    let certificate =
+        member.certificates.load(Purpose::Client).with_context(|| member.certificates.expired_message())?;
+    let context = KubeconfigContext {
+        name: "coracle",
+        server: member.settings.server.as_deref().context("the node is not a worker")?,
+        ca_cert_pem: &member.ca_pem,
+        server_name: None,
+        client_cert_pem: &certificate.issued.cert_pem,
+        client_key_pem: &certificate.issued.key_pem,
+        data_dir: data_dir.root(),
+    };
+    let record = coracle_bootstrap::merge_kubeconfig(path, &context)?;
+    Ok(coracle_bootstrap::record_kubeconfig(data_dir, record, context.name)?)
 }
 
 /// Replaces both certificates of a worker, which may be running.
