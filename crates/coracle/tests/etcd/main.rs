@@ -99,11 +99,20 @@ fn servers_with_the_same_keys_share_a_prefix() {
     let flags = ["--no-node", "--etcd-servers", &etcd.url(), "--etcd-prefix=/shared"];
     let (mut first, mut second) = (cluster(&flags), cluster(&flags));
     first.up().expect("start");
+    let leader = |cluster: &Cluster| {
+        let mut get = cluster.kubectl("kube-system").command(&["get", "lease", "kube-controller-manager"]);
+        let output = get.args(["-o", "jsonpath={.spec.holderIdentity}"]).output().ok()?;
+        Some(output.stdout).filter(|holder| !holder.is_empty())
+    };
+    let before = wait_for("the first server to lead", TIMEOUT, || leader(&first));
     start_fails_with(cluster(&flags), "belongs to another cluster");
     copy(&first.data_dir(), &["pki"], &second);
     second.up().expect("start the second server");
     let _ = first.kubectl("default").ok(&["create", "secret", "generic", "a", "--from-literal=key=value"]);
     assert_eq!(second.kubectl("default").value("secret/a", ".data.key"), "dmFsdWU=");
+
+    first.interrupt().expect("stop the first server");
+    wait_for("the second server to take over", TIMEOUT, || leader(&second).filter(|holder| *holder != before));
 
     let misdirected = cluster(&["--no-node", "--etcd-servers", &etcd.url(), "--etcd-prefix=/empty"]);
     copy(&first.data_dir(), &["cluster.json", "pki"], &misdirected);
