@@ -86,7 +86,7 @@ enum Command {
     Component(components::Command),
     /// Checks whether this host can run a cluster, and prints a remedy for each problem.
     Doctor(doctor::Options),
-    /// Stops all pods, deletes the cluster's data and undoes all changes to this host. A worker leaves its cluster.
+    /// Stops all pods and containers, deletes the cluster's data and undoes all changes to this host. A worker leaves its cluster.
     Reset(reset::Options),
     /// Copies a cluster, running or not, to a directory that `coracle up --data-dir` starts from.
     Backup(backup::Options),
@@ -97,6 +97,8 @@ enum Command {
     /// Benchmarks any Kubernetes API server.
     #[command(subcommand)]
     Bench(coracle_bench::Bench),
+    #[command(flatten)]
+    Engine(coracle_engine_cli::Command),
     #[command(flatten)]
     Cli(coracle_cli::Command),
     /// Prints the completion script for a shell.
@@ -110,6 +112,9 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
     if let Some(code) = coracle_runtime::run_internal_command(&arguments) {
         return ExitCode::from(u8::try_from(code & 0xff).unwrap_or(1));
+    }
+    if let Some(code) = coracle_engine_cli::main(&arguments) {
+        return code;
     }
     if arguments.get(1).is_some_and(|command| command == coracle_supervisor::DNS_SERVER_COMMAND) {
         return dns::server_main(arguments.get(2));
@@ -218,6 +223,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::Restore(options) => etcd::restore(options).await,
             Command::MoveToEtcd(options) => etcd::move_to_etcd(options).await,
             Command::Bench(bench) => coracle_bench::run(bench).await.map(|()| ExitCode::SUCCESS),
+            Command::Engine(command) => Ok(coracle_engine_cli::run(command)),
             Command::Cli(command) => coracle_cli::run(command).await,
             Command::DemoWeb(options) => demo::serve(options).await.map(|()| ExitCode::SUCCESS),
         }

@@ -39,6 +39,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         println!("Nothing was changed.");
         return Ok(ExitCode::FAILURE);
     }
+    stop_containers(&data_dir).await?;
     leave(&data_dir).await;
     let leftovers = match coracle_bootstrap::load_settings(&data_dir) {
         Err(coracle_bootstrap::Error::Damaged { .. }) => coracle_supervisor::reset_without_settings(&data_dir).await?,
@@ -57,6 +58,29 @@ async fn leave(data_dir: &DataDir) {
     if let Err(error) = coracle_supervisor::leave(data_dir).await {
         eprintln!("coracle: {error:#}");
     }
+}
+
+/// Kills the containers of `coracle run`, whose files go with the data directory.
+async fn stop_containers(data_dir: &DataDir) -> Result<()> {
+    if !coracle_supervisor::is_root() {
+        return Ok(());
+    }
+    let leftovers = coracle_engine::reset(data_dir.root()).await;
+    anyhow::ensure!(leftovers.is_empty(), "failed to remove the containers: {}", leftovers.join("; "));
+    Ok(())
+}
+
+/// Returns the clusters on this host, and the data directories that have only run containers.
+async fn find_on_host() -> Result<Vec<HostCluster>> {
+    let mut traces = coracle_supervisor::find_host_clusters().await?;
+    for path in coracle_engine::data_dirs_on_host() {
+        let instance = coracle_supervisor::instance_name(&path);
+        let is_same = |known: &std::path::Path| known == path || known.canonicalize().is_ok_and(|known| known == path);
+        if !traces.iter().any(|trace| trace.data_dir.as_deref().is_some_and(is_same)) {
+            traces.push(HostCluster { instance, data_dir: Some(path) });
+        }
+    }
+    Ok(traces)
 }
 
 async fn release(data_dir: &DataDir) -> Result<ExitCode> {
@@ -78,8 +102,7 @@ async fn reset_without_settings(data_dir: &DataDir, options: &Options) -> Result
         return Err(error).with_context(|| format!("read {}", data_dir.root().display()));
     }
     let instance = coracle_supervisor::instance_name(data_dir.root());
-    let traces =
-        if coracle_supervisor::is_root() { coracle_supervisor::find_host_clusters().await? } else { Vec::new() };
+    let traces = if coracle_supervisor::is_root() { find_on_host().await? } else { Vec::new() };
     let trace = traces.into_iter().find(|trace| trace.instance == instance);
     if trace.is_none() && data_dir.entries().is_empty() {
         bail!("there is no cluster in {}: pass its data directory with --data-dir", data_dir.root().display());
@@ -95,6 +118,7 @@ async fn reset_without_settings(data_dir: &DataDir, options: &Options) -> Result
         println!("Nothing was changed.");
         return Ok(ExitCode::FAILURE);
     }
+    stop_containers(data_dir).await?;
     Ok(report(&description, &coracle_supervisor::reset_without_settings(data_dir).await?))
 }
 
@@ -110,8 +134,7 @@ async fn reset_all(options: &Options) -> Result<ExitCode> {
     if !coracle_supervisor::is_root() {
         bail!("finding every cluster of this host needs root");
     }
-    let (running, traces): (Vec<_>, Vec<_>) =
-        coracle_supervisor::find_host_clusters().await?.into_iter().partition(HostCluster::is_running);
+    let (running, traces): (Vec<_>, Vec<_>) = find_on_host().await?.into_iter().partition(HostCluster::is_running);
     for trace in &running {
         println!("Skipped {}, which is running.", trace.instance);
     }
@@ -141,9 +164,16 @@ async fn reset_all(options: &Options) -> Result<ExitCode> {
 
 async fn remove(trace: &HostCluster) -> Result<Vec<String>> {
     let Some(data_dir) = trace.existing_data_dir() else {
+        if let Some(data_dir) = trace.data_dir.as_deref().map(DataDir::new) {
+            stop_containers(&data_dir).await?;
+            if data_dir.root().join("engine").exists() && !data_dir.store().exists() {
+                return coracle_supervisor::reset_without_settings(&data_dir).await;
+            }
+        }
         return coracle_supervisor::remove_host_resources(trace).await;
     };
     let _lock = data_dir.lock()?;
+    stop_containers(&data_dir).await?;
     leave(&data_dir).await;
     coracle_supervisor::reset(&data_dir).await
 }
@@ -162,9 +192,9 @@ fn report(description: &str, leftovers: &[String]) -> ExitCode {
 
 fn confirm(description: &str) -> Result<bool> {
     if !std::io::stdin().is_terminal() {
-        bail!("reset stops every pod and deletes {description}: pass --yes to confirm");
+        bail!("reset stops every pod and container and deletes {description}: pass --yes to confirm");
     }
-    print!("Stop every pod and delete {description}? [y/N] ");
+    print!("Stop every pod and container and delete {description}? [y/N] ");
     std::io::stdout().flush()?;
     let mut input = String::new();
     std::io::stdin().lock().read_line(&mut input)?;

@@ -23,6 +23,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use self::backoff::Backoff;
 use self::protocol::{Reply, Request, StartRequest};
 use self::run::Run;
+use crate::network::LinkRemoval;
 use crate::reset::DATA_DIR_FILE;
 use crate::store::{MONITOR_SOCKET, create_private_dir};
 use crate::{Container, Engine, Error, Phase, Result, Streams};
@@ -67,6 +68,7 @@ struct Monitor {
     signals: SignalFd,
     clients: Vec<(OwnedFd, ClientState)>,
     run: Option<Run>,
+    link_removal: Option<LinkRemoval>,
     intent: Intent,
     /// When the grace period or the restart delay ends.
     deadline: Option<Instant>,
@@ -126,7 +128,18 @@ impl Monitor {
             finalize(&engine, &container).ok();
         })?;
         let (clients, intent) = (Vec::new(), Intent::FollowPolicy);
-        Ok(Some(Self { engine, container, program, listener, signals, clients, run, intent, deadline: None }))
+        Ok(Some(Self {
+            engine,
+            container,
+            program,
+            listener,
+            signals,
+            clients,
+            run,
+            link_removal: None,
+            intent,
+            deadline: None,
+        }))
     }
 
     /// Runs until the container stays stopped, and replies to all clients.
@@ -145,7 +158,7 @@ impl Monitor {
             result = self.restart();
         }
         self.container.status.phase = Phase::Exited;
-        let Self { engine, container, listener, clients, .. } = self;
+        let Self { engine, container, listener, clients, link_removal, .. } = self;
         let lock = crate::store::lock_dir(&container.dir);
         let result = result.and(finalize(&engine, &container));
         drop((listener, lock));
@@ -154,6 +167,7 @@ impl Monitor {
         for (client, _) in clients {
             protocol::send(&client, &reply).ok();
         }
+        drop(link_removal);
     }
 
     /// Waits for the container's exit and cleans up. Returns the delay before the next run, if there is one.
@@ -172,8 +186,9 @@ impl Monitor {
         let status = &mut self.container.status;
         status.end(Phase::Exited, exit.code);
         status.oom_killed = exit.oom_killed;
-        if let Some(Err(error)) = self.run.take().map(|run| run.tear_down(&self.engine)) {
-            status.error = format!("failed to clean up: {error}");
+        match self.run.take().map(|run| run.tear_down(&self.engine)).transpose() {
+            Ok(link_removal) => self.link_removal = link_removal,
+            Err(error) => status.error = format!("failed to clean up: {error}"),
         }
         match self.intent {
             Intent::Restart => Some(Duration::ZERO),

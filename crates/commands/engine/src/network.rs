@@ -11,6 +11,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
 
 use coracle_host::Context as _;
 use coracle_host_net::{DeviceRoute, HostNet as _, Kernel, PodAttachment, PodInterface, VethSpec};
@@ -31,6 +33,7 @@ const OFFSETS: std::ops::Range<u16> = 2..(1 << (32 - SUBNET_PREFIX_LEN)) - 1;
 const CATCH_ALL_PREFIX_LEN: u8 = 12;
 const INTERFACE: &str = "eth0";
 const MTU_DEFAULT: u32 = 1500;
+const LINK_POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// A container's address and published ports, reserved for as long as this value lives.
 pub(crate) struct Attachment {
@@ -91,13 +94,42 @@ impl Attachment {
         ports::delete_udp_flows(host, &self.ports).await
     }
 
-    /// Removes the link and the rules, and frees the address and the ports.
-    pub fn detach(self, names: &HostNames) -> Result<()> {
-        with_kernel(async |host| {
-            self.lease.clear(names, &host, !self.ports.is_empty()).await?;
-            host.unbind(&names.bridge, &[self.address.ip.into()]).await?;
-            ports::delete_udp_flows(&host, &self.ports).await
-        })
+    /// Removes the rules and the link, and frees the ports.
+    pub fn detach(self, names: &HostNames) -> Result<LinkRemoval> {
+        let Self { address, ports, lease, .. } = self;
+        if !ports.is_empty() {
+            with_kernel(async |host| {
+                host.apply(Family::Ip, &lease.table(names), &[Change::DeleteTable]).await?;
+                ports::delete_udp_flows(&host, &ports).await
+            })?;
+        }
+        let (link, names) = (lease.link(names), names.clone());
+        let thread = std::thread::Builder::new().spawn(move || {
+            with_kernel(async |host| {
+                host.unbind(&names.bridge, &[address.ip.into()]).await?;
+                lease.clear(&names, &host, false).await
+            })
+        });
+        let thread = thread.context(|| "start a thread".to_owned())?;
+        while !thread.is_finished() {
+            if std::fs::read_to_string("/proc/thread-self/net/dev").is_ok_and(|links| !links.contains(&link)) {
+                return Ok(LinkRemoval(Some(thread)));
+            }
+            std::thread::sleep(LINK_POLL_INTERVAL);
+        }
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map(|()| LinkRemoval(None))
+    }
+}
+
+/// The rest of a link's deletion. The link is gone, but the kernel takes tens of milliseconds more to free it, which no command
+/// should wait for. Dropping this value waits, and frees the address.
+#[derive(Default)]
+pub(crate) struct LinkRemoval(Option<JoinHandle<Result<()>>>);
+
+impl Drop for LinkRemoval {
+    fn drop(&mut self) {
+        // After a failure the lease stays marked for the next sweep.
+        drop(self.0.take().map(JoinHandle::join));
     }
 }
 

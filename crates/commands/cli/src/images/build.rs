@@ -72,7 +72,7 @@ pub struct Options {
     #[arg(long, visible_alias = "force-rm", overrides_with = "rm")]
     rm: bool,
     /// The build context: a directory, or `-` for a tar archive or a Dockerfile on standard input.
-    #[arg(value_name = "PATH")]
+    #[arg(id = "path", value_name = "PATH")]
     context: PathBuf,
 }
 

@@ -7,7 +7,7 @@ use coracle_host::{fs as host_fs, info};
 use coracle_runtime::standalone::{Network, ShimProgram};
 
 use super::{etc, spec};
-use crate::network::{self, Attachment};
+use crate::network::{self, Attachment, LinkRemoval};
 use crate::{Container, Engine, Error, NetworkMode, Phase, Resources, Result, Shim, Status, Streams};
 
 /// The CFS period for `--cpus`, in microseconds.
@@ -86,9 +86,9 @@ impl Run {
     }
 
     /// Kills what is left of the container, and removes its network and cgroup.
-    pub fn tear_down(self, engine: &Engine) -> Result<()> {
+    pub fn tear_down(self, engine: &Engine) -> Result<LinkRemoval> {
         // The link goes while the shim still holds its namespace, which the kernel would destroy only later.
-        let detached = self.network.map_or(Ok(()), |network| network.detach(&engine.names));
+        let detached = self.network.map_or_else(|| Ok(LinkRemoval::default()), |network| network.detach(&engine.names));
         // A shim that has died needs no shutdown.
         self.shim.shut_down().ok();
         engine.cgroups()?.group(&self.cgroup)?.remove()?;

@@ -1,0 +1,304 @@
+//! The flags that configure a new container.
+
+mod limits;
+pub(crate) mod values;
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, bail};
+use clap::{ArgAction, Args};
+use coracle_engine::{Config, Device, Dns, Mount, NetworkMode, RestartPolicy, Seccomp, Security};
+
+use self::limits::LimitFlags;
+
+/// The flags that `run` and `create` share.
+#[derive(Debug, Args)]
+pub(crate) struct ContainerFlags {
+    /// Name of the container [default: a generated one].
+    #[arg(long)]
+    name: Option<String>,
+    /// Removes the container and its anonymous volumes when it exits.
+    #[arg(long)]
+    rm: bool,
+    /// Keeps standard input open.
+    #[arg(long, short)]
+    interactive: bool,
+    /// Allocates a pseudo-terminal.
+    #[arg(long, short)]
+    tty: bool,
+    #[command(flatten)]
+    environment: EnvironmentFlags,
+    /// User to run as, by name or number [default: the image's].
+    #[arg(long, short, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// Adds a supplementary group.
+    #[arg(long, value_name = "GROUP")]
+    group_add: Vec<String>,
+    /// Working directory in the container [default: the image's].
+    #[arg(long, short, value_name = "DIR", value_parser = values::absolute_path)]
+    workdir: Option<String>,
+    /// Replaces the image's entrypoint and drops its command.
+    #[arg(long, value_name = "PROGRAM")]
+    entrypoint: Option<String>,
+    /// Sets a label.
+    #[arg(long, short, value_name = "KEY[=VALUE]", value_parser = values::key_value)]
+    label: Vec<(String, String)>,
+    /// When to restart the container: no, always, unless-stopped or on-failure[:MAX_RETRIES].
+    #[arg(long, value_name = "POLICY", default_value = "no", value_parser = values::restart_policy)]
+    restart: RestartPolicy,
+    /// Signal that stops the container [default: the image's, or SIGTERM].
+    #[arg(long, value_name = "SIGNAL")]
+    stop_signal: Option<String>,
+    /// Seconds from the stop signal to SIGKILL; -1 waits forever [default: 10].
+    #[arg(long, value_name = "SECONDS", allow_negative_numbers = true)]
+    stop_timeout: Option<i64>,
+    /// Prints help.
+    #[arg(long, action = ArgAction::Help)]
+    help: Option<bool>,
+    /// The image, followed by a command that replaces the image's.
+    #[arg(value_names = ["IMAGE", "COMMAND"], required = true, trailing_var_arg = true, num_args = 1..)]
+    arguments: Vec<String>,
+    #[command(flatten, next_help_heading = "Storage")]
+    storage: StorageFlags,
+    #[command(flatten, next_help_heading = "Network")]
+    network: NetworkFlags,
+    #[command(flatten, next_help_heading = "Limits")]
+    limits: LimitFlags,
+    #[command(flatten, next_help_heading = "Isolation")]
+    security: SecurityFlags,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct EnvironmentFlags {
+    /// Sets an environment variable. Without a value, it is copied from this environment.
+    #[arg(long, short, value_name = "NAME[=VALUE]")]
+    env: Vec<String>,
+    /// Reads environment variables from a file, one per line.
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+struct StorageFlags {
+    /// Mounts a path of the host, a named volume, or without SOURCE an anonymous volume. Options: ro, rw, nocopy.
+    #[arg(long, short, value_name = "[SOURCE:]TARGET[:OPTIONS]", value_parser = values::volume)]
+    volume: Vec<Mount>,
+    /// Mounts by fields: type (volume, bind or tmpfs), source, target, readonly, volume-nocopy, tmpfs-size, tmpfs-mode.
+    #[arg(long, value_name = "KEY=VALUE,...", value_parser = values::mount)]
+    mount: Vec<Mount>,
+    /// Mounts a tmpfs. Options: size=SIZE, mode=OCTAL, exec, noexec, ro, rw.
+    #[arg(long, value_name = "TARGET[:OPTIONS]", value_parser = values::tmpfs)]
+    tmpfs: Vec<Mount>,
+    /// Mounts the volumes and host paths of another container.
+    #[arg(long, value_name = "CONTAINER[:ro]")]
+    volumes_from: Vec<String>,
+    /// Adds a device of the host.
+    #[arg(long, value_name = "PATH[:TARGET][:rwm]", value_parser = values::device)]
+    device: Vec<Device>,
+    /// Size of /dev/shm [default: 64m].
+    #[arg(long, value_name = "SIZE", value_parser = coracle_format::parse_size)]
+    shm_size: Option<u64>,
+}
+
+#[derive(Debug, Args)]
+struct NetworkFlags {
+    /// The container's network: bridge, host, none or container:NAME.
+    #[arg(long, alias = "net", value_name = "MODE", default_value = "bridge", value_parser = values::network)]
+    network: NetworkMode,
+    /// Publishes a port or a range of ports on the host. Without HOST_PORT, a free one is chosen.
+    #[arg(long, short, value_name = "[[IP:]HOST_PORT:]PORT[/udp]")]
+    publish: Vec<String>,
+    /// Publishes all exposed ports on free ports of the host.
+    #[arg(long, short = 'P')]
+    publish_all: bool,
+    /// Exposes a port or a range of ports, as the image's EXPOSE does.
+    #[arg(long, value_name = "PORT[/udp]")]
+    expose: Vec<String>,
+    /// Host name of the container [default: the start of its ID].
+    #[arg(long, short)]
+    hostname: Option<String>,
+    /// Adds an entry to /etc/hosts.
+    #[arg(long, value_name = "NAME:IP", value_parser = values::host_entry)]
+    add_host: Vec<(String, IpAddr)>,
+    /// DNS server [default: the host's, except those on its loopback interface].
+    #[arg(long, value_name = "IP")]
+    dns: Vec<IpAddr>,
+    /// DNS search domain [default: the host's].
+    #[arg(long, value_name = "DOMAIN")]
+    dns_search: Vec<String>,
+    /// Resolver option [default: the host's].
+    #[arg(long, alias = "dns-opt", value_name = "OPTION")]
+    dns_option: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+struct SecurityFlags {
+    /// Adds a capability, or ALL.
+    #[arg(long, value_name = "CAPABILITY", value_delimiter = ',')]
+    cap_add: Vec<String>,
+    /// Drops a capability, or ALL.
+    #[arg(long, value_name = "CAPABILITY", value_delimiter = ',')]
+    cap_drop: Vec<String>,
+    /// Grants all capabilities and devices, and turns off seccomp and AppArmor.
+    #[arg(long)]
+    privileged: bool,
+    /// Mounts the root file system read-only.
+    #[arg(long)]
+    read_only: bool,
+    /// no-new-privileges, seccomp=unconfined, seccomp=FILE or apparmor=PROFILE.
+    #[arg(long, value_name = "OPTION")]
+    security_opt: Vec<String>,
+    /// With `auto` or no mode, the container gets a user namespace, so that its root is an unprivileged user of the host.
+    #[arg(long, value_name = "MODE", value_parser = ["auto", "private", "host"])]
+    userns: Option<String>,
+    /// With `host`, the container shares the host's PID namespace.
+    #[arg(long, value_name = "MODE", value_parser = ["private", "host"])]
+    pid: Option<String>,
+    /// With `host`, the container shares the host's IPC namespace.
+    #[arg(long, value_name = "MODE", value_parser = ["private", "host"])]
+    ipc: Option<String>,
+    /// Sets a sysctl of the container's network or IPC namespace.
+    #[arg(long, value_name = "NAME=VALUE", value_parser = values::key_value)]
+    sysctl: Vec<(String, String)>,
+}
+
+impl ContainerFlags {
+    pub fn volumes_from(&self) -> Vec<String> {
+        self.storage.volumes_from.clone()
+    }
+
+    /// Returns the host paths of `--volume`, which are created if they are missing.
+    pub fn created_host_paths(&self) -> Vec<PathBuf> {
+        let sources = self.storage.volume.iter().filter_map(|mount| match &mount.source {
+            coracle_engine::MountSource::Bind(path) => Some(path.clone()),
+            _ => None,
+        });
+        sources.collect()
+    }
+
+    pub fn into_config(self) -> Result<Config> {
+        let (storage, network, mut arguments) = (self.storage, self.network, self.arguments.into_iter());
+        let ports = |specs: &[String], flag: &str| -> Result<Vec<_>> {
+            let parsed = specs.iter().map(|spec| values::ports(spec).with_context(|| format!("invalid {flag} {spec}")));
+            Ok(parsed.collect::<Result<Vec<_>>>()?.concat())
+        };
+        Ok(Config {
+            name: self.name.unwrap_or_default(),
+            image: arguments.next().unwrap_or_default(),
+            entrypoint: self.entrypoint.map(|program| vec![program]),
+            command: arguments.collect(),
+            environment: self.environment.entries()?,
+            user: self.user.unwrap_or_default(),
+            groups: self.group_add,
+            working_dir: self.workdir.unwrap_or_default(),
+            hostname: network.hostname.unwrap_or_default(),
+            labels: self.label.into_iter().collect(),
+            tty: self.tty,
+            open_stdin: self.interactive,
+            stdin_once: false,
+            auto_remove: self.rm,
+            restart: self.restart,
+            stop_signal: self.stop_signal.unwrap_or_default(),
+            stop_timeout: self.stop_timeout,
+            mounts: [storage.volume, storage.mount, storage.tmpfs].concat(),
+            devices: storage.device,
+            network: network.network,
+            exposed_ports: ports(&network.expose, "--expose")?.iter().map(|port| port.exposed_port()).collect(),
+            ports: ports(&network.publish, "--publish")?,
+            publish_all: network.publish_all,
+            dns: Dns { servers: network.dns, searches: network.dns_search, options: network.dns_option },
+            extra_hosts: network.add_host,
+            sysctls: self.security.sysctl.iter().cloned().collect(),
+            shm_size: storage.shm_size,
+            resources: self.limits.into_resources(),
+            security: self.security.into_security()?,
+        })
+    }
+}
+
+impl EnvironmentFlags {
+    /// Returns `NAME=value` entries with distinct names. Later ones win, and flags win over files.
+    pub fn entries(&self) -> Result<Vec<String>> {
+        let mut lines = Vec::new();
+        for path in &self.env_file {
+            let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+            let trimmed = text.trim_start_matches('\u{feff}').lines().map(str::trim_start);
+            lines.extend(trimmed.filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned));
+        }
+        let mut entries: Vec<String> = Vec::new();
+        for entry in lines.iter().chain(&self.env) {
+            let (name, value) = match entry.split_once('=') {
+                Some((name, value)) => (name, Some(value.to_owned())),
+                None => (entry.as_str(), std::env::var(entry).ok()),
+            };
+            if name.is_empty() || entry.contains('\0') {
+                bail!("invalid environment variable {entry:?}: use NAME=VALUE");
+            }
+            entries.retain(|earlier| earlier.split('=').next() != Some(name));
+            entries.extend(value.map(|value| format!("{name}={value}")));
+        }
+        Ok(entries)
+    }
+}
+
+impl SecurityFlags {
+    fn into_security(self) -> Result<Security> {
+        let mut security = Security {
+            privileged: self.privileged,
+            read_only: self.read_only,
+            cap_add: self.cap_add,
+            cap_drop: self.cap_drop,
+            user_namespace: self.userns.is_some_and(|mode| mode != "host"),
+            host_pid: self.pid.is_some_and(|mode| mode == "host"),
+            host_ipc: self.ipc.is_some_and(|mode| mode == "host"),
+            ..Security::default()
+        };
+        for option in &self.security_opt {
+            match option.split_once(['=', ':']).unwrap_or((option, "true")) {
+                ("no-new-privileges", value @ ("true" | "false")) => security.no_new_privileges = value == "true",
+                ("seccomp", "unconfined") => security.seccomp = Seccomp::Unconfined,
+                ("seccomp", "builtin") => security.seccomp = Seccomp::Default,
+                ("seccomp", path) => {
+                    let path = std::fs::canonicalize(path).with_context(|| format!("seccomp profile {path}"))?;
+                    security.seccomp = Seccomp::File(path.to_string_lossy().into_owned());
+                }
+                ("apparmor", profile) => security.apparmor = Some(profile.to_owned()),
+                _ => bail!("unsupported --security-opt {option:?}: use no-new-privileges, seccomp= or apparmor="),
+            }
+        }
+        Ok(security)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Command;
+
+    fn config(flags: &str) -> Config {
+        match crate::tests::parse_line(&format!("coracle create {flags}")) {
+            Ok(Command::Create(create)) => create.flags.into_config().expect("a configuration"),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn everything_after_the_image_is_the_command() {
+        let config = config("-it -h web -e A=1 -e A=2 --name a --name b busybox -c --rm -- --userns --help");
+        assert_eq!((config.image.as_str(), config.hostname.as_str(), config.name.as_str()), ("busybox", "web", "b"));
+        assert_eq!(config.command, ["-c", "--rm", "--", "--userns", "--help"]);
+        assert_eq!(config.environment, ["A=2"]);
+        assert!(config.tty && config.open_stdin && !config.auto_remove && !config.security.user_namespace);
+    }
+
+    #[test]
+    fn the_mode_of_userns_is_optional() {
+        for (flags, expected) in
+            [("--userns", true), ("--userns --rm", true), ("--userns auto", true), ("--userns host", false)]
+        {
+            let config = config(&format!("{flags} busybox"));
+            assert_eq!((config.security.user_namespace, config.image.as_str()), (expected, "busybox"), "{flags}");
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Parses the values of flags, in Docker's syntax.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use coracle_engine::{Device, Mount, MountSource, NetworkMode, PortBinding, Protocol, RestartPolicy};
+use coracle_format::parse_size;
+
+pub(crate) fn absolute_path(text: &str) -> Result<String> {
+    ensure!(text.starts_with('/'), "it must be an absolute path");
+    Ok(text.to_owned())
+}
+
+pub(crate) fn key_value(text: &str) -> Result<(String, String)> {
+    let (key, value) = text.split_once('=').unwrap_or((text, ""));
+    ensure!(!key.is_empty(), "use KEY=VALUE");
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+pub(crate) fn signal(text: &str) -> Result<i32> {
+    coracle_engine::signal_number(text).context("use a name such as TERM or SIGHUP, or a number")
+}
+
+pub(super) fn restart_policy(text: &str) -> Result<RestartPolicy> {
+    Ok(match (text, text.strip_prefix("on-failure:").map(str::parse)) {
+        ("no", _) => RestartPolicy::No,
+        ("always", _) => RestartPolicy::Always,
+        ("unless-stopped", _) => RestartPolicy::UnlessStopped,
+        ("on-failure", _) => RestartPolicy::OnFailure(0),
+        (_, Some(Ok(retries))) => RestartPolicy::OnFailure(retries),
+        _ => bail!("use no, always, unless-stopped or on-failure[:MAX_RETRIES]"),
+    })
+}
+
+pub(super) fn network(text: &str) -> Result<NetworkMode> {
+    Ok(match (text, text.strip_prefix("container:")) {
+        ("bridge" | "default", _) => NetworkMode::Bridge,
+        ("host", _) => NetworkMode::Host,
+        ("none", _) => NetworkMode::None,
+        (_, Some(name)) => NetworkMode::Container(name.to_owned()),
+        _ => bail!("use bridge, host, none or container:NAME; there are no user-defined networks"),
+    })
+}
+
+pub(super) fn host_entry(text: &str) -> Result<(String, IpAddr)> {
+    let (name, ip) = text.split_once([':', '=']).filter(|(name, _)| !name.is_empty()).context("use NAME:IP")?;
+    Ok((name.to_owned(), ip.trim_matches(['[', ']']).parse()?))
+}
+
+pub(super) fn device(text: &str) -> Result<Device> {
+    let is_permissions = |part: &str| !part.is_empty() && part.len() <= 3 && part.chars().all(|c| "rwm".contains(c));
+    let (source, target, permissions) = match *text.split(':').collect::<Vec<_>>() {
+        [source] => (source, source, "rwm"),
+        [source, permissions] if is_permissions(permissions) => (source, source, permissions),
+        [source, target] => (source, target, "rwm"),
+        [source, target, permissions] if is_permissions(permissions) => (source, target, permissions),
+        _ => bail!("use PATH[:TARGET][:rwm]"),
+    };
+    Ok(Device { source: absolute_path(source)?, target: absolute_path(target)?, permissions: permissions.to_owned() })
+}
+
+/// Parses `[[IP:]HOST_PORT:]PORT[/PROTOCOL]`, where both ports may be ranges of the same length.
+pub(super) fn ports(text: &str) -> Result<Vec<PortBinding>> {
+    let (addresses, protocol) = match text.split_once('/').unwrap_or((text, "tcp")) {
+        (addresses, "tcp" | "TCP") => (addresses, Protocol::Tcp),
+        (addresses, "udp" | "UDP") => (addresses, Protocol::Udp),
+        (_, other) => bail!("the protocol {other:?} is not supported: use tcp or udp"),
+    };
+    let mut parts = addresses.rsplitn(3, ':');
+    let container_ports = port_range(parts.next().unwrap_or_default())?;
+    ensure!(*container_ports.start() != 0, "the container's port cannot be 0");
+    let host_ports = parts.next().filter(|part| !part.is_empty() && *part != "0").map(port_range).transpose()?;
+    ensure!(
+        host_ports.as_ref().is_none_or(|ports| ports.len() == container_ports.len()),
+        "the ranges differ in length"
+    );
+    let host_ip = match parts.next() {
+        None | Some("") => Ipv4Addr::UNSPECIFIED,
+        Some(ip) => ip.parse().ok().with_context(|| format!("{ip:?} is not an IPv4 address"))?,
+    };
+    let pairs = container_ports.zip(host_ports.into_iter().flatten().chain(std::iter::repeat(0)));
+    Ok(pairs.map(|(container_port, host_port)| PortBinding { container_port, protocol, host_ip, host_port }).collect())
+}
+
+fn port_range(text: &str) -> Result<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let range = first.parse::<u16>().ok().zip(last.parse().ok()).map(|(first, last)| first..=last);
+    range
+        .filter(|range| !range.is_empty())
+        .with_context(|| format!("{text:?} is not a port from 1 to 65535 or a range"))
+}
+
+/// Parses `[SOURCE:]TARGET[:OPTIONS]`. A source that starts with `/` or `.` is a path of the host.
+pub(super) fn volume(text: &str) -> Result<Mount> {
+    let (source, target, options) = match *text.split(':').collect::<Vec<_>>() {
+        [target] => ("", target, ""),
+        [source, target] if !source.is_empty() => (source, target, ""),
+        [source, target, options] if !source.is_empty() => (source, target, options),
+        _ => bail!("use [SOURCE:]TARGET[:OPTIONS]"),
+    };
+    let (mut read_only, mut populate) = (false, true);
+    for option in options.split(',').filter(|option| !option.is_empty()) {
+        match option {
+            "ro" | "rw" => read_only = option == "ro",
+            "nocopy" => populate = false,
+            // Mounts are private, and containers have no SELinux label that files would need to match.
+            "private" | "rprivate" | "z" | "Z" => {}
+            _ => bail!("the option {option:?} is not supported: use ro, rw or nocopy"),
+        }
+    }
+    let source = if source.starts_with(['/', '.']) {
+        MountSource::Bind(std::path::absolute(source)?)
+    } else {
+        MountSource::Volume { name: source.to_owned(), populate }
+    };
+    Ok(Mount { source, target: target.into(), read_only })
+}
+
+pub(super) fn tmpfs(text: &str) -> Result<Mount> {
+    let (target, options) = text.split_once(':').unwrap_or((text, ""));
+    let (mut size, mut mode, mut exec, mut read_only) = (None, None, false, false);
+    for option in options.split(',').filter(|option| !option.is_empty()) {
+        match option.split_once('=').unwrap_or((option, "")) {
+            ("size", value) => size = Some(parse_size(value)?),
+            ("mode", value) => mode = Some(u32::from_str_radix(value, 8)?),
+            ("exec" | "noexec", "") => exec = option == "exec",
+            ("ro" | "rw", "") => read_only = option == "ro",
+            // Always set.
+            ("nosuid" | "nodev", "") => {}
+            _ => bail!("the option {option:?} is not supported: use size, mode, exec, noexec, ro or rw"),
+        }
+    }
+    Ok(Mount { source: MountSource::Tmpfs { size, mode, exec }, target: target.into(), read_only })
+}
+
+pub(super) fn mount(text: &str) -> Result<Mount> {
+    let (mut kind, mut source, mut target) = ("volume", "", None);
+    let (mut read_only, mut populate, mut size, mut mode) = (false, true, None, None);
+    for field in text.split(',') {
+        match field.split_once('=').unwrap_or((field, "true")) {
+            ("type", value) => kind = value,
+            ("source" | "src", value) => source = value,
+            ("target" | "destination" | "dst", value) => target = Some(value),
+            ("readonly" | "ro", value) => read_only = boolean(value)?,
+            ("volume-nocopy", value) => populate = !boolean(value)?,
+            ("tmpfs-size", value) => size = Some(parse_size(value)?),
+            ("tmpfs-mode", value) => mode = Some(u32::from_str_radix(value, 8)?),
+            (key, _) => bail!("the field {key:?} is not supported"),
+        }
+    }
+    ensure!(kind == "tmpfs" || (size.is_none() && mode.is_none()), "tmpfs-size and tmpfs-mode need type=tmpfs");
+    let source = match (kind, source) {
+        ("volume", name) => MountSource::Volume { name: name.to_owned(), populate },
+        ("bind", path) if !path.is_empty() => MountSource::Bind(std::path::absolute(path)?),
+        ("tmpfs", "") => MountSource::Tmpfs { size, mode, exec: false },
+        _ => bail!("use type=volume, type=bind with a source, or type=tmpfs without one"),
+    };
+    Ok(Mount { source, target: target.context("the field target is missing")?.into(), read_only })
+}
+
+pub(crate) fn boolean(text: &str) -> Result<bool> {
+    match text {
+        "true" | "1" => Ok(true),
+        "false" | "0" => Ok(false),
+        _ => bail!("{text:?} is neither true nor false"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_ports() {
+        let parsed = |text| {
+            let format = |port: PortBinding| format!("{}:{}>{}", port.host_ip, port.host_port, port.exposed_port());
+            ports(text).expect(text).into_iter().map(format).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(parsed("8080:80"), "0.0.0.0:8080>80/tcp");
+        assert_eq!(parsed("127.0.0.1::53/udp"), "127.0.0.1:0>53/udp");
+        assert_eq!(parsed("90-91:80-81"), "0.0.0.0:90>80/tcp 0.0.0.0:91>81/tcp");
+        for text in ["", "0", "70000:80", "80:x", "1-2:80", "81-80", "80/icmp", "[::1]:80:80"] {
+            assert!(ports(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn volume_and_mount_mean_the_same() {
+        let pairs = [
+            ("/data", "target=/data"),
+            ("db:/data:ro,nocopy", "src=db,dst=/data,readonly,volume-nocopy"),
+            ("./here:/test", "type=bind,source=here,target=/test"),
+        ];
+        for (short, long) in pairs {
+            assert_eq!(volume(short).expect(short), mount(long).expect(long));
+        }
+        assert_eq!(tmpfs("/t:size=1k,mode=700").ok(), mount("type=tmpfs,dst=/t,tmpfs-size=1024,tmpfs-mode=700").ok());
+        assert!(volume("a:b:c:d").is_err() && volume("/a:/b:rshared").is_err() && mount("type=bind,dst=/a").is_err());
+    }
+}

@@ -1,0 +1,259 @@
+//! Docker's container and volume commands, with its flags, output columns and exit codes.
+//!
+//! The commands run on the calling thread without an async runtime: they start faster, and some of them fork.
+
+mod exec;
+mod files;
+mod flags;
+mod inspect;
+mod lifecycle;
+mod logs;
+mod ps;
+mod run;
+mod session;
+mod stats;
+mod top;
+mod volume;
+
+use std::io::Write as _;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::error::ErrorKind;
+use clap::{Args, Parser, Subcommand};
+use coracle_cli::Place;
+use coracle_engine::{Container, Engine};
+
+/// The exit code when the engine, rather than the container's program, has failed.
+const ENGINE_ERROR_CODE: u8 = 125;
+const SHORT_ID_LENGTH: usize = 12;
+
+/// The subcommands of this crate, flattened into those of the binary.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Creates and starts a container, with or without a running cluster.
+    Run(Box<run::Run>),
+    /// Creates a container without starting it.
+    Create(Box<run::Create>),
+    /// Starts stopped containers.
+    Start(run::Start),
+    /// Stops containers with their stop signal, and kills them after a grace period.
+    Stop(lifecycle::Stop),
+    /// Sends a signal to containers.
+    Kill(lifecycle::Kill),
+    /// Stops containers and starts them again.
+    Restart(lifecycle::Stop),
+    /// Removes containers.
+    Rm(lifecycle::Remove),
+    /// Lists containers. Those of pods are not included.
+    Ps(ps::Ps),
+    /// Runs a command in a running container.
+    Exec(exec::Exec),
+    /// Connects the standard streams to a running container.
+    Attach(run::Attach),
+    /// Prints the output of a container.
+    Logs(logs::Logs),
+    /// Prints the details of containers, images and volumes.
+    Inspect(inspect::Inspect),
+    /// Copies files between a container and the host.
+    Cp(files::Cp),
+    /// Shows the resource usage of containers.
+    Stats(stats::Stats),
+    /// Lists the processes of a container.
+    Top(top::Top),
+    /// Waits until containers exit, and prints their exit codes.
+    Wait(Targets),
+    /// Freezes all processes of containers.
+    Pause(Targets),
+    /// Resumes paused containers.
+    Unpause(Targets),
+    /// Lists the files that a container has added (A), changed (C) or deleted (D).
+    Diff(files::Diff),
+    /// Creates an image from a container's files, without its volumes, /etc/hosts and /etc/resolv.conf.
+    Commit(files::Commit),
+    /// Lists the published ports of a container.
+    Port(ps::Port),
+    /// Manages the volumes of containers.
+    #[command(subcommand)]
+    Volume(volume::Command),
+    /// Manages containers: `container COMMAND` runs any container command, and `container ls` runs `ps`.
+    #[command(subcommand)]
+    Container(ContainerCommand),
+}
+
+/// What exists only below `coracle container`.
+#[derive(Debug, Subcommand)]
+pub enum ContainerCommand {
+    /// Removes all stopped containers.
+    Prune(lifecycle::Prune),
+}
+
+/// The arguments of a command that acts on each of several containers.
+#[derive(Debug, Args)]
+pub struct Targets {
+    #[command(flatten)]
+    location: Place,
+    /// Names, IDs or unique ID prefixes.
+    #[arg(value_name = "CONTAINER", required = true)]
+    containers: Vec<String>,
+}
+
+impl Targets {
+    /// Runs `action` on each container and prints its name.
+    fn apply(&self, action: impl Fn(&Engine, &Container) -> coracle_engine::Result<()>) -> Result<ExitCode> {
+        let engine = open(&self.location)?;
+        Ok(for_each(&self.containers, |name| {
+            action(&engine, &engine.container(name)?)?;
+            print(&format!("{name}\n"))
+        }))
+    }
+}
+
+#[derive(Debug, Parser)]
+#[command(name = "coracle", version, propagate_version = true, max_term_width = 100, args_override_self = true)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+/// Runs the command that `arguments` (starting with the program name) select. Returns `None` if it is not one of this crate.
+/// Must be called before any thread is started.
+#[must_use]
+pub fn main(arguments: &[String]) -> Option<ExitCode> {
+    if let Some(code) = coracle_engine::run_internal_command(arguments) {
+        return Some(exit_code(code));
+    }
+    arguments.get(1).filter(|name| Command::has_subcommand(name))?;
+    Some(match parse(arguments.to_vec()) {
+        Ok(command) => run(command),
+        Err(error) => {
+            error.print().ok();
+            if error.use_stderr() { ExitCode::from(ENGINE_ERROR_CODE) } else { ExitCode::SUCCESS }
+        }
+    })
+}
+
+fn parse(mut arguments: Vec<String>) -> Result<Command, clap::Error> {
+    if let [_, group, verb, ..] = arguments.as_mut_slice()
+        && group == "container"
+    {
+        match verb.as_str() {
+            "ls" | "list" => "ps".clone_into(verb),
+            "remove" => "rm".clone_into(verb),
+            _ => {}
+        }
+        if Command::has_subcommand(verb) {
+            arguments.remove(1);
+        }
+    }
+    let parsed = Arguments::try_parse_from(&arguments).or_else(|error| {
+        // A bare `--userns` is told from `--userns MODE` only by what follows it.
+        let lacks_mode = error.kind() == ErrorKind::InvalidValue && error.to_string().contains("--userns");
+        let flag = arguments.iter_mut().find(|argument| *argument == "--userns").filter(|_| lacks_mode).ok_or(error)?;
+        flag.push_str("=auto");
+        Arguments::try_parse_from(&arguments)
+    });
+    Ok(parsed?.command)
+}
+
+/// Runs one command and prints its error.
+#[must_use]
+pub fn run(command: Command) -> ExitCode {
+    let creates = matches!(command, Command::Run(_) | Command::Create(_));
+    let runs_program = matches!(command, Command::Run(_) | Command::Exec(_));
+    dispatch(command).unwrap_or_else(|error| {
+        report(&error);
+        let of_program = error.downcast_ref().and_then(coracle_engine::Error::program_exit_code);
+        ExitCode::from(of_program.filter(|_| runs_program).unwrap_or(if creates { ENGINE_ERROR_CODE } else { 1 }))
+    })
+}
+
+fn dispatch(command: Command) -> Result<ExitCode> {
+    match command {
+        Command::Run(options) => run::run(*options),
+        Command::Create(options) => run::create(*options),
+        Command::Start(options) => run::start(&options),
+        Command::Stop(options) => options.run(Engine::stop),
+        Command::Kill(options) => options.run(),
+        Command::Restart(options) => options.run(Engine::restart),
+        Command::Rm(options) => options.run(),
+        Command::Ps(options) => options.run(),
+        Command::Exec(options) => options.run(),
+        Command::Attach(options) => run::attach(&options),
+        Command::Logs(options) => options.run(),
+        Command::Inspect(options) => options.run(),
+        Command::Cp(options) => options.run(),
+        Command::Stats(options) => options.run(),
+        Command::Top(options) => options.run(),
+        Command::Wait(targets) => lifecycle::wait(&targets),
+        Command::Pause(targets) => targets.apply(|engine, container| engine.set_paused(container, true)),
+        Command::Unpause(targets) => targets.apply(|engine, container| engine.set_paused(container, false)),
+        Command::Diff(options) => options.run(),
+        Command::Commit(options) => options.run(),
+        Command::Port(options) => options.run(),
+        Command::Volume(command) => command.run(),
+        Command::Container(ContainerCommand::Prune(options)) => options.run(),
+    }
+}
+
+fn open(location: &Place) -> Result<Engine> {
+    Ok(Engine::open(location.folder(true)?.root())?)
+}
+
+/// Returns all containers that can be read, and warns of the others.
+fn all_containers(engine: &Engine) -> Result<Vec<Container>> {
+    let (containers, errors) = engine.containers()?;
+    errors.into_iter().for_each(|error| report(&error.into()));
+    Ok(containers)
+}
+
+/// Runs `action` on every name. A failure is reported and does not stop the others.
+fn for_each(names: &[String], mut action: impl FnMut(&str) -> Result<()>) -> ExitCode {
+    let failures = names.iter().filter_map(|name| action(name).err()).inspect(report).count();
+    if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn report(error: &anyhow::Error) {
+    if error.downcast_ref::<std::io::Error>().is_none_or(|error| error.kind() != std::io::ErrorKind::BrokenPipe) {
+        writeln!(std::io::stderr(), "coracle: {error:#}").ok();
+    }
+}
+
+fn print(text: &str) -> Result<()> {
+    let mut stdout = std::io::stdout().lock();
+    Ok(stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush())?)
+}
+
+fn exit_code(code: i32) -> ExitCode {
+    ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX))
+}
+
+fn short_id(id: &str) -> &str {
+    id.get(..SHORT_ID_LENGTH).unwrap_or(id)
+}
+
+/// Converts nanoseconds since the epoch.
+fn timestamp(nanos: i64) -> jiff::Timestamp {
+    jiff::Timestamp::UNIX_EPOCH + jiff::SignedDuration::from_nanos(nanos)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    pub(crate) fn parse_line(line: &str) -> Result<Command, clap::Error> {
+        parse(line.split(' ').map(str::to_owned).collect())
+    }
+
+    #[test]
+    fn flags_are_consistent() {
+        <Arguments as clap::CommandFactory>::command().debug_assert();
+    }
+
+    #[test]
+    fn container_is_a_prefix_of_every_command() {
+        assert!(matches!(parse_line("coracle container ls -a"), Ok(Command::Ps(_))));
+        assert!(matches!(parse_line("coracle container stop web"), Ok(Command::Stop(_))));
+        assert!(matches!(parse_line("coracle container prune -f"), Ok(Command::Container(_))));
+    }
+}

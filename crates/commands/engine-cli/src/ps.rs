@@ -1,0 +1,237 @@
+//! `ps` and `port`.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use clap::Args;
+use coracle_cli::Place;
+use coracle_engine::{Container, Engine, MountSource, Phase, Status};
+use coracle_format::{human_duration, human_size};
+use coracle_host::fs::disk_usage;
+use coracle_json::{Value, json};
+
+use crate::flags::values;
+use crate::{open, print, short_id, timestamp};
+
+const TABLE: &str = r"table {{.ID}}\t{{.Image}}\t{{.Command}}\t{{.RunningFor}}\t{{.Status}}\t{{.Ports}}\t{{.Names}}";
+const HEADERS: [(&str, &str); 14] = [
+    ("ID", "CONTAINER ID"),
+    ("Image", "IMAGE"),
+    ("Command", "COMMAND"),
+    ("CreatedAt", "CREATED AT"),
+    ("RunningFor", "CREATED"),
+    ("Ports", "PORTS"),
+    ("State", "STATE"),
+    ("Status", "STATUS"),
+    ("Size", "SIZE"),
+    ("Names", "NAMES"),
+    ("Labels", "LABELS"),
+    ("Mounts", "MOUNTS"),
+    ("LocalVolumes", "LOCAL VOLUMES"),
+    ("Networks", "NETWORKS"),
+];
+const COMMAND_WIDTH_MAX: usize = 20;
+const STATES: [&str; 7] = ["created", "restarting", "running", "removing", "paused", "exited", "dead"];
+
+#[derive(Debug, Args)]
+pub struct Ps {
+    #[command(flatten)]
+    location: Place,
+    /// Includes stopped containers.
+    #[arg(long, short)]
+    all: bool,
+    /// Prints only IDs.
+    #[arg(long, short)]
+    quiet: bool,
+    /// Selects by id, name, label, status, exited, ancestor, volume, network or restart-policy.
+    #[arg(long, short, value_name = "KEY=VALUE", value_parser = values::key_value)]
+    filter: Vec<(String, String)>,
+    /// `json`, a Go template, or `table` followed by a template.
+    #[arg(long, value_name = "TEMPLATE")]
+    format: Option<String>,
+    /// Lists only the newest containers, in any state.
+    #[arg(long, short = 'n', value_name = "NUMBER")]
+    last: Option<usize>,
+    /// Lists only the newest container, in any state.
+    #[arg(long, short)]
+    latest: bool,
+    /// Prints IDs and commands in full.
+    #[arg(long)]
+    no_trunc: bool,
+    /// Adds the size of each container's writable layer.
+    #[arg(long, short)]
+    size: bool,
+}
+
+impl Ps {
+    pub(crate) fn run(&self) -> Result<ExitCode> {
+        let engine = open(&self.location)?;
+        let limit = self.last.or(self.latest.then_some(1));
+        let filters = self.filter.iter().map(|(key, value)| Ok((key.as_str(), filter(&engine, key, value)?)));
+        let filters = filters.collect::<Result<Vec<_>>>()?;
+        let all = self.all || limit.is_some() || self.filter.iter().any(|(key, _)| key == "status");
+        let mut containers = crate::all_containers(&engine)?;
+        containers.retain(|container| (all || container.status.phase.is_active()) && matches(&filters, container));
+        containers.truncate(limit.unwrap_or(usize::MAX));
+        let format = match self.format.as_deref() {
+            _ if self.quiet => "{{.ID}}".to_owned(),
+            None | Some("table") => format!("{TABLE}{}", if self.size { r"\t{{.Size}}" } else { "" }),
+            Some(format) => format.to_owned(),
+        };
+        let has_size = self.size || format.contains(".Size");
+        let rows = containers.iter().map(|container| self.row(&engine, container, has_size));
+        print(&coracle_format::list(&format, &HEADERS, &rows.collect::<Result<Vec<_>>>()?)?).map(|()| ExitCode::SUCCESS)
+    }
+
+    fn row(&self, engine: &Engine, container: &Container, has_size: bool) -> Result<Value> {
+        let (config, now) = (container.config(), coracle_host::info::now_nanos());
+        let mut command = config.arguments().join(" ");
+        if !self.no_trunc && command.chars().count() > COMMAND_WIDTH_MAX {
+            command = command.chars().take(COMMAND_WIDTH_MAX - 1).chain(['…']).collect();
+        }
+        let size = has_size.then(|| sizes(engine, container)).transpose()?;
+        let size = size.map(|(own, total)| format!("{} (virtual {})", human_size(own), human_size(total)));
+        let volumes = config.mounts.iter().filter(|mount| matches!(mount.source, MountSource::Volume { .. }));
+        let created = timestamp(container.record.created_at).to_zoned(jiff::tz::TimeZone::system());
+        Ok(json!({
+            "Command": format!("{command:?}"),
+            "CreatedAt": created.strftime("%F %T %z %Z").to_string(),
+            "ID": if self.no_trunc { container.id() } else { short_id(container.id()) },
+            "Image": config.image,
+            "Labels": join_labels(&config.labels),
+            "LocalVolumes": volumes.count().to_string(),
+            "Mounts": mount_sources(container).join(","),
+            "Names": config.name,
+            "Networks": config.network.to_string(),
+            "Ports": ports(container),
+            "RunningFor": format!("{} ago", elapsed(container.record.created_at, now)),
+            "Size": size.unwrap_or_else(|| "0B".to_owned()),
+            "State": container.status.phase.name(),
+            "Status": status(&container.status, now),
+        }))
+    }
+}
+
+pub(crate) type Filter<'a, T> = Box<dyn Fn(&T) -> bool + 'a>;
+
+/// All labels must match, and one filter of each other key.
+pub(crate) fn matches<T>(filters: &[(&str, Filter<'_, T>)], object: &T) -> bool {
+    let any_of = |key: &str| filters.iter().any(|(other, filter)| *other == key && filter(object));
+    filters.iter().all(|(key, filter)| if *key == "label" { filter(object) } else { any_of(key) })
+}
+
+fn filter<'a>(engine: &Engine, key: &str, value: &'a str) -> Result<Filter<'a, Container>> {
+    Ok(match key {
+        "id" => Box::new(move |container| container.id().starts_with(value)),
+        "name" => {
+            let pattern = regex::Regex::new(value)?;
+            Box::new(move |container| {
+                let name = &container.config().name;
+                pattern.is_match(name) || pattern.is_match(&format!("/{name}"))
+            })
+        }
+        "label" => Box::new(move |container| has_label(&container.config().labels, value)),
+        "status" => {
+            ensure!(STATES.contains(&value), "invalid filter 'status={value}': use one of {}", STATES.join(", "));
+            Box::new(move |container| container.status.phase.name() == value)
+        }
+        "exited" => {
+            let Ok(code) = value.parse::<i32>() else { bail!("invalid filter 'exited={value}': use an exit code") };
+            Box::new(move |container| container.status.phase == Phase::Exited && container.status.exit_code == code)
+        }
+        "ancestor" => {
+            let id = engine.images()?.resolve(value).ok().map(|image| image.id.to_string());
+            Box::new(move |container| id.as_ref() == Some(&container.record.image_id))
+        }
+        "volume" => Box::new(move |container| {
+            mount_sources(container).iter().any(|source| source == value)
+                || container.config().mounts.iter().any(|mount| mount.target.as_os_str() == value)
+        }),
+        "network" => Box::new(move |container| container.config().network.to_string() == value),
+        "restart-policy" => Box::new(move |container| container.config().restart.name() == value),
+        _ => bail!("invalid filter {key:?}: `coracle ps --help` lists the filters"),
+    })
+}
+
+/// `selector` is `key` or `key=value`.
+pub(crate) fn has_label(labels: &BTreeMap<String, String>, selector: &str) -> bool {
+    match selector.split_once('=') {
+        Some((key, value)) => labels.get(key).is_some_and(|actual| actual == value),
+        None => labels.contains_key(selector),
+    }
+}
+
+pub(crate) fn join_labels(labels: &BTreeMap<String, String>) -> String {
+    labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
+}
+
+/// Returns the bytes of the writable layer, and of all layers.
+pub(crate) fn sizes(engine: &Engine, container: &Container) -> Result<(u64, u64)> {
+    let own = disk_usage(&container.upper_dir()).0;
+    Ok((own, own + engine.layer_dirs(container)?.iter().map(|layer| disk_usage(layer).0).sum::<u64>()))
+}
+
+fn mount_sources(container: &Container) -> Vec<String> {
+    let sources = container.config().mounts.iter().filter_map(|mount| match &mount.source {
+        MountSource::Bind(path) => Some(path.display().to_string()),
+        MountSource::Volume { name, .. } => Some(name.clone()),
+        MountSource::Tmpfs { .. } => None,
+    });
+    sources.collect()
+}
+
+fn elapsed(since: i64, now: i64) -> String {
+    human_duration(Duration::from_nanos(now.saturating_sub(since).try_into().unwrap_or(0)))
+}
+
+fn status(status: &Status, now: i64) -> String {
+    let (code, since_start, since_exit) =
+        (status.exit_code, elapsed(status.started_at, now), elapsed(status.finished_at, now));
+    match status.phase {
+        Phase::Created => "Created".to_owned(),
+        Phase::Running => format!("Up {since_start}"),
+        Phase::Paused => format!("Up {since_start} (Paused)"),
+        Phase::Restarting => format!("Restarting ({code}) {since_exit} ago"),
+        Phase::Exited => format!("Exited ({code}) {since_exit} ago"),
+    }
+}
+
+fn ports(container: &Container) -> String {
+    let published = &container.status.ports;
+    let exposed = container.config().exposed_ports.iter().filter(|_| container.status.address.is_some());
+    let unpublished = exposed.filter(|port| !published.iter().any(|binding| binding.exposed_port() == **port));
+    let bindings = published.iter().map(|port| format!("{}:{}->{}", port.host_ip, port.host_port, port.exposed_port()));
+    unpublished.cloned().chain(bindings).collect::<Vec<_>>().join(", ")
+}
+
+#[derive(Debug, Args)]
+pub struct Port {
+    #[command(flatten)]
+    location: Place,
+    /// Name, ID or unique ID prefix.
+    container: String,
+    /// Prints only the host's side of this port of the container.
+    #[arg(value_name = "PORT[/udp]")]
+    port: Option<String>,
+}
+
+impl Port {
+    pub(crate) fn run(&self) -> Result<ExitCode> {
+        let container = open(&self.location)?.container(&self.container)?;
+        let selected =
+            self.port.as_ref().map(|port| if port.contains('/') { port.clone() } else { format!("{port}/tcp") });
+        let lines = container.status.ports.iter().filter_map(|binding| {
+            let address = format!("{}:{}\n", binding.host_ip, binding.host_port);
+            match &selected {
+                Some(port) => (*port == binding.exposed_port()).then_some(address),
+                None => Some(format!("{} -> {address}", binding.exposed_port())),
+            }
+        });
+        match (lines.collect::<String>(), &selected) {
+            (text, Some(port)) if text.is_empty() => bail!("no public port '{port}' published for {}", self.container),
+            (text, _) => print(&text).map(|()| ExitCode::SUCCESS),
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Connects this process's streams, terminal and signals to a process in a container.
+
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Read as _, Write};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::process::ExitCode;
+use std::sync::mpsc::{self, Sender};
+use std::thread;
+
+use anyhow::{Result, bail, ensure};
+use clap::Args;
+use coracle_engine::Streams;
+use nix::sys::signal::SigSet;
+pub(crate) use nix::sys::signal::Signal;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+use rustix::termios::{self, OptionalActions, Termios};
+
+const BUFFER_BYTES: usize = 32 << 10;
+/// How much is read after an exec has exited. It exceeds the capacity of a pipe, and ends the output of background processes.
+const DRAINED_BYTES_MAX: usize = 2 << 20;
+const HANDLED_SIGNALS: [Signal; 7] = [
+    Signal::SIGHUP,
+    Signal::SIGINT,
+    Signal::SIGQUIT,
+    Signal::SIGTERM,
+    Signal::SIGUSR1,
+    Signal::SIGUSR2,
+    Signal::SIGWINCH,
+];
+
+#[derive(Debug, Args)]
+pub(crate) struct DetachFlags {
+    /// Keys that detach from a terminal: single characters and ctrl-KEY, separated by commas.
+    #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q", value_parser = DetachKeys::parse)]
+    detach_keys: DetachKeys,
+}
+
+/// Finds the detach sequence in the input. An empty sequence never matches.
+#[derive(Debug, Clone, Default)]
+struct DetachKeys {
+    keys: Vec<u8>,
+    /// How many keys have been typed and held back.
+    matched: usize,
+}
+
+impl DetachKeys {
+    fn parse(text: &str) -> Result<Self> {
+        let keys = text.split(',').filter(|_| !text.is_empty()).map(|key| match key.as_bytes() {
+            [key] => Ok(*key),
+            [b'c', b't', b'r', b'l', b'-', key @ (b'a'..=b'z' | b'@'..=b'_')] => Ok(key & 0x1f),
+            _ => bail!("{key:?} is neither a character nor ctrl-KEY"),
+        });
+        Ok(Self { keys: keys.collect::<Result<_>>()?, matched: 0 })
+    }
+
+    /// Returns the bytes to forward, and whether the sequence is complete.
+    fn filter(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
+        let mut forwarded = Vec::with_capacity(input.len());
+        for byte in input {
+            if self.keys.get(self.matched) != Some(byte) {
+                forwarded.extend_from_slice(&self.keys[..std::mem::take(&mut self.matched)]);
+            }
+            if self.keys.get(self.matched) != Some(byte) {
+                forwarded.push(*byte);
+                continue;
+            }
+            self.matched += 1;
+            if self.matched == self.keys.len() {
+                return (forwarded, true);
+            }
+        }
+        (forwarded, false)
+    }
+}
+
+enum Event {
+    Signal(Signal),
+    Exited(Result<i32>),
+    Detached,
+    OutputFailed(io::Error),
+}
+
+/// Restores the terminal's mode when dropped.
+struct RawMode(Termios);
+
+impl RawMode {
+    fn enter() -> Result<Self> {
+        let saved = termios::tcgetattr(io::stdin())?;
+        let mut raw = saved.clone();
+        raw.make_raw();
+        termios::tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
+        Ok(Self(saved))
+    }
+}
+
+impl Drop for RawMode {
+    fn drop(&mut self) {
+        // The terminal may have been closed.
+        termios::tcsetattr(io::stdin(), OptionalActions::Now, &self.0).ok();
+    }
+}
+
+/// Fails if input for a container's terminal would not come from a terminal.
+pub(crate) fn check_terminal(is_needed: bool) -> Result<()> {
+    ensure!(!is_needed || io::stdin().is_terminal(), "the input device is not a TTY: leave out -t to pipe input");
+    Ok(())
+}
+
+/// Returns the width and height of this process's terminal.
+pub(crate) fn terminal_size() -> Option<(u16, u16)> {
+    let size = termios::tcgetwinsize(io::stdout()).or_else(|_| termios::tcgetwinsize(io::stdin())).ok()?;
+    Some((size.ws_col, size.ws_row))
+}
+
+/// An attachment that has not begun. Signals are held back from its creation, so that none is lost while the process starts.
+pub(crate) struct Session {
+    /// Set if the user types into the container's terminal.
+    detach_keys: Option<DetachKeys>,
+    signals: SigSet,
+}
+
+impl Session {
+    pub fn new(tty: bool, has_stdin: bool, flags: &DetachFlags) -> Result<Self> {
+        check_terminal(tty && has_stdin)?;
+        let signals = SigSet::from_iter(HANDLED_SIGNALS);
+        signals.thread_block()?;
+        Ok(Self { detach_keys: (tty && has_stdin).then(|| flags.detach_keys.clone()), signals })
+    }
+
+    /// Copies the streams until `wait` returns or the user detaches. `handle_signal` returns `false` to exit. With
+    /// `outlives_process`, the outputs may stay open after the exit.
+    pub fn relay(
+        self,
+        streams: Streams,
+        outlives_process: bool,
+        wait: impl FnOnce() -> Result<i32> + Send + 'static,
+        mut handle_signal: impl FnMut(Signal) -> bool,
+    ) -> Result<ExitCode> {
+        let _raw_mode = self.detach_keys.as_ref().map(|_| RawMode::enter()).transpose()?;
+        let (sender, events) = mpsc::channel();
+        let (exited, exit_notifier) = io::pipe()?;
+        let mut outputs = Vec::new();
+        let own = [io::stdout().as_fd().try_clone_to_owned()?, io::stderr().as_fd().try_clone_to_owned()?];
+        for (from, to) in [streams.stdout, streams.stderr].into_iter().zip(own) {
+            let Some(from) = from else { continue };
+            let exited = outlives_process.then(|| exited.try_clone()).transpose()?;
+            outputs.push(spawn(&sender, move || copy_output(&from, to.into(), exited).err().map(Event::OutputFailed)));
+        }
+        if let Some(to) = streams.stdin {
+            let keys = self.detach_keys.unwrap_or_default();
+            spawn(&sender, move || copy_input(to.into(), keys).then_some(Event::Detached));
+        }
+        spawn(&sender, move || Some(Event::Exited(wait())));
+        let signals = self.signals;
+        thread::spawn(move || while signals.wait().is_ok_and(|signal| sender.send(Event::Signal(signal)).is_ok()) {});
+        loop {
+            match events.recv()? {
+                Event::Signal(signal) if handle_signal(signal) => {}
+                Event::Signal(signal) => return Ok(crate::exit_code(128 + signal as i32)),
+                Event::Detached => return Ok(ExitCode::SUCCESS),
+                Event::OutputFailed(error) => return Err(error.into()),
+                Event::Exited(code) => {
+                    drop(exit_notifier);
+                    // A stalled reader of the remaining output must not make this process immune to signals.
+                    signals.thread_unblock()?;
+                    outputs.into_iter().for_each(|output| drop(output.join()));
+                    return match events.try_iter().find(|event| matches!(event, Event::OutputFailed(_))) {
+                        Some(Event::OutputFailed(error)) => Err(error.into()),
+                        _ => code.map(crate::exit_code),
+                    };
+                }
+            }
+        }
+    }
+}
+
+fn spawn(sender: &Sender<Event>, work: impl FnOnce() -> Option<Event> + Send + 'static) -> thread::JoinHandle<()> {
+    let sender = sender.clone();
+    thread::spawn(move || drop(work().map(|event| sender.send(event))))
+}
+
+/// Copies until end of file, or until `exited` is closed and nothing more is pending.
+fn copy_output(from: &OwnedFd, mut to: File, exited: Option<io::PipeReader>) -> io::Result<()> {
+    let (mut buffer, mut drained) = (vec![0; BUFFER_BYTES], 0);
+    while drained < DRAINED_BYTES_MAX {
+        // The exit is polled first, so that output written before it is seen in the same call.
+        let sources = exited.iter().map(|exited| exited.as_fd()).chain([from.as_fd()]);
+        let mut polled: Vec<_> = sources.map(|source| PollFd::from_borrowed_fd(source, PollFlags::IN)).collect();
+        rustix::io::retry_on_intr(|| poll(&mut polled, None))?;
+        if polled.pop().is_some_and(|output| output.revents().is_empty()) {
+            break;
+        }
+        let count = match rustix::io::read(from, buffer.as_mut_slice()) {
+            // A terminal whose other end is closed gives EIO.
+            Ok(0) | Err(Errno::IO) => break,
+            other => other?,
+        };
+        to.write_all(&buffer[..count])?;
+        drained += if polled.iter().any(|exit| !exit.revents().is_empty()) { count } else { 0 };
+    }
+    Ok(())
+}
+
+/// Copies until either end is closed. Returns whether the user has typed the detach keys.
+fn copy_input(mut to: File, mut keys: DetachKeys) -> bool {
+    let mut buffer = vec![0; BUFFER_BYTES];
+    while let Ok(count @ 1..) = io::stdin().read(&mut buffer) {
+        let (forwarded, is_detached) = keys.filter(&buffer[..count]);
+        if to.write_all(&forwarded).is_err() || is_detached {
+            return is_detached;
+        }
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn holds_back_a_partial_detach_sequence() {
+        let mut keys = DetachKeys::parse("ctrl-p,ctrl-q").expect("keys");
+        assert_eq!(keys.filter(b"a\x10"), (b"a".to_vec(), false));
+        assert_eq!(keys.filter(b"b\x10\x10"), (b"\x10b\x10".to_vec(), false));
+        assert_eq!(keys.filter(b"\x11rest"), (Vec::new(), true));
+        assert_eq!(DetachKeys::default().filter(b"\x10\x11"), (b"\x10\x11".to_vec(), false));
+        assert!(DetachKeys::parse("alt-x").is_err());
+    }
+}

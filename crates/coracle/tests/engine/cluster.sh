@@ -1,0 +1,51 @@
+forwarding=$(cat /proc/sys/net/ipv4/ip_forward)
+load
+mkdir www
+echo page > www/index.html
+c run -d --name web -p 8080:80 -v ./www:/www busybox httpd -f -h /www > /dev/null
+c create --name waiting busybox echo still here > /dev/null
+pid=$(field web .State.Pid)
+
+up() {
+    rm -f up.log
+    "$CORACLE" up --data-dir "$DATA" > up.log 2>&1 &
+    cluster=$!
+    eventually 'Ready after' cat up.log
+}
+kubectl() { "$CORACLE" kubectl --kubeconfig "$DATA/admin.kubeconfig" "$@"; }
+up
+kubectl apply -f - <<END
+apiVersion: v1
+kind: Pod
+metadata: {name: pod}
+spec:
+  containers:
+  - {name: main, image: busybox, imagePullPolicy: Never, command: [sh, -c, 'echo pod > /tmp/index.html; httpd -f -h /tmp']}
+END
+eventually Running kubectl get pod pod
+pod_ip=$(kubectl get pod pod -o 'jsonpath={.status.podIP}')
+eventually '^pod$' c run --rm busybox wget -qO- "http://$pod_ip"
+prints page kubectl exec pod -- wget -qO- "http://$HOST:8080"
+prints $'waiting\nweb' c ps -a --format '{{.Names}}'
+kubectl delete pod pod --grace-period 1
+
+# The runtime collects unused layers when it starts. The containers hold the only reference to theirs.
+exits 1 'container' c rmi busybox
+c rmi -f busybox
+kill -TERM $cluster
+wait $cluster
+up
+prints 'still here' c start -a waiting
+prints "$pid" field web .State.Pid
+prints page get 127.0.0.1:8080
+kill -TERM $cluster
+wait $cluster
+
+cgroups=$(cgroups)
+c reset --yes
+eventually 'No such file' ls "/proc/$pid"
+[[ ! -e $DATA ]]
+for cgroup in $cgroups; do [[ ! -e $cgroup ]] || fail "$cgroup was kept"; done
+prints '' nft list tables
+prints "$forwarding" cat /proc/sys/net/ipv4/ip_forward
+exits 1 '' grep -E 'ceng|cor' /proc/net/dev

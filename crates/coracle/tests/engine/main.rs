@@ -1,0 +1,50 @@
+//! The container engine with the real binary. Each script runs on a machine of its own, after `prelude.sh`.
+
+use anyhow::{Result, ensure};
+use coracle_testkit::{Lab, busybox_files, write_layout};
+
+/// How much of a failed script's output is shown.
+const LOG_LINES_MAX: usize = 40;
+
+fn run(script: &str) -> Result<()> {
+    let lab = Lab::new()?;
+    let (machine, neighbor) = (lab.machine("host")?, lab.machine("neighbor")?);
+    write_layout(&machine.dir().join("layout"), "busybox:latest", &busybox_files()?)?;
+    // The neighbor serves a page that names the client's address.
+    let serve = r#"mkdir -p www/cgi-bin; printf '#!/bin/sh\necho; echo $REMOTE_ADDR' > www/cgi-bin/client
+                   chmod +x www/cgi-bin/client; busybox httpd -p 0.0.0.0:80 -h www > /dev/null 2>&1"#;
+    neighbor.sh(serve)?;
+    std::fs::write(machine.dir().join("test.sh"), format!("{}{script}", include_str!("prelude.sh")))?;
+    let mut command = machine.command("timeout");
+    command
+        .args(["600", "bash", "test.sh"])
+        .env("CORACLE", env!("CARGO_BIN_EXE_coracle"))
+        .env("DATA", machine.data_dir());
+    command.env("HOST", machine.address().to_string()).env("NEIGHBOR", neighbor.address().to_string());
+    let mut process = machine.spawn("test", &mut command)?;
+    let status = process.wait(std::time::Duration::from_secs(660))?;
+    let log = process.log();
+    let lines: Vec<_> = log.lines().collect();
+    ensure!(status.success(), "{status}:\n{}", lines[lines.len().saturating_sub(LOG_LINES_MAX)..].join("\n"));
+    Ok(())
+}
+
+macro_rules! scripts {
+    ($($name:ident: $file:literal,)*) => {$(
+        #[test]
+        fn $name() -> Result<()> {
+            run(include_str!($file))
+        }
+    )*};
+}
+
+scripts! {
+    runs_programs_with_dockers_exit_codes: "run.sh",
+    starts_stops_and_restarts_containers: "lifecycle.sh",
+    isolates_and_limits_containers: "isolation.sh",
+    publishes_ports_and_shares_networks: "network.sh",
+    mounts_copies_and_commits_files: "files.sh",
+    attaches_to_terminals: "terminal.sh",
+    leaks_nothing_after_bad_input_and_crashes: "faults.sh",
+    coexists_with_a_cluster_until_reset: "cluster.sh",
+}
