@@ -211,7 +211,9 @@ fn read_heredocs(arguments: &str, escape: char, lines: &mut dyn Iterator<Item = 
         let name = unquote(quoted.split([';', '>', '|', '&']).next().unwrap_or_default(), escape)?;
         let mut content = String::new();
         loop {
-            let line = lines.next().ok_or_else(|| invalid!("unterminated heredoc: no line is just {name}"))?;
+            let line = lines
+                .next()
+                .ok_or_else(|| invalid!("unterminated heredoc: no line is just {name}, without spaces around it"))?;
             let line = if strips_tabs { line.trim_start_matches('\t') } else { line };
             if line == name {
                 break;
@@ -262,7 +264,7 @@ mod tests {
             ("COPY --from a b c", "f:1: COPY --from needs a value, as in --from=VALUE"),
             ("COPY --from=a --from=b c d", "f:1: COPY --from is given twice"),
             ("WORKDIR", "f:1: WORKDIR requires at least one argument"),
-            ("RUN <<EOF\na\n EOF", "f:1: unterminated heredoc: no line is just EOF"),
+            ("RUN <<EOF\na\n EOF", "f:1: unterminated heredoc: no line is just EOF, without spaces around it"),
             ("ONBUILD from a", "f:1: FROM is not allowed as an ONBUILD trigger"),
             ("# syntax=other/frontend", "f:1: the frontend other/frontend is not supported: only docker/dockerfile is"),
             ("ENV a=\u{fffd}", "f:1: this instruction is not valid UTF-8 text: save the file as UTF-8"),
