@@ -61,6 +61,8 @@ fn scenario([a, b, c]: &mut [Host; 3], backend: &str, route: &str) -> Result<()>
     reaches(a, "b", "c")?;
     reaches(a, "c", "a")?;
 
+    admit_only_c_to_b(a)?;
+
     // The agent itself forwards the packets of `udp`.
     b.process()?.stop("KILL")?;
     if backend != "udp" {
@@ -77,6 +79,18 @@ fn scenario([a, b, c]: &mut [Host; 3], backend: &str, route: &str) -> Result<()>
     }
     c.prints("ip route show root 10.244.0.0/16", "")?;
     reaches(a, "b", "a")
+}
+
+/// A NetworkPolicy selects pods on other nodes by their addresses.
+fn admit_only_c_to_b(control_plane: &Host) -> Result<()> {
+    let on = |node: &str| json!({"matchLabels": {"node": node}});
+    let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "b"},
+        "spec": {"podSelector": on("b"), "ingress": [{"from": [{"podSelector": on("c")}]}]}});
+    apply(control_plane, &[policy])?;
+    let server = control_plane.sh("kubectl get pod b -o jsonpath='{.status.podIP}'")?;
+    let get = format!("timeout 2 /bin/wget -qO- http://{server}/cgi-bin/who || echo blocked");
+    control_plane.prints(&format!("kubectl exec a -- sh -c '{get}' 2>/dev/null"), "blocked")?;
+    reaches(control_plane, "c", "b")
 }
 
 fn apply(control_plane: &Host, objects: &[Value]) -> Result<()> {
