@@ -77,11 +77,19 @@ impl NodeCertificate {
 pub(crate) struct NodeCertificates {
     dir: PathBuf,
     node_name: String,
+    /// What the user can do when the client certificate has expired.
+    remedy: &'static str,
 }
 
 impl NodeCertificates {
     pub fn new(dir: &Path, node_name: &str) -> Self {
-        Self { dir: dir.to_owned(), node_name: node_name.to_owned() }
+        let remedy =
+            "run `coracle token create --print-join-command` on the control plane, and the command that it prints here";
+        Self { dir: dir.to_owned(), node_name: node_name.to_owned(), remedy }
+    }
+
+    pub fn with_remedy(self, remedy: &'static str) -> Self {
+        Self { remedy, ..self }
     }
 
     pub fn path(&self, purpose: Purpose) -> PathBuf {
@@ -204,8 +212,9 @@ impl NodeCertificates {
 
     pub fn expired_message(&self) -> String {
         format!(
-            "the node's certificate {} has expired or is damaged: run `coracle token create --print-join-command` on the control plane, and the command that it prints here; pods keep running",
-            self.path(Purpose::Client).display()
+            "the node's certificate {} has expired or is damaged: {}; pods keep running",
+            self.path(Purpose::Client).display(),
+            self.remedy
         )
     }
 }

@@ -41,7 +41,10 @@ fn the_separate_api_server_runs_on_etcd() -> Result<()> {
     let mut cluster = Deployment::new()?;
     cluster.start_api_server_on_etcd(false)?;
     cluster.wait("a", "kubectl get service kubernetes", "10.32.0.1")?;
-    cluster.sh("a", "test ! -e DATA/store")?;
+    // etcd omits a count of zero.
+    let count_keys =
+        r#"curl -fsS http://127.0.0.1:2379/v3/kv/range -d '{"key": "AA==", "range_end": "AA==", "count_only": true}'"#;
+    cluster.wait("a", count_keys, r#""count""#)?;
     cluster.stop("a/apiserver", "TERM")
 }
 

@@ -55,7 +55,8 @@ pub(super) async fn start(config: KubeletConfig, scope: &Scope) -> Result<Runnin
         ips @ ([] | [_]) => vec![super::host_ip(ips.first().copied(), "--node-ip").await?],
         ips => ips.to_vec(),
     };
-    let certificates = NodeCertificates::new(&config.cert_dir, &config.settings.node_name);
+    let certificates = NodeCertificates::new(&config.cert_dir, &config.settings.node_name)
+        .with_remedy("restart the kubelet with a new --kubeconfig, or with a valid token in --bootstrap-kubeconfig");
     let serving = serving_certificate(&config, &certificates, &node_ips)?;
     let client_ca = config.client_ca_file.as_ref().map(|path| read_ca_bundle("--client-ca-file", path)).transpose()?;
 
