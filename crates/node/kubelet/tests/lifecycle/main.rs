@@ -1,0 +1,131 @@
+//! The lifecycle of pods, on a fake runtime.
+
+mod node;
+mod runtime;
+
+use coracle_json::{Value, json};
+use http::Method;
+use node::{POD, TestNode};
+
+const WAITING: &str = "/containerStatuses/0/state/waiting/reason";
+const RESTARTS: &str = "/containerStatuses/0/restartCount";
+const READY: &str = "/containerStatuses/0/ready";
+
+fn container(name: &str) -> Value {
+    json!({"name": name, "image": "images.test/app:1"})
+}
+
+async fn node_with_running_pod(restart_policy: &str) -> (TestNode, String) {
+    let node = TestNode::start().await;
+    node.create_pod(json!({"containers": [container("app")], "restartPolicy": restart_policy})).await;
+    node.wait_for_status(READY, json!(true)).await;
+    let id = node.wait_running("app").await;
+    (node, id)
+}
+
+async fn wait_until_runtime_is_empty(node: &TestNode) {
+    node.wait_until(POD, "the pod's removal", |pod| pod.is_null() && node.runtime.state().sandboxes.is_empty()).await;
+    assert!(node.runtime.state().containers.is_empty());
+}
+
+#[tokio::test]
+async fn starts_containers_in_order_and_stops_sidecars_last() {
+    let node = TestNode::start().await;
+    let mut sidecar = container("sidecar");
+    sidecar["restartPolicy"] = json!("Always");
+    node.create_pod(json!({"initContainers": [container("init"), sidecar], "containers": [container("app")]})).await;
+    let init = node.wait_running("init").await;
+    node.wait_for_status(WAITING, json!("PodInitializing")).await;
+    assert_eq!(node.runtime.state().history, ["start init"]);
+    node.runtime.exit(&init, 0);
+    node.wait_for_status("/phase", json!("Running")).await;
+    node.wait_for_status("/podIP", json!("198.51.100.1")).await;
+
+    node.call(Method::DELETE, POD, &json!({})).await;
+    wait_until_runtime_is_empty(&node).await;
+    assert_eq!(node.runtime.state().history, ["start init", "start sidecar", "start app", "stop app", "stop sidecar"]);
+}
+
+#[tokio::test]
+async fn restarts_a_crashed_container_and_then_backs_off() {
+    let (node, id) = node_with_running_pod("Always").await;
+    node.runtime.exit(&id, 3);
+    node.wait_for_status(RESTARTS, json!(1)).await;
+    node.wait_for_status("/containerStatuses/0/lastState/terminated/exitCode", json!(3)).await;
+    node.runtime.exit(&node.wait_running("app").await, 4);
+    let is_back_off = |event: &Value| event["reason"] == json!("BackOff");
+    let has_event = |events: &Value| events["items"].as_array().is_some_and(|items| items.iter().any(is_back_off));
+    node.wait_until("/api/v1/namespaces/default/events", "a BackOff event", has_event).await;
+}
+
+#[tokio::test]
+async fn ends_the_pod_as_its_restart_policy_says() {
+    for (policy, code, phase) in [("Never", 1, "Failed"), ("OnFailure", 0, "Succeeded")] {
+        let (node, id) = node_with_running_pod(policy).await;
+        node.runtime.exit(&id, code);
+        node.wait_for_status("/phase", json!(phase)).await;
+        assert_eq!(node.runtime.state().history, ["start app"], "{policy}");
+    }
+}
+
+#[tokio::test]
+async fn replaces_a_dead_sandbox() {
+    let (node, id) = node_with_running_pod("Always").await;
+    let sandbox = node.runtime.state().containers[&id].sandbox_id.clone();
+    node.runtime.kill_sandbox(&sandbox);
+    node.wait_for_status(RESTARTS, json!(1)).await;
+    node.wait_for_status("/podIP", json!("198.51.100.3")).await;
+}
+
+#[tokio::test]
+async fn follows_the_readiness_probe() {
+    let (node, mut app) = (TestNode::start().await, container("app"));
+    app["readinessProbe"] = json!({"exec": {"command": ["check"]}, "periodSeconds": 1, "failureThreshold": 1});
+    node.create_pod(json!({"containers": [app]})).await;
+    node.wait_for_status(READY, json!(true)).await;
+    node.runtime.state().failing.insert("exec_sync");
+    node.wait_for_status(READY, json!(false)).await;
+    assert_eq!(node.runtime.state().history, ["start app"]);
+}
+
+/// Makes a runtime call fail until an event reports it, and expects the pod to start afterwards.
+async fn recovers_from(method: &'static str) {
+    let node = TestNode::start().await;
+    node.runtime.state().failing.insert(method);
+    node.create_pod(json!({"containers": [container("app")]})).await;
+    let is_reported = |events: &Value| events.to_string().contains(&format!("{method} failed"));
+    node.wait_until("/api/v1/namespaces/default/events", method, is_reported).await;
+    node.runtime.state().failing.clear();
+    node.wait_for_status(READY, json!(true)).await;
+    assert_eq!(node.runtime.state().history, ["start app"], "{method}");
+}
+
+#[tokio::test]
+async fn reports_and_retries_failed_runtime_calls() {
+    tokio::join!(recovers_from("run_pod_sandbox"), recovers_from("pull_image"), recovers_from("create_container"));
+}
+
+#[tokio::test]
+async fn reports_a_runtime_that_is_down() {
+    let node = TestNode::start().await;
+    node.runtime.state().failing.insert("status");
+    let is_down = |object: &Value| object.to_string().contains("container runtime is down: status failed");
+    node.wait_until("/api/v1/nodes/node", "NotReady", is_down).await;
+    node.runtime.state().failing.clear();
+    node.wait_until("/api/v1/nodes/node", "Ready", |object| !is_down(object)).await;
+}
+
+#[tokio::test]
+async fn catches_up_after_its_own_restart() {
+    let (mut node, id) = node_with_running_pod("Always").await;
+    node.stop_kubelet().await;
+    node.runtime.exit(&id, 1);
+    node.start_kubelet().await;
+    node.wait_for_status(RESTARTS, json!(1)).await;
+    assert_eq!(node.runtime.state().sandboxes.len(), 1, "the sandbox is adopted");
+
+    node.stop_kubelet().await;
+    node.call(Method::DELETE, POD, &json!({"gracePeriodSeconds": 0})).await;
+    node.start_kubelet().await;
+    wait_until_runtime_is_empty(&node).await;
+}

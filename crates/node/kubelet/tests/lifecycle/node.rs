@@ -1,0 +1,167 @@
+//! A kubelet on the fake runtime, with a real API server in the same process.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use coracle_api_meta::UserInfo;
+use coracle_apiserver::{ByteStream, DirectDialer, NodeConnector, NodeTarget, Server, ServingCertificate, TokenConfig};
+use coracle_client::Client;
+use coracle_json::{Value, json};
+use coracle_kubelet::{Config, Deps, Kubelet, LogDirs};
+use coracle_pki::{Authority, TokenKey, TokenKeys};
+use coracle_store::Embedded;
+use http::Method;
+use jiff::{SignedDuration, Timestamp};
+use tokio_util::sync::CancellationToken;
+
+use crate::runtime::FakeRuntime;
+
+pub const POD: &str = "/api/v1/namespaces/default/pods/pod";
+const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub struct TestNode {
+    pub runtime: Arc<FakeRuntime>,
+    client: Client,
+    config: Config,
+    kubelet: Option<(Kubelet, CancellationToken)>,
+    _dir: tempfile::TempDir,
+}
+
+struct NoKubelets;
+
+#[async_trait]
+impl NodeConnector for NoKubelets {
+    async fn connect(&self, _: &NodeTarget) -> std::io::Result<Box<dyn ByteStream>> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+}
+
+fn server_config() -> coracle_apiserver::Config {
+    let (_, ca) = Authority::create("kubernetes", Timestamp::now(), SignedDuration::from_hours(1)).expect("authority");
+    let key = TokenKey::load(&TokenKey::generate_pem().expect("key")).expect("key");
+    let address = SocketAddr::from(([192, 0, 2, 1], 6443));
+    coracle_apiserver::Config {
+        // Nothing is served over TLS.
+        serving: ServingCertificate { certificate_pem: ca.cert_pem.clone(), key_pem: ca.key_pem },
+        client_ca_pem: ca.cert_pem.clone(),
+        cluster_ca_pem: ca.cert_pem,
+        front_proxy: None,
+        token_keys: Arc::new(TokenKeys::from(key)),
+        tokens: TokenConfig::new("https://kubernetes.default.svc.cluster.local"),
+        advertise: address,
+        external_address: address,
+        service_cidr: "10.96.0.0/16".parse().expect("CIDR"),
+        node_ports: 30000..=32767,
+        static_tokens: Default::default(),
+        anonymous: false,
+        access: Default::default(),
+        audit: None,
+        event_ttl: Duration::from_secs(3600),
+        nodes: Arc::new(NoKubelets),
+        pods: Arc::new(DirectDialer),
+        encryption: None,
+        metrics: None,
+        options: Default::default(),
+    }
+}
+
+impl TestNode {
+    pub async fn start() -> Self {
+        let dir = tempfile::Builder::new().prefix("kubelet-test-").tempdir().expect("directory");
+        let store = Embedded::open(&dir.path().join("store"), Default::default()).expect("store");
+        let server = Server::new(server_config(), Arc::new(store)).await.expect("server");
+        let admin = UserInfo::authenticated("admin", &["system:masters"]);
+        let (pods, containers) = (dir.path().join("pods"), dir.path().join("containers"));
+        let config = Config {
+            node_name: "node".to_owned(),
+            node_ips: vec![[192, 0, 2, 2].into()],
+            root_dir: dir.path().join("kubelet"),
+            logs: LogDirs { pods, containers, former_pods: None, owner: "test".to_owned() },
+            cgroup_root: dir.path().file_name().expect("a name").to_string_lossy().into_owned(),
+            resolv_conf: "/dev/null".into(),
+            // The host's free memory and disk must not matter.
+            eviction_memory_available: 0,
+            eviction_disk_available_percent: 0,
+            eviction_disk_available: 0,
+            ..Config::default()
+        };
+        let client = Client::new(Arc::new(server.in_process(admin)), "test");
+        let mut node = Self { runtime: Arc::new(FakeRuntime::new()), client, config, kubelet: None, _dir: dir };
+        let account = json!({"metadata": {"name": "default"}, "automountServiceAccountToken": false});
+        node.call(Method::POST, "/api/v1/namespaces/default/serviceaccounts", &account).await;
+        node.start_kubelet().await;
+        node
+    }
+
+    pub async fn start_kubelet(&mut self) {
+        let deps = Deps { client: self.client.clone(), runtime: self.runtime.clone(), images: self.runtime.clone() };
+        let stop = CancellationToken::new();
+        let kubelet = Kubelet::start(self.config.clone(), deps, stop.clone()).await.expect("kubelet");
+        assert!(kubelet.wait_ready().await);
+        self.kubelet = Some((kubelet, stop));
+    }
+
+    pub async fn stop_kubelet(&mut self) {
+        let (kubelet, stop) = self.kubelet.take().expect("a running kubelet");
+        stop.cancel();
+        kubelet.join().await;
+    }
+
+    pub async fn call(&self, method: Method, path: &str, body: &Value) {
+        self.client.call(method, path, "application/json", body.to_string().into_bytes()).await.expect(path);
+    }
+
+    /// Creates [`POD`] on this node.
+    pub async fn create_pod(&self, mut spec: Value) {
+        spec["nodeName"] = json!("node");
+        let pod = json!({"metadata": {"name": "pod"}, "spec": spec});
+        self.call(Method::POST, "/api/v1/namespaces/default/pods", &pod).await;
+    }
+
+    /// Waits until the object at `path`, which is null if it is absent, meets the condition.
+    pub async fn wait_until(&self, path: &str, description: &str, condition: impl Fn(&Value) -> bool) {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        loop {
+            let object = match self.client.call(Method::GET, path, "application/json", Vec::new()).await {
+                Err(error) if error.is_not_found() => Value::Null,
+                response => coracle_json::from_slice(&response.expect(path)).expect("JSON"),
+            };
+            if condition(&object) {
+                return;
+            }
+            assert!(
+                tokio::time::Instant::now() < deadline,
+                "timed out waiting for {description}: {}",
+                object["status"]
+            );
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until a field of the pod's status, given as a JSON pointer, has the value.
+    pub async fn wait_for_status(&self, pointer: &str, value: Value) {
+        self.wait_until(POD, &format!("{pointer} = {value}"), |pod| pod["status"].pointer(pointer) == Some(&value))
+            .await;
+    }
+
+    /// Waits until the container runs, and returns its ID.
+    pub async fn wait_running(&self, name: &str) -> String {
+        self.wait_until(POD, name, |_| self.runtime.running(name).is_some()).await;
+        self.runtime.running(name).expect("a running container")
+    }
+}
+
+impl Drop for TestNode {
+    fn drop(&mut self) {
+        if let Some((_, stop)) = &self.kubelet {
+            stop.cancel();
+        }
+        let cgroups = coracle_host::cgroup::Cgroups::discover();
+        if let Err(error) = cgroups.and_then(|cgroups| cgroups.group(&self.config.cgroup_root)?.remove()) {
+            eprintln!("failed to remove the kubelet's cgroups: {error}");
+        }
+    }
+}

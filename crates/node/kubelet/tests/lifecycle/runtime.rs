@@ -1,0 +1,301 @@
+//! A runtime that keeps sandboxes, containers and images in memory. Tests end its containers and make its calls fail.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use coracle_cri::{
+    AttachRequest, AuthConfig, BoxStream, ContainerConfig, ContainerState, ContainerStats, ContainerStatus, Error,
+    EventReceiver, ExecRequest, ExecStreams, ExecSync, FsUsage, Image, ImageService, LinuxContainerResources,
+    PodSandboxConfig, PodSandboxStats, PodSandboxStatus, Result, RuntimeEvent, RuntimeService, RuntimeStatus,
+    RuntimeVersion, SandboxState,
+};
+use tokio::sync::broadcast;
+
+const EVENTS_MAX: usize = 256;
+const KILLED: i32 = 137;
+
+pub struct FakeRuntime {
+    state: Mutex<State>,
+    events: broadcast::Sender<RuntimeEvent>,
+}
+
+#[derive(Default)]
+pub struct State {
+    pub sandboxes: BTreeMap<String, PodSandboxStatus>,
+    pub containers: BTreeMap<String, ContainerStatus>,
+    pub images: BTreeSet<String>,
+    /// The names of the methods that fail.
+    pub failing: BTreeSet<&'static str>,
+    /// The containers that were started and stopped, in order: `start web`, `stop web`.
+    pub history: Vec<String>,
+    last_id: u32,
+}
+
+impl State {
+    fn next_id(&mut self) -> String {
+        self.last_id += 1;
+        format!("{:064x}", self.last_id)
+    }
+
+    fn container(&mut self, id: &str) -> Result<&mut ContainerStatus> {
+        self.containers.get_mut(id).ok_or_else(|| Error::NotFound(format!("container {id}")))
+    }
+}
+
+fn now() -> i64 {
+    i64::try_from(jiff::Timestamp::now().as_nanosecond()).expect("a time before 2262")
+}
+
+fn unimplemented<T>() -> Result<T> {
+    Err(Error::Unimplemented("the fake runtime runs no processes".to_owned()))
+}
+
+impl FakeRuntime {
+    pub fn new() -> Self {
+        Self { state: Mutex::default(), events: broadcast::Sender::new(EVENTS_MAX) }
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no panic")
+    }
+
+    /// Returns the ID of the running container with this name.
+    pub fn running(&self, name: &str) -> Option<String> {
+        let is_match = |it: &&ContainerStatus| it.metadata.name == name && it.state == ContainerState::Running;
+        self.state().containers.values().find(is_match).map(|container| container.id.clone())
+    }
+
+    /// Ends a container unless it has ended.
+    pub fn exit(&self, id: &str, code: i32) {
+        let mut state = self.state();
+        let Some(container) = state.containers.get_mut(id).filter(|it| it.state != ContainerState::Exited) else {
+            return;
+        };
+        (container.state, container.exit_code, container.finished_at) = (ContainerState::Exited, code, now());
+        container.reason = if code == 0 { "Completed" } else { "Error" }.to_owned();
+        let (container_id, sandbox_id) = (id.to_owned(), container.sandbox_id.clone());
+        let pod_uid = state.sandboxes[&sandbox_id].metadata.uid.clone();
+        // No kubelet may be running.
+        let _ = self.events.send(RuntimeEvent::ContainerExited { container_id, sandbox_id, pod_uid });
+    }
+
+    /// Ends a sandbox and its containers.
+    pub fn kill_sandbox(&self, id: &str) {
+        let Some(pod_uid) = self.state().sandboxes.get_mut(id).map(|sandbox| {
+            sandbox.state = SandboxState::NotReady;
+            sandbox.metadata.uid.clone()
+        }) else {
+            return;
+        };
+        let containers: Vec<_> = self.state().containers.values().filter(|it| it.sandbox_id == id).cloned().collect();
+        for container in containers {
+            self.exit(&container.id, KILLED);
+        }
+        let _ = self.events.send(RuntimeEvent::SandboxStopped { sandbox_id: id.to_owned(), pod_uid });
+    }
+
+    fn call(&self, method: &str) -> Result<MutexGuard<'_, State>> {
+        let state = self.state();
+        if state.failing.contains(method) { Err(Error::Internal(format!("{method} failed"))) } else { Ok(state) }
+    }
+}
+
+#[async_trait]
+impl RuntimeService for FakeRuntime {
+    async fn version(&self) -> Result<RuntimeVersion> {
+        Ok(RuntimeVersion { runtime_name: "fake".to_owned(), runtime_version: "1".to_owned() })
+    }
+
+    async fn status(&self) -> Result<RuntimeStatus> {
+        drop(self.call("status")?);
+        let handlers = vec![String::new()];
+        Ok(RuntimeStatus { runtime_ready: Ok(()), network_ready: Ok(()), handlers, features: Default::default() })
+    }
+
+    async fn run_pod_sandbox(&self, config: &PodSandboxConfig, runtime_handler: &str) -> Result<String> {
+        let mut state = self.call("run_pod_sandbox")?;
+        let id = state.next_id();
+        let sandbox = PodSandboxStatus {
+            id: id.clone(),
+            metadata: config.metadata.clone(),
+            state: SandboxState::Ready,
+            created_at: now(),
+            ips: vec![format!("198.51.100.{}", state.last_id)],
+            labels: config.labels.clone(),
+            annotations: config.annotations.clone(),
+            runtime_handler: runtime_handler.to_owned(),
+            namespaces: config.linux.security_context.namespaces.clone(),
+        };
+        state.sandboxes.insert(id.clone(), sandbox);
+        Ok(id)
+    }
+
+    async fn stop_pod_sandbox(&self, sandbox_id: &str) -> Result<()> {
+        let state = self.call("stop_pod_sandbox")?.sandboxes.get(sandbox_id).map(|sandbox| sandbox.state);
+        if state == Some(SandboxState::Ready) {
+            self.kill_sandbox(sandbox_id);
+        }
+        Ok(())
+    }
+
+    async fn remove_pod_sandbox(&self, sandbox_id: &str) -> Result<()> {
+        let mut state = self.call("remove_pod_sandbox")?;
+        state.containers.retain(|_, container| container.sandbox_id != sandbox_id);
+        state.sandboxes.remove(sandbox_id);
+        Ok(())
+    }
+
+    async fn pod_sandbox_status(&self, sandbox_id: &str) -> Result<PodSandboxStatus> {
+        self.state().sandboxes.get(sandbox_id).cloned().ok_or_else(|| Error::NotFound(format!("sandbox {sandbox_id}")))
+    }
+
+    async fn list_pod_sandboxes(&self) -> Result<Vec<PodSandboxStatus>> {
+        Ok(self.state().sandboxes.values().cloned().collect())
+    }
+
+    async fn create_container(
+        &self,
+        sandbox_id: &str,
+        config: &ContainerConfig,
+        sandbox: &PodSandboxConfig,
+    ) -> Result<String> {
+        let mut state = self.call("create_container")?;
+        let id = state.next_id();
+        let container = ContainerStatus {
+            id: id.clone(),
+            sandbox_id: sandbox_id.to_owned(),
+            metadata: config.metadata.clone(),
+            state: ContainerState::Created,
+            created_at: now(),
+            started_at: 0,
+            finished_at: 0,
+            exit_code: 0,
+            signal: 0,
+            reason: String::new(),
+            message: String::new(),
+            image: config.user_specified_image.clone(),
+            image_ref: config.image.clone(),
+            image_id: config.image.clone(),
+            labels: config.labels.clone(),
+            annotations: config.annotations.clone(),
+            mounts: config.mounts.clone(),
+            log_path: format!("{}/{}", sandbox.log_directory, config.log_path),
+            resources: config.linux.resources.clone(),
+            user: None,
+            stop_signal: "SIGTERM".to_owned(),
+            pid: None,
+        };
+        state.containers.insert(id.clone(), container);
+        Ok(id)
+    }
+
+    async fn start_container(&self, container_id: &str) -> Result<()> {
+        let mut state = self.state();
+        let container = state.container(container_id)?;
+        (container.state, container.started_at) = (ContainerState::Running, now());
+        let entry = format!("start {}", container.metadata.name);
+        state.history.push(entry);
+        Ok(())
+    }
+
+    async fn stop_container(&self, container_id: &str, _: Duration) -> Result<()> {
+        let mut state = self.call("stop_container")?;
+        let Some(name) = state.containers.get(container_id).map(|it| it.metadata.name.clone()) else { return Ok(()) };
+        state.history.push(format!("stop {name}"));
+        drop(state);
+        self.exit(container_id, 0);
+        Ok(())
+    }
+
+    async fn remove_container(&self, container_id: &str) -> Result<()> {
+        self.call("remove_container")?.containers.remove(container_id);
+        Ok(())
+    }
+
+    async fn container_status(&self, container_id: &str) -> Result<ContainerStatus> {
+        self.state().container(container_id).cloned()
+    }
+
+    async fn list_containers(&self) -> Result<Vec<ContainerStatus>> {
+        Ok(self.state().containers.values().cloned().collect())
+    }
+
+    async fn update_container_resources(&self, container_id: &str, resources: &LinuxContainerResources) -> Result<()> {
+        self.state().container(container_id)?.resources = resources.clone();
+        Ok(())
+    }
+
+    async fn reopen_container_log(&self, _: &str) -> Result<()> {
+        Ok(())
+    }
+
+    /// The exit code is 1 if the method is failing.
+    async fn exec_sync(&self, _: &str, _: &[String], _: Option<Duration>) -> Result<ExecSync> {
+        Ok(ExecSync { exit_code: self.call("exec_sync").is_err().into(), ..ExecSync::default() })
+    }
+
+    async fn exec(&self, _: &str, _: &ExecRequest) -> Result<ExecStreams> {
+        unimplemented()
+    }
+
+    async fn attach(&self, _: &str, _: &AttachRequest) -> Result<ExecStreams> {
+        unimplemented()
+    }
+
+    async fn port_forward(&self, _: &str, _: u16) -> Result<BoxStream> {
+        unimplemented()
+    }
+
+    async fn container_stats(&self, _: &str) -> Result<ContainerStats> {
+        unimplemented()
+    }
+
+    async fn list_container_stats(&self) -> Result<Vec<ContainerStats>> {
+        Ok(Vec::new())
+    }
+
+    async fn list_pod_sandbox_stats(&self) -> Result<Vec<PodSandboxStats>> {
+        Ok(Vec::new())
+    }
+
+    fn events(&self) -> EventReceiver {
+        EventReceiver::new(self.events.subscribe())
+    }
+
+    async fn update_pod_cidr(&self, _: &str) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// The ID of an image is its name.
+fn image(name: impl Into<String>) -> Image {
+    let name = name.into();
+    Image { id: name.clone(), repo_tags: vec![name], ..Image::default() }
+}
+
+#[async_trait]
+impl ImageService for FakeRuntime {
+    async fn list_images(&self) -> Result<Vec<Image>> {
+        Ok(self.state().images.iter().map(image).collect())
+    }
+
+    async fn image_status(&self, name: &str) -> Result<Option<Image>> {
+        Ok(self.state().images.get(name).map(image))
+    }
+
+    async fn pull_image(&self, name: &str, _: Option<&AuthConfig>) -> Result<String> {
+        self.call("pull_image")?.images.insert(name.to_owned());
+        Ok(name.to_owned())
+    }
+
+    async fn remove_image(&self, name: &str) -> Result<()> {
+        self.state().images.remove(name);
+        Ok(())
+    }
+
+    async fn image_fs_info(&self) -> Result<FsUsage> {
+        unimplemented()
+    }
+}
