@@ -121,6 +121,12 @@ fn side_by_side(one: &mut Cluster<'_>, two: &mut Cluster<'_>) -> Result<()> {
     two.sh("rm two/cluster.json; coracle reset --data-dir two --yes")?;
     workloads::reach_each_other(one, &NODES[..2])?;
     one.stop("TERM")?;
+
+    one.sh("coracle reset --data-dir one --keep-data")?;
+    one.prints("pgrep -l httpd || true", "")?;
+    one.up("")?;
+    workloads::reach_each_other(one, &NODES[..2])?;
+    one.stop("TERM")?;
     one.sh("coracle reset --data-dir one --yes")?;
     one.prints(HOST_STATE, &untouched)
 }
