@@ -27,6 +27,8 @@ fn scenario(hosts: &mut [Host; 3]) -> Result<()> {
     certificates_rotate(first, second)?;
     node_recovers_from_expired_certificates(first, second)?;
     workloads::survive_a_partition(first, third)?;
+    follows_a_new_address(first, third)?;
+    deleted_node_registers_again(first, second)?;
     third.stop()?;
     third.sh("coracle reset --data-dir data --yes")?;
     third.assert_untouched()?;
@@ -64,6 +66,33 @@ fn workers_have_only_their_own_permissions(worker: &Host) -> Result<()> {
     let create = format!("echo '---\n{volume}' | {as_node} create --dry-run=server --validate=false -f -");
     worker.fails(&create, "a node may only write its own local volumes")?;
     worker.fails("coracle token list --data-dir data", "run this on the control plane")
+}
+
+fn follows_a_new_address(first: &Host, worker: &Host) -> Result<()> {
+    let name = worker.machine.name();
+    worker.sh(
+        "ip -4 address flush dev eth0; ip address add 192.0.2.99/24 dev eth0; ip route replace default via 192.0.2.1",
+    )?;
+    first.prints(&format!("kubectl get node {name} -o jsonpath='{{.status.addresses[0].address}}'"), "192.0.2.99")?;
+    first.prints(
+        &format!("kubectl exec {name} -- timeout 3 wget -qO- http://later/cgi-bin/who | cut -d' ' -f1"),
+        "first",
+    )
+}
+
+/// Another node has taken the worker's pod CIDR meanwhile.
+fn deleted_node_registers_again(first: &Host, worker: &mut Host) -> Result<()> {
+    let name = worker.machine.name().to_owned();
+    worker.stop()?;
+    first.sh(&format!("kubectl delete --force --wait=false pod/{name}; kubectl delete node {name}"))?;
+    let other = r#"{"apiVersion":"v1","kind":"Node","metadata":{"name":"other"},"spec":{"podCIDR":"10.244.1.0/24"}}"#;
+    first.sh(&format!("echo '{other}' | kubectl create --validate=false -f -"))?;
+    worker.start("join --foreground", "Ready after")?;
+    worker.sh("! pgrep -f '^httpd -f'")?;
+    workloads::run_server(first, worker)?;
+    first.prints(&format!("kubectl get pod {name} -o jsonpath='{{.status.podIP}}' | cut -d. -f1-3"), "10.244.3")?;
+    first.prints("kubectl exec first -- timeout 3 wget -qO- http://second/cgi-bin/who | cut -d' ' -f1", &name)?;
+    first.sh("kubectl delete node other").map(drop)
 }
 
 /// Replaces a certificate of the worker with one that was valid for 100 hours from `hours_ago`.

@@ -25,7 +25,7 @@ fn service(name: &str, spec: Value, node_port: Option<u16>) -> Value {
 }
 
 /// Runs a web server on the node of `host`.
-fn run_server(first: &Host, host: &Host) -> Result<()> {
+pub fn run_server(first: &Host, host: &Host) -> Result<()> {
     host.load_image()?;
     let node = host.machine.name();
     let container = json!({"name": "web", "image": IMAGE, "command": ["sh", "-c", SERVER], "env": [{"name": "NODE", "value": node}]});
