@@ -107,7 +107,7 @@ fn deny_all(first: &Host, second: &Host) -> Result<()> {
     expect(first, "far", &[(&web, "-")])?;
     expect_from_host(first, &[(&host_port, "-")])?;
     expect_from_host(second, &[(&web, "web")])?;
-    expect(first, "web", &[("web:8000", "web"), (&host_port, "web")])?;
+    expect(first, "web", &[("web.default:8000", "web"), (&host_port, "web")])?;
     first.sh("kubectl wait --for condition=Ready pod/new --timeout 180s").map(drop)
 }
 
