@@ -153,8 +153,11 @@ async fn uplink(outside: &Path) {
         side.add_address(nlink::Ipv4Address::new("uplink", address, 24)).await.expect("an address");
         side.set_link_up("uplink").await.expect("uplink up");
     }
-    let to_external_ip = nlink::Ipv4Route::new(Ipv4Addr::new(203, 0, 113, 0), 24);
-    far.add_route(to_external_ip.gateway(HOST.parse().expect("an address"))).await.expect("a route");
+    // The host needs a route too: iptables filters only packets that it can route.
+    for (side, gateway) in [(&far, HOST), (&host, OUTSIDE)] {
+        let to_external_ip = nlink::Ipv4Route::new(Ipv4Addr::new(203, 0, 113, 0), 24);
+        side.add_route(to_external_ip.gateway(gateway.parse().expect("an address"))).await.expect("a route");
+    }
 }
 
 fn strings(items: &[&str]) -> BTreeSet<String> {
