@@ -2,15 +2,18 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_store::{Entry, Etcd, Key, Outcome, Page, Range, Revision, Store, StoreError, Transaction, Watch};
 
 use crate::checker::{Anomaly, Findings, check};
-use crate::servers::{Pair, WAIT_MAX};
+use crate::servers::{Pair, until};
 use crate::workload::Workload;
 
 const ROUND_TIME: Duration = Duration::from_millis(1200);
+/// On a busy machine, a round lasts until it has this many writes.
+const ROUND_WRITES_MIN: u64 = 15;
+const ROUNDS_MAX: usize = 100;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Defect {
@@ -105,6 +108,8 @@ async fn checker_finds_the_defects_of_a_broken_engine() {
         *current.lock().expect("defect") = defect;
         let stop = async {
             tokio::time::sleep(ROUND_TIME).await;
+            let writes = || workload.commits.iter().map(|commits| commits.load(Ordering::SeqCst)).sum::<u64>();
+            until("the round has enough writes", async || writes() >= ROUND_WRITES_MIN).await;
             // Otherwise a watcher might never get the last event.
             *current.lock().expect("defect") = Defect::None;
             workload.stop.store(true, Ordering::SeqCst);
@@ -121,9 +126,11 @@ async fn checker_finds_the_defects_of_a_broken_engine() {
         (Defect::NoConditions, Anomaly::LostWrite),
     ] {
         // A defect shows only if requests overlap in the right way.
-        let deadline = Instant::now() + WAIT_MAX;
+        let mut misses = 0;
         while !round(defect).await.contains_key(&anomaly) {
-            assert!(Instant::now() < deadline, "the checker does not report {anomaly:?} for {defect:?}");
+            misses += 1;
+            assert!(misses < ROUNDS_MAX, "the checker does not report {anomaly:?} for {defect:?}");
         }
+        println!("{defect:?}: found in round {}", misses + 1);
     }
 }
