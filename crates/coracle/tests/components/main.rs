@@ -75,13 +75,13 @@ fn start_and_run_pods(cluster: &mut Deployment) -> Result<()> {
         cluster.load_image(node)?;
         cluster.deploy(node, 1)?;
     }
-    let pending = r#"jsonpath={.items[?(@.spec.signerName=="kubernetes.io/kubelet-serving")].metadata.name}"#;
-    cluster.wait("a", &format!("kubectl certificate approve $(kubectl get csr -o '{pending}')"), "approved")?;
     cluster.wait_for_replicas("b", 1)?;
     cluster.wait_for_replicas("c", 1)?;
     cluster.wait("a", CALL_SERVICE, "from c")?;
-    // The API server verifies the certificate that was approved above.
-    cluster.wait("a", "kubectl logs deployment/web-c", "serving")?;
+    // The API server verifies the kubelet's certificate, which needs approval.
+    let serving = r#"jsonpath={.items[?(@.spec.signerName=="kubernetes.io/kubelet-serving")].metadata.name}"#;
+    let approve = format!("kubectl certificate approve $(kubectl get csr -o '{serving}') >/dev/null");
+    cluster.wait("a", &format!("{approve}; kubectl logs deployment/web-c"), "serving")?;
     // The certificate of b was near its end.
     cluster.wait("b", "openssl x509 -in DATA/pki/kubelet-client-current.pem -noout -checkend 864000", "not expire")?;
     ensure!(cluster.log("b/kubelet").contains("cgroupDriver has no effect"), "{}", cluster.log("b/kubelet"));
