@@ -210,7 +210,8 @@ impl Encryptor for Shift {
 #[tokio::test]
 async fn encrypts_values_and_rejects_other_clusters() {
     let server = start();
-    let sealed = |key| EtcdOptions { seal: Some(Arc::new(Shift(key))), ..options(&server) };
+    let base = EtcdOptions { cluster_id: "one".to_owned(), ..options(&server) };
+    let sealed = |key| EtcdOptions { seal: Some(Arc::new(Shift(key))), ..base.clone() };
     assert!(
         open_error(EtcdOptions { must_exist: true, ..sealed(1) }).await.contains("does not have the cluster's data")
     );
