@@ -153,8 +153,9 @@ mod tests {
                 let certificate =
                     stream.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned().expect("shown");
                 let name = CertificateInfo::from_der(&certificate).expect("certificate").common_name;
-                stream.write_all(name.as_bytes()).await.expect("write");
-                stream.shutdown().await.expect("end");
+                // The client may have disconnected.
+                let _ = stream.write_all(name.as_bytes()).await;
+                let _ = stream.shutdown().await;
             }
         });
         // Nothing listens on the first address.
