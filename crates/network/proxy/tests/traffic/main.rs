@@ -288,10 +288,11 @@ fn dual_stack_services(fixture: &Fixture) {
     v6["addressType"] = json!("IPv6");
     v6["endpoints"] = json!([{"addresses": ["fd00:10:244::2"]}]);
     fixture.proxy(vec![(service("web", "10.96.0.1", spec), vec![slice("web", http(), &[0]), v6])]);
+    // First: without br_netfilter, redirects for later traffic use up the rate limit of ICMPv6.
+    assert_eq!(fixture.pods[1].call_tcp("[fd00:10:96::1]:8001"), "ConnectionRefused");
     assert_eq!(fixture.pods[1].call_tcp("10.96.0.1:8000"), "pod0 10.244.0.3");
     assert_eq!(fixture.pods[1].call_tcp("[fd00:10:96::1]:8000"), "pod0 fd00:10:244::3");
     assert_eq!(fixture.host.call_tcp("[fd00:10:96::1]:8000"), "pod0 fd00:10:244::1");
     assert_eq!(fixture.pods[0].call_tcp("[fd00:10:96::1]:8000"), "pod0 fd00:10:244::1", "hairpin");
     assert_eq!(fixture.pods[1].call_tcp("[fd00:10:244::1]:30080"), "pod0 fd00:10:244::1", "the node port");
-    assert_eq!(fixture.pods[1].call_tcp("[fd00:10:96::1]:8001"), "ConnectionRefused");
 }
