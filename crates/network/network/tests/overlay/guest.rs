@@ -11,8 +11,8 @@ use coracle_network::overlay::{Backend, preflight};
 use crate::site::{Cluster, Switch, check, sh, wait, wait_connected};
 use crate::{NFT_FIREWALL, lifecycle_behind};
 
-const IN_GUEST: &str = "CORACLE_IN_GUEST";
-const TIMEOUT: Duration = Duration::from_secs(900);
+pub const IN_GUEST: &str = "CORACLE_IN_GUEST";
+const TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Runs the test again inside a guest. Returns `false` when this is that run.
 fn ran_in_guest(test: &str) -> bool {

@@ -17,6 +17,8 @@ use tokio_util::sync::CancellationToken;
 use crate::api::FakeApi;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// An emulated guest on a busy host can stall for minutes.
+const GUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A switch for 192.0.2.0/24 and 2001:db8::/64.
 pub struct Switch(Namespace);
@@ -224,8 +226,9 @@ pub fn wait_connected(nodes: &[&Node]) {
 
 pub fn wait(what: &str, mut condition: impl FnMut() -> Result<(), String>) {
     let start = Instant::now();
+    let timeout = if std::env::var_os(crate::guest::IN_GUEST).is_some() { GUEST_TIMEOUT } else { TIMEOUT };
     while let Err(state) = condition() {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}: {state}");
+        assert!(start.elapsed() < timeout, "timed out waiting for {what}: {state}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
