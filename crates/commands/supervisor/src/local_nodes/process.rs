@@ -28,6 +28,8 @@ use crate::tokens::{self, BootstrapToken};
 pub const COMMAND: &str = "local-node";
 /// A token is deleted once its node has started. This covers a start that is killed.
 const TOKEN_TTL: Duration = Duration::from_secs(600);
+/// The API server is known to run, but the machine that all nodes share may be overloaded.
+const DISCOVERY_TIMEOUT: &str = "--discovery-timeout=2m";
 /// How `coracle join` reports that it has started, with and without the API server.
 const STARTED_PREFIXES: [&str; 2] = ["Ready after", "Started after"];
 /// How `coracle` prints the error that ends it.
@@ -137,7 +139,7 @@ impl AgentProcess {
         command.arg0("coracle").arg(COMMAND).arg(&self.netns).arg(name);
         command.arg("--data-dir").arg(data_dir.root()).args(["--node-name", name, "--node-ip", &address.to_string()]);
         // Ctrl-C and systemd address the cluster's process, which stops the agents before the API server.
-        command.args(flags).process_group(0).env_remove("NOTIFY_SOCKET");
+        command.arg(DISCOVERY_TIMEOUT).args(flags).process_group(0).env_remove("NOTIFY_SOCKET");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = Command::from(command).kill_on_drop(true).spawn().context("spawn the agent")?;
         let discovery = format!("{server} --token {token} --discovery-token-ca-cert-hash sha256:{ca_hash}\n");
