@@ -65,6 +65,7 @@ fn ignore_routers(netns: &Path, interface: &str) -> Result<()> {
         "net/ipv4/conf/all/accept_redirects".to_owned(),
         sysctl::ipv4_conf_key(interface, "accept_redirects"),
         sysctl::ipv6_conf_key(interface, "accept_ra"),
+        sysctl::ipv6_conf_key(interface, "accept_redirects"),
     ];
     match namespace::set_sysctls_path(netns, &keys.each_ref().map(|key| (key.as_str(), "0"))) {
         // Without IPv6 there is no such setting.

@@ -288,7 +288,7 @@ fn dual_stack_services(fixture: &Fixture) {
     v6["addressType"] = json!("IPv6");
     v6["endpoints"] = json!([{"addresses": ["fd00:10:244::2"]}]);
     fixture.proxy(vec![(service("web", "10.96.0.1", spec), vec![slice("web", http(), &[0]), v6])]);
-    // First: without br_netfilter, redirects for later traffic use up the rate limit of ICMPv6.
+    // First, because the host also answers with a redirect, which the pod must ignore.
     assert_eq!(fixture.pods[1].call_tcp("[fd00:10:96::1]:8001"), "ConnectionRefused");
     assert_eq!(fixture.pods[1].call_tcp("10.96.0.1:8000"), "pod0 10.244.0.3");
     assert_eq!(fixture.pods[1].call_tcp("[fd00:10:96::1]:8000"), "pod0 fd00:10:244::3");
