@@ -230,7 +230,7 @@ impl Agent {
 /// Starts the components that run on every node beside the kubelet.
 async fn start_components(context: &AgentContext<'_>) -> Result<()> {
     start_overlay(context)?;
-    start_proxy(context);
+    start_proxy(context).await?;
     start_provisioner(context);
     start_dns(context).await?;
     crate::control::serve(&context.config.settings.instance, context.runtime, context.scope)
@@ -281,7 +281,7 @@ fn start_overlay(context: &AgentContext<'_>) -> Result<()> {
     Ok(())
 }
 
-fn start_proxy(context: &AgentContext<'_>) {
+async fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
     let AgentContext { config, names, host, clients, scope, .. } = *context;
     let proxy = coracle_proxy::Config {
         host_sockets: guarded_sockets(config, names),
@@ -291,10 +291,12 @@ fn start_proxy(context: &AgentContext<'_>) {
         metrics: Some(config.options.proxy.metrics),
         ..proxy_config(&config.settings.node_name, names)
     };
+    coracle_proxy::preflight(&proxy).await?;
     let client = clients.client(Identity::Agent, "coracle-network");
     scope.spawn(sync_service_cidrs(host.network.clone(), client, scope.stop.clone()));
     let client = clients.client(Identity::Proxy, "kube-proxy");
     scope.run("service rules", coracle_proxy::run(proxy, client, scope.stop.clone()));
+    Ok(())
 }
 
 async fn start_dns(context: &AgentContext<'_>) -> Result<()> {

@@ -29,4 +29,4 @@ pub use config::{Config, IPVS_SCHEDULERS};
 pub use coracle_plan_network::Mode;
 pub use error::Error;
 pub use rules::Rules;
-pub use run::{reset, run, run_on, service_cidrs};
+pub use run::{preflight, reset, run, run_on, service_cidrs};

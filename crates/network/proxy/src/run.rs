@@ -32,6 +32,11 @@ pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Res
     run_on(config, client, Arc::new(Kernel::new()?), stop).await
 }
 
+/// Fails if the host cannot run the configured mode, as [`run`] would. Adds no rules.
+pub async fn preflight(config: &Config) -> Result<(), Error> {
+    Rules::new(config, Arc::new(Kernel::new()?)).check_mode().await
+}
+
 /// Like [`run`], on the given host.
 pub async fn run_on(
     config: Config,
