@@ -39,7 +39,7 @@ impl AgentFlags {
             proxy: ProxyAddresses { healthz: self.healthz_bind_address, metrics: self.metrics_bind_address },
             proxy_backend: self.proxy_mode.backend()?,
             pod_pids_max: pids_max(self.pod_max_pids)?,
-            registries: self.registries.settle(data_dir.root(), |name| std::env::var(name).ok())?,
+            registries: self.registries.resolve(data_dir.root(), |name| std::env::var(name).ok())?,
         })
     }
 }

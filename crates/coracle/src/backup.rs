@@ -9,14 +9,14 @@ use clap::Args;
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
-    location: coracle_cli::Place,
+    location: coracle_cli::ClusterLocation,
     /// New directory for the copy. It will hold the cluster's private keys.
     #[arg(value_name = "DIR")]
     target: PathBuf,
 }
 
 pub async fn run(options: Options) -> Result<ExitCode> {
-    let data_dir = options.location.folder(coracle_supervisor::is_root())?;
+    let data_dir = options.location.data_dir(coracle_supervisor::is_root())?;
     let target = crate::up::absolute(&options.target)?;
     let copy = coracle_bootstrap::copy_settings(&data_dir, &target)?;
     coracle_supervisor::copy_store(&data_dir, &copy).await.context("copy the store")?;

@@ -10,14 +10,14 @@ use jiff::Timestamp;
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Shows when each certificate of this machine expires. Fails if one has expired or is damaged.
-    CheckExpiration(coracle_cli::Place),
+    CheckExpiration(coracle_cli::ClusterLocation),
     /// Replaces this machine's certificates, except the CAs. Coracle also does so by itself before they expire.
-    Renew(coracle_cli::Place),
+    Renew(coracle_cli::ClusterLocation),
 }
 
 pub async fn run(command: Command) -> Result<ExitCode> {
     let (Command::CheckExpiration(location) | Command::Renew(location)) = &command;
-    let data_dir = location.folder(coracle_supervisor::is_root())?;
+    let data_dir = location.data_dir(coracle_supervisor::is_root())?;
     let is_worker = coracle_bootstrap::load_settings(&data_dir)?.server.is_some();
     if let Command::Renew(_) = command {
         match is_worker {

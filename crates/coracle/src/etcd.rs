@@ -52,7 +52,7 @@ fn server(url: &str) -> Result<String, String> {
 #[derive(Debug, Args)]
 pub struct ImportOptions {
     #[command(flatten)]
-    location: coracle_cli::Place,
+    location: coracle_cli::ClusterLocation,
     #[command(flatten)]
     etcd: EtcdFlags,
     /// The cluster's configuration of encryption at rest, if it has one.
@@ -75,7 +75,7 @@ pub struct RestoreOptions {
 impl ImportOptions {
     fn resolve(&self) -> Result<(DataDir, StorageOptions, Option<PathBuf>)> {
         let encryption = self.encryption_provider_config.as_deref().map(absolute).transpose()?;
-        Ok((self.location.folder(coracle_supervisor::is_root())?, self.etcd.options()?, encryption))
+        Ok((self.location.data_dir(coracle_supervisor::is_root())?, self.etcd.options()?, encryption))
     }
 }
 

@@ -173,6 +173,10 @@ fn strip_upstream_flags(mut arguments: Vec<String>) -> Result<Vec<String>, Strin
 
 /// Prints a parse error. For an unknown flag of `coracle kubectl`, the message and exit code are kubectl's.
 fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode {
+    if let Some(message) = coracle_cli::unsupported_flag_message(arguments, error) {
+        eprintln!("coracle: {message}");
+        return ExitCode::from(2);
+    }
     let kubectl = arguments.get(1).is_some_and(|command| command == "kubectl");
     let flag = error.get(clap::error::ContextKind::InvalidArg).map(ToString::to_string);
     match flag {

@@ -55,28 +55,28 @@ pub enum Command {
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
-        location: coracle_cli::Place,
+        location: coracle_cli::ClusterLocation,
     },
     /// Adds a node and waits until it is Ready.
     Add {
         /// Name of the node [default: node-2, or the next free number].
         name: Option<String>,
         #[command(flatten)]
-        location: coracle_cli::Place,
+        location: coracle_cli::ClusterLocation,
     },
     /// Stops a node as a power cut would: its agent and pods are killed, and its files stay.
     Stop {
         /// Name of the node.
         name: String,
         #[command(flatten)]
-        location: coracle_cli::Place,
+        location: coracle_cli::ClusterLocation,
     },
     /// Starts a stopped node and waits until it is Ready.
     Start {
         /// Name of the node.
         name: String,
         #[command(flatten)]
-        location: coracle_cli::Place,
+        location: coracle_cli::ClusterLocation,
     },
     /// Stops a node, and deletes its Node and its files.
     #[command(visible_alias = "remove")]
@@ -87,7 +87,7 @@ pub enum Command {
         #[arg(long, short)]
         force: bool,
         #[command(flatten)]
-        location: coracle_cli::Place,
+        location: coracle_cli::ClusterLocation,
     },
 }
 
@@ -99,7 +99,7 @@ pub async fn run(command: Command) -> Result<ExitCode> {
         Command::Start { name, location } => (location, Request::Start { name }, Some("Started")),
         Command::Rm { name, force, location } => (location, Request::Remove { name, force }, Some("Removed")),
     };
-    let nodes = control::call(&location.folder(coracle_supervisor::is_root())?, &request).await?;
+    let nodes = control::call(&location.data_dir(coracle_supervisor::is_root())?, &request).await?;
     match verb {
         Some(verb) => nodes.iter().for_each(|node| say!("{verb} {} ({}).", node.name, node.address)),
         None => print_table(&nodes),

@@ -34,7 +34,7 @@ pub struct Options {
 
 impl Options {
     /// Builds the registry configuration. `environment` looks up an environment variable.
-    pub fn settle(&self, data_dir: &Path, environment: impl Fn(&str) -> Option<String>) -> Result<Registries> {
+    pub fn resolve(&self, data_dir: &Path, environment: impl Fn(&str) -> Option<String>) -> Result<Registries> {
         for text in &self.insecure_registry {
             if text.is_empty() || text.contains(['/', ' ']) {
                 bail!("--insecure-registry {text:?} is not HOST:PORT, such as registry.example:5000");
@@ -101,7 +101,7 @@ mod tests {
             "HOME" => Some("/home/me".to_owned()),
             _ => None,
         };
-        let registries = options.settle(Path::new("/data"), environment).expect("valid options");
+        let registries = options.resolve(Path::new("/data"), environment).expect("valid options");
         assert_eq!(registries.mirrors["docker.io"], ["https://a.test", "https://c.test/x=y"]);
         assert_eq!(registries.mirrors["ghcr.io"], ["http://b.test"]);
         assert_eq!(registries.insecure, ["d.test:5000"]);
@@ -112,8 +112,8 @@ mod tests {
             assert!(registries.node_credentials.paths.contains(&path.into()), "{path}");
         }
         let bad = Options { registry_mirror: vec!["a.test".into()], ..Options::default() };
-        assert!(bad.settle(Path::new("/data"), |_| None).is_err());
+        assert!(bad.resolve(Path::new("/data"), |_| None).is_err());
         let bad = Options { insecure_registry: vec!["http://d.test".into()], ..Options::default() };
-        assert!(bad.settle(Path::new("/data"), |_| None).is_err());
+        assert!(bad.resolve(Path::new("/data"), |_| None).is_err());
     }
 }

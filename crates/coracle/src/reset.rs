@@ -11,7 +11,7 @@ use coracle_supervisor::HostCluster;
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
-    location: coracle_cli::Place,
+    location: coracle_cli::ClusterLocation,
     /// Removes every stopped cluster on this host, including those whose data directory was deleted.
     #[arg(long, conflicts_with_all = ["data_dir", "kubeconfig", "context"])]
     all: bool,
@@ -27,7 +27,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     if options.all {
         return reset_all(&options).await;
     }
-    let data_dir = options.location.folder(coracle_supervisor::is_root())?;
+    let data_dir = options.location.data_dir(coracle_supervisor::is_root())?;
     if options.keep_data {
         return release(&data_dir).await;
     }

@@ -26,12 +26,12 @@ pub enum Command {
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
         #[command(flatten)]
-        location: coracle_cli::Place,
+        location: coracle_cli::ClusterLocation,
     },
     /// Lists the tokens.
     List {
         #[command(flatten)]
-        location: coracle_cli::Place,
+        location: coracle_cli::ClusterLocation,
     },
     /// Deletes tokens. Nodes that have joined with them stay in the cluster.
     Delete {
@@ -39,13 +39,13 @@ pub enum Command {
         #[arg(value_name = "TOKEN", required = true)]
         tokens: Vec<String>,
         #[command(flatten)]
-        location: coracle_cli::Place,
+        location: coracle_cli::ClusterLocation,
     },
 }
 
 pub async fn run(command: Command) -> Result<ExitCode> {
     let (Command::Create { location, .. } | Command::List { location } | Command::Delete { location, .. }) = &command;
-    let data_dir = location.folder(coracle_supervisor::is_root())?;
+    let data_dir = location.data_dir(coracle_supervisor::is_root())?;
     let admin = admin_client(&data_dir)?;
     match command {
         Command::Create { token, print_join_command, ttl, description, .. } => {

@@ -33,8 +33,10 @@ pub enum Error {
     Kubeconfig(String),
     #[error("there is no cluster in {}: pass its data directory with --data-dir, or create one with `coracle up`", .0.display())]
     NoCluster(PathBuf),
-    #[error("cannot reach the cluster in {}: {why}", path.display())]
-    Control { path: PathBuf, why: String },
+    #[error("cannot reach the cluster in {}: {reason}", path.display())]
+    Control { path: PathBuf, reason: String },
+    #[error("the cluster in {} is not running", .0.display())]
+    NotRunning(PathBuf),
     #[error("the cluster in {} has no node, and so no images: it was started with --no-node", .0.display())]
     NoNode(PathBuf),
     #[error("{} belongs to a worker, not to a control plane: start the worker with `coracle join`, or leave its cluster with `coracle reset`", .0.display())]

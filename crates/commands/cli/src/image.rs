@@ -1,5 +1,6 @@
-//! `coracle image`: manages the images of the running node.
+//! `coracle image`: manages images through the node, or directly while it is not running.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{IsTerminal as _, Read};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -8,23 +9,33 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
-use coracle_bootstrap::control::{ImageRow, Request, ask};
+use coracle_bootstrap::control::{self, ImageRow, Request};
+use coracle_bootstrap::{DataDir, Error};
 
-use crate::Place;
+use crate::ClusterLocation;
 use crate::images::{self, ImageCommand, Login};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Lists images.
     #[command(alias = "list")]
-    Ls(Place),
+    Ls {
+        #[command(flatten)]
+        location: ClusterLocation,
+        /// Prints only image IDs.
+        #[arg(long, short)]
+        quiet: bool,
+    },
     /// Loads an OCI layout (directory or archive) or a `docker save` archive; `-` reads standard input.
     Load {
         #[command(flatten)]
-        location: Place,
-        /// File or directory. An image that has only a tag is named after it.
+        location: ClusterLocation,
+        /// File or directory. An image that has only a tag is named after it [default: standard input].
         #[arg(value_name = "FILE")]
-        source: PathBuf,
+        source: Option<PathBuf>,
+        /// The same as FILE.
+        #[arg(long, short, value_name = "FILE", conflicts_with = "source")]
+        input: Option<PathBuf>,
         /// Name for the image, overriding the one in the source. If TAG is omitted, the image keeps its tag.
         #[arg(long, value_name = "NAME[:TAG]")]
         name: Option<String>,
@@ -32,7 +43,7 @@ pub enum Command {
     /// Pulls an image from its registry.
     Pull {
         #[command(flatten)]
-        location: Place,
+        location: ClusterLocation,
         #[command(flatten)]
         login: Login,
         image: String,
@@ -40,17 +51,17 @@ pub enum Command {
     /// Adds a name to an image.
     Tag {
         #[command(flatten)]
-        location: Place,
+        location: ClusterLocation,
         image: String,
         name: String,
     },
-    /// Removes an image name, and the image itself if that was its last name. Fails if a pod uses the image.
+    /// Removes an image name, and the image itself if that was its last name. Fails if a pod or container uses it.
     #[command(alias = "remove")]
     Rm {
         #[command(flatten)]
-        location: Place,
+        location: ClusterLocation,
         image: String,
-        /// Removes the image even if a pod uses it. The pod keeps running, but needs the image to restart.
+        /// Removes the image even if it is in use. A pod keeps running, but needs the image to restart.
         #[arg(long, short)]
         force: bool,
     },
@@ -61,10 +72,12 @@ pub enum Command {
 pub async fn run(command: Command) -> Result<ExitCode> {
     // The node cannot open the caller's pipes, so their content is kept in a file until the request ends.
     let mut spooled = None;
+    let is_quiet = matches!(command, Command::Ls { quiet: true, .. });
     let (location, request) = match command {
         Command::Direct(command) => return images::run_image_command(command).await,
-        Command::Ls(location) => (location, Request::ListImages),
-        Command::Load { location, source, name } => {
+        Command::Ls { location, .. } => (location, Request::ListImages),
+        Command::Load { location, source, input, name } => {
+            let source = source.or(input).unwrap_or_else(|| "-".into());
             let path = match source.canonicalize() {
                 Ok(path) if source != Path::new("-") && (path.is_file() || path.is_dir()) => path,
                 _ => spooled.insert(Spool::new(&source)?).path.clone(),
@@ -77,16 +90,31 @@ pub async fn run(command: Command) -> Result<ExitCode> {
         Command::Tag { location, image, name } => (location, Request::TagImage { image, name }),
         Command::Rm { location, image, force } => (location, Request::RemoveImage { image, force }),
     };
-    let rows = ask(&location.folder(true)?, &request).map_err(|error| match &spooled {
-        Some(spool) => anyhow::anyhow!(error.to_string().replace(&spool.path.display().to_string(), &spool.source)),
-        None => error.into(),
+    let rows = send(location.data_dir(true)?, &request).await.map_err(|error| match &spooled {
+        Some(spool) => anyhow::anyhow!(format!("{error:#}").replace(&spool.path.display().to_string(), &spool.source)),
+        None => error,
     })?;
     match request {
+        Request::ListImages if is_quiet => {
+            let mut seen = BTreeSet::new();
+            rows.iter().filter(|row| seen.insert(row.id.clone())).for_each(|row| println!("{}", short_id(row)));
+        }
         Request::ListImages => print!("{}", table(&rows)),
         Request::RemoveImage { image, .. } => println!("removed {image}"),
         _ => rows.iter().for_each(|row| println!("{}", describe(row))),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+async fn send(data_dir: DataDir, request: &Request) -> Result<Vec<ImageRow>> {
+    match control::call(&data_dir, request) {
+        Err(Error::NoCluster(_) | Error::NotRunning(_)) => images::offline::handle(data_dir, request).await,
+        result => Ok(result?),
+    }
+}
+
+fn short_id(row: &ImageRow) -> &str {
+    truncate(row.id.trim_start_matches("sha256:"), 12)
 }
 
 fn describe(row: &ImageRow) -> String {
@@ -136,8 +164,7 @@ fn table(rows: &[ImageRow]) -> String {
     let width = rows.iter().map(|row| row.name.len()).max().unwrap_or_default().max("NAME".len());
     let mut text = format!("{:<width$}   {:<19}   {:<12}   SIZE\n", "NAME", "DIGEST", "ID");
     for row in rows {
-        let id = row.id.trim_start_matches("sha256:");
-        let (digest, id) = (truncate(&row.digest, 19), truncate(id, 12));
+        let (digest, id) = (truncate(&row.digest, 19), short_id(row));
         text.push_str(&format!("{:<width$}   {digest:<19}   {id:<12}   {}\n", row.name, format_size(row.size)));
     }
     text

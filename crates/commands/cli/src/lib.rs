@@ -1,18 +1,20 @@
 //! Client commands: `kubectl`-compatible verbs and image management.
 //!
 //! `kubectl` uses the API ([`coracle_client`]). Docker's image commands ([`images`]) open the node's image store;
-//! `image ls`, `load`, `pull`, `tag` and `rm` go through the control socket of the running node.
+//! `image ls`, `load`, `pull`, `tag` and `rm` go through the control socket of the node while it runs.
 
 mod image;
 pub mod images;
 mod kubectl;
-mod place;
+mod location;
+mod unsupported;
 
 use std::process::ExitCode;
 
 use clap::Subcommand;
 
-pub use place::Place;
+pub use location::ClusterLocation;
+pub use unsupported::unsupported_flag_message;
 
 /// The subcommands of this crate, flattened into those of the binary.
 #[derive(Debug, Subcommand)]

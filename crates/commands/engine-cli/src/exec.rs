@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use coracle_cli::Place;
+use coracle_cli::ClusterLocation;
 use coracle_engine::Streams;
 
 use crate::flags::{EnvironmentFlags, values};
@@ -13,7 +13,7 @@ use crate::session::{self, DetachFlags, Session, Signal};
 #[derive(Debug, Args)]
 pub struct Exec {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Runs the command in the background, without its output.
     #[arg(long, short)]
     detach: bool,

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{ArgAction, Args};
-use coracle_cli::Place;
+use coracle_cli::ClusterLocation;
 use coracle_engine::CopyOptions;
 use coracle_image::{History, Reference};
 
@@ -14,7 +14,7 @@ use crate::{open, print};
 #[derive(Debug, Args)]
 pub struct Cp {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Keeps the owners of the files. Otherwise the copies belong to root.
     #[arg(long, short)]
     archive: bool,
@@ -50,7 +50,7 @@ fn in_container(argument: &str) -> Option<(&str, &str)> {
 #[derive(Debug, Args)]
 pub struct Diff {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Name, ID or unique ID prefix.
     container: String,
 }
@@ -67,7 +67,7 @@ impl Diff {
 #[derive(Debug, Args)]
 pub struct Commit {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Author of the image.
     #[arg(long, short)]
     author: Option<String>,

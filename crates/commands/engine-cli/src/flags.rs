@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
 use clap::{ArgAction, Args};
-use coracle_engine::{Config, Device, Dns, Mount, NetworkMode, RestartPolicy, Seccomp, Security};
+use coracle_engine::{Config, Device, Dns, HostAddress, Mount, NetworkMode, RestartPolicy, Seccomp, Security};
 
 use self::limits::LimitFlags;
 
@@ -118,9 +118,9 @@ struct NetworkFlags {
     /// Host name of the container [default: the start of its ID].
     #[arg(long, short)]
     hostname: Option<String>,
-    /// Adds an entry to /etc/hosts.
+    /// Adds an entry to /etc/hosts. The IP `host-gateway` stands for the host.
     #[arg(long, value_name = "NAME:IP", value_parser = values::host_entry)]
-    add_host: Vec<(String, IpAddr)>,
+    add_host: Vec<(String, HostAddress)>,
     /// DNS server [default: the host's, except those on its loopback interface].
     #[arg(long, value_name = "IP")]
     dns: Vec<IpAddr>,

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
-use coracle_cli::Place;
+use coracle_cli::ClusterLocation;
 use coracle_engine::{
     Config, Container, Engine, Error, IoLimitKind, Mount, MountSource, NetworkMode, Phase, PortBinding, Resources,
     RestartPolicy, Seccomp, Security, Status,
@@ -17,7 +17,7 @@ use crate::{for_each, open, print};
 #[derive(Debug, Args)]
 pub struct Inspect {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// `json`, or a Go template such as '{{.State.Pid}}'.
     #[arg(long, short, value_name = "TEMPLATE")]
     format: Option<String>,

@@ -21,7 +21,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::error::ErrorKind;
 use clap::{Args, Parser, Subcommand};
-use coracle_cli::Place;
+use coracle_cli::ClusterLocation;
 use coracle_engine::{Container, Engine};
 
 /// The exit code when the engine, rather than the container's program, has failed.
@@ -92,7 +92,7 @@ pub enum ContainerCommand {
 #[derive(Debug, Args)]
 pub struct Targets {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Names, IDs or unique ID prefixes.
     #[arg(value_name = "CONTAINER", required = true)]
     containers: Vec<String>,
@@ -127,7 +127,10 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
     Some(match parse(arguments.to_vec()) {
         Ok(command) => run(command),
         Err(error) => {
-            error.print().ok();
+            match coracle_cli::unsupported_flag_message(arguments, &error) {
+                Some(message) => report(&anyhow::anyhow!(message)),
+                None => drop(error.print()),
+            }
             if error.use_stderr() { ExitCode::from(ENGINE_ERROR_CODE) } else { ExitCode::SUCCESS }
         }
     })
@@ -196,8 +199,8 @@ fn dispatch(command: Command) -> Result<ExitCode> {
     }
 }
 
-fn open(location: &Place) -> Result<Engine> {
-    Ok(Engine::open(location.folder(true)?.root())?)
+fn open(location: &ClusterLocation) -> Result<Engine> {
+    Ok(Engine::open(location.data_dir(true)?.root())?)
 }
 
 /// Returns all containers that can be read, and warns of the others.

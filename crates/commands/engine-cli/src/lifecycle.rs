@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use coracle_cli::Place;
+use coracle_cli::ClusterLocation;
 use coracle_engine::{Container, Engine, Error};
 use nix::sys::signal::Signal;
 
@@ -100,7 +100,7 @@ pub(crate) fn wait(targets: &Targets) -> Result<ExitCode> {
 #[group(skip)]
 pub struct Prune {
     #[command(flatten)]
-    pub(crate) location: Place,
+    pub(crate) location: ClusterLocation,
     /// Skips the confirmation prompt.
     #[arg(long, short)]
     force: bool,

@@ -1,13 +1,13 @@
 //! `logs`. A log has one record per line: `<time> <stream> <F|P> <text>`, where `P` marks text without a newline.
 
-use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, BufWriter, Seek as _, Write};
+use std::io::{self, BufRead as _, BufReader, BufWriter, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use coracle_cli::Place;
+use coracle_cli::ClusterLocation;
+use coracle_engine::LogReader;
 use jiff::{SignedDuration, Timestamp, civil, tz::TimeZone};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
@@ -15,7 +15,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug, Args)]
 pub struct Logs {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Keeps printing until the container exits.
     #[arg(long, short)]
     follow: bool,
@@ -73,13 +73,13 @@ impl Logs {
         let engine = crate::open(&self.location)?;
         let container = engine.container(&self.container)?;
         let waiter = if self.follow { engine.waiter(&container)? } else { None };
-        let mut log = match File::open(container.log_path()) {
+        let mut log = match LogReader::open(&container.log_path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(ExitCode::SUCCESS),
             other => BufReader::new(other.context("open the container's log")?),
         };
         if self.tail != usize::MAX {
             let count = (&mut log).split(b'\n').try_fold(0_usize, |count, line| line.map(|_| count + 1))?;
-            log.rewind()?;
+            log = BufReader::new(LogReader::open(&container.log_path())?);
             (self.tail..count).try_for_each(|_| log.skip_until(b'\n').map(drop))?;
         }
         let exit = waiter.map(|waiter| std::thread::spawn(|| waiter.wait()));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use coracle_cli::Place;
+use coracle_cli::ClusterLocation;
 use coracle_engine::{Container, Engine, MountSource, Phase, Status};
 use coracle_format::{human_duration, human_size};
 use coracle_host::fs::disk_usage;
@@ -38,7 +38,7 @@ const STATES: [&str; 7] = ["created", "restarting", "running", "removing", "paus
 #[derive(Debug, Args)]
 pub struct Ps {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Includes stopped containers.
     #[arg(long, short)]
     all: bool,
@@ -209,7 +209,7 @@ fn ports(container: &Container) -> String {
 #[derive(Debug, Args)]
 pub struct Port {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Name, ID or unique ID prefix.
     container: String,
     /// Prints only the host's side of this port of the container.

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{ArgAction, Args, ValueEnum};
-use coracle_cli::Place;
+use coracle_cli::ClusterLocation;
 use coracle_engine::{Config, Container, Engine, Mount, MountSource, Started, Streams, Waiter};
 use coracle_image::{ImageRecord, ImageStore};
 
@@ -19,10 +19,16 @@ use crate::{Targets, open, print};
 #[command(disable_help_flag = true)]
 pub struct Create {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// When to pull the image.
     #[arg(long, value_name = "WHEN", default_value = "missing")]
     pull: Pull,
+    /// Platform of the image. It must be that of this machine.
+    #[arg(long)]
+    platform: Option<String>,
+    /// Does not show the progress of a pull.
+    #[arg(long, short)]
+    quiet: bool,
     /// Writes the container's ID to a new file.
     #[arg(long, value_name = "FILE")]
     cidfile: Option<PathBuf>,
@@ -75,7 +81,7 @@ pub struct Start {
 #[derive(Debug, Args)]
 pub struct Attach {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Does not attach standard input.
     #[arg(long)]
     no_stdin: bool,
@@ -119,6 +125,7 @@ pub(crate) fn run(options: Run) -> Result<ExitCode> {
 }
 
 fn create_container(options: Create, adjust: impl FnOnce(&mut Config) -> Result<()>) -> Result<(Engine, Container)> {
+    options.platform.as_deref().map_or(Ok(()), coracle_dockerfile::check_platform)?;
     let (volumes_from, host_paths) = (options.flags.volumes_from(), options.flags.created_host_paths());
     let mut config = options.flags.into_config()?;
     adjust(&mut config)?;
@@ -127,7 +134,7 @@ fn create_container(options: Create, adjust: impl FnOnce(&mut Config) -> Result<
         inherit_mounts(&engine, reference, &mut config.mounts)?;
     }
     let images = engine.images()?;
-    let image = find_image(&options.location, &images, &config.image, options.pull)?;
+    let image = find_image(&options.location, &images, &config.image, options.pull, options.quiet)?;
     for path in host_paths.iter().filter(|path| path.symlink_metadata().is_err()) {
         std::fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
     }
@@ -156,16 +163,23 @@ fn inherit_mounts(engine: &Engine, reference: &str, mounts: &mut Vec<Mount>) -> 
     Ok(())
 }
 
-fn find_image(location: &Place, images: &ImageStore, name: &str, pull: Pull) -> Result<ImageRecord> {
+fn find_image(
+    location: &ClusterLocation,
+    images: &ImageStore,
+    name: &str,
+    pull: Pull,
+    is_quiet: bool,
+) -> Result<ImageRecord> {
     match (images.resolve(name), pull) {
         (_, Pull::Always) => {}
+        (Err(coracle_image::Error::NotFound(_)), Pull::Missing) if is_quiet => {}
         (Err(coracle_image::Error::NotFound(_)), Pull::Missing) => {
             eprintln!("Unable to find image '{}' locally", coracle_image::Reference::parse(name)?.familiar());
         }
         (found, _) => return Ok(found?),
     }
-    let store = coracle_cli::images::open_store(&location.folder(true)?)?;
-    tokio::runtime::Runtime::new()?.block_on(coracle_cli::images::pull(&store, name))
+    let store = coracle_cli::images::open_store(&location.data_dir(true)?)?;
+    tokio::runtime::Runtime::new()?.block_on(coracle_cli::images::pull(&store, name, is_quiet))
 }
 
 pub(crate) fn start(options: &Start) -> Result<ExitCode> {

@@ -78,7 +78,7 @@ enum Event {
     Signal(Signal),
     Exited(Result<i32>),
     Detached,
-    OutputFailed(io::Error),
+    OutputFailed(&'static str, io::Error),
 }
 
 /// Restores the terminal's mode when dropped.
@@ -142,10 +142,12 @@ impl Session {
         let (exited, exit_notifier) = io::pipe()?;
         let mut outputs = Vec::new();
         let own = [io::stdout().as_fd().try_clone_to_owned()?, io::stderr().as_fd().try_clone_to_owned()?];
-        for (from, to) in [streams.stdout, streams.stderr].into_iter().zip(own) {
+        for ((name, from), to) in [("stdout", streams.stdout), ("stderr", streams.stderr)].into_iter().zip(own) {
             let Some(from) = from else { continue };
             let exited = outlives_process.then(|| exited.try_clone()).transpose()?;
-            outputs.push(spawn(&sender, move || copy_output(&from, to.into(), exited).err().map(Event::OutputFailed)));
+            let copy =
+                move || copy_output(&from, to.into(), exited).err().map(|error| Event::OutputFailed(name, error));
+            outputs.push(spawn(&sender, copy));
         }
         if let Some(to) = streams.stdin {
             let keys = self.detach_keys.unwrap_or_default();
@@ -159,20 +161,29 @@ impl Session {
                 Event::Signal(signal) if handle_signal(signal) => {}
                 Event::Signal(signal) => return Ok(crate::exit_code(128 + signal as i32)),
                 Event::Detached => return Ok(ExitCode::SUCCESS),
-                Event::OutputFailed(error) => return Err(error.into()),
+                Event::OutputFailed(name, error) => return output_failed(name, error),
                 Event::Exited(code) => {
                     drop(exit_notifier);
                     // A stalled reader of the remaining output must not make this process immune to signals.
                     signals.thread_unblock()?;
                     outputs.into_iter().for_each(|output| drop(output.join()));
-                    return match events.try_iter().find(|event| matches!(event, Event::OutputFailed(_))) {
-                        Some(Event::OutputFailed(error)) => Err(error.into()),
+                    return match events.try_iter().find(|event| matches!(event, Event::OutputFailed(..))) {
+                        Some(Event::OutputFailed(name, error)) => output_failed(name, error),
                         _ => code.map(crate::exit_code),
                     };
                 }
             }
         }
     }
+}
+
+/// A closed pipe is reported, because the process in the container keeps running.
+fn output_failed(stream: &str, error: io::Error) -> Result<ExitCode> {
+    if error.kind() != io::ErrorKind::BrokenPipe {
+        return Err(error.into());
+    }
+    crate::report(&anyhow::anyhow!("write /dev/{stream}: broken pipe"));
+    Ok(ExitCode::FAILURE)
 }
 
 fn spawn(sender: &Sender<Event>, work: impl FnOnce() -> Option<Event> + Send + 'static) -> thread::JoinHandle<()> {

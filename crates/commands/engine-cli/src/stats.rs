@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
-use coracle_cli::Place;
+use coracle_cli::ClusterLocation;
 use coracle_engine::{Container, Engine, Usage};
 use coracle_format::{binary_size, human_size};
 use coracle_json::{Value, json};
@@ -33,7 +33,7 @@ const HEADERS: [(&str, &str); 9] = [
 #[derive(Debug, Args)]
 pub struct Stats {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Includes stopped containers.
     #[arg(long, short)]
     all: bool,

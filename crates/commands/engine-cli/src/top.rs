@@ -5,7 +5,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use coracle_cli::Place;
+use coracle_cli::ClusterLocation;
 use jiff::{SignedDuration, Zoned};
 
 use crate::{open, print};
@@ -19,7 +19,7 @@ const PTY_MAJOR: i64 = 136;
 #[derive(Debug, Args)]
 pub struct Top {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// The container, followed by options for the host's `ps`.
     #[arg(value_names = ["CONTAINER", "PS_OPTIONS"], required = true, trailing_var_arg = true, num_args = 1..)]
     arguments: Vec<String>,

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
-use coracle_cli::Place;
+use coracle_cli::ClusterLocation;
 use coracle_engine::{Engine, Error, Volume};
 use coracle_json::{Value, json};
 
@@ -30,7 +30,7 @@ pub enum Command {
     /// Creates a volume, unless it exists.
     Create {
         #[command(flatten)]
-        location: Place,
+        location: ClusterLocation,
         /// Sets a label.
         #[arg(long, value_name = "KEY[=VALUE]", value_parser = values::key_value)]
         label: Vec<(String, String)>,
@@ -41,7 +41,7 @@ pub enum Command {
     #[command(alias = "remove")]
     Rm {
         #[command(flatten)]
-        location: Place,
+        location: ClusterLocation,
         /// Ignores missing volumes.
         #[arg(long, short)]
         force: bool,
@@ -52,7 +52,7 @@ pub enum Command {
     /// Prints the details of volumes.
     Inspect {
         #[command(flatten)]
-        location: Place,
+        location: ClusterLocation,
         /// `json`, or a Go template such as '{{.Mountpoint}}'.
         #[arg(long, short, value_name = "TEMPLATE")]
         format: Option<String>,
@@ -73,7 +73,7 @@ pub enum Command {
 #[derive(Debug, Args)]
 pub struct List {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Prints only names.
     #[arg(long, short)]
     quiet: bool,

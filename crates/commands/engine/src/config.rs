@@ -2,14 +2,55 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{AddrParseError, IpAddr, Ipv4Addr};
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use coracle_host::cgroup::IoLimitKind;
 use serde::{Deserialize, Serialize};
 
 /// How long a container may take to exit after its stop signal, unless configured otherwise.
 const STOP_SECONDS_DEFAULT: i64 = 10;
+
+/// The address of an entry in `/etc/hosts`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum HostAddress {
+    Ip(IpAddr),
+    /// The address at which the container reaches the host, which is known only when it starts.
+    HostGateway,
+}
+
+impl FromStr for HostAddress {
+    type Err = AddrParseError;
+
+    fn from_str(text: &str) -> Result<Self, AddrParseError> {
+        if text == "host-gateway" { Ok(Self::HostGateway) } else { text.trim_matches(['[', ']']).parse().map(Self::Ip) }
+    }
+}
+
+impl fmt::Display for HostAddress {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ip(ip) => write!(formatter, "{ip}"),
+            Self::HostGateway => formatter.write_str("host-gateway"),
+        }
+    }
+}
+
+impl TryFrom<String> for HostAddress {
+    type Error = AddrParseError;
+
+    fn try_from(text: String) -> Result<Self, AddrParseError> {
+        text.parse()
+    }
+}
+
+impl From<HostAddress> for String {
+    fn from(address: HostAddress) -> Self {
+        address.to_string()
+    }
+}
 
 /// The settings of a container. When it is created, empty fields are filled in from the image.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -46,7 +87,7 @@ pub struct Config {
     pub ports: Vec<PortBinding>,
     pub publish_all: bool,
     pub dns: Dns,
-    pub extra_hosts: Vec<(String, IpAddr)>,
+    pub extra_hosts: Vec<(String, HostAddress)>,
     pub sysctls: BTreeMap<String, String>,
     pub shm_size: Option<u64>,
     pub resources: Resources,

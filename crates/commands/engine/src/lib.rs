@@ -15,6 +15,7 @@ mod copy;
 mod create;
 mod error;
 mod layers;
+mod log;
 mod monitor;
 mod names;
 mod network;
@@ -27,8 +28,8 @@ mod volumes;
 use std::path::{Path, PathBuf};
 
 pub use config::{
-    Config, Device, Dns, IoRate, Mount, MountSource, NetworkMode, PortBinding, Protocol, Resources, RestartPolicy,
-    Seccomp, Security,
+    Config, Device, Dns, HostAddress, IoRate, Mount, MountSource, NetworkMode, PortBinding, Protocol, Resources,
+    RestartPolicy, Seccomp, Security,
 };
 pub use container::{Address, Container, Phase, Record, Status};
 pub use control::{Started, Waiter};
@@ -38,6 +39,7 @@ use coracle_image::ImageStore;
 pub use coracle_runtime::standalone::{Exec, Shim, Streams, signal_number};
 pub use error::{Error, Result};
 pub use layers::MOUNT_POINTS;
+pub use log::LogReader;
 use names::HostNames;
 pub use reset::{data_dirs_on_host, reset};
 pub use step::Step;

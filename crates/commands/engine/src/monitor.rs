@@ -26,7 +26,7 @@ use self::run::Run;
 use crate::network::LinkRemoval;
 use crate::reset::DATA_DIR_FILE;
 use crate::store::{MONITOR_SOCKET, create_private_dir};
-use crate::{Container, Engine, Error, Phase, Result, Streams};
+use crate::{Container, Engine, Error, Phase, Result, Streams, log};
 
 /// The hidden subcommand.
 pub(crate) const COMMAND: &str = "container-monitor";
@@ -225,10 +225,13 @@ impl Monitor {
         let sources = clients.chain([self.listener.as_fd(), self.signals.as_fd()]).chain(shim);
         let mut polled: Vec<_> = sources.map(|source| PollFd::from_borrowed_fd(source, PollFlags::IN)).collect();
         let timeout = self.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        match poll(&mut polled, timeout.and_then(|timeout| Timespec::try_from(timeout).ok()).as_ref()) {
+        let timeout = timeout.unwrap_or(Duration::MAX).min(log::TRIM_INTERVAL);
+        match poll(&mut polled, Timespec::try_from(timeout).ok().as_ref()) {
             Err(rustix::io::Errno::INTR) => return Ok(()),
             other => other.context(|| "wait for events".to_owned())?,
         };
+        // A build step has no log, and not every file system has holes.
+        log::trim(&self.container.log_path(), log::BYTES_MAX).ok();
         let mut ready = polled.iter().map(|source| !source.revents().is_empty()).collect::<Vec<_>>().into_iter();
         if let Some(run) = &mut self.run
             && ready.next_back() == Some(true)

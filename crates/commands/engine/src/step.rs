@@ -2,13 +2,12 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
 use crate::container::StepDirs;
 use crate::store::create_private_dir;
-use crate::{Config, Container, Engine, Error, Mount, NetworkMode, Result, Started, Status};
+use crate::{Config, Container, Engine, Error, HostAddress, Mount, NetworkMode, Result, Started, Status};
 
 /// A command and its file system.
 #[derive(Debug, Clone, Default)]
@@ -27,7 +26,7 @@ pub struct Step {
     pub working_dir: String,
     pub mounts: Vec<Mount>,
     pub network: NetworkMode,
-    pub extra_hosts: Vec<(String, IpAddr)>,
+    pub extra_hosts: Vec<(String, HostAddress)>,
 }
 
 impl Engine {

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use coracle_bootstrap::control::{ImageRow, MESSAGE_BYTES_MAX, Request, Response, socket_path};
+use coracle_bootstrap::control::{ImageRow, MESSAGE_BYTES_MAX, Request, Response, check_no_users, socket_path};
 use coracle_cri::ImageService as _;
 use coracle_image::{Credentials, ImageRecord, ImageStore};
 use coracle_runtime::Runtime;
@@ -19,8 +19,8 @@ const ID_DIGITS_MIN: usize = 6;
 /// Serves requests until the cluster stops.
 pub(crate) fn serve(instance: &str, runtime: &Arc<Runtime>, scope: &Scope) -> Result<()> {
     let path = socket_path(instance);
-    if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     }
     // The data directory lock guarantees that no other process listens on this socket.
     let _ = std::fs::remove_file(&path);
@@ -32,7 +32,7 @@ pub(crate) fn serve(instance: &str, runtime: &Arc<Runtime>, scope: &Scope) -> Re
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    tasks.spawn(answer(runtime.clone(), stream));
+                    tasks.spawn(respond(runtime.clone(), stream));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "control socket");
@@ -45,21 +45,21 @@ pub(crate) fn serve(instance: &str, runtime: &Arc<Runtime>, scope: &Scope) -> Re
     Ok(())
 }
 
-async fn answer(runtime: Arc<Runtime>, stream: UnixStream) {
+async fn respond(runtime: Arc<Runtime>, stream: UnixStream) {
     let (read, mut write) = stream.into_split();
     let mut line = String::new();
     let limit = u64::try_from(MESSAGE_BYTES_MAX).unwrap_or(u64::MAX);
     if BufReader::new(read.take(limit)).read_line(&mut line).await.is_err() {
         return;
     }
-    let answer = match coracle_json::from_str(&line) {
+    let response = match coracle_json::from_str(&line) {
         Ok(request) => match handle(&runtime, request).await {
             Ok(images) => Response::Images(images),
             Err(error) => Response::Failed(format!("{error:#}")),
         },
         Err(error) => Response::Failed(format!("not a request: {error}")),
     };
-    let mut bytes = coracle_json::to_vec(&answer).expect("answers are plain data");
+    let mut bytes = coracle_json::to_vec(&response).expect("responses are plain data");
     bytes.push(b'\n');
     // The client may have disconnected.
     let _ = write.write_all(&bytes).await;
@@ -68,12 +68,12 @@ async fn answer(runtime: Arc<Runtime>, stream: UnixStream) {
 async fn handle(runtime: &Arc<Runtime>, request: Request) -> Result<Vec<ImageRow>> {
     let images = runtime.images().clone();
     match request {
-        Request::ListImages => Ok(images.list().iter().flat_map(rows).collect()),
+        Request::ListImages => Ok(images.list().iter().flat_map(ImageRow::of).collect()),
         Request::LoadImage { path, name } => {
             let store = images.clone();
             let loaded = tokio::task::spawn_blocking(move || store.load(&path, name.as_deref())).await??;
             loaded.iter().try_for_each(|image| images.pin(image.id.as_str()))?;
-            Ok(loaded.iter().flat_map(rows).collect())
+            Ok(loaded.iter().flat_map(ImageRow::of).collect())
         }
         Request::PullImage { image, credentials } => {
             let id = pull(&images, &image, credentials).await?.id.to_string();
@@ -83,14 +83,8 @@ async fn handle(runtime: &Arc<Runtime>, request: Request) -> Result<Vec<ImageRow
         Request::RemoveImage { image, force } => {
             let image = full_id(&images, image);
             let record = images.find(&image).with_context(|| format!("image {image:?} is not on this node"))?;
-            let pods = runtime.pods_using_image(record.id.as_str());
-            let goes = record.tags.len() < 2 || record.is_id(&image);
-            if let (true, false, Some(pod)) = (goes, force, pods.first()) {
-                let others = match pods.len() {
-                    1 => ": delete it first".to_owned(),
-                    more => format!(" and {} more: delete them first", more - 1),
-                };
-                anyhow::bail!("image {image:?} is used by pod {pod}{others}, or add --force");
+            if !force && (record.tags.len() < 2 || record.is_id(&image)) {
+                check_unused(runtime, &image, &record)?;
             }
             runtime.remove_image(&image).await?;
             Ok(Vec::new())
@@ -98,9 +92,17 @@ async fn handle(runtime: &Arc<Runtime>, request: Request) -> Result<Vec<ImageRow
         Request::TagImage { image, name } => {
             images.tag(&full_id(&images, image), &name)?;
             images.pin(&name)?;
-            Ok(images.find(&name).iter().flat_map(rows).collect())
+            Ok(images.find(&name).iter().flat_map(ImageRow::of).collect())
         }
     }
+}
+
+/// Fails if a pod or a container of the engine uses the image.
+fn check_unused(runtime: &Runtime, image: &str, record: &ImageRecord) -> Result<()> {
+    let pods = runtime.pods_using_image(record.id.as_str()).into_iter().map(|pod| format!("pod {pod}"));
+    let leases = runtime.images().leases()?.into_iter().filter(|(_, leased)| leased.id == record.id);
+    let users: Vec<_> = pods.chain(leases.map(|(id, _)| format!("container {id:.12}"))).collect();
+    Ok(check_no_users(image, &users)?)
 }
 
 /// Tries the caller's credentials in turn. A caller without any gets the node's.
@@ -122,29 +124,10 @@ fn full_id(images: &ImageStore, image: String) -> String {
     if !is_hex || images.find(&image).is_some() {
         return image;
     }
-    let known = images.list();
-    let mut fits = known.iter().filter(|record| record.id.hex().starts_with(&image));
-    match (fits.next(), fits.next()) {
+    let records = images.list();
+    let mut matches = records.iter().filter(|record| record.id.hex().starts_with(&image));
+    match (matches.next(), matches.next()) {
         (Some(one), None) => one.id.to_string(),
         _ => image,
     }
-}
-
-/// Returns the digest in the repository of `name`, which may be that of a multi-platform index, or else the manifest
-/// digest.
-fn digest_of(record: &ImageRecord, name: &str) -> String {
-    let repository = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
-    let found = record.digests.iter().filter_map(|digest| digest.split_once('@'));
-    let own = found.into_iter().find(|(known, _)| *known == repository);
-    own.map_or_else(|| record.manifest.to_string(), |(_, digest)| digest.to_owned())
-}
-
-fn rows(record: &ImageRecord) -> Vec<ImageRow> {
-    let row = |name: &str| ImageRow {
-        name: name.to_owned(),
-        id: record.id.to_string(),
-        digest: digest_of(record, name),
-        size: record.size,
-    };
-    if record.tags.is_empty() { vec![row("")] } else { record.tags.iter().map(|tag| row(tag)).collect() }
 }

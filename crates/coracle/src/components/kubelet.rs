@@ -143,7 +143,7 @@ impl KubeletFlags {
         };
         Ok(KubeletConfig {
             connection: self.connection.connection(),
-            registries: self.registries.settle(data_dir.root(), |name| std::env::var(name).ok())?,
+            registries: self.registries.resolve(data_dir.root(), |name| std::env::var(name).ok())?,
             shim: std::env::current_exe().context("find this binary")?,
             listen: SocketAddr::new(self.address, self.port),
             healthz: (self.healthz_port != 0).then_some(SocketAddr::new(self.healthz_bind_address, self.healthz_port)),

@@ -30,6 +30,8 @@ coracle pull --data-dir second $name >pulled
 equal "$(grep -c ': Pull complete$' pulled) $(grep Digest pulled)" "2 Digest: $digest"
 contains "$(coracle pull --data-dir second $name)" 'Image is up to date'
 contains "$(TERM=xterm script -qec "stty cols 100 rows 24; coracle pull --data-dir third $name" /dev/null </dev/null)" 'Downloading ['
+contains "$(coracle image pull --data-dir fifth $name)" "$name $id"
+equal "$(coracle run --rm -q --pull always $name cat /a 2>&1)" a
 coracle save --data-dir second -o saved.tar $name
 equal "$(skopeo inspect --format '{{.Digest}}' oci-archive:saved.tar)" "$digest"
 skopeo --insecure-policy copy -q docker-archive:saved.tar oci:layout:1

@@ -31,6 +31,7 @@ kubectl delete pod pod --grace-period 1
 
 # The runtime collects unused layers when it starts. The containers hold the only reference to theirs.
 exits 1 'container' c rmi busybox
+eventually 'is used by container' c image rm busybox
 c rmi -f busybox
 kill -TERM $cluster
 wait $cluster

@@ -46,5 +46,8 @@ scripts! {
     mounts_copies_and_commits_files: "files.sh",
     attaches_to_terminals: "terminal.sh",
     leaks_nothing_after_bad_input_and_crashes: "faults.sh",
+    accepts_or_names_dockers_other_flags: "flags.sh",
+    reports_a_closed_pipe_and_limits_the_log: "output.sh",
+    manages_images_without_a_cluster: "images.sh",
     coexists_with_a_cluster_until_reset: "cluster.sh",
 }

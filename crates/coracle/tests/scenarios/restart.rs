@@ -103,7 +103,7 @@ spec: {{terminationGracePeriodSeconds: 0, containers: [{{name: main, image: {}, 
     // Remove the manifest while Coracle is stopped.
     std::fs::remove_file(&manifest).expect("removed");
     let second = world.cluster.coracle(&["image", "ls"]).expect("run");
-    assert!(!second.status.success() && String::from_utf8_lossy(&second.stderr).contains("is it running?"));
+    assert!(second.status.success() && String::from_utf8_lossy(&second.stdout).contains("sha256:"));
     world.cluster.up().expect("the cluster restarts");
     assert_not_restarted(&kubectl, &container);
     wait_for("the deletion of the static pod", SOON, || {

@@ -11,12 +11,12 @@ use coracle_image::{Digest, ImageRecord, Reference};
 
 use super::store::Store;
 use super::{familiar, has_tag};
-use crate::Place;
+use crate::ClusterLocation;
 
 #[derive(Debug, Args)]
 pub struct SaveOptions {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// File to write [default: standard output].
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -28,7 +28,7 @@ pub struct SaveOptions {
 #[derive(Debug, Args)]
 pub struct LoadOptions {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Archive or directory to read [default: standard input].
     #[arg(long, short, value_name = "FILE")]
     input: Option<PathBuf>,

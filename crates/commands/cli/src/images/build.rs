@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read, Seek as _};
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use coracle_dockerfile::Dockerfile;
+use coracle_engine::HostAddress;
 use coracle_image::{ImageRecord, Reference, Temporary};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -53,9 +53,9 @@ pub struct Options {
     /// Network of RUN instructions.
     #[arg(long, value_enum, default_value_t)]
     pub(super) network: NetworkFlag,
-    /// Entry for /etc/hosts in RUN instructions. May be repeated.
+    /// Entry for /etc/hosts in RUN instructions. The IP `host-gateway` stands for the host. May be repeated.
     #[arg(long, value_name = "HOST:IP", value_parser = parse_host)]
-    pub(super) add_host: Vec<(String, IpAddr)>,
+    pub(super) add_host: Vec<(String, HostAddress)>,
     /// Platform of the image. It must be that of this machine.
     #[arg(long)]
     platform: Option<String>,
@@ -71,6 +71,9 @@ pub struct Options {
     /// Accepted for compatibility: a build leaves no containers.
     #[arg(long, visible_alias = "force-rm", overrides_with = "rm")]
     rm: bool,
+    /// Accepted for compatibility: the image is always loaded into the node's store.
+    #[arg(long)]
+    load: bool,
     /// The build context: a directory, or `-` for a tar archive or a Dockerfile on standard input.
     #[arg(id = "path", value_name = "PATH")]
     context: PathBuf,
@@ -242,9 +245,9 @@ fn read_secret(text: &str) -> Result<(String, Vec<u8>)> {
     Ok((id.to_owned(), content))
 }
 
-fn parse_host(text: &str) -> Result<(String, IpAddr), &'static str> {
+fn parse_host(text: &str) -> Result<(String, HostAddress), &'static str> {
     let is_name =
         |name: &str| !name.is_empty() && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it));
     let (name, address) = text.split_once(['=', ':']).filter(|(name, _)| is_name(name)).ok_or("expected HOST:IP")?;
-    Ok((name.to_owned(), address.trim_matches(['[', ']']).parse().map_err(|_| "invalid IP address")?))
+    Ok((name.to_owned(), address.parse().map_err(|_| "invalid IP address")?))
 }

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use super::filter::{Filter, created};
 use super::store::Store;
 use super::{familiar, for_each, short_id};
-use crate::Place;
+use crate::ClusterLocation;
 
 const NONE: &str = "<none>";
 const CREATED_BY_CHARS_MAX: usize = 45;
@@ -31,7 +31,7 @@ const HEADERS: [(&str, &str); 9] = [
 #[derive(Debug, Args)]
 pub struct TableOptions {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// `table`, `json`, a Go template, or `table` and a Go template.
     #[arg(long, value_name = "TEMPLATE", default_value = "table")]
     format: String,
@@ -75,7 +75,7 @@ pub struct HistoryOptions {
 #[derive(Debug, Args)]
 pub struct InspectOptions {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// `json` or a Go template.
     #[arg(long, short, value_name = "TEMPLATE")]
     format: Option<String>,

@@ -10,7 +10,7 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use super::docker_config::{DockerConfig, registry_of};
 use super::store::RegistryOptions;
 use super::transfer::read_password;
-use crate::Place;
+use crate::ClusterLocation;
 
 #[derive(Debug, Args)]
 pub struct LoginOptions {
@@ -34,7 +34,7 @@ pub struct LoginOptions {
 pub struct LogoutOptions {
     // Credentials belong to the caller, but scripts pass the same flags to all commands.
     #[command(flatten)]
-    _location: Place,
+    _location: ClusterLocation,
     /// The registry: HOST[:PORT].
     #[arg(default_value = "docker.io")]
     server: String,

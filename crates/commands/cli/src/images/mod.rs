@@ -15,6 +15,7 @@ mod docker_config;
 mod filter;
 mod list;
 mod login;
+pub(crate) mod offline;
 mod progress;
 mod remove;
 mod store;

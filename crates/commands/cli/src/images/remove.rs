@@ -11,12 +11,12 @@ use coracle_image::{ImageRecord, Reference};
 use super::filter::Filter;
 use super::store::Store;
 use super::{familiar, for_each, short_id};
-use crate::Place;
+use crate::ClusterLocation;
 
 #[derive(Debug, Args)]
 pub struct RemoveOptions {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Removes an image that is in use or in several repositories. Its containers and pods keep running.
     #[arg(long, short)]
     force: bool,
@@ -28,7 +28,7 @@ pub struct RemoveOptions {
 #[derive(Debug, Args)]
 pub struct PruneOptions {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Removes unused images that have a tag too.
     #[arg(long, short)]
     all: bool,
@@ -43,7 +43,7 @@ pub struct PruneOptions {
 #[derive(Debug, Args)]
 pub struct PruneCacheOptions {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Accepted for compatibility: the whole cache is always removed.
     #[arg(long, short)]
     all: bool,

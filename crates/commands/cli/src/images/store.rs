@@ -11,13 +11,13 @@ use coracle_image::{Config, Digest, ImageRecord, ImageStore, Proxies, Reference}
 use coracle_runtime::pod_containers;
 
 use super::docker_config;
-use crate::Place;
+use crate::ClusterLocation;
 
 /// Where the store is, and how registries are reached.
 #[derive(Debug, Args)]
 pub struct RegistryOptions {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Registry to access without TLS, in addition to those of the cluster's last start. May be repeated.
     #[arg(long, value_name = "HOST:PORT")]
     insecure_registry: Vec<String>,
@@ -25,13 +25,13 @@ pub struct RegistryOptions {
 
 impl RegistryOptions {
     pub(super) fn config(&self) -> Result<Config> {
-        let mut config = config(&self.location.folder(rustix::process::geteuid().is_root())?)?;
+        let mut config = config(&self.location.data_dir(rustix::process::geteuid().is_root())?)?;
         config.insecure_registries.extend(self.insecure_registry.iter().cloned());
         Ok(config)
     }
 
     pub(super) fn open(&self) -> Result<Store> {
-        let data_dir = self.location.folder(true)?;
+        let data_dir = self.location.data_dir(true)?;
         create(&data_dir)?;
         Ok(Store { images: ImageStore::open(self.config()?)?, data_dir })
     }
@@ -66,8 +66,8 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub fn open(location: &Place) -> Result<Self> {
-        let data_dir = location.folder(true)?;
+    pub fn open(location: &ClusterLocation) -> Result<Self> {
+        let data_dir = location.data_dir(true)?;
         Ok(Self { images: open_store(&data_dir)?, data_dir })
     }
 

@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::progress::{Output, PULL, PUSH};
 use super::store::{RegistryOptions, Store};
 use super::{docker_config, has_tag};
-use crate::Place;
+use crate::ClusterLocation;
 
 const PASSWORD_BYTES_MAX: u64 = 1 << 20;
 
@@ -50,7 +50,7 @@ pub struct PushOptions {
 #[derive(Debug, Args)]
 pub struct TagOptions {
     #[command(flatten)]
-    location: Place,
+    location: ClusterLocation,
     /// Name or ID of the image.
     image: String,
     /// The new name: NAME[:TAG].
@@ -97,9 +97,9 @@ pub(super) fn read_password() -> Result<String> {
     Ok(password.to_owned())
 }
 
-/// Pulls an image with the caller's credentials, and shows the progress on standard error.
-pub async fn pull(store: &ImageStore, name: &str) -> Result<ImageRecord> {
-    pull_with(store, name, &Login::default(), Output::Stderr).await
+/// Pulls an image with the caller's credentials, and shows the progress on standard error unless `is_quiet`.
+pub async fn pull(store: &ImageStore, name: &str, is_quiet: bool) -> Result<ImageRecord> {
+    pull_with(store, name, &Login::default(), if is_quiet { Output::Quiet } else { Output::Stderr }).await
 }
 
 pub(super) async fn pull_command(options: PullOptions) -> Result<()> {
@@ -170,7 +170,10 @@ fn output(is_quiet: bool) -> Output {
 }
 
 /// Tries the credentials in turn while the registry rejects them. Without any, the attempt is anonymous.
-async fn try_each<'a, T, F>(candidates: &'a [Credentials], attempt: impl Fn(&'a Credentials) -> F) -> Result<T, Error>
+pub(super) async fn try_each<'a, T, F>(
+    candidates: &'a [Credentials],
+    attempt: impl Fn(&'a Credentials) -> F,
+) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {

@@ -1,10 +1,10 @@
 //! Parses the values of flags, in Docker's syntax.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle_engine::{Device, Mount, MountSource, NetworkMode, PortBinding, Protocol, RestartPolicy};
+use coracle_engine::{Device, HostAddress, Mount, MountSource, NetworkMode, PortBinding, Protocol, RestartPolicy};
 use coracle_format::parse_size;
 
 pub(crate) fn absolute_path(text: &str) -> Result<String> {
@@ -43,9 +43,9 @@ pub(super) fn network(text: &str) -> Result<NetworkMode> {
     })
 }
 
-pub(super) fn host_entry(text: &str) -> Result<(String, IpAddr)> {
+pub(super) fn host_entry(text: &str) -> Result<(String, HostAddress)> {
     let (name, ip) = text.split_once([':', '=']).filter(|(name, _)| !name.is_empty()).context("use NAME:IP")?;
-    Ok((name.to_owned(), ip.trim_matches(['[', ']']).parse()?))
+    Ok((name.to_owned(), ip.parse()?))
 }
 
 pub(super) fn device(text: &str) -> Result<Device> {
@@ -106,6 +106,8 @@ pub(super) fn volume(text: &str) -> Result<Mount> {
             "nocopy" => populate = false,
             // Mounts are private, and containers have no SELinux label that files would need to match.
             "private" | "rprivate" | "z" | "Z" => {}
+            // On Linux, a mount is always consistent.
+            "cached" | "delegated" | "consistent" => {}
             _ => bail!("the option {option:?} is not supported: use ro, rw or nocopy"),
         }
     }
@@ -146,6 +148,7 @@ pub(super) fn mount(text: &str) -> Result<Mount> {
             ("volume-nocopy", value) => populate = !boolean(value)?,
             ("tmpfs-size", value) => size = Some(parse_size(value)?),
             ("tmpfs-mode", value) => mode = Some(u32::from_str_radix(value, 8)?),
+            ("consistency", "default" | "cached" | "delegated" | "consistent") => {}
             (key, _) => bail!("the field {key:?} is not supported"),
         }
     }
@@ -190,6 +193,7 @@ mod tests {
         let pairs = [
             ("/data", "target=/data"),
             ("db:/data:ro,nocopy", "src=db,dst=/data,readonly,volume-nocopy"),
+            ("db:/data:ro,cached,delegated,consistent", "src=db,dst=/data,ro,consistency=cached"),
             ("./here:/test", "type=bind,source=here,target=/test"),
         ];
         for (short, long) in pairs {

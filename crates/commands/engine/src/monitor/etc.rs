@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use coracle_host::Context as _;
 
-use crate::{Container, Dns, NetworkMode, Result};
+use crate::{Address, Container, Dns, HostAddress, NetworkMode, Result};
 
 pub(super) const FILES: [&str; 3] = ["hostname", "hosts", "resolv.conf"];
 const LOCALHOST: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n";
@@ -12,12 +12,17 @@ const LOCALHOST: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-
 const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
 /// Writes the files into the container's directory. `peer` is the container whose network it shares.
-pub(super) fn write(container: &Container, ip: Option<Ipv4Addr>, peer: Option<&Container>) -> Result<()> {
+pub(super) fn write(container: &Container, address: Option<Address>, peer: Option<&Container>) -> Result<()> {
     let config = container.config();
     let on_host = config.network == NetworkMode::Host;
     let mut hosts = if on_host { read_optional("/etc/hosts") + "\n" } else { LOCALHOST.to_owned() };
-    let own = ip.map(|ip| (config.hostname.clone(), IpAddr::V4(ip)));
-    hosts.extend(config.extra_hosts.iter().chain(&own).map(|(name, ip)| format!("{ip}\t{name}\n")));
+    let gateway = if on_host { Some(Ipv4Addr::LOCALHOST) } else { address.map(|address| address.gateway) };
+    let extra = config.extra_hosts.iter().filter_map(|(name, address)| match address {
+        HostAddress::Ip(ip) => Some((name, *ip)),
+        HostAddress::HostGateway => Some((name, IpAddr::V4(gateway?))),
+    });
+    let own = address.map(|address| (&config.hostname, IpAddr::V4(address.ip)));
+    hosts.extend(extra.chain(own).map(|(name, ip)| format!("{ip}\t{name}\n")));
     let mut of_host = read_optional("/etc/resolv.conf");
     if !on_host && of_host.contains("127.0.0.53") {
         of_host = Some(read_optional(SYSTEMD_RESOLV_CONF)).filter(|text| !text.is_empty()).unwrap_or(of_host);

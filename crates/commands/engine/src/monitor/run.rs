@@ -61,7 +61,7 @@ impl Run {
             self.network = Some(network::attach(&engine.names, &netns_of(shim_pid), &container.config().ports)?);
         }
         let address = self.network.as_ref().map(|network| network.address);
-        etc::write(container, address.map(|address| address.ip), peer)?;
+        etc::write(container, address, peer)?;
         let started_at = info::now_nanos();
         container.status = Status {
             phase: Phase::Running,

@@ -9,7 +9,7 @@ use coracle_client::Kubeconfig;
 
 /// The data directory of a cluster, given directly or found through the context that `coracle up` wrote.
 #[derive(Debug, Clone, Default, Args)]
-pub struct Place {
+pub struct ClusterLocation {
     /// Data directory of the cluster [default: that of the kubeconfig's context, else /var/lib/coracle, or
     /// ~/.local/share/coracle for users other than root].
     #[arg(long, value_name = "DIR")]
@@ -22,9 +22,9 @@ pub struct Place {
     context: Option<String>,
 }
 
-impl Place {
+impl ClusterLocation {
     /// Returns the data directory. A missing kubeconfig or context is an error only if it was specified explicitly.
-    pub fn folder(&self, is_root: bool) -> Result<DataDir> {
+    pub fn data_dir(&self, is_root: bool) -> Result<DataDir> {
         if let Some(data_dir) = &self.data_dir {
             return Ok(DataDir::new(&std::path::absolute(data_dir)?));
         }

@@ -1,0 +1,28 @@
+//! Recognizes the flags of Docker that Coracle lacks, for which clap would suggest unrelated ones.
+
+use clap::error::{ContextKind, ErrorKind};
+
+const CONTAINER_FLAGS: &str = "annotation blkio-weight-device cgroup-parent cgroupns cpu-rt-period cpu-rt-runtime \
+    device-cgroup-rule disable-content-trust domainname gpus health-cmd health-interval health-retries \
+    health-start-interval health-start-period health-timeout init ip ip6 isolation kernel-memory label-file link \
+    link-local-ip log-driver log-opt mac-address memory-swappiness net-alias network-alias no-healthcheck \
+    oom-kill-disable runtime storage-opt ulimit use-api-socket uts volume-driver";
+const BUILD_FLAGS: &str = "allow annotation attest build-context builder cache-from cache-to call cgroup-parent check \
+    compress cpu-period cpu-quota cpu-shares cpuset-cpus cpuset-mems disable-content-trust isolation memory \
+    memory-swap metadata-file no-cache-filter output provenance push sbom security-opt shm-size squash ssh ulimit";
+
+/// Returns the message for a parse error that such a flag has caused. `arguments` start with the program name.
+#[must_use]
+pub fn unsupported_flag_message(arguments: &[String], error: &clap::Error) -> Option<String> {
+    let command = arguments.iter().skip(1).find(|name| !["container", "image"].contains(&name.as_str()))?;
+    let (flags, page) = match command.as_str() {
+        "run" | "create" => (CONTAINER_FLAGS, "containers"),
+        "build" => (BUILD_FLAGS, "build"),
+        _ => return None,
+    };
+    let flag = error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ErrorKind::UnknownArgument)?.to_string();
+    let name = flag.strip_prefix("--")?;
+    flags.split(' ').any(|known| known == name).then(|| {
+        format!("{flag} is not supported by `coracle {command}`: docs/{page}.md lists the differences from Docker")
+    })
+}

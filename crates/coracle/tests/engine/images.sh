@@ -1,0 +1,14 @@
+exits 0 '^docker.io/library/busybox:latest sha256:' c image load -i layout
+exits 0 '^docker.io/library/other:1 sha256:' c image load layout --name other:1
+id=$(c images -q busybox)
+exits 0 'docker.io/library/third:1 sha256:' c image tag "$id" third:1
+exits 0 "^NAME +DIGEST +ID +SIZE.docker.io/library/busybox:latest +sha256:[0-9a-f]+ +$id" c image ls
+prints "$id" c image ls -q
+
+c create --name user busybox true
+prints 'removed other:1' c image rm other:1
+exits 1 'is used by container [0-9a-f]{12}: delete it first' c image rm "$id"
+c rm user
+prints "removed $id" c image rm "$id"
+prints '' c image ls -q
+exits 1 'is not on this node' c image rm busybox

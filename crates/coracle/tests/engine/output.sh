@@ -1,0 +1,12 @@
+load
+first_line() { c run --rm --name pipe busybox sh -c 'while :; do echo y; sleep 0.1; done' | head -n 1; return "${PIPESTATUS[0]}"; }
+exits 1 'write /dev/stdout: broken pipe' first_line
+c rm -f pipe
+
+# 80 MB, of which the last 64 to 66 MiB are kept.
+c run -d --name long busybox sh -c 'yes $(printf %09999d 0) | head -n 8000; echo last'
+prints 0 c wait long
+(($(du -m "$(field long .LogPath)" | cut -f 1) <= 68)) || fail 'the log was not trimmed'
+c logs long | uniq -c | cut -c -12 > counts
+exits 0 '^ *6[6-9][0-9]{2} 0000. *1 last$' cat counts
+prints last c logs --tail 1 long
