@@ -73,6 +73,10 @@ impl Admission {
         self.node.get("", self.initial_node.name()).unwrap_or_else(|| Arc::new(self.initial_node.clone()))
     }
 
+    pub(crate) fn node_informer(&self) -> &Informer<Node> {
+        &self.node
+    }
+
     /// Admits a pod that is already running, without any checks.
     pub(crate) fn adopt(&self, pod: &Pod) {
         let allocated = Arc::new(with_reported_resources(pod));

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use coracle_client::{Api, Patch, PatchParams};
+use coracle_client::{Api, Changes, Patch, PatchParams};
 use coracle_json::Value;
 use coracle_plan_pods::resources::ResourceList as QuantityMap;
 use jiff::Timestamp;
@@ -26,6 +26,8 @@ const POLL_INTERVAL_UNREADY: Duration = Duration::from_millis(100);
 const REPORT_SECONDS: i64 = 300;
 /// Source: kubelet `nodeStatusMaxImages`.
 const IMAGES_MAX: usize = 50;
+/// The conditions that the kubelet reports.
+const OWN_CONDITIONS: [&str; 4] = ["MemoryPressure", "DiskPressure", "PIDPressure", "Ready"];
 /// The features that this kubelet declares, sorted. Source: `k8s.io/component-helpers/nodedeclaredfeatures`.
 const DECLARED_FEATURES: [&str; 4] = [
     "ExtendWebSocketsToKubelet",
@@ -64,7 +66,7 @@ async fn handler(ctx: &Context) -> NodeRuntimeHandler {
     NodeRuntimeHandler { name: None, features: Some(features) }
 }
 
-/// Reports the status whenever it changes, and periodically otherwise.
+/// Reports the status whenever it changes or another client overwrites its conditions, and periodically otherwise.
 pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::Sender<bool>) {
     let reference = reference(ctx);
     ctx.events.normal(&reference, "Starting", "Starting kubelet.");
@@ -72,7 +74,11 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
     let mut sent = Timestamp::UNIX_EPOCH;
     let mut failures = Failures::default();
     let mut node_ips = ctx.node_ips.subscribe();
+    let mut node_changes = ctx.admission.node_informer().subscribe();
     loop {
+        if let Some(stored) = overwritten_status(ctx, &reported).await {
+            reported = stored;
+        }
         let latest = current(ctx, port, Some(&reported)).await;
         let due = Timestamp::now().as_second() - sent.as_second() >= REPORT_SECONDS;
         if due || without_heartbeats(&latest) != without_heartbeats(&reported) {
@@ -103,8 +109,44 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
             () = tokio::time::sleep(if is_ready { POLL_INTERVAL } else { POLL_INTERVAL_UNREADY }) => {}
             () = ctx.admission.pressure_changed() => {}
             Ok(()) = node_ips.changed() => {}
+            () = wait_overwritten(ctx, &mut node_changes, &reported) => {}
         }
     }
+}
+
+/// Returns whether a Node contradicts a reported condition, as it does once the node lifecycle controller has set them to
+/// Unknown. The conditions of other components are ignored.
+fn contradicts(node: &Node, reported: &NodeStatus) -> bool {
+    let mut own = reported.conditions.iter().flatten().filter(|own| OWN_CONDITIONS.contains(&own.type_.as_str()));
+    own.any(|own| {
+        let stored = node.status.as_ref().and_then(|status| condition(status, &own.type_));
+        stored.is_none_or(|stored| stored.status != own.status || stored.reason != own.reason)
+    })
+}
+
+fn cache_contradicts(ctx: &Context, reported: &NodeStatus) -> bool {
+    ctx.admission.node_informer().get("", &ctx.config.node_name).is_some_and(|node| contradicts(&node, reported))
+}
+
+async fn wait_overwritten(ctx: &Context, changes: &mut Changes<Node>, reported: &NodeStatus) {
+    loop {
+        changes.next().await;
+        if cache_contradicts(ctx, reported) {
+            // Limits the rate of writes if the other client keeps overwriting.
+            return tokio::time::sleep(POLL_INTERVAL_UNREADY).await;
+        }
+    }
+}
+
+/// Returns the stored status if another client has overwritten the reported one.
+async fn overwritten_status(ctx: &Context, reported: &NodeStatus) -> Option<NodeStatus> {
+    if !cache_contradicts(ctx, reported) {
+        return None;
+    }
+    // The cache may be older than the last report.
+    let node = Api::<Node>::all(&ctx.client).get(&ctx.config.node_name).await;
+    let node = node.inspect_err(|error| tracing::debug!(%error, "failed to read the Node")).ok()?;
+    contradicts(&node, reported).then(|| node.status.unwrap_or_default())
 }
 
 async fn send(ctx: &Context, reported: &NodeStatus, latest: &NodeStatus) -> coracle_client::Result<()> {

@@ -129,3 +129,14 @@ async fn catches_up_after_its_own_restart() {
     node.start_kubelet().await;
     wait_until_runtime_is_empty(&node).await;
 }
+
+#[tokio::test]
+async fn reports_ready_again_after_being_marked_unknown() {
+    let node = TestNode::start().await;
+    let unknown = json!({"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"});
+    let marked = json!({"metadata": {"name": "node"}, "status": {"conditions": [unknown]}});
+    node.call(Method::PUT, "/api/v1/nodes/node/status", &marked).await;
+    let is_ready = |condition: &Value| condition["type"] == json!("Ready") && condition["status"] == json!("True");
+    let has_healed = |node: &Value| node["status"]["conditions"].as_array().is_some_and(|all| all.iter().any(is_ready));
+    node.wait_until("/api/v1/nodes/node", "the Ready condition", has_healed).await;
+}
