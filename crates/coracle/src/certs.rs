@@ -12,14 +12,20 @@ pub enum Command {
     /// Shows when each certificate of this machine expires. Fails if one has expired or is damaged.
     CheckExpiration(coracle_cli::ClusterLocation),
     /// Replaces this machine's certificates, except the CAs. Coracle also does so by itself before they expire.
-    Renew(coracle_cli::ClusterLocation),
+    Renew {
+        /// Optional, as in `kubeadm certs renew all`. Certificates cannot be renewed one by one.
+        #[arg(value_name = "all", value_parser = ["all"], hide_possible_values = true)]
+        _all: Option<String>,
+        #[command(flatten)]
+        location: coracle_cli::ClusterLocation,
+    },
 }
 
 pub async fn run(command: Command) -> Result<ExitCode> {
-    let (Command::CheckExpiration(location) | Command::Renew(location)) = &command;
+    let (Command::CheckExpiration(location) | Command::Renew { location, .. }) = &command;
     let data_dir = location.data_dir(coracle_supervisor::is_root())?;
     let is_worker = coracle_bootstrap::load_settings(&data_dir)?.server.is_some();
-    if let Command::Renew(_) = command {
+    if let Command::Renew { .. } = command {
         match is_worker {
             true => coracle_supervisor::renew_worker_certificates(&data_dir).await?,
             false => coracle_bootstrap::renew_leaves(&data_dir, Timestamp::now())?,

@@ -52,10 +52,16 @@ pub struct InitFlags {
     /// Runs in the foreground, as on a host without systemd, instead of installing the service.
     #[arg(long)]
     foreground: bool,
+    /// kubeadm's flag, which is rejected with an explanation.
+    #[arg(long, hide = true, value_name = "VERSION")]
+    kubernetes_version: Option<String>,
 }
 
 pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
     options.init.validate()?;
+    if let Some(warning) = options.init.advertise_warning() {
+        eprintln!("coracle: {warning}");
+    }
     if options.init.foreground || !crate::service::should_install() {
         return crate::up::run_with(options.up, Some(&options.init)).await;
     }
@@ -69,7 +75,20 @@ pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
 }
 
 impl InitFlags {
+    /// An address of another host is allowed, because it may be translated to one of this host.
+    fn advertise_warning(&self) -> Option<String> {
+        let ip = self.apiserver_advertise_address.filter(|ip| !coracle_supervisor::is_local(*ip))?;
+        Some(format!(
+            "--apiserver-advertise-address {ip} is not an address of this machine: pods and nodes cannot reach the API server unless that address is forwarded here"
+        ))
+    }
+
     fn validate(&self) -> Result<()> {
+        ensure!(
+            self.kubernetes_version.is_none(),
+            "--kubernetes-version is not supported: this Coracle always runs Kubernetes {}: omit the flag",
+            coracle_supervisor::KUBERNETES_VERSION
+        );
         self.control_plane_endpoint.as_deref().map(Endpoint::parse).transpose().context("--control-plane-endpoint")?;
         if let Some(ip) = self.apiserver_advertise_address.filter(|ip| !coracle_supervisor::is_global_unicast(ip)) {
             bail!(
@@ -96,9 +115,12 @@ impl InitFlags {
 
     /// Merges the flags into the settings of a new or existing cluster. `keep_listen` is whether `--listen` was given.
     pub fn apply(&self, settings: &mut ClusterSettings, listen: SocketAddr, keep_listen: bool) -> Result<()> {
-        if let (Some(stored), Some(requested)) = (&settings.cluster_cidr, &self.pod_network_cidr) {
+        // Workers may have ranges of the default network as soon as `init` has run.
+        let is_fixed = settings.cluster_cidr.is_some() || settings.init.is_some();
+        if let Some(requested) = self.pod_network_cidr.as_ref().filter(|_| is_fixed) {
+            let stored = coracle_supervisor::effective_cluster_cidr(settings)?;
             ensure!(
-                stored == requested,
+                stored == requested.parse::<IpNet>()?,
                 "the cluster has --pod-network-cidr {stored}, not {requested}: omit the flag, or create a new cluster after `coracle reset`"
             );
         }
@@ -143,5 +165,52 @@ impl InitFlags {
             tokens::join_command(admin, &token).await?
         );
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Arguments {
+        #[command(flatten)]
+        options: Options,
+    }
+
+    fn flags(line: &str) -> InitFlags {
+        Arguments::try_parse_from(line.split_whitespace()).expect("valid flags").options.init
+    }
+
+    #[test]
+    fn only_the_first_init_chooses_the_pod_network() {
+        let of_up = ClusterSettings {
+            pod_cidr: "10.244.0.0/24".to_owned(),
+            service_cidr: "10.96.0.0/16".to_owned(),
+            ..ClusterSettings::default()
+        };
+        let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 6443));
+        let other = flags("init --pod-network-cidr 10.50.0.0/16");
+        other.apply(&mut of_up.clone(), listen, false).expect("the first init");
+
+        let mut settings = of_up;
+        flags("init").apply(&mut settings, listen, false).expect("the first init");
+        let error = other.apply(&mut settings, listen, false).expect_err("a change").to_string();
+        assert!(error.contains("has --pod-network-cidr 10.244.0.0/16, not 10.50.0.0/16"), "{error}");
+        flags("init --pod-network-cidr 10.244.0.0/16").apply(&mut settings, listen, false).expect("no change");
+    }
+
+    #[test]
+    fn rejects_a_kubernetes_version() {
+        let error = flags("init --kubernetes-version v1.30.0").validate().expect_err("unsupported");
+        assert!(error.to_string().contains("--kubernetes-version is not supported"), "{error}");
+    }
+
+    #[test]
+    fn warns_about_an_advertise_address_of_another_host() {
+        assert!(flags("init --apiserver-advertise-address 203.0.113.77").advertise_warning().is_some());
+        assert_eq!(flags("init --apiserver-advertise-address 127.0.0.1").advertise_warning(), None);
     }
 }

@@ -52,6 +52,9 @@ pub struct Options {
     /// Runs in the foreground, as on a host without systemd, instead of installing the service.
     #[arg(long)]
     foreground: bool,
+    /// kubeadm's flag, which is rejected with an explanation.
+    #[arg(long, hide = true)]
+    control_plane: bool,
     /// Joins even if the control plane cannot connect to this node's kubelet. Logs, exec and metrics then fail.
     #[arg(long)]
     skip_kubelet_port_check: bool,
@@ -68,7 +71,7 @@ pub struct Options {
 fn ca_hash(text: &str) -> Result<String, String> {
     let is_hash = |hex: &&str| hex.len() == SHA256_HEX_DIGITS && hex.bytes().all(|byte| byte.is_ascii_hexdigit());
     let hash = text.strip_prefix("sha256:").filter(is_hash).map(str::to_ascii_lowercase);
-    hash.ok_or_else(|| format!("not sha256: followed by {SHA256_HEX_DIGITS} hex digits"))
+    hash.ok_or_else(|| format!("expected sha256:HEX, where HEX is {SHA256_HEX_DIGITS} hexadecimal digits"))
 }
 
 impl Options {
@@ -111,6 +114,10 @@ impl Options {
 
 pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
     let started_at = Instant::now();
+    ensure!(
+        !options.control_plane,
+        "--control-plane is not supported: `coracle join` adds workers only: omit the flag, or see docs/high-availability.md for several control planes"
+    );
     ensure!(coracle_supervisor::is_root(), "running pods needs root: run this as root");
     crate::up::prepare_process(&options.log, true)?;
     let mut signals = Signals::new()?;

@@ -62,8 +62,8 @@ struct Arguments {
 enum Command {
     /// Runs a whole cluster in the foreground.
     Up(up::Options),
-    /// Starts a cluster that other machines can join, or opens one of `up` to them, and prints the join command. Under
-    /// systemd it installs the service and returns.
+    /// Starts a cluster that other machines can join, and prints the join command. It also converts a cluster that `up`
+    /// created. Under systemd it installs the service and returns.
     Init(Box<init::Options>),
     /// Makes this machine a worker of a cluster. Under systemd it installs the service and returns.
     Join(Box<join::Options>),

@@ -99,7 +99,14 @@ pub async fn run(command: Command) -> Result<ExitCode> {
         Command::Start { name, location } => (location, Request::Start { name }, Some("Started")),
         Command::Rm { name, force, location } => (location, Request::Remove { name, force }, Some("Removed")),
     };
-    let nodes = control::call(&location.data_dir(coracle_supervisor::is_root())?, &request).await?;
+    let data_dir = location.data_dir(coracle_supervisor::is_root())?;
+    if let Request::Start { name } = &request
+        && control::call(&data_dir, &Request::List).await?.iter().any(|node| node.name == *name && node.running)
+    {
+        say!("{name} is already running. To restart it, run `coracle node stop {name}` first.");
+        return Ok(ExitCode::SUCCESS);
+    }
+    let nodes = control::call(&data_dir, &request).await?;
     match verb {
         Some(verb) => nodes.iter().for_each(|node| say!("{verb} {} ({}).", node.name, node.address)),
         None => print_table(&nodes),

@@ -8,7 +8,7 @@ use coracle_supervisor::Backend;
 pub struct OverlayFlags {
     /// How pod traffic travels between nodes: `vxlan` works on any network; `host-gw` needs all nodes in one subnet;
     /// `bgp` announces routes to nodes and routers; `ipip` adds an IP-in-IP tunnel to that; `mesh` encrypts with
-    /// WireGuard; `udp` tunnels in user space. The cluster keeps the value, and workers take it up when they start
+    /// WireGuard; `udp` tunnels in user space. The cluster keeps the value, and each worker applies it at its next start
     /// [default: vxlan].
     #[arg(long, value_name = "BACKEND")]
     network: Option<Backend>,

@@ -35,7 +35,8 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         return reset_without_settings(&data_dir, &options).await;
     }
     let lock = data_dir.lock()?;
-    if !options.yes && !confirm(&format!("the cluster in {}", data_dir.root().display()))? {
+    let description = describe_data_dir(&data_dir);
+    if !options.yes && !confirm(&description)? {
         println!("Nothing was changed.");
         return Ok(ExitCode::FAILURE);
     }
@@ -46,7 +47,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         _ => coracle_supervisor::reset(&data_dir).await?,
     };
     drop(lock);
-    let code = report(&format!("the cluster in {}", data_dir.root().display()), &leftovers);
+    let code = report(&description, &leftovers);
     if leftovers.is_empty() && data_dir.root().exists() {
         println!("The directory was kept because it contains other files.");
     }
@@ -122,9 +123,17 @@ async fn reset_without_settings(data_dir: &DataDir, options: &Options) -> Result
     Ok(report(&description, &coracle_supervisor::reset_without_settings(data_dir).await?))
 }
 
+fn describe_data_dir(data_dir: &DataDir) -> String {
+    let root = data_dir.root().display();
+    match coracle_bootstrap::load_settings(data_dir) {
+        Ok(settings) if settings.server.is_some() => format!("the worker node {} in {root}", settings.node_name),
+        _ => format!("the cluster in {root}"),
+    }
+}
+
 fn describe(trace: &HostCluster) -> String {
     match &trace.data_dir {
-        Some(path) if trace.existing_data_dir().is_some() => format!("the cluster in {}", path.display()),
+        Some(path) if trace.existing_data_dir().is_some() => describe_data_dir(&DataDir::new(path)),
         Some(path) => format!("what is left of the cluster in {}", path.display()),
         None => format!("what is left of {}", trace.instance),
     }

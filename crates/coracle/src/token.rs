@@ -55,9 +55,15 @@ pub async fn run(command: Command) -> Result<ExitCode> {
                 "{}",
                 if print_join_command { tokens::join_command(&admin, &token).await? } else { token.to_string() }
             );
-            let listen = coracle_bootstrap::load_settings(&data_dir)?.listen;
-            if crate::up::address(&listen)?.ip().is_loopback() {
-                eprintln!("coracle: other machines cannot reach {listen}: start the cluster with `coracle init` first");
+            let settings = coracle_bootstrap::load_settings(&data_dir)?;
+            if crate::up::address(&settings.listen)?.ip().is_loopback() {
+                let remedy = match settings.local_nodes_cidr {
+                    Some(_) => "add local nodes with `coracle node add`",
+                    None => "start the cluster with `coracle init` first",
+                };
+                eprintln!(
+                    "coracle: other machines cannot join, because only this one reaches the API server: {remedy}"
+                );
             }
         }
         Command::List { .. } => {

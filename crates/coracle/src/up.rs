@@ -364,7 +364,7 @@ fn check_disjoint(pods: &str, services: &str) -> Result<()> {
         bail!("--pod-cidr {pods} and --service-cidr {services} are not of the same family");
     }
     if pod_net.contains(&service_net) || service_net.contains(&pod_net) {
-        bail!("--pod-cidr {pods} and --service-cidr {services} overlap: choose networks that do not");
+        bail!("--pod-cidr {pods} and --service-cidr {services} overlap: choose a different range for one of them");
     }
     Ok(())
 }

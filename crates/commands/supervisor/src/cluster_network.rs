@@ -115,6 +115,11 @@ impl ClusterNetwork {
     }
 }
 
+/// Returns the range from which nodes get their pod CIDRs, whether it was chosen or is the default.
+pub fn effective_cluster_cidr(settings: &ClusterSettings) -> Result<IpNet> {
+    Ok(ClusterNetwork::of(settings)?.cluster_cidr)
+}
+
 /// Checks the network settings of a control plane.
 pub fn validate_network(settings: &ClusterSettings) -> Result<()> {
     let network = ClusterNetwork::of(settings)?;
@@ -129,7 +134,7 @@ pub fn validate_network(settings: &ClusterSettings) -> Result<()> {
     );
     ensure!(
         !pods.contains(&services) && !services.contains(&pods),
-        "--pod-network-cidr {pods} and --service-cidr {services} overlap: choose networks that do not"
+        "--pod-network-cidr {pods} and --service-cidr {services} overlap: choose a different range for one of them"
     );
     first_node_cidr(pods)?;
     network

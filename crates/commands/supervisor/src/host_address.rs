@@ -86,7 +86,8 @@ pub(crate) fn validate_node_ips(ips: &[IpAddr]) -> Result<()> {
 }
 
 /// Returns whether `ip` is assigned to this host, or unspecified.
-pub(crate) fn is_local(ip: IpAddr) -> bool {
+#[must_use]
+pub fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 

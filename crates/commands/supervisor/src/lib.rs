@@ -53,7 +53,7 @@ pub use admission_options::AdmissionOptions;
 pub use api_options::{ApiOptions, AuditWebhookOptions, OidcOptions};
 pub use claims::Defaults;
 pub use cluster::{Cluster, Components, Config, Step};
-pub use cluster_network::{first_node_cidr, validate_network};
+pub use cluster_network::{effective_cluster_cidr, first_node_cidr, validate_network};
 pub use coracle_apiserver::{
     AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, RuntimeConfig, ServingOptions, admission_plugins,
 };
@@ -63,7 +63,7 @@ pub use coracle_network::overlay::Backend;
 pub use coracle_proxy::{IPVS_SCHEDULERS, Mode as ProxyMode};
 pub use dns::{DNS_SERVER_COMMAND, dns_server_main};
 pub use endpoint::Endpoint;
-pub use host_address::is_global_unicast;
+pub use host_address::{is_global_unicast, is_local};
 pub use join::{Discovery, enroll, is_member, rejoin};
 pub use names::{Names, default_node_name, instance_name, is_root};
 pub use network_status::network_status;

@@ -159,6 +159,10 @@ async fn update_settings(member: &mut Membership, client: &Client) -> Result<boo
     };
     match fetched {
         Ok(network) => network.store_in(&mut member.settings),
+        Err(error) if is_other_ca(&error) => bail!(
+            "the API server at {} has another CA than the cluster that this node joined: if that cluster was recreated, run `coracle reset` here and join again",
+            member.settings.server.as_deref().unwrap_or_default()
+        ),
         Err(error) if member.settings.begun => {
             tracing::warn!("starting without the API server: {error:#}");
             return Ok(false);
@@ -166,6 +170,13 @@ async fn update_settings(member: &mut Membership, client: &Client) -> Result<boo
         Err(error) => return Err(error.context("read the cluster's settings")),
     }
     Ok(true)
+}
+
+/// Returns whether the server's certificate was not issued by the node's CA. A new CA of the same name is a bad signature.
+fn is_other_ca(error: &anyhow::Error) -> bool {
+    // The transport does not preserve the type of a TLS error.
+    let message = format!("{error:#}");
+    ["BadSignature", "UnknownIssuer"].iter().any(|reason| message.contains(reason))
 }
 
 /// Registers the Node and stores its UID and pod CIDR.

@@ -37,7 +37,7 @@ fn rejected_joins_leave_nothing_behind() -> Result<()> {
 
 fn scenario(first: &Host, worker: &mut Host) -> Result<()> {
     for (flags, message) in [
-        ("--pod-network-cidr 10.96.0.0/12", "overlap: choose networks that do not"),
+        ("--pod-network-cidr 10.96.0.0/12", "overlap: choose a different range for one of them"),
         ("--pod-network-cidr 192.0.0.0/16", "overlaps this machine's address"),
         ("--pod-network-cidr 10.250.0.0/25", "each node needs a /24"),
         ("--listen 127.0.0.1:6443", "other machines cannot reach"),
@@ -51,6 +51,7 @@ fn scenario(first: &Host, worker: &mut Host) -> Result<()> {
     let join = host::join_arguments(&first.sh(&init)?)?;
     first.sh("grep -q 'coracle init' /etc/systemd/system/coracle.service; ! grep abcdef /etc/systemd/system/coracle.service coracle.log")?;
     first.fails(&format!("coracle {join} --data-dir data"), "holds a control plane")?;
+    first.fails("coracle node add --data-dir data", "to add a machine, run `coracle token create")?;
 
     rejects_credentials(first, worker, &join)?;
     rejects_networks(first, worker, &join)?;
@@ -97,6 +98,7 @@ fn rejects_credentials(first: &Host, worker: &Host, join: &str) -> Result<()> {
     rejected(&format!("{without_hash} --discovery-token-ca-cert-hash sha256:{}", "0".repeat(64)), "CA does not match")?;
     rejected(&format!("{join} --node-name first"), "already has a node named first")?;
     rejected(&format!("{join} --node-name kubernetes"), "belongs to the API server")?;
+    rejected(&format!("{join} --control-plane"), "--control-plane is not supported")?;
     rejected("join", "has not joined a cluster")
 }
 

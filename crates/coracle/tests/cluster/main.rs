@@ -30,7 +30,8 @@ fn scenario(hosts: &mut [Host; 3]) -> Result<()> {
     follows_a_new_address(first, third)?;
     deleted_node_registers_again(first, second)?;
     third.stop()?;
-    third.sh("coracle reset --data-dir data --yes")?;
+    let output = third.sh("coracle reset --data-dir data --yes")?;
+    ensure!(output.starts_with("Removed the worker node third in "), "{output}");
     third.assert_untouched()?;
     third.sh("test ! -e node.conf")?;
     first.prints("kubectl get nodes -o name", "node/first\nnode/second")?;
@@ -129,13 +130,24 @@ fn certificates_rotate(first: &Host, worker: &Host) -> Result<()> {
     worker.prints(COUNT_FRESH, "2")?;
     let digests = || worker.sh("sha256sum data/pki/*.pem");
     let before = digests()?;
-    worker.sh("coracle certs renew --data-dir data")?;
+    worker.sh("coracle certs renew all --data-dir data")?;
     ensure!(digests()?.lines().all(|line| !before.contains(line)), "`certs renew` has kept a certificate");
     wait_until_served(first, worker)
 }
 
+/// A worker with a different CA sees what it would see after its cluster was recreated.
+fn refuses_a_server_with_another_ca(worker: &Host) -> Result<()> {
+    let path = worker.machine.data_dir().join("pki/ca.crt");
+    let original = std::fs::read(&path)?;
+    let (_, other) = Authority::create("kubernetes", Timestamp::now(), SignedDuration::from_hours(1))?;
+    std::fs::write(&path, other.cert_pem)?;
+    worker.fails("timeout 120 coracle join --foreground --data-dir data --resolv-conf=", "has another CA")?;
+    Ok(std::fs::write(&path, original)?)
+}
+
 fn node_recovers_from_expired_certificates(first: &Host, worker: &mut Host) -> Result<()> {
     worker.stop()?;
+    refuses_a_server_with_another_ca(worker)?;
     CERTIFICATES.iter().try_for_each(|file| age_certificate(first, worker, file, 101))?;
     worker.fails("coracle certs check-expiration --data-dir data", "<expired>")?;
     worker.start("join --foreground", "Started after")?;

@@ -133,6 +133,8 @@ fn side_by_side(one: &mut Cluster<'_>, two: &mut Cluster<'_>) -> Result<()> {
 
 fn add_and_remove(cluster: &Cluster<'_>) -> Result<()> {
     cluster.sh("coracle node add extra")?;
+    cluster.prints("coracle node start extra | cut -d. -f1", "extra is already running")?;
+    cluster.prints("coracle token create 2>&1 | grep -c 'cannot join.*coracle node add'", "1")?;
     let nodes = ["first", "node-2", "extra"];
     workloads::run_servers(cluster, &nodes)?;
     workloads::reach_each_other(cluster, &nodes)?;
