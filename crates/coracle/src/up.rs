@@ -52,6 +52,9 @@ pub struct Options {
     /// Disables the controllers, for use with an external kube-controller-manager.
     #[arg(long)]
     no_controllers: bool,
+    /// Built-in add-ons to turn off in the whole cluster.
+    #[arg(long, value_name = "ADD-ONS", value_delimiter = ',', value_parser = ["ingress"])]
+    disable: Vec<String>,
     /// How long a node may send no heartbeat before it is NotReady and tainted; at least 15s [default: 40s].
     #[arg(long, value_name = "DURATION", value_parser = crate::node::grace_period, conflicts_with = "no_controllers")]
     node_monitor_grace_period: Option<Duration>,
@@ -254,6 +257,7 @@ async fn start(
         parts: Components {
             scheduler: !options.no_scheduler,
             controllers: !options.no_controllers,
+            ingress: !options.disable.iter().any(|name| name == "ingress"),
             node_monitor_grace_period: options.node_monitor_grace_period,
         },
         api: options.api.options()?,

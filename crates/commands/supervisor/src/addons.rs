@@ -45,6 +45,7 @@ pub(crate) async fn start(
     }
     let nodes = Informer::<Node>::start(Api::all(&admin), ListParams::default(), scope.stop.clone());
     scope.spawn(dns.run(nodes.clone()));
+    crate::ingress::start_controller(config.parts.ingress, &admin, &nodes, scope);
     // Other kubelets often sign their own certificates, unless `kubeadm join` has configured them.
     let (known, verify_all) = (nodes.clone(), config.settings.init.is_some());
     plane.kubelets.verify_with_cluster_ca(move |name| {

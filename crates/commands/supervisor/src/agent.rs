@@ -232,6 +232,7 @@ async fn start_components(context: &AgentContext<'_>) -> Result<()> {
     start_overlay(context)?;
     start_proxy(context).await?;
     start_provisioner(context);
+    crate::ingress::start_proxy(context);
     start_dns(context).await?;
     crate::control::serve(&context.config.settings.instance, context.runtime, context.scope)
 }

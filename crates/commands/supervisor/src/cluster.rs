@@ -61,6 +61,8 @@ impl Config {
 pub struct Components {
     pub scheduler: bool,
     pub controllers: bool,
+    /// Whether nodes serve the IngressClass `coracle`.
+    pub ingress: bool,
     /// `None` for the controllers' default.
     pub node_monitor_grace_period: Option<Duration>,
 }

@@ -22,6 +22,7 @@ mod dns;
 mod endpoint;
 mod files;
 mod host_address;
+mod ingress;
 mod join;
 mod kubelets;
 mod leader;

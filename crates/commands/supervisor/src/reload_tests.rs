@@ -87,7 +87,7 @@ impl Plane {
             node: false,
             agent: Default::default(),
             local_nodes: Default::default(),
-            parts: Components { scheduler: false, controllers: false, node_monitor_grace_period: None },
+            parts: Components { scheduler: false, controllers: false, ingress: false, node_monitor_grace_period: None },
             api,
             accept_data_loss: false,
             settings,

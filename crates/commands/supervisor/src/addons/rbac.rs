@@ -14,7 +14,7 @@ const AGENT_ROLE: &str = "coracle:node-agent";
 const AGENT_READS: &[(&str, &[&str])] = &[
     ("", &["namespaces", "nodes", "pods", "services"]),
     ("discovery.k8s.io", &["endpointslices"]),
-    ("networking.k8s.io", &["networkpolicies", "servicecidrs"]),
+    ("networking.k8s.io", &["ingressclasses", "ingresses", "networkpolicies", "servicecidrs"]),
 ];
 
 /// The ConfigMaps in `kube-system` that every agent may read.
