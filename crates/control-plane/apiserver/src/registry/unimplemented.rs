@@ -6,7 +6,7 @@ use super::resources::{Resource, collection};
 use crate::http::Ctx;
 
 const INGRESS: &str =
-    "this Ingress has no effect until an ingress controller is installed: Coracle does not include one";
+    "this Ingress has no effect until its IngressClass exists: `kubectl get ingressclasses` lists them";
 const LOAD_BALANCER: &str = "type LoadBalancer has no effect until a load balancer controller is installed: \
     Coracle assigns no external address, but the node port and the cluster IP work";
 
