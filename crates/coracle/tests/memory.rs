@@ -66,8 +66,10 @@ fn reset_peak(pid: u32) {
 fn concurrent_lists_use_bounded_memory() {
     let dir = TestDir::new();
     let data = dir.path("data");
-    let alone = ["--no-scheduler", "--no-controllers", "--disable-admission-plugins", "ServiceAccount"];
-    let running = dir.start_with(&data, &alone);
+    // A debug build on a busy machine needs more than the default minute for all lists.
+    let flags =
+        ["--no-scheduler", "--no-controllers", "--disable-admission-plugins=ServiceAccount", "--request-timeout=15m"];
+    let running = dir.start_with(&data, &flags);
     let pid = running.0.id();
     let kubeconfig = Kubeconfig::load(&dir.path("kubeconfig")).expect("kubeconfig");
     let config = kubeconfig.client_config(None, Path::new("/")).expect("config");
