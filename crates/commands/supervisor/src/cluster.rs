@@ -230,9 +230,14 @@ impl Cluster {
             server_name: self.config.api.certificates.has_custom_certificate().then_some("kubernetes"),
             data_dir: self.config.data_dir.root(),
         };
-        coracle_bootstrap::merge_kubeconfig(&self.config.data_dir.admin_kubeconfig(), &access)?;
+        // A full data disk must not keep the user from reaching the cluster to delete objects.
+        if let Err(error) = coracle_bootstrap::merge_kubeconfig(&self.config.data_dir.admin_kubeconfig(), &access) {
+            tracing::warn!(%error, "failed to update the data directory's kubeconfig");
+        }
         let merged = coracle_bootstrap::merge_kubeconfig_into(user, &access)?;
-        coracle_bootstrap::record_kubeconfig(&self.config.data_dir, merged, access.name)?;
+        if let Err(error) = coracle_bootstrap::record_kubeconfig(&self.config.data_dir, merged, access.name) {
+            tracing::warn!(%error, "failed to record the kubeconfig; `coracle reset` may leave its context behind");
+        }
         Ok(())
     }
 
