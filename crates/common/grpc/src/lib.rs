@@ -5,6 +5,7 @@
 
 mod connection;
 pub mod etcd;
+pub mod etcd_cluster;
 pub mod health;
 pub mod kms;
 

@@ -10,7 +10,7 @@
 //! - [`caps`], [`seccomp`], [`lsm`]: capabilities, system call filters, AppArmor and SELinux
 //! - [`netns`], [`userns`]: named network namespaces, user namespaces
 //! - [`pty`], [`unix`]: pseudo-terminals, and sockets that pass descriptors
-//! - [`tun`]: TUN devices
+//! - [`tun`], [`ethernet`]: TUN devices, raw frames
 //! - [`info`]: information about the host
 //! - [`Allocator`]: the global allocator
 //!
@@ -22,6 +22,7 @@ pub mod cgroup;
 pub mod clock;
 mod device_filter;
 mod error;
+pub mod ethernet;
 pub mod fs;
 pub mod info;
 pub mod lsm;

@@ -41,7 +41,7 @@ mod writer;
 
 pub use embedded::{Embedded, Options};
 pub use error::StoreError;
-pub use etcd::{Etcd, EtcdOptions};
+pub use etcd::{Etcd, EtcdOptions, connect_to_member};
 pub use export::Export;
 pub use memory::Limits;
 pub use model::{

@@ -11,6 +11,7 @@
 //! This crate never decides what the network should look like and knows nothing of Kubernetes.
 
 mod error;
+mod floating;
 mod host;
 pub mod iptables;
 pub mod ipvs;
@@ -24,6 +25,7 @@ mod ruleset_events;
 mod tun;
 
 pub use error::{Error, Result};
+pub use floating::{FloatingAddresses, Interface};
 pub use host::{
     Admitted, BridgeSpec, DeviceRoute, FirewallFinding, HostNet, PodAttachment, PodInterface, Port, UdpFlow, VethSpec,
 };

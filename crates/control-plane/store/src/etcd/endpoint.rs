@@ -4,17 +4,23 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_grpc::etcd::Client;
-use coracle_grpc::{Connection, describe};
+use coracle_grpc::{Connection, describe, etcd_cluster};
 use http::Uri;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::{EtcdOptions, fatal};
+use super::{EtcdOptions, fatal, unavailable};
 use crate::StoreError;
 
 const DEFAULT_PORT: u16 = 2379;
+
+/// Connects to the member at `url`, with the TLS files of `options`, for membership and maintenance calls.
+pub async fn connect_to_member(url: &str, options: &EtcdOptions) -> Result<etcd_cluster::Client, StoreError> {
+    let connection = Endpoint::parse(url)?.dial(options).await;
+    connection.map(etcd_cluster::Client).map_err(unavailable)
+}
 
 /// The client URL of a member.
 #[derive(Debug, Clone)]
@@ -40,6 +46,13 @@ impl Endpoint {
         Ok(endpoints)
     }
 
+    /// Returns `fixed` and the valid ones of [`EtcdOptions::other_servers`].
+    pub(super) fn current(fixed: &[Self], options: &EtcdOptions) -> Vec<Self> {
+        let others = options.other_servers.borrow();
+        let others = others.iter().filter(|url| !options.servers.contains(url));
+        fixed.iter().cloned().chain(others.filter_map(|url| Self::parse(url).ok())).collect()
+    }
+
     fn parse(url: &str) -> Result<Self, StoreError> {
         let is_valid = |uri: &Uri| {
             let (host, authority) = (uri.host().unwrap_or_default(), uri.authority().map_or("", |all| all.as_str()));
@@ -57,6 +70,10 @@ impl Endpoint {
     }
 
     pub(super) async fn connect(&self, options: &EtcdOptions) -> Result<Client, String> {
+        self.dial(options).await.map(Client::new)
+    }
+
+    async fn dial(&self, options: &EtcdOptions) -> Result<Connection, String> {
         let host = self.origin.host().unwrap_or_default().trim_matches(['[', ']']);
         let port = self.origin.port_u16().unwrap_or(DEFAULT_PORT);
         let addresses = coracle_resolve::lookup(host).await.map_err(text)?;
@@ -71,7 +88,7 @@ impl Endpoint {
         } else {
             Connection::handshake(stream, self.origin.clone()).await
         };
-        connection.map(Client::new).map_err(|status| describe(&status))
+        connection.map_err(|status| describe(&status))
     }
 }
 

@@ -14,6 +14,7 @@ use futures::StreamExt as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::endpoint::Endpoint;
 use super::fatal;
 use super::handle::{Handle, Read};
 use super::layout::{self, Header};
@@ -49,12 +50,14 @@ pub(super) async fn run(handle: &Handle, queue: mpsc::Receiver<Read>, opened: Op
 
 async fn run_sessions(mut mirror: Mirror<'_>, mut reader: Reader<'_>) {
     let (handle, started) = (mirror.handle, Instant::now());
-    let mut endpoints = handle.endpoints.clone();
+    let mut previous = String::new();
     loop {
+        let mut endpoints = Endpoint::current(&handle.endpoints, &handle.options);
+        // The member that has just failed is tried last.
+        endpoints.sort_by_key(|endpoint| endpoint.url == previous);
         let Err(error) = async {
             let member = Member::connect(&endpoints, &handle.options, &handle.layout).await?;
-            // After a failure, this member is tried last.
-            endpoints.sort_by_key(|endpoint| endpoint.url == member.url);
+            previous.clone_from(&member.url);
             let (header, revision) = mirror.resume(&member).await?;
             let (session, responses) = mirror.watch(member, header).await?;
             tokio::select! {

@@ -20,6 +20,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::{oneshot, watch};
 
+pub use self::endpoint::connect_to_member;
 use self::handle::Handle;
 use crate::{
     Encryptor, Entry, Export, Key, Limits, Outcome, Page, Range, Revision, Store, StoreError, Transaction, Watch,
@@ -30,6 +31,8 @@ use crate::{
 pub struct EtcdOptions {
     /// Client URLs of the members, such as `https://192.0.2.1:2379`.
     pub servers: Vec<String>,
+    /// URLs of further members, which may change while the store is open. They are tried after `servers`.
+    pub other_servers: watch::Receiver<Vec<String>>,
     /// CAs of the members' certificates. `None` selects the system's. The files are read for each connection.
     pub ca_file: Option<PathBuf>,
     /// The client certificate and its key.
@@ -59,6 +62,7 @@ impl EtcdOptions {
     pub fn new(servers: Vec<String>) -> Self {
         Self {
             servers,
+            other_servers: watch::channel(Vec::new()).1,
             ca_file: None,
             identity_files: None,
             prefix: Self::DEFAULT_PREFIX.to_owned(),

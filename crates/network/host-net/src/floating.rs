@@ -1,0 +1,198 @@
+//! Addresses that move between the machines of a subnet. The kernel answers ARP and NDP for an address that is held, and
+//! an announcement updates the neighbors that still have the previous holder in their caches.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use nlink::netlink::addr::INFINITY_LIFE_TIME;
+use nlink::netlink::messages::{AddressMessage, LinkMessage};
+use nlink::netlink::{Connection, Route};
+use nlink::{Ipv4Address, Ipv6Address};
+
+use crate::error::Context;
+use crate::{Error, Result};
+
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+const ICMPV6: u8 = 58;
+
+/// Adds and removes addresses in the network namespace of the thread that created it.
+pub struct FloatingAddresses {
+    route: Connection<Route>,
+}
+
+/// An interface that can hold addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Interface {
+    pub name: String,
+    index: u32,
+    /// `None` if the link is not Ethernet.
+    mac: Option<[u8; 6]>,
+}
+
+impl FloatingAddresses {
+    /// Opens a netlink socket. Must be called inside a tokio runtime.
+    pub fn new() -> Result<Self> {
+        Ok(Self { route: Connection::<Route>::new().context(|| "open a route netlink socket".to_owned())? })
+    }
+
+    /// Returns the interface with the most specific subnet that contains `ip`, if there is one.
+    pub async fn interface_for(&self, ip: IpAddr) -> Result<Option<Interface>> {
+        let is_on_link = |own: &&AddressMessage| {
+            let subnet = own.primary_address().and_then(|address| IpNet::new(*address, own.prefix_len()).ok());
+            subnet.is_some_and(|subnet| subnet.prefix_len() < subnet.max_prefix_len() && subnet.contains(&ip))
+        };
+        let addresses = self.addresses().await?;
+        let Some(own) = addresses.iter().filter(is_on_link).max_by_key(|own| own.prefix_len()) else { return Ok(None) };
+        let link = self.route.get_link_by_index(own.ifindex()).await.context(|| format!("find the link of {ip}"))?;
+        Ok(link.as_ref().map(Interface::of))
+    }
+
+    /// Returns the interface with this name, if there is one.
+    pub async fn interface_named(&self, name: &str) -> Result<Option<Interface>> {
+        let links = self.route.get_links().await.context(|| "list links".to_owned())?;
+        Ok(links.iter().find(|link| link.name() == Some(name)).map(Interface::of))
+    }
+
+    /// Adds `ip` as a /32 or /128, which the host does not choose as a source address, or renews it. With a `lifetime`,
+    /// the kernel removes it that long after the last call, even if this process has died.
+    pub async fn hold(&self, interface: &Interface, ip: IpAddr, lifetime: Option<Duration>) -> Result<()> {
+        let seconds = lifetime.and_then(|time| u32::try_from(time.as_secs().max(1)).ok()).unwrap_or(INFINITY_LIFE_TIME);
+        let added = match ip {
+            IpAddr::V4(ip) => {
+                let address = Ipv4Address::with_index(interface.index, ip, 32);
+                self.route.replace_address(address.valid_lifetime(seconds).preferred_lifetime(seconds)).await
+            }
+            IpAddr::V6(ip) => {
+                let address = Ipv6Address::with_index(interface.index, ip, 128).nodad().noprefixroute();
+                self.route.replace_address(address.valid_lifetime(seconds).preferred_lifetime(0)).await
+            }
+        };
+        added.context(|| format!("add address {ip} to {}", interface.name))
+    }
+
+    /// Removes the /32 or /128 of `ip` from whichever interface has it.
+    pub async fn release(&self, ip: IpAddr) -> Result<()> {
+        let prefix = IpNet::from(ip).prefix_len();
+        for own in self.addresses().await? {
+            if own.primary_address() == Some(&ip) && own.prefix_len() == prefix {
+                let removed = self.route.del_address_by_index(own.ifindex(), ip, prefix).await;
+                removed.context(|| format!("remove address {ip}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether `ip` is an ordinary address of this host: one that has a subnet.
+    pub async fn is_own(&self, ip: IpAddr) -> Result<bool> {
+        let prefix = IpNet::from(ip).prefix_len();
+        Ok(self.addresses().await?.iter().any(|own| own.primary_address() == Some(&ip) && own.prefix_len() < prefix))
+    }
+
+    async fn addresses(&self) -> Result<Vec<AddressMessage>> {
+        self.route.get_addresses().await.context(|| "list addresses".to_owned())
+    }
+}
+
+impl Interface {
+    fn of(link: &LinkMessage) -> Self {
+        let mac = link.address().and_then(|address| address.try_into().ok());
+        Self { name: link.name().unwrap_or_default().to_owned(), index: link.ifindex(), mac }
+    }
+
+    /// Sends one gratuitous ARP request or unsolicited neighbor advertisement for `ip`, from this thread's network
+    /// namespace. It may be lost, so callers repeat it.
+    pub fn announce(&self, ip: IpAddr) -> Result<()> {
+        let Some(mac) = self.mac else { return Ok(()) };
+        let frame = match ip {
+            IpAddr::V4(ip) => arp_announcement(mac, ip),
+            IpAddr::V6(ip) => neighbor_advertisement(mac, ip),
+        };
+        coracle_host::ethernet::send(self.index, &frame).map_err(|error| Error::Io {
+            what: format!("announce {ip} on {}", self.name),
+            source: std::io::Error::other(error),
+        })
+    }
+}
+
+/// Source: RFC 5227, section 2.3.
+fn arp_announcement(mac: [u8; 6], ip: Ipv4Addr) -> Vec<u8> {
+    // The EtherType; then Ethernet, IPv4, their address lengths, and the operation "request".
+    let header = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1];
+    [&[0xff; 6][..], &mac, &header, &mac, &ip.octets(), &[0; 6], &ip.octets()].concat()
+}
+
+/// Source: RFC 4861, sections 4.4 and 7.2.6.
+fn neighbor_advertisement(mac: [u8; 6], ip: Ipv6Addr) -> Vec<u8> {
+    // The type and the flag "override"; then the target, and the option with its link-layer address.
+    let mut message = [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &ip.octets(), &[2, 1], &mac].concat();
+    let (addresses, length) = ([ip.octets(), ALL_NODES.octets()].concat(), message.len() as u8);
+    let sum = checksum(&[&addresses[..], &[0, length, 0, ICMPV6], &message].concat());
+    message[2..4].copy_from_slice(&sum.to_be_bytes());
+    // The EtherType; then the version, the payload's length and protocol, and the hop limit.
+    let header = [0x86, 0xdd, 0x60, 0, 0, 0, 0, length, ICMPV6, 255];
+    [&[0x33, 0x33, 0, 0, 0, 1][..], &mac, &header, &addresses, &message].concat()
+}
+
+/// The Internet checksum of an even number of bytes. Source: RFC 1071.
+fn checksum(bytes: &[u8]) -> u16 {
+    let words = bytes.as_chunks().0.iter().map(|word| u16::from_be_bytes(*word));
+    !words.fold(0, |sum: u16, word| {
+        let (sum, carry) = sum.overflowing_add(word);
+        sum + u16::from(carry)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+    use crate::lab::Namespace;
+
+    fn sh(namespace: &Namespace, script: String) -> String {
+        let output = namespace.run(move || std::process::Command::new("sh").args(["-ec", &script]).output());
+        let output = output.expect("sh");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !holds() {
+            assert!(Instant::now() < deadline, "timed out waiting until {what}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    #[test]
+    fn holds_announces_and_releases_addresses() {
+        const MAC: &str = "02:00:00:00:00:0a";
+        let (holder, neighbor) = (Namespace::new(), Namespace::new());
+        let peer = neighbor.run(nix::unistd::gettid);
+        sh(&holder, format!("ip link add a address {MAC} up type veth peer name b netns {peer}"));
+        sh(&holder, "ip address add 192.0.2.1/24 dev a; ip address add 2001:db8::1/64 dev a nodad".to_owned());
+        sh(&neighbor, "ip link set b up; ip address add 192.0.2.2/24 dev b".to_owned());
+        for ip in ["192.0.2.100", "2001:db8::100"].map(|ip| ip.parse::<IpAddr>().expect("address")) {
+            let is_held = || sh(&holder, "ip address".to_owned()).contains(&format!("{ip}/"));
+            let hold = |lifetime| {
+                holder.block_on(async move || {
+                    let addresses = FloatingAddresses::new().expect("netlink");
+                    let interface = addresses.interface_for(ip).await.expect("list").expect("an interface");
+                    addresses.hold(&interface, ip, lifetime).await.expect("hold");
+                    interface.announce(ip).expect("announce");
+                });
+            };
+            sh(&neighbor, format!("ip neighbor add {ip} dev b lladdr 02:00:00:00:00:99 nud stale"));
+            wait_until("the neighbor has the new holder", || {
+                hold(None);
+                sh(&neighbor, format!("ip neighbor show {ip}")).contains(MAC)
+            });
+            assert!(is_held());
+            holder.block_on(async move || FloatingAddresses::new()?.release(ip).await).expect("release");
+            assert!(!is_held());
+            hold(Some(Duration::from_secs(1)));
+            wait_until("the address has expired", || !is_held());
+        }
+    }
+}
