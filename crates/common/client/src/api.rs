@@ -224,27 +224,33 @@ impl<K: Object> Api<K> {
     /// Lists all objects page by page; the resource version is that of the first page. Fails if any object cannot be
     /// decoded.
     pub async fn list(&self, params: &ListParams) -> Result<ObjectList<K>> {
-        let list = self.list_readable(params).await?;
-        match list.undecoded.first() {
+        let (mut items, mut undecoded) = (Vec::new(), Vec::new());
+        let take = |page: ObjectList<K>| {
+            items.extend(page.items);
+            undecoded.extend(page.undecoded);
+        };
+        let resource_version = self.list_pages(params, take).await?;
+        match undecoded.first() {
             Some(undecodable) => Err(coracle_json::Error::custom(&undecodable.error).into()),
-            None => Ok(list),
+            None => Ok(ObjectList { resource_version, continue_token: String::new(), items, undecoded }),
         }
     }
 
-    /// Like `list`, but returns undecodable objects separately instead of failing.
-    pub(crate) async fn list_readable(&self, params: &ListParams) -> Result<ObjectList<K>> {
+    /// Passes each page to `take`, and returns the resource version of the first.
+    pub(crate) async fn list_pages(&self, params: &ListParams, mut take: impl FnMut(ObjectList<K>)) -> Result<String> {
         let mut params = ListParams { limit: CHUNK_OBJECTS, ..params.clone() };
-        let mut list = self.list_page(&params).await?;
-        while !list.continue_token.is_empty() {
-            params.continue_token = std::mem::take(&mut list.continue_token);
-            params.resource_version.clear();
-            params.resource_version_match.clear();
-            let page = self.list_page(&params).await?;
-            list.items.extend(page.items);
-            list.undecoded.extend(page.undecoded);
-            list.continue_token = page.continue_token;
+        let mut page = self.list_page(&params).await?;
+        let version = page.resource_version.clone();
+        params.resource_version.clear();
+        params.resource_version_match.clear();
+        loop {
+            params.continue_token = std::mem::take(&mut page.continue_token);
+            take(page);
+            if params.continue_token.is_empty() {
+                return Ok(version);
+            }
+            page = self.list_page(&params).await?;
         }
-        Ok(list)
     }
 
     pub async fn create(&self, object: &K) -> Result<K> {

@@ -1,6 +1,6 @@
 //! Informers: object caches kept up to date by list and watch.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -11,8 +11,9 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::backoff::{Backoff, DELAY_FIRST, jitter};
+use crate::index::{Buckets, Index};
 use crate::peek::{Peek, without_managed_fields};
-use crate::{Api, Error, ListParams, Pool, Result, WatchEvent};
+use crate::{Api, Error, ListParams, Result, WatchEvent};
 
 /// Lists, then watches, until its token is cancelled. Clones share the cache. `managedFields` is stripped from objects.
 pub struct Informer<K> {
@@ -32,7 +33,8 @@ struct Shared<K> {
 }
 
 struct State<K> {
-    objects: HashMap<ObjectKey, Arc<K>>,
+    objects: BTreeMap<ObjectKey, Arc<K>>,
+    indexes: Vec<Buckets<K>>,
     subscribers: Vec<Weak<Mailbox<K>>>,
 }
 
@@ -69,7 +71,7 @@ impl<K: Object> Informer<K> {
     /// Starts the informer. The selectors in `params` apply to every request.
     #[must_use]
     pub fn start(api: Api<K>, params: ListParams, stop: CancellationToken) -> Self {
-        let state = Mutex::new(State { objects: HashMap::new(), subscribers: Vec::new() });
+        let state = Mutex::new(State { objects: BTreeMap::new(), indexes: Vec::new(), subscribers: Vec::new() });
         let shared = Arc::new(Shared { state });
         let (sender, synced) = watch::channel(false);
         let (current, version) = watch::channel(0);
@@ -109,23 +111,26 @@ impl<K: Object> Informer<K> {
     /// Sorted by namespace and name.
     #[must_use]
     pub fn list(&self) -> Vec<Arc<K>> {
-        self.list_where(|_| true)
+        locked(&self.shared.state).objects.values().cloned().collect()
     }
 
     /// Sorted by name.
     #[must_use]
     pub fn list_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
-        self.list_where(|key| key.namespace == namespace)
+        let state = locked(&self.shared.state);
+        let objects = state.objects.range(ObjectKey::new(namespace, "")..);
+        objects.take_while(|(key, _)| key.namespace == namespace).map(|(_, object)| object.clone()).collect()
     }
 
-    fn list_where(&self, keep: impl Fn(&ObjectKey) -> bool) -> Vec<Arc<K>> {
-        let mut found: Vec<(ObjectKey, Arc<K>)> = {
-            let state = locked(&self.shared.state);
-            let kept = state.objects.iter().filter(|(key, _)| keep(key));
-            kept.map(|(key, object)| (key.clone(), object.clone())).collect()
-        };
-        found.sort_by(|a, b| a.0.cmp(&b.0));
-        found.into_iter().map(|(_, object)| object).collect()
+    /// Returns the objects that have `value` in the index, sorted by namespace and name.
+    #[must_use]
+    pub fn list_indexed(&self, index: &Index<K>, value: &str) -> Vec<Arc<K>> {
+        locked(&self.shared.state).buckets(index).list(value)
+    }
+
+    #[must_use]
+    pub fn count_indexed(&self, index: &Index<K>, value: &str) -> usize {
+        locked(&self.shared.state).buckets(index).count(value)
     }
 
     /// Subscribes to changes, starting with every object already in the cache.
@@ -138,6 +143,18 @@ impl<K: Object> Informer<K> {
         mailbox.wake.notify_one();
         state.subscribers.push(Arc::downgrade(&mailbox));
         Changes { mailbox }
+    }
+}
+
+impl<K: Object> State<K> {
+    fn buckets(&mut self, index: &Index<K>) -> &Buckets<K> {
+        let position = self.indexes.iter().position(|buckets| buckets.name == index.name).unwrap_or_else(|| {
+            let mut buckets = Buckets::new(index);
+            self.objects.values().for_each(|object| buckets.replace(None, Some(object)));
+            self.indexes.push(buckets);
+            self.indexes.len() - 1
+        });
+        &self.indexes[position]
     }
 }
 
@@ -189,6 +206,7 @@ impl<K: Object> Shared<K> {
         if old.is_none() && new.is_none() {
             return;
         }
+        state.indexes.iter_mut().for_each(|index| index.replace(old.as_ref(), new.as_ref()));
         state.subscribers.retain(|subscriber| match subscriber.upgrade() {
             Some(mailbox) => {
                 mailbox.post(&key, old.clone(), new.clone());
@@ -199,9 +217,8 @@ impl<K: Object> Shared<K> {
     }
 
     /// Replaces the cache contents with a list. Keeps the cached version of undecodable objects, identified by UID.
-    fn replace(&self, items: Vec<K>, undecodable: &HashSet<&str>, pool: &Pool) {
-        let fresh: HashMap<ObjectKey, Arc<K>> =
-            items.into_iter().map(|object| (key_of(&object), pool.share(object))).collect();
+    fn replace(&self, items: Vec<Arc<K>>, undecodable: &HashSet<String>) {
+        let fresh: BTreeMap<ObjectKey, Arc<K>> = items.into_iter().map(|object| (key_of(&*object), object)).collect();
         let removed: Vec<ObjectKey> = {
             let state = locked(&self.state);
             let removed = state.objects.iter().filter(|(key, _)| !fresh.contains_key(*key));
@@ -254,19 +271,28 @@ impl<K: Object> Reflector<K> {
         self.version.send_modify(|current| *current = version.max(*current));
     }
 
-    /// Returns the resource version of the list.
-    fn take(&self, mut list: ObjectList<K>) -> String {
-        list.items.iter_mut().for_each(|object| object.metadata_mut().managed_fields = None);
-        let undecodable = list.undecoded.iter().filter_map(|item| skip_undecodable(K::KIND, &item.bytes, &item.error));
-        let undecodable = undecodable.map(|peek| peek.uid).collect();
-        self.shared.replace(list.items, &undecodable, self.api.dynamic().client().pool());
-        self.advance(&list.resource_version);
+    /// Replaces the cache with a list, and returns its resource version. Each page goes into the pool at once, so that
+    /// informers that list together hold one copy.
+    async fn list(&self) -> Result<String> {
+        let (mut items, mut undecodable) = (Vec::new(), HashSet::new());
+        let pool = self.api.dynamic().client().pool();
+        let take = |page: ObjectList<K>| {
+            for mut object in page.items {
+                object.metadata_mut().managed_fields = None;
+                items.push(pool.share(object));
+            }
+            let skipped = page.undecoded.iter().filter_map(|item| skip_undecodable(K::KIND, &item.bytes, &item.error));
+            undecodable.extend(skipped.map(|peek| peek.uid.to_owned()));
+        };
+        let version = self.api.list_pages(&self.params, take).await?;
+        self.shared.replace(items, &undecodable);
+        self.advance(&version);
         self.synced.send_replace(true);
-        list.resource_version
+        Ok(version)
     }
 
     async fn list_and_watch(&self, backoff: &mut Backoff) -> Result<Infallible> {
-        let mut version = self.take(self.api.list_readable(&self.params).await?);
+        let mut version = self.list().await?;
         loop {
             let params = ListParams { resource_version: version.clone(), ..self.params.clone() };
             let mut stream = self.api.dynamic().watch(&params).await?;

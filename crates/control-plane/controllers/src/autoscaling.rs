@@ -126,9 +126,7 @@ impl Scaler {
         let Some(selector) = LabelSelector::parse(selector).ok().filter(|_| !selector.is_empty()) else {
             return Vec::new();
         };
-        let mut pods = self.informers.pods.list_namespace(namespace);
-        pods.retain(|pod| select::matches(&selector, pod.metadata.labels.as_ref()));
-        pods
+        crate::indexes::selected(&self.informers.pods, namespace, &selector)
     }
 
     fn overlapping(&self, scaler: &HorizontalPodAutoscaler) -> Vec<String> {

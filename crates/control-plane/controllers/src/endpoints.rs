@@ -8,11 +8,12 @@ use coracle_api_types::Object;
 use coracle_client::Change;
 use coracle_driver::{Planned, Queue, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{endpoints, endpointslice, service, topology};
-use coracle_plan_core::{Plan, pod};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use coracle_plan_core::{Plan, pod, select};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::Context;
+use crate::indexes::{labeled, selected, services_near};
 use crate::informers::Informers;
 
 const WORKERS: usize = 5;
@@ -31,14 +32,18 @@ fn services_of(informers: &Informers, change: &Change<Pod>) -> Vec<ObjectKey> {
     {
         return Vec::new();
     }
-    let selects = |service: &k8s_openapi::api::core::v1::Service| {
-        old.is_some_and(|pod| service::selects(service, pod)) || new.is_some_and(|pod| service::selects(service, pod))
-    };
-    let services = informers.services.list_namespace(&change.key.namespace).into_iter();
-    services
-        .filter(|service| selects(service))
-        .map(|service| ObjectKey::new(service.namespace(), service.name()))
-        .collect()
+    let mut keys = Vec::new();
+    for pod in old.into_iter().chain(new) {
+        let services = services_near(&informers.services, pod).into_iter();
+        let selecting = services.filter(|service| service::selects(service, pod));
+        keys.extend(selecting.map(|service| ObjectKey::new(service.namespace(), service.name())));
+    }
+    keys
+}
+
+fn pods_of(informers: &Informers, service: &Service) -> Vec<Arc<Pod>> {
+    let labels = service.spec.as_ref().and_then(|spec| spec.selector.as_ref()).filter(|labels| !labels.is_empty());
+    labels.map(|labels| selected(&informers.pods, service.namespace(), &select::from_map(labels))).unwrap_or_default()
 }
 
 fn affects_endpoints(old: &Pod, new: &Pod) -> bool {
@@ -77,7 +82,7 @@ fn start_endpoints(context: &Context) {
         let had_service = had_service(&mut known, &request.key, service.is_some(), current.is_some());
         drop(known);
         let has_selector = service.as_deref().is_some_and(service::has_endpoints);
-        let pods = if has_selector { informers.pods.list_namespace(&request.key.namespace) } else { Vec::new() };
+        let pods = service.as_deref().filter(|_| has_selector).map(|service| pods_of(&informers, service)).unwrap_or_default();
         let (service, endpoints) = (service.as_deref(), current.as_deref());
         endpoints::plan(&endpoints::View { service, had_service, endpoints, pods: &pods })
     };
@@ -86,9 +91,7 @@ fn start_endpoints(context: &Context) {
 }
 
 fn slices_of(informers: &Informers, key: &ObjectKey) -> Vec<Arc<EndpointSlice>> {
-    let mut slices = informers.slices.list_namespace(&key.namespace);
-    slices.retain(|slice| slice.label(endpointslice::SERVICE_NAME) == Some(key.name.as_str()));
-    slices
+    labeled(&informers.slices, &key.namespace, endpointslice::SERVICE_NAME, &key.name)
 }
 
 fn service_of_slice(change: &Change<EndpointSlice>) -> Vec<ObjectKey> {
@@ -130,7 +133,7 @@ fn start_slices(context: &Context) {
     });
     let plan = move |request: &Request<ObjectKey>| {
         let Some(service) = informers.services.get_key(&request.key) else { return Plan::nothing() };
-        let pods = informers.pods.list_namespace(&request.key.namespace);
+        let pods = pods_of(&informers, &service);
         let view = endpointslice::View {
             service: &service,
             slices: &slices_of(&informers, &request.key),

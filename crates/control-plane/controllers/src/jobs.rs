@@ -14,6 +14,7 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::Context;
+use crate::indexes::claimable;
 use crate::workloads::{adopters, owners_of};
 
 const WORKERS: usize = 5;
@@ -37,7 +38,7 @@ fn start_jobs(context: &Context) {
         }
     });
     let plan = move |request: &Request<ObjectKey>| {
-        let pods = informers.pods.list_namespace(&request.key.namespace);
+        let pods = claimable(&informers.pods, &request.key.namespace, Job::KIND, &request.key.name);
         let current = informers.jobs.get_key(&request.key);
         let exists = |uid: &str| current.as_ref().is_some_and(|job| job.uid() == uid);
         let orphans = job::plan_orphans(&pods, &request.key.name, exists);

@@ -11,6 +11,7 @@ mod certificates;
 mod discovery;
 mod endpoints;
 mod gc;
+mod indexes;
 mod informers;
 mod jobs;
 mod namespaces;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
-use coracle_client::{Api, Change};
+use coracle_client::{Api, Change, Index};
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::node_lifecycle::{self, EvictionMode};
 use coracle_plan_controllers::pod_gc;
@@ -18,6 +18,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::Context;
+use crate::indexes::pods_on;
 use crate::informers::Informers;
 
 const WORKERS: usize = 5;
@@ -77,10 +78,31 @@ impl EvictionLimiter {
     }
 }
 
-fn pods_on(informers: &Informers, node: &str) -> Vec<Arc<Pod>> {
-    let mut pods = informers.pods.list();
-    pods.retain(|pod| node_name(pod) == node);
-    pods
+/// Nodes by readiness, by zone and readiness, and the ready ones that count for disruptions.
+const HEALTH: Index<Node> = Index {
+    name: "health",
+    values: |node| {
+        let (zone, is_ready) = (node_lifecycle::zone(node), is_ready(node));
+        let mut values = if is_ready { Vec::new() } else { vec![FAILED.to_owned()] };
+        if node_lifecycle::counts_for_disruption(node) {
+            values.push(format!("{is_ready}/{zone}"));
+            values.extend(is_ready.then(|| READY.to_owned()));
+        }
+        values
+    },
+};
+const FAILED: &str = "failed";
+const READY: &str = "ready";
+/// Readiness changes within this time cause one review of the failed nodes.
+const REVIEW_DELAY: Duration = Duration::from_millis(500);
+
+fn eviction_mode(informers: &Informers, node: &Node) -> EvictionMode {
+    let (zone, count) = (node_lifecycle::zone(node), |value: &str| informers.nodes.count_indexed(&HEALTH, value));
+    node_lifecycle::evictions(node_lifecycle::ZoneHealth {
+        ready: count(&format!("true/{zone}")),
+        failed: count(&format!("false/{zone}")),
+        ready_in_cluster: count(READY),
+    })
 }
 
 fn start_lifecycle(context: &Context) {
@@ -93,21 +115,26 @@ fn start_lifecycle(context: &Context) {
     });
     // A node's eviction mode depends on how many others are unhealthy.
     enqueue_mapped(&context.tasks, &context.stop, &informers.nodes, &queue, {
-        let nodes = informers.nodes.clone();
+        let queue = queue.clone();
         move |change: &Change<Node>| {
-            if change.old.as_deref().map(is_ready) == change.new.as_deref().map(is_ready) {
-                return Vec::new();
+            if change.old.as_deref().map(is_ready) != change.new.as_deref().map(is_ready) {
+                queue.add_after(ObjectKey::default(), REVIEW_DELAY);
             }
-            let failed = nodes.list().into_iter().filter(|node| !is_ready(node));
-            failed.map(|node| ObjectKey::new("", node.name())).collect()
+            Vec::new()
         }
     });
+    let review = queue.clone();
     let last_heartbeat = FirstSeen::default();
     let registered = FirstSeen::default();
     let limiter = EvictionLimiter::default();
     let grace_period = context.config.node_monitor_grace_period.unwrap_or(node_lifecycle::GRACE_PERIOD);
     let plan = move |request: &Request<ObjectKey>| {
         let name = &request.key.name;
+        if name.is_empty() {
+            let failed = informers.nodes.list_indexed(&HEALTH, FAILED);
+            failed.iter().for_each(|node| review.add(ObjectKey::new("", node.name())));
+            return Plan::nothing();
+        }
         let Some(node) = informers.nodes.get_key(&request.key) else {
             last_heartbeat.forget(name);
             return if registered.forget(name) { Plan::from(vec![removal_event(name)]) } else { Plan::nothing() };
@@ -116,7 +143,7 @@ fn start_lifecycle(context: &Context) {
         let (pods, mut evictions) = if is_ready(&node) {
             (Vec::new(), EvictionMode::Normal)
         } else {
-            (pods_on(&informers, name), node_lifecycle::evictions(&node, &informers.nodes.list()))
+            (pods_on(&informers.pods, name), eviction_mode(&informers, &node))
         };
         let begins =
             matches!(evictions, EvictionMode::Normal | EvictionMode::Slow) && node_lifecycle::begins_to_evict(&node);
@@ -197,7 +224,7 @@ fn start_eviction(context: &Context) {
             if taints(&change.old) == taints(&change.new) {
                 return Vec::new();
             }
-            pods_on(&informers, &change.key.name).iter().map(|pod| key_of(pod)).collect()
+            pods_on(&informers.pods, &change.key.name).iter().map(|pod| key_of(pod)).collect()
         }
     });
     let tainted = FirstSeen::default();
@@ -244,7 +271,7 @@ fn start_pod_gc(context: &Context) {
             if change.new.as_ref().is_some_and(|node| !pod_gc::is_out_of_service(node)) {
                 return Vec::new();
             }
-            pods_on(&informers, &change.key.name).iter().map(|pod| key_of(pod)).collect()
+            pods_on(&informers.pods, &change.key.name).iter().map(|pod| key_of(pod)).collect()
         }
     });
     let collector = PodCollector { informers, executor: context.executor(POD_GC), missing: FirstSeen::default() };

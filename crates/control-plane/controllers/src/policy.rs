@@ -113,7 +113,8 @@ impl Reconcile for DisruptionController {
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let namespace = request.key.namespace.as_str();
         let Some(budget) = self.informers.budgets.get_key(&request.key) else { return Ok(None) };
-        let pods = self.informers.pods.list_namespace(namespace);
+        let selector = compile_opt(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()));
+        let pods = crate::indexes::selected(&self.informers.pods, namespace, &selector);
         let mut scales = BTreeMap::new();
         let mut failure = None;
         for owner in disruption::controllers(&budget, &pods) {

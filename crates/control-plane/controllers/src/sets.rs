@@ -16,6 +16,7 @@ use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 
 use crate::Context;
+use crate::indexes::claimable;
 use crate::workloads::{adopters, owners_of};
 
 const WORKERS: usize = 2;
@@ -104,7 +105,7 @@ fn start_daemon_sets(context: &Context) {
         let view = daemonset::View {
             set: &set,
             nodes: &informers.nodes.list(),
-            pods: &informers.pods.list_namespace(&request.key.namespace),
+            pods: &claimable(&informers.pods, set.namespace(), DaemonSet::KIND, set.name()),
             revisions: &informers.revisions.list_namespace(&request.key.namespace),
             name_taken: name_taken(request.failure.as_ref()),
             failed_wait: &failed_wait,
@@ -151,7 +152,7 @@ fn start_stateful_sets(context: &Context) {
         let Some(set) = informers.stateful_sets.get_key(&request.key) else { return Plan::nothing() };
         let view = statefulset::View {
             set: &set,
-            pods: &informers.pods.list_namespace(&request.key.namespace),
+            pods: &claimable(&informers.pods, set.namespace(), StatefulSet::KIND, set.name()),
             revisions: &informers.revisions.list_namespace(&request.key.namespace),
             claims: &informers.claims.list_namespace(&request.key.namespace),
             name_taken: name_taken(request.failure.as_ref()),

@@ -8,13 +8,14 @@ use coracle_client::{Change, Informer};
 use coracle_driver::{Failure, Planned, Queue, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{deployment, replicaset};
 use coracle_plan_core::owner::controller_of;
-use coracle_plan_core::select::{compile_opt, matches};
+use coracle_plan_core::select::{compile, compile_opt, matches};
 use coracle_plan_core::{ObjectRef, Plan, owner};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::Context;
+use crate::indexes::{claimable, controlled_by, merged, selected};
 use crate::informers::Informers;
 
 const WORKERS: usize = 5;
@@ -70,7 +71,7 @@ fn siblings_of(informers: &Informers, set: &ReplicaSet) -> Vec<Arc<ReplicaSet>> 
     let desired = set.spec.as_ref().and_then(|spec| spec.replicas);
     let shrinks = set.status.as_ref().map(|status| status.replicas) > desired;
     let Some(owner) = controller_of(&set.metadata).filter(|_| shrinks) else { return Vec::new() };
-    let mut sets = informers.replica_sets.list_namespace(set.namespace());
+    let mut sets = controlled_by(&informers.replica_sets, set.namespace(), &owner.kind, &owner.name);
     sets.retain(|other| owner::is_controlled_by(&other.metadata, &owner.uid));
     sets
 }
@@ -87,9 +88,13 @@ fn start_replica_sets(context: &Context) {
     });
     let plan = move |request: &Request<ObjectKey>| {
         let Some(set) = informers.replica_sets.get_key(&request.key) else { return Plan::nothing() };
-        let pods = informers.pods.list_namespace(&request.key.namespace);
+        let siblings = siblings_of(&informers, &set);
+        let mut pods = claimable(&informers.pods, set.namespace(), ReplicaSet::KIND, set.name());
+        for spec in siblings.iter().filter_map(|sibling| sibling.spec.as_ref()) {
+            pods = merged(pods, selected(&informers.pods, set.namespace(), &compile(&spec.selector)));
+        }
         let mut view = replicaset::View::of(&set, &pods, pod_failure(request.failure.as_ref()));
-        view.siblings = siblings_of(&informers, &set);
+        view.siblings = siblings;
         replicaset::plan(&view, request.now)
     };
     let name = "replicaset-controller";
@@ -113,7 +118,7 @@ fn start_replication_controllers(context: &Context) {
         let Some(controller) = informers.replication_controllers.get_key(&request.key) else {
             return Plan::nothing();
         };
-        let pods = informers.pods.list_namespace(&request.key.namespace);
+        let pods = claimable(&informers.pods, controller.namespace(), ReplicationController::KIND, controller.name());
         let set = replicaset::from_controller(&controller);
         let view = replicaset::View {
             set: &set,
@@ -147,8 +152,8 @@ fn start_deployments(context: &Context) {
     });
     let plan = move |request: &Request<ObjectKey>| {
         let Some(deployment) = informers.deployments.get_key(&request.key) else { return Plan::nothing() };
-        let sets = informers.replica_sets.list_namespace(&request.key.namespace);
-        let pods = pods_if_recreate(&informers, &deployment);
+        let sets = claimable(&informers.replica_sets, deployment.namespace(), Deployment::KIND, deployment.name());
+        let pods = pods_if_recreate(&informers, &deployment, &sets);
         let view = deployment::View {
             deployment: &deployment,
             sets: &sets,
@@ -166,8 +171,9 @@ fn is_recreate(deployment: &Deployment) -> bool {
     strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("Recreate")
 }
 
-fn pods_if_recreate(informers: &Informers, deployment: &Deployment) -> Vec<Arc<Pod>> {
-    if is_recreate(deployment) { informers.pods.list_namespace(deployment.namespace()) } else { Vec::new() }
+fn pods_if_recreate(informers: &Informers, deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Vec<Arc<Pod>> {
+    let sets = sets.iter().filter(|_| is_recreate(deployment));
+    sets.flat_map(|set| controlled_by(&informers.pods, set.namespace(), ReplicaSet::KIND, set.name())).collect()
 }
 
 /// Requeues a `Recreate` Deployment when one of its pods is deleted.

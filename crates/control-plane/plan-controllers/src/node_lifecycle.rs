@@ -79,20 +79,26 @@ fn evicts(taint: &Taint) -> bool {
     taint.effect == "NoExecute" && is_managed_by_us(taint)
 }
 
-/// Returns the eviction mode for a node that is not ready.
+/// Whether the node's health is considered when a zone is judged.
 #[must_use]
-pub fn evictions(node: &Node, nodes: &[Arc<Node>]) -> EvictionMode {
-    let node_zone = zone(node);
-    let (mut any_ready, mut ready, mut failed) = (false, 0, 0);
-    for other in nodes.iter().filter(|other| other.label(EXCLUDE_DISRUPTION).is_none()) {
-        let is_ready = status(other, "Ready") == "True";
-        any_ready |= is_ready;
-        if zone(other) == node_zone {
-            *(if is_ready { &mut ready } else { &mut failed }) += 1;
-        }
-    }
+pub fn counts_for_disruption(node: &Node) -> bool {
+    node.label(EXCLUDE_DISRUPTION).is_none()
+}
+
+/// Numbers of nodes for which [`counts_for_disruption`] holds.
+#[derive(Debug, Clone, Copy)]
+pub struct ZoneHealth {
+    pub ready: usize,
+    pub failed: usize,
+    pub ready_in_cluster: usize,
+}
+
+/// Returns the eviction mode for the nodes of a zone that are not ready.
+#[must_use]
+pub fn evictions(health: ZoneHealth) -> EvictionMode {
+    let ZoneHealth { ready, failed, ready_in_cluster } = health;
     let all = ready + failed;
-    if !any_ready {
+    if ready_in_cluster == 0 {
         EvictionMode::Disabled
     } else if ready > 0 && failed > 2 && failed * 100 >= all * UNHEALTHY_ZONE_PERCENT {
         if all <= SMALL_ZONE_NODES { EvictionMode::Paused } else { EvictionMode::Slow }
@@ -346,17 +352,15 @@ mod tests {
 
     #[test]
     fn evictions_stop_when_most_nodes_fail() {
-        let large = format!("{}True{}", "False ".repeat(40), " True".repeat(19));
-        for (ready, expected) in [
-            (large.as_str(), EvictionMode::Slow),
-            ("Unknown", EvictionMode::Disabled),
-            ("Unknown False", EvictionMode::Disabled),
-            ("Unknown True", EvictionMode::Normal),
-            ("Unknown Unknown False True", EvictionMode::Paused),
-            ("Unknown Unknown False True True True", EvictionMode::Normal),
+        for (ready, failed, ready_in_cluster, expected) in [
+            (20, 40, 20, EvictionMode::Slow),
+            (0, 2, 0, EvictionMode::Disabled),
+            (0, 4, 1, EvictionMode::Normal),
+            (1, 1, 1, EvictionMode::Normal),
+            (1, 3, 1, EvictionMode::Paused),
+            (3, 3, 3, EvictionMode::Normal),
         ] {
-            let nodes: Vec<Arc<Node>> = ready.split(' ').map(|status| Arc::new(node(status, &json!([])))).collect();
-            assert_eq!(evictions(&nodes[0], &nodes), expected, "{ready}");
+            assert_eq!(evictions(ZoneHealth { ready, failed, ready_in_cluster }), expected, "{ready} {failed}");
         }
         let text = |taints: Value, evictions: EvictionMode| {
             let node = node("Unknown", &taints);

@@ -25,6 +25,7 @@ mod export;
 mod files;
 mod frame;
 mod hash;
+mod index;
 mod lock;
 mod log;
 mod mark;
@@ -43,6 +44,7 @@ pub use embedded::{Embedded, Options};
 pub use error::StoreError;
 pub use etcd::{Etcd, EtcdOptions, connect_to_member};
 pub use export::Export;
+pub use index::{Extract, Indexed};
 pub use memory::Limits;
 pub use model::{
     Condition, Content, Durability, Entry, Event, Expectation, Guard, Key, Outcome, Page, Range, Revision, Store,

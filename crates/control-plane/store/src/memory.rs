@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 use tokio::sync::watch;
 
+use crate::index::{Extract, Index, Topic, TopicKey};
 use crate::replay::History;
 use crate::snapshot::State as Captured;
 use crate::{Entry, Event, Key, Page, Range, Revision, StoreError};
@@ -70,6 +71,8 @@ pub(crate) struct Collection {
     /// The oldest revision that a watch can start from.
     floor: Revision,
     changed: watch::Sender<Revision>,
+    index: Option<Index>,
+    topics: HashMap<TopicKey, Topic>,
 }
 
 pub(crate) struct State {
@@ -109,6 +112,8 @@ impl Collection {
             events_bytes: 0,
             floor,
             changed: watch::Sender::new(changed),
+            index: None,
+            topics: HashMap::default(),
         }
     }
 
@@ -120,7 +125,35 @@ impl Collection {
         };
         let size = |entry: Option<&Arc<Entry>>| entry.map_or(0, |entry| entry.value.len());
         self.bytes = self.bytes + size(entry) - size(prev.as_ref());
+        if let Some(index) = &mut self.index {
+            index.replace(name, prev.as_deref(), entry.map(AsRef::as_ref));
+        }
         prev
+    }
+
+    fn notify_topics(&mut self, event: &Event) {
+        if self.topics.is_empty() {
+            return;
+        }
+        for key in TopicKey::of(event, self.index.as_ref()) {
+            if let Some(topic) = self.topics.get_mut(&key) {
+                topic.record(event.revision);
+            }
+        }
+    }
+
+    /// Returns the events after `after` that may belong to the topic, or `None` if some have left the history.
+    fn candidates(&self, topic: Option<&TopicKey>, after: Revision) -> Option<impl Iterator<Item = &Arc<Event>>> {
+        let known = topic.and_then(|key| self.topics.get(key)?.after(after));
+        let is_complete = match &known {
+            Some(revisions) => revisions.clone().next().is_none_or(|first| first > self.floor),
+            None => after >= self.floor,
+        };
+        let all = known.is_none().then(|| self.events_after(after));
+        let of_topic = known.into_iter().flatten().flat_map(|revision| {
+            self.events_after(Revision(revision.0 - 1)).take_while(move |event| event.revision == revision)
+        });
+        is_complete.then(|| all.into_iter().flatten().chain(of_topic))
     }
 
     fn range(&self, prefix: &str, after: Option<&str>) -> impl Iterator<Item = (&Arc<str>, &Arc<Entry>)> {
@@ -265,6 +298,7 @@ impl Memory {
                 at: now,
                 note: Default::default(),
             });
+            collection.notify_topics(&event);
             collection.events_bytes += event.bytes();
             collection.events.push_back(event);
             if collection.events.len() > self.limits.history_events_max
@@ -299,7 +333,13 @@ impl Memory {
         for collection in state.collections.values_mut() {
             // Receivers cannot read the collection before the lock is released.
             collection.changed.send_replace(revision);
-            *collection = Collection { changed: collection.changed.clone(), ..Collection::new(revision, revision) };
+            collection.topics.values_mut().for_each(|topic| topic.reset(revision));
+            *collection = Collection {
+                changed: collection.changed.clone(),
+                index: collection.index.as_ref().map(|index| Index::new(index.extract)),
+                topics: std::mem::take(&mut collection.topics),
+                ..Collection::new(revision, revision)
+            };
         }
         for (key, entry) in entries {
             let collection =
@@ -324,6 +364,7 @@ impl Memory {
         let state = &mut *guard;
         for collection in state.collections.values_mut() {
             collection.trim(&self.limits, now);
+            collection.topics.retain(|_, topic| topic.changed.receiver_count() > 0);
         }
         let revision = state.revision;
         state.samples.push_back((now, revision));
@@ -365,6 +406,9 @@ impl Memory {
     }
 
     pub(crate) fn range(&self, range: &Range) -> Result<Page, StoreError> {
+        if let Some(indexed) = range.indexed {
+            self.ensure_index(&range.collection, indexed.extract);
+        }
         let state = self.read();
         let latest = state.revision;
         let at = range.at.unwrap_or(latest);
@@ -383,12 +427,11 @@ impl Memory {
             }
             return Ok(range_at(collection, range, at));
         }
-        let limit = if range.limit == 0 { usize::MAX } else { range.limit };
-        let matching = collection.range(&range.prefix, range.after.as_deref());
-        let mut matching = matching.filter(|(_, entry)| entry.may_have_tags(range.tags));
-        let entries: Vec<_> = matching.by_ref().take(limit).map(|(_, entry)| Arc::clone(entry)).collect();
-        let remaining = if entries.len() == limit { matching.count() } else { 0 };
-        Ok(Page { entries, revision: at, remaining })
+        if let (Some(indexed), Some(index)) = (range.indexed, &collection.index) {
+            let names = index.names(indexed.hash).filter(|name| is_in_range(range, name));
+            return Ok(page(names.filter_map(|name| collection.entries.get(name)), range, at));
+        }
+        Ok(page(collection.range(&range.prefix, range.after.as_deref()).map(|(_, entry)| entry), range, at))
     }
 
     /// Checks that a watch can start after `after` and returns a receiver for change notifications.
@@ -400,6 +443,33 @@ impl Memory {
             return Err(StoreError::Compacted { requested: after, oldest });
         }
         Ok(receiver)
+    }
+
+    /// Builds the index of a collection that exists and has none yet.
+    pub(crate) fn ensure_index(&self, name: &str, extract: Extract) {
+        if self.read().collections.get(name).is_none_or(|collection| collection.index.is_some()) {
+            return;
+        }
+        // Parses the entries before taking the lock, which would stop all reads and writes meanwhile.
+        let mut index = Index::new(extract);
+        for entry in self.local_range(name, "") {
+            index.hash_of(&entry);
+        }
+        let mut state = self.write();
+        let Some(collection) = state.collections.get_mut(name).filter(|collection| collection.index.is_none()) else {
+            return;
+        };
+        collection.entries.iter().for_each(|(name, entry)| index.replace(name, None, Some(entry)));
+        collection.index = Some(index);
+    }
+
+    /// Returns a receiver that is notified of the changes of one topic only.
+    pub(crate) fn subscribe_topic(&self, name: &str, key: TopicKey) -> watch::Receiver<Revision> {
+        let mut state = self.write();
+        let (floor, start) = (state.floor, state.start);
+        let collection = state.collections.entry(name.into()).or_insert_with(|| Collection::new(floor, start));
+        let last_change = *collection.changed.borrow();
+        collection.topics.entry(key).or_insert_with(|| Topic::new(last_change)).changed.subscribe()
     }
 
     pub(crate) fn changes(&self, name: &str) -> watch::Receiver<Revision> {
@@ -422,17 +492,21 @@ impl Memory {
     pub(crate) fn events(
         &self,
         name: &str,
-        prefix: &str,
+        (prefix, topic): (&str, Option<&TopicKey>),
         after: Revision,
         (events_max, bytes_max): (usize, usize),
     ) -> Result<(Vec<Arc<Event>>, Revision), StoreError> {
         let state = self.read();
         let Some(collection) = state.collections.get(name) else { return Ok((Vec::new(), state.revision.max(after))) };
-        if after < collection.floor {
+        let Some(candidates) = collection.candidates(topic, after) else {
             return Err(StoreError::Compacted { requested: after, oldest: collection.floor });
-        }
+        };
+        let is_watched = |event: &&Arc<Event>| {
+            event.name.starts_with(prefix)
+                && topic.is_none_or(|topic| TopicKey::of(event, collection.index.as_ref()).any(|key| key == *topic))
+        };
         let (mut events, mut bytes): (Vec<Arc<Event>>, usize) = (Vec::new(), 0);
-        for event in collection.events_after(after).filter(|event| event.name.starts_with(prefix)) {
+        for event in candidates.filter(is_watched) {
             let is_full = events.len() >= events_max || bytes >= bytes_max;
             if is_full && events.last().is_some_and(|last| last.revision != event.revision) {
                 let seen = events.last().map_or(after, |last| last.revision);
@@ -445,27 +519,30 @@ impl Memory {
     }
 }
 
+fn is_in_range(range: &Range, name: &str) -> bool {
+    name.starts_with(&range.prefix) && range.after.as_deref().is_none_or(|after| name > after)
+}
+
+fn page<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>, range: &Range, revision: Revision) -> Page {
+    let limit = if range.limit == 0 { usize::MAX } else { range.limit };
+    let mut matching = entries.filter(|entry| entry.may_have_tags(range.tags));
+    let entries: Vec<_> = matching.by_ref().take(limit).cloned().collect();
+    let remaining = if entries.len() == limit { matching.count() } else { 0 };
+    Page { entries, revision, remaining }
+}
+
 /// Reads a range at an earlier revision by undoing the events since then.
 fn range_at(collection: &Collection, range: &Range, at: Revision) -> Page {
     let mut undone: BTreeMap<&str, Option<&Arc<Entry>>> = BTreeMap::new();
-    for event in collection.events_after(at).filter(|event| event.name.starts_with(&range.prefix)) {
+    for event in collection.events_after(at).filter(|event| is_in_range(range, &event.name)) {
         undone.entry(&event.name).or_insert(event.prev.as_ref());
     }
-    let after = range.after.as_deref();
-    let mut view: BTreeMap<&str, &Arc<Entry>> =
-        collection.range(&range.prefix, after).map(|(name, entry)| (&**name, entry)).collect();
-    for (name, entry) in undone {
-        if after.is_some_and(|after| name <= after) {
-            continue;
-        }
-        match entry {
-            Some(entry) => view.insert(name, entry),
-            None => view.remove(name),
-        };
-    }
-    view.retain(|_, entry| entry.may_have_tags(range.tags));
-    let limit = if range.limit == 0 { usize::MAX } else { range.limit };
-    let total = view.len();
-    let entries: Vec<_> = view.into_values().take(limit).cloned().collect();
-    Page { remaining: total - entries.len(), entries, revision: at }
+    let mut older = undone.into_iter().filter_map(|(name, entry)| Some((name, entry?))).peekable();
+    let current = collection.range(&range.prefix, range.after.as_deref());
+    let mut unchanged = current.filter(|(_, entry)| entry.modified <= at).peekable();
+    let merged = std::iter::from_fn(|| {
+        let is_next = |(name, _): &(&str, _)| unchanged.peek().is_none_or(|(other, _)| *name < &***other);
+        older.next_if(is_next).map(|(_, entry)| entry).or_else(|| unchanged.next().map(|(_, entry)| entry))
+    });
+    page(merged, range, at)
 }

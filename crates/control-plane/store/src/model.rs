@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::{SealId, StoreError, Watch};
+use crate::{Indexed, SealId, StoreError, Watch};
 
 /// A position in the global history. Each committed transaction takes the next one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -82,6 +82,8 @@ pub struct Entry {
     /// A bitset that a reader derives from the value, so that ranges can skip entries without parsing them. See
     /// [`Range::tags`].
     pub tags: OnceLock<u64>,
+    /// The hash of the field that the collection is indexed by.
+    pub(crate) indexed: OnceLock<u64>,
     pub(crate) name: Option<Arc<str>>,
     /// The key that the entry is encrypted with on disk.
     pub(crate) seal: SealId,
@@ -251,6 +253,8 @@ pub struct Range {
     pub after: Option<String>,
     /// Skips entries whose [`Entry::tags`] lack any of these bits. Entries without tags yet are included.
     pub tags: u64,
+    /// Skips most entries with another value of the indexed field.
+    pub indexed: Option<Indexed>,
     /// Maximum number of entries; 0 means no limit.
     pub limit: usize,
     /// The revision to read at; `None` means the latest.

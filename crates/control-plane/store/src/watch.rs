@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use crate::index::TopicKey;
 use crate::memory::Memory;
-use crate::{Event, Revision, StoreError};
+use crate::{Event, Indexed, Revision, StoreError};
 
 const BATCH_EVENTS_MAX: usize = 512;
 /// Size above which no further revision is added to a batch, because every slow watcher holds a copy of one.
@@ -18,6 +19,7 @@ pub struct Watch {
     changed: watch::Receiver<Revision>,
     collection: String,
     prefix: String,
+    topic: Option<TopicKey>,
     position: Revision,
 }
 
@@ -38,7 +40,26 @@ impl Watch {
         after: Revision,
     ) -> Result<Self, StoreError> {
         let changed = memory.subscribe(collection, after)?;
-        Ok(Self { memory, changed, collection: collection.to_owned(), prefix: prefix.to_owned(), position: after })
+        let (collection, prefix) = (collection.to_owned(), prefix.to_owned());
+        Ok(Self { memory, changed, collection, prefix, topic: None, position: after })
+    }
+
+    /// Narrows the watch to one name. Other changes neither wake it nor make it fall behind the history.
+    #[must_use]
+    pub fn only_name(self, name: &str) -> Self {
+        self.only(TopicKey::Name(name.into()))
+    }
+
+    /// Like [`Watch::only_name`], for the entries that have an indexed value before or after a change.
+    #[must_use]
+    pub fn only_indexed(self, indexed: Indexed) -> Self {
+        self.memory.ensure_index(&self.collection, indexed.extract);
+        self.only(TopicKey::Indexed(indexed.hash))
+    }
+
+    fn only(self, topic: TopicKey) -> Self {
+        let changed = self.memory.subscribe_topic(&self.collection, topic.clone());
+        Self { changed, topic: Some(topic), ..self }
     }
 
     /// Returns the events since the last call, waiting until there are some. Cancel safe.
@@ -56,7 +77,8 @@ impl Watch {
     /// Like [`Watch::next`] but does not wait. An empty batch still reports the watch's progress.
     pub fn try_next(&mut self) -> Result<Batch, StoreError> {
         let max = (BATCH_EVENTS_MAX, BATCH_BYTES_MAX);
-        let (events, revision) = self.memory.events(&self.collection, &self.prefix, self.position, max)?;
+        let filter = (self.prefix.as_str(), self.topic.as_ref());
+        let (events, revision) = self.memory.events(&self.collection, filter, self.position, max)?;
         self.position = revision;
         Ok(Batch { events, revision })
     }

@@ -18,6 +18,9 @@ use crate::http::{Ctx, Reply, reply};
 
 const EXPIRED_CONTINUE: &str = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
+/// Entries read beyond the limit at first, for a page of a list with a selector.
+const SCAN_ENTRIES_MIN: usize = 2048;
+
 /// A decoded continue token.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -110,33 +113,42 @@ async fn plan(ctx: &Ctx) -> Result<Plan, Status> {
 async fn page(ctx: &Ctx, target: &Target, selection: &Selection) -> Result<ListPage, Status> {
     let plan = plan(ctx).await?;
     let everything = selection.is_everything();
-    let range = Range {
+    let mut range = Range {
         after: plan.after.clone(),
-        limit: if everything { plan.limit } else { 0 },
+        limit: if everything || plan.limit == 0 { plan.limit } else { plan.limit.saturating_add(SCAN_ENTRIES_MIN) },
         at: plan.at,
         ..selection.range(&target.resource)
     };
-    let page = match ctx.server.store.local_page(&range) {
-        Ok(page) => page,
-        Err(StoreError::Compacted { .. }) if plan.after.is_some() => return Err(expired_token(&plan)),
-        Err(error) => return Err(storage::error_status(&error)),
-    };
-    let mut remaining = page.remaining;
-    let mut entries = page.entries;
-    conversion::warm(&ctx.server, &target.resource, &entries).await?;
-    if !everything {
-        entries.retain(|entry| selection.matches(&target.resource, entry));
-        if plan.limit > 0 && entries.len() > plan.limit {
-            remaining = entries.len() - plan.limit;
-            entries.truncate(plan.limit);
+    let mut entries = Vec::new();
+    // With a selector, read ever larger parts until the page is full and one more match shows that another follows.
+    let (revision, remaining) = loop {
+        let mut page = match ctx.server.store.local_page(&range) {
+            Ok(page) => page,
+            Err(StoreError::Compacted { .. }) if plan.after.is_some() => return Err(expired_token(&plan)),
+            Err(error) => return Err(storage::error_status(&error)),
+        };
+        conversion::warm(&ctx.server, &target.resource, &page.entries).await?;
+        if everything {
+            entries = page.entries;
+            break (page.revision, page.remaining);
         }
-    }
+        range.after = page.entries.last().map(|last| last.name().to_owned());
+        (range.at, range.limit) = (Some(page.revision), range.limit.saturating_mul(4));
+        page.entries.retain(|entry| selection.matches(&target.resource, entry));
+        entries.append(&mut page.entries);
+        if plan.limit > 0 && entries.len() > plan.limit {
+            break (page.revision, entries.drain(plan.limit..).count());
+        }
+        if page.remaining == 0 {
+            break (page.revision, 0);
+        }
+    };
     let more = if remaining > 0 { entries.last() } else { None };
-    let rv = i64::try_from(page.revision.0).unwrap_or(i64::MAX);
+    let rv = i64::try_from(revision.0).unwrap_or(i64::MAX);
     Ok(ListPage {
         continue_token: more.map(|last| Continue::encode(rv, last.name())).unwrap_or_default(),
         remaining: (remaining > 0 && everything).then_some(remaining),
-        revision: page.revision,
+        revision,
         entries,
     })
 }

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use coracle_api_meta::selector::{FieldTerm, Requirement};
-use coracle_api_meta::{FieldSelector, LabelSelector, Status};
-use coracle_store::{Entry, Range};
+use coracle_api_meta::{FieldSelector, LabelSelector, Status, Value};
+use coracle_store::{Entry, Indexed, Range, Watch};
 
 use super::entry_cache::{EntryCache, tags};
 use super::objects;
@@ -58,7 +58,25 @@ impl Selection {
             _ => None,
         });
         let collection = Arc::clone(&resource.collection);
-        Range { collection, prefix: self.prefix.clone(), tags: tags(required), ..Range::default() }
+        Range { collection, prefix: self.prefix.clone(), tags: tags(required), indexed: self.node(resource), ..Range::default() }
+    }
+
+    /// Returns the index lookup for a selection of the pods of one node.
+    pub(crate) fn node(&self, resource: &Resource) -> Option<Indexed> {
+        let is_pods = resource.group.is_empty() && resource.plural == "pods";
+        let node = self.fields.required("spec.nodeName").filter(|node| is_pods && !node.is_empty())?;
+        Some(Indexed::new(node_name, node))
+    }
+
+    /// Keeps changes of other objects, or on other nodes, from waking a watch.
+    pub(crate) fn narrow(&self, resource: &Resource, watch: Watch) -> Watch {
+        if self.names.required("metadata.name").is_some_and(|name| !name.is_empty()) && !self.prefix.is_empty() {
+            return watch.only_name(&self.prefix);
+        }
+        match self.node(resource) {
+            Some(node) => watch.only_indexed(node),
+            None => watch,
+        }
     }
 
     pub(crate) fn matches(&self, resource: &Resource, entry: &Entry) -> bool {
@@ -95,6 +113,11 @@ impl Selection {
         let (namespace, name) = item.split_once('/').unwrap_or(("", item));
         self.names.matches_with(|field| Cow::Borrowed(if field == "metadata.name" { name } else { namespace }))
     }
+}
+
+fn node_name(pod: &[u8]) -> String {
+    let pod = Value::parse_lazy(pod, "spec").unwrap_or_default();
+    pod["spec"]["nodeName"].as_str().unwrap_or_default().to_owned()
 }
 
 fn is_name(field: &str) -> bool {

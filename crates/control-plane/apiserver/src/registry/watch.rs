@@ -173,11 +173,8 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
         }
     };
     let namespace = selection.prefix.split_once('/').map_or("", |(namespace, _)| namespace);
-    // A watch of one object is not counted, because few writes wake it.
-    let guard = ctx
-        .info
-        .name
-        .is_empty()
+    // A watch of one object or of one node's pods is not counted, because few writes wake it.
+    let guard = (ctx.info.name.is_empty() && selection.node(&target.resource).is_none())
         .then(|| ctx.server.flow_control.register_watch(&target.resource.collection, namespace));
     let mut crds = target.resource.custom.is_some().then(|| ctx.server.store.changes(CRDS));
     // The CRD may have changed since the resource was resolved.
@@ -218,7 +215,7 @@ fn open(ctx: &Ctx, target: &Target, selection: &Selection, start: Start) -> Resu
         StoreError::Compacted { requested, oldest } => too_old(requested, oldest),
         other => storage::error_status(&other),
     })?;
-    Ok((watch, start))
+    Ok((selection.narrow(&target.resource, watch), start))
 }
 
 /// Returns how long a watch runs. As upstream, a negative timeout expires immediately.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_store::{
-    Condition, Content, Durability, Expectation, Key, Outcome, Range, Revision, Store, StoreError, Transaction, Write,
+    Condition, Content, Durability, Expectation, Indexed, Key, Outcome, Range, Revision, Store, StoreError, Transaction, Write,
 };
 
 /// Stores `value@<revision>`. The commit may run inline or on the writer thread.
@@ -36,6 +36,7 @@ pub async fn all(mut make: impl AsyncFnMut() -> Arc<dyn Store>) {
     transactions(&*make().await).await;
     ranges(&*make().await).await;
     watches(&*make().await).await;
+    indexes(&*make().await).await;
     expiry(&*make().await).await;
 }
 
@@ -80,7 +81,7 @@ async fn ranges(store: &dyn Store) {
     put(store, "pods", "a/4", "y", Durability::Synced).await;
     let read = async |prefix: &str, after: Option<&str>, limit, at| {
         let (prefix, after) = (prefix.to_owned(), after.map(str::to_owned));
-        let range = Range { collection: "pods".into(), prefix, after, limit, at, tags: 0 };
+        let range = Range { collection: "pods".into(), prefix, after, limit, at, ..Range::default() };
         let page = store.range(range).await.expect("range");
         let text: Vec<String> = page.entries.iter().map(|e| format!("{}={}", e.name(), e.value[0] as char)).collect();
         (text.join(" "), page.remaining)
@@ -134,6 +135,41 @@ async fn watches(store: &dyn Store) {
     let mut slow = store.watch("large", "", before).expect("watch");
     let batches = [slow.next().await, slow.next().await];
     assert_eq!(batches.map(|batch| batch.expect("batch").events.len()), [2, 1]);
+}
+
+/// The first byte of a value stands for a pod's node.
+async fn indexes(store: &dyn Store) {
+    let on = |node| Indexed::new(|value| String::from_utf8_lossy(&value[..1]).into_owned(), node);
+    let start = store.local_revision();
+    for (name, node) in [("a/1", "x"), ("a/2", "y"), ("b/1", "x")] {
+        put(store, "pods", name, node, Durability::Relaxed).await;
+    }
+    let listed = async |node, prefix: &str| {
+        let range = Range { collection: "pods".into(), prefix: prefix.into(), indexed: Some(on(node)), ..Range::default() };
+        let page = store.range(range).await.expect("range");
+        page.entries.iter().map(|entry| entry.name()).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!([listed("x", "").await, listed("x", "b/").await], ["a/1 b/1", "b/1"]);
+    let watch = || store.watch("pods", "", start).expect("watch");
+    let (mut on_x, mut on_z, mut named) =
+        (watch().only_indexed(on("x")), watch().only_indexed(on("z")), watch().only_name("a/2"));
+    let seen = |watch: &mut coracle_store::Watch| {
+        let batch = watch.try_next().expect("batch");
+        assert_eq!(batch.revision, store.local_revision());
+        batch.events.iter().map(|event| &*event.name).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!([seen(&mut on_x), seen(&mut on_z), seen(&mut named)], ["a/1 b/1", "", "a/2"]);
+    let (woken, _) = tokio::join!(on_z.next(), put(store, "pods", "a/1", "z", Durability::Relaxed));
+    assert_eq!(woken.expect("batch").events.len(), 1);
+    delete(store, "pods", "a/2").await;
+    put(store, "pods", "a/22", "y", Durability::Relaxed).await;
+    assert_eq!([seen(&mut on_x), seen(&mut on_z), seen(&mut named)], ["a/1", "", "a/2"]);
+    assert_eq!([listed("x", "").await, listed("y", "").await, listed("z", "").await], ["b/1", "a/22", "a/1"]);
+    // More changes than a topic remembers.
+    for _ in 0..200 {
+        put(store, "pods", "b/1", "x", Durability::Relaxed).await;
+    }
+    assert_eq!(on_x.try_next().expect("batch").events.len(), 200);
 }
 
 async fn expiry(store: &dyn Store) {

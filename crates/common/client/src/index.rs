@@ -1,0 +1,107 @@
+//! Secondary indexes of an informer's cache.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use coracle_api_types::Object;
+
+/// Declares an index. An informer builds it on the first lookup and maintains it from then on.
+pub struct Index<K> {
+    /// Unique among the indexes of a kind.
+    pub name: &'static str,
+    /// Returns the values under which an object is found.
+    pub values: fn(&K) -> Vec<String>,
+}
+
+/// The objects of a cache by the values of one index.
+pub(crate) struct Buckets<K> {
+    pub(crate) name: &'static str,
+    values: fn(&K) -> Vec<String>,
+    buckets: HashMap<String, BTreeSet<ByKey<K>>>,
+}
+
+impl<K: Object> Buckets<K> {
+    pub(crate) fn new(index: &Index<K>) -> Self {
+        Self { name: index.name, values: index.values, buckets: HashMap::new() }
+    }
+
+    pub(crate) fn replace(&mut self, old: Option<&Arc<K>>, new: Option<&Arc<K>>) {
+        let values = new.map(|new| (self.values)(new)).unwrap_or_default();
+        if let Some(old) = old {
+            for value in (self.values)(old).into_iter().filter(|value| !values.contains(value)) {
+                let Some(bucket) = self.buckets.get_mut(&value) else { continue };
+                bucket.remove(&ByKey(old.clone()));
+                if bucket.is_empty() {
+                    self.buckets.remove(&value);
+                }
+            }
+        }
+        let Some(new) = new else { return };
+        for value in values {
+            self.buckets.entry(value).or_default().replace(ByKey(new.clone()));
+        }
+    }
+
+    /// Sorted by namespace and name.
+    pub(crate) fn list(&self, value: &str) -> Vec<Arc<K>> {
+        self.buckets.get(value).into_iter().flatten().map(|object| object.0.clone()).collect()
+    }
+
+    pub(crate) fn count(&self, value: &str) -> usize {
+        self.buckets.get(value).map_or(0, BTreeSet::len)
+    }
+}
+
+/// Orders objects by namespace and name, without a copy of either.
+struct ByKey<K>(Arc<K>);
+
+impl<K: Object> Ord for ByKey<K> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        (self.0.namespace(), self.0.name()).cmp(&(other.0.namespace(), other.0.name()))
+    }
+}
+
+impl<K: Object> PartialOrd for ByKey<K> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl<K: Object> PartialEq for ByKey<K> {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl<K: Object> Eq for ByKey<K> {}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+    use k8s_openapi::api::core::v1::Pod;
+
+    use super::*;
+
+    #[test]
+    fn follows_updates_and_deletions() {
+        let pod = |name: &str, version: &str, app: &str| {
+            let metadata = json!({"name": name, "resourceVersion": version, "labels": {"app": app}});
+            Arc::new(Pod::from_value(&json!({"metadata": metadata})).expect("a pod"))
+        };
+        let mut buckets =
+            Buckets::new(&Index { name: "app", values: |pod: &Pod| pod.label("app").into_iter().map(Into::into).collect() });
+        let listed = |buckets: &Buckets<Pod>, app| -> Vec<String> {
+            buckets.list(app).iter().map(|pod| format!("{}{}", pod.name(), pod.resource_version())).collect()
+        };
+        let (b1, a2, b3, a4) = (pod("b", "1", "x"), pod("a", "2", "x"), pod("b", "3", "x"), pod("a", "4", "y"));
+        buckets.replace(None, Some(&b1));
+        buckets.replace(None, Some(&a2));
+        buckets.replace(Some(&b1), Some(&b3));
+        assert_eq!(listed(&buckets, "x"), ["a2", "b3"]);
+        buckets.replace(Some(&a2), Some(&a4));
+        buckets.replace(Some(&b3), None);
+        assert_eq!(listed(&buckets, "y"), ["a4"]);
+        assert_eq!((buckets.count("x"), buckets.buckets.len()), (0, 1));
+    }
+}
