@@ -37,6 +37,7 @@ mod reset;
 mod service;
 mod serving_flags;
 mod signals;
+mod simulated_flags;
 mod tls_flags;
 mod token;
 mod up;
@@ -206,8 +207,11 @@ fn print_completion(shell: clap_complete::Shell) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Idle threads cost memory, and the store's one writer limits what more could do.
+const WORKER_THREADS_MAX: usize = 32;
+
 fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
-    let threads = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).clamp(2, 8);
+    let threads = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).clamp(2, WORKER_THREADS_MAX);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     runtime.block_on(async {
         match arguments.command {

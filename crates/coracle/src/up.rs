@@ -75,6 +75,8 @@ pub struct Options {
     agent: crate::agent_flags::AgentFlags,
     #[command(flatten)]
     api: ApiServerFlags,
+    #[command(flatten)]
+    simulated: crate::simulated_flags::SimulatedFlags,
 }
 
 // The flags of the API server, which `coracle apiserver` shares.
@@ -254,6 +256,7 @@ async fn start(
         settings,
         node: !options.no_node,
         local_nodes,
+        simulated_nodes: options.simulated.options(),
         parts: Components {
             scheduler: !options.no_scheduler,
             controllers: !options.no_controllers,

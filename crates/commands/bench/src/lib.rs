@@ -1,15 +1,20 @@
 //! A load generator for any Kubernetes API server, so that Coracle and upstream can be compared under the same
 //! workload.
 //!
-//! [`api`] measures operations on objects, and [`pods`] measures pod startup from POST to Running. Latency is measured
+//! [`api`] measures operations on objects, [`pods`] pod startup from POST to Running, [`scheduler`] bindings, and
+//! [`cluster`] how costs grow with the number of pods. Latency is measured
 //! at the client. Given the server's PID, CPU time per operation is also read from its CPU clock, which is more stable
 //! than wall time on a shared machine. The benchmark never deletes objects that it did not create.
 
 pub mod api;
+pub mod cluster;
+mod load;
 mod namespace;
 pub mod pods;
 mod process;
+pub mod scheduler;
 mod stats;
+mod workloads;
 
 use std::path::{Path, PathBuf};
 
@@ -25,6 +30,11 @@ pub enum Bench {
     Api(api::Options),
     /// Creates pods sequentially and measures the time until a watch reports each as Running.
     Pods(pods::Options),
+    /// Creates pods with various constraints and measures how fast they are bound. Give the scheduler's PID as
+    /// `--server-pid`.
+    Scheduler(scheduler::Options),
+    /// Fills the cluster with Deployments, then measures a rollout and the latency of API calls.
+    Cluster(cluster::Options),
 }
 
 /// The server to benchmark.
@@ -58,15 +68,28 @@ pub async fn run(bench: Bench) -> Result<()> {
     let target = match &bench {
         Bench::Api(options) => &options.target,
         Bench::Pods(options) => &options.target,
+        Bench::Scheduler(options) => &options.target,
+        Bench::Cluster(options) => &options.target,
     };
+    let keep = matches!(&bench, Bench::Cluster(options) if options.keep);
+    let has_cluster_objects = matches!(&bench, Bench::Scheduler(_));
     let client = target.client()?;
     let bench_namespace = BenchNamespace::acquire(&client, &target.namespace).await?;
     let result = tokio::select! {
         result = measure(bench, &client, &bench_namespace) => result,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
     };
+    if keep {
+        return result;
+    }
+    let clean_up = async {
+        if has_cluster_objects {
+            scheduler::clean_up(&client).await?;
+        }
+        bench_namespace.clean_up().await
+    };
     let cleanup = tokio::select! {
-        cleanup = bench_namespace.clean_up() => cleanup,
+        cleanup = clean_up => cleanup,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted before cleanup finished")),
     };
     result.and(cleanup)
@@ -76,5 +99,7 @@ async fn measure(bench: Bench, client: &Client, bench_namespace: &BenchNamespace
     match bench {
         Bench::Api(options) => api::run(options, client, bench_namespace).await,
         Bench::Pods(options) => pods::run(options, client).await,
+        Bench::Scheduler(options) => scheduler::run(options, client).await,
+        Bench::Cluster(options) => cluster::run(options, client).await,
     }
 }

@@ -66,9 +66,11 @@ impl BenchNamespace {
     /// Deletes the objects that benchmark runs created in the namespace.
     pub async fn delete_objects(&self) -> Result<()> {
         let now = DeleteParams::default().grace(0);
-        let selector = ListParams::default().labels("app in (bench,bench-pods)");
-        for resource in ["pods", "configmaps"] {
-            let api = DynamicApi::namespaced(&self.client, &Gvr::new("", "v1", resource), &self.name);
+        let selector = ListParams::default().labels("app in (bench,bench-pods,bench-fill)");
+        for (group, resource) in
+            [("apps", "deployments"), ("", "pods"), ("", "configmaps"), ("", "persistentvolumeclaims")]
+        {
+            let api = DynamicApi::namespaced(&self.client, &Gvr::new(group, "v1", resource), &self.name);
             api.delete_collection(&now, &selector).await.context("delete the benchmark objects")?;
         }
         Ok(())

@@ -32,6 +32,15 @@ pub(crate) enum Clients {
 }
 
 impl Clients {
+    /// Returns the clients of another node in the same process.
+    pub fn of_node(&self, name: &str) -> Self {
+        let mut clients = self.clone();
+        if let Self::InProcess { node_name, .. } = &mut clients {
+            name.clone_into(node_name);
+        }
+        clients
+    }
+
     pub fn client(&self, identity: Identity, user_agent: &str) -> Client {
         match self {
             Self::InProcess { server, pool, node_name } => {

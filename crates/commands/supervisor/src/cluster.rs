@@ -33,6 +33,7 @@ pub struct Config {
     pub node: bool,
     pub agent: AgentOptions,
     pub local_nodes: local_nodes::Options,
+    pub simulated_nodes: Option<crate::SimulatedNodes>,
     pub parts: Components,
     pub api: ApiOptions,
     /// Start with the readable part of a damaged store, or without the objects that a lost key encrypted.
@@ -193,6 +194,10 @@ impl Cluster {
                 LocalNodes::start(&self.config, switch, self.admin(), port, ca_pem, &self.scope).await?;
             self.local_nodes = Some(nodes);
             self.steps.extend(steps);
+        }
+        if let Some(simulated) = &self.config.simulated_nodes {
+            let step = crate::simulated_nodes::start(simulated, &self.control_plane, self.admin(), &self.scope).await?;
+            self.steps.push(step);
         }
         Ok(self)
     }

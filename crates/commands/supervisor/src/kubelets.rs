@@ -99,6 +99,9 @@ impl NodeConnector for Kubelets {
     async fn connect(&self, node: &NodeTarget) -> Result<Box<dyn ByteStream>> {
         match self.local.get() {
             Some((name, connector)) if *name == node.name => Ok(Box::new(connector.connect())),
+            _ if node.addresses.is_empty() && coracle_simulated::is_simulated_name(&node.name) => {
+                Err(Error::other(format!("node {} is simulated and runs no containers", node.name)))
+            }
             _ => match tokio::time::timeout(CONNECT_TIMEOUT, self.dial(node)).await {
                 Ok(stream) => stream,
                 Err(_) => Err(Error::new(std::io::ErrorKind::TimedOut, "i/o timeout")),

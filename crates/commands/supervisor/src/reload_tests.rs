@@ -82,6 +82,7 @@ impl Plane {
             .expect("settings");
         let any_port: SocketAddr = "127.0.0.1:0".parse().expect("address");
         let config = Config {
+            simulated_nodes: None,
             data_dir: data,
             listen: any_port,
             node: false,

@@ -89,8 +89,10 @@ mod tests {
             let metadata = json!({"name": name, "resourceVersion": version, "labels": {"app": app}});
             Arc::new(Pod::from_value(&json!({"metadata": metadata})).expect("a pod"))
         };
-        let mut buckets =
-            Buckets::new(&Index { name: "app", values: |pod: &Pod| pod.label("app").into_iter().map(Into::into).collect() });
+        let mut buckets = Buckets::new(&Index {
+            name: "app",
+            values: |pod: &Pod| pod.label("app").into_iter().map(Into::into).collect(),
+        });
         let listed = |buckets: &Buckets<Pod>, app| -> Vec<String> {
             buckets.list(app).iter().map(|pod| format!("{}{}", pod.name(), pod.resource_version())).collect()
         };

@@ -16,3 +16,6 @@ pub mod time;
 pub mod volume;
 
 pub use plan::{Action, EventKind, EventPlan, Explanation, ObjectRef, Plan, PlannedPatch, Propagation, Report, Target};
+
+/// Marks the nodes of `up --simulated-nodes`, which have no network and no kubelet API.
+pub const SIMULATED_NODE_LABEL: &str = "coracle.local/simulated";

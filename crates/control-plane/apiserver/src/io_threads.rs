@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 /// One I/O thread per two CPUs, which leaves capacity for other work.
 const CPUS_PER_THREAD: usize = 2;
-const THREADS_MAX: usize = 8;
+const THREADS_MAX: usize = 16;
 /// The longest that a ready write waits for others to join its batch.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(1);
 

@@ -82,7 +82,8 @@ fn start_endpoints(context: &Context) {
         let had_service = had_service(&mut known, &request.key, service.is_some(), current.is_some());
         drop(known);
         let has_selector = service.as_deref().is_some_and(service::has_endpoints);
-        let pods = service.as_deref().filter(|_| has_selector).map(|service| pods_of(&informers, service)).unwrap_or_default();
+        let pods =
+            service.as_deref().filter(|_| has_selector).map(|service| pods_of(&informers, service)).unwrap_or_default();
         let (service, endpoints) = (service.as_deref(), current.as_deref());
         endpoints::plan(&endpoints::View { service, had_service, endpoints, pods: &pods })
     };

@@ -7,12 +7,14 @@
 mod sample;
 mod usage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use coracle_api_meta::Value;
+use coracle_api_meta::{Gvr, Value};
 use coracle_client::{Client, DynamicApi, ListParams, Result};
+use coracle_plan_core::SIMULATED_NODE_LABEL;
+use futures::StreamExt as _;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
@@ -25,6 +27,7 @@ pub const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
 const FIRST_SCRAPE_INTERVAL: Duration = Duration::from_secs(2);
 /// A kubelet that does not respond within this time is skipped for the round.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
+const SCRAPES_IN_FLIGHT_MAX: usize = 64;
 /// Older samples are considered stale and are not served.
 const AGE_MAX: Duration = Duration::from_secs(90);
 
@@ -58,36 +61,36 @@ impl Metrics {
     }
 
     async fn sample(&self) {
-        let nodes = match self.objects("/api/v1/nodes").await {
+        let real = ListParams::default().labels(&format!("!{SIMULATED_NODE_LABEL}"));
+        let nodes = match DynamicApi::all(&self.client, &Gvr::new("", "v1", "nodes")).list(&real).await {
             Ok(nodes) => nodes,
             Err(error) => return tracing::debug!(%error, "failed to list nodes"),
         };
-        let names: Vec<&str> = nodes.iter().filter_map(|node| node.pointer("/metadata/name")?.as_str()).collect();
-        self.windows().retain(|name, _| names.contains(&name.as_str()));
-        for name in names {
-            let path = format!("/api/v1/nodes/{name}/proxy/stats/summary");
-            let summary = match tokio::time::timeout(SCRAPE_TIMEOUT, self.client.get(&path)).await {
-                Ok(Ok(bytes)) => coracle_json::from_slice::<Summary>(&bytes).ok(),
-                Ok(Err(error)) => {
-                    tracing::debug!(%error, node = name, "failed to scrape the kubelet summary");
-                    None
-                }
-                Err(_) => None,
-            };
-            if let Some(summary) = summary {
-                self.windows().entry(name.to_owned()).or_default().push(summary);
-            }
-        }
+        let names: BTreeSet<String> =
+            nodes.iter().filter_map(|node| node.pointer("/metadata/name")?.as_str()).map(Into::into).collect();
+        drop(nodes);
+        self.windows().retain(|name, _| names.contains(name));
+        futures::stream::iter(names).for_each_concurrent(SCRAPES_IN_FLIGHT_MAX, |name| self.scrape(name)).await;
     }
 
-    async fn objects(&self, path: &str) -> Result<Vec<Value>> {
-        let list = self.client.get_json(path).await?;
-        Ok(list.get("items").and_then(Value::as_array).cloned().unwrap_or_default())
+    async fn scrape(&self, name: String) {
+        let path = format!("/api/v1/nodes/{name}/proxy/stats/summary");
+        let summary = match tokio::time::timeout(SCRAPE_TIMEOUT, self.client.get(&path)).await {
+            Ok(Ok(bytes)) => coracle_json::from_slice::<Summary>(&bytes).ok(),
+            Ok(Err(error)) => {
+                tracing::debug!(%error, node = name, "failed to scrape the kubelet summary");
+                None
+            }
+            Err(_) => None,
+        };
+        if let Some(summary) = summary {
+            self.windows().entry(name).or_default().push(summary);
+        }
     }
 
     /// Lists the `nodes` or `pods` of `metrics.k8s.io/v1beta1`, with the labels of the measured objects.
     pub async fn list(&self, plural: &str, namespace: &str) -> Result<Vec<Value>> {
-        let gvr = coracle_api_meta::Gvr::new("", "v1", plural);
+        let gvr = Gvr::new("", "v1", plural);
         let api = DynamicApi::namespaced(&self.client, &gvr, namespace);
         let measured = api.list(&ListParams::default()).await?;
         let mut windows = self.windows().clone();

@@ -69,7 +69,8 @@ impl NodeIpam {
 /// Assigns ranges to the nodes that have none, oldest first, and reports exhaustion and overlaps.
 #[must_use]
 pub fn plan(ipam: &NodeIpam, nodes: &[Arc<Node>]) -> Plan {
-    let mut nodes: Vec<&Node> = nodes.iter().map(Arc::as_ref).collect();
+    let is_real = |node: &&Node| node.label(coracle_plan_core::SIMULATED_NODE_LABEL).is_none();
+    let mut nodes: Vec<&Node> = nodes.iter().map(Arc::as_ref).filter(is_real).collect();
     nodes.sort_by_key(|node| (node.metadata.creation_timestamp.as_ref().map(|time| time.0), node.name()));
     let mut plan = Plan::nothing();
     let mut assigned = Ranges::default();

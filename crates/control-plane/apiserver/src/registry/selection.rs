@@ -58,7 +58,13 @@ impl Selection {
             _ => None,
         });
         let collection = Arc::clone(&resource.collection);
-        Range { collection, prefix: self.prefix.clone(), tags: tags(required), indexed: self.node(resource), ..Range::default() }
+        Range {
+            collection,
+            prefix: self.prefix.clone(),
+            tags: tags(required),
+            indexed: self.node(resource),
+            ..Range::default()
+        }
     }
 
     /// Returns the index lookup for a selection of the pods of one node.

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_store::{
-    Condition, Content, Durability, Expectation, Indexed, Key, Outcome, Range, Revision, Store, StoreError, Transaction, Write,
+    Condition, Content, Durability, Expectation, Indexed, Key, Outcome, Range, Revision, Store, StoreError,
+    Transaction, Write,
 };
 
 /// Stores `value@<revision>`. The commit may run inline or on the writer thread.
@@ -145,7 +146,8 @@ async fn indexes(store: &dyn Store) {
         put(store, "pods", name, node, Durability::Relaxed).await;
     }
     let listed = async |node, prefix: &str| {
-        let range = Range { collection: "pods".into(), prefix: prefix.into(), indexed: Some(on(node)), ..Range::default() };
+        let range =
+            Range { collection: "pods".into(), prefix: prefix.into(), indexed: Some(on(node)), ..Range::default() };
         let page = store.range(range).await.expect("range");
         page.entries.iter().map(|entry| entry.name()).collect::<Vec<_>>().join(" ")
     };

@@ -1,0 +1,106 @@
+//! One simulated kubelet: renews its Lease, keeps its Node Ready and reports its pods.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api_meta::ObjectKey;
+use coracle_api_types::Object as _;
+use coracle_client::{Api, Client, DeleteParams, Informer, ListParams, Patch, PatchParams, Result};
+use coracle_json::json;
+use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use tokio::time::{Instant, MissedTickBehavior};
+use tokio_util::sync::CancellationToken;
+
+use crate::pod::{Addresses, Step, next_step};
+use crate::{Config, node};
+
+/// Source: the kubelet's `nodeLeaseDurationSeconds`, a quarter of which is the renewal interval.
+const LEASE_SECONDS: u64 = 40;
+const RENEW_INTERVAL: Duration = Duration::from_secs(LEASE_SECONDS / 4);
+
+pub(crate) struct Kubelet {
+    pub name: String,
+    pub index: u32,
+    pub config: Arc<Config>,
+    pub client: Client,
+    /// All simulated nodes.
+    pub nodes: Informer<Node>,
+}
+
+impl Kubelet {
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let on_node = ListParams::default().fields(&format!("spec.nodeName={}", self.name));
+        let pods = Informer::<Pod>::start(Api::all(&self.client), on_node, stop);
+        pods.wait_synced().await;
+        let (mut changes, mut addresses) = (pods.subscribe(), Addresses::new(self.index));
+        pods.list().iter().for_each(|pod| addresses.adopt(pod));
+        // Spreads the renewals of all nodes over the interval.
+        let first = Instant::now() + RENEW_INTERVAL * self.index / self.config.count;
+        let mut renewals = tokio::time::interval_at(first, RENEW_INTERVAL);
+        renewals.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut failed: Vec<ObjectKey> = Vec::new();
+        loop {
+            let keys = tokio::select! {
+                changes = changes.next() => changes.into_iter().map(|change| {
+                    let is_gone = |old: &&Arc<Pod>| change.new.as_ref().is_none_or(|new| new.uid() != old.uid());
+                    change.old.iter().filter(is_gone).for_each(|old| addresses.release(old.uid()));
+                    change.key
+                }).collect(),
+                _ = renewals.tick() => {
+                    // Boxed, because the futures of requests are large and every node would hold one.
+                    if let Err(error) = Box::pin(self.heartbeat()).await {
+                        tracing::warn!(node = self.name, %error, "failed to send the heartbeat of a simulated node");
+                    }
+                    std::mem::take(&mut failed)
+                }
+            };
+            for key in keys {
+                let Some(pod) = pods.get_key(&key) else { continue };
+                let Some(step) = next_step(&pod, &mut addresses, Timestamp::now()) else { continue };
+                match Box::pin(self.execute(&pod, step)).await {
+                    // After a conflict the newer pod arrives as a change.
+                    Err(error) if !error.is_not_found() && !error.is_conflict() => {
+                        tracing::warn!(node = self.name, pod = %key, %error, "failed to update a simulated pod");
+                        failed.extend((!failed.contains(&key)).then_some(key));
+                    }
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    async fn execute(&self, pod: &Pod, step: Step) -> Result<()> {
+        let api = Api::<Pod>::namespaced(&self.client, pod.namespace());
+        match step {
+            Step::Report(patch) => {
+                api.dynamic().patch(pod.name(), "status", &Patch::Merge(patch), &PatchParams::default()).await.map(drop)
+            }
+            Step::Delete => api.dynamic().delete(pod.name(), &DeleteParams::uid(pod.uid()).grace(0)).await.map(drop),
+        }
+    }
+
+    /// A Node that was deleted stays away until the next start, which lets users try the loss of a node.
+    async fn heartbeat(&self) -> Result<()> {
+        let Some(node) = self.nodes.get("", &self.name) else { return Ok(()) };
+        let (now, params) = (Timestamp::now(), PatchParams::default());
+        let leases = Api::<Lease>::namespaced(&self.client, "kube-node-lease");
+        let renewal = Patch::Merge(json!({"spec": {"renewTime": MicroTime(now)}}));
+        match leases.dynamic().patch(&self.name, "", &renewal, &params).await {
+            Err(error) if error.is_not_found() => {
+                let owner = json!({"apiVersion": "v1", "kind": "Node", "name": &self.name, "uid": node.uid()});
+                let spec = json!({"holderIdentity": &self.name, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": MicroTime(now)});
+                let lease = json!({"metadata": {"name": &self.name, "ownerReferences": [owner]}, "spec": spec});
+                leases.create(&Lease::from_value(&lease)?).await?;
+            }
+            renewed => drop(renewed?),
+        }
+        if !node::is_current(&self.config, &node) {
+            let patch = Patch::Merge(json!({"status": node::status(&self.config, now)}));
+            Api::<Node>::all(&self.client).patch_status(&self.name, &patch, &params).await?;
+        }
+        Ok(())
+    }
+}

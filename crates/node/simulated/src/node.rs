@@ -1,0 +1,81 @@
+//! The Node object of a simulated node.
+
+use std::collections::BTreeMap;
+
+use coracle_api_meta::Quantity;
+use coracle_json::{Value, json};
+use coracle_plan_core::SIMULATED_NODE_LABEL;
+use coracle_plan_core::time::seconds;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Node;
+
+use crate::Config;
+
+const CAPACITY_DEFAULT: [(&str, &str); 4] =
+    [("cpu", "32"), ("memory", "256Gi"), ("ephemeral-storage", "1Ti"), ("pods", "110")];
+
+pub(crate) fn name(index: u32) -> String {
+    format!("sim-{:05}", index + 1)
+}
+
+/// Returns the Node's metadata, for server-side apply.
+pub(crate) fn object(config: &Config, index: u32) -> Value {
+    let mut labels = json!({"kubernetes.io/hostname": name(index), "kubernetes.io/os": "linux"});
+    if config.zones > 0 {
+        labels["topology.kubernetes.io/zone"] = format!("zone-{}", index % config.zones + 1).into();
+    }
+    for (key, value) in &config.labels {
+        labels[key.as_str()] = value.as_str().into();
+    }
+    labels[SIMULATED_NODE_LABEL] = "true".into();
+    json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name(index), "labels": labels}})
+}
+
+fn capacity(config: &Config) -> BTreeMap<&str, &str> {
+    let given = config.capacity.iter().map(|(name, quantity)| (name.as_str(), quantity.as_str()));
+    CAPACITY_DEFAULT.into_iter().chain(given).collect()
+}
+
+pub(crate) fn status(config: &Config, now: Timestamp) -> Value {
+    let condition = |kind: &str, status: &str, reason: &str| {
+        json!({"type": kind, "status": status, "reason": reason, "message": "the node is simulated",
+            "lastHeartbeatTime": seconds(now), "lastTransitionTime": seconds(now)})
+    };
+    json!({
+        "capacity": capacity(config),
+        "allocatable": capacity(config),
+        "conditions": [
+            condition("MemoryPressure", "False", "KubeletHasSufficientMemory"),
+            condition("DiskPressure", "False", "KubeletHasNoDiskPressure"),
+            condition("PIDPressure", "False", "KubeletHasSufficientPID"),
+            condition("Ready", "True", "KubeletReady"),
+        ],
+        "nodeInfo": {"kubeletVersion": &config.version, "operatingSystem": "linux", "containerRuntimeVersion": "simulated://1"},
+    })
+}
+
+/// Returns whether the Node is Ready and has the configured capacity.
+pub(crate) fn is_current(config: &Config, node: &Node) -> bool {
+    let Some(status) = &node.status else { return false };
+    let is_ready = status.conditions.iter().flatten().any(|it| it.type_ == "Ready" && it.status == "True");
+    let has = |(name, wanted): (&str, &str)| {
+        let reported = status.capacity.as_ref().and_then(|capacity| capacity.get(name));
+        reported.is_some_and(|reported| Quantity::parse(&reported.0).ok() == Quantity::parse(wanted).ok())
+    };
+    is_ready && capacity(config).into_iter().all(has)
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_api_types::Object as _;
+
+    use super::*;
+
+    #[test]
+    fn a_changed_capacity_is_reported() {
+        let with_cpu = |cpu: &str| Config { capacity: [("cpu".into(), cpu.into())].into(), ..Config::default() };
+        let node = Node::from_value(&json!({"metadata": {}, "status": status(&with_cpu("2"), Timestamp::UNIX_EPOCH)}));
+        let node = node.expect("a node");
+        assert_eq!(["2", "2000m", "3"].map(|cpu| is_current(&with_cpu(cpu), &node)), [true, true, false]);
+    }
+}
