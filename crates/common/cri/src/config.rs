@@ -39,6 +39,9 @@ pub struct LinuxPodSandboxConfig {
     pub sysctls: BTreeMap<String, String>,
     /// Limits of the pod as a whole, set on `cgroup_parent`.
     pub resources: Option<LinuxContainerResources>,
+    /// The caller sets the limits of `cgroup_parent` and removes it, as over gRPC. `resources` is then informational.
+    #[serde(default)]
+    pub external_cgroup: bool,
 }
 
 /// Source: CRI `LinuxSandboxSecurityContext`.
@@ -169,6 +172,9 @@ pub struct ContainerConfig {
     pub envs: Vec<(String, String)>,
     pub mounts: Vec<Mount>,
     pub devices: Vec<Device>,
+    /// Qualified names of CDI devices, such as `vendor.com/gpu=0`.
+    #[serde(default)]
+    pub cdi_devices: Vec<String>,
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
     /// Log file, relative to the sandbox's `log_directory`.
@@ -294,6 +300,8 @@ pub struct ExecRequest {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AttachRequest {
+    /// Whether the container has a terminal.
+    pub tty: bool,
     pub stdin: bool,
     pub stdout: bool,
     pub stderr: bool,

@@ -4,6 +4,7 @@
 //! or by a gRPC client. Calls are idempotent where the CRI requires it: stopping or removing something that is gone
 //! succeeds.
 
+mod cgroup_driver;
 mod config;
 mod error;
 mod state;
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+pub use cgroup_driver::{CgroupDriver, slice_path};
 pub use config::*;
 pub use error::{Error, Result};
 pub use state::*;
@@ -59,6 +61,11 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn exec(&self, container_id: &str, request: &ExecRequest) -> Result<ExecStreams>;
     /// Attaches to the streams of the container's first process.
     async fn attach(&self, container_id: &str, request: &AttachRequest) -> Result<ExecStreams>;
+    /// Returns whether the container's stdin stays open when the input of an attached client ends, which then detaches
+    /// that client. A runtime in another process does that itself, and returns `false`.
+    fn detaches_on_stdin_eof(&self, _container_id: &str) -> bool {
+        false
+    }
     /// Opens a TCP connection to `127.0.0.1:port` (then `[::1]:port`) inside the sandbox's network namespace.
     async fn port_forward(&self, sandbox_id: &str, port: u16) -> Result<BoxStream>;
 

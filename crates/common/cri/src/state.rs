@@ -19,8 +19,17 @@ pub struct RuntimeStatus {
     /// `Err` holds the reason why the runtime is not ready.
     pub runtime_ready: std::result::Result<(), String>,
     pub network_ready: std::result::Result<(), String>,
-    /// Valid values of `RuntimeClass.handler`. The empty string is the default handler.
-    pub handlers: Vec<String>,
+    /// Empty if the runtime does not report them.
+    pub handlers: Vec<RuntimeHandler>,
+    /// Whether `supplemental_groups_strict` is implemented.
+    pub supplemental_groups_policy: bool,
+}
+
+/// A valid value of `RuntimeClass.handler`. Source: CRI `RuntimeHandler`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RuntimeHandler {
+    /// Empty for the default handler.
+    pub name: String,
     pub features: RuntimeFeatures,
 }
 
@@ -243,6 +252,11 @@ pub enum RuntimeEvent {
     },
     ContainerRemoved {
         container_id: String,
+        sandbox_id: String,
+        pod_uid: String,
+    },
+    /// Sent only by a runtime in another process, where a sandbox can appear after its creation has timed out.
+    SandboxStarted {
         sandbox_id: String,
         pod_uid: String,
     },

@@ -74,6 +74,7 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
         envs: environment.iter().map(|(name, value)| (name.clone(), value.clone())).collect(),
         mounts,
         devices: devices(container, inputs.volumes)?,
+        cdi_devices: Vec::new(),
         labels,
         annotations: annotations(inputs),
         log_path: format!("{}/{}.log", container.name, inputs.attempt),

@@ -461,7 +461,9 @@ pub(crate) fn event_target(event: &RuntimeEvent) -> Option<(&str, &str, Option<&
         | RuntimeEvent::ContainerRemoved { container_id, sandbox_id, pod_uid } => {
             Some((pod_uid, sandbox_id, Some(container_id)))
         }
-        RuntimeEvent::SandboxStopped { sandbox_id, pod_uid } => Some((pod_uid, sandbox_id, None)),
+        RuntimeEvent::SandboxStarted { sandbox_id, pod_uid } | RuntimeEvent::SandboxStopped { sandbox_id, pod_uid } => {
+            Some((pod_uid, sandbox_id, None))
+        }
         RuntimeEvent::Lagged => None,
     }
 }

@@ -60,6 +60,7 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<PodSa
             security_context: security::sandbox_context(spec, &seccomp_dir(ctx), user_namespace(ctx, pod)?)?,
             sysctls: sysctls(spec),
             resources: Some(LinuxContainerResources { pids_limit: pids_max(ctx), ..resources::pod_resources(pod) }),
+            external_cgroup: false,
         },
     })
 }

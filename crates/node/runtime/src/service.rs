@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use coracle_cri::{
     AttachRequest, BoxStream, ContainerConfig, ContainerStats, ContainerStatus, EventReceiver, ExecRequest,
     ExecStreams, ExecSync, LinuxContainerResources, PodSandboxConfig, PodSandboxStats, PodSandboxStatus, Result,
-    RuntimeService, RuntimeStatus, RuntimeVersion,
+    RuntimeHandler, RuntimeService, RuntimeStatus, RuntimeVersion,
 };
 
 use crate::runtime::{Runtime, blocking};
@@ -20,11 +20,12 @@ impl RuntimeService for Runtime {
     }
 
     async fn status(&self) -> Result<RuntimeStatus> {
+        let features = self.features().await;
         Ok(RuntimeStatus {
             runtime_ready: Ok(()),
             network_ready: self.network.ready().await,
-            handlers: HANDLERS.iter().map(|name| (*name).to_owned()).collect(),
-            features: self.features().await,
+            handlers: HANDLERS.iter().map(|name| RuntimeHandler { name: (*name).to_owned(), features }).collect(),
+            supplemental_groups_policy: true,
         })
     }
 

@@ -68,12 +68,12 @@ async fn only_privileged_containers_share_the_hosts_cgroup_namespace() {
 async fn user_namespaces_are_announced_only_where_layers_can_be_idmapped() {
     use coracle_host::mount;
     let mut fixture = Fixture::new().await;
-    let features = fixture.runtime.status().await.unwrap().features;
+    let features = fixture.runtime.status().await.unwrap().handlers[0].features;
     assert!(features.recursive_read_only_mounts);
     assert_eq!(features.user_namespaces, coracle_host::info::kernel_version() >= (6, 3));
     // ramfs has no idmapped mounts.
     mount::mount("ramfs", fixture.runtime.images().dir(), "ramfs", mount::Flags::empty(), "").unwrap();
     fixture.restart().await;
-    assert!(!fixture.runtime.status().await.unwrap().features.user_namespaces);
+    assert!(!fixture.runtime.status().await.unwrap().handlers[0].features.user_namespaces);
     fixture.end().await;
 }

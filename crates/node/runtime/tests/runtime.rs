@@ -137,7 +137,7 @@ async fn reopens_logs_and_emits_events() {
                 ("ContainerRemoved", container_id, sandbox_id, pod_uid)
             }
             RuntimeEvent::SandboxStopped { sandbox_id, pod_uid } => ("SandboxStopped", id.clone(), sandbox_id, pod_uid),
-            RuntimeEvent::Lagged => panic!("the receiver lagged"),
+            RuntimeEvent::SandboxStarted { .. } | RuntimeEvent::Lagged => panic!("unexpected event"),
         };
         assert_eq!((&container, &sandbox, uid.as_str()), (&id, &pod.id, "uid-rotate"));
         seen.push(kind);

@@ -107,9 +107,9 @@ async fn several_clients_attach_to_one_container() {
     let mut config = fixture.config("main", "while read line; do echo got $line; echo err >&2; done; echo end");
     (config.stdin, config.stdin_once) = (true, true);
     let id = fixture.start_of(&pod, &config).await;
-    let all = AttachRequest { stdin: true, stdout: true, stderr: true };
+    let all = AttachRequest { tty: false, stdin: true, stdout: true, stderr: true };
     let mut first = fixture.runtime.attach(&id, &all).await.unwrap();
-    let watcher = AttachRequest { stdin: false, stdout: true, stderr: false };
+    let watcher = AttachRequest { tty: false, stdin: false, stdout: true, stderr: false };
     let mut second = fixture.runtime.attach(&id, &watcher).await.unwrap();
     let mut stdin = first.stdin.take().unwrap();
     stdin.write_all(b"one\n").await.unwrap();
@@ -133,7 +133,7 @@ async fn containers_have_terminals() {
     let mut config = fixture.config("main", script);
     (config.stdin, config.stdin_once, config.tty) = (true, true, true);
     let id = fixture.start_of(&pod, &config).await;
-    let all = AttachRequest { stdin: true, stdout: true, stderr: true };
+    let all = AttachRequest { tty: false, stdin: true, stdout: true, stderr: true };
     // A client can detach and reattach.
     let mut streams = fixture.runtime.attach(&id, &all).await.unwrap();
     streams.stdin.as_mut().unwrap().write_all(b"one\n").await.unwrap();

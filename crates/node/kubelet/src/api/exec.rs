@@ -96,7 +96,7 @@ pub(super) fn remote_command(
             Verb::Exec => ctx.runtime.exec(&id, &exec_request(command, options)).await,
             Verb::Attach => {
                 let AttachOptions { stdin, stdout, stderr } = options.into();
-                ctx.runtime.attach(&id, &AttachRequest { stdin, stdout, stderr }).await
+                ctx.runtime.attach(&id, &AttachRequest { tty: options.tty, stdin, stdout, stderr }).await
             }
         };
         match session {

@@ -39,6 +39,7 @@ const DECLARED_FEATURES: [&str; 4] = [
 /// Computes the node's status. Unchanged conditions keep their transition time from `old`.
 pub(super) async fn current(ctx: &Context, port: u16, old: Option<&NodeStatus>) -> NodeStatus {
     let capacity = Capacity::read(&ctx.config, &ctx.machine);
+    let (features, runtime_handlers) = runtime_features(ctx, old).await;
     NodeStatus {
         addresses: Some(addresses(ctx)),
         capacity: Some(capacity.total(&ctx.config)),
@@ -49,21 +50,30 @@ pub(super) async fn current(ctx: &Context, port: u16, old: Option<&NodeStatus>) 
         }),
         images: Some(images(ctx).await),
         node_info: Some(node_info(ctx)),
-        features: Some(NodeFeatures { supplemental_groups_policy: Some(true) }),
-        runtime_handlers: Some(vec![handler(ctx).await]),
+        features,
+        runtime_handlers,
         declared_features: Some(DECLARED_FEATURES.map(str::to_owned).into()),
         ..NodeStatus::default()
     }
 }
 
-/// Returns the features of the default runtime handler.
-async fn handler(ctx: &Context) -> NodeRuntimeHandler {
-    let probed = ctx.runtime.status().await.ok().map(|status| status.features);
-    let features = NodeRuntimeHandlerFeatures {
-        recursive_read_only_mounts: probed.map(|features| features.recursive_read_only_mounts),
-        user_namespaces: probed.map(|features| features.user_namespaces),
+/// Returns the features of the runtime and of its handlers, or those of `old` while the runtime is down.
+async fn runtime_features(
+    ctx: &Context,
+    old: Option<&NodeStatus>,
+) -> (Option<NodeFeatures>, Option<Vec<NodeRuntimeHandler>>) {
+    let Ok(status) = ctx.runtime.status().await else {
+        return old.map(|old| (old.features.clone(), old.runtime_handlers.clone())).unwrap_or_default();
     };
-    NodeRuntimeHandler { name: None, features: Some(features) }
+    let handlers = status.handlers.into_iter().map(|handler| NodeRuntimeHandler {
+        name: Some(handler.name).filter(|name| !name.is_empty()),
+        features: Some(NodeRuntimeHandlerFeatures {
+            recursive_read_only_mounts: Some(handler.features.recursive_read_only_mounts),
+            user_namespaces: Some(handler.features.user_namespaces),
+        }),
+    });
+    let features = NodeFeatures { supplemental_groups_policy: Some(status.supplemental_groups_policy) };
+    (Some(features), Some(handlers.collect::<Vec<_>>()).filter(|handlers| !handlers.is_empty()))
 }
 
 /// Reports the status whenever it changes or another client overwrites its conditions, and periodically otherwise.

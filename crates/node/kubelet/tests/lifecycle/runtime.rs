@@ -110,8 +110,8 @@ impl RuntimeService for FakeRuntime {
 
     async fn status(&self) -> Result<RuntimeStatus> {
         drop(self.call("status")?);
-        let handlers = vec![String::new()];
-        Ok(RuntimeStatus { runtime_ready: Ok(()), network_ready: Ok(()), handlers, features: Default::default() })
+        let handlers = vec![coracle_cri::RuntimeHandler::default()];
+        Ok(RuntimeStatus { runtime_ready: Ok(()), network_ready: Ok(()), handlers, supplemental_groups_policy: true })
     }
 
     async fn run_pod_sandbox(&self, config: &PodSandboxConfig, runtime_handler: &str) -> Result<String> {
