@@ -13,7 +13,7 @@ pub struct ApiFlags {
     #[command(flatten)]
     etcd: crate::etcd::EtcdFlags,
     /// How often etcd's history is compacted; 0 disables compaction [default: 5m].
-    #[arg(long, value_name = "DURATION", value_parser = duration, requires = "etcd_servers")]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
     etcd_compaction_interval: Option<Duration>,
     /// Configuration of encryption at rest (EncryptionConfiguration), reloaded on change. Without it, Secrets are
     /// encrypted with the cluster's own key.

@@ -39,7 +39,7 @@ impl EtcdFlags {
             cert_file: file(&self.etcd_certfile)?,
             key_file: file(&self.etcd_keyfile)?,
             prefix: self.etcd_prefix.clone(),
-            compaction_interval: None,
+            ..StorageOptions::default()
         })
     }
 }

@@ -1,15 +1,17 @@
 //! `coracle init`: runs a cluster that other machines can join.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{ArgMatches, Args};
-use coracle_bootstrap::ClusterSettings;
+use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_client::Client;
-use coracle_supervisor::Endpoint;
+use coracle_supervisor::ha::{self, CertificateKey};
 use coracle_supervisor::tokens::{self, BootstrapToken};
+use coracle_supervisor::{Endpoint, StorageOptions};
 use ipnet::IpNet;
 
 const TOKEN_DESCRIPTION: &str = "Created by coracle init";
@@ -28,7 +30,7 @@ pub struct Options {
 /// The flags that `init` has beyond those of `up`, with kubeadm's names. The cluster keeps them for later starts.
 #[derive(Debug, Args)]
 pub struct InitFlags {
-    /// Address or DNS name through which nodes reach the API server [default: the advertise address].
+    /// Address or DNS name through which nodes reach the API server [default: the virtual IP, or the advertise address].
     #[arg(long, value_name = "HOST[:PORT]")]
     control_plane_endpoint: Option<String>,
     /// Address that the API server publishes to pods and nodes [default: this node's address].
@@ -49,6 +51,23 @@ pub struct InitFlags {
     /// How long the token is valid; 0 for ever.
     #[arg(long, value_name = "DURATION", value_parser = crate::api_flags::duration, default_value = "24h")]
     token_ttl: Duration,
+    /// Runs an etcd member on this machine, and on each control plane that joins. An existing cluster moves into it from
+    /// the embedded store, and its pods keep running.
+    #[arg(long, conflicts_with = "etcd_servers")]
+    stacked_etcd: bool,
+    /// The etcd program for stacked etcd, version 3.5 or newer [default: etcd in $PATH].
+    #[arg(long, value_name = "FILE")]
+    etcd_binary: Option<PathBuf>,
+    /// Stores the cluster's keys in an encrypted Secret for two hours, and prints how control planes join with it.
+    #[arg(long)]
+    upload_certs: bool,
+    /// Key that encrypts the upload: 64 hexadecimal digits [default: a random one].
+    #[arg(long, value_name = "KEY", value_parser = CertificateKey::parse, requires = "upload_certs")]
+    certificate_key: Option<CertificateKey>,
+    /// Unused address in the control planes' subnet that a healthy one of them holds, and the default of
+    /// --control-plane-endpoint; `none` removes it.
+    #[arg(long, value_name = "IP", value_parser = VirtualIp::parse)]
+    virtual_ip: Option<VirtualIp>,
     /// Runs in the foreground, as on a host without systemd, instead of installing the service.
     #[arg(long)]
     foreground: bool,
@@ -57,8 +76,25 @@ pub struct InitFlags {
     kubernetes_version: Option<String>,
 }
 
+/// The value of `--virtual-ip`.
+#[derive(Debug, Clone, Copy)]
+struct VirtualIp(Option<IpAddr>);
+
+impl VirtualIp {
+    fn parse(text: &str) -> Result<Self, std::net::AddrParseError> {
+        (text != "none").then(|| text.parse()).transpose().map(Self)
+    }
+}
+
 pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
     options.init.validate()?;
+    ensure!(
+        !options.init.upload_certs || options.init.stacked_etcd || options.up.uses_etcd()?,
+        "--upload-certs is for further control planes, which need etcd: add --stacked-etcd or --etcd-servers"
+    );
+    if let Some(VirtualIp(Some(ip))) = options.init.virtual_ip {
+        ha::check_virtual_ip(ip).await?;
+    }
     if let Some(warning) = options.init.advertise_warning() {
         eprintln!("coracle: {warning}");
     }
@@ -66,11 +102,16 @@ pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
         return crate::up::run_with(options.up, Some(&options.init)).await;
     }
     // Every user can read the unit, so it gets no token.
-    let mut flags = crate::service::flags_of::<Options>(matches, &["token", "token_ttl"])?;
+    let mut flags =
+        crate::service::flags_of::<Options>(matches, &["token", "token_ttl", "upload_certs", "certificate_key"])?;
+    if options.init.stacked_etcd && options.init.etcd_binary.is_none() && !options.up.uses_etcd()? {
+        // The service has another $PATH.
+        flags.push(format!("--etcd-binary={}", ha::find_etcd(None).await?.display()));
+    }
     flags.push("--foreground".to_owned());
     crate::service::install_cluster("init", &options.up, flags)?;
-    let admin = crate::token::admin_client(&options.up.data_dir()?)?;
-    options.init.print_join_command(&admin).await?;
+    let data_dir = options.up.data_dir()?;
+    options.init.print_join_command(&crate::token::admin_client(&data_dir)?, &data_dir).await?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -113,6 +154,10 @@ impl InitFlags {
         coracle_supervisor::first_node_cidr(cidr.parse()?).map(Some)
     }
 
+    pub fn configure_storage(&self, storage: &mut StorageOptions) {
+        (storage.stacked, storage.etcd_binary) = (self.stacked_etcd, self.etcd_binary.clone());
+    }
+
     /// Merges the flags into the settings of a new or existing cluster. `keep_listen` is whether `--listen` was given.
     pub fn apply(&self, settings: &mut ClusterSettings, listen: SocketAddr, keep_listen: bool) -> Result<()> {
         // Workers may have ranges of the default network as soon as `init` has run.
@@ -142,11 +187,19 @@ impl InitFlags {
         if !self.apiserver_cert_extra_sans.is_empty() {
             init.extra_sans.clone_from(&self.apiserver_cert_extra_sans);
         }
+        init.virtual_ip = self.virtual_ip.map_or(init.virtual_ip, |flag| flag.0);
+        if let Some(ip) = init.virtual_ip {
+            let listen = crate::up::address(&settings.listen)?.ip();
+            ensure!(
+                listen.is_unspecified() && (listen.is_ipv6() || ip.is_ipv4()),
+                "--virtual-ip {ip} needs an API server on all addresses of that family, not on {listen}: change --listen"
+            );
+        }
         Ok(())
     }
 
     /// Creates a token unless an earlier run has, and prints how to join with it.
-    pub async fn print_join_command(&self, admin: &Client) -> Result<()> {
+    pub async fn print_join_command(&self, admin: &Client, data_dir: &DataDir) -> Result<()> {
         let soon = jiff::Timestamp::now() + TOKEN_LIFETIME_MIN;
         let is_reusable = |stored: &tokens::TokenInfo| match &self.token {
             Some(token) => stored.token == *token,
@@ -160,6 +213,10 @@ impl InitFlags {
                 token
             }
         };
+        if self.upload_certs {
+            let command = crate::token::control_plane_command(admin, data_dir, &token, self.certificate_key.clone());
+            say!("\nTo add a control plane within two hours, run on it as root:\n\n  {}", command.await?);
+        }
         say!(
             "\nTo add a machine to the cluster, run on it as root:\n\n  {}\n",
             tokens::join_command(admin, &token).await?

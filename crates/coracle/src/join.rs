@@ -25,6 +25,42 @@ const DISCOVERY_IDS: [&str; 5] = [
 
 #[derive(Debug, Args)]
 pub struct Options {
+    #[command(flatten)]
+    discovery: DiscoveryFlags,
+    /// Data directory of the node.
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/coracle")]
+    data_dir: PathBuf,
+    /// Kubeconfig to add the context `coracle` to at every start, with the permissions of the node [default: none].
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    /// Name of this node [default: the hostname].
+    #[arg(long, value_name = "NAME")]
+    node_name: Option<String>,
+    /// Runs in the foreground, as on a host without systemd, instead of installing the service.
+    #[arg(long)]
+    foreground: bool,
+    /// Joins as a control plane, which also takes the flags of `up`: see `coracle join --control-plane --help`.
+    #[arg(long = "control-plane")]
+    _control_plane: bool,
+    /// With --control-plane: the key from `coracle init --upload-certs` or `coracle token create --control-plane`.
+    #[arg(long = "certificate-key", value_name = "KEY", requires = "_control_plane")]
+    _certificate_key: Option<String>,
+    /// Joins even if the control plane cannot connect to this node's kubelet. Logs, exec and metrics then fail.
+    #[arg(long)]
+    skip_kubelet_port_check: bool,
+    /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel`.
+    #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
+    ignore_preflight_errors: Vec<coracle_doctor::Check>,
+    /// Log level on standard error: `warn`, `info`, `debug`, or a filter such as `coracle_kubelet=debug`.
+    #[arg(long, value_name = "FILTER", default_value = "warn,nlink=error")]
+    log: String,
+    #[command(flatten)]
+    agent: crate::agent_flags::AgentFlags,
+}
+
+// How to find and trust a cluster.
+#[derive(Debug, Args)]
+pub struct DiscoveryFlags {
     /// Address of the API server. A node that has joined starts again without it.
     #[arg(value_name = "HOST:PORT", requires = "token")]
     endpoint: Option<String>,
@@ -40,32 +76,6 @@ pub struct Options {
     /// How long to wait for the API server to respond.
     #[arg(long, value_name = "DURATION", value_parser = crate::api_flags::duration, default_value = "20s")]
     discovery_timeout: Duration,
-    /// Data directory of the node.
-    #[arg(long, value_name = "DIR", default_value = "/var/lib/coracle")]
-    data_dir: PathBuf,
-    /// Kubeconfig to add the context `coracle` to at every start, with the permissions of the node [default: none].
-    #[arg(long, value_name = "FILE")]
-    kubeconfig: Option<PathBuf>,
-    /// Name of this node [default: the hostname].
-    #[arg(long, value_name = "NAME")]
-    node_name: Option<String>,
-    /// Runs in the foreground, as on a host without systemd, instead of installing the service.
-    #[arg(long)]
-    foreground: bool,
-    /// kubeadm's flag, which is rejected with an explanation.
-    #[arg(long, hide = true)]
-    control_plane: bool,
-    /// Joins even if the control plane cannot connect to this node's kubelet. Logs, exec and metrics then fail.
-    #[arg(long)]
-    skip_kubelet_port_check: bool,
-    /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel`.
-    #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
-    ignore_preflight_errors: Vec<coracle_doctor::Check>,
-    /// Log level on standard error: `warn`, `info`, `debug`, or a filter such as `coracle_kubelet=debug`.
-    #[arg(long, value_name = "FILTER", default_value = "warn,nlink=error")]
-    log: String,
-    #[command(flatten)]
-    agent: crate::agent_flags::AgentFlags,
 }
 
 fn ca_hash(text: &str) -> Result<String, String> {
@@ -74,8 +84,14 @@ fn ca_hash(text: &str) -> Result<String, String> {
     hash.ok_or_else(|| format!("expected sha256:HEX, where HEX is {SHA256_HEX_DIGITS} hexadecimal digits"))
 }
 
-impl Options {
-    fn discovery(&self) -> Result<Option<Discovery>> {
+impl DiscoveryFlags {
+    /// Returns whether the CA in a file has the given hash, or none is given.
+    pub fn matches_ca(&self, path: &std::path::Path) -> Result<bool> {
+        let pem = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+        coracle_supervisor::is_pinned(&pem, &self.discovery_token_ca_cert_hash)
+    }
+
+    pub fn discovery(&self) -> Result<Option<Discovery>> {
         let (Some(endpoint), Some(token)) = (&self.endpoint, &self.token) else { return Ok(None) };
         ensure!(
             !self.discovery_token_ca_cert_hash.is_empty() || self.discovery_token_unsafe_skip_ca_verification,
@@ -88,7 +104,9 @@ impl Options {
             timeout: self.discovery_timeout,
         }))
     }
+}
 
+impl Options {
     /// Gets or renews the node's credentials. Returns whether an expired certificate was replaced.
     async fn enroll(&self, data_dir: &DataDir, discovery: &Discovery, is_member: bool) -> Result<bool> {
         if is_member {
@@ -114,15 +132,11 @@ impl Options {
 
 pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
     let started_at = Instant::now();
-    ensure!(
-        !options.control_plane,
-        "--control-plane is not supported: `coracle join` adds workers only: omit the flag, or see docs/high-availability.md for several control planes"
-    );
     ensure!(coracle_supervisor::is_root(), "running pods needs root: run this as root");
     crate::up::prepare_process(&options.log, true)?;
     let mut signals = Signals::new()?;
     let data_dir = DataDir::new(&crate::up::absolute(&options.data_dir)?);
-    let discovery = options.discovery()?;
+    let discovery = options.discovery.discovery()?;
     options.agent.options(&data_dir, None)?;
     options.kubeconfig.as_deref().map_or(Ok(()), coracle_bootstrap::check_kubeconfig)?;
     let is_member = coracle_supervisor::is_member(&data_dir, options.node_name.as_deref())?;

@@ -24,6 +24,7 @@ mod etcd;
 mod feature_gates;
 mod init;
 mod join;
+mod join_control_plane;
 mod kubeconfigs;
 mod net;
 mod node;
@@ -38,6 +39,7 @@ mod service;
 mod serving_flags;
 mod signals;
 mod simulated_flags;
+mod status;
 mod tls_flags;
 mod token;
 mod up;
@@ -66,8 +68,13 @@ enum Command {
     /// Starts a cluster that other machines can join, and prints the join command. It also converts a cluster that `up`
     /// created. Under systemd it installs the service and returns.
     Init(Box<init::Options>),
-    /// Makes this machine a worker of a cluster. Under systemd it installs the service and returns.
+    /// Makes this machine a worker or a further control plane of a cluster. Under systemd it installs the service and returns.
     Join(Box<join::Options>),
+    /// Makes this machine a further control plane. Give it the API server's flags of the first one.
+    #[command(hide = true, override_usage = "coracle join --control-plane [OPTIONS] [HOST:PORT]")]
+    JoinControlPlane(Box<join_control_plane::Options>),
+    /// Shows the nodes, API servers, leaders, etcd members and this machine's certificates. Fails if any has a problem.
+    Status(status::Options),
     /// Lists, adds, stops, starts and removes the nodes that `up --nodes` runs on this machine.
     #[command(subcommand)]
     Node(node::Command),
@@ -162,8 +169,9 @@ fn strip_upstream_flags(mut arguments: Vec<String>) -> Result<Vec<String>, Strin
         arguments.splice(2.., translated.arguments);
         return Ok(arguments);
     }
+    join_control_plane::select(&mut arguments);
     let first_flag = match arguments.as_slice() {
-        [_, command, ..] if command == "up" || command == "init" => 2,
+        [_, command, ..] if ["up", "init", join_control_plane::COMMAND].contains(&command.as_str()) => 2,
         [_, command, verb, ..] if command == "service" && verb == "install" => 3,
         _ => return Ok(arguments),
     };
@@ -218,6 +226,8 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::Up(options) => up::run(options, matches).await,
             Command::Init(options) => init::run(*options, matches).await,
             Command::Join(options) => join::run(*options, matches).await,
+            Command::JoinControlPlane(options) => join_control_plane::run(*options, matches).await,
+            Command::Status(options) => status::run(options).await,
             Command::Node(command) => node::run(command).await,
             Command::Token(command) => token::run(command).await,
             Command::Certs(command) => certs::run(command).await,

@@ -54,7 +54,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     Ok(code)
 }
 
-/// Deletes a worker's Node. The machine is reset even if its cluster is gone.
+/// Deletes the machine's Node and etcd member from a cluster that lives on. The machine is reset even if its cluster is gone.
 async fn leave(data_dir: &DataDir) {
     if let Err(error) = coracle_supervisor::leave(data_dir).await {
         eprintln!("coracle: {error:#}");
@@ -127,8 +127,13 @@ fn describe_data_dir(data_dir: &DataDir) -> String {
     let root = data_dir.root().display();
     match coracle_bootstrap::load_settings(data_dir) {
         Ok(settings) if settings.server.is_some() => format!("the worker node {} in {root}", settings.node_name),
+        Ok(settings) if has_other_members(data_dir) => format!("the control plane {} in {root}", settings.node_name),
         _ => format!("the cluster in {root}"),
     }
+}
+
+fn has_other_members(data_dir: &DataDir) -> bool {
+    matches!(coracle_bootstrap::StackedMember::load(data_dir), Ok(Some(member)) if !member.others.is_empty())
 }
 
 fn describe(trace: &HostCluster) -> String {

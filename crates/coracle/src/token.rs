@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Subcommand;
 use coracle_bootstrap::DataDir;
 use coracle_client::{Client, Kubeconfig};
+use coracle_supervisor::ha::{self, CertificateKey};
 use coracle_supervisor::tokens::{self, BootstrapToken};
 
 #[derive(Debug, Subcommand)]
@@ -19,6 +20,10 @@ pub enum Command {
         /// Prints the whole `coracle join` command instead of the token.
         #[arg(long)]
         print_join_command: bool,
+        /// Prints the command for a control plane instead, and uploads the cluster's keys for it, encrypted, for two
+        /// hours. The commands of earlier uploads stop working.
+        #[arg(long, requires = "print_join_command")]
+        control_plane: bool,
         /// How long the token is valid; 0 for ever.
         #[arg(long, value_name = "DURATION", value_parser = crate::api_flags::duration, default_value = "24h")]
         ttl: Duration,
@@ -48,13 +53,15 @@ pub async fn run(command: Command) -> Result<ExitCode> {
     let data_dir = location.data_dir(coracle_supervisor::is_root())?;
     let admin = admin_client(&data_dir)?;
     match command {
-        Command::Create { token, print_join_command, ttl, description, .. } => {
+        Command::Create { token, print_join_command, control_plane, ttl, description, .. } => {
             let token = token.map_or_else(tokens::generate, Ok)?;
+            let output = match (print_join_command, control_plane) {
+                (_, true) => control_plane_command(&admin, &data_dir, &token, None).await?,
+                (true, false) => tokens::join_command(&admin, &token).await?,
+                (false, false) => token.to_string(),
+            };
             tokens::create(&admin, &token, ttl, &description.unwrap_or_default()).await?;
-            say!(
-                "{}",
-                if print_join_command { tokens::join_command(&admin, &token).await? } else { token.to_string() }
-            );
+            say!("{output}");
             let settings = coracle_bootstrap::load_settings(&data_dir)?;
             if crate::up::address(&settings.listen)?.ip().is_loopback() {
                 let remedy = match settings.local_nodes_cidr {
@@ -83,6 +90,18 @@ pub async fn run(command: Command) -> Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Uploads the cluster's keys, and returns the command with which a control plane joins.
+pub async fn control_plane_command(
+    admin: &Client,
+    data_dir: &DataDir,
+    token: &BootstrapToken,
+    key: Option<CertificateKey>,
+) -> Result<String> {
+    let key = key.map_or_else(CertificateKey::generate, Ok)?;
+    ha::upload_certificates(admin, data_dir, &key).await?;
+    Ok(format!("{} --control-plane --certificate-key {key}", tokens::join_command(admin, token).await?))
 }
 
 /// Returns an administrator's client for the control plane that runs from `data_dir`.

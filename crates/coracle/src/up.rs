@@ -104,6 +104,19 @@ impl Options {
         if self.no_node { Ok(()) } else { crate::doctor::preflight(data_dir.root(), &self.ignore_preflight_errors) }
     }
 
+    /// Returns what identifies this machine to a cluster that it joins: its name, its node and its API server.
+    pub fn identity(&self, data_dir: &DataDir) -> Result<(String, coracle_supervisor::NodeOptions, ApiOptions)> {
+        let name = self.node_name.clone().unwrap_or_else(coracle_supervisor::default_node_name);
+        check_node_name(&name)?;
+        Ok((name, self.agent.options(data_dir, None)?.node, self.api.options()?))
+    }
+
+    /// Returns whether the flags or the data directory name an etcd.
+    pub fn uses_etcd(&self) -> Result<bool> {
+        let stored = coracle_bootstrap::EtcdLocation::load(&self.data_dir()?)?;
+        Ok(stored.is_some() || !self.api.options()?.storage.servers.is_empty())
+    }
+
     /// Checks the flags as far as that is possible without starting.
     pub fn validate(&self) -> Result<()> {
         tracing_subscriber::EnvFilter::try_new(&self.log).context("--log")?;
@@ -196,7 +209,7 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
     let demo = async {
         // The service's log is no place for a token.
         if let Some(init) = init.filter(|_| !crate::service::is_supervised())
-            && let Err(error) = init.print_join_command(&started.admin()).await
+            && let Err(error) = init.print_join_command(&started.admin(), &data_dir).await
         {
             eprintln!("coracle: no join command: {error:#}");
         }
@@ -249,7 +262,7 @@ async fn start(
         local_nodes.configure(data_dir, &mut settings).await?;
     }
     print_banner(data_dir);
-    let config = Config {
+    let mut config = Config {
         listen: address(&settings.listen)?,
         data_dir: data_dir.clone(),
         agent: options.agent.options(data_dir, Some(&settings.pod_cidr))?,
@@ -266,6 +279,9 @@ async fn start(
         api: options.api.options()?,
         accept_data_loss: options.accept_data_loss,
     };
+    if let Some(init) = init {
+        init.configure_storage(&mut config.api.storage);
+    }
     Cluster::start(config, interrupted).await
 }
 

@@ -5,11 +5,13 @@ use coracle_pki::{Authority, Issued, LeafParams, TokenKey, certificate_info, key
 use jiff::{SignedDuration, Timestamp};
 
 use crate::files::{create_dir, failed, read, write};
-use crate::{DataDir, Error, Result};
+use crate::{DataDir, Error, Result, StackedMember};
 
 const CA_VALIDITY: SignedDuration = SignedDuration::from_hours(24 * 3650);
 /// Common name of the front proxy's certificate. Source: kubeadm.
 const FRONT_PROXY_NAME: &str = "front-proxy-client";
+const ETCD_CA: &str = "etcd-ca";
+pub(crate) const ETCD_LEAVES: [&str; 2] = ["etcd-member", "etcd-client"];
 const ENCRYPTION_KEY_BYTES: usize = 32;
 const LEAF_VALIDITY: SignedDuration = SignedDuration::from_hours(24 * 365);
 /// Leaf certificates are renewed when they have less than this left.
@@ -86,13 +88,41 @@ pub fn prepare_admin(data_dir: &DataDir, now: Timestamp) -> Result<Issued> {
     LeafIssuer { data_dir, authority: &authority, issue: Authority::issue_rsa, now }.leaf("admin", &leaf)
 }
 
+/// Issues the certificates of a stacked etcd's member and of its client, if they are missing or near expiry. They have
+/// a CA of their own, because etcd lets every certificate of its CA read and write all data.
+pub fn prepare_etcd(data_dir: &DataDir, member: &StackedMember, now: Timestamp) -> Result<()> {
+    if read_pair(data_dir, ETCD_CA)?.is_none() && member.others.is_empty() {
+        write_pair(data_dir, ETCD_CA, &Authority::create(ETCD_CA, now, CA_VALIDITY)?.1)?;
+        // An empty certificate is not reused.
+        for leaf in ETCD_LEAVES {
+            write(&data_dir.pki(&format!("{leaf}.crt")), b"", 0o644)?;
+        }
+    }
+    let issuer = LeafIssuer { data_dir, authority: &etcd_authority(data_dir)?, issue: Authority::issue, now };
+    let [own, api_server] = ETCD_LEAVES;
+    issuer.leaf(own, &LeafParams { alt_names: &[member.address.to_string()], server: true, ..client(&member.name) })?;
+    issuer.leaf(api_server, &client("kube-apiserver-etcd-client")).map(drop)
+}
+
+fn etcd_authority(data_dir: &DataDir) -> Result<Authority> {
+    let loaded = read_pair(data_dir, ETCD_CA)?.and_then(|ca| Authority::load(&ca.cert_pem, &ca.key_pem).ok());
+    loaded.ok_or_else(|| Error::Damaged {
+        path: data_dir.pki("etcd-ca.key"),
+        reason: "it or etcd-ca.crt is missing or unreadable: copy both from another control plane or a backup"
+            .to_owned(),
+    })
+}
+
 /// Replaces a leaf certificate with one for the same names, and returns the old one. Does nothing if it is missing or
 /// damaged, because the next start issues it then.
 pub(crate) fn reissue(data_dir: &DataDir, name: &str, now: Timestamp) -> Result<Option<Issued>> {
     let Some(old) = read_pair(data_dir, name)? else { return Ok(None) };
     let Ok(info) = certificate_info(&old.cert_pem) else { return Ok(None) };
-    let (authority, _) =
-        if name == FRONT_PROXY_NAME { front_proxy_authority(data_dir, now)? } else { authority(data_dir, now)? };
+    let authority = match name {
+        FRONT_PROXY_NAME => front_proxy_authority(data_dir, now)?.0,
+        _ if ETCD_LEAVES.contains(&name) => etcd_authority(data_dir)?,
+        _ => authority(data_dir, now)?.0,
+    };
     let organizations: Vec<&str> = info.organizations.iter().map(String::as_str).collect();
     let alt_names: Vec<String> =
         info.dns_names.iter().cloned().chain(info.ip_addresses.iter().map(ToString::to_string)).collect();

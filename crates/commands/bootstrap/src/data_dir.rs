@@ -89,6 +89,18 @@ impl DataDir {
         self.0.join("store")
     }
 
+    /// The member of a stacked etcd: its record, data and log.
+    #[must_use]
+    pub fn etcd(&self) -> PathBuf {
+        self.0.join("etcd")
+    }
+
+    /// The URLs of the cluster's API servers, one per line, if it has had several.
+    #[must_use]
+    pub fn api_servers(&self) -> PathBuf {
+        self.0.join("api-servers")
+    }
+
     /// State of the node: volumes, logs, containers, images.
     #[must_use]
     pub fn node(&self) -> PathBuf {
@@ -143,6 +155,8 @@ impl DataDir {
             "engine",
             "volumes",
             "store",
+            "etcd",
+            "api-servers",
             "pki",
             "audit",
             "manifests",

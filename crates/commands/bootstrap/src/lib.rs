@@ -5,6 +5,7 @@
 //! no component.
 
 mod backup;
+mod certificate_key;
 pub mod control;
 mod credentials;
 mod data_dir;
@@ -15,10 +16,12 @@ mod kubeconfig;
 mod renewal;
 mod settings;
 mod snapshot;
+mod stacked;
 mod user;
 
 pub use backup::copy_settings;
-pub use credentials::{Credentials, is_renewal_due, prepare, prepare_admin, prepare_encryption_key};
+pub use certificate_key::CertificateKey;
+pub use credentials::{Credentials, is_renewal_due, prepare, prepare_admin, prepare_encryption_key, prepare_etcd};
 pub use data_dir::{DataDir, DataDirLock};
 pub use error::{Error, Result};
 pub use etcd::{EtcdLocation, retire_embedded_store};
@@ -32,4 +35,5 @@ pub use settings::{
     ClusterSettings, FORMAT_VERSION, InitSettings, NetworkSettings, RequestedSettings, check_not_lost, is_copy,
     load_or_create_settings, load_settings, mark_has_data, save_settings,
 };
+pub use stacked::StackedMember;
 pub use user::{Owner, User};

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use coracle_pki::Issued;
 use jiff::Timestamp;
 
-use crate::credentials::reissue;
+use crate::credentials::{ETCD_LEAVES, reissue};
 use crate::files::failed;
 use crate::{DataDir, Result, prepare_admin, recorded_kubeconfigs};
 
@@ -21,7 +21,7 @@ pub fn renew_leaves(data_dir: &DataDir, now: Timestamp) -> Result<()> {
         renew_admin(data_dir, &old, now)?;
     }
     let others = ["kubelet", "apiserver-kubelet-client", "front-proxy-client", "apiserver"];
-    others.into_iter().try_for_each(|name| reissue(data_dir, name, now).map(drop))
+    ETCD_LEAVES.into_iter().chain(others).try_for_each(|name| reissue(data_dir, name, now).map(drop))
 }
 
 /// Returns when each certificate of a data directory expires, by name; `None` for a damaged one.

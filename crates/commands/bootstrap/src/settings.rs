@@ -80,6 +80,20 @@ pub struct InitSettings {
     pub advertise_address: Option<std::net::IpAddr>,
     /// Further names and addresses in the API server's certificate.
     pub extra_sans: Vec<String>,
+    /// The address that one healthy control plane holds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub virtual_ip: Option<std::net::IpAddr>,
+    /// Set from `join --control-plane` until its first start has succeeded.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub joining: bool,
+}
+
+impl InitSettings {
+    /// Returns the address that machines join, unless it is the advertise address.
+    #[must_use]
+    pub fn endpoint(&self) -> Option<String> {
+        self.control_plane_endpoint.clone().or_else(|| self.virtual_ip.map(|ip| ip.to_string()))
+    }
 }
 
 /// Returns the stored settings after checking that `requested` agrees with them, or stores and returns `fresh` for a

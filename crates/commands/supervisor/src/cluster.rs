@@ -121,6 +121,7 @@ impl Cluster {
             if let Some(store) = scope.opened.store.get() {
                 close(&**store).await;
             }
+            scope.stop_etcd().await;
             if let Some(instance) = switch_owner {
                 Switch::remove_if_unused(&instance).await;
             }
@@ -157,6 +158,7 @@ impl Cluster {
             host = Some(NodeHost::prepare(&agent_config, &mut names, claims, addresses.node.clone(), &scope).await?);
             steps.push(Step::done("network", format!("pods {}, services {}", names.pod_cidr, names.service_cidr)));
         }
+        crate::ha::etcd::start(&mut config, addresses.api, &scope).await?;
         let control_plane = ControlPlane::start(&config, &names, &addresses, &credentials, listener, &scope).await?;
         steps.push(Step::done("API server", format!("https://{}", control_plane.listen)));
         let mut agent = None;
@@ -184,6 +186,7 @@ impl Cluster {
         };
         scope.spawn(refresher.run());
         let cluster = Self { config, names, credentials, admin, steps, control_plane, agent, local_nodes: None, scope };
+        crate::ha::finish_start(&cluster.config, &cluster.admin()).await?;
         cluster.start_local_nodes(switch).await
     }
 
@@ -258,7 +261,11 @@ impl Cluster {
         }
         self.control_plane.shut_down().await;
         self.scope.shut_down().await;
+        if let Some(virtual_ip) = &self.control_plane.virtual_ip {
+            virtual_ip.remove().await;
+        }
         close(&*self.control_plane.store).await;
+        self.scope.stop_etcd().await;
         if tokio::time::timeout(STOP_TIMEOUT, self.control_plane.server.close_audit()).await.is_err() {
             tracing::warn!("timed out flushing audit events");
         }

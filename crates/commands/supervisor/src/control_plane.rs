@@ -19,6 +19,7 @@ use crate::api_options::EncryptionStatus;
 use crate::clients::Clients;
 use crate::cluster::{Config, Scope};
 use crate::cluster_network::ClusterNetwork;
+use crate::ha::virtual_ip::VirtualIp;
 use crate::host_address::HostAddresses;
 use crate::kubelets::Kubelets;
 use crate::leader;
@@ -35,6 +36,7 @@ pub(crate) struct ControlPlane {
     pub listen: SocketAddr,
     pub kubelets: Arc<Kubelets>,
     pub store: Arc<dyn Store>,
+    pub virtual_ip: Option<VirtualIp>,
     /// Informer caches shared by the components of this process.
     pool: Pool,
 }
@@ -98,7 +100,8 @@ impl ControlPlane {
         )
         .await?;
         config.api.watch_files(&server, scope)?;
-        let plane = Self { server, listen: listen_address, kubelets, store, pool: Pool::default() };
+        let mut plane =
+            Self { server, listen: listen_address, kubelets, store, virtual_ip: None, pool: Pool::default() };
         // Clients can write from here on.
         coracle_bootstrap::mark_has_data(&config.data_dir)?;
         plane.serve(listener, scope);
@@ -111,7 +114,20 @@ impl ControlPlane {
         }
         plane.start_metrics(&metrics, scope);
         plane.start_components(config, names, credentials, scope).await?;
+        plane.start_failover(config, addresses, scope);
         Ok(plane)
+    }
+
+    /// Competes for the virtual IP, and remembers the other API servers.
+    fn start_failover(&mut self, config: &Config, addresses: &HostAddresses, scope: &Scope) {
+        let Some(init) = &config.settings.init else { return };
+        let admin = self.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle");
+        if self.store.is_shared() {
+            let (data_dir, stop) = (config.data_dir.clone(), scope.stop.clone());
+            scope.spawn(crate::ha::api_servers::follow(admin.clone(), Default::default(), data_dir, stop));
+        }
+        let identity = format!("{}_{}", config.settings.node_name, addresses.api);
+        self.virtual_ip = init.virtual_ip.map(|ip| VirtualIp::start(ip, &identity, admin, scope));
     }
 
     /// Starts the components that run beside the API server.
@@ -217,6 +233,9 @@ impl ControlPlane {
 
     /// Stops the API server after `--shutdown-delay-duration`.
     pub async fn shut_down(&self) {
+        if let Some(virtual_ip) = &self.virtual_ip {
+            virtual_ip.hand_over().await;
+        }
         self.server.shut_down().await;
     }
 }

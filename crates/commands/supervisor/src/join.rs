@@ -109,8 +109,13 @@ pub async fn rejoin(data_dir: &DataDir, discovery: &Discovery) -> Result<bool> {
     Ok(!has_certificate)
 }
 
+/// Returns whether a CA has one of the hashes, or there is no hash.
+pub fn is_pinned(ca_pem: &str, ca_hashes: &[String]) -> Result<bool> {
+    Ok(discovery::pinned(ca_pem, ca_hashes)?.is_some())
+}
+
 /// Returns the cluster's CA and a client that authenticates with the token.
-async fn connect(discovery: &Discovery) -> Result<(String, Client)> {
+pub(crate) async fn connect(discovery: &Discovery) -> Result<(String, Client)> {
     let Discovery { server, token, ca_hashes, timeout } = discovery;
     let ca_pem = discovery::discover(server, token, ca_hashes, *timeout).await?;
     let config = ClientConfig {
@@ -122,7 +127,7 @@ async fn connect(discovery: &Discovery) -> Result<(String, Client)> {
     Ok((ca_pem, Client::connect(config, "coracle-join")?))
 }
 
-async fn fetch_network(bootstrap: &Client, discovery: &Discovery) -> Result<ClusterNetwork> {
+pub(crate) async fn fetch_network(bootstrap: &Client, discovery: &Discovery) -> Result<ClusterNetwork> {
     let deadline = tokio::time::Instant::now() + SETTINGS_WAIT_MAX;
     loop {
         let error = match registration::fetch_network(bootstrap).await {

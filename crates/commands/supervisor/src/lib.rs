@@ -21,6 +21,7 @@ mod demo_image;
 mod dns;
 mod endpoint;
 mod files;
+pub mod ha;
 mod host_address;
 mod ingress;
 mod join;
@@ -67,7 +68,7 @@ pub use coracle_simulated::{Config as SimulatedNodes, NODES_MAX as SIMULATED_NOD
 pub use dns::{DNS_SERVER_COMMAND, dns_server_main};
 pub use endpoint::Endpoint;
 pub use host_address::{is_global_unicast, is_local};
-pub use join::{Discovery, enroll, is_member, rejoin};
+pub use join::{Discovery, enroll, is_member, is_pinned, rejoin};
 pub use names::{Names, default_node_name, instance_name, is_root};
 pub use network_status::network_status;
 pub use node_options::{AgentOptions, NodeOptions, ProxyAddresses, ProxyBackend, Registries};

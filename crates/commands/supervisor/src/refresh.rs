@@ -37,6 +37,7 @@ pub(crate) fn prepare_credentials(
     if let Some(init) = &config.settings.init {
         let endpoint = init.control_plane_endpoint.as_deref().map(crate::Endpoint::parse).transpose()?;
         server.extend(endpoint.map(|endpoint| endpoint.host).into_iter().chain(init.extra_sans.iter().cloned()));
+        add_ips(&mut server, init.virtual_ip.into_iter());
     }
     let mut node = vec![node_name.clone(), "127.0.0.1".to_owned()];
     let node_ips = || addresses.node.iter().copied();

@@ -21,6 +21,7 @@ pub async fn reset(data_dir: &DataDir) -> Result<Vec<String>> {
     if is_copy(data_dir, &settings) {
         return reset_copied_dir(data_dir).await;
     }
+    crate::ha::etcd::stop_orphan(data_dir).await?;
     if settings.pod_cidr.is_empty() {
         // A worker whose join was interrupted before it had a network.
         return reset_without_settings(data_dir).await;
@@ -66,6 +67,7 @@ pub async fn reset_without_settings(data_dir: &DataDir) -> Result<Vec<String>> {
 /// Like [`reset`], for a copy of another cluster's data directory. The kubeconfig context belongs to the original and
 /// is kept.
 async fn reset_copied_dir(data_dir: &DataDir) -> Result<Vec<String>> {
+    crate::ha::etcd::stop_orphan(data_dir).await?;
     let trace =
         HostCluster { instance: crate::instance_name(data_dir.root()), data_dir: Some(data_dir.root().to_owned()) };
     let mut leftovers = if crate::is_root() { crate::remove_host_resources(&trace).await? } else { Vec::new() };

@@ -29,6 +29,7 @@ pub(crate) struct Scope {
 pub(crate) struct OpenedResources {
     pub store: OnceLock<Arc<Embedded>>,
     pub network: OnceLock<Arc<Network>>,
+    pub etcd: OnceLock<crate::ha::etcd::Process>,
 }
 
 impl Scope {
@@ -68,6 +69,13 @@ impl Scope {
     pub async fn failure(&self) -> String {
         let message = self.failed.subscribe().wait_for(Option::is_some).await.ok().and_then(|message| message.clone());
         message.unwrap_or_default()
+    }
+
+    /// Stops this machine's etcd member. Call it last, because the components release their Leases as they stop.
+    pub async fn stop_etcd(&self) {
+        if let Some(etcd) = self.opened.etcd.get() {
+            etcd.stop().await;
+        }
     }
 
     /// Stops all tasks and waits for them.

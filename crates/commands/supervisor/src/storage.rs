@@ -22,6 +22,11 @@ pub struct StorageOptions {
     pub key_file: Option<PathBuf>,
     pub prefix: Option<String>,
     pub compaction_interval: Option<Duration>,
+    /// Whether to run an etcd member, if the cluster has none yet.
+    pub stacked: bool,
+    pub etcd_binary: Option<PathBuf>,
+    /// The other members of a stacked etcd, once this machine's runs.
+    pub other_servers: Option<tokio::sync::watch::Receiver<Vec<String>>>,
 }
 
 impl StorageOptions {
@@ -82,12 +87,14 @@ pub(crate) async fn open(
 ) -> Result<Arc<dyn Store>> {
     let (api, data_dir) = (config.api, config.data_dir);
     let Some(mut location) = api.storage.location(data_dir)? else {
+        ensure!(api.storage.compaction_interval.is_none(), "--etcd-compaction-interval needs etcd: omit the flag");
         return open_embedded(config, encryption, scope).await;
     };
     check_not_embedded(data_dir, config.accept_data_loss)?;
     location.encryption_provider_config.clone_from(&api.encryption_provider_config);
     let mut options = etcd_options(&location, config.cluster_key, encryption);
     options.must_exist = config.must_exist;
+    options.other_servers = api.storage.other_servers.clone().unwrap_or(options.other_servers);
     options.compaction_interval = api.storage.compaction_interval.unwrap_or(options.compaction_interval);
     let store = Etcd::open(options).await.context("open the store")?;
     location.save(data_dir)?;
@@ -121,7 +128,7 @@ pub async fn copy_store(from: &DataDir, to: &DataDir) -> Result<()> {
     let options =
         EtcdOptions { must_exist: true, compaction_interval: Duration::ZERO, ..offline_options(from, &location)? };
     let target = Options { seal: options.seal.clone(), ..Options::default() };
-    let export = Etcd::open(options).await?.export().await?;
+    let export = with_local_member(from, async { Ok(Etcd::open(options).await?.export().await?) }).await?;
     Ok(Embedded::import(&to.store(), target, export).await?)
 }
 
@@ -158,7 +165,20 @@ pub async fn restore_to_etcd(
         );
     };
     location.encryption_provider_config = encryption_config.or(location.encryption_provider_config);
-    import(backup, &location, replace).await
+    match storage.servers.is_empty() {
+        true => with_local_member(data_dir, import(backup, &location, replace)).await,
+        false => import(backup, &location, replace).await,
+    }
+}
+
+/// Runs `work` while the member of a stacked etcd runs, whether or not the cluster does.
+async fn with_local_member<T>(data_dir: &DataDir, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let offline = crate::ha::etcd::start_offline(data_dir).await?;
+    let result = work.await;
+    if let Some(offline) = offline {
+        offline.process.stop().await;
+    }
+    result
 }
 
 /// Writes the embedded store of `source` to etcd.

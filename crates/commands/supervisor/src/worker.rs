@@ -24,6 +24,7 @@ use crate::agent::{Agent, AgentConfig, NodeHost};
 use crate::claims::Claims;
 use crate::clients::Clients;
 use crate::cluster_network::ClusterNetwork;
+use crate::ha::api_servers;
 use crate::host_address::NetworkEvents;
 use crate::names::{HostNames, pod_cidr_of};
 use crate::node_certificates::Purpose;
@@ -120,6 +121,8 @@ impl Worker {
         let (addresses, kubelet) = (watch::Sender::new(ips), agent.kubelet.updater());
         start_rotation(&member, &client, addresses.subscribe(), kubelet.clone(), &scope);
         scope.spawn(follow_addresses(options.node.clone(), network, addresses, kubelet));
+        scope.spawn(api_servers::follow(client.clone(), member.servers.clone(), data_dir.clone(), scope.stop.clone()));
+        scope.spawn(api_servers::fail_over_when_unready(client.clone(), data_dir.clone()));
         watch_own_node(&client, &member.settings.node_name, names.pod_cidr, &scope);
         if is_online {
             steps.push(agent.wait_ready(&agent_config, &names).await?);

@@ -98,7 +98,9 @@ fn rejects_credentials(first: &Host, worker: &Host, join: &str) -> Result<()> {
     rejected(&format!("{without_hash} --discovery-token-ca-cert-hash sha256:{}", "0".repeat(64)), "CA does not match")?;
     rejected(&format!("{join} --node-name first"), "already has a node named first")?;
     rejected(&format!("{join} --node-name kubernetes"), "belongs to the API server")?;
-    rejected(&format!("{join} --control-plane"), "--control-plane is not supported")?;
+    rejected(&format!("{join} --control-plane"), "--certificate-key is missing")?;
+    rejected(&format!("{join} --control-plane --certificate-key {}", "0".repeat(64)), "were not uploaded")?;
+    first.fails("coracle token create --print-join-command --control-plane", "further control planes need etcd")?;
     rejected("join", "has not joined a cluster")
 }
 

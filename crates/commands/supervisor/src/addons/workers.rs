@@ -33,11 +33,10 @@ pub(super) struct Workers {
 impl Workers {
     /// Publishes `--control-plane-endpoint` as the cluster's address.
     pub async fn publish_endpoint(&self, port: u16, ca_pem: &str) -> Result<()> {
-        let Some(endpoint) = self.config.settings.init.as_ref().and_then(|init| init.control_plane_endpoint.as_ref())
-        else {
+        let Some(endpoint) = self.config.settings.init.as_ref().and_then(|init| init.endpoint()) else {
             return Ok(());
         };
-        let server = crate::Endpoint::parse(endpoint).context("--control-plane-endpoint")?.url(port);
+        let server = crate::Endpoint::parse(&endpoint).context("--control-plane-endpoint")?.url(port);
         apply(&self.admin, ClusterInfo::object(&server, ca_pem)).await
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::{ClusterSettings, DataDir, KubeconfigContext};
-use coracle_client::{Api, Client, ClientConfig, DeleteParams};
+use coracle_client::{Api, Client, ClientConfig, DeleteParams, Servers};
 use coracle_kubelet::ServingTls;
 use coracle_pki::Issued;
 
@@ -22,6 +22,8 @@ pub(crate) struct Membership {
     pub settings: ClusterSettings,
     pub ca_pem: String,
     pub certificates: NodeCertificates,
+    /// The API servers that its clients fail over to.
+    pub servers: Servers,
 }
 
 impl Membership {
@@ -31,15 +33,20 @@ impl Membership {
         let ca_pem = std::fs::read_to_string(&path).with_context(|| {
             format!("read {}: copy it from the control plane, or run `coracle reset` and join again", path.display())
         })?;
-        Ok(Self { certificates: NodeCertificates::new(&data_dir.pki(""), &settings.node_name), settings, ca_pem })
+        let certificates = NodeCertificates::new(&data_dir.pki(""), &settings.node_name);
+        Ok(Self { certificates, settings, ca_pem, servers: crate::ha::api_servers::fallbacks(data_dir) })
     }
 
     /// Returns a client that authenticates as the node.
     pub fn client(&self) -> Result<Client> {
+        Ok(Client::connect(self.client_config()?, "coracle")?)
+    }
+
+    pub fn client_config(&self) -> Result<ClientConfig> {
         let server = self.settings.server.clone().context("the node is not a worker")?;
         ensure!(self.certificates.load(Purpose::Client).is_some(), self.certificates.expired_message());
         let config = ClientConfig { server, ca_pem: Some(self.ca_pem.clone().into_bytes()), ..ClientConfig::default() };
-        Ok(Client::connect(self.certificates.client_config(config), "coracle")?)
+        Ok(self.certificates.client_config(ClientConfig { fallback_servers: self.servers.clone(), ..config }))
     }
 
     pub fn serving_tls(&self, issued: &Issued) -> ServingTls {
@@ -51,9 +58,13 @@ impl Membership {
     }
 }
 
-/// Deletes the Node that the worker in `data_dir` registered. Does nothing for any other data directory.
+/// Deletes the Node that the worker in `data_dir` registered. Of one control plane among several, it also removes the etcd
+/// member, for which the caller must hold the data directory's lock.
 pub async fn leave(data_dir: &DataDir) -> Result<()> {
     let Ok(settings) = coracle_bootstrap::load_settings(data_dir) else { return Ok(()) };
+    if settings.server.is_none() && !coracle_bootstrap::is_copy(data_dir, &settings) {
+        return crate::ha::leave(data_dir, &settings).await;
+    }
     let Some(uid) = settings.node_uid.as_ref().filter(|_| !coracle_bootstrap::is_copy(data_dir, &settings)) else {
         return Ok(());
     };

@@ -61,7 +61,7 @@ pub(crate) fn check_name_is_free(node: &Node, ips: &[IpAddr], own_uid: Option<&s
 }
 
 /// Creates the Node, or updates the addresses of the existing one.
-pub(super) async fn register(
+pub(crate) async fn register(
     client: &Client,
     settings: &ClusterSettings,
     options: &NodeOptions,
@@ -90,7 +90,7 @@ pub(super) async fn register(
     api.patch_status(name, &patch, &PatchParams::default()).await.context("update the node's addresses")
 }
 
-pub(super) async fn wait_for_pod_cidr(client: &Client, mut node: Node, network: &ClusterNetwork) -> Result<IpNet> {
+pub(crate) async fn wait_for_pod_cidr(client: &Client, mut node: Node, network: &ClusterNetwork) -> Result<IpNet> {
     let (api, cluster_cidr) = (Api::<Node>::all(client), network.cluster_cidr);
     let remedy =
         "delete nodes that are gone with `kubectl delete node`, or create the cluster with a larger --pod-network-cidr";

@@ -1,0 +1,73 @@
+//! The etcd member that Coracle runs on this machine, recorded in `etcd/member.json`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::files::{failed, read};
+use crate::{DataDir, Error, EtcdLocation, Result};
+
+const FILE: &str = "member.json";
+
+/// This machine's member of a stacked etcd.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StackedMember {
+    pub name: String,
+    /// The address of both ports, which the other members have on record.
+    pub address: IpAddr,
+    /// The `etcd` program.
+    pub binary: PathBuf,
+    /// Client URLs of the other members, as last seen. With any, this member never creates a new cluster.
+    pub others: Vec<String>,
+}
+
+impl StackedMember {
+    pub const CLIENT_PORT: u16 = 2379;
+    pub const PEER_PORT: u16 = 2380;
+
+    /// Returns `None` unless the cluster keeps its data in a stacked etcd.
+    pub fn load(data_dir: &DataDir) -> Result<Option<Self>> {
+        // The member is recorded before the cluster moves into it.
+        if EtcdLocation::load(data_dir)?.is_none() {
+            return Ok(None);
+        }
+        let path = data_dir.etcd().join(FILE);
+        let damaged = |error: coracle_json::Error| Error::Damaged {
+            path: path.clone(),
+            reason: format!("{error}: put it back from a copy, or run `coracle reset` and join again"),
+        };
+        read(&path)?.map(|text| coracle_json::from_str(&text).map_err(damaged)).transpose()
+    }
+
+    pub fn save(&self, data_dir: &DataDir) -> Result<()> {
+        let path = data_dir.etcd().join(FILE);
+        let text = coracle_json::to_string_pretty(self)
+            .map_err(|error| failed("write", &path)(std::io::Error::other(error.to_string())))?;
+        if read(&path)?.as_ref() == Some(&text) { Ok(()) } else { crate::write_private(&path, text.as_bytes()) }
+    }
+
+    #[must_use]
+    pub fn client_url(&self) -> String {
+        format!("https://{}", SocketAddr::new(self.address, Self::CLIENT_PORT))
+    }
+
+    #[must_use]
+    pub fn peer_url(&self) -> String {
+        format!("https://{}", SocketAddr::new(self.address, Self::PEER_PORT))
+    }
+
+    /// Returns how the API server reaches this member.
+    #[must_use]
+    pub fn location(&self, data_dir: &DataDir, prefix: &str) -> EtcdLocation {
+        EtcdLocation {
+            servers: vec![self.client_url()],
+            prefix: prefix.to_owned(),
+            ca_file: Some(data_dir.pki("etcd-ca.crt")),
+            cert_file: Some(data_dir.pki("etcd-client.crt")),
+            key_file: Some(data_dir.pki("etcd-client.key")),
+            encryption_provider_config: None,
+        }
+    }
+}
