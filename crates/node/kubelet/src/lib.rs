@@ -30,6 +30,7 @@ mod metrics;
 mod node;
 mod notify;
 mod objects;
+mod plugins;
 mod probes;
 mod pull_records;
 mod pull_secrets;

@@ -54,6 +54,7 @@ impl Kubelet {
         tasks.spawn(stop.clone().run_until_cancelled_owned(node_loop(ctx.clone(), port, ready_sender)).discard());
         tasks.spawn(stop.clone().run_until_cancelled_owned(lease::run(ctx.clone())).discard());
         tasks.spawn(pods::run(ctx.clone()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(crate::plugins::run(ctx.clone())).discard());
         tasks.spawn(stop.clone().run_until_cancelled_owned(gc::run(ctx.clone())).discard());
         tasks.spawn(stop.clone().run_until_cancelled_owned(qos_cgroups::run(ctx.clone())).discard());
         tasks.spawn(stop.clone().run_until_cancelled_owned(eviction::run(ctx.clone())).discard());
