@@ -234,7 +234,9 @@ objects! {
     k8s_openapi::api::scheduling::v1::PriorityClass => false;
     k8s_openapi::api::storage::v1::CSIDriver => false;
     k8s_openapi::api::storage::v1::CSINode => false;
+    k8s_openapi::api::storage::v1::CSIStorageCapacity => true;
     k8s_openapi::api::storage::v1::StorageClass => false;
+    k8s_openapi::api::storage::v1::VolumeAttachment => false;
     k8s_openapi::api::storage::v1::VolumeAttributesClass => false;
 }
 

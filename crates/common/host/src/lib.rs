@@ -11,6 +11,7 @@
 //! - [`netns`], [`userns`]: named network namespaces, user namespaces
 //! - [`pty`], [`unix`]: pseudo-terminals, and sockets that pass descriptors
 //! - [`tun`], [`ethernet`]: TUN devices, raw frames
+//! - [`quota`]: project quotas
 //! - [`info`]: information about the host
 //! - [`Allocator`]: the global allocator
 //!
@@ -31,6 +32,7 @@ pub mod mount;
 pub mod netns;
 pub mod process;
 pub mod pty;
+pub mod quota;
 pub mod seccomp;
 pub mod tun;
 pub mod unix;
