@@ -3,6 +3,9 @@
 //! The guest has cgroup v2 with every controller, AppArmor and full capabilities. The real binary runs, limits,
 //! OOM-kills, resizes and removes pods there, driven by a stock kubectl on the host.
 
+#[path = "storage/guest.rs"]
+mod storage;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -24,12 +27,16 @@ struct GuestCluster {
 
 impl GuestCluster {
     fn start() -> Self {
+        Self::start_with(Vec::new())
+    }
+
+    fn start_with(more_files: Vec<File>) -> Self {
         let dir = tempfile::tempdir().expect("temp");
         let layout = dir.path().join("busybox");
         write_layout(&layout, IMAGE, &busybox_files().expect("busybox")).expect("layout");
         let file = |source: PathBuf, target: &str| File { source, target: target.to_owned() };
         let mut files = vec![file(stripped_binary(dir.path()), "/bin/coracle"), file(layout, "/busybox")];
-        files.extend(apparmor_parser_files());
+        files.extend(apparmor_parser_files().into_iter().chain(more_files));
         let options = Options { files, ports: vec![PORT], ..Options::default() };
         let guest = Guest::start(&options).expect("a guest");
         guest.ok(

@@ -6,6 +6,7 @@
 //! flags, files or environment variables.
 
 mod access;
+mod attach_detach;
 mod autoscaling;
 mod certificates;
 mod discovery;
@@ -74,6 +75,7 @@ pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinH
             node_ipam::start(&context);
             jobs::start(&context);
             storage::start(&context);
+            attach_detach::start(&context);
             certificates::start(&context);
             let index = gc::start(&context);
             policy::start(&context, &index);
@@ -130,6 +132,7 @@ fn account(component: &str) -> Option<&str> {
         "persistentvolume-controller" => "persistent-volume-binder",
         "root-ca-certificate-publisher" => "root-ca-cert-publisher",
         "serviceaccount-controller" => "service-account-controller",
+        "volume_expand" => "expand-controller",
         "taint-eviction-controller" | "cidrAllocator" => "node-controller",
         other => other,
     })

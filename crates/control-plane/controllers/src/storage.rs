@@ -8,7 +8,7 @@ use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
-use coracle_plan_controllers::volumes;
+use coracle_plan_controllers::{expand, volumes};
 use coracle_plan_core::Plan;
 use coracle_plan_core::volume::class_of_claim;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -23,6 +23,7 @@ pub fn start(context: &Context) {
     start_volumes(context);
     start_ephemeral(context);
     start_attributes(context);
+    start_expansion(context);
 }
 
 fn key_of(claim: &PersistentVolumeClaim) -> ObjectKey {
@@ -207,6 +208,34 @@ fn start_attributes(context: &Context) {
         None => Plan::nothing(),
     };
     let name = "volumeattributesclass-protection-controller";
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, 1);
+}
+
+fn start_expansion(context: &Context) {
+    let queue = Queue::new();
+    let informers = context.informers.clone();
+    enqueue_mapped(&context.tasks, &context.stop, &informers.claims, &queue, |change| {
+        let size = |claim: &Arc<PersistentVolumeClaim>| {
+            (is_bound(claim), claim.spec.as_ref().map(|spec| spec.resources.clone()))
+        };
+        let resized = change.new.iter().filter(|new| change.old.as_ref().map(size) != Some(size(new)));
+        resized.filter(|claim| expand::is_growing(claim)).map(|claim| key_of(claim)).collect()
+    });
+    enqueue_mapped(&context.tasks, &context.stop, &informers.volumes, &queue, |change| {
+        let owner = change.new.as_ref().and_then(|volume| volume.spec.as_ref()?.claim_ref.as_ref());
+        owner
+            .and_then(|owner| Some(ObjectKey::new(owner.namespace.as_deref()?, owner.name.as_deref()?)))
+            .into_iter()
+            .collect()
+    });
+    let plan = move |request: &Request<ObjectKey>| {
+        let planned = informers.claims.get_key(&request.key).and_then(|claim| {
+            let volume = informers.volumes.get("", claim.spec.as_ref()?.volume_name.as_deref()?)?;
+            Some(expand::plan(&claim, &volume))
+        });
+        planned.unwrap_or_default()
+    };
+    let name = "volume_expand";
     context.spawn(Planned::new(name, context.executor(name), plan), &queue, 1);
 }
 

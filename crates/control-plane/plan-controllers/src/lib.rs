@@ -5,6 +5,7 @@
 //! reconcile. Reasons, messages and names match upstream.
 
 pub mod aggregation;
+pub mod attach_detach;
 pub mod autoscaling;
 pub mod bootstrap_tokens;
 pub mod certificates;
@@ -14,6 +15,7 @@ pub mod deployment;
 pub mod disruption;
 pub mod endpoints;
 pub mod endpointslice;
+pub mod expand;
 pub mod gc;
 pub mod history;
 pub mod job;

@@ -15,7 +15,7 @@ const QUARANTINE: Duration = Duration::from_secs(40);
 
 /// Maximum number of finished pods. Source: `--terminated-pod-gc-threshold`.
 const FINISHED_MAX: usize = 12_500;
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+pub(crate) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Returns whether the node is not ready and has the out-of-service taint.
 #[must_use]

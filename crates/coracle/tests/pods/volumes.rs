@@ -23,14 +23,14 @@ pub fn sub_path_inherits_the_mode(kubectl: &Kubectl) {
 }
 
 pub fn unsupported_types_are_named(kubectl: &Kubectl) {
-    create_claim(kubectl, "driver", json!({"csi": {"driver": "example.test", "volumeHandle": "h"}}));
+    create_claim(kubectl, "driver", json!({"fc": {"wwids": ["w"]}}));
     let mounts = json!({"volumeMounts": [{"name": "a", "mountPath": "/a"}, {"name": "b", "mountPath": "/b"}]});
     let volumes = json!([
-        {"name": "a", "nfs": {"server": "127.0.0.1", "path": "/"}},
+        {"name": "a", "rbd": {"monitors": ["127.0.0.1"], "image": "i"}},
         {"name": "b", "persistentVolumeClaim": {"claimName": "driver"}},
     ]);
     create_pod(kubectl, "stuck", json!({"containers": [container("main", "true", &mounts)], "volumes": volumes}));
-    let events = [r#"volume type "nfs" is not supported"#, r#"volume type "csi" is not supported"#];
+    let events = [r#"volume type "rbd" is not supported"#, r#"volume type "fc" is not supported"#];
     kubectl.wait_described("pod/stuck", &events, TIMEOUT);
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,9 @@ use coracle_cri::{ImageService, RuntimeService};
 use k8s_openapi::api::core::v1::Taint;
 
 use crate::LogDirs;
+
+/// The kubelet's root as the manifests of plugins know it.
+const STANDARD_ROOT: &str = "/var/lib/kubelet";
 
 /// The configuration of a kubelet.
 #[derive(Debug, Clone)]
@@ -77,7 +80,7 @@ impl Default for Config {
         Self {
             node_name: String::new(),
             node_ips: Vec::new(),
-            root_dir: PathBuf::from("/var/lib/kubelet"),
+            root_dir: PathBuf::from(STANDARD_ROOT),
             logs: LogDirs::standard("coracle"),
             static_pod_dir: None,
             listener: None,
@@ -108,6 +111,29 @@ impl Default for Config {
             eviction_pressure_transition: Duration::from_secs(300),
             lease_duration: Duration::from_secs(40),
         }
+    }
+}
+
+impl Config {
+    /// Maps a path below `/var/lib/kubelet` to this kubelet's root. On a host with several nodes, a plugin's unchanged
+    /// manifest would otherwise register it with the first.
+    pub(crate) fn host_path(&self, path: &Path) -> PathBuf {
+        match path.strip_prefix(STANDARD_ROOT) {
+            Ok(inner) if !path.starts_with(&self.root_dir) && !self.has_standard_root() => self.root_dir.join(inner),
+            _ => path.to_owned(),
+        }
+    }
+
+    /// Returns where a plugin has the kubelet's root, judging by the path that it gives for its socket.
+    pub(crate) fn root_seen_from(&self, endpoint: &Path) -> PathBuf {
+        let is_standard = endpoint.starts_with(STANDARD_ROOT) || self.has_standard_root();
+        if is_standard && !endpoint.starts_with(&self.root_dir) { STANDARD_ROOT.into() } else { self.root_dir.clone() }
+    }
+
+    fn has_standard_root(&self) -> bool {
+        use std::os::unix::fs::MetadataExt as _;
+        let identity = |path: &Path| path.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
+        identity(Path::new(STANDARD_ROOT)) == identity(&self.root_dir)
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use coracle_client::{Client, EventRecorder, Informer};
 use coracle_cri::RuntimeService;
 use coracle_plan_pods::{NodeInfo, pod_reference};
-use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Container, ObjectReference, Pod, Secret, Service};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -31,6 +31,7 @@ pub(crate) struct Context {
     pub(crate) config_maps: ObjectCache<ConfigMap>,
     pub(crate) secrets: ObjectCache<Secret>,
     pub(crate) tokens: TokenCache,
+    pub(crate) csi: crate::volumes::csi::Csi,
     pub(crate) runtime_version: String,
     /// Node properties that never change. [`Context::node_info`] adds the addresses.
     pub(crate) node: NodeInfo,
@@ -57,6 +58,12 @@ impl Context {
 
     pub(crate) fn node_info(&self) -> NodeInfo {
         NodeInfo { ips: self.node_ips.borrow().iter().map(ToString::to_string).collect(), ..self.node.clone() }
+    }
+
+    /// Returns the Node as the object of an event.
+    pub(crate) fn node_reference(&self) -> ObjectReference {
+        let name = Some(self.config.node_name.clone());
+        ObjectReference { kind: Some("Node".to_owned()), name: name.clone(), uid: name, ..ObjectReference::default() }
     }
 
     pub(crate) fn pod_log_dir(&self, pod: &Pod) -> PathBuf {

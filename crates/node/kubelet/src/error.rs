@@ -18,6 +18,9 @@ pub enum Error {
     Runtime(#[from] coracle_cri::Error),
     #[error("{0}")]
     Client(#[from] coracle_client::Error),
+    /// A volume is being set up in the background, which reports its own failures.
+    #[error("the volume is not set up yet")]
+    VolumePending,
     /// A message that is shown to users verbatim.
     #[error("{0}")]
     Message(String),

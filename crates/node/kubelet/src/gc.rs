@@ -83,10 +83,9 @@ async fn remove_orphaned_dirs(ctx: &Context) {
     let Ok(entries) = std::fs::read_dir(ctx.pods_dir()) else { return };
     for entry in entries.flatten() {
         let uid = entry.file_name().to_string_lossy().into_owned();
-        if ctx.workers.is_gone(&uid)
-            && let Err(error) = volumes::tear_down(entry.path()).await
-        {
-            tracing::warn!(%error, uid, "failed to remove orphaned pod directory");
+        // The volumes of a CSI driver are unpublished by their own tasks, which may wait for the driver.
+        if ctx.workers.is_gone(&uid) && !ctx.csi.has_pod(&uid) {
+            volumes::remove_orphan(ctx, &uid).await;
         }
     }
 }

@@ -66,6 +66,8 @@ pub(crate) const STORAGE_OPERATION_DURATION: Family = histogram(
     "Time to set up or refresh a volume.",
     &[0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 15.0, 25.0, 50.0, 120.0, 300.0, 600.0],
 );
+pub(crate) const CSI_OPERATIONS: Family =
+    histogram("csi_operations_seconds", "Duration of calls to CSI drivers.", STORAGE_OPERATION_DURATION.buckets);
 pub(crate) const EVICTIONS: Family = counter("kubelet_evictions", "Pods evicted, by eviction signal.");
 const RUNTIME_OPERATIONS: Family = counter("kubelet_runtime_operations_total", "Calls to the container runtime.");
 const RUNTIME_ERRORS: Family =
@@ -226,6 +228,7 @@ impl Metrics {
         let state = self.lock();
         for family in [
             CGROUP_MANAGER_DURATION,
+            CSI_OPERATIONS,
             EVICTIONS,
             POD_START_DURATION,
             POD_WORKER_DURATION,

@@ -148,7 +148,11 @@ impl Workers {
 
     /// Returns whether the pod is certainly gone. Before the initial list, running pods may have no worker yet.
     pub(crate) fn is_gone(&self, uid: &str) -> bool {
-        self.complete.load(Ordering::Acquire) && self.get(uid).is_none()
+        self.is_complete() && self.get(uid).is_none()
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.complete.load(Ordering::Acquire)
     }
 
     pub(crate) fn close(&self, uid: &str) {

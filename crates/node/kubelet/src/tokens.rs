@@ -44,22 +44,31 @@ impl TokenCache {
 
     /// Returns a valid token and the time to refresh it.
     pub(crate) async fn get(&self, pod: &Pod, audience: &str, seconds: i64) -> Result<(String, Timestamp)> {
+        self.token(pod, audience, seconds).await.map(|token| (token.text, token.renew))
+    }
+
+    /// Returns a valid token and the time when it expires.
+    pub(crate) async fn get_with_expiry(&self, pod: &Pod, audience: &str, seconds: i64) -> Result<(String, Timestamp)> {
+        self.token(pod, audience, seconds).await.map(|token| (token.text, token.expires))
+    }
+
+    async fn token(&self, pod: &Pod, audience: &str, seconds: i64) -> Result<Token> {
         let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref()).unwrap_or("default");
         let key =
             Key { pod_uid: pod.uid().to_owned(), account: account.to_owned(), audience: audience.to_owned(), seconds };
         let now = Timestamp::now();
         let cached = self.locked().get(&key).cloned();
         if let Some(token) = cached.as_ref().filter(|token| now < token.renew) {
-            return Ok((token.text.clone(), token.renew));
+            return Ok(token.clone());
         }
         match (self.request(pod, &key, now).await, cached) {
             (Ok(token), _) => {
                 self.locked().insert(key, token.clone());
-                Ok((token.text, token.renew))
+                Ok(token)
             }
             (Err(error), Some(old)) if now < old.expires => {
                 tracing::warn!(%error, account, "failed to refresh service account token");
-                Ok((old.text, later(now, RETRY_SECONDS)))
+                Ok(Token { renew: later(now, RETRY_SECONDS), ..old })
             }
             (Err(error), _) => Err(error),
         }

@@ -2,11 +2,13 @@
 
 mod atomic;
 mod claims;
+pub(crate) mod csi;
 mod device;
 mod empty_dir;
 mod host_path;
 mod local;
 mod mount_options;
+mod nfs;
 mod ownership;
 mod payload;
 mod sub_path;
@@ -14,13 +16,14 @@ mod sub_path;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
+use coracle_host::info::FsStat;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
-use crate::context::Context;
+use crate::context::{Context, Ctx};
 use crate::error::IoContext;
 use crate::fieldpath::DownwardApiValues;
 use crate::metrics::STORAGE_OPERATION_DURATION;
@@ -29,6 +32,7 @@ use crate::{Error, Result};
 pub(crate) use sub_path::{check as check_sub_path, prepare as prepare_sub_path};
 
 const HOST_PATH_PLUGIN: &str = "kubernetes.io/host-path";
+const SUB_PATH_RETRY: Duration = Duration::from_secs(10);
 
 /// Where a volume's content is on the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,12 +79,30 @@ pub(crate) struct VolumeInfo {
     pub(crate) claim: Option<MountedClaim>,
 }
 
-/// A PVC whose file system can be measured at `path`.
+/// A PVC whose file system can be measured.
 #[derive(Debug, Clone)]
 pub(crate) struct MountedClaim {
     pub(crate) namespace: String,
     pub(crate) name: String,
-    pub(crate) path: PathBuf,
+    pub(crate) usage: Usage,
+}
+
+/// Where the usage of a volume comes from.
+#[derive(Debug, Clone)]
+pub(crate) enum Usage {
+    /// The file system that holds this path.
+    Of(PathBuf),
+    /// The last measurement of a CSI driver.
+    Reported(tokio::sync::watch::Receiver<Option<FsStat>>),
+}
+
+impl Usage {
+    pub(crate) fn read(&self) -> Option<FsStat> {
+        match self {
+            Self::Of(path) => coracle_host::info::statfs(path).ok(),
+            Self::Reported(last) => *last.borrow(),
+        }
+    }
 }
 
 /// A volume that failed to be set up.
@@ -98,7 +120,7 @@ pub(crate) struct References {
 }
 
 /// Sets up or refreshes every volume that a container mounts or uses as a device.
-pub(crate) async fn set_up(ctx: &Context, pod: &Pod, downward_values: &DownwardApiValues) -> (Volumes, Vec<Failure>) {
+pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiValues) -> (Volumes, Vec<Failure>) {
     let mut volumes = Volumes::default();
     let (mut failures, mut infos) = (Vec::new(), Vec::new());
     let (mounted, devices) = used_names(pod);
@@ -114,7 +136,9 @@ pub(crate) async fn set_up(ctx: &Context, pod: &Pod, downward_values: &DownwardA
         info.mounted = result.is_ok();
         let status = if info.mounted { "success" } else { "fail-unknown" };
         let labels = [("operation_name", "volume_mount"), ("status", status), ("volume_plugin", info.plugin)];
-        ctx.metrics.observe(STORAGE_OPERATION_DURATION, &labels, started.elapsed());
+        if !matches!(result, Err(Error::VolumePending)) {
+            ctx.metrics.observe(STORAGE_OPERATION_DURATION, &labels, started.elapsed());
+        }
         infos.push(info);
         match result {
             Ok(prepared) => {
@@ -137,6 +161,7 @@ fn plugin_name(volume: &Volume) -> &'static str {
         Volume { secret: Some(_), .. } => "kubernetes.io/secret",
         Volume { downward_api: Some(_), .. } => "kubernetes.io/downward-api",
         Volume { projected: Some(_), .. } => "kubernetes.io/projected",
+        Volume { nfs: Some(_), .. } => nfs::PLUGIN,
         _ => "N/A",
     }
 }
@@ -168,7 +193,7 @@ fn used_names(pod: &Pod) -> (BTreeSet<&str>, BTreeSet<&str>) {
 }
 
 async fn set_up_one(
-    ctx: &Context,
+    ctx: &Ctx,
     pod: &Pod,
     volume: &Volume,
     is_device: bool,
@@ -184,9 +209,18 @@ async fn set_up_one(
         return Ok(PreparedVolume::Directory { path, readonly: false });
     }
     if let Some(source) = &volume.host_path {
-        let (path, kind) = (source.path.clone(), source.type_.clone().unwrap_or_default());
-        blocking(move || host_path::check(Path::new(&path), &kind)).await?;
-        return Ok(PreparedVolume::Directory { path: PathBuf::from(&source.path), readonly: false });
+        let (path, kind) = (ctx.config.host_path(Path::new(&source.path)), source.type_.clone().unwrap_or_default());
+        let path = blocking(move || host_path::check(&path, &kind).map(|()| path)).await?;
+        return Ok(PreparedVolume::Directory { path, readonly: false });
+    }
+    if let Some(source) = &volume.csi {
+        return csi::set_up(ctx, csi::Request::inline(pod, &volume.name, source), source.read_only == Some(true), info);
+    }
+    if let Some(source) = &volume.nfs {
+        let readonly = source.read_only == Some(true);
+        let path =
+            nfs::set_up(ctx, pod, &volume.name, source, mount_options::MountOptions::parse(&[], readonly)).await?;
+        return Ok(PreparedVolume::Directory { path, readonly });
     }
     if let Some(source) = &volume.image {
         let reference = source.reference.clone().unwrap_or_default();
@@ -225,6 +259,21 @@ pub(super) fn fs_group(pod: &Pod) -> Option<u32> {
     u32::try_from(group).ok()
 }
 
+/// Source: `fsGroupChangePolicy`.
+fn changes_group_on_root_mismatch(pod: &Pod) -> bool {
+    let context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
+    context.and_then(|context| context.fs_group_change_policy.as_deref()) == Some("OnRootMismatch")
+}
+
+/// Returns whether `path` is a mount point, without touching the mounted file system, whose server may be gone.
+fn is_mounted(path: &Path) -> Result<bool> {
+    let (Some(Ok(parent)), Some(name)) = (path.parent().map(Path::canonicalize), path.file_name()) else {
+        return Ok(false);
+    };
+    let path = parent.join(name);
+    Ok(coracle_host::mount::mounts()?.iter().any(|mount| mount.target == path))
+}
+
 fn volume_dir(ctx: &Context, pod: &Pod, plugin: &str, name: &str) -> PathBuf {
     ctx.pod_dir(pod.uid()).join("volumes").join(plugin).join(name)
 }
@@ -249,6 +298,27 @@ fn mount_tmpfs(path: &Path) -> Result<()> {
 fn set_mode(path: &Path, mode: u32) -> Result<()> {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
         .context(|| format!("set the mode of {}", path.display()))
+}
+
+/// Has the drivers unpublish a pod's CSI volumes, however long that takes. This precedes any teardown of the pod's directory.
+pub(crate) async fn unpublish(ctx: &Context, uid: &str) {
+    if !ctx.csi.has_pod(uid) {
+        return;
+    }
+    // A subPath is a mount of its own, which would keep the volume's device busy.
+    while let Err(error) = tear_down(ctx.pod_dir(uid).join("volume-subpaths")).await {
+        tracing::warn!(%error, uid, "failed to unmount subPaths; retrying");
+        tokio::time::sleep(SUB_PATH_RETRY).await;
+    }
+    ctx.csi.release(uid).await;
+}
+
+/// Removes the directory of a pod that no longer exists.
+pub(crate) async fn remove_orphan(ctx: &Context, uid: &str) {
+    unpublish(ctx, uid).await;
+    if let Err(error) = tear_down(ctx.pod_dir(uid)).await {
+        tracing::warn!(%error, uid, "failed to remove orphaned pod directory");
+    }
 }
 
 /// Tears down the volumes of a terminated pod. Termination messages are kept, because a restarted kubelet rereads them.
@@ -338,10 +408,10 @@ mod tests {
 
     #[test]
     fn unsupported_volume_types_are_named() {
-        let volume = coracle_json::json!({"name": "v", "nfs": {"server": "s", "path": "/"}});
+        let volume = coracle_json::json!({"name": "v", "fc": {"lun": 1}});
         let volume: Volume = coracle_json::from_value(volume).expect("valid volume");
         let message = unsupported(&volume, &[]).to_string();
-        assert_eq!(message, "no volume plugin matched: volume type \"nfs\" is not supported");
+        assert_eq!(message, "no volume plugin matched: volume type \"fc\" is not supported");
     }
 
     #[test]

@@ -395,7 +395,7 @@ impl Worker {
             self.volumes = prepared;
             return Ok(Ok(()));
         }
-        for failure in &failures {
+        for failure in failures.iter().filter(|failure| !matches!(failure.error, crate::Error::VolumePending)) {
             let message = format!("MountVolume.SetUp failed for volume {:?} : {}", failure.volume, failure.error);
             self.ctx.warning(&self.pod, None, "FailedMount", &message);
         }
@@ -471,6 +471,7 @@ impl Worker {
         self.stage = Stage::Ended;
         self.publish();
         self.ctx.metrics.set_volumes(self.pod.uid(), Vec::new());
+        volumes::unpublish(&self.ctx, self.pod.uid()).await;
         if let Err(error) = volumes::tear_down_volumes(&self.ctx.pod_dir(self.pod.uid())).await {
             tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
         }
@@ -496,6 +497,7 @@ impl Worker {
                 tracing::warn!(%error, id = sandbox.id, "failed to remove sandbox");
             }
         }
+        volumes::unpublish(&self.ctx, self.pod.uid()).await;
         if let Err(error) = volumes::tear_down(self.ctx.pod_dir(self.pod.uid())).await {
             tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
         }

@@ -4,6 +4,7 @@
 //! `plugins_registry` and passes each to the [`Handler`] of its type. Each interface has a module with its messages.
 
 mod authority;
+pub mod csi;
 pub mod registration;
 mod server;
 mod socket;

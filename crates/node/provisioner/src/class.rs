@@ -1,6 +1,6 @@
 //! The default StorageClass.
 
-use coracle_client::{Api, Client, Result, WriteParams};
+use coracle_client::{Api, Client, Patch, PatchParams, Result, WriteParams};
 use coracle_json::json;
 use k8s_openapi::api::storage::v1::StorageClass;
 
@@ -12,7 +12,11 @@ const NAME: &str = "local-path";
 pub async fn ensure_class(admin: &Client) -> Result<()> {
     let api = Api::<StorageClass>::all(admin);
     let classes = api.list(&coracle_client::ListParams::default()).await?.items;
-    if classes.iter().any(|class| class.metadata.name.as_deref() == Some(NAME)) {
+    if let Some(class) = classes.iter().find(|class| class.metadata.name.as_deref() == Some(NAME)) {
+        // Earlier releases could not expand volumes.
+        if class.provisioner == PROVISIONER && class.allow_volume_expansion.is_none() {
+            api.patch(NAME, &Patch::Merge(json!({"allowVolumeExpansion": true})), &PatchParams::default()).await?;
+        }
         return Ok(());
     }
     let is_default = |class: &StorageClass| {
@@ -24,6 +28,7 @@ pub async fn ensure_class(admin: &Client) -> Result<()> {
         "kind": "StorageClass",
         "metadata": {"name": NAME, "annotations": {IS_DEFAULT: (!classes.iter().any(is_default)).to_string()}},
         "provisioner": PROVISIONER,
+        "allowVolumeExpansion": true,
         "reclaimPolicy": "Delete",
         "volumeBindingMode": "WaitForFirstConsumer",
     });

@@ -28,6 +28,8 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
         Ok(_) if is_real_dir(path) => {
+            // A limit that stays behind only keeps its project ID from being used again.
+            let _ = crate::quota::set(path, 0);
             coracle_host::fs::remove_all(path).map_err(|error| Error::from_raw_os_error(error.errno()))
         }
         Ok(_) => Err(Error::new(ErrorKind::NotADirectory, format!("{} is not a directory", path.display()))),

@@ -4,11 +4,12 @@
 //! [`ensure_class`] creates the default StorageClass. [`run`] provisions PVCs for this node and reclaims the PVs that
 //! it created. Decisions are made in [`volume`], and [`dirs`] does the file system work. The PVs are of type
 //! `local`, so the scheduler keeps pods with their data and the kubelet applies `fsGroup`. The requested size is
-//! recorded but not enforced. A provisioned PV never causes a deletion outside the volumes directory, whatever path it
-//! names.
+//! enforced if the file system has project quotas. A provisioned PV never causes a deletion outside the volumes
+//! directory, whatever path it names.
 
 mod class;
 mod dirs;
+mod quota;
 mod run;
 mod volume;
 

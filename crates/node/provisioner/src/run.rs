@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use coracle_api_meta::ObjectKey;
+use coracle_api_meta::{ObjectKey, Quantity};
 use coracle_api_types::Object;
 use coracle_client::{
     Api, Client, DeleteParams, EventRecorder, Informer, ListParams, Patch, PatchParams, WriteParams, reference_to,
@@ -16,8 +16,10 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::volume::{FINALIZER, Provision, Reclaim, plan_provision, plan_reclaim};
-use crate::{Config, PROVISIONER, dirs};
+use crate::volume::{
+    FINALIZER, Provision, Reclaim, is_on_node, plan_expansion, plan_provision, plan_reclaim, requested,
+};
+use crate::{Config, PROVISIONER, dirs, quota};
 
 /// The number of PVCs, and of PVs, that are reconciled concurrently.
 const WORKERS: usize = 4;
@@ -72,7 +74,7 @@ struct Shared {
 /// Provisions a PV for each PVC.
 struct Claims(Shared);
 
-/// Reclaims released PVs.
+/// Expands PVs, and reclaims released ones.
 struct Volumes(Shared);
 
 fn failed(verb: &'static str, resource: &str, message: impl ToString) -> Failure {
@@ -107,7 +109,7 @@ impl Reconcile for Claims {
         }
         let message = format!("External provisioner is provisioning volume for claim \"{}\"", request.key);
         recorder.normal(&reference, "Provisioning", &message);
-        create_dir(path).await.inspect_err(|failure| {
+        create_dir(path.clone(), requested(&claim).map_or(0, bytes)).await.inspect_err(|failure| {
             let class = class.as_ref().map_or("", |class| class.name());
             let message = format!("failed to provision volume with StorageClass {class:?}: {}", failure.message);
             recorder.warning(&reference, "ProvisioningFailed", &message);
@@ -119,7 +121,16 @@ impl Reconcile for Claims {
                 recorder.normal(&reference, "ProvisioningSucceeded", &message);
                 Ok(None)
             }
-            Err(error) if error.is_already_exists() => Ok(None),
+            Err(error) if error.is_already_exists() => {
+                // With immediate binding every node tries. A node may list PVs, but get only those of its pods.
+                let found = api.list(&ListParams::default().fields(&format!("metadata.name={name}"))).await;
+                let found = found.map_err(|error| Failure::read("persistentvolumes", &error))?;
+                if found.items.iter().any(|volume| !is_on_node(volume, &config.node_name)) {
+                    let _ =
+                        tokio::task::spawn_blocking(move || (quota::set(&path, 0), std::fs::remove_dir(&path))).await;
+                }
+                Ok(None)
+            }
             Err(error) => Err(Failure::new("create", "persistentvolumes", &error)),
         }
     }
@@ -136,7 +147,7 @@ impl Reconcile for Volumes {
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let Some(volume) = self.0.volumes.get_key(&request.key) else { return Ok(None) };
         match plan_reclaim(&volume, self.has_claim(&volume).await?, &self.0.config) {
-            Reclaim::Keep => Ok(None),
+            Reclaim::Keep => self.expand(&volume).await,
             Reclaim::RemoveFinalizer => self.remove_finalizer(&volume).await,
             Reclaim::Reject(reason) => self.fail(&volume, &reason).await,
             Reclaim::Delete(path) => {
@@ -150,6 +161,23 @@ impl Reconcile for Volumes {
 }
 
 impl Volumes {
+    /// Grows the PV to what its PVC requests. The expansion controller then updates the PVC.
+    async fn expand(&self, volume: &PersistentVolume) -> Result<Option<Duration>, Failure> {
+        let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+        let claim = owner.and_then(|owner| self.0.claims.get(owner.namespace.as_deref()?, owner.name.as_deref()?));
+        let Some(claim) = claim else { return Ok(None) };
+        let Some((path, size)) = plan_expansion(volume, &claim, &self.0.config) else { return Ok(None) };
+        let limited = tokio::task::spawn_blocking(move || quota::set(&path, bytes(size))).await;
+        limited.map_err(|error| failed("update", "quota", error))?.map_err(|error| {
+            self.0.recorder.warning(&reference_to(&*claim), "VolumeResizeFailed", &error.to_string());
+            failed("update", "quota", error)
+        })?;
+        let patch = Patch::Merge(json!({"spec": {"capacity": {"storage": size.to_string()}}}));
+        let patched =
+            Api::<PersistentVolume>::all(&self.0.client).patch(volume.name(), &patch, &PatchParams::default()).await;
+        patched.map(|_| None).map_err(|error| Failure::new("patch", "persistentvolumes", &error))
+    }
+
     /// Queries the API server rather than the cache, because a stale result could delete data.
     async fn has_claim(&self, volume: &PersistentVolume) -> Result<bool, Failure> {
         let Some(owner) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return Ok(false) };
@@ -202,9 +230,17 @@ impl Volumes {
     }
 }
 
-async fn create_dir(path: PathBuf) -> Result<(), Failure> {
+fn bytes(size: Quantity) -> u64 {
+    u64::try_from(size.value()).unwrap_or(0)
+}
+
+async fn create_dir(path: PathBuf, bytes: u64) -> Result<(), Failure> {
     let display = path.display().to_string();
-    let created = tokio::task::spawn_blocking(move || dirs::create(&path)).await;
+    let created = tokio::task::spawn_blocking(move || {
+        dirs::create(&path)?;
+        quota::assign(&path, bytes).map_err(std::io::Error::other)
+    })
+    .await;
     let failed = |error: &dyn std::fmt::Display| failed("create", "directory", format!("create {display}: {error}"));
     created.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
 }

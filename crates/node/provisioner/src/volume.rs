@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_json::{Value, json};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -106,6 +107,25 @@ fn object(name: &str, path: &Path, claim: &PersistentVolumeClaim, class: &Storag
     volume
 }
 
+/// Returns the size that a PVC requests.
+pub(crate) fn requested(claim: &PersistentVolumeClaim) -> Option<Quantity> {
+    Quantity::parse(&claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?.0).ok()
+}
+
+/// Returns the directory of a volume of this node and its new size, if its PVC requests more than it has.
+pub(crate) fn plan_expansion(
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+    config: &Config,
+) -> Option<(PathBuf, Quantity)> {
+    let spec = volume.spec.as_ref()?;
+    let is_ours = volume.annotation(PROVISIONED_BY) == Some(PROVISIONER) && is_on_node(volume, &config.node_name);
+    let is_bound = spec.claim_ref.as_ref()?.uid.as_deref() == Some(claim.uid());
+    let current = Quantity::parse(&spec.capacity.as_ref()?.get("storage")?.0).ok()?;
+    let size = requested(claim).filter(|size| is_ours && is_bound && *size > current)?;
+    Some((managed_dir(volume, config)?, size))
+}
+
 /// How to reclaim a PV.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Reclaim {
@@ -170,7 +190,7 @@ fn plan_host_path_reclaim(volume: &PersistentVolume, has_claim: bool) -> Reclaim
     }
 }
 
-fn is_on_node(volume: &PersistentVolume, node_name: &str) -> bool {
+pub(crate) fn is_on_node(volume: &PersistentVolume, node_name: &str) -> bool {
     let terms = || Some(&volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?.node_selector_terms);
     let expressions = terms().into_iter().flatten().filter_map(|term| term.match_expressions.as_ref()).flatten();
     let names = |values: &Option<Vec<String>>| values.iter().flatten().any(|value| value == node_name);

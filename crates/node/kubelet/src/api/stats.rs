@@ -115,7 +115,7 @@ fn network(time: &str, interfaces: &[InterfaceStats]) -> Value {
 /// Returns the usage of a volume's file system if the volume is a PVC.
 fn claim_usage(time: &str, volume: &VolumeInfo) -> Option<Value> {
     let claim = volume.claim.as_ref()?;
-    let fs = coracle_host::info::statfs(&claim.path).ok()?;
+    let fs = claim.usage.read()?;
     Some(json!({
         "time": time,
         "name": volume.name,

@@ -89,7 +89,7 @@ fn write_volumes(volumes: &[VolumeInfo], out: &mut Text) {
             *totals.entry(labels(&[("plugin_name", volume.plugin), ("state", state)])).or_default() += count;
         }
         if let Some(claim) = &volume.claim
-            && let Ok(stat) = info::statfs(&claim.path)
+            && let Some(stat) = claim.usage.read()
         {
             claims.insert(labels(&[("namespace", &claim.namespace), ("persistentvolumeclaim", &claim.name)]), stat);
         }

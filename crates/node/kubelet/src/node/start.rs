@@ -53,6 +53,8 @@ impl Kubelet {
         let port = address.map_or(0, |address| address.port());
         tasks.spawn(stop.clone().run_until_cancelled_owned(node_loop(ctx.clone(), port, ready_sender)).discard());
         tasks.spawn(stop.clone().run_until_cancelled_owned(lease::run(ctx.clone())).discard());
+        crate::volumes::csi::reconstruct(&ctx);
+        tasks.spawn(stop.clone().run_until_cancelled_owned(crate::volumes::csi::run(ctx.clone())).discard());
         tasks.spawn(pods::run(ctx.clone()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(crate::plugins::run(ctx.clone())).discard());
         tasks.spawn(stop.clone().run_until_cancelled_owned(gc::run(ctx.clone())).discard());
@@ -166,6 +168,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         config_maps: ObjectCache::new(&client, &workers, &stop),
         secrets: ObjectCache::new(&client, &workers, &stop),
         tokens: TokenCache::new(&client),
+        csi: crate::volumes::csi::Csi::default(),
         runtime: Arc::new(InstrumentedRuntime::new(deps.runtime.clone(), metrics.clone())),
         metrics,
         runtime_version: version.runtime_version,

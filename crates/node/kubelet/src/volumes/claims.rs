@@ -7,8 +7,11 @@ use coracle_client::Api;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 
 use super::mount_options::MountOptions;
-use super::{HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, VolumeInfo, blocking, host_path, local, unsupported};
-use crate::context::Context;
+use super::{
+    HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, Usage, VolumeInfo, blocking, csi, host_path, local, nfs,
+    unsupported,
+};
+use crate::context::Ctx;
 use crate::{Error, Result};
 
 const PROTECTION: &str = "kubernetes.io/pvc-protection";
@@ -17,7 +20,7 @@ const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// Sets up a PVC or generic ephemeral volume, and returns `None` for other types. `is_device` means that containers use
 /// it as a raw block device.
 pub(super) async fn set_up(
-    ctx: &Context,
+    ctx: &Ctx,
     pod: &Pod,
     volume: &Volume,
     is_device: bool,
@@ -44,7 +47,17 @@ pub(super) async fn set_up(
     check_owner(&found, &claim).map_err(failed)?;
     let spec = found.spec.unwrap_or_default();
     check_mode(&volume.name, spec.volume_mode.as_deref(), is_device).map_err(Error::message)?;
+    if spec.csi.is_some() {
+        return csi::set_up(ctx, csi::Request::persistent(pod, claim, spec), readonly, info).map(Some);
+    }
     let mount_options = spec.mount_options.as_deref().unwrap_or_default();
+    if let Some(source) = spec.nfs.as_ref().filter(|_| !is_device) {
+        info.plugin = nfs::PLUGIN;
+        let options = MountOptions::parse(mount_options, readonly || source.read_only == Some(true));
+        let readonly = options.is_read_only();
+        let path = nfs::set_up(ctx, pod, &volume.name, source, options).await?;
+        return Ok(Some(PreparedVolume::Directory { path, readonly }));
+    }
     if let Some(source) = spec.host_path.clone().filter(|_| !is_device) {
         info.plugin = HOST_PATH_PLUGIN;
         if !mount_options.is_empty() {
@@ -66,7 +79,7 @@ pub(super) async fn set_up(
     let options = MountOptions::parse(mount_options, readonly);
     let readonly = options.is_read_only();
     let path = local::set_up(ctx, pod, &volume.name, &name, source, options).await?;
-    info.claim = Some(MountedClaim { namespace: pod.namespace().to_owned(), name, path: path.clone() });
+    info.claim = Some(MountedClaim { namespace: pod.namespace().to_owned(), name, usage: Usage::Of(path.clone()) });
     Ok(Some(PreparedVolume::Directory { path, readonly }))
 }
 

@@ -25,9 +25,7 @@ pub(super) async fn set_up(
     options: MountOptions,
 ) -> Result<PathBuf> {
     let group = fs_group(pod).filter(|_| !options.is_read_only());
-    let context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
-    let on_root_mismatch =
-        context.and_then(|context| context.fs_group_change_policy.as_deref()) == Some("OnRootMismatch");
+    let on_root_mismatch = super::changes_group_on_root_mismatch(pod);
     let shared = is_used_by_another_pod(ctx, pod, claim);
     let (target, marker) = (volume_dir(ctx, pod, PLUGIN_DIR, name), ready_marker(ctx, pod, name));
     let (path, other_group) = blocking(move || {

@@ -1,0 +1,3 @@
+//! Node plugins for tests. A test binary is static, so it runs one of them by executing itself, also in a pod.
+
+pub mod csi;
