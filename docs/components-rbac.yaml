@@ -16,7 +16,7 @@ rules:
 - {apiGroups: [""], resources: [events], verbs: [create, patch]}
 - {apiGroups: [""], resources: [configmaps], resourceNames: [coracle-bgp], verbs: [get, list, watch]}
 - {apiGroups: [networking.k8s.io], resources: [networkpolicies, servicecidrs], verbs: [list, watch]}
-- {apiGroups: [""], resources: [namespaces, pods], verbs: [list, watch]}
+- {apiGroups: [""], resources: [namespaces, pods, services], verbs: [list, watch]}
 - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -39,6 +39,26 @@ kind: ClusterRoleBinding
 metadata: {name: "coracle:dns"}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "coracle:dns"}
 subjects: [{apiGroup: rbac.authorization.k8s.io, kind: User, name: "coracle:dns"}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: "coracle:cloud-controller-manager"}
+rules:
+- {apiGroups: [""], resources: [nodes], verbs: [list, watch, patch, delete]}
+- {apiGroups: [""], resources: [services], verbs: [list, watch, patch]}
+- {apiGroups: [""], resources: [nodes/status, services/status], verbs: [patch]}
+- {apiGroups: [""], resources: [events], verbs: [create, patch]}
+- {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
+- {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
+- {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [cloud-controller-manager], verbs: [get, update]}
+- {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
+- {apiGroups: [authorization.k8s.io], resources: [subjectaccessreviews], verbs: [create]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: "coracle:cloud-controller-manager"}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "coracle:cloud-controller-manager"}
+subjects: [{apiGroup: rbac.authorization.k8s.io, kind: User, name: "coracle:cloud-controller-manager"}]
 ---
 # kubelet --bootstrap-kubeconfig: the holder of a bootstrap token may request a node's certificate, and gets it.
 apiVersion: rbac.authorization.k8s.io/v1

@@ -7,14 +7,14 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use coracle_api_meta::{Quantity, names};
 use coracle_api_types::k8s_openapi::api::core::v1::Taint;
-use coracle_supervisor::{NodeOptions, Reserved};
+use coracle_supervisor::{Cloud, NodeOptions, Reserved};
 use ipnet::IpNet;
 
 const TAINT_EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 /// The IDs of the flags, which conflict with `--no-node`.
-pub const IDS: [&str; 6] =
-    ["max_pods", "node_ip", "node_labels", "register_with_taints", "kube_reserved", "system_reserved"];
+pub const IDS: [&str; 7] =
+    ["provider_id", "max_pods", "node_ip", "node_labels", "register_with_taints", "kube_reserved", "system_reserved"];
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Node")]
@@ -32,6 +32,13 @@ pub struct NodeFlags {
     /// Taints to set when the Node is first registered, such as gpu=true:NoSchedule.
     #[arg(long, value_name = "KEY=VALUE:EFFECT,...", value_delimiter = ',')]
     register_with_taints: Vec<String>,
+    /// With `external`, a new Node is tainted until a cloud controller manager has initialized it, and its addresses are
+    /// left to that. On the control plane it also turns off the built-in load balancer.
+    #[arg(long, value_name = "NAME", value_parser = cloud_provider)]
+    cloud_provider: Option<String>,
+    /// The cloud provider's ID of this machine, for the Node's spec.providerID.
+    #[arg(long, value_name = "ID")]
+    provider_id: Option<String>,
     /// Resources reserved for Coracle itself, such as cpu=200m,memory=500Mi,ephemeral-storage=1Gi,pid=100.
     #[arg(long, value_name = "RESOURCE=QUANTITY,...", value_delimiter = ',')]
     kube_reserved: Vec<String>,
@@ -46,14 +53,25 @@ impl NodeFlags {
         let mut reserved = Reserved::default();
         add_reserved(&self.kube_reserved, &mut reserved).context("--kube-reserved")?;
         add_reserved(&self.system_reserved, &mut reserved).context("--system-reserved")?;
+        let ips = node_ips(self.node_ip.as_deref().unwrap_or_default()).context("--node-ip")?;
         Ok(NodeOptions {
+            cloud: Cloud {
+                is_external: self.cloud_provider.as_deref() == Some("external"),
+                provider_id: self.provider_id.clone().filter(|id| !id.is_empty()),
+                provided_ips: ips.iter().copied().filter(|ip| !ip.is_unspecified()).collect(),
+            },
             max_pods: self.max_pods.map(|count| max_pods(count, pod_cidr)).transpose()?,
-            ips: node_ips(self.node_ip.as_deref().unwrap_or_default()).context("--node-ip")?,
+            ips,
             labels: labels(&self.node_labels).context("--node-labels")?,
             taints: taints(&self.register_with_taints).context("--register-with-taints")?,
             reserved,
         })
     }
+}
+
+fn cloud_provider(name: &str) -> Result<String, &'static str> {
+    let is_known = matches!(name, "" | "external");
+    is_known.then(|| name.to_owned()).ok_or("must be `external`, with that cloud's own controller manager")
 }
 
 fn max_pods(count: i32, pod_cidr: &str) -> Result<u32> {

@@ -53,8 +53,12 @@ pub struct Options {
     #[arg(long)]
     no_controllers: bool,
     /// Built-in add-ons to turn off in the whole cluster.
-    #[arg(long, value_name = "ADD-ONS", value_delimiter = ',', value_parser = ["ingress"])]
+    #[arg(long, value_name = "ADD-ONS", value_delimiter = ',', value_parser = ["ingress", "load-balancer"])]
     disable: Vec<String>,
+    /// Addresses of which each LoadBalancer Service gets one, as CIDRs or FIRST-LAST. Nodes announce them by ARP or NDP,
+    /// and with `--network bgp` or `ipip` also by BGP [default: Services get the nodes' addresses].
+    #[arg(long, value_name = "RANGE,...", value_delimiter = ',')]
+    load_balancer_range: Vec<coracle_supervisor::LoadBalancerRange>,
     /// How long a node may send no heartbeat before it is NotReady and tainted; at least 15s [default: 40s].
     #[arg(long, value_name = "DURATION", value_parser = crate::node::grace_period, conflicts_with = "no_controllers")]
     node_monitor_grace_period: Option<Duration>,
@@ -121,8 +125,24 @@ impl Options {
     pub fn validate(&self) -> Result<()> {
         tracing_subscriber::EnvFilter::try_new(&self.log).context("--log")?;
         check_settings(self)?;
-        self.agent.options(&self.data_dir()?, self.pod_cidr.as_deref())?;
+        self.load_balancer(&self.agent.options(&self.data_dir()?, self.pod_cidr.as_deref())?)?;
         self.api.options().map(drop)
+    }
+
+    fn load_balancer(&self, agent: &coracle_supervisor::AgentOptions) -> Result<coracle_supervisor::LoadBalancer> {
+        use coracle_supervisor::LoadBalancer;
+        let is_disabled = self.disable.iter().any(|name| name == "load-balancer");
+        match (is_disabled, agent.node.cloud.is_external, self.load_balancer_range.as_slice()) {
+            (false, false, ranges) => Ok(LoadBalancer::BuiltIn(ranges.to_vec())),
+            (true, _, []) => Ok(LoadBalancer::Disabled),
+            (false, true, []) => Ok(LoadBalancer::External),
+            (true, _, _) => bail!("--load-balancer-range and --disable load-balancer exclude each other"),
+            (false, true, _) => {
+                bail!(
+                    "with --cloud-provider=external, give --load-balancer-range to `coracle cloud-controller-manager`"
+                )
+            }
+        }
     }
 }
 
@@ -262,10 +282,12 @@ async fn start(
         local_nodes.configure(data_dir, &mut settings).await?;
     }
     print_banner(data_dir);
+    let agent = options.agent.options(data_dir, Some(&settings.pod_cidr))?;
+    let load_balancer = options.load_balancer(&agent)?;
     let mut config = Config {
         listen: address(&settings.listen)?,
         data_dir: data_dir.clone(),
-        agent: options.agent.options(data_dir, Some(&settings.pod_cidr))?,
+        agent,
         settings,
         node: !options.no_node,
         local_nodes,
@@ -274,6 +296,7 @@ async fn start(
             scheduler: !options.no_scheduler,
             controllers: !options.no_controllers,
             ingress: !options.disable.iter().any(|name| name == "ingress"),
+            load_balancer,
             node_monitor_grace_period: options.node_monitor_grace_period,
         },
         api: options.api.options()?,

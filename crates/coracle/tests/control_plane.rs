@@ -61,10 +61,7 @@ fn objects_without_effect_get_a_warning() {
     assert!(!is_warned(networking, "NetworkPolicy", "deny", json!({"podSelector": {}})));
 
     let ports = json!([{"port": 80}]);
-    assert!(!is_warned("v1", "Service", "web", json!({"ports": ports})));
-    assert!(is_warned("v1", "Service", "web", json!({"type": "LoadBalancer", "ports": ports})));
-    let with_class = json!({"type": "LoadBalancer", "loadBalancerClass": "example.com/lb", "ports": ports});
-    assert!(!is_warned("v1", "Service", "other", with_class));
+    assert!(!is_warned("v1", "Service", "web", json!({"type": "LoadBalancer", "ports": ports})));
 
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let ingress = json!({"ingressClassName": "nginx", "defaultBackend": backend});

@@ -46,6 +46,8 @@ pub(crate) async fn start(
     let nodes = Informer::<Node>::start(Api::all(&admin), ListParams::default(), scope.stop.clone());
     scope.spawn(dns.run(nodes.clone()));
     crate::ingress::start_controller(config.parts.ingress, &admin, &nodes, scope);
+    let election = crate::control_plane::election(config, &*plane.store, crate::load_balancer::NAME);
+    crate::load_balancer::start_controller(&config.parts.load_balancer, election, &admin, &nodes, scope);
     // Other kubelets often sign their own certificates, unless `kubeadm join` has configured them.
     let (known, verify_all) = (nodes.clone(), config.settings.init.is_some());
     plane.kubelets.verify_with_cluster_ca(move |name| {

@@ -264,6 +264,7 @@ async fn start_kubelet(context: &AgentContext<'_>, tls: ServingTls) -> Result<Ku
         labels: options.node.labels.clone(),
         annotations: node_annotations(config, names),
         taints: options.node.taints.clone(),
+        cloud: options.node.cloud.clone(),
         reserved: options.node.reserved,
         ..defaults
     };
@@ -278,6 +279,8 @@ fn start_overlay(context: &AgentContext<'_>) -> Result<()> {
     let overlay =
         crate::cluster_network::ClusterNetwork::of(&config.settings)?.overlay_config(&config.settings.node_name)?;
     let client = clients.client(Identity::Agent, "coracle-network");
+    let sockets = host_sockets(config, context.names);
+    crate::load_balancer::start_node(&overlay, &context.names.host, host.network.clone(), sockets, &client, scope);
     scope.run("pod network", coracle_network::overlay::run(overlay, host.network.clone(), client, scope.stop.clone()));
     Ok(())
 }

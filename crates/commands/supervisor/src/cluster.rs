@@ -58,12 +58,13 @@ impl Config {
 }
 
 /// The control plane components that run in this process. The user must run the others separately.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Components {
     pub scheduler: bool,
     pub controllers: bool,
     /// Whether nodes serve the IngressClass `coracle`.
     pub ingress: bool,
+    pub load_balancer: crate::LoadBalancer,
     /// `None` for the controllers' default.
     pub node_monitor_grace_period: Option<Duration>,
 }
@@ -105,6 +106,7 @@ impl Cluster {
             // Fail before any data is stored, because that would fix the settings too.
             config.agent.check_host()?;
         }
+        crate::load_balancer::check(&config)?;
         crate::storage::check(&config)?;
         let rollback = match config.node {
             true => Some(NodeRollback::begin(&config.data_dir, &config.settings).await?),

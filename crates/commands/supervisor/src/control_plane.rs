@@ -241,7 +241,7 @@ impl ControlPlane {
 }
 
 /// Returns the election for a component, if other instances of it may run: under `init`, and on a shared store.
-fn election(config: &Config, store: &dyn Store, lease: &str) -> Option<LeaderElection> {
+pub(crate) fn election(config: &Config, store: &dyn Store, lease: &str) -> Option<LeaderElection> {
     let suffix = if store.is_shared() {
         uuid::Uuid::new_v4().to_string()
     } else {

@@ -27,6 +27,7 @@ mod ingress;
 mod join;
 mod kubelets;
 mod leader;
+mod load_balancer;
 pub mod local_nodes;
 mod memory;
 mod metrics;
@@ -61,7 +62,8 @@ pub use coracle_apiserver::{
     AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, RuntimeConfig, ServingOptions, admission_plugins,
 };
 pub use coracle_image::{DEFAULT_HOSTS_DIRS, Proxies};
-pub use coracle_kubelet::Reserved;
+pub use coracle_kubelet::{Cloud, Reserved};
+pub use coracle_load_balancer::Range as LoadBalancerRange;
 pub use coracle_network::overlay::Backend;
 pub use coracle_proxy::{IPVS_SCHEDULERS, Mode as ProxyMode};
 pub use coracle_simulated::{Config as SimulatedNodes, NODES_MAX as SIMULATED_NODES_MAX};
@@ -69,6 +71,7 @@ pub use dns::{DNS_SERVER_COMMAND, dns_server_main};
 pub use endpoint::Endpoint;
 pub use host_address::{is_global_unicast, is_local};
 pub use join::{Discovery, enroll, is_member, is_pinned, rejoin};
+pub use load_balancer::LoadBalancer;
 pub use names::{Names, default_node_name, instance_name, is_root};
 pub use network_status::network_status;
 pub use node_options::{AgentOptions, NodeOptions, ProxyAddresses, ProxyBackend, Registries};

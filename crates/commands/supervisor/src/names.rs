@@ -16,6 +16,7 @@ pub struct HostNames {
     pub network_table: String,
     pub proxy_table: String,
     pub policy_table: String,
+    pub load_balancer_table: String,
     /// Parent of all pod cgroups, such as `/coracle`.
     pub cgroup_root: String,
     /// Directory of sockets and other state that does not survive a reboot.
@@ -33,6 +34,7 @@ impl HostNames {
             network_table: format!("{instance}-network"),
             proxy_table: format!("{instance}-proxy"),
             policy_table: format!("{instance}-policy"),
+            load_balancer_table: format!("{instance}-load-balancer"),
             cgroup_root: format!("/{instance}"),
             run_dir: Path::new("/run").join(instance),
             netns_prefix: instance.to_owned(),

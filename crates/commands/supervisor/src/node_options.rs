@@ -40,6 +40,7 @@ pub struct NodeOptions {
     pub labels: BTreeMap<String, String>,
     /// Applied when the Node is first registered.
     pub taints: Vec<Taint>,
+    pub cloud: coracle_kubelet::Cloud,
     /// Sum of `--kube-reserved` and `--system-reserved`.
     pub reserved: Reserved,
 }

@@ -123,6 +123,7 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
         leftovers.push(format!("service rules: {error:#}"));
     }
     leftovers.extend(crate::network_policy::reset(&names.host, &host).await);
+    leftovers.extend(crate::load_balancer::reset(&names.host).await);
     let network = coracle_network::reset(&network_config, &*host).await;
     leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.reason)));
     let mounts = coracle_host::mount::umount_below(data_dir.root());

@@ -179,6 +179,7 @@ pub(crate) async fn remove_node_traces(trace: &HostCluster) -> Result<Vec<String
         leftovers.push(format!("service rules: {error:#}"));
     }
     leftovers.extend(crate::network_policy::reset(&names, &host).await);
+    leftovers.extend(crate::load_balancer::reset(&names).await);
     let network = coracle_network::reset(&names.network_config(), &host).await;
     leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.reason)));
     leftovers.extend(crate::reset::remove_dir(&names.run_dir));

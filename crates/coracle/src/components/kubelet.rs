@@ -137,6 +137,7 @@ impl KubeletFlags {
             resolv_conf: crate::dns::resolv_conf(&self.resolv_conf)?,
             labels: node.labels,
             taints: node.taints,
+            cloud: node.cloud,
             pods_max: node.max_pods.unwrap_or(defaults.pods_max),
             reserved: node.reserved,
             ..defaults

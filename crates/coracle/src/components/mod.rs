@@ -1,5 +1,6 @@
 //! The subcommands that run one component alone, with the flags and configuration files of its upstream counterpart.
 
+mod cloud;
 mod common;
 mod compat;
 mod config_file;
@@ -30,6 +31,9 @@ pub enum Command {
     /// Runs only the controllers, with the flags of kube-controller-manager.
     #[command(args_override_self = true)]
     ControllerManager(Box<control_plane::ControllerManagerFlags>),
+    /// Runs the controllers of a cloud provider, with the built-in load balancer as that provider.
+    #[command(args_override_self = true)]
+    CloudControllerManager(Box<cloud::CloudControllerManagerFlags>),
     /// Runs only the scheduler, with the flags of kube-scheduler.
     #[command(args_override_self = true)]
     Scheduler(Box<control_plane::SchedulerFlags>),
@@ -59,6 +63,7 @@ pub fn translate(command: &str, arguments: &[String]) -> Option<Result<CommandLi
     let compat: &Compat = match command {
         "apiserver" => &tables::API_SERVER,
         "controller-manager" => &tables::CONTROLLER_MANAGER,
+        "cloud-controller-manager" => &tables::CLOUD_CONTROLLER_MANAGER,
         "scheduler" => &tables::SCHEDULER,
         "kubelet" => &tables::KUBELET,
         "proxy" => &tables::PROXY,
@@ -105,6 +110,7 @@ impl Command {
         match self {
             Self::Apiserver(flags) => &flags.log,
             Self::ControllerManager(flags) => &flags.log,
+            Self::CloudControllerManager(flags) => &flags.log,
             Self::Scheduler(flags) => &flags.log,
             Self::Kubelet(flags) => &flags.log,
             Self::Proxy(flags) => &flags.log,
@@ -117,6 +123,7 @@ impl Command {
         Ok(match self {
             Self::Apiserver(flags) => Component::ApiServer(flags.config()?.into()),
             Self::ControllerManager(flags) => Component::ControllerManager(flags.config()?.into()),
+            Self::CloudControllerManager(flags) => Component::CloudControllerManager(flags.config()?.into()),
             Self::Scheduler(flags) => Component::Scheduler(flags.config()?.into()),
             Self::Kubelet(flags) => Component::Kubelet(flags.config()?.into()),
             Self::Proxy(flags) => Component::Proxy(flags.config()?),

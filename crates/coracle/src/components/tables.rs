@@ -81,6 +81,23 @@ pub const CONTROLLER_MANAGER: Compat = Compat {
     config_file: None,
 };
 
+pub const CLOUD_CONTROLLER_MANAGER: Compat = Compat {
+    unsupported: &[
+        CLIENT,
+        LEADER,
+        &[
+            warn(&["configure-cloud-routes", "allocate-node-cidrs"], &["false"], "the pod network sets the routes"),
+            warn(&["cluster-cidr", "route-reconciliation-period"], &[], "the pod network sets the routes"),
+            warn(&["cluster-name", "concurrent-service-syncs"], &[], "the built-in provider does not need it"),
+            warn(&["use-service-account-credentials"], &["false"], "all controllers act as the kubeconfig's user"),
+            reject(&["cloud-provider"], &["coracle"], "run that cloud's own controller manager"),
+            reject(&["cloud-config"], &[""], "the built-in provider has no configuration file"),
+            reject(&["controllers"], &["*"], "all controllers that the provider supports always run"),
+        ],
+    ],
+    config_file: None,
+};
+
 pub const SCHEDULER: Compat = Compat {
     unsupported: &[CLIENT, LEADER],
     config_file: Some(&ConfigFile {
@@ -142,7 +159,6 @@ pub const KUBELET: Compat = Compat {
             reject(&["register-node"], &["true"], "the kubelet always registers its Node"),
             reject(&["enable-server", "enable-debugging-handlers"], &["true"], "the kubelet's API is always served"),
             reject(&["cgroups-per-qos"], &["true"], "pods always have QoS cgroups"),
-            reject(&["cloud-provider"], &[""], "the kubelet does not wait for a cloud controller"),
             reject(&["seccomp-default"], &["false"], "pods must request a seccomp profile"),
             reject(
                 &["cpu-manager-policy", "memory-manager-policy", "topology-manager-policy"],
@@ -193,6 +209,7 @@ pub const KUBELET: Compat = Compat {
             ("podCIDR", "pod-cidr"),
             ("podPidsLimit", "pod-max-pids"),
             ("port", "port"),
+            ("providerID", "provider-id"),
             ("readOnlyPort", "read-only-port"),
             ("registerNode", "register-node"),
             ("registerWithTaints", "register-with-taints"),

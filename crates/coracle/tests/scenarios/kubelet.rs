@@ -282,7 +282,12 @@ pub fn proxy_health_and_metrics(world: &World, kubectl: &Kubectl) {
         "apiVersion: v1
 kind: Service
 metadata: {{name: balanced}}
-spec: {{type: LoadBalancer, externalTrafficPolicy: Local, selector: {{app: balanced}}, ports: [{{port: 80}}]}}
+spec:
+  type: LoadBalancer
+  loadBalancerClass: example.com/other
+  externalTrafficPolicy: Local
+  selector: {{app: balanced}}
+  ports: [{{port: 80}}]
 ---
 apiVersion: v1
 kind: Pod

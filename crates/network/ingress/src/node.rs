@@ -110,7 +110,7 @@ async fn serve(config: &Config, client: &Client, ingresses: &mut Ingresses) {
             certificates: &loaded.borrow_and_update(),
         });
         ports.proxy.set_table(plan.table);
-        let unbound = ports.update(&served).await;
+        let unbound = ports.update(&served, &services).await;
         let must_retry = !unbound.is_empty();
         plan.problems.extend(unbound);
         for problem in plan.problems.difference(&reported) {
@@ -138,6 +138,16 @@ fn affects<K>(changes: &[Change<K>], services: &BTreeSet<Key>, service_of: impl 
     versions.any(|object| services.contains(&service_of(object)))
 }
 
+/// Whether the built-in load balancer serves the Service at this port of this node. A listener would displace it.
+fn has_host_port(service: &Service, port: u16) -> bool {
+    let (Some(spec), Some(status)) = (&service.spec, &service.status) else { return false };
+    let is_local = |ip: &str| ip.parse().is_ok_and(|ip: IpAddr| std::net::UdpSocket::bind((ip, 0)).is_ok());
+    let mut ingress = status.load_balancer.iter().flat_map(|balancer| balancer.ingress.iter().flatten());
+    status.conditions.iter().flatten().any(|condition| condition.reason == "NodeAddresses")
+        && spec.ports.iter().flatten().any(|own| own.port == i32::from(port) && own.protocol.as_deref() == Some("TCP"))
+        && ingress.any(|entry| entry.ip.as_deref().is_some_and(is_local))
+}
+
 struct Ports<'a> {
     config: &'a Config,
     proxy: Arc<Proxy>,
@@ -146,14 +156,14 @@ struct Ports<'a> {
 
 impl Ports<'_> {
     /// Listens on the ports that the Ingresses need, and reports those that cannot be bound.
-    async fn update(&mut self, ingresses: &[Arc<Ingress>]) -> Vec<Problem> {
+    async fn update(&mut self, ingresses: &[Arc<Ingress>], services: &Informer<Service>) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (port, tls) in [(HTTP_PORT, false), (HTTPS_PORT, true)] {
             let users = ingresses.iter().filter(|ingress| !tls || !class::tls_entries(ingress).is_empty());
             let users: Vec<&str> = users.map(|ingress| ingress.uid()).collect();
             if users.is_empty() {
                 self.open.remove(&port);
-            } else if let Err(error) = self.listen(port, tls).await {
+            } else if let Err(error) = self.listen(port, tls, services).await {
                 let node = &self.config.node_name;
                 let message = format!("node {node} cannot listen on port {port} and keeps trying: {error}");
                 let problem =
@@ -164,9 +174,12 @@ impl Ports<'_> {
         problems
     }
 
-    async fn listen(&mut self, port: u16, tls: bool) -> std::io::Result<()> {
+    async fn listen(&mut self, port: u16, tls: bool, services: &Informer<Service>) -> std::io::Result<()> {
         if self.open.contains_key(&port) {
             return Ok(());
+        }
+        if let Some(service) = services.list().iter().find(|service| has_host_port(service, port)) {
+            return Err(std::io::Error::other(format!("Service {}/{} has it", service.namespace(), service.name())));
         }
         let listener = TcpListener::bind(SocketAddr::new(self.config.listen, port)).await?;
         let (proxy, stop) = (self.proxy.clone(), CancellationToken::new());

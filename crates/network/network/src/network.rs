@@ -47,6 +47,8 @@ pub struct Network {
     tables: tokio::sync::Mutex<BTreeMap<Family, Parts>>,
     /// Whether background repair has been stopped. Held during a repair.
     stopped: tokio::sync::Mutex<bool>,
+    /// See [`Network::advertise`].
+    pub(crate) advertised: tokio::sync::watch::Sender<std::collections::BTreeSet<IpAddr>>,
 }
 
 #[derive(Default)]
@@ -97,6 +99,7 @@ impl Network {
             state,
             tables: tokio::sync::Mutex::default(),
             stopped: tokio::sync::Mutex::default(),
+            advertised: tokio::sync::watch::Sender::default(),
         };
         network.prepare_host().await?;
         if !network.families().is_empty() {

@@ -10,6 +10,8 @@ use crate::ServiceName;
 
 /// Source: `LabelServiceProxyName`: marks Services that another proxy handles.
 const LABEL_PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
+/// The older form of `loadBalancerSourceRanges`. Upstream leaves it to the cloud; the built-in load balancer has no filter.
+const ANNOTATION_SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// Source: `DefaultClientIPServiceAffinitySeconds`.
 const AFFINITY_SECONDS_DEFAULT: u32 = 10_800;
 
@@ -57,7 +59,7 @@ impl ServiceView {
             cluster_ip,
             external_ips: addresses(spec.external_ips.iter().flatten(), family),
             load_balancer_ips: load_balancer_ips(service, family),
-            source_ranges: source_ranges(spec, family),
+            source_ranges: source_ranges(service, spec, family),
             affinity_seconds: affinity(spec),
             internal_local: local(&spec.internal_traffic_policy),
             external_local: local(&spec.external_traffic_policy),
@@ -86,9 +88,13 @@ fn load_balancer_ips(service: &Service, family: Family) -> Vec<IpAddr> {
     addresses(direct.filter_map(|ingress| ingress.ip.as_ref()), family)
 }
 
-fn source_ranges(spec: &ServiceSpec, family: Family) -> Vec<IpNet> {
+fn source_ranges(service: &Service, spec: &ServiceSpec, family: Family) -> Vec<IpNet> {
     let ranges = spec.load_balancer_source_ranges.as_deref().unwrap_or_default();
-    let parsed = ranges.iter().filter_map(|range| range.trim().parse::<IpNet>().ok());
+    let annotations = service.metadata.annotations.as_ref().filter(|_| ranges.is_empty());
+    let annotated =
+        annotations.and_then(|all| all.get(ANNOTATION_SOURCE_RANGES)).into_iter().flat_map(|all| all.split(','));
+    let parsed =
+        ranges.iter().map(String::as_str).chain(annotated).filter_map(|range| range.trim().parse::<IpNet>().ok());
     parsed.filter(|net| Family::of(net.addr()) == family).collect()
 }
 

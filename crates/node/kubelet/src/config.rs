@@ -46,6 +46,7 @@ pub struct Config {
     pub annotations: BTreeMap<String, String>,
     /// Taints to register the node with.
     pub taints: Vec<Taint>,
+    pub cloud: crate::Cloud,
     pub pods_max: u32,
     /// Sum of `--kube-reserved` and `--system-reserved`.
     pub reserved: Reserved,
@@ -94,6 +95,7 @@ impl Default for Config {
             labels: BTreeMap::new(),
             annotations: BTreeMap::new(),
             taints: Vec::new(),
+            cloud: crate::Cloud::default(),
             pods_max: 110,
             reserved: Reserved::default(),
             pod_pids_max: None,

@@ -8,6 +8,7 @@
 
 mod admission;
 mod api;
+mod cloud;
 mod config;
 mod container;
 mod context;
@@ -47,6 +48,7 @@ mod volumes;
 mod worker;
 
 pub use api::BoxIo;
+pub use cloud::Cloud;
 pub use config::{Config, Deps, Reserved, ServingTls};
 pub use error::{Error, Result};
 pub use log_dirs::LogDirs;

@@ -4,6 +4,7 @@
 
 mod apiserver;
 mod certificates;
+mod cloud;
 mod dns;
 mod kubelet;
 mod kubelet_credentials;
@@ -22,6 +23,8 @@ use coracle_monitor::Endpoints;
 use tokio::net::TcpListener;
 
 pub use apiserver::ApiServerConfig;
+pub use cloud::CloudControllerManagerConfig;
+pub use coracle_cloud::Config as CloudSettings;
 pub use coracle_controllers::NodeIpam;
 pub use coracle_driver::LeaderElection;
 pub use coracle_kubelet::Config as KubeletSettings;
@@ -39,6 +42,7 @@ use crate::scope::Scope;
 pub enum Component {
     ApiServer(Box<ApiServerConfig>),
     ControllerManager(Box<ControllerManagerConfig>),
+    CloudControllerManager(Box<CloudControllerManagerConfig>),
     Scheduler(Box<SchedulerConfig>),
     Kubelet(Box<KubeletConfig>),
     Proxy(ProxyConfig),
@@ -97,6 +101,7 @@ async fn start(component: Component, scope: &Scope) -> Result<Running> {
         Component::ApiServer(config) => return Ok(Running::ApiServer(apiserver::start(*config, scope).await?.into())),
         Component::Kubelet(config) => return Ok(Running::Kubelet(kubelet::start(*config, scope).await?.into())),
         Component::ControllerManager(config) => leaders::start_controllers(*config, scope).await?,
+        Component::CloudControllerManager(config) => cloud::start(*config, scope).await?,
         Component::Scheduler(config) => leaders::start_scheduler(*config, scope).await?,
         Component::Proxy(config) => proxy::start(config, scope).await?,
         Component::Dns(config) => dns::start(config, scope).await?,

@@ -44,6 +44,7 @@ pub(super) async fn start(config: NetworkConfig, scope: &Scope) -> Result<()> {
     scope.spawn(crate::agent::sync_service_cidrs(network.clone(), client.clone(), scope.stop.clone()));
     let gated =
         crate::network_policy::start(&config.overlay.node_name, &names, network.clone(), client.clone(), scope)?;
+    crate::load_balancer::start_node(&config.overlay, &names, network.clone(), Vec::new(), &client, scope);
     scope.run("overlay", overlay::run(config.overlay, network, client, scope.stop.clone()));
     scope.spawn(network_socket::serve(listener, gated));
     endpoints.set_ready(true);

@@ -72,20 +72,27 @@ pub(crate) async fn register(
     let internal = ips.iter().map(|ip| json!({"type": "InternalIP", "address": ip.to_string()}));
     let addresses: Vec<_> = internal.chain([json!({"type": "Hostname", "address": name})]).collect();
     let status = json!({"addresses": addresses, "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet_port}}});
-    let node = json!({
+    let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "labels": options.labels, "annotations": {
             AGENT_ANNOTATION: env!("CARGO_PKG_VERSION"),
             "volumes.kubernetes.io/controller-managed-attach-detach": "true",
         }},
-        "spec": {"taints": options.taints},
+        "spec": {"taints": options.cloud.with_taint(&options.taints), "providerID": options.cloud.provider_id},
         "status": status,
     });
+    if let (key, Some(value)) = options.cloud.annotation() {
+        node["metadata"]["annotations"][key] = value.into();
+    }
     match api.create(&Node::from_value(&node)?).await {
         Err(error) if error.is_already_exists() => {}
         created => return created.context("register the node"),
     }
-    check_name_is_free(&api.get(name).await?, ips, settings.node_uid.as_deref())?;
+    let existing = api.get(name).await?;
+    check_name_is_free(&existing, ips, settings.node_uid.as_deref())?;
+    if options.cloud.is_external {
+        return Ok(existing);
+    }
     let patch = Patch::Merge(json!({"status": status}));
     api.patch_status(name, &patch, &PatchParams::default()).await.context("update the node's addresses")
 }

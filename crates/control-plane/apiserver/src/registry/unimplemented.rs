@@ -7,21 +7,11 @@ use crate::http::Ctx;
 
 const INGRESS: &str =
     "this Ingress has no effect until its IngressClass exists: `kubectl get ingressclasses` lists them";
-const LOAD_BALANCER: &str = "type LoadBalancer has no effect until a load balancer controller is installed: \
-    Coracle assigns no external address, but the node port and the cluster IP work";
 
 /// Adds a warning to the response when an object is created or its spec changes.
 pub(super) fn warn(ctx: &Ctx, resource: &Resource, new: &Value, old: Option<&Value>) {
     let warning = match (&*resource.group, &*resource.plural) {
         ("networking.k8s.io", "ingresses") if !has_ingress_class(ctx, new) => INGRESS,
-        // A Service that names a class, or has an address, is served by a controller that the user installed.
-        ("", "services")
-            if new["spec"]["type"] == "LoadBalancer"
-                && new["spec"]["loadBalancerClass"].is_null()
-                && new["status"]["loadBalancer"]["ingress"][0].is_null() =>
-        {
-            LOAD_BALANCER
-        }
         _ => return,
     };
     if old.is_none_or(|old| old["spec"] != new["spec"]) {

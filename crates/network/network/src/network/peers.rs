@@ -9,6 +9,11 @@ use crate::pool::Pool;
 use crate::{Config, Error};
 
 impl Network {
+    /// Sets the addresses that BGP advertises besides the pod CIDRs.
+    pub fn advertise(&self, addresses: std::collections::BTreeSet<std::net::IpAddr>) {
+        self.advertised.send_if_modified(|current| std::mem::replace(current, addresses.clone()) != addresses);
+    }
+
     pub(crate) fn config(&self) -> &Config {
         &self.config
     }

@@ -58,7 +58,8 @@ impl Backend {
         }
     }
 
-    pub(super) fn uses_bgp(self) -> bool {
+    #[must_use]
+    pub fn uses_bgp(self) -> bool {
         matches!(self, Backend::Bgp | Backend::Ipip)
     }
 

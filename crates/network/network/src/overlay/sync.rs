@@ -121,7 +121,8 @@ impl Overlay {
         let (pod_cidrs, View { local, peers, .. }) = (self.network.pod_cidrs(), *view);
         let routes = self.kernel.route_table(&self.names.bridge).await?;
         let (mut status, mut retained) = (bgp::Status::default(), Vec::new());
-        if let Some(config) = view.bgp.map(|settings| settings.speaker(local, &pod_cidrs, peers)) {
+        if let Some(mut config) = view.bgp.map(|settings| settings.speaker(local, &pod_cidrs, peers)) {
+            config.networks.extend(self.network.advertised.borrow().iter().copied().map(ipnet::IpNet::from));
             retained.extend(routes.peers.iter().filter(|route| config.accepts(&route.net)));
             status = self.sync_speaker(config, !routes.peers.is_empty()).await?;
         }

@@ -124,6 +124,7 @@ impl Watcher {
         let mut bgp_changes = self.bgp_config_map.as_ref().map(Informer::subscribe);
         let mut changes = self.informer.subscribe();
         self.update_nodes(changes.take());
+        let mut advertised = self.network.advertised.subscribe();
         let mut next_sync = Some(Instant::now());
         loop {
             tokio::select! {
@@ -138,6 +139,7 @@ impl Watcher {
                     }
                 }
                 () = next_change(&mut bgp_changes) => {}
+                Ok(()) = advertised.changed() => {}
                 () = self.state.changed() => {}
                 () = sleep_until(next_sync.unwrap_or_else(Instant::now)), if next_sync.is_some() => {}
             }

@@ -190,6 +190,7 @@ in_every_mode!(
     node_ports_are_served_on_every_address,
     the_local_policy_keeps_the_client_address,
     load_balancer_source_ranges_are_enforced,
+    a_load_balancer_on_the_nodes_address,
     session_affinity_keeps_a_client_at_one_endpoint,
     without_endpoints_connections_are_refused,
     udp_flows_move_off_a_removed_endpoint,
@@ -241,6 +242,26 @@ fn load_balancer_source_ranges_are_enforced(fixture: &Fixture) {
     assert_eq!(fixture.outside.call_tcp("203.0.113.9:8000"), "TimedOut");
     fixture.proxy(with_ranges(json!([format!("{OUTSIDE}/32")])));
     assert_eq!(fixture.outside.call_tcp("203.0.113.9:8000"), "pod0 10.244.0.1");
+}
+
+fn a_load_balancer_on_the_nodes_address(fixture: &Fixture) {
+    let web = |policy: &str, sources: &str, pod: usize| {
+        let mut service = service("web", "10.96.0.1", json!({"type": "LoadBalancer", "externalTrafficPolicy": policy}));
+        service["metadata"]["annotations"] = json!({"service.beta.kubernetes.io/load-balancer-source-ranges": sources});
+        service["status"] = json!({"loadBalancer": {"ingress": [{"ip": HOST}]}});
+        vec![(service, vec![slice("web", http(), &[pod])])]
+    };
+    fixture.host.serve_tcp(22, "host");
+    fixture.proxy(web("Cluster", "0.0.0.0/0", 0));
+    for client in [&fixture.outside, &fixture.host, &fixture.pods[0], &fixture.pods[1]] {
+        assert_eq!(client.call_tcp(&format!("{HOST}:8000")), "pod0 10.244.0.1");
+    }
+    assert_eq!(fixture.outside.call_tcp(&format!("{HOST}:30080")), "pod0 10.244.0.1");
+    assert_eq!(fixture.outside.call_tcp(&format!("{HOST}:22")), format!("host {OUTSIDE}"));
+    assert_eq!(fixture.pods[1].call_tcp("10.96.0.1:8000"), "pod0 10.244.0.3");
+    fixture.proxy(web("Local", &format!("198.51.100.0/24, {OUTSIDE}/32"), 1));
+    assert_eq!(fixture.outside.call_tcp(&format!("{HOST}:8000")), format!("pod1 {OUTSIDE}"));
+    assert_eq!(fixture.pods[2].call_tcp(&format!("{HOST}:8000")), "TimedOut");
 }
 
 fn session_affinity_keeps_a_client_at_one_endpoint(fixture: &Fixture) {

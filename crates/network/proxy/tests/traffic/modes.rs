@@ -137,7 +137,11 @@ fn a_kernel_without_ipvs_is_reported() {
     assert_eq!(error.as_deref(), (!std::path::Path::new("/proc/net/ip_vs").exists()).then_some(expected));
 }
 
-/// Runs this test program in a guest.
+#[test]
+fn one_scenario_passes_in_ipvs_mode() {
+    run_in_guest("--exact scenario::a_load_balancer_on_the_nodes_address");
+}
+
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
 fn ipvs_mode_in_a_guest() {
@@ -146,6 +150,11 @@ fn ipvs_mode_in_a_guest() {
         removed_endpoints_keep_their_connections();
         return only_our_virtual_servers_are_removed();
     }
+    run_in_guest("--include-ignored --skip iptables_ --skip one_scenario_passes");
+}
+
+/// Runs this test program in a guest, whose kernel has IPVS.
+fn run_in_guest(arguments: &str) {
     let file = |source: &str, target: &str| File { source: source.into(), target: target.to_owned() };
     let program = std::env::current_exe().expect("this program");
     let mut files = vec![file(&program.to_string_lossy(), "/bin/traffic"), file("/sbin/ipvsadm", "/bin/ipvsadm")];
@@ -153,10 +162,9 @@ fn ipvs_mode_in_a_guest() {
         files.push(file(&std::fs::canonicalize(library).expect("a library").to_string_lossy(), library));
     }
     let guest = Guest::start(&Options { cpus: 1, files, ..Options::default() }).expect("a guest");
-    let script = format!("{IN_GUEST}=1 traffic --include-ignored --skip iptables_ --test-threads 1");
-    if let Err(error) = guest.ok(&script, Duration::from_secs(900)) {
-        panic!("{error:#}");
-    }
+    let script = format!("{IN_GUEST}=1 traffic {arguments} --test-threads 1");
+    let output = guest.ok(&script, Duration::from_secs(900)).unwrap_or_else(|error| panic!("{error:#}"));
+    assert!(!output.contains("running 0 tests"), "{output}");
 }
 
 /// The lines of `ipvsadm -Ln` after its header, with single spaces.

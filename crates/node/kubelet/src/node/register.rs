@@ -44,6 +44,7 @@ async fn try_register(ctx: &Context, port: u16) -> coracle_client::Result<Node> 
     }
     let existing = api.get(&ctx.config.node_name).await?;
     warn_about_missing_taints(&ctx.config, &existing);
+    let existing = update_cloud_fields(ctx, existing).await?;
     let missing: BTreeMap<_, _> = labels(&ctx.config, &ctx.machine)
         .into_iter()
         .filter(|(key, value)| existing.label(key) != Some(value.as_str()))
@@ -54,6 +55,21 @@ async fn try_register(ctx: &Context, port: u16) -> coracle_client::Result<Node> 
     }
     let patch = Patch::Strategic(coracle_json::json!({"metadata": {"labels": missing, "annotations": annotations}}));
     api.patch(&ctx.config.node_name, &patch, &PatchParams::default()).await
+}
+
+/// A provider ID cannot change once it is set.
+async fn update_cloud_fields(ctx: &Context, node: Node) -> coracle_client::Result<Node> {
+    let (wanted, (key, value)) = (ctx.config.cloud.provider_id.as_ref(), ctx.config.cloud.annotation());
+    let current = node.spec.as_ref().and_then(|spec| spec.provider_id.as_ref()).filter(|id| !id.is_empty());
+    if current.zip(wanted).is_some_and(|(current, wanted)| current != wanted) {
+        tracing::warn!("--provider-id differs from the Node's, which cannot change: delete the Node");
+    }
+    if node.annotation(key) == value.as_deref() && current.or(wanted) == current {
+        return Ok(node);
+    }
+    let patch =
+        coracle_json::json!({"metadata": {"annotations": {(key): value}}, "spec": {"providerID": current.or(wanted)}});
+    Api::<Node>::all(&ctx.client).patch(node.name(), &Patch::Merge(patch), &PatchParams::default()).await
 }
 
 /// A kubelet may not change the taints of its Node after registration.
@@ -85,6 +101,8 @@ pub(super) fn placeholder_node(config: &Config, machine: &Machine) -> Node {
 
 async fn initial(ctx: &Context, port: u16) -> Node {
     let annotations = [("volumes.kubernetes.io/controller-managed-attach-detach".to_owned(), "true".to_owned())];
+    let (key, value) = ctx.config.cloud.annotation();
+    let annotations = annotations.into_iter().chain(value.map(|value| (key.to_owned(), value)));
     Node {
         metadata: ObjectMeta {
             name: Some(ctx.config.node_name.clone()),
@@ -93,7 +111,8 @@ async fn initial(ctx: &Context, port: u16) -> Node {
             ..ObjectMeta::default()
         },
         spec: Some(NodeSpec {
-            taints: Some(ctx.config.taints.clone()).filter(|taints| !taints.is_empty()),
+            provider_id: ctx.config.cloud.provider_id.clone(),
+            taints: Some(ctx.config.cloud.with_taint(&ctx.config.taints)).filter(|taints| !taints.is_empty()),
             ..NodeSpec::default()
         }),
         status: Some(status::current(ctx, port, None).await),

@@ -40,8 +40,10 @@ const DECLARED_FEATURES: [&str; 4] = [
 pub(super) async fn current(ctx: &Context, port: u16, old: Option<&NodeStatus>) -> NodeStatus {
     let capacity = Capacity::read(&ctx.config, &ctx.machine);
     let (features, runtime_handlers) = runtime_features(ctx, old).await;
+    // Left unchanged, they are in no patch, so those of the cloud controller stay.
+    let kept = old.and_then(|old| old.addresses.clone()).filter(|old| ctx.config.cloud.is_external && !old.is_empty());
     NodeStatus {
-        addresses: Some(addresses(ctx)),
+        addresses: Some(kept.unwrap_or_else(|| addresses(ctx))),
         capacity: Some(capacity.total(&ctx.config)),
         allocatable: Some(capacity.allocatable(&ctx.config)),
         conditions: Some(conditions(ctx, old).await),

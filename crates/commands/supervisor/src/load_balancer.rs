@@ -1,0 +1,110 @@
+//! Starts the two halves of the built-in load balancer, and removes what it leaves on a host.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_client::{Client, Informer};
+use coracle_cloud::service;
+use coracle_driver::LeaderElection;
+use coracle_load_balancer::node::{self, Advertise, HostState};
+use coracle_load_balancer::{Range, provider};
+use coracle_network::{Network, overlay};
+
+use crate::cluster::Config;
+use crate::cluster_network::ClusterNetwork;
+use crate::names::HostNames;
+use crate::scope::Scope;
+
+pub(crate) const NAME: &str = "coracle-load-balancer";
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Who serves Services of type LoadBalancer.
+#[derive(Debug, Clone)]
+pub enum LoadBalancer {
+    /// The built-in one, with addresses of these ranges, or else those of the nodes.
+    BuiltIn(Vec<Range>),
+    /// The addresses that the built-in one has given are withdrawn.
+    Disabled,
+    /// A cloud controller manager, which may be Coracle's and keep those addresses.
+    External,
+}
+
+/// Fails if a range cannot be used.
+pub(crate) fn check(config: &Config) -> Result<()> {
+    let LoadBalancer::BuiltIn(ranges) = &config.parts.load_balancer else { return Ok(()) };
+    for range in ranges {
+        ensure!(
+            config.has_agents(),
+            "--load-balancer-range needs nodes, and none can reach --listen {}",
+            config.listen
+        );
+        let network = ClusterNetwork::of(&config.settings)?;
+        for (name, cidr) in [("pod", network.cluster_cidr), ("Service", network.service_cidr)] {
+            ensure!(!range.overlaps(&cidr), "--load-balancer-range {range} overlaps the {name} network {cidr}");
+        }
+    }
+    Ok(())
+}
+
+/// The controller and its election start with the first Service of type LoadBalancer.
+pub(crate) fn start_controller(
+    choice: &LoadBalancer,
+    election: Option<LeaderElection>,
+    admin: &Client,
+    nodes: &Informer<Node>,
+    scope: &Scope,
+) {
+    let (client, nodes, stop) = (admin.with_user_agent(NAME), nodes.clone(), scope.stop.clone());
+    match choice.clone() {
+        LoadBalancer::External => {}
+        LoadBalancer::Disabled => scope.spawn(async move {
+            while let Err(error) = service::release_all(&client).await {
+                tracing::warn!(%error, "failed to withdraw the addresses of the built-in load balancer");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }),
+        LoadBalancer::BuiltIn(ranges) => scope.run("load balancer", async move {
+            if stop.run_until_cancelled(service::wait_until_needed(&client)).await.is_none() {
+                return Ok(());
+            }
+            let terms = crate::leader::run(election, client.clone(), stop, move |term| {
+                let (client, nodes) = (client.until(&term), nodes.clone());
+                let provider = provider::load_balancers(ranges.clone());
+                tokio::spawn(async move {
+                    term.run_until_cancelled(service::run(&client, &nodes, provider)).await;
+                })
+            });
+            terms.await
+        }),
+    }
+}
+
+pub(crate) fn start_node(
+    overlay: &overlay::Config,
+    names: &HostNames,
+    network: Arc<Network>,
+    host_sockets: Vec<SocketAddr>,
+    client: &Client,
+    scope: &Scope,
+) {
+    let advertise: Advertise = Box::new(move |addresses| network.advertise(addresses));
+    let config = node::Config {
+        node_name: overlay.node_name.clone(),
+        host_sockets,
+        state: host_state(names),
+        advertise: overlay.backend.uses_bgp().then_some(advertise),
+    };
+    scope.spawn(node::run(config, client.with_user_agent(NAME)));
+}
+
+/// Returns what could not be removed.
+pub(crate) async fn reset(names: &HostNames) -> Option<String> {
+    node::reset(&host_state(names)).await.err().map(|error| format!("load balancer addresses: {error}"))
+}
+
+fn host_state(names: &HostNames) -> HostState {
+    HostState { table: names.load_balancer_table.clone(), file: names.run_dir.join("load-balancer-addresses") }
+}

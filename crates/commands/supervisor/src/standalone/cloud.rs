@@ -1,0 +1,33 @@
+//! The cloud controller manager, with the built-in provider.
+
+use anyhow::Result;
+use coracle_driver::LeaderElection;
+use coracle_load_balancer::Range;
+
+use super::{Connection, SecurePort};
+use crate::leader;
+use crate::scope::Scope;
+
+/// Configuration of `coracle cloud-controller-manager`.
+#[derive(Debug, Clone)]
+pub struct CloudControllerManagerConfig {
+    pub connection: Connection,
+    pub secure_port: SecurePort,
+    pub election: Option<LeaderElection>,
+    pub controllers: coracle_cloud::Config,
+    pub load_balancer_ranges: Vec<Range>,
+}
+
+pub(super) async fn start(config: CloudControllerManagerConfig, scope: &Scope) -> Result<()> {
+    let client = config.connection.connect("cloud-controller-manager")?;
+    config.secure_port.serve(&client, scope).await?;
+    let controllers = leader::run(config.election, client.clone(), scope.stop.clone(), move |term| {
+        let provider = coracle_load_balancer::provider::provider(config.load_balancer_ranges.clone());
+        let run = coracle_cloud::run(config.controllers.clone(), provider, client.until(&term));
+        tokio::spawn(async move {
+            term.run_until_cancelled(run).await;
+        })
+    });
+    scope.run("cloud controllers", controllers);
+    Ok(())
+}

@@ -1,0 +1,34 @@
+//! Which node answers ARP and NDP for an address.
+//!
+//! All nodes rank the candidates in the same way. One holds the address when all above it fail its probes, so failover
+//! needs neither the API server nor the Node's Ready condition.
+
+use std::net::IpAddr;
+
+use coracle_api_types::k8s_openapi::api::core::v1::Service;
+
+use crate::report::{PortState, Reach};
+use crate::view::{self, Member};
+
+/// Limits the probes. Further nodes move up as the failed ones become NotReady.
+const CANDIDATES_MAX: usize = 3;
+
+/// Returns the members that may hold the address, in order. Adding or removing one leaves the order of the others.
+pub(crate) fn candidates<'a>(service: &Service, address: IpAddr, members: &[&'a Member]) -> Vec<&'a Member> {
+    let can_hold = |member: &&Member| {
+        let is_reserved = |port| member.report.ports.get(&port) == Some(&PortState::Reserved);
+        member.report.addresses.get(&address) == Some(&Reach::OnLink) && !view::ports(service).any(is_reserved)
+    };
+    let mut candidates: Vec<&Member> = members.iter().copied().filter(can_hold).collect();
+    candidates.sort_by_cached_key(|member| rank(&format!("{}/{address}", member.name)));
+    candidates.truncate(CANDIDATES_MAX);
+    candidates
+}
+
+/// FNV-1a with a final mix. Nodes of different releases must agree on it.
+fn rank(text: &str) -> u64 {
+    let hash = text
+        .bytes()
+        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
+    (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}

@@ -1,0 +1,175 @@
+//! Holds addresses on the node's interfaces, behind a table that admits only the ports of their Services.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use coracle_host_net::{FloatingAddresses, HostNet as _, Interface, Kernel};
+use coracle_nft::{ChainHook, Change, Expr, Family, Field, Hook, Parts, Proto, Rule, Set, Type, Value};
+
+use super::Error;
+use crate::report::{Port, Reach};
+
+/// If this process ends, the kernel drops an address after this long, because another node takes it over.
+const LIFETIME: Duration = Duration::from_secs(10);
+/// Addresses are announced again too, which corrects the neighbors after a partition.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
+/// Before host ports and node ports, which apply to every address of the host.
+const PRIORITY_GUARD: i32 = -115;
+const FAMILIES: [Family; 2] = [Family::Ip, Family::Ip6];
+
+/// The names of what the load balancer leaves on a host.
+#[derive(Debug, Clone)]
+pub struct HostState {
+    /// The nftables table.
+    pub table: String,
+    /// Lists the held addresses, for the next process. It exists whenever they or the table may.
+    pub file: PathBuf,
+}
+
+/// Releases the held addresses and removes the table.
+pub async fn reset(state: &HostState) -> Result<(), Error> {
+    let Some(addresses) = state.read()? else { return Ok(()) };
+    let (floating, kernel) = (FloatingAddresses::new()?, Kernel::new()?);
+    for address in addresses {
+        floating.release(address).await?;
+    }
+    for family in FAMILIES {
+        if kernel.has_table(family, &state.table).await? {
+            kernel.apply(family, &state.table, &[Change::DeleteTable]).await?;
+        }
+    }
+    std::fs::remove_file(&state.file).map_err(|cause| state.error(cause))
+}
+
+impl HostState {
+    fn read(&self) -> Result<Option<BTreeSet<IpAddr>>, Error> {
+        match std::fs::read_to_string(&self.file) {
+            Ok(text) => Ok(Some(text.lines().filter_map(|line| line.parse().ok()).collect())),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(cause) => Err(self.error(cause)),
+        }
+    }
+
+    fn write(&self, addresses: &BTreeSet<IpAddr>) -> Result<(), Error> {
+        let (text, new) = (Vec::from_iter(addresses.iter().map(IpAddr::to_string)), self.file.with_extension("new"));
+        let written = std::fs::write(&new, text.join("\n")).and_then(|()| std::fs::rename(&new, &self.file));
+        written.map_err(|cause| self.error(cause))
+    }
+
+    fn error(&self, cause: std::io::Error) -> Error {
+        Error::File { path: self.file.clone(), cause }
+    }
+}
+
+/// An address that this node is to hold.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Wanted {
+    pub ports: BTreeSet<Port>,
+    /// Without another candidate, the address stays while Coracle is stopped.
+    pub has_standby: bool,
+}
+
+pub(super) struct Holder<'a> {
+    state: &'a HostState,
+    floating: FloatingAddresses,
+    kernel: Kernel,
+    links: BTreeMap<IpAddr, Interface>,
+    /// The contents of the file.
+    recorded: BTreeSet<IpAddr>,
+    /// The time and the input of the last complete sync.
+    synced: Option<(Instant, BTreeMap<IpAddr, Wanted>)>,
+}
+
+impl<'a> Holder<'a> {
+    pub fn new(state: &'a HostState) -> Result<Self, Error> {
+        let (floating, kernel, recorded) = (FloatingAddresses::new()?, Kernel::new()?, state.read()?);
+        Ok(Self {
+            state,
+            floating,
+            kernel,
+            links: BTreeMap::new(),
+            recorded: recorded.unwrap_or_default(),
+            synced: None,
+        })
+    }
+
+    pub async fn is_on_link(&mut self, address: IpAddr) -> Result<bool, Error> {
+        if !self.links.contains_key(&address)
+            && let Some(link) = self.floating.interface_for(address).await?
+            && !self.floating.is_own(address).await?
+        {
+            self.links.insert(address, link);
+        }
+        Ok(self.links.contains_key(&address))
+    }
+
+    pub fn forget_links_except(&mut self, addresses: &BTreeMap<IpAddr, Reach>) {
+        self.links.retain(|address, _| addresses.contains_key(address));
+    }
+
+    pub async fn sync(&mut self, wanted: &BTreeMap<IpAddr, Wanted>, now: Instant) -> Result<(), Error> {
+        let is_unchanged = self.synced.as_ref().is_some_and(|(_, synced)| synced == wanted);
+        let is_due = self.synced.as_ref().is_none_or(|(at, _)| now >= *at + RENEWAL_INTERVAL);
+        if (is_unchanged && !is_due) || (wanted.is_empty() && self.recorded.is_empty()) {
+            return Ok(());
+        }
+        self.synced = None;
+        let addresses: BTreeSet<IpAddr> = wanted.keys().copied().collect();
+        for address in self.recorded.difference(&addresses) {
+            self.floating.release(*address).await?;
+        }
+        if self.recorded != addresses {
+            self.state.write(&addresses)?;
+            self.recorded = addresses;
+        }
+        for family in FAMILIES {
+            let is_used = wanted.keys().any(|address| Family::of(*address) == family);
+            // Another program may have flushed the ruleset.
+            let exists = self.kernel.has_table(family, &self.state.table).await?;
+            if if exists { !is_unchanged } else { is_used } {
+                let changes = [vec![Change::ReplaceTable], Parts::default().changes_to(&guard(family, wanted))];
+                self.kernel.apply(family, &self.state.table, &changes.concat()).await?;
+            }
+        }
+        let mut result = Ok(());
+        for (address, wanted) in wanted {
+            result = result.and(self.hold(*address, wanted.has_standby.then_some(LIFETIME)).await);
+        }
+        self.synced = result.is_ok().then(|| (now, wanted.clone()));
+        result
+    }
+
+    /// After a failure the interface is looked up again.
+    async fn hold(&mut self, address: IpAddr, lifetime: Option<Duration>) -> Result<(), Error> {
+        let Some(link) = self.links.remove(&address) else { return Ok(()) };
+        self.floating.hold(&link, address, lifetime).await?;
+        link.announce(address)?;
+        self.links.insert(address, link);
+        Ok(())
+    }
+}
+
+/// Keeps the host's own listeners, such as SSH, from being reachable at the held addresses.
+fn guard(family: Family, wanted: &BTreeMap<IpAddr, Wanted>) -> Parts {
+    let mut parts = Parts::default();
+    parts.set("addresses", Set::plain(vec![Type::Address]));
+    parts.set("ports", Set::plain(vec![Type::Address, Type::Proto, Type::Port]));
+    for (address, wanted) in wanted.iter().filter(|(address, _)| Family::of(**address) == family) {
+        parts.element("addresses", vec![Value::Address(*address)], None);
+        for Port(protocol, number) in &wanted.ports {
+            parts.element("ports", vec![Value::Address(*address), Value::Proto(*protocol), Value::Port(*number)], None);
+        }
+    }
+    let rule = |protocol| {
+        let held = Expr::InSet { fields: vec![Field::Destination], set: "addresses".to_owned(), not: false };
+        let fields = vec![Field::Destination, Field::L4Proto, Field::DestinationPort];
+        let other_port = Expr::InSet { fields, set: "ports".to_owned(), not: true };
+        Rule::new(vec![Expr::CtNew, held, Expr::L4Proto(protocol), other_port, Expr::drop()])
+    };
+    let rules = [Proto::Tcp, Proto::Udp, Proto::Sctp].map(rule).into();
+    parts.base_chain("guard", ChainHook::filter(Hook::Prerouting, PRIORITY_GUARD), rules);
+    parts
+}

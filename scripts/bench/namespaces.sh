@@ -1,0 +1,56 @@
+# shellcheck shell=bash
+# Sourced by the network benchmarks, whose first argument is the binary. Restarts the script in namespaces of its own, with
+# the address 192.0.2.2, in a temporary directory. Its processes end with it.
+if [ $# -lt 1 ] || [ ! -x "$1" ]; then
+  sed -n 's/^# usage/usage/p' "$0" >&2
+  exit 2
+fi
+if [ -z "${CORACLE_BENCH_ISOLATED:-}" ]; then
+  CORACLE_BENCH_ISOLATED=1 exec unshare --net --mount --pid --mount-proc --kill-child "$0" "$@"
+fi
+
+coracle=$(realpath "$1")
+work=$(mktemp -d)
+cluster=
+clean_up() {
+  if [ -n "$cluster" ]; then
+    kill "$cluster" && wait "$cluster" && "$coracle" reset --yes --data-dir "$work/data" >/dev/null
+  fi
+  rm -rf "$work"
+}
+trap clean_up EXIT
+cd "$work" || exit
+export HOME=$work KUBECONFIG=$work/kubeconfig no_proxy='*'
+mount -t tmpfs tmpfs /run
+mount -t tmpfs tmpfs /var/log
+ip link set lo up
+ip link add eth0 up type veth peer name peer0
+ip link set peer0 up
+ip address add 192.0.2.2/24 dev eth0
+ip route add default via 192.0.2.1
+
+# usage: wait_for SECONDS COMMAND...
+wait_for() {
+  local deadline=$((SECONDS + $1))
+  shift
+  until "$@" >/dev/null 2>&1; do
+    if [ $SECONDS -ge $deadline ]; then
+      echo "timed out: $*" >&2
+      return 1
+    fi
+    sleep 0.02
+  done
+}
+
+# usage: start_cluster FLAG...
+start_cluster() {
+  "$coracle" up --data-dir data --listen 127.0.0.1:6443 --kubeconfig kubeconfig "$@" >cluster.log 2>&1 &
+  cluster=$!
+  wait_for 60 grep -q 'Ready after' cluster.log || { cat cluster.log >&2 && return 1; }
+}
+
+# usage: report WHAT PEER CORACLE-FIGURE PEER-FIGURE
+report() {
+  awk -v what="$1" -v peer="$2" -v ours="$3" -v theirs="$4" \
+    'BEGIN { printf "%s: coracle %g, %s %g, ratio %.3f\n", what, ours, peer, theirs, ours / theirs }'
+}
