@@ -203,6 +203,14 @@ fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode {
             eprintln!("Error: {message}\nSee 'kubectl {verb}--help' for usage.");
             ExitCode::FAILURE
         }
+        _ if kubectl && error.kind() == clap::error::ErrorKind::InvalidSubcommand => {
+            let command =
+                error.get(clap::error::ContextKind::InvalidSubcommand).map(ToString::to_string).unwrap_or_default();
+            eprintln!(
+                "error: `coracle kubectl` has no subcommand {command:?} here: use stock kubectl, which works with this cluster"
+            );
+            ExitCode::FAILURE
+        }
         _ => error.exit(),
     }
 }

@@ -258,6 +258,126 @@ fn output_matches_stock_kubectl() {
     drop(running);
 }
 
+/// Commands that change things, in order. `DIR` is a directory of the test.
+const WRITES: &str = r#"
+create namespace team --dry-run=client -o yaml
+create namespace team
+create deployment web --image=registry.example/a_b/web.app:1 --replicas=2 --port=80 --dry-run=client -o yaml -- sleep 9
+create deployment web --image=registry.example/web:1 --replicas=2 --port=80
+create configmap settings -n team --from-literal=a=b=c --from-file=DIR/file --from-file=other=DIR/file --dry-run=client -o yaml
+create configmap settings --from-env-file=DIR/file --dry-run=client -o json
+create configmap settings --from-literal=a=b
+create secret generic word --from-literal=a=b --type=example.com/word --dry-run=client -o yaml
+create secret docker-registry pull --docker-server=registry.example --docker-username=u --docker-password=p --dry-run=client -o yaml
+create serviceaccount robot --dry-run=server
+create role reader --verb=get,list --resource=pods,deploy,pods/log --resource-name=web --dry-run=client -o yaml
+create clusterrole health --verb=get --non-resource-url=/healthz --dry-run=client -o yaml
+create rolebinding read --role=reader --user=ann --group=dev --serviceaccount=team:robot --dry-run=client -o yaml
+create clusterrolebinding read --clusterrole=view --user=ann
+run one --image=registry.example/web:1 --env=A=b --port=80 --restart=Never --dry-run=client -o yaml --command -- sh -c true
+run one --image=registry.example/web:1 -l a=b,c=d
+run one --image=registry.example/web:1
+wait --for=condition=Ready pod/one --timeout=2m
+wait --for=jsonpath={.status.phase}=Running pod one
+wait --for=condition=Unheard pod/one --timeout=1s
+wait --for=delete pod/missing
+wait --for=condition=Available deployment/web --timeout=2m
+expose deployment web --type=NodePort --target-port=8080 --dry-run=client -o yaml
+expose deployment web
+expose pod one
+autoscale deployment web --min=2 --max=5 --cpu=70% --dry-run=client -o yaml
+autoscale deployment web --min=2 --max=5
+label pod one tier=front
+label pod one tier=back
+label pod one tier=back --overwrite
+label pod one tier=back
+label pod one tier- absent-
+label pods -l a=b seen=yes --dry-run=client
+annotate configmap settings note=one
+annotate configmap settings note=two
+annotate configmap settings note-
+patch configmap settings -p {"data":{"a":"c"}}
+patch configmap settings --type=merge -p {"data":{"a":"c"}}
+patch configmap settings --type=json -p [{"op":"add","path":"/data/z","value":"1"}] -o jsonpath={.data}
+set image deployment/web web=registry.example/web:2
+set image deployment/web missing=registry.example/web:2
+SETTLE
+rollout status deployment/web
+rollout history deployment/web
+rollout undo deployment/web
+SETTLE
+rollout undo deployment/web --to-revision=9
+get deployment web -o jsonpath={.spec.template}
+rollout pause deployment/web
+rollout pause deployment/web
+rollout resume deployment/web
+rollout restart deployment/web
+taint nodes sim-00001 gpu=true:NoSchedule
+taint nodes sim-00001 gpu=false:NoSchedule
+taint nodes sim-00001 gpu=false:NoSchedule --overwrite
+get node sim-00001 -o jsonpath={.spec.taints}
+taint nodes sim-00001 gpu-
+cordon sim-00001
+cordon sim-00001
+uncordon sim-00001
+drain sim-00001 --pod-selector=a=b --force
+get pods -l a=b
+api-versions
+api-resources
+api-resources --api-group=apps -o wide
+api-resources --namespaced=false --verbs=create -o name
+config set-cluster other --server=https://other.example --certificate-authority=DIR/file --embed-certs
+config set-credentials ann --token=secret
+config set-context work --cluster=other --user=ann
+config set-context work --namespace=team
+config use-context missing
+config use-context work
+config current-context
+config get-contexts
+config view --minify
+config view --minify --raw -o json
+"#;
+
+#[test]
+fn writes_match_stock_kubectl() {
+    // The newest kubectl, because generated objects differ between releases.
+    const STOCK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/debian/usr/bin/kubectl");
+    let transcript = |program: &[&str]| {
+        let dir = TestDir::new();
+        let _running = dir.start_with(&dir.path("data"), &["--simulated-nodes", "1"]);
+        std::fs::write(dir.path("file"), "# comment\nKEY=value\n").expect("write");
+        let run = |line: &str| {
+            let line = line.replace("DIR/", &dir.path("").to_string_lossy());
+            let mut command = Command::new(program[0]);
+            command.args(&program[1..]).args(line.split(' ')).env("KUBECONFIG", dir.path("kubeconfig"));
+            let output = command.env("KUBECACHEDIR", dir.path("cache")).output().expect("run");
+            format!("{:?}\n{}\n{}", output.status.code(), normalize(&output.stdout), normalize(&output.stderr))
+        };
+        let step = |line: &str| match line {
+            "SETTLE" => run("rollout status deployment/web --timeout=2m").lines().take(1).collect(),
+            line => run(line),
+        };
+        WRITES.trim().lines().map(step).collect::<Vec<String>>()
+    };
+    let (stock, coracle) = (transcript(&[STOCK]), transcript(&[env!("CARGO_BIN_EXE_coracle"), "kubectl"]));
+    let steps = WRITES.trim().lines().zip(stock.iter().zip(&coracle)).filter(|(_, (stock, coracle))| stock != coracle);
+    let report: Vec<String> = steps
+        .map(|(line, (stock, coracle))| format!("== {line}\n--- kubectl\n{stock}\n--- coracle\n{coracle}"))
+        .collect();
+    assert!(report.is_empty(), "{}", report.join("\n"));
+}
+
+#[test]
+fn other_verbs_point_to_stock_kubectl() {
+    for arguments in [&["cp", "a", "b"][..], &["create", "job", "a"]] {
+        let output = Command::new(env!("CARGO_BIN_EXE_coracle")).arg("kubectl").args(arguments).output().expect("run");
+        assert!(
+            !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("use stock kubectl"),
+            "{output:?}"
+        );
+    }
+}
+
 fn apply(dir: &TestDir) {
     let mut coracle = Command::new(env!("CARGO_BIN_EXE_coracle"));
     let _ = coracle.args(["kubectl", "apply", "-f", "-", "--kubeconfig"]).arg(dir.path("kubeconfig"));

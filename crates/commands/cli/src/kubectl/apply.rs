@@ -14,6 +14,7 @@ use super::create::{with_file_name, write_params};
 use super::discovery::{Discovery, Resource};
 use super::manifest::{self, Document};
 use super::output::sorted;
+use super::write::{DryRun, WriteFlags};
 
 /// The annotation in which client-side apply stores the last applied configuration.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -48,12 +49,11 @@ pub struct Options {
     /// Name of the field manager; use with --server-side.
     #[arg(long, default_value = "kubectl")]
     field_manager: String,
-    /// With `server`, submits the request without persisting anything.
-    #[arg(long, value_name = "HOW", default_value = "none")]
-    dry_run: String,
     /// How to handle unknown fields: `strict`, `warn` or `ignore`.
     #[arg(long, value_name = "HOW", default_value = "strict")]
     validate: String,
+    #[command(flatten)]
+    write: WriteFlags,
 }
 
 pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
@@ -61,13 +61,24 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     let mut code = ExitCode::SUCCESS;
     for document in manifest::read(&options.files, options.recursive)? {
         let (resource, namespace) = document.resolve(&discovery, connection)?;
-        let applied = if options.server_side {
+        let applied = if options.write.dry_run == DryRun::Client {
+            match resource.api(&connection.client, &namespace).get(document.name()?).await {
+                Err(error) if error.is_not_found() => Ok("created"),
+                found => found.map(|_| "configured").map_err(kubectl_error),
+            }
+        } else if options.server_side {
             server_side(connection, options, &document, resource, &namespace).await
         } else {
             client_side(connection, options, &document, resource, &namespace).await
         };
         match applied {
-            Ok(what) => println!("{} {what}", resource.qualified_name(document.object.name())),
+            Ok(what) if options.write.output.is_none() || options.write.dry_run != DryRun::None => {
+                options.write.report(resource, &document.object, what)?;
+            }
+            Ok(what) => {
+                let stored = resource.api(&connection.client, &namespace).get(document.object.name()).await;
+                options.write.report(resource, &coracle_json::from_slice(&stored.map_err(kubectl_error)?)?, what)?;
+            }
             Err(error) => {
                 eprintln!("{}", with_file_name(&format!("{error:#}"), "applying", &document.origin));
                 code = ExitCode::FAILURE;
@@ -84,7 +95,7 @@ async fn server_side(
     resource: &Resource,
     namespace: &str,
 ) -> Result<&'static str> {
-    let write = write_params(&options.dry_run, &options.validate, &options.field_manager)?;
+    let write = write_params(options.write.dry_run, &options.validate, &options.field_manager)?;
     let params = PatchParams { write, force: options.force_conflicts };
     let api = resource.api(&connection.client, namespace);
     let patch = Patch::Apply(document.object.clone());
@@ -132,7 +143,7 @@ async fn client_side(
     resource: &Resource,
     namespace: &str,
 ) -> Result<&'static str> {
-    let write: WriteParams = write_params(&options.dry_run, &options.validate, "kubectl-client-side-apply")?;
+    let write: WriteParams = write_params(options.write.dry_run, &options.validate, "kubectl-client-side-apply")?;
     let api = resource.api(&connection.client, namespace);
     let mut desired = document.object.clone();
     if resource.namespaced {

@@ -14,13 +14,13 @@ pub struct Flags {
     kubeconfig: Option<PathBuf>,
     /// Kubeconfig context to use.
     #[arg(long, global = true, value_name = "NAME")]
-    context: Option<String>,
+    pub context: Option<String>,
     /// Data directory of a local cluster, instead of a kubeconfig.
     #[arg(long, global = true, value_name = "DIR", conflicts_with = "kubeconfig")]
     data_dir: Option<PathBuf>,
     /// Namespace [default: the context's, or `default`].
     #[arg(long, short, global = true, value_name = "NAME")]
-    namespace: Option<String>,
+    pub namespace: Option<String>,
 }
 
 /// A cluster and the namespace to work in.
@@ -32,14 +32,19 @@ pub struct Connection {
     pub explicit_namespace: bool,
 }
 
-impl Connection {
-    pub fn open(flags: &Flags) -> Result<Self> {
-        let paths = match (&flags.kubeconfig, &flags.data_dir) {
+impl Flags {
+    pub fn kubeconfig_paths(&self) -> Vec<PathBuf> {
+        match (&self.kubeconfig, &self.data_dir) {
             (Some(path), _) => vec![path.clone()],
             (None, Some(dir)) => vec![DataDir::new(dir).admin_kubeconfig()],
             (None, None) => Kubeconfig::default_paths(),
-        };
-        let kubeconfig = Kubeconfig::load_all(&paths)?;
+        }
+    }
+}
+
+impl Connection {
+    pub fn open(flags: &Flags) -> Result<Self> {
+        let kubeconfig = Kubeconfig::load_all(&flags.kubeconfig_paths())?;
         let config = kubeconfig.client_config(flags.context.as_deref(), Path::new("/"))?;
         let namespace = flags.namespace.clone().or_else(|| config.namespace.clone());
         Ok(Self {

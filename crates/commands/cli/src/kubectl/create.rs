@@ -1,49 +1,67 @@
-//! `create -f`.
+//! `create`, from a manifest or from flags.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use clap::Args;
-use coracle_api_meta::{Value, object::ObjectExt as _};
-use coracle_client::WriteParams;
+use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_client::{Error, WriteParams};
 
 use super::connection::{Connection, kubectl_error};
 use super::discovery::Discovery;
+use super::generate::Generator;
 use super::manifest;
+use super::write::{DryRun, WriteFlags};
+
+const MANAGER: &str = "kubectl-create";
 
 #[derive(Debug, Args)]
+#[command(subcommand_negates_reqs = true)]
 pub struct Options {
+    #[command(subcommand)]
+    generator: Option<Generator>,
     /// Manifest file or directory, or `-` for standard input.
     #[arg(long = "filename", short = 'f', value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// Reads directories recursively.
     #[arg(long, short = 'R')]
     recursive: bool,
-    /// With `server`, submits the request without persisting anything.
-    #[arg(long, value_name = "HOW", default_value = "none")]
-    dry_run: String,
     /// How to handle unknown fields: `strict`, `warn` or `ignore`.
     #[arg(long, value_name = "HOW", default_value = "strict")]
     validate: String,
+    #[command(flatten)]
+    write: WriteFlags,
 }
 
 pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let discovery = Discovery::load(&connection.client).await?;
-    let params = write_params(&options.dry_run, &options.validate, "kubectl-create")?;
+    let (discovery, write) = (Discovery::load(&connection.client).await?, &options.write);
+    if let Some(generator) = &options.generator {
+        anyhow::ensure!(options.files.is_empty(), "error: -f cannot be combined with a subcommand");
+        let object = generator.object(&discovery)?;
+        let resource =
+            object.gvk().and_then(|gvk| discovery.find_kind(&gvk)).context("error: the server lacks this kind")?;
+        let fail = |error| match error {
+            Error::Api(status) => anyhow::anyhow!("error: failed to create the object: {}", status.message),
+            other => kubectl_error(other),
+        };
+        write.report(resource, &write.create(connection, resource, object, (MANAGER, fail)).await?, "created")?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let params = write_params(write.dry_run, &options.validate, MANAGER)?;
     let mut code = ExitCode::SUCCESS;
-    for document in manifest::read(&options.files, options.recursive)? {
+    for mut document in manifest::read(&options.files, options.recursive)? {
         let (resource, namespace) = document.resolve(&discovery, connection)?;
+        if write.dry_run == DryRun::Client {
+            if resource.namespaced {
+                document.object.set_meta("namespace", namespace);
+            }
+            write.report(resource, &document.object, "created")?;
+            continue;
+        }
         let api = resource.api(&connection.client, &namespace);
         match api.create(document.object.to_string().into_bytes(), &params).await {
-            Ok(response) => {
-                let created: Value = coracle_json::from_slice(&response)?;
-                println!(
-                    "{} created{}",
-                    resource.qualified_name(created.name()),
-                    if params.dry_run { " (server dry run)" } else { "" }
-                );
-            }
+            Ok(response) => write.report(resource, &coracle_json::from_slice::<Value>(&response)?, "created")?,
             Err(error) => {
                 eprintln!("{}", with_file_name(&kubectl_error(error).to_string(), "creating", &document.origin));
                 code = ExitCode::FAILURE;
@@ -65,17 +83,13 @@ pub fn with_file_name(text: &str, verb: &str, origin: &str) -> String {
 }
 
 /// Builds write parameters from the flags that several verbs share.
-pub fn write_params(dry_run: &str, validate: &str, manager: &str) -> Result<WriteParams> {
+pub fn write_params(dry_run: DryRun, validate: &str, manager: &str) -> Result<WriteParams> {
     let field_validation = match validate.to_lowercase().as_str() {
         "strict" | "true" => "Strict",
         "warn" => "Warn",
         "ignore" | "false" => "Ignore",
         other => anyhow::bail!("error: invalid validation directive {other:?}: strict, warn or ignore"),
     };
-    let dry_run = match dry_run {
-        "none" | "false" => false,
-        "server" => true,
-        other => anyhow::bail!("error: invalid dry-run value ({other}). Must be \"none\" or \"server\""),
-    };
+    let dry_run = dry_run != DryRun::None;
     Ok(WriteParams { dry_run, field_manager: manager.to_owned(), field_validation: field_validation.to_owned() })
 }

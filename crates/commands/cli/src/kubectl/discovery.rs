@@ -20,6 +20,7 @@ pub struct Resource {
     pub categories: Vec<String>,
     pub namespaced: bool,
     pub subresources: Vec<String>,
+    pub verbs: Vec<String>,
 }
 
 impl Resource {
@@ -29,6 +30,10 @@ impl Resource {
         } else {
             DynamicApi::all(client, &self.gvr)
         }
+    }
+
+    pub fn api_version(&self) -> String {
+        Gvk::new(&self.gvr.group, &self.gvr.version, &self.kind).api_version()
     }
 
     /// Returns the qualified name of an object, such as `deployment.apps/web`.
@@ -93,8 +98,13 @@ impl Discovery {
 
     /// Returns the resources of a category such as `all`, in each group's preferred version only.
     pub fn category(&self, name: &str) -> Vec<&Resource> {
+        self.preferred().into_iter().filter(|resource| resource.categories.iter().any(|value| value == name)).collect()
+    }
+
+    /// Returns each resource once, in its preferred version.
+    pub fn preferred(&self) -> Vec<&Resource> {
         let mut found: Vec<&Resource> = Vec::new();
-        for resource in self.resources.iter().filter(|resource| resource.categories.iter().any(|value| value == name)) {
+        for resource in &self.resources {
             let is_duplicate = |other: &&Resource| {
                 other.gvr.group == resource.gvr.group && other.gvr.resource == resource.gvr.resource
             };
@@ -134,6 +144,7 @@ fn resource(group: &str, version: &str, row: &Value) -> Option<Resource> {
         singular,
         short_names: texts(row, "shortNames"),
         categories: texts(row, "categories"),
+        verbs: texts(row, "verbs"),
         namespaced: text(Some(row), "scope") == "Namespaced",
         subresources: list(row, "subresources").map(|sub| text(Some(sub), "subresource").to_owned()).collect(),
     })

@@ -62,10 +62,21 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     if enabled && !tty {
         eprintln!("Unable to use a TTY - input is not a terminal or the right kind of file");
     }
-    let socket = open(connection, &uri(connection, options, tty, (pod.name(), &container))).await?;
+    stream(connection, &uri(connection, options, tty, (pod.name(), &container)), options.stdin, tty).await
+}
+
+/// Connects standard input and output to a pod's only container until it exits.
+pub async fn attach(connection: &Connection, name: &str, tty: bool) -> Result<ExitCode> {
+    let path = pod::api(connection).path(name, "attach");
+    let uri = format!("{path}?stdin=true&stdout=true&{}=true", if tty { "tty" } else { "stderr" });
+    stream(connection, &uri, true, tty && termios::isatty(std::io::stdin())).await
+}
+
+async fn stream(connection: &Connection, uri: &str, stdin: bool, tty: bool) -> Result<ExitCode> {
+    let socket = open(connection, uri).await?;
     let (read, write) = socket.split(tokio::io::split);
     let raw = if tty { Some(RawTerminal::enter()?) } else { None };
-    let input = tokio::spawn(send(write, options.stdin, tty));
+    let input = tokio::spawn(send(write, stdin, tty));
     let status = receive(read).await;
     input.abort();
     drop(raw);
@@ -96,6 +107,14 @@ async fn open(connection: &Connection, uri: &str) -> Result<WebSocket<TokioIo<Up
         .header(header::SEC_WEBSOCKET_KEY, key)
         .header(header::SEC_WEBSOCKET_PROTOCOL, "v5.channel.k8s.io, v4.channel.k8s.io")
         .body(Bytes::new())?;
+    let mut socket = WebSocket::after_handshake(TokioIo::new(upgrade(connection, request).await?), Role::Client);
+    socket.set_auto_close(true);
+    socket.set_auto_pong(true);
+    Ok(socket)
+}
+
+/// Sends an upgrade request and returns the connection.
+pub async fn upgrade(connection: &Connection, request: Request<Bytes>) -> Result<Upgraded> {
     let transport = HttpTransport::new(connection.config.clone())?;
     let mut response = transport.send_upgrade(request).await?;
     if response.status() != http::StatusCode::SWITCHING_PROTOCOLS {
@@ -107,10 +126,7 @@ async fn open(connection: &Connection, uri: &str) -> Result<WebSocket<TokioIo<Up
         return Err(kubectl_error(Error::Api(Box::new(status))));
     }
     let upgrade: OnUpgrade = response.extensions_mut().remove().context("the connection cannot be upgraded")?;
-    let mut socket = WebSocket::after_handshake(TokioIo::new(upgrade.await?), Role::Client);
-    socket.set_auto_close(true);
-    socket.set_auto_pong(true);
-    Ok(socket)
+    Ok(upgrade.await?)
 }
 
 type Reader = WebSocketRead<ReadHalf<TokioIo<Upgraded>>>;

@@ -88,6 +88,15 @@ async fn print_logs(connection: &Connection, options: &Options, path: &str, cont
     if let Some(since) = &options.since {
         uri.push_str(&format!("&sinceSeconds={}", seconds(since)?));
     }
+    copy(connection, uri).await
+}
+
+/// Prints the log of a pod's only container until it ends.
+pub async fn follow(connection: &Connection, name: &str) -> Result<()> {
+    copy(connection, format!("{}?follow=true", pod::api(connection).path(name, "log"))).await
+}
+
+async fn copy(connection: &Connection, uri: String) -> Result<()> {
     let request = Request::get(uri).header(header::ACCEPT, "*/*").body(Bytes::new())?;
     let mut body = connection.client.send(request).await.map_err(kubectl_error)?.into_body();
     let mut out = std::io::stdout().lock();

@@ -1,21 +1,36 @@
 //! `coracle kubectl`: the most common kubectl commands, with the same flags and messages.
 
 mod apply;
-mod connection;
+mod config;
+pub(crate) mod connection;
 mod create;
 mod delete;
 mod describe;
-mod discovery;
+pub(crate) mod discovery;
+mod drain;
 mod exec;
 mod explain;
+mod expose;
+mod generate;
+mod generate_rbac;
 mod get;
+mod info;
 mod jsonpath;
+mod label;
 mod logs;
 mod manifest;
 mod output;
+mod patch;
 mod pod;
+mod port_forward;
+mod rollout;
+mod run;
 mod scale;
 mod selection;
+mod taint;
+mod top;
+mod wait;
+mod write;
 mod yaml;
 
 use std::process::ExitCode;
@@ -39,7 +54,7 @@ enum Verb {
     Get(get::Options),
     /// Creates or updates objects from a manifest.
     Apply(apply::Options),
-    /// Creates objects from a manifest.
+    /// Creates objects from a manifest or from flags.
     Create(create::Options),
     /// Deletes objects.
     Delete(delete::Options),
@@ -53,19 +68,90 @@ enum Verb {
     Scale(scale::Options),
     /// Describes the fields of a kind.
     Explain(explain::Options),
+    /// Runs an image in a pod.
+    Run(run::Options),
+    /// Creates a Service for a pod or workload.
+    Expose(expose::Options),
+    /// Creates a HorizontalPodAutoscaler for a workload.
+    Autoscale(expose::AutoscaleOptions),
+    /// Changes one setting of objects.
+    #[command(subcommand)]
+    Set(patch::Set),
+    /// Manages the rollouts of Deployments, DaemonSets and StatefulSets.
+    #[command(subcommand)]
+    Rollout(rollout::Command),
+    /// Changes fields of objects.
+    Patch(patch::Options),
+    /// Changes the labels of objects.
+    Label(label::Options),
+    /// Changes the annotations of objects.
+    Annotate(label::Options),
+    /// Changes the taints of nodes.
+    Taint(taint::Options),
+    /// Stops scheduling pods on nodes.
+    Cordon(drain::CordonOptions),
+    /// Allows scheduling pods on nodes again.
+    Uncordon(drain::CordonOptions),
+    /// Cordons nodes and evicts their pods.
+    Drain(drain::Options),
+    /// Waits for a condition of objects.
+    Wait(wait::Options),
+    /// Shows CPU and memory use.
+    #[command(subcommand)]
+    Top(top::Command),
+    /// Forwards local ports to a pod.
+    PortForward(port_forward::Options),
+    /// Reads and edits kubeconfig files.
+    #[command(subcommand)]
+    Config(config::Command),
+    /// Prints the addresses of the control plane and the cluster's Services.
+    ClusterInfo,
+    /// Lists the API versions.
+    ApiVersions,
+    /// Lists the API resources.
+    ApiResources(info::ResourcesOptions),
+    /// Prints the versions of client and server.
+    Version(info::VersionOptions),
+    #[command(external_subcommand)]
+    Other(Vec<String>),
 }
 
 pub async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
-    let connection = Connection::open(&arguments.connection)?;
-    match arguments.verb {
-        Verb::Get(options) => get::run(&connection, &options).await,
-        Verb::Apply(options) => apply::run(&connection, &options).await,
-        Verb::Create(options) => create::run(&connection, &options).await,
-        Verb::Delete(options) => delete::run(&connection, &options).await,
-        Verb::Describe(options) => describe::run(&connection, &options).await,
-        Verb::Logs(options) => logs::run(&connection, &options).await,
-        Verb::Exec(options) => exec::run(&connection, &options).await,
-        Verb::Scale(options) => scale::run(&connection, &options).await,
-        Verb::Explain(options) => explain::run(&connection, &options).await,
+    let flags = &arguments.connection;
+    let open = || Connection::open(flags);
+    match &arguments.verb {
+        Verb::Get(options) => get::run(&open()?, options).await,
+        Verb::Apply(options) => apply::run(&open()?, options).await,
+        Verb::Create(options) => create::run(&open()?, options).await,
+        Verb::Delete(options) => delete::run(&open()?, options).await,
+        Verb::Describe(options) => describe::run(&open()?, options).await,
+        Verb::Logs(options) => logs::run(&open()?, options).await,
+        Verb::Exec(options) => exec::run(&open()?, options).await,
+        Verb::Scale(options) => scale::run(&open()?, options).await,
+        Verb::Explain(options) => explain::run(&open()?, options).await,
+        Verb::Run(options) => run::run(&open()?, options).await,
+        Verb::Expose(options) => expose::run(&open()?, options).await,
+        Verb::Autoscale(options) => expose::autoscale(&open()?, options).await,
+        Verb::Set(command) => patch::set(&open()?, command).await,
+        Verb::Rollout(command) => rollout::run(&open()?, command).await,
+        Verb::Patch(options) => patch::run(&open()?, options).await,
+        Verb::Label(options) => label::run(&open()?, options, label::Field::Labels).await,
+        Verb::Annotate(options) => label::run(&open()?, options, label::Field::Annotations).await,
+        Verb::Taint(options) => taint::run(&open()?, options).await,
+        Verb::Cordon(options) => drain::cordon(&open()?, options, true).await,
+        Verb::Uncordon(options) => drain::cordon(&open()?, options, false).await,
+        Verb::Drain(options) => drain::run(&open()?, options).await,
+        Verb::Wait(options) => wait::run(&open()?, options).await,
+        Verb::Top(command) => top::run(&open()?, command).await,
+        Verb::PortForward(options) => port_forward::run(&open()?, options).await,
+        Verb::Config(command) => config::run(flags, command),
+        Verb::ClusterInfo => info::cluster_info(&open()?).await,
+        Verb::ApiVersions => info::api_versions(&open()?).await,
+        Verb::ApiResources(options) => info::api_resources(&open()?, options).await,
+        Verb::Version(options) => info::version(flags, options).await,
+        Verb::Other(words) => anyhow::bail!(
+            "error: `coracle kubectl` has no command {:?}: use stock kubectl, which works with this cluster",
+            words.first().map_or("", String::as_str)
+        ),
     }
 }

@@ -67,7 +67,7 @@ fn kubectl_message(error: &Error) -> String {
 }
 
 /// Converts `spec.selector`, a label selector or a label map, to query syntax.
-fn selector(object: &Value) -> Option<String> {
+pub fn selector(object: &Value) -> Option<String> {
     let selector = object.at(&["spec", "selector"])?.as_object()?;
     let labels = match selector.get("matchLabels") {
         Some(labels) => labels.as_object()?,

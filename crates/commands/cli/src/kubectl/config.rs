@@ -1,0 +1,310 @@
+//! `config`: reads and edits kubeconfig files.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, bail};
+use base64::Engine as _;
+use clap::{ArgAction, Args, Subcommand};
+use coracle_api_meta::Value;
+use coracle_client::{Kubeconfig, Named};
+use coracle_json::json;
+
+use super::connection::Flags;
+use super::output::{self, Format, padded};
+
+/// The fields of a file's path and of its embedded contents.
+const FILE_FIELDS: [(&str, &str); 3] = [
+    ("certificate-authority", "certificate-authority-data"),
+    ("client-certificate", "client-certificate-data"),
+    ("client-key", "client-key-data"),
+];
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Prints the merged kubeconfig.
+    View(View),
+    /// Prints the name of the current context.
+    CurrentContext,
+    /// Lists the contexts.
+    GetContexts {
+        /// Prints only the names.
+        #[arg(long, short, value_name = "FORMAT", value_parser = ["name"])]
+        output: Option<String>,
+    },
+    /// Lists the clusters.
+    GetClusters,
+    /// Lists the users.
+    GetUsers,
+    /// Changes the current context.
+    #[command(alias = "use")]
+    UseContext(Name),
+    /// Creates or changes a context; --namespace sets its namespace.
+    SetContext {
+        /// Name of the context.
+        #[arg(required_unless_present = "current", conflicts_with = "current")]
+        name: Option<String>,
+        /// Changes the current context.
+        #[arg(long)]
+        current: bool,
+        /// Name of its cluster.
+        #[arg(long)]
+        cluster: Option<String>,
+        /// Name of its user.
+        #[arg(long)]
+        user: Option<String>,
+    },
+    /// Creates or changes a cluster.
+    SetCluster {
+        #[command(flatten)]
+        entry: Embeddable,
+        /// URL of the API server.
+        #[arg(long, value_name = "URL")]
+        server: Option<String>,
+        /// CA that signed the server's certificate.
+        #[arg(long, value_name = "FILE")]
+        certificate_authority: Option<PathBuf>,
+        /// Name to verify the server's certificate against.
+        #[arg(long, value_name = "NAME")]
+        tls_server_name: Option<String>,
+        /// Does not verify the server's certificate.
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        insecure_skip_tls_verify: Option<bool>,
+    },
+    /// Creates or changes a user.
+    SetCredentials {
+        #[command(flatten)]
+        entry: Embeddable,
+        /// Client certificate.
+        #[arg(long, value_name = "FILE")]
+        client_certificate: Option<PathBuf>,
+        /// Key of the client certificate.
+        #[arg(long, value_name = "FILE")]
+        client_key: Option<PathBuf>,
+        /// Bearer token.
+        #[arg(long)]
+        token: Option<String>,
+    },
+    /// Deletes a context.
+    DeleteContext(Name),
+    /// Deletes a cluster.
+    DeleteCluster(Name),
+    /// Deletes a user.
+    DeleteUser(Name),
+}
+
+#[derive(Debug, Args)]
+pub struct Name {
+    /// Name of the entry.
+    name: String,
+}
+
+#[derive(Debug, Args)]
+pub struct Embeddable {
+    /// Name of the entry.
+    name: String,
+    /// Stores the contents of certificate files instead of their paths.
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, default_value_t = false, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    embed_certs: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct View {
+    /// Only what the current context uses.
+    #[arg(long)]
+    minify: bool,
+    /// Shows certificates, keys and tokens.
+    #[arg(long)]
+    raw: bool,
+    /// Like --raw, with the contents of the files that it names.
+    #[arg(long)]
+    flatten: bool,
+    /// `yaml`, `json` or `jsonpath=TEMPLATE`.
+    #[arg(long, short, value_name = "FORMAT", default_value = "yaml")]
+    output: String,
+}
+
+pub fn run(flags: &Flags, command: &Command) -> Result<ExitCode> {
+    let paths = flags.kubeconfig_paths();
+    let merged =
+        if paths.iter().any(|path| path.exists()) { Kubeconfig::load_all(&paths)? } else { Kubeconfig::default() };
+    let current = || {
+        Some(merged.current_context.clone())
+            .filter(|name| !name.is_empty())
+            .context("error: current-context is not set")
+    };
+    match command {
+        Command::View(view) => print!("{}", view.render(merged, flags.context.as_deref())?),
+        Command::CurrentContext => println!("{}", current()?),
+        Command::GetContexts { output: None } => print!("{}", contexts_table(&merged)),
+        Command::GetContexts { output: Some(_) } => print!("{}", names(&merged.contexts)),
+        Command::GetClusters => print!("NAME\n{}", names(&merged.clusters)),
+        Command::GetUsers => print!("NAME\n{}", names(&merged.users)),
+        Command::UseContext(Name { name }) => {
+            if !merged.contexts.iter().any(|context| context.name == *name) {
+                bail!("error: no context exists with the name: {name:?}");
+            }
+            edit(&paths, |_| true, |config| name.clone_into(&mut config.current_context))?;
+            println!("Switched to context {name:?}.");
+        }
+        Command::SetContext { name, cluster, user, .. } => {
+            let name = name.clone().map_or_else(current, Ok)?;
+            set(
+                &paths,
+                "context",
+                &name,
+                json!({"cluster": cluster, "user": user, "namespace": &flags.namespace}),
+                false,
+            )?;
+            let existed = merged.contexts.iter().any(|context| context.name == name);
+            println!("Context {name:?} {}.", if existed { "modified" } else { "created" });
+        }
+        Command::SetCluster { entry, server, certificate_authority, tls_server_name, insecure_skip_tls_verify } => {
+            let fields = json!({"server": server, "certificate-authority": certificate_authority,
+                "tls-server-name": tls_server_name, "insecure-skip-tls-verify": insecure_skip_tls_verify});
+            set(&paths, "cluster", &entry.name, fields, entry.embed_certs)?;
+            println!("Cluster {:?} set.", entry.name);
+        }
+        Command::SetCredentials { entry, client_certificate, client_key, token } => {
+            let fields = json!({"client-certificate": client_certificate, "client-key": client_key, "token": token});
+            set(&paths, "user", &entry.name, fields, entry.embed_certs)?;
+            println!("User {:?} set.", entry.name);
+        }
+        Command::DeleteContext(Name { name }) => delete(&paths, merged, "context", name)?,
+        Command::DeleteCluster(Name { name }) => delete(&paths, merged, "cluster", name)?,
+        Command::DeleteUser(Name { name }) => delete(&paths, merged, "user", name)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn entries<'a>(config: &'a mut Kubeconfig, kind: &str) -> &'a mut Vec<Named> {
+    match kind {
+        "cluster" => &mut config.clusters,
+        "context" => &mut config.contexts,
+        _ => &mut config.users,
+    }
+}
+
+fn names(entries: &[Named]) -> String {
+    let mut names: Vec<String> = entries.iter().map(|entry| format!("{}\n", entry.name)).collect();
+    names.sort();
+    names.concat()
+}
+
+fn context_field(context: &Named, field: &str) -> String {
+    context.body.get("context").and_then(|body| body[field].as_str()).unwrap_or_default().to_owned()
+}
+
+fn contexts_table(config: &Kubeconfig) -> String {
+    let row = |context: &Named| {
+        let marker = if context.name == config.current_context { "*" } else { "" };
+        let fields = ["cluster", "user", "namespace"].map(|field| context_field(context, field));
+        [marker.to_owned(), context.name.clone()].into_iter().chain(fields).collect::<Vec<_>>()
+    };
+    let mut rows: Vec<_> = config.contexts.iter().map(row).collect();
+    rows.sort_by(|a, b| a[1].cmp(&b[1]));
+    rows.insert(0, ["CURRENT", "NAME", "CLUSTER", "AUTHINFO", "NAMESPACE"].map(String::from).into());
+    padded(&rows)
+}
+
+/// Changes the first file that `owns` accepts, or else the first that exists, and returns its path.
+fn edit(
+    paths: &[PathBuf],
+    owns: impl Fn(&mut Kubeconfig) -> bool,
+    change: impl FnOnce(&mut Kubeconfig),
+) -> Result<PathBuf> {
+    let existing = paths.iter().filter(|path| path.exists());
+    let mut files = existing.map(|path| Ok((path.clone(), Kubeconfig::load(path)?))).collect::<Result<Vec<_>>>()?;
+    let index = files.iter_mut().position(|(_, config)| owns(config)).unwrap_or_default();
+    let new = || paths.last().map(|path| (path.clone(), Kubeconfig::default()));
+    let (path, mut config) = files.into_iter().nth(index).or_else(new).context("error: there is no kubeconfig path")?;
+    (config.api_version, config.kind) = ("v1".to_owned(), "Config".to_owned());
+    change(&mut config);
+    // A symbolic link stays one.
+    let real = std::fs::canonicalize(&path).or_else(|_| std::path::absolute(&path))?;
+    coracle_bootstrap::write_private(&real, config.to_yaml()?.as_bytes())?;
+    Ok(path)
+}
+
+/// Sets the fields that are not null. An empty value, or `false`, removes a field.
+fn set(paths: &[PathBuf], kind: &str, name: &str, mut fields: Value, embed: bool) -> Result<()> {
+    for (path_field, data_field) in FILE_FIELDS {
+        let Some(path) = fields[path_field].as_str().map(std::path::absolute).transpose()? else { continue };
+        (fields[path_field], fields[data_field]) =
+            if embed { (json!(""), json!(embedded(&path)?)) } else { (json!(path), json!("")) };
+    }
+    if fields["insecure-skip-tls-verify"] == true {
+        (fields[FILE_FIELDS[0].0], fields[FILE_FIELDS[0].1]) = (json!(""), json!(""));
+    }
+    let change = |config: &mut Kubeconfig| {
+        let list = entries(config, kind);
+        let index = list.iter().position(|entry| entry.name == name).unwrap_or_else(|| {
+            list.push(Named { name: name.to_owned(), ..Named::default() });
+            list.len() - 1
+        });
+        let mut body = list[index].body.get(kind).and_then(Value::as_object).cloned().unwrap_or_default();
+        for (field, value) in fields.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()) {
+            if *value == "" || *value == false {
+                body.remove(field);
+            } else {
+                body.insert(field.clone(), value.clone());
+            }
+        }
+        list[index].body.insert(kind.to_owned(), Value::Object(body));
+    };
+    edit(paths, |config| entries(config, kind).iter().any(|entry| entry.name == name), change).map(drop)
+}
+
+fn embedded(path: &std::path::Path) -> Result<String> {
+    Ok(base64::engine::general_purpose::STANDARD.encode(super::generate::read(path)?))
+}
+
+fn delete(paths: &[PathBuf], mut merged: Kubeconfig, kind: &str, name: &str) -> Result<()> {
+    let has = |config: &mut Kubeconfig| entries(config, kind).iter().any(|entry| entry.name == name);
+    if !has(&mut merged) {
+        bail!(
+            "error: cannot delete {kind} {name}, not in {}",
+            paths.first().map(|path| path.display().to_string()).unwrap_or_default()
+        );
+    }
+    let path = edit(paths, has, |config| entries(config, kind).retain(|entry| entry.name != name))?;
+    println!("deleted {kind} {name} from {}", path.display());
+    Ok(())
+}
+
+impl View {
+    fn render(&self, mut config: Kubeconfig, context: Option<&str>) -> Result<String> {
+        (config.api_version, config.kind) = ("v1".to_owned(), "Config".to_owned());
+        if self.minify {
+            let name = context.map_or(config.current_context.clone(), str::to_owned);
+            config.contexts.retain(|context| context.name == name);
+            let context =
+                config.contexts.first().cloned().with_context(|| format!("error: cannot locate context {name}"))?;
+            config.clusters.retain(|cluster| cluster.name == context_field(&context, "cluster"));
+            config.users.retain(|user| user.name == context_field(&context, "user"));
+            config.current_context = name;
+        }
+        for kind in ["cluster", "context", "user"] {
+            entries(&mut config, kind).sort_by(|a, b| a.name.cmp(&b.name));
+            for body in
+                entries(&mut config, kind).iter_mut().filter_map(|entry| entry.body.get_mut(kind)?.as_object_mut())
+            {
+                for (path_field, data_field) in FILE_FIELDS.into_iter().filter(|_| self.flatten) {
+                    if let Some(Value::String(path)) = body.remove(path_field) {
+                        body.insert(data_field.to_owned(), embedded(path.as_ref())?.into());
+                    }
+                }
+                for (field, value) in body.iter_mut().filter(|_| !self.raw && !self.flatten) {
+                    match field.as_str() {
+                        "token" | "password" => *value = "REDACTED".into(),
+                        field if field.ends_with("-data") => *value = "DATA+OMITTED".into(),
+                        _ => {}
+                    }
+                }
+            }
+        }
+        let mut value = json!(&config);
+        value["current-context"] = config.current_context.into();
+        output::print(&Format::parse(Some(&self.output))?, &value, |_| String::new())
+    }
+}

@@ -1,0 +1,202 @@
+//! `cordon`, `uncordon` and `drain`.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use clap::Args;
+use coracle_api_meta::{Gvr, ObjectExt as _, Value};
+use coracle_client::{DeleteParams, DynamicApi, Error, ListParams, Patch};
+use coracle_json::json;
+
+use super::connection::{Connection, kubectl_error};
+use super::discovery::Discovery;
+use super::wait::{POLL_INTERVAL, duration};
+use super::write::{DryRun, Target, TargetFlags, WriteFlags, items};
+
+/// Source: `EvictErrorRetryDelay` of kubectl.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Args)]
+pub struct CordonOptions {
+    /// Names of nodes.
+    nodes: Vec<String>,
+    #[command(flatten)]
+    targets: TargetFlags,
+    #[command(flatten)]
+    write: WriteFlags,
+}
+
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    cordon: CordonOptions,
+    /// Leaves the pods of DaemonSets instead of failing.
+    #[arg(long)]
+    ignore_daemonsets: bool,
+    /// Also evicts pods with emptyDir volumes, whose data is lost.
+    #[arg(long, alias = "delete-local-data")]
+    delete_emptydir_data: bool,
+    /// Also evicts pods that no controller would replace.
+    #[arg(long)]
+    force: bool,
+    /// Seconds that each pod gets to stop; negative for its own setting.
+    #[arg(long, default_value_t = -1, allow_negative_numbers = true)]
+    grace_period: i64,
+    /// Deletes pods instead of evicting them, which bypasses PodDisruptionBudgets.
+    #[arg(long)]
+    disable_eviction: bool,
+    /// Label selector for the pods.
+    #[arg(long, default_value = "")]
+    pod_selector: String,
+    /// How long to wait for each node; 0 for no limit.
+    #[arg(long, default_value = "0s", value_parser = duration)]
+    timeout: Duration,
+}
+
+pub async fn cordon(connection: &Connection, options: &CordonOptions, unschedulable: bool) -> Result<ExitCode> {
+    let discovery = Discovery::load(&connection.client).await?;
+    set_unschedulable(connection, &discovery, options, unschedulable).await.map(|_| ExitCode::SUCCESS)
+}
+
+async fn set_unschedulable<'a>(
+    connection: &Connection,
+    discovery: &'a Discovery,
+    options: &CordonOptions,
+    unschedulable: bool,
+) -> Result<Vec<Target<'a>>> {
+    let names = options.nodes.iter().map(|name| name.rsplit('/').next().unwrap_or_default().to_owned());
+    let what: Vec<String> = std::iter::once("nodes".to_owned()).chain(names).collect();
+    let mut nodes = options.targets.load(connection, discovery, &what).await?;
+    let outcome = if unschedulable { "cordoned" } else { "uncordoned" };
+    for node in &mut nodes {
+        if (node.object["spec"]["unschedulable"] == true) == unschedulable {
+            options.write.report(node.resource, &node.object, &format!("already {outcome}"))?;
+            continue;
+        }
+        node.object["spec"]["unschedulable"] = unschedulable.into();
+        let patch = Patch::Merge(json!({"spec": {"unschedulable": unschedulable.then_some(true)}}));
+        node.save(patch, &options.write, "kubectl", outcome).await?;
+    }
+    Ok(nodes)
+}
+
+pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
+    let discovery = Discovery::load(&connection.client).await?;
+    let write = &options.cordon.write;
+    for node in set_unschedulable(connection, &discovery, &options.cordon, true).await? {
+        let name = node.object.name();
+        let on_node = ListParams::default().labels(&options.pod_selector).fields(&format!("spec.nodeName={name}"));
+        let pods = pods_api(connection, "").list(&on_node).await.map_err(kubectl_error)?;
+        let pods = evictable(options, &pods).with_context(|| format!("error: unable to drain node {name:?}"))?;
+        let evictions = futures::future::try_join_all(pods.iter().map(|pod| evict(connection, options, pod)));
+        if options.timeout.is_zero() {
+            evictions.await?;
+        } else {
+            let late = || format!("error: unable to drain node {name:?}: global timeout reached");
+            tokio::time::timeout(options.timeout, evictions).await.ok().with_context(late)??;
+        }
+        write.report(node.resource, &node.object, "drained")?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn pods_api(connection: &Connection, namespace: &str) -> DynamicApi {
+    DynamicApi::namespaced(&connection.client, &Gvr::new("", "v1", "pods"), namespace)
+}
+
+/// Returns the pods to evict. Fails if the flags do not permit the loss of some.
+fn evictable<'a>(options: &Options, pods: &'a [Value]) -> Result<Vec<&'a Value>> {
+    let controller = |pod: &'a Value| {
+        let owners = items(&pod["metadata"]["ownerReferences"]);
+        owners.iter().find(|owner| owner["controller"] == true).map(|owner| owner.str_at(&["kind"]))
+    };
+    let is_active = |pod: &Value| !matches!(pod.str_at(&["status", "phase"]), "Succeeded" | "Failed");
+    let is_mirror = |pod: &Value| pod["metadata"]["annotations"].get("kubernetes.io/config.mirror").is_some();
+    let (daemons, others): (Vec<&Value>, Vec<&Value>) = pods
+        .iter()
+        .filter(|pod| !is_mirror(pod))
+        .partition(|pod| is_active(pod) && controller(pod) == Some("DaemonSet"));
+    let those =
+        |test: &dyn Fn(&'a Value) -> bool| others.iter().copied().filter(|pod| is_active(pod) && test(pod)).collect();
+    let has_empty_dir =
+        |pod: &Value| items(&pod["spec"]["volumes"]).iter().any(|volume| volume.get("emptyDir").is_some());
+    let groups: [(Vec<&Value>, bool, &str, &str, &str); 3] = [
+        (daemons, options.ignore_daemonsets, "ignoring", "DaemonSet-managed Pods", "--ignore-daemonsets to ignore"),
+        (
+            those(&has_empty_dir),
+            options.delete_emptydir_data,
+            "deleting",
+            "Pods with local storage",
+            "--delete-emptydir-data to override",
+        ),
+        (
+            those(&|pod| controller(pod).is_none()),
+            options.force,
+            "deleting",
+            "Pods that declare no controller",
+            "--force to override",
+        ),
+    ];
+    let (mut errors, mut warnings) = (Vec::new(), Vec::new());
+    for (pods, allowed, action, what, remedy) in groups.into_iter().filter(|group| !group.0.is_empty()) {
+        let names = pods.iter().map(|pod| pod.object_key().to_string()).collect::<Vec<_>>().join(", ");
+        match allowed {
+            true => warnings.push(format!("{action} {what}: {names}")),
+            false => errors.push(format!("cannot delete {what} (use {remedy}): {names}")),
+        }
+    }
+    if !errors.is_empty() {
+        bail!(errors.join("; "));
+    }
+    if !warnings.is_empty() {
+        eprintln!("Warning: {}", warnings.join("; "));
+    }
+    Ok(others)
+}
+
+/// Evicts a pod, retrying while a PodDisruptionBudget forbids it, and waits until it is gone.
+async fn evict(connection: &Connection, options: &Options, pod: &Value) -> Result<()> {
+    let (api, name, dry_run) = (pods_api(connection, pod.namespace()), pod.name(), options.cordon.write.dry_run);
+    let mut params = DeleteParams::uid(pod.uid());
+    params.grace_period_seconds = Some(options.grace_period).filter(|seconds| *seconds >= 0);
+    let mut eviction =
+        json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}, "deleteOptions": &params});
+    if dry_run == DryRun::Server {
+        eviction["deleteOptions"]["dryRun"] = json!(["All"]);
+    }
+    loop {
+        if !options.disable_eviction || dry_run != DryRun::None {
+            println!("evicting pod {}{}", pod.object_key(), dry_run.suffix());
+        }
+        let result = match (dry_run, options.disable_eviction) {
+            (DryRun::Client, _) | (DryRun::Server, true) => return Ok(()),
+            (DryRun::None, true) => api.delete(name, &params).await,
+            (_, false) => api.create_subresource(name, "eviction", eviction.to_string().into_bytes()).await,
+        };
+        match result {
+            Err(Error::Api(status)) if status.code == 429 => {
+                let namespace = pod.namespace();
+                eprintln!(
+                    "error when evicting pods/{name:?} -n {namespace:?} (will retry after 5s): {}",
+                    status.message
+                );
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            Err(error) if !error.is_not_found() && !error.is_conflict() => return Err(kubectl_error(error)),
+            _ if dry_run == DryRun::Server => return Ok(()),
+            _ => break,
+        }
+    }
+    loop {
+        match api.get(name).await {
+            Ok(bytes) if coracle_json::from_slice::<Value>(&bytes)?.uid() == pod.uid() => {
+                tokio::time::sleep(POLL_INTERVAL).await
+            }
+            Err(error) if !error.is_not_found() => return Err(kubectl_error(error)),
+            _ => break,
+        }
+    }
+    println!("pod/{name} {}", if options.disable_eviction { "deleted" } else { "evicted" });
+    Ok(())
+}

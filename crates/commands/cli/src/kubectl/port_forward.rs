@@ -1,0 +1,138 @@
+//! `port-forward`, over SPDY tunneled through a WebSocket.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
+use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_streams::{Forwarded, PortForwardClient};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use super::connection::{Connection, kubectl_error};
+use super::discovery::Discovery;
+use super::write::items;
+use super::{exec, pod};
+
+const ERROR_BYTES_MAX: u64 = 4096;
+
+#[derive(Debug, Args)]
+pub struct Options {
+    /// `POD`, or an object that selects pods, such as `service/NAME`.
+    pod: String,
+    /// `PORT`, `LOCAL:REMOTE`, or `:REMOTE` for any free local port. The remote port may be a name.
+    #[arg(required = true)]
+    ports: Vec<String>,
+    /// Addresses to listen on.
+    #[arg(long, value_delimiter = ',', default_value = "localhost")]
+    address: Vec<String>,
+}
+
+pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
+    let pod = pod::pick(connection, &options.pod, "attach to").await?.pod;
+    let phase = pod.str_at(&["status", "phase"]);
+    ensure!(phase == "Running", "error: unable to forward port because pod is not running. Current status={phase}");
+    let service = service(connection, &options.pod).await?;
+    let ports = options.ports.iter().map(|text| resolve(text, &pod, service.as_ref())).collect::<Result<Vec<_>>>()?;
+    let request = http::Request::get(pod::api(connection).path(pod.name(), "portforward"));
+    let mut request = request.body(bytes::Bytes::new())?;
+    *request.headers_mut() = PortForwardClient::request_headers();
+    let client = Arc::new(PortForwardClient::start(TokioIo::new(exec::upgrade(connection, request).await?))?);
+    let mut listeners = JoinSet::new();
+    for (local, remote) in ports {
+        for listener in listen(&options.address, local).await? {
+            println!("Forwarding from {} -> {remote}", listener.local_addr()?);
+            listeners.spawn(serve(listener, client.clone(), remote));
+        }
+    }
+    tokio::select! {
+        Some(ended) = listeners.join_next() => ended?.map(|()| ExitCode::FAILURE),
+        _ = tokio::signal::ctrl_c() => Ok(ExitCode::SUCCESS),
+    }
+}
+
+async fn service(connection: &Connection, argument: &str) -> Result<Option<Value>> {
+    let Some((kind, name)) = argument.split_once('/') else { return Ok(None) };
+    let discovery = Discovery::load(&connection.client).await?;
+    let resource = discovery.find(kind)?;
+    if resource.kind != "Service" {
+        return Ok(None);
+    }
+    let service = resource.api(&connection.client, &connection.namespace).get(name).await.map_err(kubectl_error)?;
+    Ok(Some(coracle_json::from_slice(&service)?))
+}
+
+/// Returns the local port and the container's.
+fn resolve(text: &str, pod: &Value, service: Option<&Value>) -> Result<(u16, u16)> {
+    let (local, remote) = text.split_once(':').map_or((None, text), |(local, remote)| (Some(local), remote));
+    let mut target = remote.parse::<u16>().map_or_else(|_| Value::from(remote), Value::from);
+    let mut named = None;
+    if let Some(service) = service {
+        let port =
+            items(&service["spec"]["ports"]).iter().find(|port| port["port"] == target || port["name"] == target);
+        let port =
+            port.with_context(|| format!("error: Service {} does not have a service port {remote}", service.name()))?;
+        (target, named) = (port["targetPort"].clone(), port["port"].as_u64());
+    }
+    let mut declared = items(&pod["spec"]["containers"]).iter().flat_map(|container| items(&container["ports"]));
+    let number = target.as_u64().or_else(|| declared.find(|port| port["name"] == target)?["containerPort"].as_u64());
+    let Some(number) = number.filter(|number| *number > 0) else {
+        bail!("error: Pod '{}' does not have a named port {target}", pod.name());
+    };
+    let local = match local {
+        Some("") => 0,
+        Some(local) => local.parse().with_context(|| format!("error: error parsing local port '{local}'"))?,
+        None => u16::try_from(named.unwrap_or(number))?,
+    };
+    Ok((local, u16::try_from(number)?))
+}
+
+async fn listen(addresses: &[String], mut port: u16) -> Result<Vec<TcpListener>> {
+    let mut listeners = Vec::new();
+    for address in addresses {
+        let ip = if address == "localhost" { Ok(Ipv4Addr::LOCALHOST.into()) } else { address.parse::<IpAddr>() };
+        let ip = ip.ok().with_context(|| format!("error: {address} is not a valid IP"))?;
+        let listener =
+            TcpListener::bind((ip, port)).await.with_context(|| format!("error: unable to listen on port {port}"))?;
+        port = listener.local_addr()?.port();
+        listeners.push(listener);
+        if address == "localhost" {
+            // A host may have no IPv6.
+            listeners.extend(TcpListener::bind((Ipv6Addr::LOCALHOST, port)).await);
+        }
+    }
+    Ok(listeners)
+}
+
+async fn serve(listener: TcpListener, client: Arc<PortForwardClient>, port: u16) -> Result<()> {
+    loop {
+        let (socket, _) = listener.accept().await?;
+        println!("Handling connection for {}", listener.local_addr()?.port());
+        let forwarded = client.connect(port).await.context("error: lost connection to pod")?;
+        tokio::spawn(copy(socket, forwarded));
+    }
+}
+
+async fn copy(socket: TcpStream, Forwarded { data, error }: Forwarded) {
+    let ((mut from_local, mut to_local), (mut from_pod, mut to_pod)) =
+        (socket.into_split(), (data.reader, data.writer));
+    // Either side may reset its connection, which only ends the copy.
+    let upload = async {
+        let _ = tokio::io::copy(&mut from_local, &mut to_pod).await;
+        let _ = to_pod.shutdown().await;
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        () = upload => {}
+        _ = tokio::io::copy(&mut from_pod, &mut to_local) => {}
+    }
+    drop((from_local, to_local, to_pod));
+    let mut message = String::new();
+    if error.take(ERROR_BYTES_MAX).read_to_string(&mut message).await.is_ok_and(|length| length > 0) {
+        eprintln!("error: an error occurred forwarding: {}", super::output::escape_control(&message));
+    }
+}

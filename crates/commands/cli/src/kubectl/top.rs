@@ -1,0 +1,123 @@
+//! `top`.
+
+use std::cmp::Reverse;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use coracle_api_meta::{Gvr, ObjectExt as _, Quantity, Value};
+use coracle_client::{DynamicApi, ListParams};
+
+use super::connection::{Connection, kubectl_error};
+use super::output::padded;
+use super::write::items;
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Shows the CPU and memory use of nodes.
+    #[command(aliases = ["nodes", "no"])]
+    Node(Options),
+    /// Shows the CPU and memory use of pods.
+    #[command(aliases = ["pods", "po"])]
+    Pod {
+        #[command(flatten)]
+        options: Options,
+        /// Shows each container.
+        #[arg(long)]
+        containers: bool,
+        /// Shows the pods of all namespaces.
+        #[arg(long, short = 'A')]
+        all_namespaces: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Shows only the object with this name.
+    name: Option<String>,
+    /// Label selector.
+    #[arg(long, short = 'l', default_value = "", conflicts_with = "name")]
+    selector: String,
+    /// Puts the largest users first.
+    #[arg(long, value_name = "RESOURCE", value_parser = ["cpu", "memory"])]
+    sort_by: Option<String>,
+    /// Omits the headers.
+    #[arg(long)]
+    no_headers: bool,
+}
+
+/// The cells of a row, and its millicores and bytes.
+type Row = (Vec<String>, [i64; 2]);
+
+fn amounts(resources: &Value) -> [i64; 2] {
+    let quantity = |name: &str| Quantity::parse(resources.str_at(&[name])).ok();
+    [quantity("cpu").map_or(0, |cpu| cpu.milli_value()), quantity("memory").map_or(0, |memory| memory.value())]
+}
+
+fn cells([cpu, memory]: [i64; 2]) -> [String; 2] {
+    [format!("{cpu}m"), format!("{}Mi", memory >> 20)]
+}
+
+async fn load(connection: &Connection, gvr: Gvr, namespace: &str, options: &Options) -> Result<Vec<Value>> {
+    let api = DynamicApi::namespaced(&connection.client, &gvr, namespace);
+    match &options.name {
+        Some(name) => Ok(vec![coracle_json::from_slice(&api.get(name).await.map_err(kubectl_error)?)?]),
+        None => api.list(&ListParams::default().labels(&options.selector)).await.map_err(kubectl_error),
+    }
+}
+
+pub async fn run(connection: &Connection, command: &Command) -> Result<ExitCode> {
+    let (options, (headers, mut rows)) = match command {
+        Command::Node(options) => (options, nodes(connection, options).await?),
+        Command::Pod { options, containers, all_namespaces } => {
+            (options, pods(connection, options, *containers, *all_namespaces).await?)
+        }
+    };
+    if rows.is_empty() {
+        eprintln!("No resources found");
+        return Ok(ExitCode::SUCCESS);
+    }
+    rows.sort();
+    if let Some(resource) = &options.sort_by {
+        rows.sort_by_key(|(_, used)| Reverse(used[usize::from(resource == "memory")]));
+    }
+    let headers = (!options.no_headers).then(|| headers.split(' ').map(String::from).collect());
+    print!("{}", padded(&headers.into_iter().chain(rows.into_iter().map(|(cells, _)| cells)).collect::<Vec<_>>()));
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn nodes(connection: &Connection, options: &Options) -> Result<(String, Vec<Row>)> {
+    let metrics = load(connection, Gvr::new("metrics.k8s.io", "v1beta1", "nodes"), "", options).await?;
+    let row = |node: Value| {
+        let Some(metrics) = metrics.iter().find(|metrics| metrics.name() == node.name()) else {
+            return (std::iter::once(node.name()).chain(["<unknown>"; 4]).map(String::from).collect(), [0, 0]);
+        };
+        let (used, total) = (amounts(&metrics["usage"]), amounts(&node["status"]["allocatable"]));
+        let ([cpu, memory], share) =
+            (cells(used), |index: usize| format!("{}%", used[index] * 100 / total[index].max(1)));
+        (vec![node.name().to_owned(), cpu, share(0), memory, share(1)], used)
+    };
+    let nodes = load(connection, Gvr::new("", "v1", "nodes"), "", options).await?;
+    Ok(("NAME CPU(cores) CPU(%) MEMORY(bytes) MEMORY(%)".to_owned(), nodes.into_iter().map(row).collect()))
+}
+
+async fn pods(connection: &Connection, options: &Options, containers: bool, all: bool) -> Result<(String, Vec<Row>)> {
+    let namespace = if all { "" } else { &connection.namespace };
+    let mut rows = Vec::new();
+    for pod in load(connection, Gvr::new("metrics.k8s.io", "v1beta1", "pods"), namespace, options).await? {
+        let mut push = |container: Option<&str>, used: [i64; 2]| {
+            let names = all.then(|| pod.namespace()).into_iter().chain([pod.name()]).chain(container);
+            rows.push((names.map(String::from).chain(cells(used)).collect(), used));
+        };
+        let each = items(&pod["containers"])
+            .iter()
+            .map(|container| (container.str_at(&["name"]), amounts(&container["usage"])));
+        if containers {
+            each.for_each(|(name, used)| push(Some(name), used));
+        } else {
+            push(None, each.fold([0, 0], |sum, (_, used)| [sum[0] + used[0], sum[1] + used[1]]));
+        }
+    }
+    let (first, second) = (if all { "NAMESPACE " } else { "" }, if containers { "POD " } else { "" });
+    Ok((format!("{first}{second}NAME CPU(cores) MEMORY(bytes)"), rows))
+}
