@@ -27,6 +27,8 @@ pub struct AgentFlags {
     pod_max_pids: i64,
     #[command(flatten)]
     node: crate::node_flags::NodeFlags,
+    #[command(flatten)]
+    runtime: crate::runtime_flags::RuntimeFlags,
 }
 
 impl AgentFlags {
@@ -34,6 +36,7 @@ impl AgentFlags {
     pub fn options(&self, data_dir: &DataDir, pod_cidr: Option<&str>) -> Result<AgentOptions> {
         Ok(AgentOptions {
             node: self.node.options(pod_cidr.unwrap_or("10.0.0.0/8"))?,
+            runtime: self.runtime.options()?,
             resolv_conf: crate::dns::resolv_conf(&self.resolv_conf)?,
             shim: std::env::current_exe().context("find this binary")?,
             proxy: ProxyAddresses { healthz: self.healthz_bind_address, metrics: self.metrics_bind_address },

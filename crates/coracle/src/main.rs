@@ -35,6 +35,7 @@ mod proxy_flags;
 mod reference;
 mod registries;
 mod reset;
+mod runtime_flags;
 mod service;
 mod serving_flags;
 mod signals;

@@ -9,8 +9,18 @@ use coracle_supervisor::local_nodes::control::{self, NodeRow, Request};
 use coracle_supervisor::local_nodes::{self, NODES_MAX};
 
 /// The IDs of the agent's flags that apply to the first node only.
-const FIRST_NODE_IDS: [&str; 6] =
-    ["provider_id", "node_ip", "node_labels", "register_with_taints", "healthz_bind_address", "metrics_bind_address"];
+const FIRST_NODE_IDS: [&str; 10] = [
+    "provider_id",
+    "node_ip",
+    "node_labels",
+    "register_with_taints",
+    "healthz_bind_address",
+    "metrics_bind_address",
+    "container_runtime_endpoint",
+    "image_service_endpoint",
+    "runtime_request_timeout",
+    "cgroup_driver",
+];
 /// Kubelets renew their Leases every ten seconds.
 const GRACE_PERIOD_MIN: Duration = Duration::from_secs(15);
 

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::claims::Claims;
 use crate::clients::{Clients, Identity};
+use crate::cri::{NodeRuntime, RuntimeSetup};
 use crate::names::HostNames;
 use crate::scope::Scope;
 use crate::{AgentOptions, Names, Registries, Step};
@@ -47,7 +48,7 @@ pub(crate) struct AgentConfig {
 
 /// A running agent.
 pub(crate) struct Agent {
-    pub runtime: Arc<Runtime>,
+    pub runtime: NodeRuntime,
     pub kubelet: Kubelet,
 }
 
@@ -111,6 +112,7 @@ pub(crate) fn runtime_config(data_dir: &DataDir, shim: &Path, names: &HostNames)
         shim_exe: shim.to_owned(),
         shim_cgroup: format!("{}/shims", names.cgroup_root),
         netns_prefix: names.netns_prefix.clone(),
+        oci_runtimes: BTreeMap::new(),
     }
 }
 
@@ -199,10 +201,12 @@ impl Agent {
         }
         let (node_name, client) = (&config.settings.node_name, clients.client(Identity::Agent, "coracle-network"));
         let pod_network = crate::network_policy::start(node_name, &names.host, host.network.clone(), client, scope)?;
-        let settings = runtime_config(&config.data_dir, &config.options.shim, &names.host);
-        let runtime = Runtime::start(settings, images, pod_network).await.context("start the runtime")?;
-        let context = AgentContext { config, names, host, runtime: &runtime, clients, scope };
-        let kubelet = start_kubelet(&context, tls).await?;
+        let (options, data_dir, shim) = (&config.options.runtime, &config.data_dir, config.options.shim.as_path());
+        let setup = RuntimeSetup { options, data_dir, shim, names: &names.host, images, network: pod_network.clone() };
+        let runtime = NodeRuntime::start(setup, scope).await?;
+        runtime.serve(&crate::cri::socket_path(&names.host), scope)?;
+        let context = AgentContext { config, names, host, runtime: &runtime.builtin, clients, scope };
+        let kubelet = start_kubelet(&context, &runtime, tls).await?;
         start_components(&context).await?;
         Ok(Self { runtime, kubelet })
     }
@@ -237,7 +241,7 @@ async fn start_components(context: &AgentContext<'_>) -> Result<()> {
     crate::control::serve(&context.config.settings.instance, context.runtime, context.scope)
 }
 
-async fn start_kubelet(context: &AgentContext<'_>, tls: ServingTls) -> Result<Kubelet> {
+async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, tls: ServingTls) -> Result<Kubelet> {
     let AgentContext { config, names, host, runtime, clients, scope } = *context;
     let root_dir = crate::claims::kubelet_dir(&config.data_dir);
     std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;
@@ -253,6 +257,7 @@ async fn start_kubelet(context: &AgentContext<'_>, tls: ServingTls) -> Result<Ku
         host_sockets: host_sockets(config, names),
         tls: Some(tls),
         cgroup_root: names.host.cgroup_root.trim_start_matches('/').to_owned(),
+        cgroup_driver: node_runtime.cgroup_driver(),
         node_credentials: options.registries.node_credentials.clone(),
         credential_providers: options.registries.credential_providers.clone(),
         cluster_dns: vec![names.dns],
@@ -269,8 +274,8 @@ async fn start_kubelet(context: &AgentContext<'_>, tls: ServingTls) -> Result<Ku
         ..defaults
     };
     let client = clients.client(Identity::Kubelet, "kubelet");
-    let images = crate::local_nodes::image_service(&config.data_dir, runtime)?;
-    let deps = coracle_kubelet::Deps { client, runtime: runtime.clone(), images };
+    let (runtime, images) = node_runtime.services(crate::local_nodes::image_service(&config.data_dir, runtime)?);
+    let deps = coracle_kubelet::Deps { client, runtime, images };
     Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")
 }
 

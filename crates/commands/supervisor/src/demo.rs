@@ -30,9 +30,10 @@ pub struct DemoResult {
 /// Deploys the demo and calls it.
 pub async fn deploy(cluster: &Cluster) -> Result<DemoResult> {
     let node = cluster.agent().context("the cluster has no node")?;
+    anyhow::ensure!(node.runtime.cgroup_driver().is_none(), "its image can only be made for the built-in runtime");
     let mut timings = Vec::new();
     let mut lap = Lap(Instant::now());
-    let images = node.runtime.images().clone();
+    let images = node.runtime.builtin.images().clone();
     tokio::task::spawn_blocking(move || crate::demo_image::import(&images, IMAGE)).await??;
     timings.push(("image made from this binary", lap.millis()));
     let client = cluster.admin();

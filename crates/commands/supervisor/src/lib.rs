@@ -16,6 +16,7 @@ mod cluster;
 mod cluster_network;
 mod control;
 mod control_plane;
+mod cri;
 pub mod demo;
 mod demo_image;
 mod dns;
@@ -61,12 +62,15 @@ pub use cluster_network::{effective_cluster_cidr, first_node_cidr, validate_netw
 pub use coracle_apiserver::{
     AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, RuntimeConfig, ServingOptions, admission_plugins,
 };
+pub use coracle_cri::CgroupDriver;
+pub use coracle_cri_grpc::RemoteConfig;
 pub use coracle_image::{DEFAULT_HOSTS_DIRS, Proxies};
 pub use coracle_kubelet::{Cloud, Reserved};
 pub use coracle_load_balancer::Range as LoadBalancerRange;
 pub use coracle_network::overlay::Backend;
 pub use coracle_proxy::{IPVS_SCHEDULERS, Mode as ProxyMode};
 pub use coracle_simulated::{Config as SimulatedNodes, NODES_MAX as SIMULATED_NODES_MAX};
+pub use cri::RuntimeOptions;
 pub use dns::{DNS_SERVER_COMMAND, dns_server_main};
 pub use endpoint::Endpoint;
 pub use host_address::{is_global_unicast, is_local};

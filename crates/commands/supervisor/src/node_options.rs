@@ -13,6 +13,7 @@ pub struct AgentOptions {
     pub node: NodeOptions,
     /// The binary that runs as the container shim.
     pub shim: PathBuf,
+    pub runtime: crate::RuntimeOptions,
     /// The resolver configuration of pods and of cluster DNS.
     pub resolv_conf: PathBuf,
     pub registries: Registries,

@@ -82,6 +82,7 @@ pub async fn release(data_dir: &DataDir, settings: ClusterSettings) -> Result<Ve
     // Mounts outside the node directory are the user's: volumes may be on a separate disk.
     let trace = HostCluster { instance, data_dir: Some(data_dir.node()) };
     let mut leftovers = crate::local_nodes::power_off_all(&trace.instance).await?;
+    leftovers.extend(crate::cri::release(data_dir, &crate::names::HostNames::of(&trace.instance)).await);
     leftovers.extend(crate::traces::remove_node_traces(&trace).await?);
     leftovers.extend(claims::release(Some(data_dir), &trace.instance, Logs::Keep).await);
     if data_dir.node().exists() {
@@ -92,7 +93,7 @@ pub async fn release(data_dir: &DataDir, settings: ClusterSettings) -> Result<Ve
 }
 
 async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Names) -> Result<Vec<String>> {
-    let mut leftovers = Vec::new();
+    let mut leftovers = crate::cri::release(data_dir, &names.host).await;
     let host = Arc::new(Kernel::new().context("open netlink")?);
     let network_config = network_config(names);
     let shim = std::env::current_exe().context("find this binary")?;

@@ -162,8 +162,11 @@ fn instance_of(name: &str) -> Option<String> {
 /// Removes a stopped cluster's host resources, but not its data. Returns what could not be removed.
 pub async fn remove_host_resources(trace: &HostCluster) -> Result<Vec<String>> {
     let mut leftovers = crate::local_nodes::power_off_all(&trace.instance).await?;
-    leftovers.extend(remove_node_traces(trace).await?);
     let data_dir = trace.data_dir.as_deref().map(DataDir::new);
+    if let Some(data_dir) = &data_dir {
+        leftovers.extend(crate::cri::release(data_dir, &HostNames::of(&trace.instance)).await);
+    }
+    leftovers.extend(remove_node_traces(trace).await?);
     leftovers.extend(claims::release(data_dir.as_ref(), &trace.instance, Logs::Remove).await);
     Ok(leftovers)
 }

@@ -60,6 +60,8 @@ pub struct KubeletFlags {
     limits: LimitFlags,
     #[command(flatten)]
     node: crate::node_flags::NodeFlags,
+    #[command(flatten)]
+    runtime: crate::runtime_flags::RuntimeFlags,
 }
 
 #[derive(Debug, Args)]
@@ -146,6 +148,7 @@ impl KubeletFlags {
             connection: self.connection.connection(),
             registries: self.registries.resolve(data_dir.root(), |name| std::env::var(name).ok())?,
             shim: std::env::current_exe().context("find this binary")?,
+            runtime: self.runtime.options()?,
             listen: SocketAddr::new(self.address, self.port),
             healthz: (self.healthz_port != 0).then_some(SocketAddr::new(self.healthz_bind_address, self.healthz_port)),
             bootstrap_kubeconfig: certificates.bootstrap_kubeconfig,

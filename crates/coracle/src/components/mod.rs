@@ -7,6 +7,7 @@ mod config_file;
 mod control_plane;
 mod kubelet;
 mod networking;
+mod runtime;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,9 @@ pub enum Command {
     /// Runs only the kubelet and its container runtime. Pods get their addresses from `coracle network`.
     #[command(args_override_self = true)]
     Kubelet(Box<kubelet::KubeletFlags>),
+    /// Runs only the container runtime, and serves the CRI to crictl and to any kubelet.
+    #[command(args_override_self = true)]
+    Runtime(Box<runtime::RuntimeServerFlags>),
     /// Runs only the service proxy, with the flags of kube-proxy.
     #[command(args_override_self = true)]
     Proxy(Box<networking::ProxyFlags>),
@@ -92,7 +96,7 @@ pub async fn run(command: Command) -> Result<ExitCode> {
     let mut signals = crate::signals::Signals::new()?;
     coracle_host::process::disable_transparent_huge_pages();
     coracle_host::process::raise_open_files();
-    if matches!(command, Command::Kubelet(_) | Command::Proxy(_) | Command::Network(_)) {
+    if matches!(command, Command::Kubelet(_) | Command::Runtime(_) | Command::Proxy(_) | Command::Network(_)) {
         prepare_node_process()?;
     }
     if let Command::Kubelet(flags) = &command {
@@ -113,6 +117,7 @@ impl Command {
             Self::CloudControllerManager(flags) => &flags.log,
             Self::Scheduler(flags) => &flags.log,
             Self::Kubelet(flags) => &flags.log,
+            Self::Runtime(flags) => &flags.log,
             Self::Proxy(flags) => &flags.log,
             Self::Dns(flags) => &flags.log,
             Self::Network(flags) => &flags.log,
@@ -126,6 +131,7 @@ impl Command {
             Self::CloudControllerManager(flags) => Component::CloudControllerManager(flags.config()?.into()),
             Self::Scheduler(flags) => Component::Scheduler(flags.config()?.into()),
             Self::Kubelet(flags) => Component::Kubelet(flags.config()?.into()),
+            Self::Runtime(flags) => Component::Runtime(flags.config()?.into()),
             Self::Proxy(flags) => Component::Proxy(flags.config()?),
             Self::Dns(flags) => Component::Dns(flags.config()?),
             Self::Network(flags) => Component::Network(flags.config()?),

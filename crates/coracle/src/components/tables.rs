@@ -128,17 +128,7 @@ pub const KUBELET: Compat = Compat {
     unsupported: &[
         CLIENT,
         &[
-            warn(
-                &[
-                    "container-runtime-endpoint",
-                    "image-service-endpoint",
-                    "pod-infra-container-image",
-                    "runtime-request-timeout",
-                ],
-                &[],
-                "pods run on the built-in runtime",
-            ),
-            warn(&["cgroup-driver"], &["cgroupfs"], "cgroups are managed directly, outside systemd's slices"),
+            warn(&["pod-infra-container-image"], &[], "the runtime chooses the image of sandboxes"),
             warn(&["cgroup-root", "kubelet-cgroups", "runtime-cgroups"], &[], "cgroups are named after --data-dir"),
             warn(&["root-dir"], &["/var/lib/kubelet"], "the files of pods are in --data-dir"),
             warn(&["pod-cidr"], &[], "`coracle network` uses spec.podCIDRs of the Node"),
@@ -197,6 +187,7 @@ pub const KUBELET: Compat = Compat {
             ("healthzPort", "healthz-port"),
             ("imageGCHighThresholdPercent", "image-gc-high-threshold"),
             ("imageGCLowThresholdPercent", "image-gc-low-threshold"),
+            ("imageServiceEndpoint", "image-service-endpoint"),
             ("kubeAPIBurst", "kube-api-burst"),
             ("kubeAPIQPS", "kube-api-qps"),
             ("kubeReserved", "kube-reserved"),

@@ -48,10 +48,7 @@ resolvConf: ''"
     assert_eq!((settings.reserved.cpu_millis, settings.taints.len()), (100, 1));
     assert_eq!(settings.resolv_conf.to_str(), Some("/dev/null"));
     assert_eq!(kubelet.client_ca_file, Some(kubelet.data_dir.root().join("ca.pem")));
-    let expected = [
-        "config.yaml: memorySwap.swapBehavior has no effect: the field is unknown or not supported",
-        "config.yaml: cgroupDriver has no effect: cgroups are managed directly, outside systemd's slices",
-    ];
+    let expected = ["config.yaml: memorySwap.swapBehavior has no effect: the field is unknown or not supported"];
     assert_eq!(warnings, expected);
 }
 

@@ -34,6 +34,8 @@ pub struct Config {
     pub tls: Option<ServingTls>,
     /// The parent of all pod cgroups.
     pub cgroup_root: String,
+    /// Set for a runtime in another process, which leaves the cgroups of pods to the kubelet.
+    pub cgroup_driver: Option<coracle_cri::CgroupDriver>,
     pub cluster_dns: Vec<IpAddr>,
     /// For example, `cluster.local`.
     pub cluster_domain: String,
@@ -88,6 +90,7 @@ impl Default for Config {
             host_sockets: Vec::new(),
             tls: None,
             cgroup_root: "coracle".to_owned(),
+            cgroup_driver: None,
             cluster_dns: Vec::new(),
             cluster_domain: "cluster.local".to_owned(),
             resolv_conf: PathBuf::from("/etc/resolv.conf"),

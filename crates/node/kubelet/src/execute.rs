@@ -113,7 +113,8 @@ impl Worker {
 
     async fn resize_pod(&self, step: resize::Step) -> Result<(), String> {
         let (resources, started) = (pod_resources(&self.pod), Instant::now());
-        let result = self.with_pod_cgroup(move |path| resize::resize(path, &resources, step)).await;
+        let tree = crate::cgroups::CgroupTree::of(&self.ctx.config);
+        let result = self.with_pod_cgroup(move |path| resize::resize(&tree, path, &resources, step)).await;
         self.ctx.metrics.observe(CGROUP_MANAGER_DURATION, &[("operation_type", "update")], started.elapsed());
         result
     }
@@ -175,6 +176,9 @@ impl Worker {
             Ok(prepared) => prepared,
             Err(error) => return self.sandbox_failed(&error),
         };
+        if let Err(error) = sandbox::create_cgroup(&self.ctx, &config).await {
+            return self.sandbox_failed(&error);
+        }
         match self.ctx.runtime.run_pod_sandbox(&config, &handler).await {
             Ok(id) => {
                 self.known_sandboxes.push(id);

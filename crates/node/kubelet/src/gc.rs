@@ -85,6 +85,7 @@ async fn remove_orphaned_dirs(ctx: &Context) {
         let uid = entry.file_name().to_string_lossy().into_owned();
         // The volumes of a CSI driver are unpublished by their own tasks, which may wait for the driver.
         if ctx.workers.is_gone(&uid) && !ctx.csi.has_pod(&uid) {
+            crate::sandbox::remove_cgroup(ctx, &uid).await;
             volumes::remove_orphan(ctx, &uid).await;
         }
     }

@@ -8,6 +8,7 @@
 
 mod admission;
 mod api;
+mod cgroups;
 mod cloud;
 mod config;
 mod container;
@@ -48,6 +49,7 @@ mod volumes;
 mod worker;
 
 pub use api::BoxIo;
+pub use cgroups::CgroupTree;
 pub use cloud::Cloud;
 pub use config::{Config, Deps, Reserved, ServingTls};
 pub use error::{Error, Result};

@@ -1,6 +1,7 @@
 //! Node-level tasks: registration, status, the Lease and dispatching pods to workers.
 
 mod lease;
+mod pod_cidr;
 mod pods;
 mod register;
 pub(crate) mod resources;

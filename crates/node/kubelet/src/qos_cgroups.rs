@@ -5,11 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use coracle_host::cgroup::{Cgroups, Limits};
+use coracle_host::cgroup::Limits;
 use coracle_plan_pods::qos::{QosClass, qos_class};
 use coracle_plan_pods::resources::{cpu_shares, pod_requests, quantity};
 use k8s_openapi::api::core::v1::Pod;
 
+use crate::cgroups::CgroupTree;
 use crate::context::{Context, Ctx};
 use crate::metrics::CGROUP_MANAGER_DURATION;
 use crate::node::resources::Capacity;
@@ -20,7 +21,7 @@ const DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// Keeps the shares up to date as pods change.
 pub(crate) async fn run(ctx: Ctx) {
-    if let Err(error) = enforce_allocatable(&ctx) {
+    if let Err(error) = enforce_allocatable(&ctx).await {
         tracing::warn!(%error, "failed to limit the cgroup of pods to the node's allocatable resources");
     }
     let mut applied = None;
@@ -28,9 +29,9 @@ pub(crate) async fn run(ctx: Ctx) {
         let snapshots = ctx.workers.snapshots();
         let desired = burstable_shares(snapshots.values());
         if applied != Some(desired) {
-            let root = ctx.config.cgroup_root.trim_matches('/').to_owned();
+            let tree = CgroupTree::of(&ctx.config);
             let started = Instant::now();
-            let result = tokio::task::spawn_blocking(move || set(&root, desired)).await;
+            let result = tokio::task::spawn_blocking(move || set(&tree, desired)).await;
             ctx.metrics.observe(CGROUP_MANAGER_DURATION, &[("operation_type", "update")], started.elapsed());
             match result {
                 Ok(Ok(())) => applied = Some(desired),
@@ -43,20 +44,15 @@ pub(crate) async fn run(ctx: Ctx) {
     }
 }
 
-fn enforce_allocatable(ctx: &Context) -> coracle_host::Result<()> {
-    let groups = Cgroups::discover()?;
-    let group = groups.group(ctx.config.cgroup_root.trim_matches('/'))?;
-    group.create()?;
-    group.set(&Capacity::read(&ctx.config, &ctx.machine).pod_cgroup_limits(&ctx.config.reserved))
+async fn enforce_allocatable(ctx: &Context) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let tree = CgroupTree::of(&ctx.config);
+    let limits = Capacity::read(&ctx.config, &ctx.machine).pod_cgroup_limits(&ctx.config.reserved);
+    Ok(tokio::task::spawn_blocking(move || tree.apply(&tree.class_path(QosClass::Guaranteed), &limits)).await??)
 }
 
-fn set(root: &str, burstable: u64) -> coracle_host::Result<()> {
-    let groups = Cgroups::discover()?;
+fn set(tree: &CgroupTree, burstable: u64) -> coracle_host::Result<()> {
     for (class, cpu_shares) in [(QosClass::Burstable, burstable), (QosClass::BestEffort, cpu_shares(0))] {
-        let Some(name) = class.cgroup() else { continue };
-        let group = groups.group(&format!("{root}/{name}"))?;
-        group.create()?;
-        group.set(&Limits { cpu_shares, ..Limits::default() })?;
+        tree.apply(&tree.class_path(class), &Limits { cpu_shares, ..Limits::default() })?;
     }
     Ok(())
 }

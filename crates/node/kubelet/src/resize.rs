@@ -3,6 +3,8 @@
 use coracle_cri::LinuxContainerResources;
 use coracle_host::cgroup::{Cgroups, Limits};
 
+use crate::cgroups::CgroupTree;
+
 /// A pod's cgroup is resized in two steps, before and after its containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
@@ -13,7 +15,12 @@ pub(crate) enum Step {
 }
 
 /// Applies one step of a resize to the pod's cgroup at `path`.
-pub(crate) fn resize(path: &str, desired: &LinuxContainerResources, step: Step) -> coracle_host::Result<()> {
+pub(crate) fn resize(
+    tree: &CgroupTree,
+    path: &str,
+    desired: &LinuxContainerResources,
+    step: Step,
+) -> coracle_host::Result<()> {
     let groups = Cgroups::discover()?;
     let group = groups.group(path)?;
     if !group.exists() {
@@ -29,7 +36,7 @@ pub(crate) fn resize(path: &str, desired: &LinuxContainerResources, step: Step) 
             }
         }
     }
-    group.set(&limits)
+    tree.apply(path, &limits)
 }
 
 /// Returns the memory usage of the pod's cgroup at `path` if `limit` would lower its limit to that usage or below.

@@ -10,6 +10,7 @@ use coracle_cri::{
 use coracle_plan_pods::{qos, resources};
 use k8s_openapi::api::core::v1::{ContainerPort, Pod, PodSpec};
 
+use crate::cgroups::{CgroupTree, pod_limits};
 use crate::context::Context;
 use crate::{Error, Result, dns, hosts, security};
 
@@ -60,7 +61,7 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<PodSa
             security_context: security::sandbox_context(spec, &seccomp_dir(ctx), user_namespace(ctx, pod)?)?,
             sysctls: sysctls(spec),
             resources: Some(LinuxContainerResources { pids_limit: pids_max(ctx), ..resources::pod_resources(pod) }),
-            external_cgroup: false,
+            external_cgroup: ctx.config.cgroup_driver.is_some(),
         },
     })
 }
@@ -81,10 +82,28 @@ fn user_namespace(ctx: &Context, pod: &Pod) -> Result<Option<UserNamespace>> {
 }
 
 pub(crate) fn cgroup_parent(ctx: &Context, pod: &Pod) -> String {
-    let root = ctx.config.cgroup_root.trim_matches('/');
-    match qos::qos_class(pod).cgroup() {
-        Some(class) => format!("/{root}/{class}/pod{}", pod.uid()),
-        None => format!("/{root}/pod{}", pod.uid()),
+    CgroupTree::of(&ctx.config).pod_path(qos::qos_class(pod), pod.uid())
+}
+
+/// Creates the pod's cgroup with its limits, unless the runtime does.
+pub(crate) async fn create_cgroup(ctx: &Context, config: &PodSandboxConfig) -> std::result::Result<(), String> {
+    let Some(resources) = config.linux.resources.as_ref().filter(|_| config.linux.external_cgroup) else {
+        return Ok(());
+    };
+    let (tree, path, limits) = (CgroupTree::of(&ctx.config), config.linux.cgroup_parent.clone(), pod_limits(resources));
+    let result =
+        tokio::task::spawn_blocking(move || tree.apply(&path, &limits)).await.map_err(|error| error.to_string())?;
+    result.map_err(|error| format!("failed to create the pod's cgroup: {error}"))
+}
+
+/// Removes the cgroup that [`create_cgroup`] made.
+pub(crate) async fn remove_cgroup(ctx: &Context, uid: &str) {
+    if ctx.config.cgroup_driver.is_none() {
+        return;
+    }
+    let (tree, owned_uid) = (CgroupTree::of(&ctx.config), uid.to_owned());
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || tree.remove_pod(&owned_uid)).await {
+        tracing::warn!(%error, uid, "failed to remove the cgroup of a pod");
     }
 }
 

@@ -33,6 +33,8 @@ use crate::{kill, termination};
 const VOLUME_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(122));
 /// The delay after a sandbox or container fails to start. Source: kubelet `backOffPeriod`.
 const RETRY_SECONDS: i64 = 10;
+/// The delay between attempts to reach a runtime that is down.
+const RUNTIME_RETRY_SECONDS: i64 = 2;
 /// The limit of plans executed in one sync.
 const CONSECUTIVE_PLANS_MAX: usize = 32;
 
@@ -58,6 +60,8 @@ pub(crate) struct Worker {
     desired_pod: Arc<Pod>,
     pub(crate) resize: Resize,
     pub(crate) runtime: RuntimePod,
+    /// The runtime could not be reached, so `runtime` may be outdated or incomplete.
+    runtime_is_down: bool,
     pub(crate) known_sandboxes: Vec<String>,
     pub(crate) known_containers: Vec<String>,
     pub(crate) volumes: Volumes,
@@ -97,6 +101,7 @@ impl Worker {
             ctx,
             inbox,
             runtime: RuntimePod::default(),
+            runtime_is_down: false,
             known_sandboxes: Vec::new(),
             known_containers: Vec::new(),
             volumes: Volumes::default(),
@@ -303,6 +308,10 @@ impl Worker {
 
     async fn step(&mut self) -> Result<Next, Interrupted> {
         self.refresh_runtime_status().await;
+        let retry = || Ok(Next::At(Some(seconds_from_now(RUNTIME_RETRY_SECONDS))));
+        if self.runtime_is_down {
+            return retry();
+        }
         if self.stage == Stage::Active {
             let deadline = self.check_deadline();
             self.publish();
@@ -311,11 +320,12 @@ impl Worker {
                 let wake = self.sync_running().await?;
                 return Ok(Next::At(earliest(wake, deadline)));
             }
-            self.end().await;
+            if !self.end().await {
+                return retry();
+            }
         }
         if self.gone || self.pod.is_deleting() {
-            self.clean_up().await;
-            return Ok(Next::Done);
+            return if self.clean_up().await { Ok(Next::Done) } else { retry() };
         }
         Ok(Next::At(None))
     }
@@ -357,6 +367,9 @@ impl Worker {
             }
             let succeeded = self.execute(&plan).await?;
             self.refresh_runtime_status().await;
+            if self.runtime_is_down {
+                return Ok(Some(seconds_from_now(RUNTIME_RETRY_SECONDS)));
+            }
             self.drain_inbox();
             self.publish();
             if !succeeded {
@@ -436,8 +449,9 @@ impl Worker {
         result
     }
 
-    /// Stops all containers in order. In the meantime it reports status and honors a shortened grace period.
-    async fn end(&mut self) {
+    /// Stops all containers in order. In the meantime it reports status and honors a shortened grace period. Returns
+    /// `false` if the runtime is down: containers may then still be running, and their volumes must stay.
+    async fn end(&mut self) -> bool {
         let seconds = self.grace();
         let (sender, deadline) = watch::channel(kill::deadline_in(seconds));
         let (ctx, pod, runtime, pod_ip) = (self.ctx.clone(), self.pod.clone(), self.runtime.clone(), self.pod_ip());
@@ -448,6 +462,9 @@ impl Worker {
                 result = &mut killing => {
                     if let Err(error) = result {
                         self.ctx.warning(&self.pod, None, "FailedKillPod", &format!("error killing pod: {error}"));
+                        if is_down(&error) {
+                            return false;
+                        }
                     }
                     break;
                 }
@@ -468,6 +485,9 @@ impl Worker {
         }
         self.probe_set.clear();
         self.refresh_runtime_status().await;
+        if self.runtime_is_down {
+            return false;
+        }
         self.stage = Stage::Ended;
         self.publish();
         self.ctx.metrics.set_volumes(self.pod.uid(), Vec::new());
@@ -475,6 +495,7 @@ impl Worker {
         if let Err(error) = volumes::tear_down_volumes(&self.ctx.pod_dir(self.pod.uid())).await {
             tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
         }
+        true
     }
 
     fn grace(&self) -> i64 {
@@ -485,8 +506,8 @@ impl Worker {
         if forced { MINIMUM_GRACE_SECONDS } else { requested }
     }
 
-    /// Removes the containers, sandboxes, volumes and logs of a deleted pod.
-    async fn clean_up(&mut self) {
+    /// Removes the containers, sandboxes, volumes and logs of a deleted pod. Returns `false` if the runtime is down.
+    async fn clean_up(&mut self) -> bool {
         for container in &self.runtime.containers {
             if let Err(error) = self.ctx.runtime.remove_container(&container.id).await {
                 tracing::warn!(%error, id = container.id, "failed to remove container");
@@ -495,15 +516,20 @@ impl Worker {
         for sandbox in &self.runtime.sandboxes {
             if let Err(error) = self.ctx.runtime.remove_pod_sandbox(&sandbox.id).await {
                 tracing::warn!(%error, id = sandbox.id, "failed to remove sandbox");
+                if is_down(&error) {
+                    return false;
+                }
             }
         }
         volumes::unpublish(&self.ctx, self.pod.uid()).await;
+        crate::sandbox::remove_cgroup(&self.ctx, self.pod.uid()).await;
         if let Err(error) = volumes::tear_down(self.ctx.pod_dir(self.pod.uid())).await {
             tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
         }
         if let Err(error) = self.ctx.config.logs.remove_pod(&self.pod) {
             tracing::warn!(%error, pod = self.pod.name(), "failed to remove pod logs");
         }
+        true
     }
 
     /// Stops all containers and sandboxes without terminating the worker: before a new sandbox, or when nothing is left
@@ -523,8 +549,13 @@ impl Worker {
     pub(crate) async fn refresh_runtime_status(&mut self) {
         let mut found = RuntimePod::default();
         let mut sandboxes = Vec::new();
-        for id in std::mem::take(&mut self.known_sandboxes) {
+        self.runtime_is_down = false;
+        for id in self.known_sandboxes.clone() {
             match self.ctx.runtime.pod_sandbox_status(&id).await {
+                Err(error) if is_down(&error) => {
+                    self.runtime_is_down = true;
+                    return;
+                }
                 Ok(status) => found.sandboxes.push(status),
                 Err(coracle_cri::Error::NotFound(_)) => continue,
                 Err(error) => {
@@ -536,8 +567,12 @@ impl Worker {
         }
         self.known_sandboxes = sandboxes;
         let mut containers = Vec::new();
-        for id in std::mem::take(&mut self.known_containers) {
+        for id in self.known_containers.clone() {
             match self.container_status(&id).await {
+                Err(error) if is_down(&error) => {
+                    self.runtime_is_down = true;
+                    return;
+                }
                 Ok(status) => found.containers.push(status),
                 Err(coracle_cri::Error::NotFound(_)) => continue,
                 Err(error) => {
@@ -704,6 +739,10 @@ impl Worker {
         pod.spec = Some(k8s_openapi::api::core::v1::PodSpec { containers, ..Default::default() });
         Arc::new(pod)
     }
+}
+
+fn is_down(error: &coracle_cri::Error) -> bool {
+    matches!(error, coracle_cri::Error::Unavailable(_))
 }
 
 fn add_new(list: &mut Vec<String>, more: Vec<String>) {

@@ -180,7 +180,9 @@ impl Runtime {
         let mut parents = std::collections::BTreeSet::new();
         let ids = self.state().sandboxes.keys().cloned().collect::<Vec<_>>();
         for id in ids {
-            if let Ok(sandbox) = self.sandbox(&id) {
+            if let Ok(sandbox) = self.sandbox(&id)
+                && !sandbox.record.config.linux.external_cgroup
+            {
                 parents.insert(sandbox.record.config.linux.cgroup_parent.clone());
             }
             if let Err(error) = self.remove_sandbox(&id).await {

@@ -37,7 +37,9 @@ impl Runtime {
             return Err(Error::FailedPrecondition(format!("sandbox container {sandbox_id:?} is not running")));
         }
         let id = new_id()?;
-        let (runtime, config, sandbox_config) = (self.clone(), config.clone(), sandbox_config.clone());
+        let (runtime, config, mut sandbox_config) = (self.clone(), config.clone(), sandbox_config.clone());
+        // The request may have left it to the runtime.
+        sandbox_config.linux.cgroup_parent.clone_from(&sandbox.record.config.linux.cgroup_parent);
         let (new, owner_id) = (id.clone(), sandbox_id.to_owned());
         // The claim protects the layers until the container is registered.
         let (record, _claim) = blocking(move || {
@@ -97,6 +99,8 @@ impl Runtime {
         if let Some(dir) = log_path.as_deref().and_then(Path::parent) {
             std::fs::create_dir_all(dir).context(|| format!("create {}", dir.display())).map_err(internal)?;
         }
+        let program = self.sandbox(sandbox_id)?.record.oci_runtime;
+        prepared.spec.oci = program.map(|program| crate::oci::spec(program, &config, &prepared)).transpose()?;
         prepared.spec.cgroup = cgroup.clone();
         prepared.spec.cgroup_procs = group.procs_files();
         prepared.spec.hierarchies = self.cgroups.hierarchies();
@@ -288,6 +292,7 @@ impl Runtime {
     }
 
     pub(crate) fn remove_container_files(&self, id: &str, cgroup: &str) {
+        crate::oci::delete(&self.dirs.container(id));
         let group = self.cgroups.group(cgroup).and_then(|group| group.remove());
         for result in [group, host_fs::remove_all(&self.dirs.container(id))] {
             if let Err(error) = result {

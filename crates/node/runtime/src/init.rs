@@ -6,6 +6,7 @@
 mod cgroups;
 mod dev;
 mod identity;
+mod oci;
 mod rootfs;
 
 use std::fs::File;
@@ -22,7 +23,7 @@ use self::cgroups::CgroupFiles;
 pub(crate) use self::identity::enter_user_namespace;
 pub(crate) use self::rootfs::{enter_files, mount_idmapped_layers};
 use crate::shim::Streams;
-use crate::spec::{ContainerSpec, InitMessage, ProcessSpec};
+use crate::spec::{ContainerSpec, InitMessage, OciSpec, ProcessSpec};
 
 /// UID and GID of the `pause` image.
 const NOBODY: u32 = 65535;
@@ -57,6 +58,20 @@ pub(crate) fn container(
     fail(&socket, result)
 }
 
+/// Has an OCI runtime start the first process of a container, in the PID namespace of `joined_pid` if given.
+pub(crate) fn oci_container(
+    spec: &ContainerSpec,
+    oci: &OciSpec,
+    joined_pid: Option<i32>,
+    streams: Streams,
+    socket: OwnedFd,
+) -> ! {
+    process::reset_signals();
+    process::enable_transparent_huge_pages();
+    let result = oci::start_container(spec, oci, joined_pid, streams, &socket);
+    fail(&socket, result)
+}
+
 /// Turns this process into an exec in a running container.
 pub(crate) fn command(
     spec: &ContainerSpec,
@@ -68,7 +83,10 @@ pub(crate) fn command(
     process::reset_signals();
     // The shim disables them, and the setting is inherited.
     process::enable_transparent_huge_pages();
-    let result = start_command(spec, process, joined, streams, &socket);
+    let result = match &spec.oci {
+        Some(oci) => oci::start_command(spec, oci, process, streams, &socket),
+        None => start_command(spec, process, joined, streams, &socket),
+    };
     fail(&socket, result)
 }
 

@@ -29,6 +29,9 @@ pub(crate) struct SandboxRecord {
     pub id: String,
     pub config: PodSandboxConfig,
     pub runtime_handler: String,
+    /// What the handler meant when the sandbox was created; `None` for this runtime.
+    #[serde(default)]
+    pub oci_runtime: Option<PathBuf>,
     pub created_at: i64,
     pub phase: Phase,
     /// `None` for `hostNetwork` pods.

@@ -33,6 +33,8 @@ pub struct Config {
     pub shim_cgroup: String,
     /// Prefix for the names of network namespaces and of the default AppArmor profile, which identifies their cluster.
     pub netns_prefix: String,
+    /// The absolute path of an OCI runtime for each of these RuntimeClass handlers.
+    pub oci_runtimes: BTreeMap<String, PathBuf>,
 }
 
 impl Config {
@@ -45,6 +47,7 @@ impl Config {
             shim_exe: "/proc/self/exe".into(),
             shim_cgroup: "/coracle/shims".into(),
             netns_prefix: "coracle".into(),
+            oci_runtimes: BTreeMap::new(),
         }
     }
 }

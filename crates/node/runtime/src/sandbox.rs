@@ -17,8 +17,6 @@ use crate::runtime::{Runtime, Sandbox, blocking, internal, new_id};
 use crate::shim::fork_server::READY;
 use crate::spec::{Call, SHIM_FILE, ShimSpec};
 
-/// Valid values of `RuntimeClass.handler`.
-pub(crate) const HANDLERS: [&str; 3] = ["", "coracle", "runc"];
 /// Stops mimalloc from holding megabytes in a process that needs a few pages.
 pub(crate) const SHIM_ENVIRONMENT: [(&str, &str); 2] = [("MIMALLOC_ALLOW_THP", "0"), ("MIMALLOC_PURGE_DELAY", "0")];
 /// Number of digits of the sandbox ID in the name of its network namespace.
@@ -34,17 +32,19 @@ pub(crate) const NETWORK_SYSCTLS: [(&str, &str); 2] =
 
 impl Runtime {
     pub(crate) async fn run_sandbox(self: &Arc<Self>, config: &PodSandboxConfig, handler: &str) -> Result<String> {
-        if !HANDLERS.contains(&handler) {
-            return Err(Error::Unimplemented(format!(
-                "failed to get sandbox runtime: no runtime for {handler:?} is configured"
-            )));
-        }
+        let oci_runtime = self.oci_runtime_for(handler, config)?;
         let id = new_id()?;
+        let mut config = config.clone();
+        if config.linux.cgroup_parent.is_empty() {
+            let root = self.config.shim_cgroup.rsplit_once('/').unwrap_or_default().0;
+            (config.linux.cgroup_parent, config.linux.external_cgroup) = (format!("{root}/sandbox-{id}"), false);
+        }
         let host_network = config.linux.security_context.namespaces.network == NamespaceMode::Node;
         let record = SandboxRecord {
             id: id.clone(),
-            config: config.clone(),
+            config,
             runtime_handler: handler.to_owned(),
+            oci_runtime,
             created_at: info::now_nanos(),
             phase: Phase::Creating,
             netns: (!host_network).then(|| netns::path_of(&netns_name(&self.config.netns_prefix, &id))),
@@ -113,7 +113,7 @@ impl Runtime {
         }
         let parent = self.cgroups.group(&config.linux.cgroup_parent).map_err(internal)?;
         parent.create().map_err(internal)?;
-        if let Some(resources) = &config.linux.resources {
+        if let (Some(resources), false) = (&config.linux.resources, config.linux.external_cgroup) {
             parent.set(&prepare::limits(resources)).map_err(internal)?;
         }
         let shims = self.cgroups.group(&self.config.shim_cgroup).map_err(internal)?;
@@ -332,8 +332,13 @@ impl Runtime {
                     drop(child.remove_empty());
                 }
             }
-            // It stays if another sandbox of the same pod still uses it.
-            group.remove_if_unused();
+            if !record.config.linux.external_cgroup {
+                // It stays if another sandbox of the same pod still uses it.
+                group.remove_if_unused();
+                if record.oci_runtime.is_some() {
+                    crate::oci::remove_cgroup(parent);
+                }
+            }
         }
         host_fs::remove_all(&self.dirs.sandbox(&record.id)).map_err(internal)
     }

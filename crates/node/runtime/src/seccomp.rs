@@ -6,6 +6,7 @@
 mod compile;
 mod default;
 mod numbers;
+pub(crate) mod oci;
 mod profile;
 
 use coracle_cri::SecurityProfile;

@@ -6,11 +6,10 @@ use async_trait::async_trait;
 use coracle_cri::{
     AttachRequest, BoxStream, ContainerConfig, ContainerStats, ContainerStatus, EventReceiver, ExecRequest,
     ExecStreams, ExecSync, LinuxContainerResources, PodSandboxConfig, PodSandboxStats, PodSandboxStatus, Result,
-    RuntimeHandler, RuntimeService, RuntimeStatus, RuntimeVersion,
+    RuntimeService, RuntimeStatus, RuntimeVersion,
 };
 
 use crate::runtime::{Runtime, blocking};
-use crate::sandbox::HANDLERS;
 use crate::spec::Call;
 
 #[async_trait]
@@ -20,11 +19,10 @@ impl RuntimeService for Runtime {
     }
 
     async fn status(&self) -> Result<RuntimeStatus> {
-        let features = self.features().await;
         Ok(RuntimeStatus {
             runtime_ready: Ok(()),
             network_ready: self.network.ready().await,
-            handlers: HANDLERS.iter().map(|name| RuntimeHandler { name: (*name).to_owned(), features }).collect(),
+            handlers: self.handlers().await,
             supplemental_groups_policy: true,
         })
     }
@@ -98,6 +96,11 @@ impl RuntimeService for Runtime {
 
     async fn attach(&self, container_id: &str, request: &AttachRequest) -> Result<ExecStreams> {
         self.to_arc().start_attach(container_id, request).await
+    }
+
+    fn detaches_on_stdin_eof(&self, container_id: &str) -> bool {
+        let stays_open = |config: &ContainerConfig| config.stdin && (config.tty || !config.stdin_once);
+        self.container(container_id).is_ok_and(|container| stays_open(&container.record.config))
     }
 
     async fn port_forward(&self, sandbox_id: &str, port: u16) -> Result<BoxStream> {

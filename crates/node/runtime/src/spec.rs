@@ -99,6 +99,18 @@ pub(crate) struct ContainerSpec {
     pub stdin_once: bool,
     #[serde(default)]
     pub stop: StopSpec,
+    /// Set if an OCI runtime starts the container's processes.
+    #[serde(default)]
+    pub oci: Option<OciSpec>,
+}
+
+/// What an OCI runtime needs in addition.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct OciSpec {
+    pub program: PathBuf,
+    /// The profile as JSON.
+    pub seccomp: Option<String>,
+    pub device_rules: Vec<coracle_host::cgroup::DeviceRule>,
 }
 
 impl ContainerSpec {

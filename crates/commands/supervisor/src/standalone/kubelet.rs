@@ -10,7 +10,6 @@ use coracle_client::Client;
 use coracle_kubelet::{Deps, Kubelet, ServingTls};
 use coracle_monitor::Response;
 use coracle_pki::Issued;
-use coracle_runtime::Runtime;
 use tokio::sync::watch;
 
 use super::certificates::{read_ca_bundle, read_key_pair, self_signed, watch_key_pair};
@@ -18,6 +17,7 @@ use super::network_socket::{self, RemoteNetwork};
 use super::{Connection, KeyPairFiles, kubelet_credentials};
 use crate::Registries;
 use crate::claims::Claims;
+use crate::cri::{NodeRuntime, RuntimeSetup};
 use crate::names::{HostNames, instance_name};
 use crate::node_certificates::{NodeCertificates, Purpose};
 use crate::scope::Scope;
@@ -31,6 +31,7 @@ pub struct KubeletConfig {
     pub registries: Registries,
     /// The binary that runs as the container shim.
     pub shim: PathBuf,
+    pub runtime: crate::RuntimeOptions,
     pub listen: SocketAddr,
     pub healthz: Option<SocketAddr>,
     pub bootstrap_kubeconfig: Option<PathBuf>,
@@ -77,10 +78,12 @@ pub(super) async fn start(config: KubeletConfig, scope: &Scope) -> Result<Runnin
 
     let runtime = start_runtime(&config, &names, scope).await?;
     let tls = Some(serving_tls(&serving, &client_ca));
-    let settings = coracle_kubelet::Config { node_ips: node_ips.clone(), tls, ..settings };
-    let deps = Deps { client: client.clone(), runtime: runtime.clone(), images: runtime.clone() };
+    let settings =
+        coracle_kubelet::Config { node_ips: node_ips.clone(), tls, cgroup_driver: runtime.cgroup_driver(), ..settings };
+    let (service, images) = runtime.services(runtime.builtin.clone());
+    let deps = Deps { client: client.clone(), runtime: service, images };
     let kubelet = Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")?;
-    crate::control::serve(&instance, &runtime, scope)?;
+    crate::control::serve(&instance, &runtime.builtin, scope)?;
     scope.spawn(crate::memory::release_when_idle());
 
     let updater = kubelet.updater();
@@ -123,13 +126,19 @@ async fn claim_host(config: &KubeletConfig, instance: &str, names: &HostNames) -
     })
 }
 
-async fn start_runtime(config: &KubeletConfig, names: &HostNames, scope: &Scope) -> Result<Arc<Runtime>> {
-    let images = crate::agent::open_images(&config.data_dir, config.registries.clone()).await;
+async fn start_runtime(config: &KubeletConfig, names: &HostNames, scope: &Scope) -> Result<NodeRuntime> {
+    let images =
+        crate::agent::open_images(&config.data_dir, config.registries.clone()).await.context("open the images")?;
     let network = Arc::new(RemoteNetwork::new(network_socket::path(names)));
-    let settings = crate::agent::runtime_config(&config.data_dir, &config.shim, names);
-    let runtime = Runtime::start(settings, images.context("open the images")?, network.clone()).await;
-    scope.spawn(network.follow_restarts());
-    runtime.context("start the runtime")
+    let (options, data_dir, shim) = (&config.runtime, &config.data_dir, config.shim.as_path());
+    let setup = RuntimeSetup { options, data_dir, shim, names, images, network: network.clone() };
+    let runtime = NodeRuntime::start(setup, scope).await?;
+    // Another runtime reaches the network through its CNI plugin.
+    if options.remote.is_none() {
+        scope.spawn(network.follow_restarts());
+    }
+    runtime.serve(&crate::cri::socket_path(names), scope)?;
+    Ok(runtime)
 }
 
 /// A self-signed certificate also serves until a requested one is approved.

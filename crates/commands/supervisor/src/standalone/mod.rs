@@ -12,6 +12,7 @@ mod leaders;
 mod network;
 mod network_socket;
 mod proxy;
+mod runtime;
 mod secure_port;
 
 use std::net::{IpAddr, SocketAddr};
@@ -34,6 +35,7 @@ pub use kubelet::KubeletConfig;
 pub use leaders::{ControllerManagerConfig, SchedulerConfig};
 pub use network::NetworkConfig;
 pub use proxy::ProxyConfig;
+pub use runtime::{RuntimeNetwork, RuntimeServerConfig};
 pub use secure_port::SecurePort;
 
 use crate::scope::Scope;
@@ -45,6 +47,7 @@ pub enum Component {
     CloudControllerManager(Box<CloudControllerManagerConfig>),
     Scheduler(Box<SchedulerConfig>),
     Kubelet(Box<KubeletConfig>),
+    Runtime(Box<RuntimeServerConfig>),
     Proxy(ProxyConfig),
     Dns(DnsConfig),
     Network(NetworkConfig),
@@ -71,6 +74,7 @@ enum Running {
     Tasks,
     ApiServer(Box<apiserver::Running>),
     Kubelet(Box<kubelet::Running>),
+    Runtime(coracle_bootstrap::DataDirLock),
 }
 
 /// Runs a component until `shutdown` completes or the component fails.
@@ -91,6 +95,10 @@ pub async fn run(component: Component, shutdown: impl Future<Output = ()>) -> Re
             scope.shut_down().await;
             drop(kubelet);
         }
+        Running::Runtime(lock) => {
+            scope.shut_down().await;
+            drop(lock);
+        }
         Running::Tasks => scope.shut_down().await,
     }
     result
@@ -100,6 +108,7 @@ async fn start(component: Component, scope: &Scope) -> Result<Running> {
     match component {
         Component::ApiServer(config) => return Ok(Running::ApiServer(apiserver::start(*config, scope).await?.into())),
         Component::Kubelet(config) => return Ok(Running::Kubelet(kubelet::start(*config, scope).await?.into())),
+        Component::Runtime(config) => return Ok(Running::Runtime(runtime::start(*config, scope).await?)),
         Component::ControllerManager(config) => leaders::start_controllers(*config, scope).await?,
         Component::CloudControllerManager(config) => cloud::start(*config, scope).await?,
         Component::Scheduler(config) => leaders::start_scheduler(*config, scope).await?,

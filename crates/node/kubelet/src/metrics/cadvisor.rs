@@ -12,8 +12,10 @@ use coracle_cri::{ContainerStats, ContainerStatus, InterfaceStats, PodSandboxSta
 use coracle_host::cgroup::stats::{IoStats, Stats};
 use coracle_host::cgroup::{Cgroups, Limits};
 use coracle_host::info::{self, FsStat};
+use coracle_plan_pods::qos::QosClass;
 
 use super::{Family, counter, epoch_seconds, gauge, labels, write_family};
+use crate::cgroups::CgroupTree;
 use crate::context::Context;
 
 /// The running pods and containers, as the runtime reports them for one scrape.
@@ -34,12 +36,14 @@ impl Workloads {
         if let Some(error) = error {
             tracing::warn!(%error, "failed to list containers for metrics");
         }
-        Self {
-            incomplete: error.is_some(),
-            pods: pods.unwrap_or_default(),
-            container_stats: container_stats.unwrap_or_default(),
-            statuses: statuses.unwrap_or_default(),
+        let incomplete = error.is_some();
+        let (mut pods, container_stats) = (pods.unwrap_or_default(), container_stats.unwrap_or_default());
+        // A runtime in another process does not report it.
+        for pod in pods.iter_mut().filter(|pod| pod.cgroup.is_empty()) {
+            let mut own = container_stats.iter().filter(|stats| stats.sandbox_id == pod.id);
+            pod.cgroup = own.find_map(|stats| stats.cgroup.rsplit_once('/')).unwrap_or_default().0.to_owned();
         }
+        Self { incomplete, pods, container_stats, statuses: statuses.unwrap_or_default() }
     }
 
     /// Returns each running container with its pod and status.
@@ -198,9 +202,9 @@ fn read_subjects(ctx: &Context, cgroups: &Cgroups, workloads: &Workloads) -> Vec
         filesystem: node_fs,
         ..Subject::default()
     }];
-    let root = ctx.config.cgroup_root.trim_matches('/');
-    subjects
-        .extend(["", "/burstable", "/besteffort"].iter().filter_map(|qos| read(&format!("/{root}{qos}"), None, None)));
+    let (tree, classes) =
+        (CgroupTree::of(&ctx.config), [QosClass::Guaranteed, QosClass::Burstable, QosClass::BestEffort]);
+    subjects.extend(classes.into_iter().filter_map(|class| read(&tree.class_path(class), None, None)));
     for pod in &workloads.pods {
         let subject = read(&pod.cgroup, Some(pod), None);
         subjects.extend(subject.map(|subject| Subject { interfaces: pod.interfaces.clone(), ..subject }));

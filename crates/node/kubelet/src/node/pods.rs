@@ -258,15 +258,34 @@ impl PodManager {
         self.spawn(uid, worker);
     }
 
+    /// Tells every worker what the runtime has.
+    async fn relist(&mut self) {
+        let Some(all) = self.ctx.stop.run_until_cancelled(list_runtime_pods(&self.ctx)).await else { return };
+        let is_remote = self.ctx.config.cgroup_driver.is_some();
+        let mut has_orphans = false;
+        for (uid, found) in all {
+            match self.ctx.workers.get(&uid) {
+                Some(inbox) => post_runtime_ids(&inbox, found),
+                // Its creation timed out, and completed after the pod was deleted.
+                None if is_remote && self.ctx.workers.is_gone(&uid) => {
+                    self.found.insert(uid, found);
+                    has_orphans = true;
+                }
+                None => {}
+            }
+        }
+        if has_orphans {
+            self.terminate_orphans();
+        }
+    }
+
     async fn dispatch_event(&mut self, event: &RuntimeEvent) {
         let Some((uid, sandbox, container)) = event_target(event) else {
-            for (uid, found) in list_runtime_pods(&self.ctx).await {
-                if let Some(inbox) = self.ctx.workers.get(&uid) {
-                    post_runtime_ids(&inbox, found);
-                }
-            }
-            return;
+            return self.relist().await;
         };
+        if matches!(event, RuntimeEvent::SandboxStarted { .. }) && self.ctx.workers.is_gone(uid) {
+            return self.relist().await;
+        }
         if let Some(inbox) = self.ctx.workers.get(uid) {
             inbox.post(|updates| {
                 updates.sandboxes.push(sandbox.to_owned());

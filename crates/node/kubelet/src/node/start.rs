@@ -57,6 +57,9 @@ impl Kubelet {
         tasks.spawn(stop.clone().run_until_cancelled_owned(crate::volumes::csi::run(ctx.clone())).discard());
         tasks.spawn(pods::run(ctx.clone()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(crate::plugins::run(ctx.clone())).discard());
+        if ctx.config.cgroup_driver.is_some() {
+            tasks.spawn(stop.clone().run_until_cancelled_owned(super::pod_cidr::run(ctx.clone())).discard());
+        }
         tasks.spawn(stop.clone().run_until_cancelled_owned(gc::run(ctx.clone())).discard());
         tasks.spawn(stop.clone().run_until_cancelled_owned(qos_cgroups::run(ctx.clone())).discard());
         tasks.spawn(stop.clone().run_until_cancelled_owned(eviction::run(ctx.clone())).discard());

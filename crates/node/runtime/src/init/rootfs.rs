@@ -21,23 +21,11 @@ pub(super) fn enter(
     shared_pids: Option<&SharedPidNamespace>,
 ) -> std::result::Result<(), Failure> {
     // Host paths are cloned first, while the mounts of this namespace are still peers of the host's.
-    let host_trees = spec.mounts.iter().map(|volume| match &volume.source {
-        MountSource::Path(path) => open_host_path(volume, path, users).map(Some),
-        MountSource::Tmpfs { options, exec } => open_tmpfs(volume, options, *exec).map(Some),
-        MountSource::Image { .. } => Ok(None),
-    });
-    let host_trees = host_trees.collect::<std::result::Result<Vec<_>, _>>()?;
+    let host_trees = open_host_trees(spec, users)?;
     let shm = spec.shm.as_deref().map(|path| mount::clone_tree(path, false)).transpose().map_err(to_failure)?;
     let proc = shared_pids.map_or_else(own_proc, proc_of).map_err(to_failure)?;
     mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true).map_err(to_failure)?;
-    let mut volumes = Vec::new();
-    for (volume, host_tree) in spec.mounts.iter().zip(host_trees) {
-        volumes.extend(host_tree);
-        if let MountSource::Image { layers, sub_path } = &volume.source {
-            let failed = |error| format!("error mounting image to rootfs at {:?}: {error}", volume.target);
-            volumes.push(open_image(layers, sub_path, spec, users).map_err(failed)?);
-        }
-    }
+    let volumes = open_volumes(spec, users, host_trees)?;
     let upper = OverlayUpper { upper: &spec.upper, work: &spec.work, options: &spec.overlay_options };
     mount_layers(&spec.layers, Some(upper), spec, users).map_err(|error| format!("mount the root: {error}"))?;
     let root = host_fs::open_dir(&spec.rootfs).map_err(to_failure)?;
@@ -77,6 +65,57 @@ pub(crate) fn enter_files(spec: &ContainerSpec, users: Option<&OwnedFd>) -> std:
     }
     process::pivot_root(&spec.rootfs).map_err(to_failure)?;
     if spec.readonly_rootfs { make_readonly().map_err(to_failure) } else { Ok(()) }
+}
+
+/// Mounts the root file system and the volumes in this process's mount namespace, for an OCI runtime to bind them from.
+/// Returns the mount point of each volume.
+pub(super) fn mount_for_oci_runtime(spec: &ContainerSpec) -> std::result::Result<Vec<PathBuf>, Failure> {
+    let host_trees = open_host_trees(spec, None)?;
+    mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true).map_err(to_failure)?;
+    let volumes = open_volumes(spec, None, host_trees)?;
+    let upper = OverlayUpper { upper: &spec.upper, work: &spec.work, options: &spec.overlay_options };
+    mount_layers(&spec.layers, Some(upper), spec, None).map_err(|error| format!("mount the root: {error}"))?;
+    let attach_all = || {
+        std::fs::create_dir_all(&spec.lower).context(|| format!("create {}", spec.lower.display()))?;
+        mount::tmpfs(&spec.lower, 0, 0o700)?;
+        let dir = host_fs::open_dir(&spec.lower)?;
+        let attached = spec.mounts.iter().zip(&volumes).enumerate().map(|(index, (volume, tree))| {
+            attach_volume(&dir, &MountSpec { target: format!("/{index}").into(), ..volume.clone() }, tree)?;
+            Ok(spec.lower.join(index.to_string()))
+        });
+        attached.collect::<Result<_>>()
+    };
+    attach_all().map_err(to_failure)
+}
+
+/// Returns a detached mount for each volume but the images.
+fn open_host_trees(
+    spec: &ContainerSpec,
+    users: Option<&OwnedFd>,
+) -> std::result::Result<Vec<Option<OwnedFd>>, Failure> {
+    let host_trees = spec.mounts.iter().map(|volume| match &volume.source {
+        MountSource::Path(path) => open_host_path(volume, path, users).map(Some),
+        MountSource::Tmpfs { options, exec } => open_tmpfs(volume, options, *exec).map(Some),
+        MountSource::Image { .. } => Ok(None),
+    });
+    host_trees.collect()
+}
+
+/// Adds the images to `host_trees`.
+fn open_volumes(
+    spec: &ContainerSpec,
+    users: Option<&OwnedFd>,
+    host_trees: Vec<Option<OwnedFd>>,
+) -> std::result::Result<Vec<OwnedFd>, Failure> {
+    let mut volumes = Vec::new();
+    for (volume, host_tree) in spec.mounts.iter().zip(host_trees) {
+        volumes.extend(host_tree);
+        if let MountSource::Image { layers, sub_path } = &volume.source {
+            let failed = |error| format!("error mounting image to rootfs at {:?}: {error}", volume.target);
+            volumes.push(open_image(layers, sub_path, spec, users).map_err(failed)?);
+        }
+    }
+    Ok(volumes)
 }
 
 fn to_failure(error: Error) -> Failure {

@@ -7,14 +7,14 @@ use super::numbers::Abi;
 use super::{Action, Compare, Condition, Profile, Rule};
 
 const EPERM: u16 = 1;
-const ENOSYS: u16 = 38;
+pub(super) const ENOSYS: u16 = 38;
 /// `CLONE_NEW*` of mount, UTS, IPC, user, pid, network and cgroup namespaces. Source: linux/sched.h.
-const CLONE_NAMESPACES: u64 = 0x7e02_0000;
+pub(super) const CLONE_NAMESPACES: u64 = 0x7e02_0000;
 /// Address families that are always denied: the kernel crypto API and sockets to the hypervisor. Source: linux/socket.h
 /// `AF_ALG`, `AF_VSOCK`.
-const FORBIDDEN_FAMILIES: [u64; 2] = [38, 40];
+pub(super) const FORBIDDEN_FAMILIES: [u64; 2] = [38, 40];
 /// Source: linux/personality.h: `PER_LINUX`, `PER_LINUX32`, `UNAME26`, both, and the question what it is.
-const PERSONALITIES: [u64; 5] = [0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
+pub(super) const PERSONALITIES: [u64; 5] = [0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
 /// Always allowed.
 #[rustfmt::skip]
@@ -97,6 +97,13 @@ const WITH_CAPABILITY: &[(&str, &[&str])] = &[
     ("PERFMON", &["perf_event_open"]),
 ];
 
+/// Returns the calls that a container with `caps` may make with any arguments.
+pub(super) fn allowed_names(caps: Caps) -> Vec<&'static str> {
+    let granted =
+        WITH_CAPABILITY.iter().filter(|(name, _)| Caps::from_name(name).is_some_and(|cap| caps.contains(cap)));
+    ALWAYS.iter().chain(ALWAYS_32).chain(granted.flat_map(|(_, names)| names.iter())).copied().collect()
+}
+
 /// Returns the rules of one ABI for a container with `caps`.
 pub(super) fn profile(caps: Caps, abi: Abi) -> Profile {
     let mut rules = Vec::new();
@@ -105,13 +112,10 @@ pub(super) fn profile(caps: Caps, abi: Abi) -> Profile {
             rules.push(Rule { number, conditions: conditions.to_vec(), action });
         }
     };
-    for name in ALWAYS.iter().chain(ALWAYS_32) {
+    for name in allowed_names(caps) {
         add(name, &[], Action::Allow);
     }
     let has = |name: &str| Caps::from_name(name).is_some_and(|cap| caps.contains(cap));
-    for (_, names) in WITH_CAPABILITY.iter().filter(|(cap, _)| has(cap)) {
-        names.iter().for_each(|name| add(name, &[], Action::Allow));
-    }
     for value in PERSONALITIES {
         add("personality", &[Condition { argument: 0, compare: Compare::Equal(value) }], Action::Allow);
     }

@@ -182,6 +182,18 @@ impl Shim {
         let streams = self.streams(&spec, &mut container)?;
         container.attached.extend(self.first_client(id, client)?);
         let (socket, child_socket) = unix::pair()?;
+        let pid = self.fork_container(&spec, streams, child_socket)?;
+        container.state.pid = pid;
+        container.state.process_start = process::start_time(pid).unwrap_or(0);
+        // Save the PID before the program runs, so that it can be killed if the shim crashes.
+        self.save(&container).ok();
+        self.containers.insert(id.to_owned(), container);
+        let registered = self.await_launch(socket, requester, LaunchKind::Container(id.to_owned()));
+        registered.inspect_err(|_| drop(process::kill(pid, libc::SIGKILL)))
+    }
+
+    /// Forks the process that sets up a container, and returns its PID.
+    fn fork_container(&self, spec: &ContainerSpec, streams: Streams, child_socket: OwnedFd) -> Result<i32> {
         let namespaces: &[Namespace] =
             if spec.pid == PidMode::Own { &[Namespace::Pid, Namespace::Mount] } else { &[Namespace::Mount] };
         let joined = match &spec.pid {
@@ -189,6 +201,12 @@ impl Shim {
             PidMode::Pod => Some(self.pod_pid.ok_or_else(|| Error::new("join the pod's PID namespace", libc::ESRCH))?),
             PidMode::Container(target) => Some(self.running_pid(target)?),
         };
+        if let Some(oci) = &spec.oci {
+            let Cloned::Parent(pid) = process::clone_process(&[Namespace::Mount])? else {
+                init::oci_container(spec, oci, joined, streams, child_socket)
+            };
+            return Ok(pid);
+        }
         let (joined, shared_pids) = match joined {
             // With a user namespace the process can join directly: the pod cannot trace it before it has joined that
             // namespace.
@@ -203,16 +221,9 @@ impl Shim {
             joined => (joined, None),
         };
         let Cloned::Parent(pid) = self.clone_into(joined, namespaces)? else {
-            init::container(&spec, self.users.as_ref(), shared_pids, streams, child_socket)
+            init::container(spec, self.users.as_ref(), shared_pids, streams, child_socket)
         };
-        drop((streams, child_socket));
-        container.state.pid = pid;
-        container.state.process_start = process::start_time(pid).unwrap_or(0);
-        // Save the PID before the program runs, so that it can be killed if the shim crashes.
-        self.save(&container).ok();
-        self.containers.insert(id.to_owned(), container);
-        let registered = self.await_launch(socket, requester, LaunchKind::Container(id.to_owned()));
-        registered.inspect_err(|_| drop(process::kill(pid, libc::SIGKILL)))
+        Ok(pid)
     }
 
     /// Registers the outputs of a client that is attached from the start. Its input waits for [`Self::accept_input`].

@@ -1,0 +1,187 @@
+//! Converts the configuration of a container.
+
+use coracle_cri::{
+    ContainerConfig, ContainerMetadata, Device, Error, LinuxContainerConfig, LinuxContainerResources, Mount,
+    MountPropagation, PodSandboxConfig, Result, UserNamespace,
+};
+
+use super::{non_empty, number_of, out_of_range, required, security, value_of};
+use crate::messages as m;
+
+const PROPAGATIONS: [MountPropagation; 3] =
+    [MountPropagation::Private, MountPropagation::HostToContainer, MountPropagation::Bidirectional];
+/// The start of the enumeration `Signal`, from 1. The real-time signals follow.
+const SIGNALS: &str = "ABRT ALRM BUS CHLD CLD CONT FPE HUP ILL INT IO IOT KILL PIPE POLL PROF PWR QUIT SEGV STKFLT STOP \
+                       SYS TERM TRAP TSTP TTIN TTOU URG USR1 USR2 VTALRM WINCH XCPU XFSZ RTMIN";
+
+fn signal_names() -> impl Iterator<Item = (i32, String)> {
+    let named = SIGNALS.split(' ').map(|name| format!("SIG{name}"));
+    let lower = (1..=15).map(|offset| format!("SIGRTMIN+{offset}"));
+    let upper = (1..=14).rev().map(|offset| format!("SIGRTMAX-{offset}"));
+    (1..).zip(named.chain(lower).chain(upper).chain(["SIGRTMAX".to_owned()]))
+}
+
+/// Returns 0, the runtime's default, for an unknown name.
+pub fn encode_signal(name: &str) -> i32 {
+    signal_names().find(|(_, other)| other == name).map_or(0, |(number, _)| number)
+}
+
+pub fn decode_signal(number: i32) -> Option<String> {
+    signal_names().find(|(other, _)| *other == number).map(|(_, name)| name)
+}
+
+pub fn image_spec(image: &str) -> m::ImageSpec {
+    m::ImageSpec { image: image.to_owned(), user_specified_image: String::new() }
+}
+
+pub fn encode_metadata(metadata: &ContainerMetadata) -> m::ContainerMetadata {
+    m::ContainerMetadata { name: metadata.name.clone(), attempt: metadata.attempt }
+}
+
+pub fn decode_metadata(metadata: Option<m::ContainerMetadata>) -> ContainerMetadata {
+    let m::ContainerMetadata { name, attempt } = metadata.unwrap_or_default();
+    ContainerMetadata { name, attempt }
+}
+
+pub fn encode_config(config: &ContainerConfig, sandbox: &PodSandboxConfig) -> m::ContainerConfig {
+    let config = config.clone();
+    let user = sandbox.linux.security_context.namespaces.user.as_ref();
+    let device =
+        |Device { container_path, host_path, permissions }| m::Device { container_path, host_path, permissions };
+    m::ContainerConfig {
+        metadata: Some(encode_metadata(&config.metadata)),
+        image: Some(m::ImageSpec { image: config.image, user_specified_image: config.user_specified_image }),
+        command: config.command,
+        args: config.args,
+        working_dir: config.working_dir,
+        envs: config.envs.into_iter().map(|(key, value)| m::KeyValue { key, value: value.into_bytes() }).collect(),
+        mounts: config.mounts.into_iter().map(|mount| encode_mount(mount, user)).collect(),
+        devices: config.devices.into_iter().map(device).collect(),
+        labels: config.labels,
+        annotations: config.annotations,
+        log_path: config.log_path,
+        stdin: config.stdin,
+        stdin_once: config.stdin_once,
+        tty: config.tty,
+        linux: Some(m::LinuxContainerConfig {
+            resources: Some(encode_resources(&config.linux.resources)),
+            security_context: Some(security::encode_container(&config.linux.security_context, user)),
+        }),
+        cdi_devices: config.cdi_devices.into_iter().map(|name| m::CdiDevice { name }).collect(),
+        stop_signal: config.stop_signal.as_deref().map_or(0, encode_signal),
+    }
+}
+
+pub fn decode_config(config: m::ContainerConfig) -> Result<ContainerConfig> {
+    let metadata = required(config.metadata.filter(|metadata| !metadata.name.is_empty()), "config.metadata.name")?;
+    let image = required(config.image.filter(|image| !image.image.is_empty()), "config.image")?;
+    let linux = config.linux.unwrap_or_default();
+    let variable = |m::KeyValue { key, value }| match String::from_utf8(value) {
+        Ok(value) => Ok((key, value)),
+        Err(_) => Err(Error::InvalidArgument(format!("the value of the environment variable {key:?} is not UTF-8"))),
+    };
+    let device =
+        |m::Device { container_path, host_path, permissions }| Device { container_path, host_path, permissions };
+    Ok(ContainerConfig {
+        metadata: decode_metadata(Some(metadata)),
+        image: image.image,
+        user_specified_image: image.user_specified_image,
+        command: config.command,
+        args: config.args,
+        working_dir: config.working_dir,
+        envs: config.envs.into_iter().map(variable).collect::<Result<_>>()?,
+        mounts: config.mounts.into_iter().map(decode_mount).collect::<Result<_>>()?,
+        devices: config.devices.into_iter().map(device).collect(),
+        cdi_devices: config.cdi_devices.into_iter().map(|device| device.name).collect(),
+        labels: config.labels,
+        annotations: config.annotations,
+        log_path: config.log_path,
+        stdin: config.stdin,
+        stdin_once: config.stdin_once,
+        tty: config.tty,
+        linux: LinuxContainerConfig {
+            resources: decode_limits(linux.resources.unwrap_or_default())?,
+            security_context: security::decode_container(linux.security_context.unwrap_or_default())?,
+        },
+        stop_signal: match config.stop_signal {
+            0 => None,
+            number => Some(decode_signal(number).ok_or_else(|| out_of_range("stop_signal", number))?),
+        },
+    })
+}
+
+pub fn encode_mount(mount: Mount, user: Option<&UserNamespace>) -> m::Mount {
+    m::Mount {
+        readonly: mount.readonly || mount.image.is_some(),
+        container_path: mount.container_path,
+        host_path: mount.host_path,
+        propagation: number_of(&PROPAGATIONS, &mount.propagation),
+        uid_mappings: user.map(|user| security::encode_mappings(&user.uids)).unwrap_or_default(),
+        gid_mappings: user.map(|user| security::encode_mappings(&user.gids)).unwrap_or_default(),
+        recursive_read_only: mount.recursive_read_only,
+        image: mount.image.as_deref().map(image_spec),
+        image_sub_path: mount.image_sub_path,
+    }
+}
+
+pub fn decode_mount(mount: m::Mount) -> Result<Mount> {
+    let propagation = value_of(&PROPAGATIONS, mount.propagation, "propagation")?;
+    if mount.recursive_read_only && !(mount.readonly && propagation == MountPropagation::Private) {
+        let path = mount.container_path;
+        let message =
+            format!("the recursive read-only mount at {path:?} must be read-only and have private propagation");
+        return Err(Error::InvalidArgument(message));
+    }
+    Ok(Mount {
+        container_path: mount.container_path,
+        host_path: mount.host_path,
+        readonly: mount.readonly,
+        recursive_read_only: mount.recursive_read_only,
+        propagation,
+        image: mount.image.and_then(|image| non_empty(image.image)),
+        image_sub_path: mount.image_sub_path,
+    })
+}
+
+pub fn encode_resources(resources: &LinuxContainerResources) -> m::LinuxContainerResources {
+    let hugepages = resources.hugepage_limits.iter().cloned();
+    m::LinuxContainerResources {
+        cpu_period: i64::try_from(resources.cpu_period).unwrap_or(i64::MAX),
+        cpu_quota: resources.cpu_quota,
+        cpu_shares: i64::try_from(resources.cpu_shares).unwrap_or(i64::MAX),
+        memory_limit_in_bytes: resources.memory_limit,
+        oom_score_adj: resources.oom_score_adj.into(),
+        cpuset_cpus: resources.cpuset_cpus.clone(),
+        cpuset_mems: resources.cpuset_mems.clone(),
+        hugepage_limits: hugepages.map(|(page_size, limit)| m::HugepageLimit { page_size, limit }).collect(),
+        unified: resources.unified.clone(),
+        memory_swap_limit_in_bytes: 0,
+    }
+}
+
+/// Decodes limits that are to be enforced.
+pub fn decode_limits(resources: m::LinuxContainerResources) -> Result<LinuxContainerResources> {
+    if ![0, resources.memory_limit_in_bytes].contains(&resources.memory_swap_limit_in_bytes) {
+        let message = "memory_swap_limit_in_bytes must equal the memory limit: this runtime gives containers no swap";
+        return Err(Error::Unimplemented(message.to_owned()));
+    }
+    if !(-1000..=1000).contains(&resources.oom_score_adj) {
+        return Err(out_of_range("oom_score_adj", resources.oom_score_adj));
+    }
+    Ok(decode_resources(resources))
+}
+
+pub fn decode_resources(resources: m::LinuxContainerResources) -> LinuxContainerResources {
+    LinuxContainerResources {
+        cpu_period: u64::try_from(resources.cpu_period).unwrap_or_default(),
+        cpu_quota: resources.cpu_quota,
+        cpu_shares: u64::try_from(resources.cpu_shares).unwrap_or_default(),
+        memory_limit: resources.memory_limit_in_bytes,
+        oom_score_adj: i32::try_from(resources.oom_score_adj).unwrap_or_default(),
+        cpuset_cpus: resources.cpuset_cpus,
+        cpuset_mems: resources.cpuset_mems,
+        pids_limit: 0,
+        hugepage_limits: resources.hugepage_limits.into_iter().map(|limit| (limit.page_size, limit.limit)).collect(),
+        unified: resources.unified,
+    }
+}

@@ -1,0 +1,187 @@
+//! Converts namespaces and security contexts.
+
+use coracle_cri::{
+    ContainerSecurityContext, Error, IdMapping, NamespaceMode, NamespaceOptions, Result, SandboxSecurityContext,
+    SecurityProfile, UserNamespace,
+};
+
+use super::{non_empty, number_of, value_of};
+use crate::messages as m;
+
+const MODES: [NamespaceMode; 4] =
+    [NamespaceMode::Pod, NamespaceMode::Container, NamespaceMode::Node, NamespaceMode::Target];
+/// Exists if SELinux is enabled.
+const SELINUX_FILE: &str = "/sys/fs/selinux/enforce";
+
+pub fn encode_mappings(mappings: &[IdMapping]) -> Vec<m::IdMapping> {
+    let encode = |&IdMapping { host_id, container_id, length }| m::IdMapping { host_id, container_id, length };
+    mappings.iter().map(encode).collect()
+}
+
+fn decode_mappings(mappings: Vec<m::IdMapping>) -> Vec<IdMapping> {
+    let decode = |m::IdMapping { host_id, container_id, length }| IdMapping { host_id, container_id, length };
+    mappings.into_iter().map(decode).collect()
+}
+
+pub fn encode_namespaces(options: &NamespaceOptions) -> m::NamespaceOption {
+    m::NamespaceOption {
+        network: number_of(&MODES, &options.network),
+        pid: number_of(&MODES, &options.pid),
+        ipc: number_of(&MODES, &options.ipc),
+        target_id: options.target_id.clone(),
+        userns_options: options.user.as_ref().map(|user| m::UserNamespace {
+            mode: number_of(&MODES, &NamespaceMode::Pod),
+            uids: encode_mappings(&user.uids),
+            gids: encode_mappings(&user.gids),
+        }),
+    }
+}
+
+pub fn decode_namespaces(options: Option<m::NamespaceOption>) -> Result<NamespaceOptions> {
+    let options = options.unwrap_or_default();
+    let user = match options.userns_options.map(|user| (value_of(&MODES, user.mode, "userns_options.mode"), user)) {
+        None => None,
+        Some((Ok(NamespaceMode::Node), user)) if user.uids.is_empty() && user.gids.is_empty() => None,
+        Some((Ok(NamespaceMode::Pod), user)) if maps_root(&user.uids) && maps_root(&user.gids) => {
+            Some(UserNamespace { uids: decode_mappings(user.uids), gids: decode_mappings(user.gids) })
+        }
+        Some(_) => {
+            let message = "userns_options must be NODE without mappings, or POD with one mapping each that starts at 0";
+            return Err(Error::InvalidArgument(message.to_owned()));
+        }
+    };
+    Ok(NamespaceOptions {
+        network: value_of(&MODES, options.network, "namespace_options.network")?,
+        pid: value_of(&MODES, options.pid, "namespace_options.pid")?,
+        ipc: value_of(&MODES, options.ipc, "namespace_options.ipc")?,
+        user,
+        target_id: options.target_id,
+    })
+}
+
+fn maps_root(mappings: &[m::IdMapping]) -> bool {
+    matches!(mappings, [only] if only.container_id == 0 && only.length > 0)
+}
+
+fn encode_profile(profile: &SecurityProfile) -> m::SecurityProfile {
+    let (profile_type, name) = match profile {
+        SecurityProfile::RuntimeDefault => (0, ""),
+        SecurityProfile::Unconfined => (1, ""),
+        SecurityProfile::Localhost(name) => (2, name.as_str()),
+    };
+    m::SecurityProfile { profile_type, localhost_ref: name.to_owned() }
+}
+
+/// `legacy` is the deprecated field, which names a profile as a string.
+fn decode_profile(profile: Option<m::SecurityProfile>, legacy: &str) -> Result<Option<SecurityProfile>> {
+    let local = |name: &str| SecurityProfile::Localhost(name.strip_prefix("localhost/").unwrap_or(name).to_owned());
+    Ok(Some(match (profile.as_ref().map(|profile| (profile.profile_type, profile.localhost_ref.as_str())), legacy) {
+        (None, "") => return Ok(None),
+        (Some((0, "")), _) | (None, "runtime/default" | "docker/default") => SecurityProfile::RuntimeDefault,
+        (Some((1, "")), _) | (None, "unconfined") => SecurityProfile::Unconfined,
+        (Some((2, name)), _) if !name.is_empty() => local(name),
+        (None, name) if name.starts_with("localhost/") => local(name),
+        (Some(profile), _) => return Err(Error::InvalidArgument(format!("invalid security profile {profile:?}"))),
+        (None, name) => return Err(Error::InvalidArgument(format!("invalid security profile {name:?}"))),
+    }))
+}
+
+/// The options mean nothing on a host without SELinux.
+fn check_selinux(options: Option<m::SeLinuxOption>) -> Result<()> {
+    let confines = options.is_some_and(|options| options != m::SeLinuxOption::default() && options.kind != "spc_t");
+    if confines && std::path::Path::new(SELINUX_FILE).exists() {
+        return Err(Error::Unimplemented("selinux_options: this runtime does not label containers".to_owned()));
+    }
+    Ok(())
+}
+
+pub fn encode_id(id: Option<i64>) -> Option<m::Int64Value> {
+    id.map(|value| m::Int64Value { value })
+}
+
+pub fn encode_sandbox(context: &SandboxSecurityContext) -> m::LinuxSandboxSecurityContext {
+    m::LinuxSandboxSecurityContext {
+        namespace_options: Some(encode_namespaces(&context.namespaces)),
+        selinux_options: None,
+        run_as_user: encode_id(context.run_as_user),
+        // containerd rejects a group without a user.
+        run_as_group: encode_id(context.run_as_user.and(context.run_as_group)),
+        supplemental_groups: context.supplemental_groups.clone(),
+        privileged: context.privileged,
+        seccomp: Some(encode_profile(&context.seccomp)),
+    }
+}
+
+pub fn decode_sandbox(context: m::LinuxSandboxSecurityContext) -> Result<SandboxSecurityContext> {
+    check_selinux(context.selinux_options)?;
+    Ok(SandboxSecurityContext {
+        namespaces: decode_namespaces(context.namespace_options)?,
+        run_as_user: context.run_as_user.map(|id| id.value),
+        run_as_group: context.run_as_group.map(|id| id.value),
+        supplemental_groups: context.supplemental_groups,
+        privileged: context.privileged,
+        seccomp: decode_profile(context.seccomp, "")?.unwrap_or_default(),
+    })
+}
+
+/// `user` is the pod's user namespace, which the request must repeat.
+pub fn encode_container(
+    context: &ContainerSecurityContext,
+    user: Option<&UserNamespace>,
+) -> m::LinuxContainerSecurityContext {
+    let needs_user = context.run_as_group.is_some() && context.run_as_username.is_none();
+    m::LinuxContainerSecurityContext {
+        capabilities: Some(m::Capability {
+            add_capabilities: context.add_capabilities.clone(),
+            drop_capabilities: context.drop_capabilities.clone(),
+            add_ambient_capabilities: Vec::new(),
+        }),
+        privileged: context.privileged,
+        namespace_options: Some(encode_namespaces(&NamespaceOptions {
+            user: user.cloned(),
+            ..context.namespaces.clone()
+        })),
+        // The kubelet has filled in the image's user, so none means root.
+        run_as_user: encode_id(context.run_as_user.or(needs_user.then_some(0))),
+        run_as_group: encode_id(context.run_as_group),
+        run_as_username: context.run_as_username.clone().unwrap_or_default(),
+        readonly_rootfs: context.readonly_rootfs,
+        supplemental_groups: context.supplemental_groups.clone(),
+        supplemental_groups_policy: context.supplemental_groups_strict.into(),
+        no_new_privs: context.no_new_privs,
+        masked_paths: context.masked_paths.clone(),
+        readonly_paths: context.readonly_paths.clone(),
+        seccomp: Some(encode_profile(&context.seccomp)),
+        apparmor: context.apparmor.as_ref().map(encode_profile),
+        ..Default::default()
+    }
+}
+
+pub fn decode_container(context: m::LinuxContainerSecurityContext) -> Result<ContainerSecurityContext> {
+    check_selinux(context.selinux_options)?;
+    let capabilities = context.capabilities.unwrap_or_default();
+    if !capabilities.add_ambient_capabilities.is_empty() {
+        return Err(Error::Unimplemented("add_ambient_capabilities is not supported".to_owned()));
+    }
+    if context.run_as_group.is_some() && context.run_as_user.is_none() && context.run_as_username.is_empty() {
+        return Err(Error::InvalidArgument("run_as_group requires run_as_user or run_as_username".to_owned()));
+    }
+    let policy = context.supplemental_groups_policy;
+    Ok(ContainerSecurityContext {
+        add_capabilities: capabilities.add_capabilities,
+        drop_capabilities: capabilities.drop_capabilities,
+        privileged: context.privileged,
+        run_as_user: context.run_as_user.map(|id| id.value),
+        run_as_group: context.run_as_group.map(|id| id.value),
+        run_as_username: non_empty(context.run_as_username),
+        readonly_rootfs: context.readonly_rootfs,
+        supplemental_groups: context.supplemental_groups,
+        supplemental_groups_strict: value_of(&[false, true], policy, "supplemental_groups_policy")?,
+        no_new_privs: context.no_new_privs,
+        masked_paths: context.masked_paths,
+        readonly_paths: context.readonly_paths,
+        seccomp: decode_profile(context.seccomp, &context.seccomp_profile_path)?.unwrap_or_default(),
+        apparmor: decode_profile(context.apparmor, &context.apparmor_profile)?,
+        namespaces: decode_namespaces(context.namespace_options)?,
+    })
+}

@@ -1,0 +1,105 @@
+//! Names, creates and removes the cgroups of QoS classes and, for a runtime in another process, of pods. Blocks.
+
+mod systemd;
+
+use coracle_cri::{CgroupDriver, LinuxContainerResources};
+use coracle_host::Result;
+use coracle_host::cgroup::{Cgroups, Limits};
+use coracle_plan_pods::qos::QosClass;
+
+use crate::Config;
+
+/// The cgroups below a kubelet's root.
+#[derive(Debug, Clone)]
+pub struct CgroupTree {
+    root: String,
+    driver: CgroupDriver,
+}
+
+impl CgroupTree {
+    #[must_use]
+    pub fn new(root: &str, driver: CgroupDriver) -> Self {
+        Self { root: root.to_owned(), driver }
+    }
+
+    pub(crate) fn of(config: &Config) -> Self {
+        Self::new(&config.cgroup_root, config.cgroup_driver.unwrap_or_default())
+    }
+
+    /// Returns the path of a QoS class's cgroup. That of Guaranteed is the root.
+    pub(crate) fn class_path(&self, class: QosClass) -> String {
+        self.driver.path(&format!("{}/{}", self.root, class.cgroup().unwrap_or_default()))
+    }
+
+    pub(crate) fn pod_path(&self, class: QosClass, uid: &str) -> String {
+        self.driver.path(&format!("{}/{}/pod{uid}", self.root, class.cgroup().unwrap_or_default()))
+    }
+
+    /// Creates the cgroup if it is missing, and sets the limits that are not zero.
+    pub(crate) fn apply(&self, path: &str, limits: &Limits) -> Result<()> {
+        let groups = Cgroups::discover()?;
+        let group = groups.group(path)?;
+        group.create()?;
+        group.set(limits)?;
+        if self.driver == CgroupDriver::Cgroupfs {
+            return Ok(());
+        }
+        // systemd would reset the values that it does not know of.
+        let file = group.procs_files().first().map(|procs| procs.with_file_name("cpu.weight"));
+        let weight = file.and_then(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
+        systemd::set_slice(slice_of(path), &systemd::properties(limits, groups.is_v2(), weight))
+    }
+
+    /// Removes a pod's cgroup, whatever its class, and kills what is left in it.
+    pub(crate) fn remove_pod(&self, uid: &str) -> Result<()> {
+        let classes = [QosClass::Guaranteed, QosClass::Burstable, QosClass::BestEffort];
+        classes.into_iter().try_for_each(|class| self.remove(&self.pod_path(class, uid)))
+    }
+
+    /// Removes all cgroups and kills their processes.
+    pub fn remove_all(&self) -> Result<()> {
+        self.remove(&self.class_path(QosClass::Guaranteed))
+    }
+
+    fn remove(&self, path: &str) -> Result<()> {
+        let groups = Cgroups::discover()?;
+        let group = groups.group(path)?;
+        if !group.exists() {
+            return Ok(());
+        }
+        if self.driver == CgroupDriver::Systemd {
+            systemd::stop_slice(slice_of(path))?;
+        }
+        group.remove()?;
+        // OCI runtimes also use the v1 hierarchies that limit nothing, such as `name=systemd`.
+        for mount in coracle_host::mount::mounts()?.into_iter().filter(|mount| mount.fs_type == "cgroup") {
+            remove_empty_tree(&mount.target.join(path.trim_start_matches('/')));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn pod_limits(resources: &LinuxContainerResources) -> Limits {
+    Limits {
+        cpu_shares: resources.cpu_shares,
+        cpu_quota: resources.cpu_quota,
+        cpu_period: resources.cpu_period,
+        memory: resources.memory_limit,
+        pids: resources.pids_limit,
+        hugepages: resources.hugepage_limits.clone(),
+        ..Limits::default()
+    }
+}
+
+fn slice_of(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+fn remove_empty_tree(dir: &std::path::Path) {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries
+        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+        .for_each(|entry| remove_empty_tree(&entry.path()));
+    // It is usually missing.
+    std::fs::remove_dir(dir).ok();
+}

@@ -1,0 +1,42 @@
+//! RuntimeClass handlers: the names of this runtime, and those that the configuration gives to OCI runtimes.
+
+use std::path::PathBuf;
+
+use coracle_cri::{Error, PodSandboxConfig, Result, RuntimeFeatures, RuntimeHandler};
+
+use crate::runtime::Runtime;
+
+/// `runc` means this runtime unless it is configured, because RuntimeClasses written for containerd name it.
+const OWN_NAMES: [&str; 3] = ["", "coracle", "runc"];
+
+impl Runtime {
+    /// Returns the handlers, the default one first.
+    pub(crate) async fn handlers(&self) -> Vec<RuntimeHandler> {
+        let (own, configured) = (self.features().await, &self.config.oci_runtimes);
+        let names = OWN_NAMES.into_iter().filter(|name| !configured.contains_key(*name));
+        let handlers = names.map(|name| RuntimeHandler { name: name.to_owned(), features: own });
+        let features = RuntimeFeatures { user_namespaces: false, ..own };
+        handlers.chain(configured.keys().map(|name| RuntimeHandler { name: name.clone(), features })).collect()
+    }
+
+    /// Returns the OCI runtime of a new sandbox, or `None` for this runtime.
+    pub(crate) fn oci_runtime_for(&self, handler: &str, config: &PodSandboxConfig) -> Result<Option<PathBuf>> {
+        let unsupported = |reason| Err(Error::Unimplemented(format!("failed to get sandbox runtime: {reason}")));
+        match self.config.oci_runtimes.get(handler) {
+            Some(_) if config.linux.security_context.namespaces.user.is_some() => {
+                unsupported(format!("the handler {handler:?} does not support user namespaces (hostUsers: false)"))
+            }
+            Some(program) => Ok(Some(program.clone())),
+            None if handler == "runc" => {
+                let pod = format!("{}/{}", config.metadata.namespace, config.metadata.name);
+                tracing::warn!(
+                    pod,
+                    "the handler runc means the built-in runtime; for runc itself, set --runtime-handler runc=PATH"
+                );
+                Ok(None)
+            }
+            None if OWN_NAMES.contains(&handler) => Ok(None),
+            None => unsupported(format!("no runtime for {handler:?} is configured")),
+        }
+    }
+}
