@@ -16,6 +16,8 @@ pub struct AgentFlags {
     registries: crate::registries::Options,
     #[command(flatten)]
     proxy_mode: crate::proxy_flags::ProxyModeFlags,
+    #[command(flatten)]
+    cni: crate::overlay_flags::CniFlags,
     /// Address of the service proxy's health check, as in kube-proxy.
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().healthz)]
     healthz_bind_address: SocketAddr,
@@ -40,6 +42,7 @@ impl AgentFlags {
             resolv_conf: crate::dns::resolv_conf(&self.resolv_conf)?,
             shim: std::env::current_exe().context("find this binary")?,
             proxy: ProxyAddresses { healthz: self.healthz_bind_address, metrics: self.metrics_bind_address },
+            cni: self.cni.options()?,
             proxy_backend: self.proxy_mode.backend()?,
             pod_pids_max: pids_max(self.pod_max_pids)?,
             registries: self.registries.resolve(data_dir.root(), |name| std::env::var(name).ok())?,

@@ -14,6 +14,8 @@ use coracle_supervisor::tokens::{self, BootstrapToken};
 use coracle_supervisor::{Endpoint, StorageOptions};
 use ipnet::IpNet;
 
+use crate::ip_families::primary;
+
 const TOKEN_DESCRIPTION: &str = "Created by coracle init";
 /// A token of an earlier run is shown again if it is valid for at least this long.
 const TOKEN_LIFETIME_MIN: Duration = Duration::from_secs(3600);
@@ -42,8 +44,9 @@ pub struct InitFlags {
     /// Further DNS names and IP addresses for the API server's certificate.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     apiserver_cert_extra_sans: Vec<String>,
-    /// IP range of the pods of all nodes; each node gets a /24 (IPv6: /64) of it [default: 10.244.0.0/16].
-    #[arg(long, value_name = "CIDR")]
+    /// IP range of the pods of all nodes, or one of each IP family; each node gets a /24 (IPv6: /64) of it [default:
+    /// 10.244.0.0/16 or fd00:10:244::/48].
+    #[arg(long, value_name = "CIDR[,CIDR]")]
     pod_network_cidr: Option<String>,
     /// Bootstrap token for the join command, such as abcdef.0123456789abcdef [default: a random one].
     #[arg(long, value_name = "TOKEN", value_parser = BootstrapToken::parse)]
@@ -149,8 +152,8 @@ impl InitFlags {
 
     /// Returns the range of the first node of a new cluster, if `--pod-network-cidr` determines it.
     pub fn first_pod_cidr(&self) -> Result<Option<IpNet>> {
-        let Some(cidr) = &self.pod_network_cidr else { return Ok(None) };
-        crate::up::check_cidr("--pod-network-cidr", cidr)?;
+        let Some(cidr) = primary(&self.pod_network_cidr) else { return Ok(None) };
+        self.secondary_cluster_cidr()?;
         coracle_supervisor::first_node_cidr(cidr.parse()?).map(Some)
     }
 
@@ -158,18 +161,23 @@ impl InitFlags {
         (storage.stacked, storage.etcd_binary) = (self.stacked_etcd, self.etcd_binary.clone());
     }
 
+    pub fn secondary_cluster_cidr(&self) -> Result<Option<IpNet>> {
+        crate::ip_families::secondary("--pod-network-cidr", self.pod_network_cidr.as_deref())
+    }
+
     /// Merges the flags into the settings of a new or existing cluster. `keep_listen` is whether `--listen` was given.
     pub fn apply(&self, settings: &mut ClusterSettings, listen: SocketAddr, keep_listen: bool) -> Result<()> {
         // Workers may have ranges of the default network as soon as `init` has run.
         let is_fixed = settings.cluster_cidr.is_some() || settings.init.is_some();
-        if let Some(requested) = self.pod_network_cidr.as_ref().filter(|_| is_fixed) {
+        if let Some(requested) = primary(&self.pod_network_cidr).filter(|_| is_fixed) {
             let stored = coracle_supervisor::effective_cluster_cidr(settings)?;
             ensure!(
                 stored == requested.parse::<IpNet>()?,
                 "the cluster has --pod-network-cidr {stored}, not {requested}: omit the flag, or create a new cluster after `coracle reset`"
             );
         }
-        settings.cluster_cidr = settings.cluster_cidr.take().or_else(|| self.pod_network_cidr.clone());
+        settings.cluster_cidr =
+            settings.cluster_cidr.take().or_else(|| primary(&self.pod_network_cidr).map(str::to_owned));
         if keep_listen {
             ensure!(
                 !listen.ip().is_loopback(),

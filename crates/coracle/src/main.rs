@@ -23,6 +23,7 @@ mod doctor;
 mod etcd;
 mod feature_gates;
 mod init;
+mod ip_families;
 mod join;
 mod join_control_plane;
 mod kubeconfigs;
@@ -85,7 +86,7 @@ enum Command {
     /// Shows and renews this machine's certificates.
     #[command(subcommand)]
     Certs(certs::Command),
-    /// Inspects the network between nodes.
+    /// Inspects the pod network.
     #[command(subcommand)]
     Net(net::Command),
     /// Runs the cluster as a systemd service.
@@ -121,6 +122,9 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
     if let Some(code) = coracle_runtime::run_internal_command(&arguments) {
         return ExitCode::from(u8::try_from(code & 0xff).unwrap_or(1));
+    }
+    if arguments.len() == 1 && std::env::var_os("CNI_COMMAND").is_some() {
+        return coracle_supervisor::cni_plugin_main();
     }
     if let Some(code) = coracle_engine_cli::main(&arguments) {
         return code;

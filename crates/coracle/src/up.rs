@@ -12,6 +12,7 @@ use coracle_bootstrap::{ClusterSettings, DataDir, FORMAT_VERSION, RequestedSetti
 use coracle_supervisor::{ApiOptions, Cluster, Components, Config, Defaults, ServingOptions, Step};
 
 use crate::init::InitFlags;
+use crate::ip_families::{self, IpFamily, primary};
 use crate::signals::Signals;
 
 /// Makes the OOM killer prefer pods to this process. Source: kubelet `--oom-score-adj`.
@@ -33,11 +34,15 @@ pub struct Options {
     /// Name of this node [default: the hostname].
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
-    /// IP range of pods [default: 10.244.0.0/24, or the next free /24].
-    #[arg(long, value_name = "CIDR")]
+    /// IP families of pods and Services, the primary one first, such as IPv4,IPv6. A second one can be added to an
+    /// existing cluster [default: IPv4, or those of the ranges].
+    #[arg(long, value_name = "FAMILY[,FAMILY]", value_delimiter = ',', ignore_case = true)]
+    ip_families: Vec<IpFamily>,
+    /// IP range of pods, or one of each IP family [default: 10.244.0.0/24 or fd00:10:244::/64, or the next free one].
+    #[arg(long, value_name = "CIDR[,CIDR]")]
     pod_cidr: Option<String>,
-    /// IP range of Services [default: 10.96.0.0/16, or the next free /16].
-    #[arg(long, value_name = "CIDR", visible_alias = "service-cluster-ip-range")]
+    /// IP range of Services, or one of each IP family [default: 10.96.0.0/16 or fd00:10:96::/112, or the next free one].
+    #[arg(long, value_name = "CIDR[,CIDR]", visible_alias = "service-cluster-ip-range")]
     service_cidr: Option<String>,
     #[command(flatten)]
     overlay: crate::overlay_flags::OverlayFlags,
@@ -125,7 +130,7 @@ impl Options {
     pub fn validate(&self) -> Result<()> {
         tracing_subscriber::EnvFilter::try_new(&self.log).context("--log")?;
         check_settings(self)?;
-        self.load_balancer(&self.agent.options(&self.data_dir()?, self.pod_cidr.as_deref())?)?;
+        self.load_balancer(&self.agent.options(&self.data_dir()?, primary(&self.pod_cidr))?)?;
         self.api.options().map(drop)
     }
 
@@ -273,10 +278,13 @@ async fn start(
         true => Defaults::find(data_dir, !options.no_node).await?,
         false => Defaults::default(),
     };
+    if options.ip_families.first() == Some(&IpFamily::Ipv6) {
+        [defaults.pod_cidr, defaults.service_cidr] = Defaults::cidrs(data_dir, !options.no_node, false).await?;
+    }
     if let Some(cidr) = init.map(InitFlags::first_pod_cidr).transpose()?.flatten() {
         defaults.pod_cidr = cidr;
     }
-    let mut settings = resolve_settings(options, init, data_dir, &defaults)?;
+    let mut settings = resolve_settings(options, init, data_dir, &defaults).await?;
     let local_nodes = options.local_nodes.options();
     if !options.no_node {
         local_nodes.configure(data_dir, &mut settings).await?;
@@ -340,16 +348,23 @@ pub fn address(text: &str) -> Result<SocketAddr> {
 }
 
 fn check_settings(options: &Options) -> Result<()> {
-    for (flag, value) in [("--pod-cidr", &options.pod_cidr), ("--service-cidr", &options.service_cidr)] {
-        if let Some(value) = value {
-            check_cidr(flag, value)?;
-        }
-    }
+    requested_families(options, None)?;
     options.node_name.as_deref().map_or(Ok(()), check_node_name)?;
     if let Some(listen) = &options.listen {
         address(listen)?;
     }
     Ok(())
+}
+
+fn requested_families(options: &Options, init: Option<&InitFlags>) -> Result<ip_families::Requested> {
+    let requested = ip_families::Requested {
+        families: options.ip_families.clone(),
+        pod_cidr: ip_families::secondary("--pod-cidr", options.pod_cidr.as_deref())?,
+        service_cidr: ip_families::secondary("--service-cidr", options.service_cidr.as_deref())?,
+        cluster_cidr: init.map(InitFlags::secondary_cluster_cidr).transpose()?.flatten(),
+    };
+    requested.validate()?;
+    Ok(requested)
 }
 
 pub fn check_node_name(name: &str) -> Result<()> {
@@ -364,7 +379,7 @@ pub fn check_node_name(name: &str) -> Result<()> {
     Ok(())
 }
 
-fn resolve_settings(
+async fn resolve_settings(
     options: &Options,
     init: Option<&InitFlags>,
     data_dir: &DataDir,
@@ -375,8 +390,8 @@ fn resolve_settings(
     let fresh = ClusterSettings {
         format_version: FORMAT_VERSION,
         node_name: text(&options.node_name, &coracle_supervisor::default_node_name()),
-        pod_cidr: text(&options.pod_cidr, &defaults.pod_cidr.to_string()),
-        service_cidr: text(&options.service_cidr, &defaults.service_cidr.to_string()),
+        pod_cidr: primary(&options.pod_cidr).map_or_else(|| defaults.pod_cidr.to_string(), str::to_owned),
+        service_cidr: primary(&options.service_cidr).map_or_else(|| defaults.service_cidr.to_string(), str::to_owned),
         cluster_domain: "cluster.local".to_owned(),
         listen: text(&options.listen, &defaults.listen.to_string()),
         instance: coracle_supervisor::instance_name(data_dir.root()),
@@ -384,12 +399,18 @@ fn resolve_settings(
     };
     let requested = RequestedSettings {
         node_name: options.node_name.as_deref(),
-        pod_cidr: options.pod_cidr.as_deref(),
-        service_cidr: options.service_cidr.as_deref(),
+        pod_cidr: primary(&options.pod_cidr),
+        service_cidr: primary(&options.service_cidr),
         listen: options.listen.as_deref(),
     };
     let mut settings = coracle_bootstrap::load_or_create_settings(data_dir, &requested, fresh)?;
     options.overlay.apply(&mut settings.network);
+    let families = requested_families(options, init)?;
+    let second = match families.is_dual_stack() {
+        true => Some(Defaults::cidrs(data_dir, !options.no_node, settings.pod_cidr.contains(':')).await?),
+        false => None,
+    };
+    families.apply(&mut settings, second)?;
     if let Some(init) = init {
         let listen = address(&settings.listen)?;
         init.apply(&mut settings, listen, options.listen.is_some())?;
@@ -407,7 +428,9 @@ fn check_disjoint(pods: &str, services: &str) -> Result<()> {
         return Ok(());
     };
     if pod_net.addr().is_ipv4() != service_net.addr().is_ipv4() {
-        bail!("--pod-cidr {pods} and --service-cidr {services} are not of the same family");
+        bail!(
+            "--pod-cidr {pods} and --service-cidr {services} are not of the same family: set both, or choose the defaults with --ip-families"
+        );
     }
     if pod_net.contains(&service_net) || service_net.contains(&pod_net) {
         bail!("--pod-cidr {pods} and --service-cidr {services} overlap: choose a different range for one of them");

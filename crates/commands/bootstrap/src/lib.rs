@@ -32,8 +32,8 @@ pub use kubeconfig::{
 };
 pub use renewal::{expiration_times, renew_admin, renew_leaves};
 pub use settings::{
-    ClusterSettings, FORMAT_VERSION, InitSettings, NetworkSettings, RequestedSettings, check_not_lost, is_copy,
-    load_or_create_settings, load_settings, mark_has_data, save_settings,
+    ClusterSettings, FORMAT_VERSION, InitSettings, NetworkSettings, RequestedSettings, SecondaryFamily, check_not_lost,
+    is_copy, load_or_create_settings, load_settings, mark_has_data, save_settings,
 };
 pub use stacked::StackedMember;
 pub use user::{Owner, User};

@@ -36,6 +36,9 @@ pub struct ClusterSettings {
     /// The range from which nodes get their pod CIDRs. `None`: derived from `pod_cidr`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_cidr: Option<String>,
+    /// The ranges of the other IP family, in a dual-stack cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secondary: Option<SecondaryFamily>,
     /// The network of the nodes that `up --nodes` adds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_nodes_cidr: Option<String>,
@@ -51,6 +54,17 @@ pub struct ClusterSettings {
     /// On a worker, the UID of the Node that it has registered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_uid: Option<String>,
+}
+
+/// The second IP family's counterparts of the fields of [`ClusterSettings`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct SecondaryFamily {
+    pub pod_cidr: String,
+    pub service_cidr: String,
+    pub cluster_cidr: Option<String>,
+    /// Whether the cluster has started with these ranges. Until then they can be replaced.
+    pub begun: bool,
 }
 
 /// Settings of the network between nodes, the same in the whole cluster.
@@ -161,10 +175,11 @@ pub fn is_copy(data_dir: &DataDir, settings: &ClusterSettings) -> bool {
 /// Records that the cluster has stored data.
 pub fn mark_has_data(data_dir: &DataDir) -> Result<()> {
     let mut settings = load_settings(data_dir)?;
-    if settings.begun {
+    if settings.begun && settings.secondary.as_ref().is_none_or(|secondary| secondary.begun) {
         return Ok(());
     }
     settings.begun = true;
+    settings.secondary.iter_mut().for_each(|secondary| secondary.begun = true);
     let text = coracle_json::to_string_pretty(&settings).expect("settings are plain data");
     write(&data_dir.settings(), text.as_bytes(), 0o600)
 }

@@ -33,7 +33,12 @@ pub(crate) async fn start(
     }
     let admin = plane.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle");
     let local = config.node.then(|| (config.settings.node_name.clone(), names.gateway));
-    let dns = dns::Endpoints { client: admin.with_user_agent("coracle-dns"), cluster_ip: names.dns, local };
+    let dns = dns::Endpoints {
+        client: admin.with_user_agent("coracle-dns"),
+        cluster_ip: names.dns,
+        local,
+        shared_address: names.cni_cidrs.as_ref().map(|_| names.gateway),
+    };
     if config.node {
         let [role, binding] = rbac::local_agent();
         tokio::try_join!(

@@ -119,16 +119,16 @@ pub(crate) fn runtime_config(data_dir: &DataDir, shim: &Path, names: &HostNames)
 /// Returns the pod network's configuration.
 pub(crate) fn network_config(names: &Names) -> coracle_network::Config {
     coracle_network::Config {
-        pod_cidrs: vec![names.pod_cidr],
-        service_cidrs: vec![names.service_cidr],
+        pod_cidrs: names.bridge_cidrs(),
+        service_cidrs: names.service_cidrs(),
         ..names.host.network_config()
     }
 }
 
 pub(crate) fn proxy_config(node_name: &str, names: &Names) -> coracle_proxy::Config {
     coracle_proxy::Config {
-        pod_cidrs: vec![names.pod_cidr],
-        service_cidrs: vec![names.service_cidr],
+        pod_cidrs: names.pod_sources(),
+        service_cidrs: names.service_cidrs(),
         ..names.host.proxy_config(node_name)
     }
 }
@@ -200,7 +200,12 @@ impl Agent {
             tracing::warn!(%error, "failed to save the registry settings for image commands");
         }
         let (node_name, client) = (&config.settings.node_name, clients.client(Identity::Agent, "coracle-network"));
-        let pod_network = crate::network_policy::start(node_name, &names.host, host.network.clone(), client, scope)?;
+        let pod_network = if names.cni_cidrs.is_some() {
+            crate::network_policy::hand_over(&names.host).await?;
+            crate::cni::plugins(&config.options.cni, names.pod_cidrs(), &config.data_dir)
+        } else {
+            crate::network_policy::start(node_name, &names.host, host.network.clone(), client, scope)?
+        };
         let (options, data_dir, shim) = (&config.options.runtime, &config.data_dir, config.options.shim.as_path());
         let setup = RuntimeSetup { options, data_dir, shim, names: &names.host, images, network: pod_network.clone() };
         let runtime = NodeRuntime::start(setup, scope).await?;
@@ -215,7 +220,8 @@ impl Agent {
     pub async fn wait_ready(&self, config: &AgentConfig, names: &Names) -> Result<Step> {
         let domain = &config.settings.cluster_domain;
         let ready = async {
-            if !self.kubelet.wait_ready().await {
+            // A CNI plugin is installed through the running cluster, and the node is not Ready before.
+            if names.cni_cidrs.is_none() && !self.kubelet.wait_ready().await {
                 bail!("the kubelet stopped before it was ready");
             }
             let name = format!("kubernetes.default.svc.{domain}");

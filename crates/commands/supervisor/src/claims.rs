@@ -160,7 +160,8 @@ struct Peer {
 /// Returns the pod, service and local node CIDRs of the other clusters on this host.
 pub(crate) fn peer_cidrs(own: &DataDir) -> Vec<ipnet::IpNet> {
     let cidrs = peers(own).into_iter().flat_map(|Peer { settings, .. }| {
-        [Some(settings.pod_cidr), Some(settings.service_cidr), settings.local_nodes_cidr]
+        let (pods, services) = settings.secondary.map(|other| (other.pod_cidr, other.service_cidr)).unzip();
+        [Some(settings.pod_cidr), Some(settings.service_cidr), settings.local_nodes_cidr, pods, services]
     });
     cidrs.filter_map(|cidr| cidr?.parse().ok()).collect()
 }

@@ -158,7 +158,7 @@ impl Cluster {
                 names.gateway.is_ipv6() || addresses.node.iter().chain(&config.agent.node.ips).any(IpAddr::is_ipv6);
             let claims = Claims::acquire(&config.data_dir, &config.settings.instance, ipv6).await?;
             host = Some(NodeHost::prepare(&agent_config, &mut names, claims, addresses.node.clone(), &scope).await?);
-            steps.push(Step::done("network", format!("pods {}, services {}", names.pod_cidr, names.service_cidr)));
+            steps.push(Step::done("network", names.describe_networks()));
         }
         crate::ha::etcd::start(&mut config, addresses.api, &scope).await?;
         let control_plane = ControlPlane::start(&config, &names, &addresses, &credentials, listener, &scope).await?;

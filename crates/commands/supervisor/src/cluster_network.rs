@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle_bootstrap::{ClusterSettings, NetworkSettings};
+use coracle_bootstrap::{ClusterSettings, NetworkSettings, SecondaryFamily};
 use coracle_controllers::NodeIpam;
 use coracle_network::overlay;
 use ipnet::IpNet;
+
+use crate::names::comma_separated;
 
 /// Name of the ConfigMap in `kube-system`.
 pub(crate) const CONFIG_MAP: &str = "coracle-config";
@@ -22,28 +24,48 @@ pub(crate) struct ClusterNetwork {
     /// The range from which nodes get their pod CIDRs.
     pub cluster_cidr: IpNet,
     pub service_cidr: IpNet,
+    /// The cluster CIDR and the service CIDR of the other IP family, in a dual-stack cluster.
+    pub secondary: Option<(IpNet, IpNet)>,
     pub domain: String,
     pub overlay: NetworkSettings,
 }
 
 impl ClusterNetwork {
     pub fn of(settings: &ClusterSettings) -> Result<Self> {
-        let cluster_cidr = match &settings.cluster_cidr {
-            Some(cidr) => parse("cluster CIDR", cidr)?,
-            None => default_cluster_cidr(parse("pod CIDR", &settings.pod_cidr)?),
+        let secondary = match &settings.secondary {
+            Some(other) => {
+                Some((cluster_cidr(&other.cluster_cidr, &other.pod_cidr)?, parse("service CIDR", &other.service_cidr)?))
+            }
+            None => None,
         };
         Ok(Self {
-            cluster_cidr,
+            cluster_cidr: cluster_cidr(&settings.cluster_cidr, &settings.pod_cidr)?,
+            secondary,
             service_cidr: parse("service CIDR", &settings.service_cidr)?,
             domain: settings.cluster_domain.clone(),
             overlay: settings.network.clone(),
         })
     }
 
+    /// Returns the cluster CIDR of each IP family, the primary one first.
+    pub fn cluster_cidrs(&self) -> Vec<IpNet> {
+        [self.cluster_cidr].into_iter().chain(self.secondary.map(|(pods, _)| pods)).collect()
+    }
+
+    pub fn service_cidrs(&self) -> Vec<IpNet> {
+        [self.service_cidr].into_iter().chain(self.secondary.map(|(_, services)| services)).collect()
+    }
+
     /// Copies the values into the settings of a worker.
     pub fn store_in(&self, settings: &mut ClusterSettings) {
         settings.cluster_cidr = Some(self.cluster_cidr.to_string());
         settings.service_cidr = self.service_cidr.to_string();
+        let stored = settings.secondary.take().unwrap_or_default();
+        settings.secondary = self.secondary.map(|(pods, services)| SecondaryFamily {
+            cluster_cidr: Some(pods.to_string()),
+            service_cidr: services.to_string(),
+            ..stored
+        });
         settings.cluster_domain.clone_from(&self.domain);
         settings.network.clone_from(&self.overlay);
     }
@@ -51,8 +73,8 @@ impl ClusterNetwork {
     pub fn to_config_map(&self) -> BTreeMap<String, String> {
         let backend = self.overlay.backend.clone().unwrap_or_else(|| overlay::Backend::default().to_string());
         let data = [
-            ("clusterCIDRs", self.cluster_cidr.to_string()),
-            ("serviceCIDRs", self.service_cidr.to_string()),
+            ("clusterCIDRs", comma_separated(&self.cluster_cidrs())),
+            ("serviceCIDRs", comma_separated(&self.service_cidrs())),
             ("clusterDomain", self.domain.clone()),
             ("network", backend),
             ("networkCrossSubnet", self.overlay.cross_subnet.to_string()),
@@ -62,9 +84,12 @@ impl ClusterNetwork {
 
     pub fn from_config_map(data: &BTreeMap<String, String>) -> Result<Self> {
         let get = |key: &str| data.get(key).with_context(|| format!("ConfigMap kube-system/{CONFIG_MAP} has no {key}"));
+        let (cluster_cidr, secondary_pods) = parse_pair("cluster CIDR", get("clusterCIDRs")?)?;
+        let (service_cidr, secondary_services) = parse_pair("service CIDR", get("serviceCIDRs")?)?;
         Ok(Self {
-            cluster_cidr: parse("cluster CIDR", get("clusterCIDRs")?)?,
-            service_cidr: parse("service CIDR", get("serviceCIDRs")?)?,
+            cluster_cidr,
+            service_cidr,
+            secondary: secondary_pods.zip(secondary_services),
             domain: get("clusterDomain")?.clone(),
             overlay: NetworkSettings {
                 backend: Some(get("network")?.clone()),
@@ -86,13 +111,13 @@ impl ClusterNetwork {
     }
 
     /// Returns the IPAM configuration. The `local` node keeps its range, and no node gets one that overlaps `in_use`.
-    pub fn node_ipam(&self, local: Option<(&str, IpNet)>, in_use: Vec<IpNet>) -> NodeIpam {
+    pub fn node_ipam(&self, local: Option<(&str, Vec<IpNet>)>, in_use: Vec<IpNet>) -> NodeIpam {
         NodeIpam {
-            cluster_cidrs: vec![self.cluster_cidr],
+            cluster_cidrs: self.cluster_cidrs(),
             mask_size_ipv4: IPV4_PREFIXES.0,
             mask_size_ipv6: IPV6_PREFIXES.0,
-            excluded_cidrs: in_use.into_iter().chain([self.service_cidr]).collect(),
-            preassigned: local.map(|(name, cidr)| (name.to_owned(), vec![cidr])).into_iter().collect(),
+            excluded_cidrs: in_use.into_iter().chain(self.service_cidrs()).collect(),
+            preassigned: local.map(|(name, cidrs)| (name.to_owned(), cidrs)).into_iter().collect(),
         }
     }
 
@@ -104,7 +129,8 @@ impl ClusterNetwork {
 
     /// Fails if a machine's address lies in one of the cluster's networks.
     pub fn check_addresses(&self, addresses: &[IpAddr]) -> Result<()> {
-        for (flag, cidr) in [("--pod-network-cidr", self.cluster_cidr), ("--service-cidr", self.service_cidr)] {
+        let pods = self.cluster_cidrs().into_iter().map(|cidr| ("--pod-network-cidr", cidr));
+        for (flag, cidr) in pods.chain(self.service_cidrs().into_iter().map(|cidr| ("--service-cidr", cidr))) {
             if let Some(address) = addresses.iter().find(|address| cidr.contains(*address)) {
                 bail!(
                     "the cluster's {flag} {cidr} overlaps this machine's address {address}: use another address (--node-ip), or create the cluster with another {flag}"
@@ -120,27 +146,43 @@ pub fn effective_cluster_cidr(settings: &ClusterSettings) -> Result<IpNet> {
     Ok(ClusterNetwork::of(settings)?.cluster_cidr)
 }
 
+/// Like [`effective_cluster_cidr`], for the second IP family.
+pub fn secondary_cluster_cidr(settings: &ClusterSettings) -> Result<Option<IpNet>> {
+    Ok(ClusterNetwork::of(settings)?.secondary.map(|(pods, _)| pods))
+}
+
 /// Checks the network settings of a control plane.
 pub fn validate_network(settings: &ClusterSettings) -> Result<()> {
     let network = ClusterNetwork::of(settings)?;
     network.overlay_config(&settings.node_name)?;
-    if settings.cluster_cidr.is_none() {
+    if let Some((other, (pods, services))) = settings.secondary.as_ref().zip(network.secondary) {
+        let flag = if other.cluster_cidr.is_some() { "--pod-network-cidr" } else { "--pod-cidr" };
+        let own = parse("pod CIDR", &other.pod_cidr)?;
+        validate_family(flag, if other.cluster_cidr.is_some() { pods } else { own }, services)?;
+        validate_family("--pod-cidr", own, services)?;
+    }
+    if settings.cluster_cidr.is_some() {
+        validate_family("--pod-network-cidr", network.cluster_cidr, network.service_cidr)?;
+        first_node_cidr(network.cluster_cidr)?;
+    } else if network.secondary.is_none() {
         return Ok(());
     }
-    let (pods, services) = (network.cluster_cidr, network.service_cidr);
-    ensure!(
-        pods.addr().is_ipv4() == services.addr().is_ipv4(),
-        "--pod-network-cidr {pods} and --service-cidr {services} are not of the same family"
-    );
-    ensure!(
-        !pods.contains(&services) && !services.contains(&pods),
-        "--pod-network-cidr {pods} and --service-cidr {services} overlap: choose a different range for one of them"
-    );
-    first_node_cidr(pods)?;
     network
         .node_ipam(None, Vec::new())
         .validate()
-        .map_err(|reason| anyhow::anyhow!("--pod-network-cidr {pods}: {reason}"))
+        .map_err(|reason| anyhow::anyhow!("--pod-network-cidr {}: {reason}", comma_separated(&network.cluster_cidrs())))
+}
+
+fn validate_family(flag: &str, pods: IpNet, services: IpNet) -> Result<()> {
+    ensure!(
+        pods.addr().is_ipv4() == services.addr().is_ipv4(),
+        "{flag} {pods} and --service-cidr {services} are not of the same family"
+    );
+    ensure!(
+        !pods.contains(&services) && !services.contains(&pods),
+        "{flag} {pods} and --service-cidr {services} overlap: choose a different range for one of them"
+    );
+    Ok(())
 }
 
 /// Returns the first of the ranges into which a cluster CIDR is divided.
@@ -148,6 +190,20 @@ pub fn first_node_cidr(cluster_cidr: IpNet) -> Result<IpNet> {
     let prefix = prefixes(&cluster_cidr).0;
     let first = cluster_cidr.subnets(prefix).ok().and_then(|mut subnets| subnets.next());
     first.with_context(|| format!("--pod-network-cidr {cluster_cidr} is too small: each node needs a /{prefix} of it"))
+}
+
+fn cluster_cidr(chosen: &Option<String>, pod_cidr: &str) -> Result<IpNet> {
+    match chosen {
+        Some(cidr) => parse("cluster CIDR", cidr),
+        None => Ok(default_cluster_cidr(parse("pod CIDR", pod_cidr)?)),
+    }
+}
+
+fn parse_pair(description: &str, text: &str) -> Result<(IpNet, Option<IpNet>)> {
+    match text.split_once(',') {
+        Some((first, second)) => Ok((parse(description, first)?, Some(parse(description, second)?))),
+        None => Ok((parse(description, text)?, None)),
+    }
 }
 
 fn prefixes(cidr: &IpNet) -> (u8, u8) {

@@ -78,6 +78,7 @@ impl ControlPlane {
                 advertise,
                 external_address: outside,
                 service_cidr: names.service_cidr,
+                secondary_service_cidr: names.service_cidrs().get(1).copied(),
                 node_ports: config.api.node_ports.clone().unwrap_or(NODE_PORTS),
                 static_tokens: config.api.static_tokens()?,
                 anonymous: config.api.anonymous(),
@@ -109,7 +110,9 @@ impl ControlPlane {
             plane.serve(listen(advertise).await?, scope);
         }
         let for_local_nodes = nodes_gateway.map(|ip| SocketAddr::new(ip, listen_address.port()));
-        if let Some(address) = for_local_nodes.filter(|address| !covers(listen_address, *address)) {
+        if let Some(address) =
+            for_local_nodes.filter(|address| !covers(listen_address, *address) && *address != advertise)
+        {
             plane.serve(listen(address).await?, scope);
         }
         plane.start_metrics(&metrics, scope);
@@ -182,7 +185,7 @@ impl ControlPlane {
         scope: &Scope,
     ) -> Result<()> {
         let manager = UserInfo::authenticated("system:kube-controller-manager", &[]);
-        let local = config.node.then_some((config.settings.node_name.as_str(), names.pod_cidr));
+        let local = config.node.then_some((config.settings.node_name.as_str(), names.pod_cidrs()));
         let node_ipam = match config.has_agents() {
             true => ClusterNetwork::of(&config.settings)?.node_ipam(local, crate::claims::peer_cidrs(&config.data_dir)),
             false => Default::default(),

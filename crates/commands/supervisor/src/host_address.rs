@@ -37,7 +37,8 @@ impl HostAddresses {
     pub async fn detect(config: &Config, names: &Names, current: Option<&Self>) -> Self {
         // Otherwise nothing depends on the host's address.
         let is_needed = config.node || config.listen.ip().is_unspecified();
-        let detected = node_addresses(&config.agent.node.ips, names.gateway.is_ipv4(), current.map(Self::primary));
+        let (cidrs, current) = (names.pod_cidrs(), current.map_or(&[][..], |current| &current.node));
+        let detected = node_addresses(&config.agent.node.ips, &cidrs, current);
         let node = if is_needed { detected.await } else { None }.unwrap_or_else(|| vec![names.gateway]);
         if let Some(api) = config.settings.init.as_ref().and_then(|init| init.advertise_address) {
             return Self { node, api };
@@ -62,19 +63,31 @@ impl HostAddresses {
         let is_direct = config.settings.init.is_some()
             && !config.api.certificates.has_custom_certificate()
             && !self.api.is_loopback();
-        let advertised = if config.node && !is_direct { names.gateway } else { self.api };
+        let advertised = match config.node && !is_direct {
+            // Every node has the bridge's address then.
+            true if names.cni_cidrs.is_some() && config.settings.local_nodes_cidr.is_some() => self.primary(),
+            true => names.gateway,
+            false => self.api,
+        };
         let external = if self.api.is_loopback() { advertised } else { self.api };
         (SocketAddr::new(advertised, port), SocketAddr::new(external, port))
     }
 }
 
-/// Returns the addresses of `--node-ip`, or else one that is detected, by default in the family that `ipv4` selects.
-pub(crate) async fn node_addresses(flag: &[IpAddr], ipv4: bool, current: Option<IpAddr>) -> Option<Vec<IpAddr>> {
-    match flag {
-        [] => Some(vec![detect_ip(ipv4, current).await?]),
-        [any] if any.is_unspecified() => Some(vec![detect_ip(any.is_ipv4(), current).await?]),
-        fixed => Some(fixed.to_vec()),
+/// Returns the addresses of `--node-ip`, or else detects one in the family of each of the cluster's `cidrs`. Only the first
+/// is required. Those in `current` are kept where they are as good a choice as any other.
+pub(crate) async fn node_addresses(flag: &[IpAddr], cidrs: &[IpNet], current: &[IpAddr]) -> Option<Vec<IpAddr>> {
+    let ipv4 = match flag {
+        [] => cidrs.first()?.addr().is_ipv4(),
+        [any] if any.is_unspecified() => any.is_ipv4(),
+        fixed => return Some(fixed.to_vec()),
+    };
+    let detect = |ipv4: bool| detect_ip(ipv4, current.iter().copied().find(|ip| ip.is_ipv4() == ipv4));
+    let mut ips = vec![detect(ipv4).await?];
+    if cidrs.len() > 1 {
+        ips.extend(detect(!ipv4).await);
     }
+    Some(ips)
 }
 
 /// Fails if the host lacks an address of `--node-ip`. Source: kubelet `validateNodeIP`.

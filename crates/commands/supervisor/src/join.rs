@@ -61,7 +61,7 @@ pub async fn enroll(data_dir: &DataDir, discovery: &Discovery, node_name: &str, 
     let (ca_pem, bootstrap) = connect(discovery).await?;
     let network = fetch_network(&bootstrap, discovery).await?;
     coracle_network::overlay::preflight(network.overlay_config(node_name)?.backend).await?;
-    let ips = registration::node_ips(options, &network, None).await?;
+    let ips = registration::node_ips(options, &network, &[]).await?;
     network.check_addresses(&ips)?;
     // An interrupted attempt may have registered a Node.
     if let Err(error) = crate::leave(data_dir).await {

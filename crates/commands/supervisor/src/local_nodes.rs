@@ -48,7 +48,6 @@ impl Options {
             settings.init.is_none(),
             "other machines cannot reach the nodes of --nodes, so a cluster of `coracle init` cannot have any: omit the flag, and remove existing ones with `coracle node rm`"
         );
-        ensure!(!settings.pod_cidr.contains(':'), "--nodes needs an IPv4 --pod-cidr, not {}", settings.pod_cidr);
         Ok(())
     }
 

@@ -67,7 +67,11 @@ pub struct Names {
     pub host: HostNames,
     pub pod_cidr: IpNet,
     pub service_cidr: IpNet,
-    /// First address of the pod CIDR, assigned to the bridge.
+    /// The pod CIDR and the service CIDR of the other IP family, in a dual-stack cluster.
+    pub secondary: Option<(IpNet, IpNet)>,
+    /// Under `--network cni`, the cluster's pod network of each IP family. Plugins may give a pod any address of it.
+    pub cni_cidrs: Option<Vec<IpNet>>,
+    /// The bridge's address: the first of the pod CIDR, except under `--network cni`.
     pub gateway: IpAddr,
     /// Tenth address of the service CIDR.
     pub dns: IpAddr,
@@ -81,9 +85,20 @@ impl Names {
     pub fn of(settings: &ClusterSettings) -> Result<Self> {
         let pod_cidr = network("pod CIDR", &settings.pod_cidr)?;
         let service_cidr = network("service CIDR", &settings.service_cidr)?;
+        let secondary = match settings.secondary.as_ref().filter(|other| !other.pod_cidr.is_empty()) {
+            Some(other) => Some((network("pod CIDR", &other.pod_cidr)?, network("service CIDR", &other.service_cidr)?)),
+            None => None,
+        };
+        let cni_cidrs = match settings.network.backend.as_deref() == Some(crate::Backend::Cni.name()) {
+            true => Some(crate::cluster_network::ClusterNetwork::of(settings)?.cluster_cidrs()),
+            false => None,
+        };
+        let bridge_cidr = if cni_cidrs.is_some() { crate::cni::bridge_cidr(&service_cidr) } else { pod_cidr };
         Ok(Self {
+            secondary,
+            cni_cidrs,
             host: HostNames::of(&settings.instance),
-            gateway: gateway_of(&pod_cidr)?,
+            gateway: gateway_of(&bridge_cidr)?,
             dns: nth(&service_cidr, 10)?,
             kubernetes: nth(&service_cidr, 1)?,
             kubelet: None,
@@ -91,6 +106,48 @@ impl Names {
             service_cidr,
         })
     }
+
+    /// Returns the node's pod CIDR of each IP family, the primary one first.
+    #[must_use]
+    pub fn pod_cidrs(&self) -> Vec<IpNet> {
+        [self.pod_cidr].into_iter().chain(self.secondary.map(|(pods, _)| pods)).collect()
+    }
+
+    #[must_use]
+    pub fn service_cidrs(&self) -> Vec<IpNet> {
+        [self.service_cidr].into_iter().chain(self.secondary.map(|(_, services)| services)).collect()
+    }
+
+    /// Returns the networks of the bridge.
+    pub(crate) fn bridge_cidrs(&self) -> Vec<IpNet> {
+        match self.cni_cidrs {
+            Some(_) => self.service_cidrs().iter().map(crate::cni::bridge_cidr).collect(),
+            None => self.pod_cidrs(),
+        }
+    }
+
+    /// Returns the networks from which the service proxy expects the traffic of pods.
+    pub(crate) fn pod_sources(&self) -> Vec<IpNet> {
+        let mut cidrs = self.pod_cidrs();
+        for (own, all) in
+            cidrs.iter_mut().zip(self.cni_cidrs.iter().flatten()).filter(|(own, all)| all.contains(&**own))
+        {
+            *own = *all;
+        }
+        cidrs
+    }
+
+    /// Describes the networks for the start-up's output.
+    pub(crate) fn describe_networks(&self) -> String {
+        let cni =
+            self.cni_cidrs.as_ref().map(|_| "; a CNI plugin must make the node Ready and enforce NetworkPolicies");
+        let (pods, services) = (comma_separated(&self.pod_cidrs()), comma_separated(&self.service_cidrs()));
+        format!("pods {pods}, services {services}{}", cni.unwrap_or_default())
+    }
+}
+
+pub(crate) fn comma_separated(items: &[impl ToString]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// Returns the address of the bridge of the node that has this pod CIDR.

@@ -33,6 +33,13 @@ pub(crate) fn start(
     Ok(Arc::new(gate))
 }
 
+/// Removes the rules of an earlier start, because a CNI plugin enforces the policies now.
+pub(crate) async fn hand_over(names: &HostNames) -> Result<()> {
+    reset(names, &Kernel::new().context("open netlink")?)
+        .await
+        .map_or(Ok(()), |left| Err(anyhow::anyhow!("remove the {left}")))
+}
+
 /// Returns what could not be removed.
 pub(crate) async fn reset(names: &HostNames, host: &Kernel) -> Option<String> {
     let removed = coracle_network_policy::reset(&names.policy_table, host).await;

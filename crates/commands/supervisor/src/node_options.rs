@@ -17,6 +17,8 @@ pub struct AgentOptions {
     /// The resolver configuration of pods and of cluster DNS.
     pub resolv_conf: PathBuf,
     pub registries: Registries,
+    /// The plugins of `--network cni`.
+    pub cni: crate::CniOptions,
     pub proxy: ProxyAddresses,
     pub proxy_backend: ProxyBackend,
     /// PID limit per pod; `None` for the kubelet's default.

@@ -100,6 +100,15 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
     match Network::start(network_config.clone(), host.clone()).await {
         Ok(_) if !data_dir.node().exists() => {}
         Ok(network) => {
+            // A pod is detached by the plugins that it was attached with, whatever the configuration says.
+            let network: Arc<dyn coracle_cri::PodNetwork> = match names.cni_cidrs {
+                Some(_) => crate::cni::plugins(
+                    &crate::CniOptions { conf_dir: Default::default(), bin_dirs: Vec::new() },
+                    Vec::new(),
+                    data_dir,
+                ),
+                None => network,
+            };
             let images = open_images(data_dir, Default::default()).await.context("open the images")?;
             let runtime = Runtime::start(runtime_config(data_dir, &shim, &names.host), images, network).await;
             match runtime {

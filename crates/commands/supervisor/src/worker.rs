@@ -91,7 +91,7 @@ impl Worker {
         let client = member.client()?;
         let is_online = update_settings(&mut member, &client).await?;
         let network = ClusterNetwork::of(&member.settings)?;
-        let ips = registration::node_ips(&options.node, &network, None).await?;
+        let ips = registration::node_ips(&options.node, &network, &[]).await?;
         let ipv6 = ips.iter().chain(&options.node.ips).any(IpAddr::is_ipv6);
         let claims = Claims::acquire(data_dir, &member.settings.instance, ipv6).await?;
         let mut steps = Vec::new();
@@ -111,7 +111,7 @@ impl Worker {
             api: None,
         };
         let host = NodeHost::prepare(&agent_config, &mut names, claims, ips.clone(), &scope).await?;
-        steps.push(Step::done("network", format!("pods {}, services {}", names.pod_cidr, names.service_cidr)));
+        steps.push(Step::done("network", names.describe_networks()));
         // Pods can run from here on.
         coracle_bootstrap::mark_has_data(data_dir)?;
         let (tls, clients) = (member.serving_tls(&serving.issued), Clients::Remote(client.clone()));
@@ -123,7 +123,7 @@ impl Worker {
         scope.spawn(follow_addresses(options.node.clone(), network, addresses, kubelet));
         scope.spawn(api_servers::follow(client.clone(), member.servers.clone(), data_dir.clone(), scope.stop.clone()));
         scope.spawn(api_servers::fail_over_when_unready(client.clone(), data_dir.clone()));
-        watch_own_node(&client, &member.settings.node_name, names.pod_cidr, &scope);
+        watch_own_node(&client, &member.settings.node_name, names.pod_cidr, names.secondary.is_some(), &scope);
         if is_online {
             steps.push(agent.wait_ready(&agent_config, &names).await?);
         }
@@ -194,8 +194,11 @@ async fn register(
     let node = registration::register(client, settings, &config.agent.node, ips, port).await?;
     settings.node_uid = Some(node.uid().to_owned());
     coracle_bootstrap::save_settings(data_dir, settings)?;
-    let pod_cidr = registration::wait_for_pod_cidr(client, node, &ClusterNetwork::of(settings)?).await?.to_string();
-    if settings.begun && settings.pod_cidr != pod_cidr {
+    let (pod_cidr, second) = registration::wait_for_pod_cidrs(client, node, &ClusterNetwork::of(settings)?).await?;
+    let (pod_cidr, second) = (pod_cidr.to_string(), second.map(|cidr| cidr.to_string()).unwrap_or_default());
+    let previous = settings.secondary.as_mut().map(|other| std::mem::replace(&mut other.pod_cidr, second.clone()));
+    let second_changed = previous.is_some_and(|previous| !previous.is_empty() && previous != second);
+    if settings.begun && (settings.pod_cidr != pod_cidr || second_changed) {
         // The Node was deleted, and its pods with it. Another node may have their addresses by now.
         tracing::warn!(from = settings.pod_cidr, to = pod_cidr, "the node has a new pod CIDR; stopping its old pods");
         let trace = HostCluster { instance: settings.instance.clone(), data_dir: Some(data_dir.node()) };
@@ -241,7 +244,7 @@ async fn follow_addresses(
         }
         let current = addresses.borrow().clone();
         // While the host has no address, the last one stays.
-        let Ok(ips) = registration::node_ips(&options, &network, current.first().copied()).await else { continue };
+        let Ok(ips) = registration::node_ips(&options, &network, &current).await else { continue };
         if ips != current {
             tracing::warn!(from = %current[0], to = %ips[0], "the host's address changed");
             kubelet.set_node_ips(&ips);
@@ -251,7 +254,7 @@ async fn follow_addresses(
 }
 
 /// Fails the worker if its Node gets another pod CIDR, which takes a new start.
-fn watch_own_node(client: &Client, node_name: &str, pod_cidr: IpNet, scope: &Scope) {
+fn watch_own_node(client: &Client, node_name: &str, pod_cidr: IpNet, mut is_dual_stack: bool, scope: &Scope) {
     let own = ListParams::default().fields(&format!("metadata.name={node_name}"));
     let nodes = Informer::<Node>::start(Api::all(client), own, scope.stop.clone());
     let watch = scope.stop.clone().run_until_cancelled_owned(async move {
@@ -262,6 +265,10 @@ fn watch_own_node(client: &Client, node_name: &str, pod_cidr: IpNet, scope: &Sco
                     tracing::warn!("the Node was deleted: start Coracle again to register it, or run `coracle reset`");
                     continue;
                 };
+                let families = node.spec.as_ref().and_then(|spec| spec.pod_cidrs.as_ref()).map_or(0, Vec::len);
+                if families > 1 && !std::mem::replace(&mut is_dual_stack, true) {
+                    tracing::warn!("the cluster has a second IP family: restart Coracle here to give it to new pods");
+                }
                 if let Some(assigned) = pod_cidr_of(&node, pod_cidr.addr()).filter(|assigned| *assigned != pod_cidr) {
                     return format!("the pod CIDR changed from {pod_cidr} to {assigned}: start Coracle again");
                 }

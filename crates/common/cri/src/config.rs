@@ -319,6 +319,9 @@ pub struct PodNetworkRequest {
     pub port_mappings: Vec<PortMapping>,
     /// The sandbox's addresses; empty before the first setup.
     pub ips: Vec<String>,
+    /// The pod's annotations, among them its bandwidth limits.
+    #[serde(default)]
+    pub annotations: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -258,6 +258,8 @@ pub struct Config {
     /// The address at which other machines reach this server, published in `cluster-info` for joining nodes.
     pub external_address: SocketAddr,
     pub service_cidr: IpNet,
+    /// The range of the other IP family, in a dual-stack cluster.
+    pub secondary_service_cidr: Option<IpNet>,
     pub node_ports: RangeInclusive<u16>,
     /// Users by static bearer token.
     pub static_tokens: HashMap<String, UserInfo>,

@@ -66,7 +66,7 @@ impl NodeIpam {
     }
 }
 
-/// Assigns ranges to the nodes that have none, oldest first, and reports exhaustion and overlaps.
+/// Assigns ranges to the nodes that lack them, oldest first, and reports exhaustion and overlaps.
 #[must_use]
 pub fn plan(ipam: &NodeIpam, nodes: &[Arc<Node>]) -> Plan {
     let is_real = |node: &&Node| node.label(coracle_plan_core::SIMULATED_NODE_LABEL).is_none();
@@ -89,7 +89,10 @@ pub fn plan(ipam: &NodeIpam, nodes: &[Arc<Node>]) -> Plan {
     for cidr in ipam.excluded_cidrs.iter().chain(ipam.preassigned.values().flatten()) {
         used.insert(cidr.trunc(), "");
     }
-    for node in nodes.into_iter().filter(|node| pod_cidrs(node).is_empty() && !node.is_deleting()) {
+    // New nodes go first, because upstream's API server does not let a Node gain a second family.
+    nodes.sort_by_key(|node| pod_cidrs(node).len());
+    for node in nodes.into_iter().filter(|node| pod_cidrs(node).len() < ipam.cluster_cidrs.len() && !node.is_deleting())
+    {
         match choose(ipam, node, &assigned, &used) {
             Ok(cidrs) => {
                 cidrs.iter().for_each(|cidr| used.insert(*cidr, node.name()));
@@ -112,7 +115,7 @@ pub fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     cidrs.iter().filter_map(|cidr| cidr.parse::<IpNet>().ok()).map(|cidr| cidr.trunc()).collect()
 }
 
-/// A range of every family or none, because the field cannot be changed later.
+/// The node's ranges followed by one of each family that it lacks; all of those or none.
 fn choose(ipam: &NodeIpam, node: &Node, assigned: &Ranges, used: &Ranges) -> Result<Vec<IpNet>, String> {
     let preassigned = ipam.preassigned.get(node.name()).map_or(&[][..], Vec::as_slice);
     let of_family = |cluster: &IpNet| {
@@ -128,7 +131,9 @@ fn choose(ipam: &NodeIpam, node: &Node, assigned: &Ranges, used: &Ranges) -> Res
             format!("No /{mask} range is left in the cluster CIDR {cluster}: delete a node that is no longer used")
         })
     };
-    ipam.cluster_cidrs.iter().map(of_family).collect()
+    let own = pod_cidrs(node);
+    let missing = ipam.cluster_cidrs.iter().filter(|cluster| !own.iter().any(|cidr| same_family(cidr, cluster)));
+    own.iter().copied().map(Ok).chain(missing.map(of_family)).collect()
 }
 
 fn same_family(a: &IpNet, b: &IpNet) -> bool {
@@ -195,7 +200,7 @@ mod tests {
         let nodes = [("a", ""), ("b", "10.244.0.0/24 fd00:0:0:1::/64"), ("c", ""), ("d", "10.244.2.128/25")];
         assert_eq!(
             actions(&ipam("10.244.0.0/16 fd00::/56"), &nodes),
-            ["a [10.244.1.0/24,fd00::/64]", "c [10.244.3.0/24,fd00:0:0:2::/64]"]
+            ["a [10.244.1.0/24,fd00::/64]", "c [10.244.3.0/24,fd00:0:0:2::/64]", "d [10.244.2.128/25,fd00:0:0:3::/64]"]
         );
         assert_eq!(actions(&ipam(""), &nodes), [""; 0]);
     }
@@ -215,11 +220,14 @@ mod tests {
     fn reports_exhaustion_and_overlap() {
         let ipam = ipam("10.244.0.0/23 fd00::/56");
         assert_eq!(
-            actions(&ipam, &[("a", "10.244.0.0/24"), ("b", ""), ("c", "")]),
+            actions(&ipam, &[("a", "10.244.0.0/24 fd00:0:0:1::/64"), ("b", ""), ("c", "")]),
             ["b [10.244.1.0/24,fd00::/64]", "c CIDRNotAvailable"]
         );
         assert_eq!(
-            actions(&ipam, &[("a", "10.244.1.0/24"), ("b", "10.244.0.0/22"), ("c", "10.244.3.0/24"), ("d", "")]),
+            actions(
+                &self::ipam("10.244.0.0/23"),
+                &[("a", "10.244.1.0/24"), ("b", "10.244.0.0/22"), ("c", "10.244.3.0/24"), ("d", "")]
+            ),
             ["b CIDROverlap", "c CIDROverlap", "d CIDRNotAvailable"]
         );
     }

@@ -43,9 +43,9 @@ pub struct StandaloneApiFlags {
     /// Address at which the cluster reaches this server [default: --bind-address, or that of the default route].
     #[arg(long, value_name = "IP")]
     advertise_address: Option<IpAddr>,
-    /// IP range of Services.
-    #[arg(long, value_name = "CIDR", default_value = "10.0.0.0/24", value_parser = cidr)]
-    service_cluster_ip_range: IpNet,
+    /// IP range of Services, or one of each IP family.
+    #[arg(long, value_name = "CIDR[,CIDR]", value_delimiter = ',', default_value = "10.0.0.0/24", value_parser = cidr)]
+    service_cluster_ip_range: Vec<IpNet>,
     /// Client certificate for kubelets [default: --tls-cert-file].
     #[arg(long, value_name = "FILE", requires = "kubelet_client_key")]
     kubelet_client_certificate: Option<PathBuf>,
@@ -74,13 +74,20 @@ fn required(help: &'static str) -> impl FnOnce(clap::Arg) -> clap::Arg {
 
 impl StandaloneApiFlags {
     pub fn config(self) -> Result<ApiServerConfig> {
-        let range = self.service_cluster_ip_range;
-        ensure!(range.max_prefix_len() - range.prefix_len() >= 4, "--service-cluster-ip-range {range} is too small");
+        let (range, secondary) =
+            crate::ip_families::pair("--service-cluster-ip-range", &self.service_cluster_ip_range)?;
+        for range in &self.service_cluster_ip_range {
+            ensure!(
+                range.max_prefix_len() - range.prefix_len() >= 4,
+                "--service-cluster-ip-range {range} is too small"
+            );
+        }
         Ok(ApiServerConfig {
             data_dir: DataDir::new(&crate::up::absolute(&self.data_dir)?),
             listen: SocketAddr::new(self.bind_address, self.secure_port),
             advertise: self.advertise_address,
             service_cidr: range,
+            secondary_service_cidr: secondary,
             kubelet_client: key_pair(self.kubelet_client_certificate, self.kubelet_client_key),
             proxy_client: key_pair(self.proxy_client_cert_file, self.proxy_client_key_file),
             accept_data_loss: self.accept_data_loss,

@@ -104,6 +104,8 @@ pub struct NetworkFlags {
     /// Routes directly to nodes in the same subnet, and tunnels only to the others.
     #[arg(long)]
     network_cross_subnet: bool,
+    #[command(flatten)]
+    cni: crate::overlay_flags::CniFlags,
     /// Address of /healthz, /readyz and /metrics.
     #[arg(long, value_name = "IP[:PORT]", default_value = "127.0.0.1:10262")]
     metrics_bind_address: String,
@@ -118,6 +120,7 @@ impl NetworkFlags {
             connection: self.connection.connection(),
             data_dir: self.dir.data_dir()?,
             overlay: OverlayConfig { node_name, backend, cross_subnet },
+            cni: self.cni.options()?,
             metrics: socket_address("--metrics-bind-address", &self.metrics_bind_address, 10262)?,
         })
     }

@@ -1,5 +1,9 @@
-//! One scenario on three machines for each `--network` backend. `ipip` and `mesh` need kernel modules that the test host
-//! may lack; the `network` crate tests them in a guest.
+//! One scenario on three machines for each `--network` backend, and the tests of IP families and CNI. `ipip` and `mesh`
+//! need kernel modules that the test host may lack, so their nodes run in a guest.
+
+mod cni;
+mod dual_stack;
+mod local_nodes;
 
 #[allow(dead_code, reason = "shared with the tests of init and join")]
 #[path = "../cluster/host.rs"]

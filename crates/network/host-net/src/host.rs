@@ -30,6 +30,8 @@ pub trait HostNet: Send + Sync + 'static {
     async fn pin_gateways(&self, netns: &Path, interface: &PodInterface) -> Result<()>;
     /// The addresses of an interface inside the namespace; `None` when it has no such interface.
     async fn pod_addresses(&self, netns: &Path, interface: &str) -> Result<Option<Vec<IpAddr>>>;
+    /// Limits the rate at which a link of the namespace, or else of the host, sends.
+    async fn limit_rate(&self, netns: Option<&Path>, link: &str, bits_per_second: u64) -> Result<()>;
     /// The ports of a bridge; empty when there is no such bridge.
     async fn bridge_ports(&self, bridge: &str) -> Result<Vec<Port>>;
     /// MTU of the interface of the default route; `None` without one.

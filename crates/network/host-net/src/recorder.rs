@@ -122,6 +122,11 @@ impl HostNet for Recorder {
         Ok(None)
     }
 
+    async fn limit_rate(&self, _netns: Option<&Path>, link: &str, bits_per_second: u64) -> Result<()> {
+        self.record(format!("limit {link} to {bits_per_second} bit/s"));
+        Ok(())
+    }
+
     async fn bridge_ports(&self, bridge: &str) -> Result<Vec<Port>> {
         let state = self.state();
         let ports = state.ports.get(bridge).into_iter().flatten();

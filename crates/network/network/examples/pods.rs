@@ -48,7 +48,7 @@ fn request(i: usize, pod: &Namespace) -> PodNetworkRequest {
         pod_uid: format!("uid-{i}"),
         netns_path: pod.path().display().to_string(),
         port_mappings: if i.is_multiple_of(10) { vec![mapping] } else { Vec::new() },
-        ips: Vec::new(),
+        ..PodNetworkRequest::default()
     }
 }
 

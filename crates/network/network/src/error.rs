@@ -21,8 +21,12 @@ pub enum Error {
     Exhausted(ipnet::IpNet),
     #[error("host port {host_port}/{protocol} of pod {pod}: only {max} ports of one sandbox are mapped")]
     TooManyHostPorts { pod: String, host_port: u16, protocol: &'static str, max: usize },
+    #[error("annotation {key}: {value:?} is not a rate from 1k to 1P bits per second, such as 10M")]
+    InvalidBandwidth { key: &'static str, value: String },
     #[error("{0}")]
     Overlay(String),
+    #[error("{0}")]
+    Cni(String),
     #[error("write the network journal {}: {source}", path.display())]
     Journal { path: PathBuf, source: std::io::Error },
 }
@@ -38,10 +42,14 @@ impl From<Error> for coracle_cri::Error {
         let text = error.to_string();
         match error {
             Error::NoPodCidr => coracle_cri::Error::Unavailable(text),
-            Error::InvalidPodCidr { .. } | Error::TooManyHostPorts { .. } => coracle_cri::Error::InvalidArgument(text),
+            Error::InvalidPodCidr { .. } | Error::TooManyHostPorts { .. } | Error::InvalidBandwidth { .. } => {
+                coracle_cri::Error::InvalidArgument(text)
+            }
             Error::PodCidrInUse { .. } | Error::CidrInUse { .. } => coracle_cri::Error::FailedPrecondition(text),
             Error::Exhausted(_) => coracle_cri::Error::ResourceExhausted(text),
-            Error::Host(_) | Error::Overlay(_) | Error::Journal { .. } => coracle_cri::Error::Internal(text),
+            Error::Host(_) | Error::Overlay(_) | Error::Cni(_) | Error::Journal { .. } => {
+                coracle_cri::Error::Internal(text)
+            }
         }
     }
 }

@@ -32,7 +32,7 @@ pub(crate) fn host_ports(request: &PodNetworkRequest, ips: &[IpAddr]) -> Result<
     Ok(ports)
 }
 
-fn protocol(protocol: coracle_cri::Protocol) -> Proto {
+pub(crate) fn protocol(protocol: coracle_cri::Protocol) -> Proto {
     match protocol {
         coracle_cri::Protocol::Tcp => Proto::Tcp,
         coracle_cri::Protocol::Udp => Proto::Udp,

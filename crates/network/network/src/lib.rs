@@ -29,6 +29,8 @@
 //!
 //! Only [`overlay`], which connects the nodes, uses the API. This crate knows nothing of Services.
 
+mod bandwidth;
+pub mod cni;
 mod config;
 mod error;
 mod host_ports;

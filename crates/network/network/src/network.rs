@@ -16,6 +16,7 @@ use coracle_host_net::{
 use coracle_nft::{Change, Family, Parts, Proto};
 use ipnet::IpNet;
 
+use crate::bandwidth::Bandwidth;
 use crate::host_ports::{host_ports, is_addressed_to, is_translated_to};
 use crate::journal::Journal;
 use crate::names::{VETH_PREFIX, pod_mac, veth_name};
@@ -27,7 +28,7 @@ use crate::{Config, Error};
 mod peers;
 
 /// The name of a pod's interface.
-const POD_INTERFACE: &str = "eth0";
+pub(crate) const POD_INTERFACE: &str = "eth0";
 /// Ethernet's MTU.
 const MTU_DEFAULT: u32 = 1500;
 /// Interval of the periodic check of the rules, in addition to the kernel's notifications.
@@ -471,6 +472,7 @@ impl Network {
 
     async fn connect(&self, request: &PodNetworkRequest, ips: &[IpAddr]) -> Result<(), Error> {
         let netns = Path::new(&request.netns_path);
+        let bandwidth = Bandwidth::of(&request.annotations)?;
         let existing = self.host.pod_addresses(netns, POD_INTERFACE).await?;
         let connected = existing.is_some_and(|existing| ips.iter().all(|ip| existing.contains(ip)));
         if !connected {
@@ -486,6 +488,13 @@ impl Network {
         }
         self.bind(&request.sandbox_id, ips).await;
         self.host.configure_pod(netns, &self.interface(ips)).await?;
+        // Each end of the veth limits what it sends.
+        if let Some(rate) = bandwidth.ingress {
+            self.host.limit_rate(None, &veth_name(&request.sandbox_id), rate).await?;
+        }
+        if let Some(rate) = bandwidth.egress {
+            self.host.limit_rate(Some(netns), POD_INTERFACE, rate).await?;
+        }
         let host_ports = self.host_ports_of(&request.sandbox_id);
         if !host_ports.is_empty() {
             self.update_tables().await?;
@@ -551,7 +560,7 @@ impl Network {
         }
     }
 
-    fn restore_allocations(&self, live: &[PodNetworkRequest]) -> Result<(), Error> {
+    pub(crate) fn restore_allocations(&self, live: &[PodNetworkRequest]) -> Result<(), Error> {
         let mut state = self.state();
         let fresh: Vec<Option<Pool>> = state.pools.iter().map(|pool| Pool::new(pool.cidr())).collect();
         state.pools = fresh.into_iter().flatten().collect();

@@ -10,6 +10,7 @@
 mod bgp;
 mod config;
 mod devices;
+mod explain;
 pub(crate) mod firewall;
 mod mesh;
 pub(crate) mod names;
@@ -22,5 +23,6 @@ mod udp;
 mod watch;
 
 pub use config::{Backend, Config, preflight};
+pub use explain::explain_route;
 pub use status::{Status, status};
 pub use watch::run;

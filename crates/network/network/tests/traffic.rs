@@ -79,7 +79,7 @@ fn request(name: &str, netns: &Namespace, port_mappings: Vec<PortMapping>) -> Po
         pod_uid: format!("{name}-uid"),
         netns_path: netns.path().display().to_string(),
         port_mappings,
-        ips: Vec::new(),
+        ..PodNetworkRequest::default()
     }
 }
 

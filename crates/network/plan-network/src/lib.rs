@@ -21,6 +21,7 @@
 
 mod base;
 mod endpoints;
+pub mod explain;
 pub mod iptables;
 pub mod ipvs;
 mod name;

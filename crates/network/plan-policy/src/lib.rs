@@ -17,6 +17,7 @@
 
 mod base;
 mod endpoint;
+pub mod explain;
 mod layout;
 mod planner;
 mod policy;

@@ -19,7 +19,7 @@ use crate::endpoint::{Endpoint, Labels};
 use crate::ranges::{self, Range};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Direction {
+pub enum Direction {
     Ingress,
     Egress,
 }

@@ -401,6 +401,7 @@ pub(crate) fn network_request(record: &SandboxRecord) -> Option<PodNetworkReques
         netns_path: path.to_string_lossy().into_owned(),
         port_mappings: record.config.port_mappings.clone(),
         ips: record.ips.clone(),
+        annotations: record.config.annotations.clone(),
     })
 }
 

@@ -118,7 +118,9 @@ pub(crate) fn check_taints(taints: &Cursor<'_>, errors: &mut Errors) {
 pub fn update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut Errors) {
     addresses(new, errors);
     let (cidrs, stored) = (new.get_path("spec.podCIDRs"), old.get_path("spec.podCIDRs"));
-    if !stored.is_empty() && !semantic_eq(cidrs.value(), stored.value()) {
+    // Unlike upstream, so that a cluster can become dual-stack without recreating its Nodes.
+    let gains_family = stored.len() == 1 && cidrs.len() == 2 && cidrs.strings().first() == stored.strings().first();
+    if !stored.is_empty() && !gains_family && !semantic_eq(cidrs.value(), stored.value()) {
         cidrs.forbidden(errors, "node updates may not change podCIDR except from \"\" to valid");
     }
     let (id, stored) = (new.get_path("spec.providerID"), old.get_path("spec.providerID"));

@@ -26,6 +26,8 @@ pub(super) struct Endpoints {
     pub cluster_ip: IpAddr,
     /// The node of this process, which is an endpoint whatever its Node object says.
     pub local: Option<(String, IpAddr)>,
+    /// The address of every node's server under `--network cni`.
+    pub shared_address: Option<IpAddr>,
 }
 
 impl Endpoints {
@@ -58,7 +60,7 @@ impl Endpoints {
             for change in std::mem::take(&mut batch) {
                 let name = change.key.name.to_string();
                 match change.new.and_then(|node| server_address(&node, self.cluster_ip)) {
-                    Some(address) => desired.insert(name, address),
+                    Some(address) => desired.insert(name, self.shared_address.unwrap_or(address)),
                     None => desired.remove(&name),
                 };
             }

@@ -154,7 +154,7 @@ fn decide(request: &RequestInfo, nodes: &[Arc<Node>], server: &CertificateInfo, 
 }
 
 fn is_reserved(ip: &IpAddr, network: &ClusterNetwork) -> bool {
-    let is_in_cluster = network.service_cidr.contains(ip) || network.cluster_cidr.contains(ip);
+    let is_in_cluster = network.service_cidrs().iter().chain(&network.cluster_cidrs()).any(|cidr| cidr.contains(ip));
     // Go treats `::ffff:a.b.c.d` as `a.b.c.d`.
     is_in_cluster || !crate::is_global_unicast(ip) || ip.to_canonical() != *ip
 }
@@ -180,6 +180,7 @@ mod tests {
         let network = ClusterNetwork {
             cluster_cidr: "10.244.0.0/16".parse().expect("CIDR"),
             service_cidr: "10.96.0.0/16".parse().expect("CIDR"),
+            secondary: None,
             domain: "cluster.local".to_owned(),
             overlay: Default::default(),
         };

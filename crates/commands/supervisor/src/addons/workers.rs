@@ -84,11 +84,12 @@ impl Workers {
 
     /// What `kubeadm join` reads about the cluster.
     fn kubeadm_config(&self) -> Value {
-        let ClusterNetwork { cluster_cidr, service_cidr, domain, .. } = &self.network;
+        let [pods, services] = [self.network.cluster_cidrs(), self.network.service_cidrs()]
+            .map(|cidrs| crate::names::comma_separated(&cidrs));
         let configuration = json!({
             "apiVersion": "kubeadm.k8s.io/v1beta4", "kind": "ClusterConfiguration",
             "kubernetesVersion": crate::KUBERNETES_VERSION,
-            "networking": {"dnsDomain": domain, "podSubnet": cluster_cidr.to_string(), "serviceSubnet": service_cidr.to_string()},
+            "networking": {"dnsDomain": self.network.domain, "podSubnet": pods, "serviceSubnet": services},
         });
         config_map("kubeadm-config", json!({"ClusterConfiguration": configuration.to_string()}))
     }

@@ -1,13 +1,13 @@
 //! Default API port and CIDRs of a new cluster: the first that no other cluster or program uses.
 
 use std::fs::File;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::DataDir;
 use coracle_host_net::{HostNet as _, Kernel};
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::names::HostNames;
 
@@ -47,14 +47,23 @@ impl Defaults {
         if !node {
             return Ok(Self { listen, _lock: lock, ..Self::default() });
         }
+        let [pod_cidr, service_cidr] = Self::cidrs(data_dir, true, true).await?;
+        Ok(Self { listen, pod_cidr, service_cidr, _lock: lock })
+    }
+
+    /// Finds a free pod CIDR and service CIDR of one IP family.
+    pub async fn cidrs(data_dir: &DataDir, node: bool, ipv4: bool) -> Result<[IpNet; 2]> {
+        let candidates: [fn(u8) -> IpNet; 2] =
+            if ipv4 { [pod_cidr, service_cidr] } else { [pod_cidr_ipv6, service_cidr_ipv6] };
+        if !node {
+            return Ok(candidates.map(|nth| nth(0)));
+        }
         let bridge = HostNames::of(&crate::instance_name(data_dir.root())).bridge;
         let routes = Kernel::new().context("open netlink")?.routes().await?;
-        let routed = routes.into_iter().filter(|route| route.device != bridge).map(|route| route.net);
-        let cidrs = peers.iter().flat_map(|peer| [&peer.settings.pod_cidr, &peer.settings.service_cidr]);
-        let (routed, reserved): (Vec<_>, Vec<_>) =
-            (routed.collect(), cidrs.filter_map(|cidr| cidr.parse().ok()).collect());
-        let [pod_cidr, service_cidr] = [pod_cidr, service_cidr].map(|nth| first_free(nth, &routed, &reserved));
-        Ok(Self { listen, pod_cidr, service_cidr, _lock: lock })
+        let routed: Vec<IpNet> =
+            routes.into_iter().filter(|route| route.device != bridge).map(|route| route.net).collect();
+        let reserved = super::peer_cidrs(data_dir);
+        Ok(candidates.map(|nth| first_free(nth, &routed, &reserved)))
     }
 }
 
@@ -76,6 +85,15 @@ fn pod_cidr(index: u8) -> IpNet {
 
 fn service_cidr(index: u8) -> IpNet {
     Ipv4Net::new_assert(Ipv4Addr::new(10, 96 + index, 0, 0), 16).into()
+}
+
+/// Each is in a /48 of its own, from which further nodes get theirs.
+fn pod_cidr_ipv6(index: u8) -> IpNet {
+    Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, 0x10, 0x244 + u16::from(index), 0, 0, 0, 0, 0), 64).into()
+}
+
+fn service_cidr_ipv6(index: u8) -> IpNet {
+    Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, 0x10, 0x96 + u16::from(index), 0, 0, 0, 0, 0), 112).into()
 }
 
 #[cfg(test)]

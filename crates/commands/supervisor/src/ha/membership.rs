@@ -50,7 +50,7 @@ pub async fn enroll(data_dir: &DataDir, joining: &Joining) -> Result<()> {
         "--encryption-provider-config must be given on all control planes or on none, with the same keys"
     );
     coracle_network::overlay::preflight(network.overlay_config(node_name)?.backend).await?;
-    let ips = registration::node_ips(node, &network, None).await?;
+    let ips = registration::node_ips(node, &network, &[]).await?;
     network.check_addresses(&ips)?;
     if let Some(ip) = shared.init.virtual_ip {
         super::check_virtual_ip(ip).await?;
@@ -63,7 +63,11 @@ pub async fn enroll(data_dir: &DataDir, joining: &Joining) -> Result<()> {
     let mut settings = new_settings(data_dir, joining, &shared, &network, address);
     let registered = registration::register(&admin, &settings, node, &ips, KUBELET_PORT).await?;
     let stored = async {
-        settings.pod_cidr = registration::wait_for_pod_cidr(&admin, registered, &network).await?.to_string();
+        let (pod_cidr, second) = registration::wait_for_pod_cidrs(&admin, registered, &network).await?;
+        settings.pod_cidr = pod_cidr.to_string();
+        if let Some((other, cidr)) = settings.secondary.as_mut().zip(second) {
+            (other.pod_cidr, other.begun) = (cidr.to_string(), true);
+        }
         coracle_bootstrap::write_private(&data_dir.api_servers(), format!("{}\n", discovery.server).as_bytes())?;
         match member {
             Some(member) => {

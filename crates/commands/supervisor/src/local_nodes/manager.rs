@@ -172,7 +172,12 @@ impl LocalNodes {
         self.switch.connect(node).await?;
         let netns = self.switch.netns(node);
         let relay = dns_relay::start(&netns, &self.config.agent.resolv_conf);
-        let agent = AgentProcess { launcher: self.launcher.clone(), node: node.clone(), netns };
+        let agent = AgentProcess {
+            ips: self.switch.node_ips(node.address),
+            launcher: self.launcher.clone(),
+            node: node.clone(),
+            netns,
+        };
         let (sender, started) = oneshot::channel();
         let task = tokio::spawn(async move {
             let _relay = relay;

@@ -70,6 +70,7 @@ pub(super) struct AgentProcess {
     pub launcher: Arc<Launcher>,
     pub node: NodeDir,
     pub netns: PathBuf,
+    pub ips: Vec<std::net::IpAddr>,
 }
 
 impl AgentProcess {
@@ -133,11 +134,11 @@ impl AgentProcess {
 
     async fn spawn(&self, token: &BootstrapToken) -> Result<Child> {
         let Launcher { server, ca_hash, flags, .. } = &*self.launcher;
-        let NodeDir { name, address, data_dir, .. } = &self.node;
+        let (NodeDir { name, data_dir, .. }, ips) = (&self.node, crate::names::comma_separated(&self.ips));
         // The file on disk may already be another release.
         let mut command = std::process::Command::new("/proc/self/exe");
         command.arg0("coracle").arg(COMMAND).arg(&self.netns).arg(name);
-        command.arg("--data-dir").arg(data_dir.root()).args(["--node-name", name, "--node-ip", &address.to_string()]);
+        command.arg("--data-dir").arg(data_dir.root()).args(["--node-name", name, "--node-ip", &ips]);
         // Ctrl-C and systemd address the cluster's process, which stops the agents before the API server.
         command.arg(DISCOVERY_TIMEOUT).args(flags).process_group(0).env_remove("NOTIFY_SOCKET");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

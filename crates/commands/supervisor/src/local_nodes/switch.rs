@@ -3,7 +3,7 @@
 //! It is a second pod network whose sandboxes are the nodes, so it is masqueraded, admitted by firewalls and repaired in
 //! the same way.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use coracle_cri::{PodNetwork as _, PodNetworkRequest};
 use coracle_host::{mount, netns};
 use coracle_host_net::{HostNet as _, Kernel};
 use coracle_network::Network;
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::NodeDir;
 use crate::cluster::Config;
@@ -28,7 +28,9 @@ const INTERFACE: &str = "eth0";
 pub(crate) struct Switch {
     network: Arc<Network>,
     cidr: IpNet,
-    /// The host's address on the bridge.
+    /// The cluster's range of each IP family. The bridge always has IPv4, and IPv6 too if the cluster has.
+    cluster_cidrs: Vec<IpNet>,
+    /// The host's IPv4 address on the bridge.
     pub(super) gateway: IpAddr,
     netns_dir: PathBuf,
 }
@@ -39,19 +41,26 @@ impl Switch {
     pub async fn start(config: &mut Config) -> Result<Option<Self>> {
         let Some(cidr) = cidr_of(config) else { return Ok(None) };
         let (instance, gateway) = (&config.settings.instance, gateway_of(&cidr)?);
-        let pods = vec![ClusterNetwork::of(&config.settings)?.cluster_cidr, config.settings.pod_cidr.parse()?];
-        let settings =
-            coracle_network::Config { pod_cidrs: vec![cidr], non_masquerade_cidrs: pods, ..network_config(instance) };
+        let cluster_cidrs = ClusterNetwork::of(&config.settings)?.cluster_cidrs();
+        let pods = [cluster_cidrs.clone(), crate::Names::of(&config.settings)?.pod_cidrs()].concat();
+        let pod_cidrs = [cidr].into_iter().chain(ipv6_cidr(cidr, &cluster_cidrs)).collect();
+        let settings = coracle_network::Config { pod_cidrs, non_masquerade_cidrs: pods, ..network_config(instance) };
         let host = Arc::new(Kernel::new().context("open netlink")?);
         let network = Network::start(settings, host).await.context("set up the network of the local nodes")?;
-        let switch = Self { network, cidr, gateway, netns_dir: netns_dir(instance) };
+        let switch = Self { network, cidr, cluster_cidrs, gateway, netns_dir: netns_dir(instance) };
         let nodes = NodeDir::list(&config.data_dir)?;
         let live = nodes.iter().filter(|node| is_namespace(&switch.netns(node))).map(|node| switch.request(node));
         switch.network.reconcile(&live.collect::<Vec<_>>()).await?;
         if config.agent.node.ips.is_empty() && config.listen.ip().is_loopback() {
-            config.agent.node.ips = vec![gateway];
+            config.agent.node.ips = switch.node_ips(gateway);
         }
         Ok(Some(switch))
+    }
+
+    /// Returns the addresses that a Node publishes, given its IPv4 address on the bridge.
+    pub(super) fn node_ips(&self, address: IpAddr) -> Vec<IpAddr> {
+        let in_family = |cidr: &IpNet| if cidr.addr().is_ipv4() { address } else { to_ipv6(address).into() };
+        self.cluster_cidrs.iter().map(in_family).collect()
     }
 
     /// Returns the lowest address that none of the nodes has.
@@ -78,6 +87,9 @@ impl Switch {
             Kernel::new()
         })??;
         // Unlike pods, nodes are each other's neighbors, which `--network host-gw` needs.
+        if let Some(cidr) = ipv6_cidr(self.cidr, &self.cluster_cidrs) {
+            inside.replace_route(cidr, INTERFACE, to_ipv6(node.address).into()).await?;
+        }
         Ok(inside.replace_route(self.cidr, INTERFACE, node.address).await?)
     }
 
@@ -89,7 +101,7 @@ impl Switch {
         PodNetworkRequest {
             sandbox_id: node.instance.clone(),
             netns_path: self.netns(node).to_string_lossy().into_owned(),
-            ips: vec![node.address.to_string()],
+            ips: vec![node.address.to_string(), to_ipv6(node.address).to_string()],
             ..PodNetworkRequest::default()
         }
     }
@@ -133,6 +145,22 @@ fn network_config(instance: &str) -> coracle_network::Config {
     coracle_network::Config { bridge, table: format!("{instance}-nodes"), ..HostNames::of(instance).network_config() }
 }
 
+/// Maps `10.243.A.B` to `fd00:10:243:A::B`.
+fn to_ipv6(address: IpAddr) -> Ipv6Addr {
+    match address {
+        IpAddr::V4(address) => {
+            let [_, _, network, host] = address.octets().map(u16::from);
+            Ipv6Addr::new(0xfd00, 0x10, 0x243, network, 0, 0, 0, host)
+        }
+        IpAddr::V6(address) => address,
+    }
+}
+
+fn ipv6_cidr(cidr: IpNet, cluster_cidrs: &[IpNet]) -> Option<IpNet> {
+    let is_needed = cluster_cidrs.iter().any(|cidr| cidr.addr().is_ipv6());
+    is_needed.then(|| Ipv6Net::new_assert(to_ipv6(cidr.network()), 64).into())
+}
+
 fn cidr_of(config: &Config) -> Option<IpNet> {
     config.settings.local_nodes_cidr.as_ref().filter(|_| config.node)?.parse().ok()
 }
@@ -148,12 +176,15 @@ pub(super) async fn choose_cidrs(data_dir: &DataDir, settings: &mut ClusterSetti
     let routes = Kernel::new().context("open netlink")?.routes().await?;
     let routed: Vec<IpNet> = routes.into_iter().map(|route| route.net).collect();
     let mut reserved = crate::claims::peer_cidrs(data_dir);
-    reserved.extend([settings.pod_cidr.parse::<IpNet>()?, settings.service_cidr.parse()?]);
+    let names = crate::Names::of(settings)?;
+    reserved.extend([names.pod_cidrs(), names.service_cidrs()].concat());
     let [nodes, pods] = first_free(&routed, &reserved).context(
         "--nodes needs a free /24 in 10.243.0.0/16 and a free /16 from 10.200.0.0 on: choose another --pod-cidr or --service-cidr, or remove a cluster",
     )?;
     settings.local_nodes_cidr = Some(nodes.to_string());
-    settings.cluster_cidr = Some(pods.to_string());
+    if names.pod_cidr.addr().is_ipv4() {
+        settings.cluster_cidr = Some(pods.to_string());
+    }
     Ok(())
 }
 

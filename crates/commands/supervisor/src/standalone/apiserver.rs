@@ -33,6 +33,7 @@ pub struct ApiServerConfig {
     /// `None` selects the address of `listen`, or else that of the default route.
     pub advertise: Option<IpAddr>,
     pub service_cidr: IpNet,
+    pub secondary_service_cidr: Option<IpNet>,
     /// `None` uses the serving certificate.
     pub kubelet_client: Option<KeyPairFiles>,
     pub proxy_client: Option<KeyPairFiles>,
@@ -160,6 +161,7 @@ fn server_config(
         advertise: address,
         external_address: address,
         service_cidr: config.service_cidr,
+        secondary_service_cidr: config.secondary_service_cidr,
         node_ports: api.node_ports.clone().unwrap_or(NODE_PORTS),
         static_tokens: api.static_tokens()?,
         anonymous: api.anonymous(),

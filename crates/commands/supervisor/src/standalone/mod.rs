@@ -10,7 +10,7 @@ mod kubelet;
 mod kubelet_credentials;
 mod leaders;
 mod network;
-mod network_socket;
+pub(crate) mod network_socket;
 mod proxy;
 mod runtime;
 mod secure_port;

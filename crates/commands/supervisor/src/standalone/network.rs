@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::DataDir;
 use coracle_client::{Api, Client, Informer, ListParams};
@@ -23,6 +23,7 @@ pub struct NetworkConfig {
     /// The kubelet's, after which the bridge, the nftables table and the socket are named.
     pub data_dir: DataDir,
     pub overlay: overlay::Config,
+    pub cni: crate::CniOptions,
     pub metrics: SocketAddr,
 }
 
@@ -33,10 +34,21 @@ pub(super) async fn start(config: NetworkConfig, scope: &Scope) -> Result<()> {
     let endpoints = Endpoints::new(coracle_client::metrics::encode);
     super::serve_plain(super::bind(config.metrics, "--metrics-bind-address").await?, &endpoints, scope);
 
-    let pod_cidrs = assigned_pod_cidrs(&client, &config.overlay.node_name, scope).await?;
     let names = HostNames::of(&instance_name(config.data_dir.root()));
+    let is_cni = config.overlay.backend == overlay::Backend::Cni;
+    let pod_cidrs = assigned_pod_cidrs(&client, &config.overlay.node_name, !is_cni, scope).await?;
     crate::traces::record_data_dir(&names.run_dir, config.data_dir.root())?;
-    let listener = network_socket::listen(&network_socket::path(&names))?;
+    let socket = network_socket::path(&names);
+    ensure!(
+        !network_socket::is_served(&socket),
+        "another `coracle network` is running on {}: stop it first",
+        socket.display()
+    );
+    if is_cni {
+        crate::cni::serve_plugin(&names, crate::cni::plugins(&config.cni, pod_cidrs, &config.data_dir), scope).await?;
+        endpoints.set_ready(true);
+        return Ok(());
+    }
     let settings = coracle_network::Config { pod_cidrs: pod_cidrs.clone(), ..names.network_config() };
     let host = Arc::new(Kernel::new().context("open netlink")?);
     let network = Network::start(settings, host).await.context("set up the pod network")?;
@@ -46,14 +58,14 @@ pub(super) async fn start(config: NetworkConfig, scope: &Scope) -> Result<()> {
         crate::network_policy::start(&config.overlay.node_name, &names, network.clone(), client.clone(), scope)?;
     crate::load_balancer::start_node(&config.overlay, &names, network.clone(), Vec::new(), &client, scope);
     scope.run("overlay", overlay::run(config.overlay, network, client, scope.stop.clone()));
-    scope.spawn(network_socket::serve(listener, gated));
+    crate::cni::serve_plugin(&names, gated, scope).await?;
     endpoints.set_ready(true);
     tracing::info!(?pod_cidrs, bridge = names.bridge, "the pod network is up");
     Ok(())
 }
 
-/// Waits until the Node exists and has pod CIDRs, which never change afterwards.
-async fn assigned_pod_cidrs(client: &Client, node_name: &str, scope: &Scope) -> Result<Vec<IpNet>> {
+/// Returns the Node's pod CIDRs. If they are `required`, waits until it has some.
+async fn assigned_pod_cidrs(client: &Client, node_name: &str, required: bool, scope: &Scope) -> Result<Vec<IpNet>> {
     let stop = scope.stop.child_token();
     let _guard = stop.clone().drop_guard();
     let params = ListParams::default().fields(&format!("metadata.name={node_name}"));
@@ -66,6 +78,9 @@ async fn assigned_pod_cidrs(client: &Client, node_name: &str, scope: &Scope) -> 
         if let Some(cidrs) = cidrs.filter(|cidrs| !cidrs.is_empty()) {
             let parse = |cidr: &String| cidr.parse().with_context(|| format!("pod CIDR {cidr:?} of Node {node_name}"));
             return cidrs.iter().map(parse).collect();
+        }
+        if !required {
+            return Ok(Vec::new());
         }
         if !std::mem::replace(&mut logged, true) {
             tracing::info!(

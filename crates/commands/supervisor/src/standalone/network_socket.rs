@@ -1,4 +1,4 @@
-//! The root-only socket over which `coracle kubelet` calls the pod network of `coracle network`.
+//! The root-only socket over which `coracle kubelet` or our CNI plugin calls the pod network of `coracle network`.
 //!
 //! Each connection carries one request and one response, as lines of JSON. The network stores no allocations, so after
 //! each of its starts it refuses to work until the kubelet has sent the list of sandboxes.
@@ -42,14 +42,17 @@ enum Response {
     Failed(String),
 }
 
-pub(super) fn path(names: &HostNames) -> PathBuf {
+pub(crate) fn path(names: &HostNames) -> PathBuf {
     names.run_dir.join("network.sock")
 }
 
+pub(crate) fn is_served(path: &Path) -> bool {
+    std::os::unix::net::UnixStream::connect(path).is_ok()
+}
+
 /// Binds the socket. Fails if another process serves it.
-pub(super) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
-    let is_served = std::os::unix::net::UnixStream::connect(path).is_ok();
-    ensure!(!is_served, "another `coracle network` is running on {}: stop it first", path.display());
+pub(crate) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
+    ensure!(!is_served(path), "another `coracle network` is running on {}: stop it first", path.display());
     coracle_host::fs::remove_all(path)?;
     let listener = UnixListener::bind(path).with_context(|| format!("listen on {}", path.display()))?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
@@ -57,7 +60,7 @@ pub(super) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
 }
 
 /// Serves `network` to root.
-pub(super) async fn serve(listener: UnixListener, network: Arc<dyn PodNetwork>) {
+pub(crate) async fn serve(listener: UnixListener, network: Arc<dyn PodNetwork>) {
     let reconciled = Arc::new(AtomicBool::new(false));
     // Aborted with this task. Their number is bounded by the kubelet's pod workers.
     let mut connections = tokio::task::JoinSet::new();
@@ -110,7 +113,7 @@ async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> std::io::Resul
 }
 
 /// The kubelet's end of the socket.
-pub(super) struct RemoteNetwork {
+pub(crate) struct RemoteNetwork {
     path: PathBuf,
     /// The sandboxes that have a network, by ID.
     live: Mutex<BTreeMap<String, PodNetworkRequest>>,
@@ -121,6 +124,12 @@ pub(super) struct RemoteNetwork {
 impl RemoteNetwork {
     pub fn new(path: PathBuf) -> Self {
         Self { path, live: Mutex::default(), calls: RwLock::default() }
+    }
+
+    /// Sets the list of sandboxes without sending it.
+    pub fn with_sandboxes(self, live: &[PodNetworkRequest]) -> Self {
+        self.live().extend(live.iter().map(|sandbox| (sandbox.sandbox_id.clone(), sandbox.clone())));
+        self
     }
 
     /// Sends the list to each new network process at once, because host ports depend on it.

@@ -33,9 +33,10 @@ pub(crate) async fn fetch_network(client: &Client) -> Result<ClusterNetwork> {
 pub(crate) async fn node_ips(
     options: &NodeOptions,
     network: &ClusterNetwork,
-    current: Option<IpAddr>,
+    current: &[IpAddr],
 ) -> Result<Vec<IpAddr>> {
-    let detected = crate::host_address::node_addresses(&options.ips, network.cluster_cidr.addr().is_ipv4(), current);
+    let cidrs = network.cluster_cidrs();
+    let detected = crate::host_address::node_addresses(&options.ips, &cidrs, current);
     detected.await.context("this machine has no address in the cluster's IP family: configure one, or pass --node-ip")
 }
 
@@ -97,14 +98,20 @@ pub(crate) async fn register(
     api.patch_status(name, &patch, &PatchParams::default()).await.context("update the node's addresses")
 }
 
-pub(crate) async fn wait_for_pod_cidr(client: &Client, mut node: Node, network: &ClusterNetwork) -> Result<IpNet> {
+/// Returns the node's pod CIDR of the primary IP family, and that of the second if the cluster has one.
+pub(crate) async fn wait_for_pod_cidrs(
+    client: &Client,
+    mut node: Node,
+    network: &ClusterNetwork,
+) -> Result<(IpNet, Option<IpNet>)> {
     let (api, cluster_cidr) = (Api::<Node>::all(client), network.cluster_cidr);
     let remedy =
         "delete nodes that are gone with `kubectl delete node`, or create the cluster with a larger --pod-network-cidr";
     let (started, mut interval) = (Instant::now(), POLL_INTERVAL_MIN);
     loop {
-        if let Some(cidr) = pod_cidr_of(&node, cluster_cidr.addr()) {
-            return Ok(cidr);
+        let secondary = network.secondary.map(|(pods, _)| pod_cidr_of(&node, pods.addr()));
+        if let Some(cidr) = pod_cidr_of(&node, cluster_cidr.addr()).filter(|_| secondary != Some(None)) {
+            return Ok((cidr, secondary.flatten()));
         }
         if started.elapsed() > EXHAUSTION_CHECK_DELAY {
             let others =

@@ -155,7 +155,7 @@ fn static_objects(server: &Server) -> Vec<Value> {
         ),
         class("system-node-critical", 2_000_001_000, "not be moved from their current node"),
         json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "kubernetes"},
-            "spec": {"cidrs": [server.config.service_cidr.trunc().to_string()]}}),
+            "spec": {"cidrs": service_cidrs::configured(server)}}),
         // The date since which the use of legacy tokens has been tracked. Source: KEP-2799.
         json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"since": crate::time::now().strftime("%Y-%m-%d").to_string()},
             "metadata": {"name": "kube-apiserver-legacy-service-account-token-tracking", "namespace": "kube-system"}}),

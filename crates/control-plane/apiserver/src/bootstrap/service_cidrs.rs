@@ -11,6 +11,7 @@ use super::service::NAME;
 use super::{options, target_of};
 use crate::http::Ctx;
 use crate::registry::{Target, update};
+use crate::server::Server;
 use crate::subresources::allocate::is_usable;
 
 pub(super) const RANGES: &str = "networking.k8s.io/servicecidrs";
@@ -46,7 +47,12 @@ fn ready(range: &Value) -> Option<&Value> {
     conditions(range).iter().find(|condition| condition.str_at(&["type"]) == "Ready")
 }
 
-/// Returns the ranges to allocate from: the configured `primary` range and any ready ServiceCIDRs.
+/// Returns the ranges of the default ServiceCIDR.
+pub(super) fn configured(server: &Server) -> Vec<String> {
+    server.state.services.ranges().map(|range| range.to_string()).collect()
+}
+
+/// Returns the ranges to allocate from in one IP family: the configured `primary` range and any ready ServiceCIDRs.
 pub(crate) fn usable(store: &dyn Store, primary: &IpNet) -> Vec<IpNet> {
     let (primary, all) = (primary.trunc(), all(store));
     let primary_terminating = all.iter().any(|range| range.name() == NAME && is_terminating(range));
@@ -75,6 +81,7 @@ pub(super) async fn reconcile(ctx: &Ctx) -> Result<(), Status> {
 
 async fn reconcile_one(ctx: &Ctx, target: &Target, range: &Value) -> Result<(), Status> {
     if !is_terminating(range) {
+        add_secondary_range(ctx, target, range).await?;
         set_finalizer(ctx, target, range, true).await?;
         return set_ready(ctx, target, range, ("True", "", READY)).await;
     }
@@ -82,6 +89,21 @@ async fn reconcile_one(ctx: &Ctx, target: &Target, range: &Value) -> Result<(), 
         return set_ready(ctx, target, range, ("False", "Terminating", IN_USE)).await;
     }
     set_finalizer(ctx, target, range, false).await
+}
+
+/// Extends the default ServiceCIDR of a cluster that has become dual-stack. Source: `defaultservicecidr`.
+async fn add_secondary_range(ctx: &Ctx, target: &Target, range: &Value) -> Result<(), Status> {
+    let config = &ctx.server.config;
+    let is_primary_only = range.name() == NAME && networks(range) == [config.service_cidr.trunc()];
+    if config.secondary_service_cidr.is_none() || !is_primary_only {
+        return Ok(());
+    }
+    let mut change = |current: &Value| {
+        let mut next = current.clone();
+        next["spec"]["cidrs"] = json!(configured(&ctx.server));
+        Ok(next)
+    };
+    update::apply(ctx, target, "", &options(MANAGER), &mut change).await.map(|_| ())
 }
 
 /// Returns whether a Service has an address that only this range contains.

@@ -42,6 +42,7 @@ struct Taken {
 
 pub(crate) struct Allocator {
     range: IpNet,
+    secondary_range: Option<IpNet>,
     ports: RangeInclusive<u16>,
     held: Arc<Mutex<Taken>>,
     stored: AllocationIndex,
@@ -66,10 +67,16 @@ impl Allocator {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             range: config.service_cidr,
+            secondary_range: config.secondary_service_cidr,
             ports: config.node_ports.clone(),
             held: Arc::default(),
             stored: AllocationIndex::default(),
         }
+    }
+
+    /// Returns the configured range of each IP family, the primary one first.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = IpNet> {
+        [self.range].into_iter().chain(self.secondary_range).map(|range| range.trunc())
     }
 
     /// Returns the addresses that are allocated or reserved.
@@ -219,7 +226,7 @@ fn choose(ctx: &Ctx, target: &Target, service: &mut Value, old: Option<&Value>) 
     let store = &*ctx.server.store;
     let stored = allocator.stored.lock(store);
     let is_taken = |claim| held.contains(claim) || stored.is_taken(store, claim, &key);
-    let ranges = usable_ranges(store, &allocator.range);
+    let ranges = allocator.ranges().flat_map(|range| usable_ranges(store, &range)).collect();
     let mut allocation = Allocation { allocator, ranges, is_taken: &is_taken, previous, chosen: Taken::default() };
     choose_families(allocator, service, old).map_err(|errors| invalid(&errors))?;
     allocation.address(service).map_err(|error| error.status(&invalid))?;
@@ -246,40 +253,53 @@ fn texts(service: &Value, field: &str) -> Vec<String> {
     list.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// Defaults and validates the IP families of a Service in a single-stack cluster. Source: `initIPFamilyFields`.
+/// Returns whether an update leaves the families of a `PreferDualStack` Service alone, which then gains none.
+/// Source: `isMatchingPreferDualStackClusterIPFields`.
+fn keeps_preferred_families(service: &Value, old: &Value) -> bool {
+    let is_same = |field: &&str| service.at(&["spec", *field]) == old.at(&["spec", *field]);
+    service.str_at(&["spec", "ipFamilyPolicy"]) == "PreferDualStack"
+        && ["type", "ipFamilyPolicy", "clusterIPs", "ipFamilies"].iter().all(is_same)
+}
+
+/// Defaults and validates the IP families of a Service. Source: `initIPFamilyFields`.
 fn choose_families(allocator: &Allocator, service: &mut Value, old: Option<&Value>) -> Result<(), Vec<FieldError>> {
-    if service.str_at(&["spec", "type"]) == "ExternalName" {
+    let is_kept = old.is_some_and(|old| keeps_preferred_families(service, old));
+    if is_kept || service.str_at(&["spec", "type"]) == "ExternalName" {
         return Ok(());
     }
-    let configured = family_of(allocator.range.addr());
+    let configured: Vec<&str> = allocator.ranges().map(|range| family_of(range.addr())).collect();
     // Such a Service's families depend only on its manually managed endpoints.
     let is_selectorless_headless = service.str_at(&["spec", "clusterIP"]) == HEADLESS
         && service.at(&["spec", "selector"]).and_then(Value::as_object).is_none_or(coracle_api_meta::Map::is_empty);
     let default_policy = if is_selectorless_headless { "RequireDualStack" } else { "SingleStack" };
     let policy_of = |service: &Value| service.at(&["spec", "ipFamilyPolicy"])?.as_str().map(str::to_owned);
     let policy = policy_of(service).or_else(|| old.and_then(policy_of)).unwrap_or_else(|| default_policy.to_owned());
-    let (ips, mut families) = (texts(service, "clusterIPs"), texts(service, "ipFamilies"));
-    let old_families = old.map(|old| texts(old, "ipFamilies")).unwrap_or_default();
-    if policy == "SingleStack" && families == old_families {
-        families.truncate(1);
-    }
+    let [(ips, old_ips), (mut families, old_families)] = ["clusterIPs", "ipFamilies"].map(|field| {
+        let (mut now, before) = (texts(service, field), old.map(|old| texts(old, field)).unwrap_or_default());
+        if policy == "SingleStack" && now == before {
+            now.truncate(1);
+        }
+        (now, before.len())
+    });
     let path = FieldPath::new("spec");
-    let mut errors = policy_errors(&policy, ips.len(), families.len(), old_families.len());
+    let mut errors = policy_errors(&policy, (ips.len(), old_ips), (families.len(), old_families));
     for (index, ip) in ips.iter().enumerate().take(FAMILIES_MAX).skip(families.len()) {
         let Some(family) = parse_ip_sloppy(ip).map(family_of) else { break };
-        if family == configured {
+        if configured.contains(&family) {
             families.push(family.to_owned());
         } else {
             let message = format!("{family} is not configured on this cluster");
             errors.push(FieldError::invalid(&path.child("clusterIPs").index(index), json!(ips), message));
         }
     }
+    let is_dual_stack = configured.len() == FAMILIES_MAX;
     if errors.is_empty() && !is_selectorless_headless {
-        if policy == "RequireDualStack" {
+        if policy == "RequireDualStack" && !is_dual_stack {
             let message = "this cluster is not configured for dual-stack services";
             errors.push(FieldError::invalid(&path.child("ipFamilyPolicy"), policy.as_str(), message));
         }
-        for (index, family) in families.iter().enumerate().filter(|(_, family)| *family != configured) {
+        for (index, family) in families.iter().enumerate().filter(|(_, family)| !configured.contains(&family.as_str()))
+        {
             let path = path.child("ipFamilies").index(index);
             errors.push(FieldError::invalid(&path, family.as_str(), "not configured on this cluster"));
         }
@@ -288,29 +308,32 @@ fn choose_families(allocator: &Allocator, service: &mut Value, old: Option<&Valu
         return Err(errors);
     }
     if families.is_empty() {
-        families.push(configured.to_owned());
+        families.push(family_of(allocator.range.addr()).to_owned());
     }
-    if is_selectorless_headless && families.len() == 1 && policy != "SingleStack" {
+    if (is_selectorless_headless || is_dual_stack) && families.len() == 1 && policy != "SingleStack" {
         families.push(if families[0] == "IPv4" { "IPv6" } else { "IPv4" }.to_owned());
     }
     if let Some(spec) = service.get_mut("spec").and_then(Value::as_object_mut) {
         spec.insert("ipFamilyPolicy".to_owned(), policy.into());
         spec.insert("ipFamilies".to_owned(), json!(families));
+        if (1..old_ips).contains(&ips.len()) {
+            spec.insert("clusterIPs".to_owned(), json!(ips));
+        }
     }
     Ok(())
 }
 
-/// Validates `ipFamilyPolicy` against the number of addresses, of families and of previous families.
-fn policy_errors(policy: &str, ips: usize, families: usize, before: usize) -> Vec<FieldError> {
+/// Validates `ipFamilyPolicy` against the new and the previous number of addresses and of families.
+fn policy_errors(policy: &str, ips: (usize, usize), families: (usize, usize)) -> Vec<FieldError> {
     let is_single = policy == "SingleStack";
+    let is_reduced = |(now, before): (usize, usize)| (1..before).contains(&now);
+    let release = "must be 'SingleStack' to release the secondary";
     let many = "must be 'RequireDualStack' or 'PreferDualStack' when multiple";
     let checks = [
-        (
-            !is_single && (1..before).contains(&families),
-            "must be 'SingleStack' to release the secondary IP family".to_owned(),
-        ),
-        (is_single && ips == 2, format!("{many} cluster IPs are specified")),
-        (is_single && families == 2, format!("{many} IP families are specified")),
+        (!is_single && is_reduced(ips), format!("{release} cluster IP")),
+        (!is_single && is_reduced(families), format!("{release} IP family")),
+        (is_single && ips.0 == 2, format!("{many} cluster IPs are specified")),
+        (is_single && families.0 == 2, format!("{many} IP families are specified")),
     ];
     let path = FieldPath::new("spec").child("ipFamilyPolicy");
     checks.into_iter().filter(|(bad, _)| *bad).map(|(_, message)| FieldError::invalid(&path, policy, message)).collect()
@@ -350,29 +373,39 @@ impl Allocation<'_> {
         if service.str_at(&["spec", "type"]) == "ExternalName" {
             return Ok(());
         }
-        let (requested, name) = (service.str_at(&["spec", "clusterIP"]).to_owned(), service.name().to_owned());
-        let Some(spec) = service.get_mut("spec").and_then(Value::as_object_mut) else { return Ok(()) };
-        if requested == HEADLESS {
-            spec.insert("clusterIPs".to_owned(), json!([HEADLESS]));
-        } else if requested.is_empty() {
-            let server = first_address(&self.allocator.range);
-            let free =
-                self.ranges.iter().find_map(|range| free_address(range, self.is_taken, server)).ok_or_else(|| {
-                    AllocationError::Other(format!(
-                        "failed to allocate a serviceIP for Service {name:?}: range is full"
-                    ))
-                })?;
-            self.chosen.addresses.insert(free);
-            spec.insert("clusterIP".to_owned(), free.to_string().into());
-            spec.insert("clusterIPs".to_owned(), json!([free.to_string()]));
-        } else {
-            spec.entry("clusterIPs").or_insert_with(|| json!([requested]));
-            return self.requested_address(&requested);
+        let (primary, mut ips) = (service.str_at(&["spec", "clusterIP"]).to_owned(), texts(service, "clusterIPs"));
+        if primary == HEADLESS {
+            service["spec"]["clusterIPs"] = json!([HEADLESS]);
+            return Ok(());
         }
+        if primary.is_empty() || ips.is_empty() {
+            ips = Some(primary.clone()).filter(|primary| !primary.is_empty()).into_iter().collect();
+        }
+        for (index, family) in texts(service, "ipFamilies").iter().enumerate().take(FAMILIES_MAX) {
+            match ips.get(index) {
+                Some(requested) => self.requested_address(requested, &ips)?,
+                None => ips.push(self.free_address(family, service.name())?.to_string()),
+            }
+        }
+        if let Some(first) = ips.first().filter(|_| primary.is_empty()) {
+            service["spec"]["clusterIP"] = first.as_str().into();
+        }
+        service["spec"]["clusterIPs"] = json!(ips);
         Ok(())
     }
 
-    fn requested_address(&mut self, requested: &str) -> Result<(), AllocationError> {
+    fn free_address(&mut self, family: &str, name: &str) -> Result<IpAddr, AllocationError> {
+        let server = first_address(&self.allocator.range);
+        let mut ranges = self.ranges.iter().filter(|range| family_of(range.addr()) == family);
+        let free = ranges.find_map(|range| free_address(range, self.is_taken, server)).ok_or_else(|| {
+            AllocationError::Other(format!("failed to allocate a serviceIP for Service {name:?}: range is full"))
+        })?;
+        self.chosen.addresses.insert(free);
+        Ok(free)
+    }
+
+    /// `all` are the Service's addresses, for the error.
+    fn requested_address(&mut self, requested: &str, all: &[String]) -> Result<(), AllocationError> {
         // Validation rejects an unparsable address.
         let Some(address) = parse_ip_sloppy(requested).filter(|address| !self.previous.addresses.contains(address))
         else {
@@ -388,7 +421,11 @@ impl Allocation<'_> {
         };
         let (path, message) =
             (FieldPath::new("spec").child("clusterIPs"), format!("failed to allocate IP {requested}: {message}"));
-        Err(AllocationError::Field(FieldError::invalid(&path, json!([requested]), message)))
+        Err(AllocationError::Field(FieldError::invalid(
+            &path,
+            json!(all[..all.len().min(FAMILIES_MAX)].to_vec()),
+            message,
+        )))
     }
 
     /// Allocates node ports. In a new Service, ports that differ only by protocol share one.
@@ -533,6 +570,7 @@ mod tests {
     fn allocator() -> Allocator {
         Allocator {
             range: "10.96.0.0/24".parse().expect("range"),
+            secondary_range: None,
             ports: 30000..=30009,
             held: Arc::default(),
             stored: AllocationIndex::default(),
@@ -571,6 +609,42 @@ mod tests {
         let all: Vec<u16> = (30000..=30009).collect();
         let full = node_ports_of(json!([port("TCP", 53, 0)]), None, &all);
         assert_eq!(full, Err("failed to allocate a nodePort: range is full".to_owned()));
+    }
+
+    /// Allocates the addresses of a Service in a dual-stack cluster, and returns its spec.
+    fn dual_stack(spec: Value, old: Option<&Value>) -> Result<Value, String> {
+        let allocator = Allocator { secondary_range: "fd00::/120".parse().ok(), ..allocator() };
+        let (mut service, old) = (json!({"spec": spec}), old.map(|spec| json!({"spec": spec})));
+        choose_families(&allocator, &mut service, old.as_ref()).map_err(|errors| errors[0].to_string())?;
+        let (ranges, previous) = (allocator.ranges().collect(), old.as_ref().map(Taken::by).unwrap_or_default());
+        let mut allocation =
+            Allocation { allocator: &allocator, ranges, is_taken: &|_| false, previous, chosen: Taken::default() };
+        allocation.address(&mut service).map_err(|_| "not allocated".to_owned())?;
+        Ok(service["spec"].clone())
+    }
+
+    #[test]
+    fn services_gain_and_lose_a_second_family() {
+        let families = |spec: &Value| -> Vec<&str> {
+            let ips = texts(&json!({"spec": spec}), "clusterIPs");
+            ips.iter().filter_map(|ip| parse_ip_sloppy(ip)).map(family_of).collect()
+        };
+        let with = |spec: &Value, field: &str, value: Value| {
+            let mut spec = spec.clone();
+            spec[field] = value;
+            spec
+        };
+        assert_eq!(families(&dual_stack(json!({}), None).expect("the default")), ["IPv4"]);
+        let single = dual_stack(json!({"ipFamilies": ["IPv6"]}), None).expect("IPv6");
+        let dual = dual_stack(with(&single, "ipFamilyPolicy", json!("RequireDualStack")), Some(&single)).expect("both");
+        assert_eq!((families(&dual), &dual["clusterIP"]), (vec!["IPv6", "IPv4"], &single["clusterIP"]));
+        let reduced = dual_stack(with(&dual, "clusterIPs", single["clusterIPs"].clone()), Some(&dual));
+        assert!(reduced.expect_err("still dual-stack").ends_with("to release the secondary cluster IP"));
+        assert_eq!(dual_stack(with(&dual, "ipFamilyPolicy", json!("SingleStack")), Some(&dual)), Ok(single.clone()));
+        let older = with(&single, "ipFamilyPolicy", json!("PreferDualStack"));
+        assert_eq!(dual_stack(older.clone(), Some(&older)), Ok(older), "created before the second family");
+        let outside = json!({"ipFamilyPolicy": "PreferDualStack", "clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9", "fd01::9"]});
+        assert_eq!(dual_stack(outside, None), Err("not allocated".to_owned()));
     }
 
     #[test]

@@ -171,6 +171,7 @@ impl Cluster {
             advertise: address,
             external_address: address,
             service_cidr: "10.96.0.0/16".parse().expect("range"),
+            secondary_service_cidr: None,
             node_ports: 30000..=32767,
             static_tokens: [("viewer-token".to_owned(), UserInfo::authenticated("viewer", &[]))].into(),
             anonymous: true,

@@ -49,6 +49,7 @@ pub fn config(advertise: SocketAddr) -> Config {
         advertise,
         external_address: advertise,
         service_cidr: "10.96.0.0/28".parse().expect("range"),
+        secondary_service_cidr: None,
         node_ports: 30000..=30007,
         static_tokens: [(ADMIN_TOKEN.to_owned(), admin())].into(),
         anonymous: false,

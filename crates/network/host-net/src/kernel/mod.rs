@@ -8,6 +8,7 @@ mod monitor;
 mod peer_routes;
 mod pod;
 mod port_guard;
+mod shaping;
 mod tables;
 mod tunnels;
 pub(crate) mod wire;
@@ -59,6 +60,11 @@ impl Kernel {
         Ok(Kernel { route, nftables, conntrack, port_id, notifications })
     }
 
+    /// Brings `lo` up inside a namespace.
+    pub async fn enable_loopback(netns: &Path) -> Result<()> {
+        pod::open(netns)?.set_link_up("lo").await.context(|| format!("bring lo up in {}", netns.display()))
+    }
+
     /// Reports the firewalls that would block pods, and whether Coracle handles each. Changes nothing.
     pub async fn firewall_findings(&self) -> Result<Vec<FirewallFinding>> {
         firewall::findings(&self.nftables).await
@@ -104,6 +110,13 @@ impl HostNet for Kernel {
 
     async fn pod_addresses(&self, netns: &Path, interface: &str) -> Result<Option<Vec<IpAddr>>> {
         pod::addresses(netns, interface).await
+    }
+
+    async fn limit_rate(&self, netns: Option<&Path>, link: &str, bits_per_second: u64) -> Result<()> {
+        match netns {
+            Some(netns) => shaping::limit_rate_in(netns, link, bits_per_second).await,
+            None => shaping::limit_rate(&self.route, link, bits_per_second).await,
+        }
     }
 
     async fn bridge_ports(&self, bridge: &str) -> Result<Vec<Port>> {

@@ -13,7 +13,7 @@ use crate::Result;
 use crate::error::Context;
 use crate::host::PodInterface;
 
-fn open(netns: &Path) -> Result<Connection<Route>> {
+pub(super) fn open(netns: &Path) -> Result<Connection<Route>> {
     Connection::<Route>::new_in(netns).context(|| format!("open namespace {}", netns.display()))
 }
 

@@ -31,6 +31,8 @@ pub enum Backend {
     Ipip,
     /// WireGuard in the kernel, relayed through a third node where a link is broken.
     Mesh,
+    /// None of ours: CNI plugins connect the pods.
+    Cni,
 }
 
 /// The settings of one node.
@@ -43,8 +45,8 @@ pub struct Config {
 }
 
 impl Backend {
-    pub const ALL: [Backend; 6] =
-        [Backend::Vxlan, Backend::HostGw, Backend::Udp, Backend::Bgp, Backend::Ipip, Backend::Mesh];
+    pub const ALL: [Backend; 7] =
+        [Backend::Vxlan, Backend::HostGw, Backend::Udp, Backend::Bgp, Backend::Ipip, Backend::Mesh, Backend::Cni];
 
     /// The value of `--network`.
     pub fn name(self) -> &'static str {
@@ -55,6 +57,7 @@ impl Backend {
             Backend::Bgp => "bgp",
             Backend::Ipip => "ipip",
             Backend::Mesh => "mesh",
+            Backend::Cni => "cni",
         }
     }
 
@@ -75,7 +78,7 @@ impl Backend {
             Backend::Udp => ip + UDP,
             Backend::Mesh => ip + UDP + WIREGUARD,
             Backend::Ipip if underlay == Family::Ip => ip,
-            Backend::HostGw | Backend::Bgp | Backend::Ipip => 0,
+            Backend::HostGw | Backend::Bgp | Backend::Ipip | Backend::Cni => 0,
         }
     }
 
@@ -83,7 +86,7 @@ impl Backend {
     pub(super) fn default_port(self) -> Option<u16> {
         match self {
             Backend::Vxlan => Some(8472),
-            Backend::HostGw => None,
+            Backend::HostGw | Backend::Cni => None,
             Backend::Udp => Some(8285),
             Backend::Bgp | Backend::Ipip => Some(BGP_PORT),
             Backend::Mesh => Some(51820),
@@ -130,7 +133,7 @@ impl Config {
 /// Fails if this host cannot run the backend.
 pub async fn preflight(backend: Backend) -> Result<(), Error> {
     let (checked, module) = match backend {
-        Backend::Vxlan | Backend::HostGw | Backend::Bgp => return Ok(()),
+        Backend::Vxlan | Backend::HostGw | Backend::Bgp | Backend::Cni => return Ok(()),
         Backend::Ipip => {
             (Kernel::new()?.check_tunnel_support(TunnelKind::Ipip { local: Ipv4Addr::LOCALHOST }).await, "ipip")
         }

@@ -111,7 +111,7 @@ impl<'a> Planner<'a> {
             Backend::Vxlan => self.add_vxlan_peer(peer, cidr)?,
             Backend::Udp => self.add_tun_peer(peer, cidr)?,
             Backend::Mesh => self.add_mesh_peer(peer, cidr)?,
-            Backend::Bgp | Backend::Ipip => None,
+            Backend::Bgp | Backend::Ipip | Backend::Cni => None,
         };
         self.plan.routes.extend(route.map(|route| (cidr, route)));
         Ok(())

@@ -40,6 +40,14 @@ const REASON: &str = "PodNetworkProblem";
 /// invalid; other errors are retried and reported as Events.
 pub async fn run(config: Config, network: Arc<Network>, client: Client, stop: CancellationToken) -> Result<(), Error> {
     config.validate()?;
+    if config.backend == super::Backend::Cni {
+        // The Node's flannel annotations may be flannel's own now, so only the host is cleaned up.
+        for error in firewall::remove_all(&Kernel::new()?, &Names::of(network.config())).await {
+            tracing::warn!(%error, "failed to remove the previous network between nodes");
+        }
+        stop.cancelled().await;
+        return Ok(());
+    }
     let informer = Informer::start(Api::all(&client), ListParams::default(), stop.clone());
     let bgp_config_map = config.backend.uses_bgp().then(|| {
         let by_name = ListParams::default().fields(&format!("metadata.name={}", bgp::CONFIG_MAP));

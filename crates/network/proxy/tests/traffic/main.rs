@@ -136,7 +136,7 @@ fn request(i: usize, pod: &Namespace) -> PodNetworkRequest {
         pod_uid: format!("uid-{i}"),
         netns_path: pod.path().display().to_string(),
         port_mappings: Vec::new(),
-        ips: Vec::new(),
+        ..PodNetworkRequest::default()
     }
 }
 

@@ -1,0 +1,71 @@
+//! CNI on a node: other plugins as its pod network, and its own pod network as a plugin.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use coracle_bootstrap::DataDir;
+use coracle_cri::{PodNetwork, PodNetworkRequest};
+use coracle_network::cni::{Config, Plugins, plugin};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
+use crate::names::HostNames;
+use crate::scope::Scope;
+use crate::standalone::network_socket::{self, RemoteNetwork};
+
+const INPUT_BYTES_MAX: u64 = 4 << 20;
+
+/// Returns the pod network of `--network cni`.
+pub(crate) fn plugins(config: &Config, pod_cidrs: Vec<IpNet>, data_dir: &DataDir) -> Arc<dyn PodNetwork> {
+    Arc::new(Plugins::new(config.clone(), pod_cidrs, &data_dir.node().join("cni")))
+}
+
+/// Returns the bridge's network under `--network cni`, where the pod CIDR is the plugin's. No pod is attached to the bridge:
+/// it holds the address of cluster DNS, which is the same on every node. IPv4 uses the range for benchmarks (RFC 2544).
+pub(crate) fn bridge_cidr(service_cidr: &IpNet) -> IpNet {
+    match service_cidr {
+        IpNet::V4(cidr) => Ipv4Net::new_assert(Ipv4Addr::new(198, 19, cidr.addr().octets()[1], 0), 30).into(),
+        IpNet::V6(cidr) => {
+            Ipv6Net::new_assert(Ipv6Addr::new(0xfd00, 0x198, 0x19, cidr.addr().segments()[2], 0, 0, 0, 0), 126).into()
+        }
+    }
+}
+
+/// Serves the pod network on the node's socket, to `coracle kubelet` or to our CNI plugin.
+pub(crate) async fn serve_plugin(names: &HostNames, network: Arc<dyn PodNetwork>, scope: &Scope) -> Result<()> {
+    let socket = network_socket::path(names);
+    // A run of the plugin holds the lock of its records until the socket responds, so it must not find one yet.
+    if plugin::records_of(&socket).exists() && !network_socket::is_served(&socket) {
+        plugin::reconcile(&socket, &*network).await.context("adopt the pods of the CNI plugin")?;
+    }
+    scope.spawn(network_socket::serve(network_socket::listen(&socket)?, network));
+    Ok(())
+}
+
+/// Runs this process as a CNI plugin.
+#[must_use]
+pub fn cni_plugin_main() -> ExitCode {
+    let run = || -> std::io::Result<ExitCode> {
+        let variables =
+            std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        let mut input = Vec::new();
+        std::io::stdin().take(INPUT_BYTES_MAX).read_to_end(&mut input)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (output, code) = match runtime.block_on(plugin::run(&variables.collect(), &input, connect)) {
+            Ok(result) => (result, ExitCode::SUCCESS),
+            Err(error) => (Some(error), ExitCode::FAILURE),
+        };
+        output.map_or(Ok(()), |output| writeln!(std::io::stdout(), "{output}")).map(|()| code)
+    };
+    run().unwrap_or_else(|error| {
+        eprintln!("coracle: CNI plugin: {error}");
+        ExitCode::FAILURE
+    })
+}
+
+fn connect(socket: &Path, live: &[PodNetworkRequest]) -> Arc<dyn PodNetwork> {
+    Arc::new(RemoteNetwork::new(socket.to_owned()).with_sandboxes(live))
+}

@@ -1,0 +1,244 @@
+//! A pod network that runs CNI plugins.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use coracle_cri::{PodNetwork, PodNetworkRequest, PodNetworkStatus};
+use coracle_host_net::Kernel;
+use coracle_json::{Value, json};
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use super::exec::{self, Call};
+use super::list::{NetworkList, type_of};
+use super::store::Store;
+use super::{POD_ANNOTATIONS, VALID_ATTACHMENTS};
+use crate::Error;
+use crate::bandwidth::Bandwidth;
+use crate::host_ports::protocol;
+use crate::network::POD_INTERFACE;
+
+/// How long one plugin may take to attach or detach a pod.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(45);
+/// The same for STATUS, GC, and the DEL that follows a failed ADD.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The kubelet asks ten times a second while the node is not ready.
+const STATUS_LIFETIME: Duration = Duration::from_secs(1);
+/// Source: the burst that containerd passes with every bandwidth limit, in bits.
+const BURST: u32 = u32::MAX;
+
+/// Where the plugins and their configuration are.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    pub conf_dir: PathBuf,
+    pub bin_dirs: Vec<PathBuf>,
+}
+
+impl Default for Config {
+    fn default() -> Config {
+        Config { conf_dir: "/etc/cni/net.d".into(), bin_dirs: vec!["/opt/cni/bin".into(), "/usr/lib/cni".into()] }
+    }
+}
+
+/// The pod network of `--network cni`. The configuration is read again for every pod.
+pub struct Plugins {
+    config: Config,
+    pod_cidrs: Vec<IpNet>,
+    store: Store,
+    status: tokio::sync::Mutex<Option<(Instant, Result<(), String>)>>,
+}
+
+/// What a sandbox was attached with. It is detached with the same, even if the configuration has changed since.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Attachment {
+    list: NetworkList,
+    bin_dirs: Vec<PathBuf>,
+    sandbox: PodNetworkRequest,
+    arguments: Value,
+    /// `None` until every plugin has succeeded.
+    result: Option<Value>,
+}
+
+impl Plugins {
+    /// Attachments are recorded in `state_dir`. The node's `pod_cidrs` are offered to plugins as `ipRanges`, and the first
+    /// decides which address of a pod is the primary one.
+    pub fn new(config: Config, pod_cidrs: Vec<IpNet>, state_dir: &Path) -> Plugins {
+        Plugins { config, pod_cidrs, store: Store(state_dir.to_owned()), status: tokio::sync::Mutex::default() }
+    }
+
+    async fn check_status(&self) -> Result<(), Error> {
+        let list = NetworkList::load(&self.config.conf_dir)?;
+        let call = Call { command: "STATUS", bin_dirs: &self.config.bin_dirs, sandbox: None, timeout: SHORT_TIMEOUT };
+        for plugin in &list.plugins {
+            exec::find(call.bin_dirs, type_of(plugin))?;
+            if list.is_at_least("1.1.0") {
+                call.run(&list.input(plugin, &Value::Null, None)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The values of the capabilities that plugins may ask for.
+    fn arguments(&self, request: &PodNetworkRequest) -> Result<Value, Error> {
+        let mut arguments = json!({});
+        arguments[POD_ANNOTATIONS] = json!(request.annotations);
+        let mappings = request.port_mappings.iter().filter(|mapping| mapping.host_port != 0).map(|mapping| {
+            json!({"hostPort": mapping.host_port, "containerPort": mapping.container_port,
+                "protocol": protocol(mapping.protocol).name(), "hostIP": mapping.host_ip})
+        });
+        arguments["portMappings"] = json!(mappings.collect::<Vec<_>>());
+        if !self.pod_cidrs.is_empty() {
+            let ranges = self.pod_cidrs.iter().map(|cidr| json!([{"subnet": cidr.to_string()}]));
+            arguments["ipRanges"] = json!(ranges.collect::<Vec<_>>());
+        }
+        let Bandwidth { ingress, egress } = Bandwidth::of(&request.annotations)?;
+        if ingress.or(egress).is_some() {
+            let [ingress, egress] = [ingress, egress].map(|rate| rate.map_or((0, 0), |rate| (rate, BURST)));
+            arguments["bandwidth"] = json!({"ingressRate": ingress.0, "ingressBurst": ingress.1,
+                "egressRate": egress.0, "egressBurst": egress.1});
+        }
+        Ok(arguments)
+    }
+
+    async fn attach(&self, request: &PodNetworkRequest) -> Result<Vec<IpAddr>, Error> {
+        let id = &request.sandbox_id;
+        if let Some(result) = self.store.get::<Attachment>(id).and_then(|attachment| attachment.result) {
+            return Ok(addresses(&result, self.pod_cidrs.first()));
+        }
+        let mut attachment = Attachment {
+            list: NetworkList::load(&self.config.conf_dir)?,
+            bin_dirs: self.config.bin_dirs.clone(),
+            sandbox: request.clone(),
+            arguments: self.arguments(request)?,
+            result: None,
+        };
+        Kernel::enable_loopback(Path::new(&request.netns_path)).await?;
+        // First, so that the next start can clean up after a crash.
+        self.store.put(id, &attachment)?;
+        let (call, mut result) = (attachment.call("ADD", ATTACH_TIMEOUT), None);
+        for plugin in &attachment.list.plugins {
+            result = Some(call.run(&attachment.list.input(plugin, &attachment.arguments, result.as_ref())).await?);
+        }
+        let ips = result.as_ref().map(|result| addresses(result, self.pod_cidrs.first())).unwrap_or_default();
+        if ips.is_empty() {
+            let name = &attachment.list.name;
+            return Err(Error::Cni(format!("CNI network {name:?} gave {POD_INTERFACE} no address: check its `ipam`")));
+        }
+        attachment.result = result;
+        self.store.put(id, &attachment)?;
+        Ok(ips)
+    }
+
+    async fn detach(&self, id: &str) -> Result<(), Error> {
+        let Some(attachment) = self.store.get::<Attachment>(id) else { return self.store.remove(id) };
+        let Attachment { list, arguments, result, .. } = &attachment;
+        let call = attachment.call("DEL", if result.is_some() { ATTACH_TIMEOUT } else { SHORT_TIMEOUT });
+        let previous = result.as_ref().filter(|_| list.is_at_least("0.4.0"));
+        for plugin in list.plugins.iter().rev() {
+            match call.run(&list.input(plugin, arguments, previous)).await {
+                Err(error) if result.is_some() => return Err(error),
+                // What broke ADD usually breaks DEL too, and must not keep the pod from another attempt.
+                Err(error) => tracing::debug!(%error, "failed to clean up after a failed CNI plugin"),
+                Ok(_) => {}
+            }
+        }
+        self.store.remove(id)
+    }
+
+    async fn collect_garbage(&self, live: &[PodNetworkRequest]) -> Result<(), Error> {
+        let list = NetworkList::load(&self.config.conf_dir).ok();
+        let Some(list) = list.filter(|list| list.is_at_least("1.1.0") && !list.disable_gc) else { return Ok(()) };
+        let valid: Vec<Value> =
+            live.iter().map(|sandbox| json!({"containerID": sandbox.sandbox_id, "ifname": POD_INTERFACE})).collect();
+        let call = Call { command: "GC", bin_dirs: &self.config.bin_dirs, sandbox: None, timeout: SHORT_TIMEOUT };
+        for plugin in &list.plugins {
+            let mut input = list.input(plugin, &Value::Null, None);
+            input[VALID_ATTACHMENTS] = json!(valid);
+            call.run(&input).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Attachment {
+    fn call(&self, command: &'static str, timeout: Duration) -> Call<'_> {
+        Call { command, bin_dirs: &self.bin_dirs, sandbox: Some(&self.sandbox), timeout }
+    }
+}
+
+/// The first address of each family that a result gives the pod's interface, that of the `primary` range's family first.
+fn addresses(result: &Value, primary: Option<&IpNet>) -> Vec<IpAddr> {
+    let is_pods = |entry: &&Value| {
+        let index = entry["interface"].as_u64().and_then(|index| usize::try_from(index).ok());
+        index
+            .and_then(|index| result["interfaces"].get(index))
+            .is_none_or(|link| link["name"].as_str() == Some(POD_INTERFACE))
+    };
+    let entries = result["ips"].as_array().into_iter().flatten().filter(is_pods);
+    let mut ips: Vec<IpAddr> =
+        entries.filter_map(|entry| Some(entry["address"].as_str()?.parse::<IpNet>().ok()?.addr())).collect();
+    ips.sort_by_key(|ip| ip.is_ipv4() != primary.is_none_or(|cidr| cidr.addr().is_ipv4()));
+    ips.dedup_by_key(|ip| ip.is_ipv4());
+    ips
+}
+
+#[async_trait]
+impl PodNetwork for Plugins {
+    async fn ready(&self) -> Result<(), String> {
+        let mut cached = self.status.lock().await;
+        if let Some((_, status)) = cached.as_ref().filter(|(at, _)| at.elapsed() < STATUS_LIFETIME) {
+            return status.clone();
+        }
+        let status = self.check_status().await.map_err(|error| error.to_string());
+        *cached = Some((Instant::now(), status.clone()));
+        status
+    }
+
+    async fn setup(&self, request: &PodNetworkRequest) -> coracle_cri::Result<PodNetworkStatus> {
+        let attached = self.attach(request).await;
+        if attached.is_err() {
+            self.detach(&request.sandbox_id).await?;
+        }
+        Ok(PodNetworkStatus { ips: attached?.iter().map(IpAddr::to_string).collect() })
+    }
+
+    async fn teardown(&self, request: &PodNetworkRequest) -> coracle_cri::Result<()> {
+        Ok(self.detach(&request.sandbox_id).await?)
+    }
+
+    /// Failures are only logged: the plugin may need a pod that can start only after this.
+    async fn reconcile(&self, live: &[PodNetworkRequest]) -> coracle_cri::Result<()> {
+        for Attachment { sandbox, .. } in self.store.all() {
+            if live.iter().all(|other| other.sandbox_id != sandbox.sandbox_id)
+                && let Err(error) = self.detach(&sandbox.sandbox_id).await
+            {
+                tracing::warn!(%error, pod = sandbox.pod_name, "failed to detach a pod that is gone");
+            }
+        }
+        if let Err(error) = self.collect_garbage(live).await {
+            tracing::warn!(%error, "failed to collect the garbage of the CNI plugins");
+        }
+        Ok(())
+    }
+
+    async fn set_pod_cidr(&self, _: &str) -> coracle_cri::Result<()> {
+        Err(coracle_cri::Error::Unimplemented("CNI plugins get the pod CIDRs that the node started with".to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn takes_one_address_per_family_of_the_pods_interface() {
+        let result = json!({"interfaces": [{"name": "cni0"}, {"name": "eth0"}], "ips": [
+            {"address": "10.0.0.1/24", "interface": 0}, {"address": "10.0.0.2/24", "interface": 1},
+            {"address": "10.0.0.3/24"}, {"address": "nonsense"}, 7, {"address": "fd00::2/64", "interface": 1}]});
+        let primary = "fd00::/64".parse().ok();
+        assert_eq!(format!("{:?}", addresses(&result, primary.as_ref())), "[fd00::2, 10.0.0.2]");
+    }
+}
