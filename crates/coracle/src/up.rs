@@ -11,6 +11,7 @@ use clap::{ArgMatches, Args};
 use coracle_bootstrap::{ClusterSettings, DataDir, FORMAT_VERSION, RequestedSettings};
 use coracle_supervisor::{ApiOptions, Cluster, Components, Config, Defaults, ServingOptions, Step};
 
+use crate::components::scheduler_config;
 use crate::init::InitFlags;
 use crate::ip_families::{self, IpFamily, primary};
 use crate::signals::Signals;
@@ -54,6 +55,9 @@ pub struct Options {
     /// Disables the scheduler, for use with an external one.
     #[arg(long)]
     no_scheduler: bool,
+    /// A KubeSchedulerConfiguration with the scheduler's profiles, plugins and extenders.
+    #[arg(long, value_name = "FILE", conflicts_with = "no_scheduler")]
+    scheduler_config: Option<PathBuf>,
     /// Disables the controllers, for use with an external kube-controller-manager.
     #[arg(long)]
     no_controllers: bool,
@@ -130,6 +134,7 @@ impl Options {
     pub fn validate(&self) -> Result<()> {
         tracing_subscriber::EnvFilter::try_new(&self.log).context("--log")?;
         check_settings(self)?;
+        scheduler_config::load("--scheduler-config", self.scheduler_config.as_deref())?;
         self.load_balancer(&self.agent.options(&self.data_dir()?, primary(&self.pod_cidr))?)?;
         self.api.options().map(drop)
     }
@@ -308,6 +313,7 @@ async fn start(
             node_monitor_grace_period: options.node_monitor_grace_period,
         },
         api: options.api.options()?,
+        scheduler: scheduler_config::load_embedded(options.scheduler_config.as_deref())?,
         accept_data_loss: options.accept_data_loss,
     };
     if let Some(init) = init {

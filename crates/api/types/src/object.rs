@@ -231,6 +231,10 @@ objects! {
     k8s_openapi::api::rbac::v1::ClusterRoleBinding => false;
     k8s_openapi::api::rbac::v1::Role => true;
     k8s_openapi::api::rbac::v1::RoleBinding => true;
+    k8s_openapi::api::resource::v1::DeviceClass => false;
+    k8s_openapi::api::resource::v1::ResourceClaim => true;
+    k8s_openapi::api::resource::v1::ResourceClaimTemplate => true;
+    k8s_openapi::api::resource::v1::ResourceSlice => false;
     k8s_openapi::api::scheduling::v1::PriorityClass => false;
     k8s_openapi::api::storage::v1::CSIDriver => false;
     k8s_openapi::api::storage::v1::CSINode => false;

@@ -35,6 +35,7 @@ pub struct Config {
     pub local_nodes: local_nodes::Options,
     pub simulated_nodes: Option<crate::SimulatedNodes>,
     pub parts: Components,
+    pub scheduler: coracle_scheduler::Config,
     pub api: ApiOptions,
     /// Start with the readable part of a damaged store, or without the objects that a lost key encrypted.
     pub accept_data_loss: bool,

@@ -214,12 +214,12 @@ impl ControlPlane {
 
     fn start_scheduler(&self, config: &Config, scope: &Scope) {
         let scheduler = UserInfo::authenticated("system:kube-scheduler", &[]);
-        let client = self.client(scheduler, "kube-scheduler");
+        let (client, settings) = (self.client(scheduler, "kube-scheduler"), config.scheduler.clone());
         let scheduler = leader::run(
             election(config, &*self.store, "kube-scheduler"),
             client.clone(),
             scope.stop.clone(),
-            move |term| coracle_scheduler::start(coracle_scheduler::Config::default(), client.until(&term), term),
+            move |term| coracle_scheduler::start(settings.clone(), client.until(&term), term),
         );
         scope.run("scheduler", scheduler);
     }

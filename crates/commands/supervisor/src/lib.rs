@@ -73,6 +73,7 @@ pub use coracle_load_balancer::Range as LoadBalancerRange;
 pub use coracle_network::cni::Config as CniOptions;
 pub use coracle_network::overlay::Backend;
 pub use coracle_proxy::{IPVS_SCHEDULERS, Mode as ProxyMode};
+pub use coracle_scheduler::{CONFIG_FIELDS as SCHEDULER_FIELDS, Config as SchedulerSettings};
 pub use coracle_simulated::{Config as SimulatedNodes, NODES_MAX as SIMULATED_NODES_MAX};
 pub use cri::RuntimeOptions;
 pub use dns::{DNS_SERVER_COMMAND, dns_server_main};

@@ -96,6 +96,7 @@ impl Plane {
                 node_monitor_grace_period: None,
             },
             api,
+            scheduler: coracle_scheduler::Config::default(),
             accept_data_loss: false,
             settings,
         };

@@ -2,31 +2,49 @@
 
 use std::collections::BTreeMap;
 
-use crate::framework::Diagnosis;
-use crate::status::Rejection;
+use crate::cluster::NodeId;
+use crate::status::{Rejection, Rejections};
 
-/// Formats the `FailedScheduling` message. `note` is the preemption message.
-#[must_use]
-pub fn fit_error(nodes: usize, diagnosis: &Diagnosis, note: &str) -> String {
-    let mut message = format!("0/{nodes} nodes are available:");
-    match &diagnosis.pre_filter {
-        Some(rejection) => message.push_str(&format!(" {}.", rejection.reasons.join(", "))),
-        None => message.push_str(&histogram(diagnosis.by_node.values())),
-    }
-    if !note.is_empty() {
-        message.push(' ');
-        message.push_str(note);
-    }
-    message
+/// The rejections of one cycle.
+#[derive(Debug, Clone, Default)]
+pub struct Diagnosis {
+    pub rejections: Rejections,
+    /// The rejected nodes, each with an index into `rejections`.
+    pub nodes: Vec<(NodeId, u32)>,
+    /// Applies to the nodes that were not examined.
+    pub others: Option<Rejection>,
 }
 
-/// Counts rejections by reason, sorted as text: ` 1 Insufficient cpu, 2 node(s) were unschedulable.`
-pub fn histogram<'a>(rejections: impl Iterator<Item = &'a Rejection>) -> String {
-    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    for reason in rejections.flat_map(|rejection| &rejection.reasons) {
-        *counts.entry(reason).or_default() += 1;
+impl Diagnosis {
+    pub fn add(&mut self, node: NodeId, rejection: Rejection) {
+        let index = self.rejections.intern(rejection);
+        self.nodes.push((node, index));
     }
-    let mut parts: Vec<String> = counts.into_iter().map(|(reason, count)| format!("{count} {reason}")).collect();
-    parts.sort();
-    if parts.is_empty() { String::new() } else { format!(" {}.", parts.join(", ")) }
+
+    /// Returns each rejection with the number of nodes that it applies to.
+    pub fn counts(&self, nodes: usize) -> Vec<(&Rejection, usize)> {
+        let mut counts: Vec<_> = self.rejections.0.iter().map(|rejection| (rejection, 0)).collect();
+        self.nodes.iter().for_each(|(_, index)| counts[*index as usize].1 += 1);
+        counts.extend(self.others.iter().map(|rejection| (rejection, nodes.saturating_sub(self.nodes.len()))));
+        counts.retain(|(_, count)| *count > 0);
+        counts
+    }
+
+    /// Formats `0/3 nodes are available: 1 Insufficient cpu, 2 node(s) were unschedulable.`
+    pub fn message(&self, nodes: usize) -> String {
+        let mut by_message: BTreeMap<String, usize> = BTreeMap::new();
+        for (rejection, count) in self.counts(nodes) {
+            rejection.messages().into_iter().for_each(|message| *by_message.entry(message).or_default() += count);
+        }
+        let mut parts: Vec<String> = by_message.into_iter().map(|(text, count)| format!("{count} {text}")).collect();
+        parts.sort();
+        summary(nodes, &parts)
+    }
+}
+
+pub fn summary(nodes: usize, reasons: &[String]) -> String {
+    match reasons {
+        [] => format!("0/{nodes} nodes are available:"),
+        _ => format!("0/{nodes} nodes are available: {}.", reasons.join(", ")),
+    }
 }

@@ -1,22 +1,46 @@
 //! Scheduling logic, without clients, tasks or clocks.
 //!
-//! [`Cluster`] caches the cluster state. [`schedule`] selects a node for a pod, or explains in upstream's wording why
-//! none fits and which pods to preempt. [`Queue`] orders the pending pods. Plugins are plain functions with upstream's
-//! names and order; this rules out out-of-tree plugins, but a decision takes only microseconds. The same cluster, pod
-//! and seed always give the same decision.
+//! [`Planner`] is the whole scheduler as a state machine: it takes changes of API objects and returns the next binding
+//! or failure. The same configuration, seed and calls always give the same decisions. [`Simulation`] answers questions
+//! about a list of objects: where pods would go, and why a node rejects one.
+//!
+//! [`Cluster`] caches and indexes the objects. The [`plugins`] have upstream's names and order, and a
+//! [`config::Profile`] selects among them.
 
 pub mod cluster;
-pub mod explain;
-pub mod framework;
+pub mod config;
+mod cycle;
+mod explain;
 pub mod info;
+mod node_cache;
+mod object;
+mod planner;
+pub mod plugin;
 pub mod plugins;
-pub mod preemption;
+mod preemption;
 pub mod queue;
 pub mod resources;
+mod scoring;
+mod simulation;
 pub mod status;
+mod step;
 
-pub use cluster::Cluster;
-pub use framework::{Decision, SchedulingFailure, schedule};
+pub use cluster::{Cluster, NodeId};
+pub use config::Config;
 pub use info::{HOST_SOCKETS_ANNOTATION, PodInfo};
+pub use object::{ApiObject, Source};
+pub use planner::Planner;
+pub use plugin::Write;
 pub use preemption::{Nomination, Preemption};
 pub use queue::{ClusterEvent, Queue};
+pub use simulation::{Explanation, NodeReport, Placement, Simulation, simulate};
+pub use status::{Reason, Rejection, Shortage};
+pub use step::{Binding, ExtenderVerdict, Failure, Shortlist, Step};
+
+/// Hash tables with a fixed seed, so that runs repeat.
+pub(crate) type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::FixedState>;
+pub(crate) type HashSet<K> = std::collections::HashSet<K, foldhash::fast::FixedState>;
+
+pub(crate) fn hash_of(value: impl std::hash::Hash) -> u64 {
+    std::hash::BuildHasher::hash_one(&foldhash::quality::FixedState::default(), value)
+}

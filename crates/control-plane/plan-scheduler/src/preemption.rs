@@ -1,25 +1,24 @@
 //! DefaultPreemption: evicts lower-priority pods to make room for a pod.
 //! Source: `pkg/scheduler/framework/plugins/defaultpreemption`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api_types::Object;
-use coracle_api_types::k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use coracle_plan_core::pod::condition;
+use coracle_plan_core::rng::Rng;
 use coracle_plan_core::select;
 
-use crate::cluster::Cluster;
-use crate::explain::histogram;
-use crate::framework::{Diagnosis, is_resolvable};
-use crate::info::{NodeInfo, PodInfo};
-use crate::plugins::{self, State};
-use crate::status::{Code, Rejection};
-
-const PLUGIN: &str = "DefaultPreemption";
-/// The search stops at a percentage of the nodes, but not before this many candidates.
-const CANDIDATES_MIN: usize = 100;
-const CANDIDATES_PERCENTAGE: usize = 10;
+use crate::cluster::{Budget, Cluster, NodeId};
+use crate::config::PreemptionArgs;
+use crate::cycle::Cycle;
+use crate::explain::Diagnosis;
+use crate::info::PodInfo;
+use crate::node_cache::Signature;
+use crate::plugin::NodeView;
+use crate::plugins::DEFAULT_PREEMPTION;
+use crate::status::Rejection;
 
 /// The change to the pod's nominated node.
 #[derive(Debug, Clone, Default)]
@@ -40,29 +39,32 @@ pub struct Preemption {
     pub displaced: Vec<Arc<PodInfo>>,
 }
 
-struct Candidate<'a> {
-    node: &'a str,
+/// A node on which preemption makes room.
+#[derive(Debug)]
+pub struct Candidate {
+    node: NodeId,
     victims: Vec<Arc<PodInfo>>,
-    violations: usize,
+    /// The lowest wins: violated budgets, then the victims' highest priority, sum of priorities, number and start time.
+    /// Source: `pickOneNodeForPreemption`.
+    rank: (usize, i32, i64, usize, Reverse<i64>),
 }
 
-fn with_claims_note(note: &str) -> String {
-    format!("no new claims to deallocate, preemption: {note}")
+fn no_victims() -> Rejection {
+    Rejection::unresolvable(DEFAULT_PREEMPTION, "No preemption victims found for incoming pod")
 }
 
-fn no_candidates_message(nodes: usize, rejections: &BTreeMap<String, Rejection>) -> String {
-    let absent = nodes.saturating_sub(rejections.len());
-    let filler = Rejection::unresolvable(PLUGIN, "Preemption is not helpful for scheduling");
-    let all = rejections.values().chain(std::iter::repeat_n(&filler, absent));
-    with_claims_note(&format!("0/{nodes} nodes are available:{}", histogram(all)))
+fn no_candidates(cluster: &Cluster, mut diagnosis: Diagnosis) -> (Nomination, String) {
+    diagnosis.others = Some(Rejection::unresolvable(DEFAULT_PREEMPTION, "Preemption is not helpful for scheduling"));
+    (Nomination::Clear, diagnosis.message(cluster.node_count()))
 }
 
-fn may_preempt(cluster: &Cluster, pod: &PodInfo) -> Result<(), String> {
+/// Returns why the pod may not preempt. Source: `PodEligibleToPreemptOthers`.
+fn ineligibility(cluster: &Cluster, pod: &PodInfo, diagnosis: &Diagnosis) -> Option<&'static str> {
     if pod.spec().and_then(|spec| spec.preemption_policy.as_deref()) == Some("Never") {
-        return Err("not eligible due to preemptionPolicy=Never.".to_owned());
+        return Some("not eligible due to preemptionPolicy=Never.");
     }
-    let nominated = pod.pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
-    let node = nominated.filter(|name| !name.is_empty()).and_then(|name| cluster.node(name));
+    let node = cluster.nominated_node(pod.uid())?;
+    let (_, rejection) = diagnosis.nodes.iter().find(|(id, _)| *id == node)?;
     let is_terminating = |victim: &Arc<PodInfo>| {
         victim.priority() < pod.priority()
             && victim.pod.is_deleting()
@@ -70,162 +72,132 @@ fn may_preempt(cluster: &Cluster, pod: &PodInfo) -> Result<(), String> {
                 target.status == "True" && target.reason.as_deref() == Some("PreemptionByScheduler")
             })
     };
-    if node.is_some_and(|node| node.pods.iter().any(is_terminating)) {
-        return Err("not eligible due to a terminating pod on the nominated node.".to_owned());
-    }
-    Ok(())
+    (diagnosis.rejections.0[*rejection as usize].is_resolvable() && cluster[node].pods.iter().any(is_terminating))
+        .then_some("not eligible due to a terminating pod on the nominated node.")
 }
 
-/// Returns the preemption result for a pod that was rejected in PreFilter.
-#[must_use]
+/// Returns the result for a pod that was rejected in PreFilter.
 pub fn not_helpful(cluster: &Cluster, pod: &PodInfo) -> (Nomination, String) {
-    match may_preempt(cluster, pod) {
-        Ok(()) => (Nomination::Clear, no_candidates_message(cluster.nodes().len(), &BTreeMap::new())),
-        Err(reason) => (Nomination::Keep, with_claims_note(&reason)),
+    match ineligibility(cluster, pod, &Diagnosis::default()) {
+        None => no_candidates(cluster, Diagnosis::default()),
+        Some(reason) => (Nomination::Keep, reason.to_owned()),
     }
 }
 
 /// Returns the preemption to perform, or a message that explains why none helps.
-#[must_use]
 pub fn try_preempt(
-    cluster: &Cluster,
-    state: &State<'_>,
-    pod: &Arc<PodInfo>,
+    cycle: &Cycle<'_>,
+    cached: Option<&mut Signature>,
+    args: PreemptionArgs,
     diagnosis: &Diagnosis,
+    rng: &mut Rng,
 ) -> (Nomination, String) {
-    if let Err(reason) = may_preempt(cluster, pod) {
-        return (Nomination::Keep, with_claims_note(&reason));
+    let (cluster, pod) = (cycle.cluster, cycle.pod);
+    if let Some(reason) = ineligibility(cluster, pod, diagnosis) {
+        return (Nomination::Keep, reason.to_owned());
     }
-    let potential: Vec<&NodeInfo> = diagnosis
-        .by_node
-        .iter()
-        .filter(|(_, rejection)| is_resolvable(rejection))
-        .filter_map(|(name, _)| cluster.node(name))
-        .collect();
-    let target = (potential.len() * CANDIDATES_PERCENTAGE / 100).max(CANDIDATES_MIN);
-    let mut candidates = Vec::new();
-    let mut rejections = BTreeMap::new();
-    for node in potential {
-        match select_victims(cluster, state, pod, node) {
-            Ok(candidate) => candidates.push(candidate),
-            Err(rejection) => drop(rejections.insert(node.name().to_owned(), rejection)),
+    let resolvable =
+        diagnosis.nodes.iter().filter(|(_, index)| diagnosis.rejections.0[*index as usize].is_resolvable());
+    let potential: Vec<NodeId> = resolvable.map(|(id, _)| *id).collect();
+    let mut failures = Diagnosis::default();
+    if cluster.lowest_priority().is_none_or(|lowest| lowest >= pod.priority()) {
+        let index = failures.rejections.intern(no_victims());
+        failures.nodes = potential.into_iter().map(|id| (id, index)).collect();
+        return no_candidates(cluster, failures);
+    }
+    let wanted = (potential.len() * args.percentage / 100).max(args.absolute);
+    let (before, after) = potential.split_at(if wanted < potential.len() { rng.below(potential.len()) } else { 0 });
+    let mut cached = cached.filter(|_| cycle.is_node_local());
+    let (mut best, mut found): (Option<Arc<Candidate>>, usize) = (None, 0);
+    for &id in after.iter().chain(before) {
+        match cached_dry_run(cycle, cached.as_deref_mut(), id) {
+            Ok(candidate) => {
+                found += 1;
+                if best.as_ref().is_none_or(|best| candidate.rank < best.rank) {
+                    best = Some(candidate);
+                }
+            }
+            Err(rejection) => failures.add(id, rejection),
         }
-        if candidates.len() == target {
+        if found >= wanted && best.as_ref().is_some_and(|best| best.rank.0 == 0) {
             break;
         }
     }
-    match pick_candidate(candidates) {
-        Some(best) => {
-            let nominated = cluster.nominated.values();
-            let displaced = nominated.filter(|(node, other)| node == best.node && other.priority() < pod.priority());
-            let displaced = displaced.map(|(_, other)| other.clone()).collect();
-            let preemption = Preemption { node: best.node.to_owned(), victims: best.victims, displaced };
-            (Nomination::Preempt(preemption), String::new())
-        }
-        None => (Nomination::Clear, no_candidates_message(cluster.nodes().len(), &rejections)),
+    let Some(best) = best else { return no_candidates(cluster, failures) };
+    let node = &cluster[best.node];
+    let displaced = node.nominated.iter().filter(|other| other.priority() < pod.priority()).cloned().collect();
+    let preemption = Preemption { node: node.name().to_owned(), victims: best.victims.clone(), displaced };
+    (Nomination::Preempt(preemption), String::new())
+}
+
+fn cached_dry_run(cycle: &Cycle<'_>, cached: Option<&mut Signature>, id: NodeId) -> Result<Arc<Candidate>, Rejection> {
+    let Some(signature) = cached else { return dry_run(cycle, id) };
+    let generations = (cycle.cluster.generation(id), cycle.cluster.budgets_generation());
+    if let Some((_, result)) = signature.dry_runs.get(&id).filter(|(known, _)| *known == generations) {
+        return result.clone();
     }
+    let result = dry_run(cycle, id);
+    signature.dry_runs.insert(id, (generations, result.clone()));
+    result
 }
 
 /// The sort key for victims: higher priority first, then earlier start.
-fn importance(pod: &PodInfo) -> (std::cmp::Reverse<i32>, i64) {
-    let start = pod.pod.status.as_ref().and_then(|status| status.start_time.as_ref());
-    (std::cmp::Reverse(pod.priority()), start.map_or(i64::MAX, |time| time.0.as_second()))
+fn importance(pod: &Arc<PodInfo>) -> (Reverse<i32>, i64) {
+    (Reverse(pod.priority()), pod.start_time)
 }
 
-fn select_victims<'a>(
-    cluster: &Cluster,
-    state: &State<'_>,
-    pod: &Arc<PodInfo>,
-    node: &'a NodeInfo,
-) -> Result<Candidate<'a>, Rejection> {
-    let mut potential: Vec<Arc<PodInfo>> =
-        node.pods.iter().filter(|other| other.priority() < pod.priority()).cloned().collect();
-    if potential.is_empty() {
-        let reason = "No preemption victims found for incoming pod";
-        return Err(Rejection::new(Code::UnschedulableAndUnresolvable, PLUGIN, reason));
+/// Removes all pods of lower priority, and puts back those that can stay. Source: `SelectVictimsOnNode`.
+fn dry_run(cycle: &Cycle<'_>, id: NodeId) -> Result<Arc<Candidate>, Rejection> {
+    let node = NodeView::of(cycle.cluster, id);
+    let lower = node.info.pods.iter().filter(|other| other.priority() < cycle.pod.priority());
+    let mut removed: Vec<Arc<PodInfo>> = lower.cloned().collect();
+    if removed.is_empty() {
+        return Err(no_victims());
     }
-    let mut dry_run = DryRun { state: state.clone(), node: node.clone() };
-    potential.iter().for_each(|victim| dry_run.remove(victim));
-    plugins::filter(&dry_run.state, pod, &dry_run.node)?;
-    potential.sort_by_key(|victim| importance(victim));
-    let (violating, non_violating) = split_by_budget(cluster, potential);
-    let mut victims = Vec::new();
-    let mut violations = 0;
-    for (violates_budget, victim) in violating
-        .into_iter()
-        .map(|victim| (true, victim))
-        .chain(non_violating.into_iter().map(|victim| (false, victim)))
-    {
-        dry_run.add(&victim);
-        if plugins::filter(&dry_run.state, pod, &dry_run.node).is_err() {
-            dry_run.remove(&victim);
-            violations += usize::from(violates_budget);
-            victims.push(victim);
+    let mut requested = node.requested.clone();
+    removed.iter().for_each(|victim| requested.subtract(&victim.requests));
+    cycle.check(&NodeView { removed: &removed, requested: &requested, ..node })?;
+    removed.sort_by_key(importance);
+    let (violating, others) = split_by_budget(cycle.cluster, removed);
+    let protected = violating.len();
+    let mut removed = violating;
+    removed.extend(others);
+    // The victims so far are at the front, and the next pod to try follows them.
+    let (mut victims, mut violations) = (0, 0);
+    for position in 0..removed.len() {
+        let pod = removed.remove(victims);
+        requested.add(&pod.requests);
+        if cycle.check(&NodeView { removed: &removed, requested: &requested, ..node }).is_err() {
+            requested.subtract(&pod.requests);
+            removed.insert(victims, pod);
+            victims += 1;
+            violations += usize::from(position < protected);
         }
     }
-    victims.sort_by_key(|victim| importance(victim));
-    Ok(Candidate { node: node.name(), victims, violations })
-}
-
-/// A copy of a node for a preemption dry run.
-struct DryRun<'a> {
-    state: State<'a>,
-    node: NodeInfo,
-}
-
-impl DryRun<'_> {
-    fn remove(&mut self, pod: &Arc<PodInfo>) {
-        self.node.remove_pod(pod.pod.uid());
-        self.state.count_pod(pod, &self.node, -1);
-    }
-
-    fn add(&mut self, pod: &Arc<PodInfo>) {
-        self.node.add_pod(pod.clone());
-        self.state.count_pod(pod, &self.node, 1);
-    }
+    removed.sort_by_key(importance);
+    // An extender may have rejected a node on which the pod fits as it is.
+    let first = removed.first().ok_or_else(no_victims)?;
+    let sum = removed.iter().map(|victim| i64::from(victim.priority()) + i64::from(i32::MAX) + 1).sum();
+    let rank = (violations, first.priority(), sum, victims, Reverse(first.start_time));
+    Ok(Arc::new(Candidate { node: id, victims: removed, rank }))
 }
 
 /// Splits pods into those whose eviction would violate a PodDisruptionBudget and the rest, preserving order.
 fn split_by_budget(cluster: &Cluster, pods: Vec<Arc<PodInfo>>) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
-    let mut allowed: BTreeMap<&str, i32> = BTreeMap::new();
-    let covers = |budget: &PodDisruptionBudget, pod: &PodInfo| {
-        let Some(spec) = &budget.spec else { return false };
-        let selector = select::compile_opt(spec.selector.as_ref());
-        let disrupted = budget.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
-        budget.namespace() == pod.pod.namespace()
-            && !selector.is_everything()
-            && select::matches(&selector, pod.pod.metadata.labels.as_ref())
+    let covers = |budget: &Budget, pod: &PodInfo| {
+        let disrupted = budget.object.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
+        select::matches(&budget.selector, pod.pod.metadata.labels.as_ref())
             && disrupted.is_none_or(|disrupted| !disrupted.contains_key(pod.pod.name()))
     };
-    let mut violating = Vec::new();
-    let mut non_violating = Vec::new();
-    for pod in pods {
+    let mut allowed: BTreeMap<(&str, &str), i32> = BTreeMap::new();
+    pods.into_iter().partition(|pod| {
         let mut violates = false;
-        for budget in cluster.budgets.values().filter(|budget| covers(budget, &pod)) {
-            let start = budget.status.as_ref().and_then(|status| status.disruptions_allowed).unwrap_or_default();
-            let remaining = allowed.entry(budget.uid()).or_insert(start);
+        for Budget { object, .. } in cluster.budgets(pod.pod.namespace()).filter(|budget| covers(budget, pod)) {
+            let start = object.status.as_ref().and_then(|status| status.disruptions_allowed).unwrap_or_default();
+            let remaining = allowed.entry((object.namespace(), object.name())).or_insert(start);
             *remaining -= 1;
             violates |= *remaining < 0;
         }
-        if violates { violating.push(pod) } else { non_violating.push(pod) }
-    }
-    (violating, non_violating)
-}
-
-/// Source: `pickOneNodeForPreemption`.
-fn pick_candidate(candidates: Vec<Candidate<'_>>) -> Option<Candidate<'_>> {
-    let rank = |candidate: &Candidate<'_>| {
-        let highest = candidate.victims.first().map_or(i32::MIN, |victim| victim.priority());
-        let sum: i64 =
-            candidate.victims.iter().map(|victim| i64::from(victim.priority()) + i64::from(i32::MAX) + 1).sum();
-        let start = candidate
-            .victims
-            .iter()
-            .filter(|victim| victim.priority() == highest)
-            .map(|victim| importance(victim).1)
-            .min()
-            .unwrap_or(i64::MAX);
-        (candidate.violations, highest, sum, candidate.victims.len(), std::cmp::Reverse(start))
-    };
-    candidates.into_iter().min_by_key(rank)
+        violates
+    })
 }

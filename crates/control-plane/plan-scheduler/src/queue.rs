@@ -1,17 +1,17 @@
-//! The scheduling queue: pods are active, backing off or unschedulable.
+//! The scheduling queue: pods are active, backing off or unschedulable. No operation visits pods that it does not move.
 //! Source: `pkg/scheduler/backend/queue`.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api_types::Object;
 use jiff::Timestamp;
 
+use crate::HashMap;
 use crate::info::PodInfo;
+use crate::object::Source;
 
-const BACKOFF_FIRST: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// An unschedulable pod is retried after this long even without a relevant event.
 const UNSCHEDULABLE_MAX: Duration = Duration::from_secs(5 * 60);
 
@@ -20,190 +20,239 @@ const UNSCHEDULABLE_MAX: Duration = Duration::from_secs(5 * 60);
 pub enum ClusterEvent {
     /// A node was added, or changed in a way that affects scheduling.
     Node,
-    /// An assigned pod was removed or scaled down.
+    /// A pod left its node or was scaled down, or a nomination ended.
     PodRemoved,
-    /// A pod was assigned to a node or its labels changed.
+    /// A pod was assigned to a node or began to terminate, or its labels or those of a namespace changed.
     PodAssigned,
-    /// A PersistentVolume, PVC or StorageClass changed.
+    /// An object of [`Source::Storage`] changed.
     Storage,
+    /// An object of [`Source::Devices`] changed.
+    Devices,
 }
 
-impl ClusterEvent {
-    /// Returns whether the event could change the result of `plugin`.
-    #[must_use]
-    pub fn affects(self, plugin: &str) -> bool {
-        match self {
-            Self::Node => true,
-            Self::PodRemoved => {
-                matches!(
-                    plugin,
-                    "NodeResourcesFit" | "NodePorts" | "VolumeRestrictions" | "InterPodAffinity" | "PodTopologySpread"
-                )
-            }
-            Self::PodAssigned => matches!(plugin, "InterPodAffinity" | "PodTopologySpread"),
-            Self::Storage => matches!(plugin, "VolumeBinding" | "VolumeZone"),
-        }
+/// The delay before a pod is tried again, which doubles with each attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Backoff {
+    pub first: Duration,
+    pub max: Duration,
+}
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self { first: Duration::from_secs(1), max: Duration::from_secs(10) }
     }
 }
 
-/// Orders by higher priority, then longer wait, then UID.
-type Rank = (std::cmp::Reverse<i32>, Timestamp, String);
+impl Backoff {
+    fn end(self, attempts: u32, since: Timestamp) -> Timestamp {
+        let delay = self.first.saturating_mul(2_u32.saturating_pow(attempts.saturating_sub(1))).min(self.max);
+        since.checked_add(delay).unwrap_or(Timestamp::MAX)
+    }
+}
+
+/// Numbers the pods in their order of arrival.
+type Ticket = u64;
+/// Orders by higher priority, then longer wait, then arrival.
+type Rank = (Reverse<i32>, Timestamp, Ticket);
 
 #[derive(Debug, Clone)]
 struct QueuedPod {
     pod: Arc<PodInfo>,
     attempts: u32,
+    /// When the pod last became active.
+    activated: Timestamp,
     state: PodState,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 enum PodState {
-    Active(Rank),
+    Active,
     Backoff(Timestamp),
     Unschedulable {
-        plugins: BTreeSet<&'static str>,
+        events: BTreeSet<ClusterEvent>,
         since: Timestamp,
     },
     Gated,
-    /// Returned by [`Queue::pop`] and being scheduled.
+    /// Waits for the first list of a source.
+    Parked(Source),
+    /// Returned by [`Queue::pop`], and being scheduled or bound.
     InFlight,
 }
 
 /// The pods waiting to be scheduled.
 #[derive(Debug, Clone, Default)]
 pub struct Queue {
-    pods: BTreeMap<String, QueuedPod>,
-    active: BTreeMap<Rank, String>,
-    /// Events since the last pop, which the in-flight pod's cycle may have missed.
-    missed: BTreeSet<ClusterEvent>,
+    backoff: Backoff,
+    tickets: HashMap<String, Ticket>,
+    next_ticket: Ticket,
+    pods: HashMap<Ticket, QueuedPod>,
+    active: BTreeSet<Rank>,
+    timers: BTreeSet<(Timestamp, Ticket)>,
+    by_event: BTreeMap<ClusterEvent, BTreeSet<Ticket>>,
+    parked: BTreeMap<Source, BTreeSet<Ticket>>,
 }
 
-fn is_gated(pod: &PodInfo) -> bool {
-    pod.spec().and_then(|spec| spec.scheduling_gates.as_ref()).is_some_and(|gates| !gates.is_empty())
-}
-
-/// Returns whether an update can affect scheduling. Status changes do not.
 fn affects_scheduling(before: &PodInfo, after: &PodInfo) -> bool {
-    before.pod.spec != after.pod.spec || before.pod.metadata.labels != after.pod.metadata.labels
+    let claims = |pod: &PodInfo| pod.pod.status.as_ref().and_then(|status| status.resource_claim_statuses.clone());
+    before.pod.spec != after.pod.spec
+        || before.pod.metadata.labels != after.pod.metadata.labels
+        || claims(before) != claims(after)
+}
+
+fn toggle<T: Ord>(set: &mut BTreeSet<T>, entry: T, exists: bool) {
+    if exists {
+        set.insert(entry)
+    } else {
+        set.remove(&entry)
+    };
 }
 
 impl Queue {
-    /// Adds or updates a pod.
-    pub fn set(&mut self, pod: Arc<PodInfo>, now: Timestamp) {
-        let uid = pod.pod.uid().to_owned();
-        let Some(queued) = self.pods.get_mut(&uid) else {
-            let state = if is_gated(&pod) { PodState::Gated } else { PodState::InFlight };
-            let gated = state == PodState::Gated;
-            self.pods.insert(uid.clone(), QueuedPod { pod, attempts: 0, state });
-            if !gated {
-                self.activate(&uid, now);
-            }
-            return;
+    #[must_use]
+    pub fn new(backoff: Backoff) -> Self {
+        Self { backoff, ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.pods.len()
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.pods.is_empty()
+    }
+
+    /// Returns the latest version of a queued pod.
+    #[must_use]
+    pub fn get(&self, uid: &str) -> Option<&Arc<PodInfo>> {
+        self.find(uid).map(|(_, queued)| &queued.pod)
+    }
+
+    fn find(&self, uid: &str) -> Option<(Ticket, &QueuedPod)> {
+        let ticket = *self.tickets.get(uid)?;
+        Some((ticket, self.pods.get(&ticket)?))
+    }
+
+    /// Adds or updates a pod. A gated pod is held back.
+    pub fn set(&mut self, pod: Arc<PodInfo>, is_gated: bool, now: Timestamp) {
+        let known = self.tickets.get(pod.uid()).copied();
+        let Some((ticket, queued)) = known.and_then(|ticket| Some((ticket, self.pods.get_mut(&ticket)?))) else {
+            let ticket = self.next_ticket;
+            self.next_ticket += 1;
+            self.tickets.insert(pod.uid().to_owned(), ticket);
+            let state = if is_gated { PodState::Gated } else { PodState::Active };
+            self.pods.insert(ticket, QueuedPod { pod, attempts: 0, activated: now, state });
+            return self.index(ticket, true);
         };
-        let changed = affects_scheduling(&queued.pod, &pod);
-        let ungated = !is_gated(&pod);
-        queued.pod = pod;
-        match queued.state {
-            PodState::Gated if ungated => self.activate(&uid, now),
-            PodState::Unschedulable { .. } if changed && ungated => self.activate(&uid, now),
-            _ => {}
+        let wakes = match queued.state {
+            PodState::Gated => !is_gated,
+            PodState::Unschedulable { .. } => affects_scheduling(&queued.pod, &pod),
+            _ => false,
+        };
+        // The priority is part of the rank.
+        self.index(ticket, false);
+        self.pods.entry(ticket).and_modify(|queued| queued.pod = pod);
+        self.index(ticket, true);
+        if wakes {
+            self.activate(ticket, now);
         }
     }
 
     pub fn remove(&mut self, uid: &str) {
-        if let Some(QueuedPod { state: PodState::Active(rank), .. }) = self.pods.remove(uid) {
-            self.active.remove(&rank);
+        if let Some(ticket) = self.tickets.remove(uid) {
+            self.index(ticket, false);
+            self.pods.remove(&ticket);
         }
     }
 
-    #[must_use]
-    pub fn contains(&self, uid: &str) -> bool {
-        self.pods.contains_key(uid)
-    }
-
-    fn activate(&mut self, uid: &str, now: Timestamp) {
-        let Some(queued) = self.pods.get_mut(uid) else { return };
-        let rank = (std::cmp::Reverse(queued.pod.priority()), now, uid.to_owned());
-        if let PodState::Active(before) = &queued.state {
-            self.active.remove(before);
+    /// Adds the pod to the sets of its state, or removes it from them.
+    fn index(&mut self, ticket: Ticket, exists: bool) {
+        let Some(queued) = self.pods.get(&ticket) else { return };
+        match &queued.state {
+            PodState::Active => {
+                toggle(&mut self.active, (Reverse(queued.pod.priority()), queued.activated, ticket), exists);
+            }
+            PodState::Backoff(until) => toggle(&mut self.timers, (*until, ticket), exists),
+            PodState::Unschedulable { events, since } => {
+                toggle(&mut self.timers, (*since + UNSCHEDULABLE_MAX, ticket), exists);
+                events.iter().for_each(|event| toggle(self.by_event.entry(*event).or_default(), ticket, exists));
+            }
+            PodState::Parked(source) => toggle(self.parked.entry(*source).or_default(), ticket, exists),
+            PodState::Gated | PodState::InFlight => {}
         }
-        queued.state = PodState::Active(rank.clone());
-        self.active.insert(rank, uid.to_owned());
     }
 
-    /// Returns the next pod to schedule. The caller must then call [`Self::failed`] or [`Self::remove`].
+    fn update(&mut self, ticket: Ticket, change: impl FnOnce(&mut QueuedPod)) {
+        self.index(ticket, false);
+        self.pods.entry(ticket).and_modify(change);
+        self.index(ticket, true);
+    }
+
+    fn activate(&mut self, ticket: Ticket, now: Timestamp) {
+        self.update(ticket, |queued| (queued.state, queued.activated) = (PodState::Active, now));
+    }
+
+    /// Returns the next pod to schedule. It stays in flight until [`Self::failed`], [`Self::park`] or [`Self::remove`].
     pub fn pop(&mut self, now: Timestamp) -> Option<Arc<PodInfo>> {
-        self.promote(now);
-        let (_, uid) = self.active.pop_first()?;
-        let queued = self.pods.get_mut(&uid)?;
+        while let Some(&(_, ticket)) = self.timers.first().filter(|(due, _)| *due <= now) {
+            self.activate(ticket, now);
+        }
+        let (_, _, ticket) = self.active.pop_first()?;
+        let queued = self.pods.get_mut(&ticket)?;
         queued.state = PodState::InFlight;
-        queued.attempts += 1;
-        self.missed.clear();
+        queued.attempts = queued.attempts.saturating_add(1);
         Some(queued.pod.clone())
-    }
-
-    fn promote(&mut self, now: Timestamp) {
-        let due = |queued: &QueuedPod| match &queued.state {
-            PodState::Backoff(until) => *until <= now,
-            PodState::Unschedulable { since, .. } => *since + UNSCHEDULABLE_MAX <= now,
-            _ => false,
-        };
-        let ready: Vec<String> =
-            self.pods.iter().filter(|(_, queued)| due(queued)).map(|(uid, _)| uid.clone()).collect();
-        ready.iter().for_each(|uid| self.activate(uid, now));
     }
 
     /// Returns when the next pod becomes active if no event occurs.
     #[must_use]
     pub fn next_due(&self) -> Option<Timestamp> {
-        let due = |queued: &QueuedPod| match &queued.state {
-            PodState::Backoff(until) => Some(*until),
-            PodState::Unschedulable { since, .. } => Some(*since + UNSCHEDULABLE_MAX),
-            _ => None,
-        };
-        self.pods.values().filter_map(due).min()
+        self.timers.first().map(|(due, _)| *due)
     }
 
-    /// Requeues a pod that was not scheduled. Empty `plugins` means an error, so the pod is retried after its backoff.
-    pub fn failed(&mut self, uid: &str, plugins: BTreeSet<&'static str>, now: Timestamp) {
-        let missed = self.missed.iter().any(|event| plugins.iter().any(|plugin| event.affects(plugin)));
-        let Some(queued) = self.pods.get_mut(uid) else { return };
-        queued.state = if plugins.is_empty() || missed {
-            PodState::Backoff(now + backoff(queued.attempts))
-        } else {
-            PodState::Unschedulable { plugins, since: now }
+    /// Requeues a pod that was not scheduled. Without `events` it is retried after its backoff.
+    pub fn failed(&mut self, uid: &str, events: BTreeSet<ClusterEvent>, now: Timestamp) {
+        let Some((ticket, queued)) = self.find(uid) else { return };
+        let state = match events.is_empty() {
+            true => PodState::Backoff(self.backoff.end(queued.attempts, now)),
+            false => PodState::Unschedulable { events, since: now },
         };
+        self.update(ticket, |queued| queued.state = state);
+    }
+
+    /// Holds a popped pod back until [`Self::unpark`]. It keeps its rank.
+    pub fn park(&mut self, uid: &str, source: Source) {
+        let Some((ticket, _)) = self.find(uid) else { return };
+        self.update(ticket, |queued| {
+            (queued.state, queued.attempts) = (PodState::Parked(source), queued.attempts.saturating_sub(1));
+        });
+    }
+
+    pub fn unpark(&mut self, source: Source) {
+        for ticket in self.parked.remove(&source).unwrap_or_default() {
+            self.update(ticket, |queued| queued.state = PodState::Active);
+        }
     }
 
     /// Requeues a pod whose nominated node went to another pod.
     pub fn displaced(&mut self, uid: &str, now: Timestamp) {
-        if let Some(queued) = self.pods.get_mut(uid)
-            && matches!(queued.state, PodState::Unschedulable { .. })
-        {
-            queued.state = PodState::Backoff(now + backoff(queued.attempts));
+        if let Some((_, QueuedPod { state: PodState::Unschedulable { .. }, .. })) = self.find(uid) {
+            self.failed(uid, BTreeSet::new(), now);
         }
     }
 
-    /// Requeues the pods rejected by a plugin that the event affects. Pods still in backoff wait for it to end.
+    /// Requeues the pods that wait for the event. Those still in their backoff wait for it to end.
     pub fn notify(&mut self, event: ClusterEvent, now: Timestamp) {
-        self.missed.insert(event);
-        let mut ready = Vec::new();
-        for (uid, queued) in &mut self.pods {
-            let PodState::Unschedulable { plugins, since } = &queued.state else { continue };
-            if !plugins.iter().any(|plugin| event.affects(plugin)) {
+        for ticket in self.by_event.remove(&event).unwrap_or_default() {
+            let Some(QueuedPod { state: PodState::Unschedulable { since, .. }, attempts, .. }) = self.pods.get(&ticket)
+            else {
                 continue;
-            }
-            let until = *since + backoff(queued.attempts);
-            if until <= now {
-                ready.push(uid.clone());
-            } else {
-                queued.state = PodState::Backoff(until);
+            };
+            match self.backoff.end(*attempts, *since) {
+                until if until <= now => self.activate(ticket, now),
+                until => self.update(ticket, |queued| queued.state = PodState::Backoff(until)),
             }
         }
-        ready.iter().for_each(|uid| self.activate(uid, now));
     }
-}
-
-fn backoff(attempts: u32) -> Duration {
-    (BACKOFF_FIRST * 2_u32.pow(attempts.saturating_sub(1).min(8))).min(BACKOFF_MAX)
 }

@@ -41,6 +41,17 @@ impl Resources {
         resources
     }
 
+    /// Returns the amount of a resource by its API name.
+    #[must_use]
+    pub fn get(&self, name: &str) -> i64 {
+        match name {
+            "cpu" => self.milli_cpu,
+            "memory" => self.memory,
+            "ephemeral-storage" => self.ephemeral_storage,
+            _ => self.scalars.get(name).copied().unwrap_or_default(),
+        }
+    }
+
     pub fn add(&mut self, other: &Self) {
         self.combine(other, |a, b| a.saturating_add(b));
     }
@@ -59,10 +70,18 @@ impl Resources {
         self.ephemeral_storage = op(self.ephemeral_storage, other.ephemeral_storage);
         self.pods = op(self.pods, other.pods);
         for (name, &amount) in &other.scalars {
-            let total = self.scalars.entry(name.clone()).or_default();
-            *total = op(*total, amount);
+            match self.scalars.get_mut(name) {
+                Some(total) => *total = op(*total, amount),
+                None => drop(self.scalars.insert(name.clone(), op(0, amount))),
+            }
         }
     }
+}
+
+/// Parses a quantity in whole units; an invalid one is zero.
+#[must_use]
+pub fn units(quantity: &TypedQuantity) -> i64 {
+    Quantity::parse(&quantity.0).map_or(0, |quantity| quantity.value())
 }
 
 fn requests(container: &Container) -> Option<&Amounts> {

@@ -1,321 +1,228 @@
-//! API calls that carry out scheduling decisions, in background tasks.
+//! Carries out scheduling decisions in background tasks.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
-use coracle_client::{
-    Api, Client, DeleteParams, EventRecorder, Informer, ListParams, Patch, PatchParams, Result, reference_to,
-};
-use coracle_json::{Value, json};
-use coracle_plan_core::pod::condition;
-use coracle_plan_core::time::seconds;
-use coracle_plan_scheduler::plugins::volume_binding::VolumeAction;
-use coracle_plan_scheduler::{Nomination, PodInfo, SchedulingFailure};
-use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
-use tokio::sync::mpsc;
+use coracle_client::{Api, Client, EventRecorder, reference_to};
+use coracle_json::json;
+use coracle_plan_scheduler::{Binding, Failure, Write};
+use k8s_openapi::api::core::v1::Pod;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// Source: `VolumeBindingArgs.bindTimeoutSeconds`.
-const BIND_WAIT_MAX: Duration = Duration::from_secs(600);
+use crate::extenders::Extender;
+use crate::volumes::{self, ClaimWatch, Waiters};
+use crate::{Config, Input, devices, report};
 
-/// The result of a binding, reported back to the scheduler loop.
-pub enum Outcome {
-    Bound { uid: String },
-    BindFailed { uid: String, pod: Arc<Pod>, message: String },
-}
+/// How many decisions can be in API calls at once. The scheduler pauses when all are taken. A binding that waits for
+/// its volumes does not count.
+const CALLS_MAX: usize = 128;
+
+/// The right to carry out one decision.
+pub type Slot = OwnedSemaphorePermit;
 
 /// Spawns the API calls for scheduling decisions.
 pub struct Executor {
-    client: Client,
-    recorder: EventRecorder,
-    name: String,
-    outcomes: mpsc::Sender<Outcome>,
+    shared: Arc<Shared>,
     tasks: TaskTracker,
+    pub waiters: Waiters,
+}
+
+struct Shared {
+    client: Client,
+    /// The event recorder and the volume timeout of each profile.
+    profiles: HashMap<String, (EventRecorder, Duration)>,
+    binder: Option<Extender>,
+    slots: Arc<Semaphore>,
+    inputs: mpsc::Sender<Input>,
     stop: CancellationToken,
 }
 
 impl Executor {
     pub fn new(
+        config: &Config,
         client: Client,
-        recorder: EventRecorder,
-        name: &str,
-        outcomes: mpsc::Sender<Outcome>,
+        inputs: mpsc::Sender<Input>,
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
-        Self { client, recorder, name: name.to_owned(), outcomes, tasks, stop }
+        let profiles = config.planner.profiles.iter().map(|profile| {
+            (profile.name.clone(), (EventRecorder::new(&client, &profile.name, ""), profile.volume_bind_timeout))
+        });
+        let binder = config.extenders.iter().find(|extender| extender.binds()).cloned();
+        let (profiles, slots) = (profiles.collect(), Arc::new(Semaphore::new(CALLS_MAX)));
+        Self {
+            shared: Arc::new(Shared { client, profiles, binder, slots, inputs, stop }),
+            tasks,
+            waiters: Waiters::default(),
+        }
     }
 
-    pub fn bind(&self, pod: Arc<Pod>, node: String, volumes: Vec<VolumeAction>) {
-        let client = self.client.clone();
-        let recorder = self.recorder.clone();
-        let outcomes = self.outcomes.clone();
-        let stop = self.stop.clone();
+    pub fn try_slot(&self) -> Option<Slot> {
+        self.shared.slots.clone().try_acquire_owned().ok()
+    }
+
+    /// Waits until a slot is free.
+    pub async fn wait_for_slot(&self) {
+        let _ = self.shared.slots.acquire().await;
+    }
+
+    pub fn bind(&mut self, binding: Binding, slot: Slot) {
+        let watches = volume_actions(&binding).map(|action| self.waiters.watch(action.claim())).collect();
+        let shared = self.shared.clone();
         self.tasks.spawn(async move {
-            let uid = pod.uid().to_owned();
-            let outcome = match bind(&client, &pod, &node, &volumes, &stop).await {
+            let Some((recorder, timeout)) = shared.profiles.get(binding.pod.scheduler_name()) else { return };
+            match shared.bind(&binding, watches, *timeout, slot).await {
                 Ok(()) => {
+                    let (pod, node) = (&*binding.pod.pod, &binding.node);
                     let message = format!("Successfully assigned {}/{} to {node}", pod.namespace(), pod.name());
-                    recorder.normal(&reference_to(&*pod), "Scheduled", &message);
-                    Outcome::Bound { uid }
+                    recorder.normal(&reference_to(pod), "Scheduled", &message);
                 }
-                Err(BindError::PodDeleted) => Outcome::Bound { uid },
-                Err(BindError::Stopped) => return,
-                Err(BindError::Other(message)) => Outcome::BindFailed { uid, pod, message },
+                // The send only fails if the scheduler has stopped.
+                Err(error) => drop(shared.inputs.send(Input::BindingFailed(Box::new(binding), error)).await),
+            }
+        });
+    }
+
+    /// Without a slot the task waits for one. Only failed bindings come without, so they limit such tasks.
+    pub fn report(&self, failure: Failure, slot: Option<Slot>) {
+        let shared = self.shared.clone();
+        self.tasks.spawn(async move {
+            let Some((recorder, _)) = shared.profiles.get(failure.pod.scheduler_name()) else { return };
+            let _slot = match slot {
+                Some(slot) => Some(slot),
+                None => shared.slots.clone().acquire_owned().await.ok(),
             };
-            // The send only fails if the scheduler has stopped.
-            let _ = outcomes.send(outcome).await;
-        });
-    }
-
-    /// Records why the pod is unschedulable and evicts its preemption victims, if any.
-    pub fn report_unschedulable(&self, pod: Arc<Pod>, failure: SchedulingFailure) {
-        let client = self.client.clone();
-        let recorder = self.recorder.clone();
-        let name = self.name.clone();
-        self.tasks.spawn(async move {
-            recorder.warning(&reference_to(&*pod), "FailedScheduling", &failure.message);
-            if let Err(error) =
-                set_unscheduled(&client, &pod, "Unschedulable", &failure.message, &failure.nomination).await
-            {
-                tracing::debug!(%error, pod = pod.name(), "failed to update the PodScheduled condition");
-            }
-            let Nomination::Preempt(preemption) = failure.nomination else { return };
-            for victim in &preemption.victims {
-                if let Err(error) = evict(&client, &recorder, &name, &pod, &preemption.node, victim).await {
-                    tracing::debug!(%error, pod = victim.pod.name(), "failed to preempt pod");
-                }
-            }
-            for other in &preemption.displaced {
-                if let Err(error) = patch_status(&client, &other.pod, json!({"nominatedNodeName": null})).await {
-                    tracing::debug!(%error, pod = other.pod.name(), "failed to clear the nominated node");
-                }
-            }
-        });
-    }
-
-    /// Records that binding the pod failed.
-    pub fn report_error(&self, pod: &Arc<Pod>, message: &str) {
-        let client = self.client.clone();
-        let recorder = self.recorder.clone();
-        let (pod, message) = (pod.clone(), message.to_owned());
-        self.tasks.spawn(async move {
-            recorder.warning(&reference_to(&*pod), "FailedScheduling", &message);
-            if let Err(error) = set_unscheduled(&client, &pod, "SchedulerError", &message, &Nomination::Clear).await {
-                tracing::debug!(%error, pod = pod.name(), "failed to update the PodScheduled condition");
+            if !report::report(&shared.client, recorder, &failure).await {
+                let _ = shared.inputs.send(Input::Retry(failure.pod.uid().to_owned())).await;
             }
         });
     }
 }
 
-/// Why a pod could not be bound.
-enum BindError {
-    /// The pod was deleted.
-    PodDeleted,
-    /// The scheduler stopped while waiting for a volume. The next one retries the pod.
-    Stopped,
-    Other(String),
+fn volume_actions(
+    binding: &Binding,
+) -> impl Iterator<Item = &coracle_plan_scheduler::plugins::volume_binding::VolumeAction> {
+    binding.writes.iter().filter_map(|write| match write {
+        Write::Volume(action) => Some(action),
+        Write::Devices(_) => None,
+    })
 }
 
-async fn bind(
-    client: &Client,
-    pod: &Pod,
-    node: &str,
-    volumes: &[VolumeAction],
-    stop: &CancellationToken,
-) -> std::result::Result<(), BindError> {
-    for action in volumes {
-        let result = bind_volume(client, action, node).await;
-        result.map_err(|error| BindError::Other(format!("binding volumes: {error}")))?;
-    }
-    for VolumeAction::Bind { claim, .. } | VolumeAction::Provision { claim } in volumes {
-        let wait = tokio::time::timeout(BIND_WAIT_MAX, wait_bound(client, claim));
-        let bound = stop.run_until_cancelled(wait).await.ok_or(BindError::Stopped)?;
-        let bound = bound.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
-        bound.map_err(|reason| BindError::Other(format!("binding volumes: {reason}")))?;
-    }
-    let binding = json!({
-        "apiVersion": "v1",
-        "kind": "Binding",
-        "metadata": {"name": pod.name(), "namespace": pod.namespace(), "uid": pod.uid()},
-        "target": {"kind": "Node", "name": node},
-    });
-    let api = Api::<Pod>::namespaced(client, pod.namespace());
-    let created = api.dynamic().create_subresource(pod.name(), "binding", binding.to_string().into_bytes()).await;
-    created.map(drop).map_err(|error| rejected(&error))
+/// Why a pod was not bound.
+#[derive(Debug, PartialEq, Eq)]
+pub enum BindError {
+    /// There is nothing to record: the pod is gone, or the scheduler is stopping.
+    Abandoned,
+    Failed(String),
 }
 
-fn rejected(error: &coracle_client::Error) -> BindError {
-    if error.is_not_found() { BindError::PodDeleted } else { BindError::Other(format!("binding rejected: {error}")) }
-}
-
-/// Waits until the PVC is bound, so that the kubelet is not given a pod whose volume does not exist.
-async fn wait_bound(client: &Client, claim: &PersistentVolumeClaim) -> std::result::Result<(), String> {
-    let stop = CancellationToken::new();
-    let _stop_guard = stop.clone().drop_guard();
-    let api = Api::<PersistentVolumeClaim>::namespaced(client, claim.namespace());
-    let params = ListParams::default().fields(&format!("metadata.name={}", claim.name()));
-    let informer = Informer::start(api, params, stop);
-    let mut changes = informer.subscribe();
-    informer.wait_synced().await;
-    let mut was_selected = false;
-    loop {
-        let current = informer.get(claim.namespace(), claim.name()).filter(|current| current.uid() == claim.uid());
-        let Some(current) = current else { return Err(format!("persistentvolumeclaim {:?} not found", claim.name())) };
-        if current.annotation(BIND_COMPLETED).is_some() {
-            return Ok(());
+impl Shared {
+    async fn bind(
+        &self,
+        binding: &Binding,
+        watches: Vec<ClaimWatch>,
+        timeout: Duration,
+        mut slot: Slot,
+    ) -> Result<(), BindError> {
+        let (pod, node) = (&*binding.pod.pod, binding.node.as_str());
+        if !watches.is_empty() {
+            slot = self.bind_volumes(binding, watches, timeout, slot).await?;
         }
-        let is_selected = current.annotation(SELECTED_NODE).is_some();
-        if was_selected && !is_selected {
-            return Err(format!("provisioning failed for PVC {:?}", claim.name()));
+        let _slot = slot;
+        for write in &binding.writes {
+            if let Write::Devices(write) = write {
+                devices::write(&self.client, pod, write).await.map_err(BindError::Failed)?;
+            }
         }
-        was_selected |= is_selected;
-        let _ = changes.next().await;
-    }
-}
-
-/// Starts binding or provisioning a volume. The PersistentVolume controller completes it.
-async fn bind_volume(client: &Client, action: &VolumeAction, node: &str) -> Result<()> {
-    match action {
-        VolumeAction::Bind { claim, volume } => {
-            let reference = json!({
-                "apiVersion": "v1",
-                "kind": "PersistentVolumeClaim",
-                "namespace": claim.namespace(),
-                "name": claim.name(),
-                "uid": claim.uid(),
-            });
-            let annotations = json!({"pv.kubernetes.io/bound-by-controller": "yes"});
-            let metadata = json!({"annotations": annotations, "resourceVersion": volume.resource_version()});
-            let patch = json!({"metadata": metadata, "spec": {"claimRef": reference}});
-            let api = Api::<PersistentVolume>::all(client);
-            api.patch(volume.name(), &Patch::Merge(patch), &PatchParams::default()).await.map(drop)
+        if let Some(binder) = self.binder.as_ref().filter(|binder| binder.config.is_interested(&binding.pod)) {
+            let bound = self.stop.run_until_cancelled(binder.bind(pod, node)).await.ok_or(BindError::Abandoned)?;
+            return bound.map_err(BindError::Failed);
         }
-        VolumeAction::Provision { claim } => {
-            let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
-            let api = Api::<PersistentVolumeClaim>::namespaced(client, claim.namespace());
-            api.patch(claim.name(), &Patch::Merge(patch), &PatchParams::default()).await.map(drop)
+        let body = json!({
+            "apiVersion": "v1",
+            "kind": "Binding",
+            "metadata": {"name": pod.name(), "namespace": pod.namespace(), "uid": pod.uid()},
+            "target": {"kind": "Node", "name": node},
+        });
+        let api = Api::<Pod>::namespaced(&self.client, pod.namespace());
+        match api.dynamic().create_subresource(pod.name(), "binding", body.to_string().into_bytes()).await {
+            Ok(_) => Ok(()),
+            Err(error) if error.is_not_found() => Err(BindError::Abandoned),
+            Err(error) => Err(BindError::Failed(format!("binding rejected: {error}"))),
         }
     }
-}
 
-/// Sets the `PodScheduled=False` condition and the nominated node, unless they are up to date.
-async fn set_unscheduled(
-    client: &Client,
-    pod: &Pod,
-    reason: &str,
-    message: &str,
-    nomination: &Nomination,
-) -> Result<()> {
-    let before = condition(pod, "PodScheduled");
-    let unchanged = before.is_some_and(|before| {
-        before.status == "False"
-            && before.reason.as_deref() == Some(reason)
-            && before.message.as_deref() == Some(message)
-    });
-    let nominated = pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref()).unwrap_or_default();
-    let new_nomination = match nomination {
-        Nomination::Preempt(preemption) => Some(preemption.node.as_str()),
-        Nomination::Clear if !nominated.is_empty() => Some(""),
-        _ => None,
-    };
-    if unchanged && new_nomination.is_none() {
-        return Ok(());
+    /// Gives up the slot while it waits, and returns a new one.
+    async fn bind_volumes(
+        &self,
+        binding: &Binding,
+        watches: Vec<ClaimWatch>,
+        timeout: Duration,
+        slot: Slot,
+    ) -> Result<Slot, BindError> {
+        let failed = |reason: String| BindError::Failed(format!("binding volumes: {reason}"));
+        let mut versions = Vec::new();
+        for action in volume_actions(binding) {
+            let started = volumes::start(&self.client, action, &binding.node).await;
+            versions.push(started.map_err(|error| failed(error.to_string()))?);
+        }
+        drop(slot);
+        let waiting: Vec<_> = volume_actions(binding).zip(versions).zip(watches).collect();
+        let wait = async {
+            for ((action, version), changes) in waiting {
+                volumes::wait_bound(action, &binding.node, version, changes).await?;
+            }
+            Ok(())
+        };
+        let bound = self.stop.run_until_cancelled(tokio::time::timeout(timeout, wait)).await;
+        let bound = bound.ok_or(BindError::Abandoned)?;
+        bound.unwrap_or_else(|_| Err("context deadline exceeded".to_owned())).map_err(failed)?;
+        self.slots.clone().acquire_owned().await.map_err(|_| BindError::Abandoned)
     }
-    let now = seconds(Timestamp::now());
-    let since = before.filter(|before| before.status == "False").and_then(|before| before.last_transition_time.clone());
-    let mut status = json!({"conditions": [{
-        "type": "PodScheduled",
-        "status": "False",
-        "reason": reason,
-        "message": message,
-        "observedGeneration": pod.metadata.generation,
-        "lastProbeTime": null,
-        "lastTransitionTime": since.unwrap_or(now),
-    }]});
-    if let Some(node) = new_nomination {
-        status["nominatedNodeName"] = if node.is_empty() { Value::Null } else { Value::from(node) };
-    }
-    patch_status(client, pod, status).await
-}
-
-async fn patch_status(client: &Client, pod: &Pod, status: Value) -> Result<()> {
-    let patch = Patch::Strategic(json!({"metadata": {"uid": pod.uid()}, "status": status}));
-    let api = Api::<Pod>::namespaced(client, pod.namespace());
-    match api.patch_status(pod.name(), &patch, &PatchParams::default()).await {
-        Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error),
-        _ => Ok(()),
-    }
-}
-
-async fn evict(
-    client: &Client,
-    recorder: &EventRecorder,
-    scheduler: &str,
-    preemptor: &Pod,
-    node: &str,
-    victim: &PodInfo,
-) -> Result<()> {
-    let pod = &victim.pod;
-    if pod.is_deleting() {
-        return Ok(());
-    }
-    let message = format!("{scheduler}: preempting to accommodate a higher priority pod");
-    let target = json!({"conditions": [{
-        "type": "DisruptionTarget",
-        "status": "True",
-        "reason": "PreemptionByScheduler",
-        "message": message,
-        "observedGeneration": pod.metadata.generation,
-        "lastTransitionTime": seconds(Timestamp::now()),
-    }]});
-    patch_status(client, pod, target).await?;
-    let api = Api::<Pod>::namespaced(client, pod.namespace());
-    match api.delete(pod.name(), &DeleteParams::uid(pod.uid())).await {
-        Err(error) if !error.is_not_found() && !error.is_conflict() => return Err(error),
-        _ => {}
-    }
-    let message = format!("Preempted by pod {} on node {node}", preemptor.uid());
-    recorder.normal(&reference_to(&**pod), "Preempted", &message);
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
     use coracle_client::{Body, Transport, TransportError, full_body};
-    use http::{Method, Request, Response};
+    use coracle_plan_scheduler::PodInfo;
+    use coracle_plan_scheduler::plugins::volume_binding::VolumeAction;
+    use http::{Request, Response};
 
     use super::*;
 
-    /// A transport that accepts patches and never responds to anything else.
+    /// A transport on which no PVC is ever bound.
     struct NoVolumes;
 
     #[async_trait::async_trait]
     impl Transport for NoVolumes {
-        async fn send(&self, request: Request<Bytes>) -> std::result::Result<Response<Body>, TransportError> {
-            if request.method() != Method::PATCH {
-                return std::future::pending().await;
-            }
-            Ok(Response::new(full_body(r#"{"metadata":{"name":"data","namespace":"x"}}"#)))
+        async fn send(&self, _: Request<Bytes>) -> Result<Response<Body>, TransportError> {
+            Ok(Response::new(full_body(r#"{"metadata":{"name":"data","namespace":"x","resourceVersion":"2"}}"#)))
         }
     }
 
     #[tokio::test]
-    async fn shutdown_does_not_wait_for_volume_binding() {
+    async fn waiting_for_volumes_holds_up_neither_other_pods_nor_shutdown() {
+        let (stop, tasks, (sender, mut inputs)) = (CancellationToken::new(), TaskTracker::new(), mpsc::channel(1));
         let client = Client::new(Arc::new(NoVolumes), "test");
-        let mut claim = PersistentVolumeClaim::default();
-        claim.metadata.name = Some("data".to_owned());
-        claim.metadata.namespace = Some("x".to_owned());
-        let volumes = [VolumeAction::Provision { claim: Arc::new(claim) }];
-        let stop = CancellationToken::new();
-        stop.cancel();
-        let bound = bind(&client, &Pod::default(), "node-1", &volumes, &stop).await;
-        assert!(matches!(bound, Err(BindError::Stopped)));
+        let mut executor = Executor::new(&Config::default(), client, sender, tasks, stop.clone());
+        let claim = json!({"metadata": {"name": "data", "namespace": "x", "resourceVersion": "1"}});
+        let claim = Arc::new(coracle_json::from_value(claim).expect("PVC"));
+        let writes = vec![Write::Volume(VolumeAction::Provision { claim })];
+        let binding = Binding { pod: Arc::new(PodInfo::new(Arc::default())), node: "a".to_owned(), writes };
+        let scenario = async {
+            for _ in 0..2 * CALLS_MAX {
+                executor.wait_for_slot().await;
+                executor.bind(binding.clone(), executor.try_slot().expect("a slot"));
+            }
+            stop.cancel();
+            inputs.recv().await
+        };
+        let input = tokio::time::timeout(Duration::from_secs(60), scenario).await.expect("in time");
+        assert!(matches!(input, Some(Input::BindingFailed(_, BindError::Abandoned))));
     }
 }

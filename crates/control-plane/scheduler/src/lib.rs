@@ -1,175 +1,201 @@
-//! The scheduler loop: watches the cluster, runs `plan-scheduler` for one pod at a time and binds the pods.
+//! The scheduler loop: feeds the cluster's changes to `plan-scheduler` and carries out its decisions.
 //!
-//! One task owns all state ([`Scheduler`]) and sleeps until an event arrives or a backoff ends. Bindings and other API
-//! calls run in background tasks; a pod is assumed on its node immediately and forgotten if the binding fails. All
-//! decisions are made in `plan-scheduler`.
+//! One task owns the [`Planner`] and sleeps until an input arrives or a backoff ends. Bindings and other API calls run
+//! in a limited number of background tasks; a pod is assumed on its node at once and forgotten if the binding fails.
 
-mod changes;
+mod devices;
 mod executor;
+mod extenders;
+mod report;
+mod volumes;
+mod watches;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use coracle_client::{Api, Client, EventRecorder, Informer, ListParams};
-use coracle_plan_core::rng::Rng;
-use coracle_plan_scheduler::{Cluster, Decision, Nomination, PodInfo, Queue, schedule};
+use coracle_client::Client;
+use coracle_json::Value;
+use coracle_plan_scheduler::{ApiObject, Binding, Planner, Source, Step, config};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::api::storage::v1::StorageClass;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use changes::Subscriptions;
-use coracle_api_types::Object;
 pub use coracle_plan_scheduler::HOST_SOCKETS_ANNOTATION;
-use executor::{Executor, Outcome};
+pub use coracle_plan_scheduler::config::{ConfigError, FIELDS as CONFIG_FIELDS};
+use executor::{BindError, Executor};
+use extenders::Extender;
+use watches::{Update, Watches};
 
-/// Capacity of the channel for binding results.
-const OUTCOMES_MAX: usize = 1024;
+/// Capacity of the loop's channel. Informers coalesce changes while it is full.
+const INPUTS_MAX: usize = 32;
+/// How long the loop applies inputs, or schedules, before it turns to the other and lets other tasks run.
+const TURN_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// Scheduler configuration.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Config {
-    /// Only pods with this `spec.schedulerName` are scheduled.
-    pub scheduler_name: String,
+    planner: Arc<config::Config>,
+    extenders: Vec<Extender>,
     /// Seeds tie-breaking: the same seed and events give the same placements.
     pub seed: u64,
 }
 
-impl Default for Config {
-    fn default() -> Self {
-        Self { scheduler_name: "default-scheduler".to_owned(), seed: 0 }
+impl Config {
+    /// Reads the profiles, extenders and backoff of a KubeSchedulerConfiguration, and the extenders' certificates.
+    pub fn parse(document: &Value) -> Result<Self, ConfigError> {
+        let planner = config::Config::parse(document)?;
+        let connect = |extender: &config::Extender| {
+            let field = format!("extender {}", extender.url_prefix);
+            Extender::new(extender.clone()).map_err(|problem| ConfigError { field, problem })
+        };
+        let extenders = planner.extenders.iter().map(connect).collect::<Result<_, _>>()?;
+        Ok(Self { planner: Arc::new(planner), extenders, seed: 0 })
+    }
+
+    /// Returns the values of `spec.schedulerName` that this scheduler is responsible for.
+    #[must_use]
+    pub fn scheduler_names(&self) -> Vec<&str> {
+        self.planner.profiles.iter().map(|profile| profile.name.as_str()).collect()
+    }
+
+    /// Renames the profile. Fails if there are several.
+    pub fn set_scheduler_name(&mut self, name: String) -> Result<(), ConfigError> {
+        let [profile] = Arc::make_mut(&mut self.planner).profiles.as_mut_slice() else {
+            return Err(ConfigError { field: "profiles".to_owned(), problem: "there is more than one".to_owned() });
+        };
+        profile.name = name;
+        Ok(())
     }
 }
 
 /// Runs the scheduler until `stop` is cancelled. The task finishes once all in-flight calls have.
 pub fn start(config: Config, client: Client, stop: CancellationToken) -> tokio::task::JoinHandle<()> {
-    tokio::spawn(run(config, client, stop))
+    tokio::spawn(async move {
+        let (sender, inputs) = mpsc::channel(INPUTS_MAX);
+        let tasks = TaskTracker::new();
+        let scheduler = Scheduler {
+            planner: Planner::new(config.planner.clone(), config.seed),
+            executor: Executor::new(&config, client.clone(), sender.clone(), tasks.clone(), stop.clone()),
+            watches: Watches { client, inputs: sender, stop: stop.clone() },
+            extenders: config.extenders,
+            watched: BTreeSet::new(),
+            is_synced: false,
+        };
+        stop.run_until_cancelled(scheduler.run(inputs)).await;
+        tasks.close();
+        tasks.wait().await;
+    })
 }
 
-async fn run(config: Config, client: Client, stop: CancellationToken) {
-    let informers = Informers::new(&client, &stop);
-    let recorder = EventRecorder::new(&client, &config.scheduler_name, "");
-    let (sender, outcomes) = mpsc::channel(OUTCOMES_MAX);
-    let tasks = TaskTracker::new();
-    let executor = Executor::new(client, recorder, &config.scheduler_name, sender, tasks.clone(), stop.clone());
-    if stop.run_until_cancelled(informers.wait_synced()).await.is_some() {
-        let subscriptions = Subscriptions::new(&informers);
-        let cluster = Cluster::default();
-        let scheduler = Scheduler { cluster, queue: Queue::default(), rng: Rng::new(config.seed), config, executor };
-        stop.run_until_cancelled(scheduler.run(subscriptions, outcomes)).await;
-    }
-    tasks.close();
-    tasks.wait().await;
+/// What other tasks tell the loop.
+enum Input {
+    Updates(Vec<Update>),
+    Synced(Option<Source>),
+    BindingFailed(Box<Binding>, BindError),
+    /// What the pod with this UID waits for did not happen.
+    Retry(String),
 }
 
-/// The informers that the scheduler uses.
-struct Informers {
-    pods: Informer<Pod>,
-    nodes: Informer<Node>,
-    namespaces: Informer<Namespace>,
-    claims: Informer<PersistentVolumeClaim>,
-    volumes: Informer<PersistentVolume>,
-    classes: Informer<StorageClass>,
-    budgets: Informer<PodDisruptionBudget>,
-}
-
-impl Informers {
-    fn new(client: &Client, stop: &CancellationToken) -> Self {
-        fn all<K: Object>(client: &Client, stop: &CancellationToken) -> Informer<K> {
-            Informer::start(Api::all(client), ListParams::default(), stop.clone())
-        }
-        let running = ListParams::default().fields("status.phase!=Succeeded,status.phase!=Failed");
-        Self {
-            pods: Informer::start(Api::all(client), running, stop.clone()),
-            nodes: all(client, stop),
-            namespaces: all(client, stop),
-            claims: all(client, stop),
-            volumes: all(client, stop),
-            classes: all(client, stop),
-            budgets: all(client, stop),
-        }
-    }
-
-    async fn wait_synced(&self) {
-        self.pods.wait_synced().await;
-        self.nodes.wait_synced().await;
-        self.namespaces.wait_synced().await;
-        self.claims.wait_synced().await;
-        self.volumes.wait_synced().await;
-        self.classes.wait_synced().await;
-        self.budgets.wait_synced().await;
-    }
+/// Why a turn of scheduling ended.
+#[derive(PartialEq, Eq)]
+enum Pause {
+    NoPod,
+    NoSlot,
+    TimeUp,
 }
 
 /// All state of the scheduler.
 struct Scheduler {
-    config: Config,
-    cluster: Cluster,
-    queue: Queue,
-    rng: Rng,
+    planner: Planner,
     executor: Executor,
+    watches: Watches,
+    extenders: Vec<Extender>,
+    watched: BTreeSet<Source>,
+    /// All nodes and pods are known.
+    is_synced: bool,
 }
 
 impl Scheduler {
-    async fn run(mut self, mut subscriptions: Subscriptions, mut outcomes: mpsc::Receiver<Outcome>) {
+    async fn run(mut self, mut inputs: mpsc::Receiver<Input>) {
+        self.watches.start(None);
         loop {
-            let now = Timestamp::now();
-            while let Some(pod) = self.queue.pop(now) {
-                self.schedule_one(&pod, now);
+            let started = Instant::now();
+            while started.elapsed() < TURN_TIME_MAX
+                && let Ok(input) = inputs.try_recv()
+            {
+                self.handle(input);
             }
-            let due = self.queue.next_due().map(|due| coracle_plan_core::time::since(now, due));
+            let pause = if self.is_synced { self.schedule().await } else { Pause::NoPod };
+            for source in self.planner.wanted_sources() {
+                if self.watched.insert(*source) {
+                    self.watches.start(Some(*source));
+                }
+            }
+            if pause == Pause::TimeUp || !inputs.is_empty() {
+                tokio::task::yield_now().await;
+                continue;
+            }
+            let due = self.planner.queue().next_due().filter(|_| pause == Pause::NoPod);
             let timer = async {
                 match due {
-                    Some(wait) => tokio::time::sleep(wait).await,
+                    Some(due) => tokio::time::sleep(coracle_plan_core::time::since(Timestamp::now(), due)).await,
                     None => std::future::pending().await,
                 }
             };
-            tokio::select! {
-                batch = subscriptions.next() => self.handle(batch, Timestamp::now()),
-                Some(outcome) = outcomes.recv() => self.handle_outcome(outcome, Timestamp::now()),
-                () = timer => {}
+            let input = tokio::select! {
+                input = inputs.recv() => input,
+                () = self.executor.wait_for_slot(), if pause == Pause::NoSlot => None,
+                () = timer => None,
+            };
+            if let Some(input) = input {
+                self.handle(input);
             }
         }
     }
 
-    fn schedule_one(&mut self, pod: &Arc<PodInfo>, now: Timestamp) {
-        let uid = pod.pod.uid().to_owned();
-        match schedule(&self.cluster, pod, &mut self.rng) {
-            Decision::Bind { node, volumes } => {
-                self.cluster.assume(pod.clone(), &node);
-                self.executor.bind(pod.pod.clone(), node, volumes);
-            }
-            Decision::Reject(failure) => {
-                match &failure.nomination {
-                    Nomination::Preempt(preemption) => {
-                        for other in &preemption.displaced {
-                            self.cluster.nominated.remove(other.pod.uid());
-                            self.queue.displaced(other.pod.uid(), now);
-                        }
-                        let waiting = (preemption.node.clone(), pod.clone());
-                        self.cluster.nominated.insert(uid.clone(), waiting);
+    async fn schedule(&mut self) -> Pause {
+        let started = Instant::now();
+        while started.elapsed() < TURN_TIME_MAX {
+            let Some(slot) = self.executor.try_slot() else { return Pause::NoSlot };
+            let Some(mut step) = self.planner.next(Timestamp::now()) else { return Pause::NoPod };
+            loop {
+                match step {
+                    Step::Bind(binding) => break self.executor.bind(binding, slot),
+                    Step::Fail(failure) => break self.executor.report(failure, Some(slot)),
+                    Step::Extend(shortlist) => {
+                        let verdict = extenders::judge(&self.extenders, &shortlist).await;
+                        step = self.planner.resume(shortlist, verdict, Timestamp::now());
                     }
-                    Nomination::Clear => drop(self.cluster.nominated.remove(&uid)),
-                    Nomination::Keep => {}
                 }
-                self.queue.failed(&uid, failure.plugins.clone(), now);
-                self.executor.report_unschedulable(pod.pod.clone(), *failure);
             }
         }
+        Pause::TimeUp
     }
 
-    /// Handles the result of a binding.
-    fn handle_outcome(&mut self, outcome: Outcome, now: Timestamp) {
-        match outcome {
-            Outcome::Bound { uid } => self.queue.remove(&uid),
-            Outcome::BindFailed { uid, pod, message } => {
-                self.cluster.forget(&uid);
-                self.queue.failed(&uid, std::collections::BTreeSet::new(), now);
-                self.queue.notify(coracle_plan_scheduler::ClusterEvent::PodRemoved, now);
-                self.executor.report_error(&pod, &message);
+    fn handle(&mut self, input: Input) {
+        let now = Timestamp::now();
+        match input {
+            Input::Updates(updates) => {
+                for Update { object, exists } in updates {
+                    if let ApiObject::PersistentVolumeClaim(claim) = &object {
+                        self.executor.waiters.notify(claim, exists);
+                    }
+                    if exists { self.planner.set(&object, now) } else { self.planner.remove(&object, now) }
+                }
             }
+            Input::Synced(None) => self.is_synced = true,
+            Input::Synced(Some(source)) => self.planner.source_synced(source),
+            Input::BindingFailed(binding, BindError::Abandoned) => {
+                self.planner.binding_failed(&binding, String::new(), now);
+            }
+            Input::BindingFailed(binding, BindError::Failed(message)) => {
+                if let Some(failure) = self.planner.binding_failed(&binding, message, now) {
+                    self.executor.report(failure, None);
+                }
+            }
+            Input::Retry(uid) => self.planner.retry(&uid, now),
         }
     }
 }

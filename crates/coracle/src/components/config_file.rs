@@ -17,6 +17,8 @@ pub struct ConfigFile {
     pub values: &'static [(&'static str, &'static str)],
     /// Likewise, for file names, which are relative to the configuration file.
     pub paths: &'static [(&'static str, &'static str)],
+    /// Top-level fields that have no flags, and that the component reads from the file itself.
+    pub structured: &'static [&'static str],
     /// Fields that must not be ignored. Other unknown fields get a warning.
     pub rejected: &'static [&'static str],
 }
@@ -26,7 +28,8 @@ impl ConfigFile {
         self.values.iter().chain(self.paths).copied()
     }
 
-    pub fn load(&self, path: &Path) -> Result<Translated, String> {
+    /// Returns the file's document, if it is of the right kind.
+    pub fn read(&self, path: &Path) -> Result<Value, String> {
         let mut bytes = Vec::new();
         let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
         if read.map_err(|error| error.to_string())? as u64 > FILE_BYTES_MAX {
@@ -40,9 +43,14 @@ impl ConfigFile {
         if root["apiVersion"].as_str() != Some(self.api_version) || root["kind"].as_str() != Some(self.kind) {
             return Err(format!("expected apiVersion {} and kind {}", self.api_version, self.kind));
         }
+        Ok(root)
+    }
+
+    pub fn load(&self, path: &Path) -> Result<Translated, String> {
+        let root = self.read(path)?;
         let mut translated = Translated::default();
         for (name, value) in root.as_object().into_iter().flat_map(|fields| fields.iter()) {
-            if name != "apiVersion" && name != "kind" {
+            if name != "apiVersion" && name != "kind" && !self.structured.contains(&name.as_str()) {
                 self.visit(name, value, path, &mut translated)?;
             }
         }

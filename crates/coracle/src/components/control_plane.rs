@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use coracle_bootstrap::DataDir;
 use coracle_supervisor::standalone::{ApiServerConfig, ControllerManagerConfig, NodeIpam, SchedulerConfig};
@@ -185,14 +185,14 @@ impl ControllerManagerFlags {
 #[derive(Debug, Args)]
 #[command(after_long_help = tables::SCHEDULER.help())]
 pub struct SchedulerFlags {
-    /// A KubeSchedulerConfiguration. Flags override its fields.
+    /// A KubeSchedulerConfiguration with profiles, plugins and extenders. Flags override its fields.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
     connection: ConnectionFlags,
-    /// The `spec.schedulerName` of the pods to schedule.
-    #[arg(long, value_name = "NAME", default_value = "default-scheduler")]
-    scheduler_name: String,
+    /// The `spec.schedulerName` of the pods to schedule, if there is one profile [default: default-scheduler].
+    #[arg(long, value_name = "NAME")]
+    scheduler_name: Option<String>,
     #[command(flatten)]
     pub log: LogFlags,
     #[command(flatten)]
@@ -203,11 +203,15 @@ pub struct SchedulerFlags {
 
 impl SchedulerFlags {
     pub fn config(self) -> Result<SchedulerConfig> {
+        let mut settings = super::scheduler_config::load("--config", self.config.as_deref())?;
+        if let Some(name) = self.scheduler_name {
+            settings.set_scheduler_name(name).context("--scheduler-name")?;
+        }
         Ok(SchedulerConfig {
             connection: self.connection.connection(),
             election: self.election.election("kube-scheduler")?,
             secure_port: self.serving.secure_port(10259),
-            scheduler_name: self.scheduler_name,
+            settings,
         })
     }
 }

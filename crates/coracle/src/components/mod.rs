@@ -8,6 +8,7 @@ mod control_plane;
 mod kubelet;
 mod networking;
 mod runtime;
+pub mod scheduler_config;
 mod tables;
 #[cfg(test)]
 mod tests;

@@ -98,30 +98,29 @@ pub const CLOUD_CONTROLLER_MANAGER: Compat = Compat {
     config_file: None,
 };
 
-pub const SCHEDULER: Compat = Compat {
-    unsupported: &[CLIENT, LEADER],
-    config_file: Some(&ConfigFile {
-        api_version: "kubescheduler.config.k8s.io/v1",
-        kind: "KubeSchedulerConfiguration",
-        values: &[
-            ("clientConnection.burst", "kube-api-burst"),
-            ("clientConnection.contentType", "kube-api-content-type"),
-            ("clientConnection.kubeconfig", "kubeconfig"),
-            ("clientConnection.qps", "kube-api-qps"),
-            ("enableContentionProfiling", "contention-profiling"),
-            ("enableProfiling", "profiling"),
-            ("leaderElection.leaderElect", "leader-elect"),
-            ("leaderElection.leaseDuration", "leader-elect-lease-duration"),
-            ("leaderElection.renewDeadline", "leader-elect-renew-deadline"),
-            ("leaderElection.resourceLock", "leader-elect-resource-lock"),
-            ("leaderElection.resourceName", "leader-elect-resource-name"),
-            ("leaderElection.resourceNamespace", "leader-elect-resource-namespace"),
-            ("leaderElection.retryPeriod", "leader-elect-retry-period"),
-            ("profiles[0].schedulerName", "scheduler-name"),
-        ],
-        paths: &[],
-        rejected: &["extenders", "profiles[0].pluginConfig", "profiles[0].plugins", "profiles[1]"],
-    }),
+pub const SCHEDULER: Compat = Compat { unsupported: &[CLIENT, LEADER], config_file: Some(&SCHEDULER_FILE) };
+
+pub const SCHEDULER_FILE: ConfigFile = ConfigFile {
+    api_version: "kubescheduler.config.k8s.io/v1",
+    kind: "KubeSchedulerConfiguration",
+    values: &[
+        ("clientConnection.burst", "kube-api-burst"),
+        ("clientConnection.contentType", "kube-api-content-type"),
+        ("clientConnection.kubeconfig", "kubeconfig"),
+        ("clientConnection.qps", "kube-api-qps"),
+        ("enableContentionProfiling", "contention-profiling"),
+        ("enableProfiling", "profiling"),
+        ("leaderElection.leaderElect", "leader-elect"),
+        ("leaderElection.leaseDuration", "leader-elect-lease-duration"),
+        ("leaderElection.renewDeadline", "leader-elect-renew-deadline"),
+        ("leaderElection.resourceLock", "leader-elect-resource-lock"),
+        ("leaderElection.resourceName", "leader-elect-resource-name"),
+        ("leaderElection.resourceNamespace", "leader-elect-resource-namespace"),
+        ("leaderElection.retryPeriod", "leader-elect-retry-period"),
+    ],
+    paths: &[],
+    structured: coracle_supervisor::SCHEDULER_FIELDS,
+    rejected: &[],
 };
 
 pub const KUBELET: Compat = Compat {
@@ -219,6 +218,7 @@ pub const KUBELET: Compat = Compat {
             ("tlsCertFile", "tls-cert-file"),
             ("tlsPrivateKeyFile", "tls-private-key-file"),
         ],
+        structured: &[],
         rejected: &["staticPodURL"],
     }),
 };
@@ -267,6 +267,7 @@ pub const PROXY: Compat = Compat {
             ("nodePortAddresses", "nodeport-addresses"),
         ],
         paths: &[],
+        structured: &[],
         rejected: &[],
     }),
 };

@@ -59,13 +59,13 @@ fn reads_the_scheduler_configuration() {
         panic!("another component")
     };
     let lease = scheduler.election.expect("elects by default").lease_duration;
-    assert_eq!((scheduler.scheduler_name.as_str(), lease.as_secs()), ("other", 60));
+    assert_eq!((scheduler.settings.scheduler_names(), lease.as_secs()), (vec!["other"], 60));
 }
 
 #[test]
 fn rejects_by_name() {
     let anonymous = format!("{KUBELET}authentication: {{anonymous: {{enabled: true}}}}");
-    let plugins = format!("{SCHEDULER}profiles: [{{plugins: {{score: {{disabled: [{{name: '*'}}]}}}}}}]");
+    let plugins = format!("{SCHEDULER}profiles: [{{plugins: {{score: {{enabled: [{{name: Coscheduling}}]}}}}}}]");
     for (line, config, message) in [
         ("kubelet --config FILE", anonymous.as_str(), "authentication.anonymous.enabled=true is not supported"),
         ("kubelet --config FILE", SCHEDULER, "expected apiVersion kubelet.config.k8s.io/v1beta1"),
@@ -73,7 +73,11 @@ fn rejects_by_name() {
         ("kubelet --config DIR/missing", "", "--config missing: No such file"),
         ("kubelet --data-dir DIR --eviction-hard memory.available<5%", "", "instead of a percentage"),
         ("kubelet --no-such-flag=1", "", "--no-such-flag"),
-        ("scheduler --config FILE", plugins.as_str(), "profiles[0].plugins is not supported"),
+        (
+            "scheduler --config FILE",
+            plugins.as_str(),
+            "profiles[0].plugins.score: the plugin \"Coscheduling\" is unknown",
+        ),
         ("scheduler --leader-elect-renew-deadline 1m", "", "leaseDuration must be greater"),
         ("controller-manager --controllers=*,-job", "", "--controllers=*,-job is not supported"),
         ("controller-manager --allocate-node-cidrs", "", "needs --cluster-cidr"),

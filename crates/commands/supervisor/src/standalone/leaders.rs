@@ -21,7 +21,7 @@ pub struct SchedulerConfig {
     pub connection: Connection,
     pub secure_port: SecurePort,
     pub election: Option<LeaderElection>,
-    pub scheduler_name: String,
+    pub settings: coracle_scheduler::Config,
 }
 
 /// Configuration of `coracle controller-manager`.
@@ -42,7 +42,7 @@ pub struct ControllerManagerConfig {
 pub(super) async fn start_scheduler(config: SchedulerConfig, scope: &Scope) -> Result<()> {
     let client = config.connection.connect("kube-scheduler")?;
     config.secure_port.serve(&client, scope).await?;
-    let settings = coracle_scheduler::Config { scheduler_name: config.scheduler_name, ..Default::default() };
+    let settings = config.settings;
     let scheduler = leader::run(config.election, client.clone(), scope.stop.clone(), move |term| {
         coracle_scheduler::start(settings.clone(), client.until(&term), term)
     });

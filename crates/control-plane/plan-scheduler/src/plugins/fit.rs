@@ -1,45 +1,137 @@
-//! NodeResourcesFit: requires enough of every resource and prefers the least allocated node.
+//! NodeResourcesFit: requires enough of every resource, and scores nodes by how much of them is allocated.
+//! Source: `pkg/scheduler/framework/plugins/noderesources`.
 
-use super::{NODE_RESOURCES_FIT, SCORE_MAX};
+use std::borrow::Cow;
+
+use super::NODE_RESOURCES_FIT;
+use crate::cluster::Cluster;
 use crate::info::{NodeInfo, PodInfo};
-use crate::status::{Code, FilterResult, Rejection};
+use crate::plugin::{NodeView, Plugin, PreFilter, SCORE_MAX, filter};
+use crate::queue::ClusterEvent;
+use crate::status::{Code, FilterResult, Reason, Rejection, Shortage};
 
-pub fn filter(pod: &PodInfo, node: &NodeInfo) -> FilterResult {
-    let mut reasons = Vec::new();
-    let mut code = Code::Unschedulable;
-    let pods = i64::try_from(node.pods.len()).unwrap_or(i64::MAX);
-    if pods + 1 > node.allocatable.pods {
-        reasons.push("Too many pods".to_owned());
-    }
-    let mut check = |name: &str, requested: i64, allocatable: i64, used: i64| {
-        if requested > 0 && requested > allocatable - used {
-            reasons.push(format!("Insufficient {name}"));
-            if requested > allocatable {
-                code = Code::UnschedulableAndUnresolvable;
-            }
-        }
-    };
-    let (requested, capacity, used) = (&pod.requests, &node.allocatable, &node.requested);
-    check("cpu", requested.milli_cpu, capacity.milli_cpu, used.milli_cpu);
-    check("memory", requested.memory, capacity.memory, used.memory);
-    check("ephemeral-storage", requested.ephemeral_storage, capacity.ephemeral_storage, used.ephemeral_storage);
-    for (name, &amount) in &requested.scalars {
-        let amount_in = |from: &crate::resources::Resources| from.scalars.get(name).copied().unwrap_or_default();
-        check(name, amount, amount_in(capacity), amount_in(used));
-    }
-    if reasons.is_empty() { Ok(()) } else { Err(Rejection { code, plugin: NODE_RESOURCES_FIT, reasons }) }
+/// How the utilization of a resource maps to a score.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Strategy {
+    LeastAllocated,
+    MostAllocated,
+    /// Points of utilization and score, both from 0 to 100, in ascending order of utilization.
+    RequestedToCapacityRatio(Vec<(i64, i64)>),
 }
 
-/// Scores a node by the mean percentage of CPU and memory that would remain free.
-#[must_use]
-pub fn score(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let free_percent = |capacity: i64, used: i64, requested: i64| {
-        let used = used.saturating_add(requested);
-        (capacity > 0).then(|| if used > capacity { 0 } else { (capacity - used) * SCORE_MAX / capacity })
-    };
-    let cpu = free_percent(node.allocatable.milli_cpu, node.nonzero.milli_cpu, pod.nonzero.milli_cpu);
-    let memory = free_percent(node.allocatable.memory, node.nonzero.memory, pod.nonzero.memory);
-    let parts: Vec<i64> = [cpu, memory].into_iter().flatten().collect();
-    let count = i64::try_from(parts.len()).unwrap_or(1).max(1);
-    parts.into_iter().sum::<i64>() / count
+#[derive(Debug)]
+pub struct Fit {
+    pub strategy: Strategy,
+    /// The resources to score, with their weights.
+    pub resources: Vec<(String, i64)>,
+    /// Extended resources that the filter does not check, by name and by the part before the slash.
+    pub ignored_resources: Vec<String>,
+    pub ignored_groups: Vec<String>,
+}
+
+impl Plugin for Fit {
+    fn name(&self) -> &'static str {
+        NODE_RESOURCES_FIT
+    }
+
+    fn requeues_on(&self) -> &'static [ClusterEvent] {
+        &[ClusterEvent::Node, ClusterEvent::PodRemoved]
+    }
+
+    fn is_node_local(&self) -> bool {
+        true
+    }
+
+    fn pre_filter<'a>(&'a self, _cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
+        Ok(filter(|node| self.check(pod, node)))
+    }
+
+    fn score_node(&self, pod: &PodInfo, node: &NodeInfo) -> i64 {
+        let is_ratio = matches!(self.strategy, Strategy::RequestedToCapacityRatio(_));
+        let (mut sum, mut weights) = (0, 0);
+        for (name, weight) in &self.resources {
+            let (requested, allocatable) = (pod.nonzero.get(name), node.allocatable.get(name));
+            if allocatable <= 0 || (requested == 0 && is_scalar(name)) {
+                continue;
+            }
+            let score = self.strategy.score(node.nonzero.get(name).saturating_add(requested), allocatable);
+            if score > 0 || !is_ratio {
+                sum += score * weight;
+                weights += weight;
+            }
+        }
+        match weights {
+            0 => 0,
+            _ if is_ratio => (sum as f64 / weights as f64).round() as i64,
+            _ => sum / weights,
+        }
+    }
+}
+
+impl Fit {
+    fn check(&self, pod: &PodInfo, node: &NodeView<'_>) -> FilterResult {
+        let (wanted, used, allocatable) = (&pod.requests, node.requested, &node.info.allocatable);
+        let is_short = |requested: i64, used: i64, total: i64| requested > 0 && requested > total.saturating_sub(used);
+        let mut shortages = Vec::new();
+        for (name, requested, used, allocatable) in [
+            ("pods", 1, node.pod_count() as i64, allocatable.pods),
+            ("cpu", wanted.milli_cpu, used.milli_cpu, allocatable.milli_cpu),
+            ("memory", wanted.memory, used.memory, allocatable.memory),
+            ("ephemeral-storage", wanted.ephemeral_storage, used.ephemeral_storage, allocatable.ephemeral_storage),
+        ] {
+            if is_short(requested, used, allocatable) {
+                shortages.push(Shortage { resource: Cow::Borrowed(name), requested, used, allocatable });
+            }
+        }
+        for (name, &requested) in &wanted.scalars {
+            let (used, allocatable) = (used.get(name), allocatable.get(name));
+            if is_short(requested, used, allocatable) && !self.ignores(name) {
+                shortages.push(Shortage { resource: Cow::Owned(name.clone()), requested, used, allocatable });
+            }
+        }
+        if shortages.is_empty() {
+            return Ok(());
+        }
+        let is_too_big = shortages.iter().any(|short| short.requested > short.allocatable && short.resource != "pods");
+        let code = if is_too_big { Code::UnschedulableAndUnresolvable } else { Code::Unschedulable };
+        Err(Rejection { code, plugin: NODE_RESOURCES_FIT, reason: Reason::Insufficient(shortages) })
+    }
+
+    fn ignores(&self, name: &str) -> bool {
+        let Some((group, _)) = name.split_once('/').filter(|_| !name.contains("kubernetes.io/")) else { return false };
+        self.ignored_resources.iter().any(|ignored| ignored == name)
+            || self.ignored_groups.iter().any(|ignored| ignored == group)
+    }
+}
+
+/// Returns whether the resource only counts in scores for pods that request it.
+pub(super) fn is_scalar(name: &str) -> bool {
+    !matches!(name, "cpu" | "memory" | "ephemeral-storage")
+}
+
+impl Strategy {
+    fn score(&self, used: i64, allocatable: i64) -> i64 {
+        let used = used.clamp(0, allocatable);
+        let percent = |part: i64| match part.checked_mul(SCORE_MAX) {
+            Some(scaled) => scaled / allocatable,
+            None => part / (allocatable / SCORE_MAX),
+        };
+        match self {
+            Self::LeastAllocated => percent(allocatable - used),
+            Self::MostAllocated => percent(used),
+            Self::RequestedToCapacityRatio(shape) => interpolate(shape, percent(used)),
+        }
+    }
+}
+
+/// Source: `helper.BuildBrokenLinearFunction`.
+fn interpolate(shape: &[(i64, i64)], utilization: i64) -> i64 {
+    match shape.iter().position(|(at, _)| utilization <= *at) {
+        None => shape.last().map_or(0, |(_, score)| *score),
+        Some(0) => shape[0].1,
+        Some(index) => {
+            let ((from, low), (to, high)) = (shape[index - 1], shape[index]);
+            low + (high - low) * (utilization - from) / (to - from)
+        }
+    }
 }

@@ -1,41 +1,50 @@
 //! ImageLocality: prefers nodes that already have the pod's images.
+//! Source: `pkg/scheduler/framework/plugins/imagelocality`.
 
-use super::{SCORE_MAX, State};
-use crate::info::{NodeInfo, PodInfo};
+use super::IMAGE_LOCALITY;
+use crate::cluster::{Cluster, Image, NodeId};
+use crate::info::PodInfo;
+use crate::plugin::{Plugin, SCORE_MAX};
 
-const MIN_BYTES: i64 = 23 << 20;
-const MAX_BYTES_PER_CONTAINER: i64 = 1000 << 20;
+const BYTES_MIN: i64 = 23 << 20;
+const BYTES_PER_CONTAINER_MAX: i64 = 1000 << 20;
 
-fn full_name(image: &str) -> String {
-    let last = image.rsplit('/').next().unwrap_or(image);
-    if last.contains(':') || image.contains('@') { image.to_owned() } else { format!("{image}:latest") }
-}
+#[derive(Debug)]
+pub struct ImageLocality;
 
-fn size_on(node: &NodeInfo, image: &str) -> Option<i64> {
-    let images = node.node.status.as_ref()?.images.as_ref()?;
-    let has = |names: &Option<Vec<String>>| names.iter().flatten().any(|name| name == image);
-    images.iter().find(|candidate| has(&candidate.names))?.size_bytes
-}
-
-/// Scores a node by the size of the images that it has, weighted by how many nodes have them.
-#[must_use]
-pub fn score(state: &State<'_>, pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let Some(spec) = pod.spec() else { return 0 };
-    let nodes = i64::try_from(state.cluster.nodes().len()).unwrap_or(1).max(1);
-    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let mut bytes = 0;
-    let mut count = 0;
-    for image in containers.filter_map(|container| container.image.as_deref()) {
-        count += 1;
-        let image = full_name(image);
-        let Some(size) = size_on(node, &image) else { continue };
-        let nodes_with_image = state.cluster.nodes().filter(|other| size_on(other, &image).is_some()).count();
-        bytes += size / nodes * i64::try_from(nodes_with_image).unwrap_or(1);
+impl Plugin for ImageLocality {
+    fn name(&self) -> &'static str {
+        IMAGE_LOCALITY
     }
-    let max_bytes = MAX_BYTES_PER_CONTAINER * count;
-    if max_bytes <= MIN_BYTES {
-        0
-    } else {
-        SCORE_MAX * (bytes.clamp(MIN_BYTES, max_bytes) - MIN_BYTES) / (max_bytes - MIN_BYTES)
+
+    /// Scores a node by the size of the images that it has, weighted by how many nodes have them.
+    fn score(&self, cluster: &Cluster, pod: &PodInfo, nodes: &[NodeId]) -> Option<Vec<i64>> {
+        let spec = pod.spec()?;
+        let containers = || spec.containers.iter().chain(spec.init_containers.iter().flatten());
+        let mounted = pod.volumes().iter().filter_map(|volume| volume.image.as_ref()?.reference.as_deref());
+        let names = containers().filter_map(|container| container.image.as_deref()).chain(mounted);
+        let weigh = |image: &Image| {
+            let spread = image.nodes.len() as f64 / cluster.node_count() as f64;
+            (image.bytes as f64 * spread) as i64
+        };
+        let images: Vec<(&Image, i64)> =
+            names.filter_map(|name| find(cluster, name)).map(|image| (image, weigh(image))).collect();
+        let bytes_max = BYTES_PER_CONTAINER_MAX * containers().count().max(1) as i64;
+        if images.iter().map(|(_, bytes)| *bytes).fold(0, i64::saturating_add) <= BYTES_MIN {
+            return None;
+        }
+        let score = |id: &NodeId| {
+            let present = images.iter().filter(|(image, _)| image.nodes.contains(id));
+            let bytes = present.map(|(_, bytes)| *bytes).fold(0, i64::saturating_add);
+            SCORE_MAX * (bytes.clamp(BYTES_MIN, bytes_max) - BYTES_MIN) / (bytes_max - BYTES_MIN)
+        };
+        Some(nodes.iter().map(score).collect())
+    }
+}
+
+fn find<'a>(cluster: &'a Cluster, name: &str) -> Option<&'a Image> {
+    match name.rfind(':') > name.rfind('/') {
+        true => cluster.image(name),
+        false => cluster.image(&format!("{name}:latest")),
     }
 }

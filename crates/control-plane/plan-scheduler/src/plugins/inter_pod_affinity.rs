@@ -1,157 +1,144 @@
 //! InterPodAffinity: pod affinity and anti-affinity.
 //! Source: `pkg/scheduler/framework/plugins/interpodaffinity`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{INTER_POD_AFFINITY, SCORE_MAX, State};
-use crate::cluster::Cluster;
-use crate::info::{AffinityTerm, NamespaceLabels, NodeInfo, PodInfo};
+use super::INTER_POD_AFFINITY;
+use crate::cluster::counters::{Counter, Subject, Topology};
+use crate::cluster::query::{AffinityTerm, PodQuery, TermKind};
+use crate::cluster::{Cluster, NodeId};
+use crate::info::PodInfo;
+use crate::plugin::{Filter, NodeView, Plugin, PreFilter, SCORE_MAX};
+use crate::queue::ClusterEvent;
 use crate::status::{FilterResult, Rejection};
 
-/// A topology key and value.
-type Domain = (String, String);
-
-/// Selects one of the maps in [`Counts`].
-type CountsField = fn(&mut Counts) -> &mut BTreeMap<Domain, i64>;
-
-/// Counts of matching pods per topology domain.
-#[derive(Debug, Clone)]
-pub struct Counts {
-    pod: Arc<PodInfo>,
-    namespaces: Arc<NamespaceLabels>,
-    /// Existing pods whose anti-affinity terms match the incoming pod.
-    existing_anti_affinity: BTreeMap<Domain, i64>,
-    /// Existing pods that match all affinity terms of the incoming pod.
-    affinity: BTreeMap<Domain, i64>,
-    /// Existing pods that match an anti-affinity term of the incoming pod.
-    anti_affinity: BTreeMap<Domain, i64>,
+#[derive(Debug)]
+pub struct InterPodAffinity {
+    /// The weight with which the required affinity of an existing pod attracts the pods that it selects.
+    pub hard_affinity_weight: i64,
+    /// Skips scoring for pods without preferred terms of their own.
+    pub ignores_existing_preferences: bool,
 }
 
-fn domain(term: &AffinityTerm, node: &NodeInfo) -> Option<Domain> {
-    Some((term.topology_key.clone(), node.label(&term.topology_key)?.to_owned()))
-}
+impl Plugin for InterPodAffinity {
+    fn name(&self) -> &'static str {
+        INTER_POD_AFFINITY
+    }
 
-impl Counts {
-    #[must_use]
-    pub fn new(cluster: &Cluster, pod: &Arc<PodInfo>) -> Self {
-        let mut counts = Self {
-            pod: pod.clone(),
-            namespaces: Arc::new(if needs_namespaces(cluster, pod) {
-                cluster.namespaces.clone()
-            } else {
-                BTreeMap::new()
-            }),
-            existing_anti_affinity: BTreeMap::new(),
-            affinity: BTreeMap::new(),
-            anti_affinity: BTreeMap::new(),
+    fn requeues_on(&self) -> &'static [ClusterEvent] {
+        &[ClusterEvent::Node, ClusterEvent::PodRemoved, ClusterEvent::PodAssigned]
+    }
+
+    fn pre_filter<'a>(&'a self, cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
+        let queries: Vec<PodQuery> = pod.terms_of(TermKind::Affinity).map(|term| term.query.clone()).collect();
+        let matching_all = |term: &Arc<AffinityTerm>| {
+            cluster.counter(Subject::Matching(queries.clone()), Topology::of_key(&term.topology_key))
         };
-        let has_terms = !pod.affinity.is_empty() || !pod.anti_affinity.is_empty();
-        for node in cluster.nodes() {
-            for other in &node.pods {
-                if has_terms || !other.anti_affinity.is_empty() {
-                    counts.count(other, node, 1);
-                }
+        let repelling = cluster.terms_selecting(pod).filter(|term| term.kind == TermKind::AntiAffinity);
+        let counts = Counts {
+            cluster,
+            pod,
+            affinity: pod.terms_of(TermKind::Affinity).map(matching_all).collect(),
+            matches_itself: queries.iter().all(|query| query.matches(&pod.pod, cluster.namespaces())),
+            anti_affinity: pod.terms_of(TermKind::AntiAffinity).map(|term| selected_by(cluster, term)).collect(),
+            existing: repelling.map(|term| users_of(cluster, term)).collect(),
+        };
+        let is_free = counts.affinity.is_empty() && counts.anti_affinity.is_empty() && counts.existing.is_empty();
+        if is_free && !cluster.has_nominated_anti_affinity() {
+            return Ok(None);
+        }
+        Ok(Some(Box::new(counts)))
+    }
+
+    /// Scores by the pod's preferred terms, and by the terms of existing pods that select it.
+    fn score(&self, cluster: &Cluster, pod: &PodInfo, nodes: &[NodeId]) -> Option<Vec<i64>> {
+        let preference = |term: &AffinityTerm| match term.kind {
+            TermKind::PreferredAffinity => i64::from(term.weight),
+            TermKind::PreferredAntiAffinity => -i64::from(term.weight),
+            TermKind::Affinity | TermKind::AntiAffinity => 0,
+        };
+        let own = pod.terms.iter().filter(|term| preference(term) != 0);
+        let mut parts: Vec<_> = own.map(|term| (preference(term), selected_by(cluster, term))).collect();
+        if parts.is_empty() && self.ignores_existing_preferences {
+            return None;
+        }
+        for term in cluster.terms_selecting(pod) {
+            let weight = if term.kind == TermKind::Affinity { self.hard_affinity_weight } else { preference(term) };
+            parts.extend((weight != 0).then(|| (weight, users_of(cluster, term))));
+        }
+        if parts.is_empty() {
+            return None;
+        }
+        let mut scores = vec![0; nodes.len()];
+        for (weight, counter) in parts {
+            for (score, id) in scores.iter_mut().zip(nodes) {
+                *score += weight * counter.in_domain_of(*id).unwrap_or_default();
             }
         }
-        counts
-    }
-
-    pub fn count(&mut self, other: &PodInfo, node: &NodeInfo, delta: i64) {
-        let namespaces = self.namespaces.clone();
-        let pod = self.pod.clone();
-        let mut updates: Vec<(CountsField, &AffinityTerm)> = Vec::new();
-        for term in other.anti_affinity.iter().filter(|term| term.matches(&pod.pod, &namespaces)) {
-            updates.push((|counts| &mut counts.existing_anti_affinity, term));
-        }
-        if !pod.affinity.is_empty() && pod.affinity.iter().all(|term| term.matches(&other.pod, &namespaces)) {
-            pod.affinity.iter().for_each(|term| updates.push((|counts| &mut counts.affinity, term)));
-        }
-        for term in pod.anti_affinity.iter().filter(|term| term.matches(&other.pod, &namespaces)) {
-            updates.push((|counts| &mut counts.anti_affinity, term));
-        }
-        for (map, term) in updates {
-            if let Some(domain) = domain(term, node) {
-                *map(self).entry(domain).or_default() += delta;
-            }
-        }
+        let (low, high) = (*scores.iter().min()?, *scores.iter().max()?);
+        let scale = |score: i64| (SCORE_MAX as f64 * ((score - low) as f64 / (high - low) as f64)) as i64;
+        (high > low).then(|| scores.into_iter().map(scale).collect())
     }
 }
 
-fn needs_namespaces(cluster: &Cluster, pod: &PodInfo) -> bool {
-    let by_label = |terms: &[AffinityTerm]| terms.iter().any(|term| term.namespace_selector.is_some());
-    by_label(&pod.affinity)
-        || by_label(&pod.anti_affinity)
-        || cluster.nodes().any(|node| node.pods.iter().any(|other| by_label(&other.anti_affinity)))
+fn selected_by(cluster: &Cluster, term: &AffinityTerm) -> Arc<Counter> {
+    cluster.counter(Subject::Matching(vec![term.query.clone()]), Topology::of_key(&term.topology_key))
 }
 
-fn has_pods(map: &BTreeMap<Domain, i64>, domain: &Domain) -> bool {
-    map.get(domain).is_some_and(|count| *count > 0)
+fn users_of(cluster: &Cluster, term: &Arc<AffinityTerm>) -> Arc<Counter> {
+    cluster.counter(Subject::Term(term.clone()), Topology::of_key(&term.topology_key))
 }
 
-pub fn filter(state: &State<'_>, pod: &PodInfo, node: &NodeInfo) -> FilterResult {
-    let counts = &state.affinity;
-    if !satisfies_affinity(counts, pod, node) {
-        return Err(Rejection::unresolvable(INTER_POD_AFFINITY, "node(s) didn't match pod affinity rules"));
-    }
-    let anti_affinity =
-        |term: &AffinityTerm| domain(term, node).is_some_and(|domain| has_pods(&counts.anti_affinity, &domain));
-    if pod.anti_affinity.iter().any(anti_affinity) {
-        return Err(Rejection::unschedulable(INTER_POD_AFFINITY, "node(s) didn't match pod anti-affinity rules"));
-    }
-    let repelled = counts
-        .existing_anti_affinity
-        .iter()
-        .any(|((key, value), count)| *count > 0 && node.label(key) == Some(value.as_str()));
-    if repelled {
-        let reason = "node(s) didn't satisfy existing pods anti-affinity rules";
-        return Err(Rejection::unschedulable(INTER_POD_AFFINITY, reason));
-    }
-    Ok(())
+/// The counters of the required terms that concern a pod.
+struct Counts<'a> {
+    cluster: &'a Cluster,
+    pod: &'a PodInfo,
+    /// For each affinity term of the pod, the existing pods that match all of them.
+    affinity: Vec<Arc<Counter>>,
+    matches_itself: bool,
+    /// For each anti-affinity term of the pod, the existing pods that match it.
+    anti_affinity: Vec<Arc<Counter>>,
+    /// For each anti-affinity term that selects the pod, the existing pods that have it.
+    existing: Vec<Arc<Counter>>,
 }
 
-fn satisfies_affinity(counts: &Counts, pod: &PodInfo, node: &NodeInfo) -> bool {
-    let mut satisfied = true;
-    for term in &pod.affinity {
-        let Some(domain) = domain(term, node) else { return false };
-        satisfied &= has_pods(&counts.affinity, &domain);
+impl Counts<'_> {
+    fn is_occupied(&self, counter: &Counter, node: &NodeView<'_>) -> bool {
+        counter.in_domain_of(node.id).is_some_and(|count| count + counter.delta(self.cluster, node) > 0)
     }
-    // The first pod of a group with affinity to itself may go anywhere.
-    let is_first = || {
-        counts.affinity.values().all(|count| *count <= 0)
-            && pod.affinity.iter().all(|term| term.matches(&pod.pod, &counts.namespaces))
-    };
-    satisfied || is_first()
+
+    fn satisfies_affinity(&self, node: &NodeView<'_>) -> bool {
+        // The first pod of a group with affinity to itself may go to any node that has the topology keys.
+        let is_first = |counter: &Arc<Counter>| {
+            counter.domain(node.id).is_some() && counter.total() + counter.delta(self.cluster, node) == 0
+        };
+        self.affinity.iter().all(|counter| self.is_occupied(counter, node))
+            || (self.matches_itself && self.affinity.iter().all(is_first))
+    }
+
+    fn is_repelled(&self, node: &NodeView<'_>) -> bool {
+        // A nominated pod's terms have no counter unless an existing pod shares them.
+        let mut nominated = node.added.iter().flat_map(|other| other.terms_of(TermKind::AntiAffinity));
+        self.existing.iter().any(|counter| self.is_occupied(counter, node))
+            || nominated.any(|term| {
+                node.info.label(&term.topology_key).is_some()
+                    && term.query.matches(&self.pod.pod, self.cluster.namespaces())
+            })
+    }
 }
 
-/// Scores nodes from 0 to 100 by the preferred terms of the pod and of existing pods.
-#[must_use]
-pub fn scores(state: &State<'_>, pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<i64> {
-    let mut by_domain: BTreeMap<Domain, i64> = BTreeMap::new();
-    let namespaces = &state.cluster.namespaces;
-    let has_terms = !pod.preferred_affinity.is_empty() || !pod.preferred_anti_affinity.is_empty();
-    for node in state.cluster.nodes() {
-        for other in &node.pods {
-            let mut weigh = |terms: &[AffinityTerm], target: &PodInfo, sign: i64| {
-                for term in terms.iter().filter(|term| term.matches(&target.pod, namespaces)) {
-                    if let Some(domain) = domain(term, node) {
-                        *by_domain.entry(domain).or_default() += sign * i64::from(term.weight.max(1));
-                    }
-                }
-            };
-            if has_terms {
-                weigh(&pod.preferred_affinity, other, 1);
-                weigh(&pod.preferred_anti_affinity, other, -1);
-            }
-            weigh(&other.affinity, pod, 1);
-            weigh(&other.preferred_affinity, pod, 1);
-            weigh(&other.preferred_anti_affinity, pod, -1);
+impl Filter for Counts<'_> {
+    fn check(&self, node: &NodeView<'_>) -> FilterResult {
+        if !self.satisfies_affinity(node) {
+            return Err(Rejection::unresolvable(INTER_POD_AFFINITY, "node(s) didn't match pod affinity rules"));
         }
+        if self.anti_affinity.iter().any(|counter| self.is_occupied(counter, node)) {
+            return Err(Rejection::unschedulable(INTER_POD_AFFINITY, "node(s) didn't match pod anti-affinity rules"));
+        }
+        if self.is_repelled(node) {
+            let reason = "node(s) didn't satisfy existing pods anti-affinity rules";
+            return Err(Rejection::unschedulable(INTER_POD_AFFINITY, reason));
+        }
+        Ok(())
     }
-    let node_score = |node: &&NodeInfo| {
-        by_domain.iter().filter(|((key, value), _)| node.label(key) == Some(value.as_str())).map(|(_, sum)| *sum).sum()
-    };
-    let raw: Vec<i64> = nodes.iter().map(node_score).collect();
-    let (low, high) = (raw.iter().copied().min().unwrap_or(0), raw.iter().copied().max().unwrap_or(0));
-    raw.into_iter().map(|score| if high == low { 0 } else { SCORE_MAX * (score - low) / (high - low) }).collect()
 }

@@ -2,40 +2,67 @@
 
 use std::collections::BTreeSet;
 
-use coracle_api_types::k8s_openapi::api::core::v1::{NodeAffinity, NodeSelector};
-use coracle_plan_core::node;
+use coracle_plan_core::node::{affinity_allows, selector_matches, term_matches};
+use k8s_openapi::api::core::v1;
 
 use super::NODE_AFFINITY;
+use crate::cluster::Cluster;
 use crate::info::{NodeInfo, PodInfo};
-use crate::status::{FilterResult, Rejection};
+use crate::plugin::{Plugin, PreFilter, filter, normalize};
+use crate::status::Rejection;
 
-/// Returns whether any term of the selector matches the node.
-#[must_use]
-pub fn selector_matches(selector: &NodeSelector, node: &NodeInfo) -> bool {
-    node::selector_matches(selector, &node.node)
+#[derive(Debug, Default)]
+pub struct NodeAffinity {
+    /// Applies to every pod of the profile, in addition to its own.
+    pub added: Option<v1::NodeAffinity>,
 }
 
-fn affinity(pod: &PodInfo) -> Option<&NodeAffinity> {
-    pod.spec()?.affinity.as_ref()?.node_affinity.as_ref()
-}
-
-/// Whether `nodeSelector` and required node affinity allow the node.
-#[must_use]
-pub fn matches(pod: &PodInfo, node: &NodeInfo) -> bool {
-    pod.spec().is_none_or(|spec| node::affinity_allows(spec, &node.node))
-}
-
-pub fn filter(pod: &PodInfo, node: &NodeInfo) -> FilterResult {
-    if matches(pod, node) {
-        return Ok(());
+impl Plugin for NodeAffinity {
+    fn name(&self) -> &'static str {
+        NODE_AFFINITY
     }
-    Err(Rejection::unresolvable(NODE_AFFINITY, "node(s) didn't match Pod's node affinity/selector"))
+
+    fn is_node_local(&self) -> bool {
+        true
+    }
+
+    fn pre_filter<'a>(&'a self, _cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
+        if named_nodes(pod).is_some_and(|names| names.is_empty()) {
+            return Err(Rejection::unresolvable(NODE_AFFINITY, "pod affinity terms conflict"));
+        }
+        let added = self.added.as_ref();
+        let enforced = added.and_then(|added| added.required_during_scheduling_ignored_during_execution.as_ref());
+        Ok(filter(move |node| {
+            let reason = if enforced.is_some_and(|selector| !selector_matches(selector, &node.info.node)) {
+                "node(s) didn't match scheduler-enforced node affinity"
+            } else if pod.spec().is_some_and(|spec| !affinity_allows(spec, &node.info.node)) {
+                "node(s) didn't match Pod's node affinity/selector"
+            } else {
+                return Ok(());
+            };
+            Err(Rejection::unresolvable(NODE_AFFINITY, reason))
+        }))
+    }
+
+    fn node_names(&self, pod: &PodInfo) -> Option<Vec<String>> {
+        named_nodes(pod)
+    }
+
+    /// Sums the weights of the preferred terms that match.
+    fn score_node(&self, pod: &PodInfo, node: &NodeInfo) -> i64 {
+        let affinities = pod.node_affinity().into_iter().chain(&self.added);
+        let terms = affinities.flat_map(|rules| &rules.preferred_during_scheduling_ignored_during_execution).flatten();
+        terms.filter(|term| term_matches(&term.preference, &node.node)).map(|term| i64::from(term.weight)).sum()
+    }
+
+    fn normalize(&self, scores: &mut [i64]) {
+        normalize(scores, false);
+    }
 }
 
 /// Returns the nodes that required affinity selects by `metadata.name`, if every term does so.
-#[must_use]
-pub fn named_nodes(pod: &PodInfo) -> Option<Vec<String>> {
-    let required = affinity(pod)?.required_during_scheduling_ignored_during_execution.as_ref()?;
+fn named_nodes(pod: &PodInfo) -> Option<Vec<String>> {
+    let required = pod.node_affinity()?.required_during_scheduling_ignored_during_execution.as_ref()?;
     let mut names = BTreeSet::new();
     for term in &required.node_selector_terms {
         let mut term_names: Option<BTreeSet<String>> = None;
@@ -49,17 +76,4 @@ pub fn named_nodes(pod: &PodInfo) -> Option<Vec<String>> {
         names.extend(term_names?);
     }
     Some(names.into_iter().collect())
-}
-
-/// Sum of the weights of preferred terms that match.
-#[must_use]
-pub fn score(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let preferred =
-        affinity(pod).and_then(|affinity| affinity.preferred_during_scheduling_ignored_during_execution.as_ref());
-    preferred
-        .into_iter()
-        .flatten()
-        .filter(|preferred| node::term_matches(&preferred.preference, &node.node))
-        .map(|preferred| i64::from(preferred.weight))
-        .sum()
 }

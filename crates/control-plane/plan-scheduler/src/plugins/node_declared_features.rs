@@ -2,20 +2,33 @@
 //! Source: `k8s.io/component-helpers/nodedeclaredfeatures`.
 
 use super::NODE_DECLARED_FEATURES;
-use crate::info::{NodeInfo, PodInfo};
-use crate::status::{FilterResult, Rejection};
+use crate::cluster::Cluster;
+use crate::info::PodInfo;
+use crate::plugin::{Plugin, PreFilter, filter};
+use crate::status::Rejection;
 
 const RESTART_ALL: &str = "RestartAllContainersOnContainerExits";
 
-pub fn filter(pod: &PodInfo, node: &NodeInfo) -> FilterResult {
-    if !restarts_all(pod) {
-        return Ok(());
+#[derive(Debug)]
+pub struct NodeDeclaredFeatures;
+
+impl Plugin for NodeDeclaredFeatures {
+    fn name(&self) -> &'static str {
+        NODE_DECLARED_FEATURES
     }
-    let declared = node.node.status.as_ref().and_then(|status| status.declared_features.as_deref());
-    if declared.unwrap_or_default().iter().any(|feature| feature == RESTART_ALL) {
-        return Ok(());
+
+    fn pre_filter<'a>(&'a self, _cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
+        if !restarts_all(pod) {
+            return Ok(None);
+        }
+        Ok(filter(|node| {
+            let declared = node.info.node.status.as_ref().and_then(|status| status.declared_features.as_deref());
+            if declared.unwrap_or_default().iter().any(|feature| feature == RESTART_ALL) {
+                return Ok(());
+            }
+            Err(Rejection::unresolvable(NODE_DECLARED_FEATURES, "node(s) didn't match Pod's required features"))
+        }))
     }
-    Err(Rejection::unresolvable(NODE_DECLARED_FEATURES, "node(s) didn't match Pod's required features"))
 }
 
 /// Returns whether any container has a `RestartAllContainers` restart rule.

@@ -1,13 +1,31 @@
 //! NodeName: a pod with `spec.nodeName` only fits that node.
 
 use super::NODE_NAME;
-use crate::info::{NodeInfo, PodInfo};
-use crate::status::{FilterResult, Rejection};
+use crate::cluster::Cluster;
+use crate::info::PodInfo;
+use crate::plugin::{Plugin, PreFilter, filter};
+use crate::status::Rejection;
 
-pub fn filter(pod: &PodInfo, node: &NodeInfo) -> FilterResult {
-    let requested = coracle_plan_core::pod::node_name(&pod.pod);
-    if requested.is_empty() || requested == node.name() {
-        return Ok(());
+#[derive(Debug)]
+pub struct NodeName;
+
+impl Plugin for NodeName {
+    fn name(&self) -> &'static str {
+        NODE_NAME
     }
-    Err(Rejection::unresolvable(NODE_NAME, "node(s) didn't match the requested node name"))
+
+    fn is_node_local(&self) -> bool {
+        true
+    }
+
+    fn pre_filter<'a>(&'a self, _cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
+        let requested = coracle_plan_core::pod::node_name(&pod.pod);
+        if requested.is_empty() {
+            return Ok(None);
+        }
+        Ok(filter(move |node| match requested == node.info.name() {
+            true => Ok(()),
+            false => Err(Rejection::unresolvable(NODE_NAME, "node(s) didn't match the requested node name")),
+        }))
+    }
 }

@@ -3,16 +3,41 @@
 use coracle_plan_core::node::conflicts_with_host;
 
 use super::NODE_PORTS;
-use crate::info::{HostPort, NodeInfo, PodInfo};
-use crate::status::{FilterResult, Rejection};
+use crate::cluster::Cluster;
+use crate::info::{HostPort, PodInfo};
+use crate::plugin::{Plugin, PreFilter, filter};
+use crate::queue::ClusterEvent;
+use crate::status::Rejection;
 
-pub fn filter(pod: &PodInfo, node: &NodeInfo) -> FilterResult {
-    let is_taken = |requested: &HostPort| {
-        conflicts_with_host(&node.host_sockets, &requested.address, &requested.protocol, requested.port)
-            || node.pods.iter().flat_map(|other| &other.ports).any(|taken| requested.conflicts(taken))
-    };
-    if !pod.ports.iter().any(is_taken) {
-        return Ok(());
+#[derive(Debug)]
+pub struct NodePorts;
+
+impl Plugin for NodePorts {
+    fn name(&self) -> &'static str {
+        NODE_PORTS
     }
-    Err(Rejection::unschedulable(NODE_PORTS, "node(s) didn't have free ports for the requested pod ports"))
+
+    fn requeues_on(&self) -> &'static [ClusterEvent] {
+        &[ClusterEvent::Node, ClusterEvent::PodRemoved]
+    }
+
+    fn is_node_local(&self) -> bool {
+        true
+    }
+
+    fn pre_filter<'a>(&'a self, _cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
+        if pod.ports.is_empty() {
+            return Ok(None);
+        }
+        Ok(filter(|node| {
+            let is_taken = |wanted: &HostPort| {
+                conflicts_with_host(&node.info.host_sockets, &wanted.address, &wanted.protocol, wanted.port)
+                    || node.pods().flat_map(|other| &other.ports).any(|taken| wanted.conflicts(taken))
+            };
+            if !pod.ports.iter().any(is_taken) {
+                return Ok(());
+            }
+            Err(Rejection::unschedulable(NODE_PORTS, "node(s) didn't have free ports for the requested pod ports"))
+        }))
+    }
 }

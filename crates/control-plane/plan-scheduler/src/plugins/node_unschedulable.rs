@@ -1,23 +1,34 @@
 //! NodeUnschedulable: cordoned nodes take only pods that tolerate it.
 
-use super::NODE_UNSCHEDULABLE;
-use super::taint_toleration::tolerates;
-use crate::info::{NodeInfo, PodInfo};
-use crate::status::{FilterResult, Rejection};
-use coracle_api_types::k8s_openapi::api::core::v1::Taint;
+use coracle_plan_core::node::tolerates;
+use k8s_openapi::api::core::v1::Taint;
 
-pub fn filter(pod: &PodInfo, node: &NodeInfo) -> FilterResult {
-    let cordoned = node.node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
-    if !cordoned {
-        return Ok(());
+use super::NODE_UNSCHEDULABLE;
+use crate::cluster::Cluster;
+use crate::info::PodInfo;
+use crate::plugin::{Plugin, PreFilter, filter};
+use crate::status::Rejection;
+
+#[derive(Debug)]
+pub struct NodeUnschedulable;
+
+impl Plugin for NodeUnschedulable {
+    fn name(&self) -> &'static str {
+        NODE_UNSCHEDULABLE
     }
-    let taint = Taint {
-        key: "node.kubernetes.io/unschedulable".to_owned(),
-        effect: "NoSchedule".to_owned(),
-        ..Taint::default()
-    };
-    if tolerates(pod.tolerations(), &taint) {
-        return Ok(());
+
+    fn is_node_local(&self) -> bool {
+        true
     }
-    Err(Rejection::unresolvable(NODE_UNSCHEDULABLE, "node(s) were unschedulable"))
+
+    fn pre_filter<'a>(&'a self, _cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
+        let (key, effect) = ("node.kubernetes.io/unschedulable".to_owned(), "NoSchedule".to_owned());
+        if tolerates(pod.tolerations(), &Taint { key, effect, ..Taint::default() }) {
+            return Ok(None);
+        }
+        Ok(filter(|node| match node.info.node.spec.as_ref().and_then(|spec| spec.unschedulable) {
+            Some(true) => Err(Rejection::unresolvable(NODE_UNSCHEDULABLE, "node(s) were unschedulable")),
+            _ => Ok(()),
+        }))
+    }
 }

@@ -1,24 +1,43 @@
 //! TaintToleration: a pod must tolerate a node's taints.
 
-use coracle_api_types::k8s_openapi::api::core::v1::Taint;
-use coracle_plan_core::node::taints;
-pub use coracle_plan_core::node::tolerates;
+use coracle_plan_core::node::{taints, tolerates};
+use k8s_openapi::api::core::v1::Taint;
 
 use super::TAINT_TOLERATION;
+use crate::cluster::Cluster;
 use crate::info::{NodeInfo, PodInfo};
-use crate::status::{FilterResult, Rejection};
+use crate::plugin::{Plugin, PreFilter, filter, normalize};
+use crate::status::Rejection;
 
-pub fn filter(pod: &PodInfo, node: &NodeInfo) -> FilterResult {
-    let is_hard = |taint: &&Taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
-    if taints(&node.node).iter().filter(is_hard).all(|taint| tolerates(pod.tolerations(), taint)) {
-        return Ok(());
+#[derive(Debug)]
+pub struct TaintToleration;
+
+impl Plugin for TaintToleration {
+    fn name(&self) -> &'static str {
+        TAINT_TOLERATION
     }
-    Err(Rejection::unresolvable(TAINT_TOLERATION, "node(s) had untolerated taint(s)"))
-}
 
-/// How many `PreferNoSchedule` taints the pod does not tolerate: fewer is better.
-#[must_use]
-pub fn score(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let is_untolerated = |taint: &&Taint| taint.effect == "PreferNoSchedule" && !tolerates(pod.tolerations(), taint);
-    i64::try_from(taints(&node.node).iter().filter(is_untolerated).count()).unwrap_or(i64::MAX)
+    fn is_node_local(&self) -> bool {
+        true
+    }
+
+    fn pre_filter<'a>(&'a self, _cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
+        Ok(filter(|node| {
+            let is_hard = |taint: &&Taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
+            if taints(&node.info.node).iter().filter(is_hard).all(|taint| tolerates(pod.tolerations(), taint)) {
+                return Ok(());
+            }
+            Err(Rejection::unresolvable(TAINT_TOLERATION, "node(s) had untolerated taint(s)"))
+        }))
+    }
+
+    /// Counts the `PreferNoSchedule` taints that the pod does not tolerate.
+    fn score_node(&self, pod: &PodInfo, node: &NodeInfo) -> i64 {
+        let soft = taints(&node.node).iter().filter(|taint| taint.effect == "PreferNoSchedule");
+        soft.filter(|taint| !tolerates(pod.tolerations(), taint)).count() as i64
+    }
+
+    fn normalize(&self, scores: &mut [i64]) {
+        normalize(scores, true);
+    }
 }

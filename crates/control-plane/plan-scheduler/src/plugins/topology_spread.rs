@@ -1,214 +1,219 @@
 //! PodTopologySpread: spreads pods evenly across topology domains.
 //! Source: `pkg/scheduler/framework/plugins/podtopologyspread`.
 
-use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use coracle_api_meta::selector::Requirement;
 use coracle_api_types::Object;
-use coracle_api_types::k8s_openapi::api::core::v1::TopologySpreadConstraint;
 use coracle_plan_core::select::{LabelSelector, compile_opt, matches};
+use k8s_openapi::api::core::v1::TopologySpreadConstraint;
 
-use super::taint_toleration::tolerates;
-use super::{POD_TOPOLOGY_SPREAD, SCORE_MAX, State, node_affinity};
-use crate::cluster::Cluster;
-use crate::info::{NodeInfo, PodInfo};
+use super::POD_TOPOLOGY_SPREAD;
+use crate::cluster::counters::{Counter, Subject, Topology};
+use crate::cluster::query::PodQuery;
+use crate::cluster::{Cluster, NodeId};
+use crate::info::PodInfo;
+use crate::object::Source;
+use crate::plugin::{NodeView, Plugin, PreFilter, SCORE_MAX, filter};
+use crate::queue::ClusterEvent;
 use crate::status::{FilterResult, Rejection};
 
 const HOST_NAME: &str = "kubernetes.io/hostname";
+pub const HARD: &str = "DoNotSchedule";
+pub const SOFT: &str = "ScheduleAnyway";
 
-#[derive(Debug, Clone)]
-struct Constraint {
-    key: String,
-    max_skew: i64,
-    min_domains: usize,
-    selector: LabelSelector,
-    /// The selector matches the incoming pod itself.
-    self_match: bool,
-    hard: bool,
-    honor_affinity: bool,
-    honor_taints: bool,
+#[derive(Debug)]
+pub struct TopologySpread {
+    /// For pods without constraints. They select the pods of the same Services and controller.
+    pub defaults: Vec<TopologySpreadConstraint>,
+    /// The defaults are the built-in ones, which also apply to nodes that lack one of their keys.
+    pub is_system_default: bool,
 }
 
-/// Counts of matching pods per constraint and topology domain.
-#[derive(Debug, Clone, Default)]
-pub struct Counts {
-    namespace: String,
-    constraints: Vec<Constraint>,
-    /// For each constraint, the pod count by topology value.
-    domains: Vec<BTreeMap<String, i64>>,
+impl Plugin for TopologySpread {
+    fn name(&self) -> &'static str {
+        POD_TOPOLOGY_SPREAD
+    }
+
+    fn requeues_on(&self) -> &'static [ClusterEvent] {
+        &[ClusterEvent::Node, ClusterEvent::PodRemoved, ClusterEvent::PodAssigned]
+    }
+
+    fn needs(&self, pod: &PodInfo) -> Option<Source> {
+        let has_labels = pod.pod.metadata.labels.as_ref().is_some_and(|labels| !labels.is_empty());
+        (has_labels && specified(pod).is_empty() && !self.defaults.is_empty()).then_some(Source::Workloads)
+    }
+
+    fn pre_filter<'a>(&'a self, cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
+        let limits: Vec<Limit<'_>> = self.constraints(cluster, pod, HARD).into_iter().map(Limit::new).collect();
+        if limits.is_empty() {
+            return Ok(None);
+        }
+        Ok(filter(move |node| limits.iter().try_for_each(|limit| limit.check(cluster, node))))
+    }
+
+    /// Fewer matching pods in a node's domains score higher.
+    fn score(&self, cluster: &Cluster, pod: &PodInfo, nodes: &[NodeId]) -> Option<Vec<i64>> {
+        let constraints = self.constraints(cluster, pod, SOFT);
+        if constraints.is_empty() {
+            return None;
+        }
+        let requires_keys = self.requires_keys(pod);
+        let is_scored = |id: NodeId| !requires_keys || constraints.iter().all(|own| own.counter.domain(id).is_some());
+        let scored: Vec<NodeId> = nodes.iter().copied().filter(|id| is_scored(*id)).collect();
+        let mut sums = vec![0.0; scored.len()];
+        constraints.iter().for_each(|constraint| constraint.add_scores(&scored, &mut sums));
+        // Rounds like `f64::round`, which is a library call, as the sums are not negative.
+        let raw: Vec<i64> =
+            sums.into_iter().map(|sum| sum as i64 + i64::from(sum - (sum as i64) as f64 >= 0.5)).collect();
+        let (low, high) = (*raw.iter().min()?, *raw.iter().max()?);
+        let scale = |score: i64| if score == low { SCORE_MAX } else { SCORE_MAX * (high + low - score) / high };
+        let mut raw = raw.into_iter();
+        Some(nodes.iter().map(|id| if is_scored(*id) { raw.next().map_or(0, scale) } else { 0 }).collect())
+    }
 }
 
-fn compile(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> Constraint {
-    let labels = pod.pod.metadata.labels.as_ref();
+fn specified(pod: &PodInfo) -> &[TopologySpreadConstraint] {
+    pod.spec().and_then(|spec| spec.topology_spread_constraints.as_deref()).unwrap_or_default()
+}
+
+fn own_selector(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> LabelSelector {
     let mut selector = compile_opt(constraint.label_selector.as_ref());
     for key in constraint.match_label_keys.iter().flatten() {
-        if let Some(value) = labels.and_then(|labels| labels.get(key)) {
-            selector.requirements.push(Requirement::Equals(key.clone(), value.clone()));
-        }
+        selector
+            .requirements
+            .extend(pod.pod.label(key).map(|value| Requirement::Equals(key.clone(), value.to_owned())));
     }
-    Constraint {
-        key: constraint.topology_key.clone(),
-        max_skew: constraint.max_skew.into(),
-        min_domains: constraint.min_domains.and_then(|count| count.try_into().ok()).unwrap_or(1),
-        self_match: matches(&selector, labels),
-        selector,
-        hard: constraint.when_unsatisfiable == "DoNotSchedule",
-        honor_affinity: constraint.node_affinity_policy.as_deref() != Some("Ignore"),
-        honor_taints: constraint.node_taints_policy.as_deref() == Some("Honor"),
-    }
+    selector
 }
 
-fn includes_node(constraint: &Constraint, pod: &PodInfo, node: &NodeInfo) -> bool {
-    let taints = node.node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-    let tolerated = || {
-        taints
-            .iter()
-            .filter(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"))
-            .all(|taint| tolerates(pod.tolerations(), taint))
-    };
-    (!constraint.honor_affinity || node_affinity::matches(pod, node)) && (!constraint.honor_taints || tolerated())
-}
-
-impl Counts {
+impl TopologySpread {
+    /// Source: `systemDefaultConstraints`.
     #[must_use]
-    pub fn new(cluster: &Cluster, pod: &PodInfo) -> Self {
-        let specified = pod.spec().and_then(|spec| spec.topology_spread_constraints.as_deref()).unwrap_or_default();
-        let mut counts = Self {
-            namespace: pod.pod.namespace().to_owned(),
-            constraints: specified.iter().map(|constraint| compile(constraint, pod)).collect(),
-            domains: vec![BTreeMap::new(); specified.len()],
+    pub fn system_default() -> Self {
+        let constraint = |(key, max_skew): (&str, i32)| TopologySpreadConstraint {
+            topology_key: key.to_owned(),
+            max_skew,
+            when_unsatisfiable: SOFT.to_owned(),
+            ..TopologySpreadConstraint::default()
         };
-        if specified.is_empty() {
-            return counts;
-        }
-        for node in cluster.nodes() {
-            // A node is only counted if it has the topology keys of all hard (or all soft) constraints.
-            let has_keys = |hard: bool| {
-                let mut same_kind = counts.constraints.iter().filter(|constraint| constraint.hard == hard);
-                same_kind.all(|constraint| node.label(&constraint.key).is_some())
+        let defaults = [(HOST_NAME, 3), ("topology.kubernetes.io/zone", 5)].map(constraint).into();
+        Self { defaults, is_system_default: true }
+    }
+
+    /// Returns whether a node only counts if it has the keys of all hard, or all soft, constraints.
+    fn requires_keys(&self, pod: &PodInfo) -> bool {
+        !self.is_system_default || !specified(pod).is_empty()
+    }
+
+    fn constraints<'a>(&'a self, cluster: &Cluster, pod: &'a PodInfo, action: &str) -> Vec<Constraint<'a>> {
+        let is_default = specified(pod).is_empty();
+        let all = if is_default { &self.defaults } else { specified(pod) };
+        let specs = || all.iter().filter(|spec| spec.when_unsatisfiable == action);
+        let default_selector = match is_default && specs().next().is_some() {
+            true => cluster.workloads.default_selector(&pod.pod),
+            false => None,
+        };
+        let build = |spec: &'a TopologySpreadConstraint| {
+            let selector = if is_default { default_selector.clone()? } else { own_selector(spec, pod) };
+            let matches_itself = matches(&selector, pod.pod.metadata.labels.as_ref());
+            // Upstream counts no pods for an empty selector.
+            let is_void = selector.requirements.is_empty();
+            let (selector, namespaces) = match is_void {
+                true => (LabelSelector::nothing(), Vec::new()),
+                false => (selector, vec![pod.pod.namespace().to_owned()]),
             };
-            let (hard, soft) = (has_keys(true), has_keys(false));
-            for (constraint, domains) in counts.constraints.iter().zip(&mut counts.domains) {
-                let has_keys = if constraint.hard { hard } else { soft };
-                let Some(value) = node.label(&constraint.key) else { continue };
-                if has_keys && includes_node(constraint, pod, node) {
-                    let matching =
-                        node.pods.iter().filter(|other| is_counted(constraint, &counts.namespace, other)).count();
-                    *domains.entry(value.to_owned()).or_default() += i64::try_from(matching).unwrap_or(i64::MAX);
-                }
+            let mut topology = Topology::of_key(&spec.topology_key);
+            if self.requires_keys(pod) {
+                topology.required_keys = specs().map(|other| other.topology_key.clone()).collect();
             }
-        }
-        counts
-    }
-
-    pub fn count(&mut self, other: &PodInfo, node: &NodeInfo, delta: i64) {
-        for (constraint, domains) in self.constraints.iter().zip(&mut self.domains) {
-            let domain = node.label(&constraint.key).and_then(|value| domains.get_mut(value));
-            if let Some(count) = domain
-                && is_counted(constraint, &self.namespace, other)
-            {
-                *count += delta;
+            if spec.node_affinity_policy.as_deref() != Some("Ignore") {
+                topology.node_selector = pod.spec().and_then(|spec| spec.node_selector.clone());
+                let affinity = pod.node_affinity();
+                topology.node_affinity =
+                    affinity.and_then(|rules| rules.required_during_scheduling_ignored_during_execution.clone());
             }
-        }
+            if spec.node_taints_policy.as_deref() == Some("Honor") {
+                topology.tolerations = Some(pod.tolerations().to_vec());
+            }
+            let subject = Subject::Live(PodQuery { selector, namespaces, namespace_selector: None });
+            Some(Constraint { spec, matches_itself, counter: cluster.counter(subject, topology) })
+        };
+        specs().filter_map(build).collect()
     }
 }
 
-fn is_counted(constraint: &Constraint, namespace: &str, other: &PodInfo) -> bool {
-    other.pod.namespace() == namespace
-        && !other.pod.is_deleting()
-        && matches(&constraint.selector, other.pod.metadata.labels.as_ref())
+/// A constraint with its pod counts.
+struct Constraint<'a> {
+    spec: &'a TopologySpreadConstraint,
+    matches_itself: bool,
+    counter: Arc<Counter>,
 }
 
-pub fn filter(state: &State<'_>, node: &NodeInfo) -> FilterResult {
-    let counts = &state.spread;
-    for (constraint, domains) in
-        counts.constraints.iter().zip(&counts.domains).filter(|(constraint, _)| constraint.hard)
-    {
-        let Some(value) = node.label(&constraint.key) else {
+impl Constraint<'_> {
+    fn add_scores(&self, nodes: &[NodeId], sums: &mut [f64]) {
+        let by_host = self.spec.topology_key == HOST_NAME;
+        let domains = if by_host { nodes.len() } else { self.distinct_domains(nodes) };
+        let (weight, slack) = (((domains + 2) as f64).ln(), f64::from(self.spec.max_skew) - 1.0);
+        for (id, sum) in nodes.iter().zip(sums) {
+            if let Some(count) = self.counter.in_domain_of(*id) {
+                *sum += (if by_host { self.counter.on_node(*id) } else { count }) as f64 * weight + slack;
+            }
+        }
+    }
+
+    /// The nodes without the topology key count as one more domain.
+    fn distinct_domains(&self, nodes: &[NodeId]) -> usize {
+        let unlabeled = self.counter.domains();
+        let mut seen = vec![false; unlabeled + 1];
+        let domains = nodes.iter().map(|id| self.counter.domain(*id).unwrap_or(unlabeled));
+        domains.filter(|domain| !std::mem::replace(&mut seen[*domain], true)).count()
+    }
+}
+
+/// A hard constraint with its two lowest counts, which give the minimum even if the pods of one node change.
+struct Limit<'a> {
+    constraint: Constraint<'a>,
+    lowest_domain: usize,
+    lowest: i64,
+    second_lowest: i64,
+    /// There are fewer domains than `minDomains`, so the minimum is 0.
+    lacks_domains: bool,
+}
+
+impl<'a> Limit<'a> {
+    fn new(constraint: Constraint<'a>) -> Self {
+        let (mut lowest_domain, mut lowest, mut second_lowest) = (0, i64::MAX, i64::MAX);
+        for (domain, count) in constraint.counter.included() {
+            if count < lowest {
+                (lowest_domain, lowest, second_lowest) = (domain, count, lowest);
+            } else if count < second_lowest {
+                second_lowest = count;
+            }
+        }
+        let domains_min = constraint.spec.min_domains.unwrap_or(1).max(1) as usize;
+        let lacks_domains = constraint.counter.included().len() < domains_min;
+        Self { constraint, lowest_domain, lowest, second_lowest, lacks_domains }
+    }
+
+    #[inline]
+    fn check(&self, cluster: &Cluster, node: &NodeView<'_>) -> FilterResult {
+        let Constraint { spec, matches_itself, counter } = &self.constraint;
+        let Some(count) = counter.in_domain_of(node.id) else {
             let reason = "node(s) didn't match pod topology spread constraints (missing required label)";
             return Err(Rejection::unresolvable(POD_TOPOLOGY_SPREAD, reason));
         };
-        let min_count = if domains.len() < constraint.min_domains {
-            0
-        } else {
-            domains.values().copied().min().unwrap_or_default()
+        let delta = counter.delta(cluster, node);
+        let minimum = match delta {
+            _ if self.lacks_domains => 0,
+            0 => self.lowest,
+            _ if counter.domain(node.id) == Some(self.lowest_domain) => self.second_lowest.min(count + delta),
+            _ => self.lowest.min(count + delta),
         };
-        let domain_count = domains.get(value).copied().unwrap_or_default();
-        if domain_count + i64::from(constraint.self_match) - min_count > constraint.max_skew {
+        if count + delta + i64::from(*matches_itself) - minimum > i64::from(spec.max_skew) {
             let reason = "node(s) didn't match pod topology spread constraints";
             return Err(Rejection::unschedulable(POD_TOPOLOGY_SPREAD, reason));
         }
+        Ok(())
     }
-    Ok(())
-}
-
-/// A `ScheduleAnyway` constraint with its pod counts.
-struct SoftConstraint<'a> {
-    key: &'a str,
-    max_skew: i64,
-    domains: Cow<'a, BTreeMap<String, i64>>,
-}
-
-/// Returns the constraints for a pod that has none: spread the pods of its controller.
-/// Source: `systemDefaultConstraints`.
-fn default_constraints(cluster: &Cluster, pod: &PodInfo) -> Vec<SoftConstraint<'static>> {
-    if pod.spread_owner().is_none() {
-        return Vec::new();
-    }
-    let build = |(key, max_skew): (&'static str, i64)| {
-        let mut domains: BTreeMap<String, i64> = BTreeMap::new();
-        for (node, count) in cluster.siblings(pod) {
-            if let Some(value) = node.label(key) {
-                *domains.entry(value.to_owned()).or_default() += count;
-            }
-        }
-        SoftConstraint { key, max_skew, domains: Cow::Owned(domains) }
-    };
-    [(HOST_NAME, 3), ("topology.kubernetes.io/zone", 5)].into_iter().map(build).collect()
-}
-
-/// Scores nodes from 0 to 100; fewer matching pods in a node's domains score higher.
-#[must_use]
-#[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation)]
-pub fn scores(state: &State<'_>, pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<i64> {
-    let counts = &state.spread;
-    let soft = counts.constraints.iter().zip(&counts.domains).filter(|(constraint, _)| !constraint.hard);
-    let explicit = soft.map(|(constraint, domains)| SoftConstraint {
-        key: &constraint.key,
-        max_skew: constraint.max_skew,
-        domains: Cow::Borrowed(domains),
-    });
-    let is_default = counts.constraints.is_empty();
-    let constraints: Vec<SoftConstraint<'_>> =
-        if is_default { default_constraints(state.cluster, pod) } else { explicit.collect() };
-    if constraints.is_empty() {
-        return vec![0; nodes.len()];
-    }
-    // A node that lacks any of the topology keys scores 0.
-    let is_scored =
-        |node: &NodeInfo| is_default || constraints.iter().all(|constraint| node.label(constraint.key).is_some());
-    let weigh = |constraint: &SoftConstraint<'_>| {
-        let candidates = nodes.iter().filter(|node| is_scored(node));
-        let size = if constraint.key == HOST_NAME {
-            candidates.count()
-        } else {
-            candidates.filter_map(|node| node.label(constraint.key)).collect::<BTreeSet<&str>>().len()
-        };
-        ((size + 2) as f64).ln()
-    };
-    let weights: Vec<f64> = constraints.iter().map(weigh).collect();
-    let node_score = |node: &&NodeInfo| {
-        let constraint_score = |(constraint, weight): (&SoftConstraint<'_>, &f64)| {
-            let domain_count =
-                node.label(constraint.key).map(|value| constraint.domains.get(value).copied().unwrap_or_default());
-            domain_count.map_or(0.0, |domain_count| domain_count as f64 * weight + (constraint.max_skew - 1) as f64)
-        };
-        is_scored(node).then(|| constraints.iter().zip(&weights).map(constraint_score).sum::<f64>().round() as i64)
-    };
-    let raw: Vec<Option<i64>> = nodes.iter().map(node_score).collect();
-    let scored = || raw.iter().copied().flatten();
-    let (low, high) = (scored().min().unwrap_or(0), scored().max().unwrap_or(0));
-    let scaled = |score: i64| if high == 0 { SCORE_MAX } else { SCORE_MAX * (high + low - score) / high };
-    raw.iter().map(|score| score.map_or(0, scaled)).collect()
 }

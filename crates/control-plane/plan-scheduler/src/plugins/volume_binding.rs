@@ -3,188 +3,301 @@
 
 use std::sync::Arc;
 
-use coracle_api_meta::{ObjectKey, Quantity};
 use coracle_api_types::Object;
-use coracle_api_types::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use coracle_plan_core::select;
+use coracle_plan_core::node::selector_matches;
+use coracle_plan_core::owner::controller_of;
+use coracle_plan_core::select::{self, LabelSelector};
 use coracle_plan_core::volume::{class_of_claim, class_of_volume};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, TopologySelectorTerm};
+use k8s_openapi::api::storage::v1::StorageClass;
 
-use super::{State, VOLUME_BINDING, node_affinity};
-use crate::cluster::Cluster;
-use crate::info::{NodeInfo, PodInfo};
-use crate::status::{FilterResult, Rejection};
+use super::VOLUME_BINDING;
+use crate::cluster::storage::{Reservation, SELECTED_NODE, Storage, Target, capacity_of};
+use crate::cluster::{Cluster, NodeId, key_of};
+use crate::info::{PodClaim, PodInfo};
+use crate::object::Source;
+use crate::plugin::{Plugin, PreFilter, Write, filter};
+use crate::queue::ClusterEvent;
+use crate::resources::units;
+use crate::status::{Code, Reason, Rejection};
 
+/// Marks a PVC whose binding is complete.
+pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// The provisioner of a class whose volumes are created manually.
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// The bound volumes and unbound PVCs of a pod.
-#[derive(Debug, Clone, Default)]
-pub struct PodVolumes {
-    pub bound: Vec<Arc<PersistentVolume>>,
-    /// Unbound PVCs of a class with `WaitForFirstConsumer`.
-    unbound: Vec<Arc<PersistentVolumeClaim>>,
-}
+const NODE_CONFLICT: &str = "node(s) didn't match PersistentVolume's node affinity";
+const BIND_CONFLICT: &str = "node(s) didn't find available persistent volumes to bind";
+const NOT_ENOUGH_SPACE: &str = "node(s) did not have enough free storage";
 
 /// How to satisfy an unbound PVC once the node is selected.
 #[derive(Debug, Clone)]
 pub enum VolumeAction {
-    /// Bind the PVC to this version of the volume; another PVC may claim it first.
+    /// Bind the PVC to this version of the volume.
     Bind { claim: Arc<PersistentVolumeClaim>, volume: Arc<PersistentVolume> },
     /// Have the provisioner create a volume for the node.
     Provision { claim: Arc<PersistentVolumeClaim> },
+}
+
+impl VolumeAction {
+    #[must_use]
+    pub fn claim(&self) -> &Arc<PersistentVolumeClaim> {
+        let (Self::Bind { claim, .. } | Self::Provision { claim }) = self;
+        claim
+    }
+}
+
+#[derive(Debug)]
+pub struct VolumeBinding;
+
+impl Plugin for VolumeBinding {
+    fn name(&self) -> &'static str {
+        VOLUME_BINDING
+    }
+
+    fn requeues_on(&self) -> &'static [ClusterEvent] {
+        &[ClusterEvent::Node, ClusterEvent::Storage]
+    }
+
+    fn needs(&self, pod: &PodInfo) -> Option<Source> {
+        (!pod.claims.is_empty()).then_some(Source::Storage)
+    }
+
+    fn pre_filter<'a>(&'a self, cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
+        if pod.claims.is_empty() {
+            return Ok(None);
+        }
+        let volumes = PodVolumes::new(&cluster.storage, pod)?;
+        Ok(filter(move |node| volumes.plan(&node.info.node).map(drop)))
+    }
+
+    fn reserve(&self, cluster: &mut Cluster, pod: &PodInfo, node: NodeId) -> Result<Vec<Write>, Rejection> {
+        if pod.claims.is_empty() {
+            return Ok(Vec::new());
+        }
+        let node = cluster[node].node.clone();
+        let actions = PodVolumes::new(&cluster.storage, pod)?.plan(&node)?;
+        for action in &actions {
+            let target = match action {
+                VolumeAction::Bind { volume, .. } if is_unclaimed(volume) => Target::Volume(volume.name().to_owned()),
+                VolumeAction::Provision { claim } if claim.annotation(SELECTED_NODE).is_none() => {
+                    Target::Node(node.name().to_owned())
+                }
+                _ => continue,
+            };
+            cluster.storage.reserve(key_of(&**action.claim()), Reservation { pod_uid: pod.uid().to_owned(), target });
+        }
+        Ok(actions.into_iter().map(Write::Volume).collect())
+    }
+
+    fn unreserve(&self, cluster: &mut Cluster, pod: &PodInfo, _writes: &[Write]) {
+        pod.claims.iter().for_each(|claim| cluster.storage.unreserve(&claim.key, pod.uid()));
+    }
+}
+
+/// The bound volumes and unbound PVCs of a pod.
+struct PodVolumes<'a> {
+    storage: &'a Storage,
+    bound: Vec<&'a PersistentVolume>,
+    /// Smallest first.
+    unbound: Vec<Unbound<'a>>,
+}
+
+/// An unbound PVC of a class with `WaitForFirstConsumer`.
+struct Unbound<'a> {
+    claim: &'a Arc<PersistentVolumeClaim>,
+    class: &'a StorageClass,
+    bytes: i64,
+    selector: Option<LabelSelector>,
+    selected_node: Option<&'a str>,
+    /// The PV that is already meant for this PVC.
+    prebound: Option<&'a Arc<PersistentVolume>>,
+    /// The class's driver publishes CSIStorageCapacities.
+    tracks_capacity: bool,
 }
 
 fn reject(reason: String) -> Rejection {
     Rejection::unresolvable(VOLUME_BINDING, reason)
 }
 
-fn claim_names(pod: &PodInfo) -> Vec<(String, bool)> {
-    let volumes = pod.spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-    let name = |volume: &coracle_api_types::k8s_openapi::api::core::v1::Volume| {
-        if let Some(claim) = &volume.persistent_volume_claim {
-            return Some((claim.claim_name.clone(), false));
-        }
-        volume.ephemeral.as_ref().map(|_| (format!("{}-{}", pod.pod.name(), volume.name), true))
-    };
-    volumes.iter().filter_map(name).collect()
-}
-
-impl PodVolumes {
-    pub fn new(cluster: &Cluster, pod: &PodInfo) -> Result<Self, Rejection> {
-        let mut pod_volumes = Self::default();
-        let mut immediate = false;
-        for (name, ephemeral) in claim_names(pod) {
-            let claim = cluster.claims.get(&ObjectKey::new(pod.pod.namespace(), &name));
-            let Some(claim) = claim else {
-                return Err(reject(if ephemeral {
-                    format!("waiting for ephemeral volume controller to create the persistentvolumeclaim {name:?}")
-                } else {
-                    format!("persistentvolumeclaim {name:?} not found")
-                }));
-            };
-            if claim.is_deleting() {
-                return Err(reject(format!("persistentvolumeclaim {name:?} is being deleted")));
-            }
-            match bound_volume(claim) {
-                Some(volume) => match cluster.volumes.get(volume) {
-                    Some(volume) => pod_volumes.bound.push(volume.clone()),
-                    None => {
-                        return Err(reject(format!(
-                            "persistentvolumeclaim {name:?} bound to non-existent persistentvolume {volume:?}"
-                        )));
-                    }
-                },
-                None if waits_for_consumer(cluster, claim) => pod_volumes.unbound.push(claim.clone()),
-                None => immediate = true,
-            }
-        }
-        if immediate {
-            return Err(reject("pod has unbound immediate PersistentVolumeClaims".to_owned()));
-        }
-        Ok(pod_volumes)
-    }
-}
-
-fn bound_volume(claim: &PersistentVolumeClaim) -> Option<&str> {
-    claim.annotation("pv.kubernetes.io/bind-completed")?;
+fn volume_name(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())
 }
 
-fn class_name(claim: &PersistentVolumeClaim) -> &str {
-    class_of_claim(claim).unwrap_or_default()
-}
-
-fn waits_for_consumer(cluster: &Cluster, claim: &PersistentVolumeClaim) -> bool {
-    let class = cluster.classes.get(class_name(claim));
-    class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer"))
-}
-
-fn is_accessible(volume: &PersistentVolume, node: &NodeInfo) -> bool {
-    let affinity = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref());
-    affinity
-        .and_then(|affinity| affinity.required.as_ref())
-        .is_none_or(|selector| node_affinity::selector_matches(selector, node))
-}
-
-pub fn filter(state: &State<'_>, node: &NodeInfo) -> FilterResult {
-    let pod_volumes = &state.volumes;
-    if !pod_volumes.bound.iter().all(|volume| is_accessible(volume, node)) {
-        return Err(reject("node(s) didn't match PersistentVolume's node affinity".to_owned()));
-    }
-    if plan_actions(state.cluster, &pod_volumes.unbound, node).is_none() {
-        return Err(reject("node(s) didn't find available persistent volumes to bind".to_owned()));
-    }
-    Ok(())
-}
-
-/// Returns the actions for the pod's unbound PVCs on the node.
+/// Returns the name of the PVC's volume once the binding is complete.
 #[must_use]
-pub fn choose(cluster: &Cluster, pod: &PodInfo, node: &NodeInfo) -> Vec<VolumeAction> {
-    let pod_volumes = PodVolumes::new(cluster, pod).unwrap_or_default();
-    plan_actions(cluster, &pod_volumes.unbound, node).unwrap_or_default()
+pub fn bound_volume(claim: &PersistentVolumeClaim) -> Option<&str> {
+    claim.annotation(BIND_COMPLETED).and(volume_name(claim))
 }
 
-fn plan_actions(
-    cluster: &Cluster,
-    unbound: &[Arc<PersistentVolumeClaim>],
-    node: &NodeInfo,
-) -> Option<Vec<VolumeAction>> {
-    let mut taken: Vec<String> = Vec::new();
-    let mut actions = Vec::new();
-    for claim in unbound {
-        let fits = |volume: &&Arc<PersistentVolume>| {
-            !taken.iter().any(|name| name == volume.name()) && satisfies(volume, claim) && is_accessible(volume, node)
-        };
-        let volume =
-            cluster.volumes.values().filter(fits).min_by_key(|volume| (capacity(volume), volume.name().to_owned()));
-        if let Some(volume) = volume {
-            taken.push(volume.name().to_owned());
-            actions.push(VolumeAction::Bind { claim: claim.clone(), volume: volume.clone() });
-            continue;
+fn is_unclaimed(volume: &PersistentVolume) -> bool {
+    volume.spec.as_ref().is_none_or(|spec| spec.claim_ref.is_none())
+}
+
+fn is_accessible(volume: &PersistentVolume, node: &Node) -> bool {
+    let required = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
+    required.is_none_or(|selector| selector_matches(selector, node))
+}
+
+/// Returns the PVC if the pod may use it. Source: `podHasPVCs`.
+fn usable_claim<'a>(
+    storage: &'a Storage,
+    pod: &PodInfo,
+    mounted: &PodClaim,
+) -> Result<&'a Arc<PersistentVolumeClaim>, Rejection> {
+    let (namespace, name) = (&mounted.key.namespace, &mounted.key.name);
+    let Some(claim) = storage.claims.get(&mounted.key) else {
+        return Err(reject(match mounted.is_ephemeral {
+            true => format!("waiting for ephemeral volume controller to create the persistentvolumeclaim {name:?}"),
+            false => format!("persistentvolumeclaim {name:?} not found"),
+        }));
+    };
+    if claim.is_deleting() {
+        return Err(reject(format!("persistentvolumeclaim {name:?} is being deleted")));
+    }
+    if mounted.is_ephemeral && controller_of(&claim.metadata).is_none_or(|owner| owner.uid != pod.uid()) {
+        let pod = pod.pod.name();
+        return Err(reject(format!(
+            "PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"
+        )));
+    }
+    Ok(claim)
+}
+
+impl<'a> PodVolumes<'a> {
+    fn new(storage: &'a Storage, pod: &PodInfo) -> Result<Self, Rejection> {
+        let mut volumes = Self { storage, bound: Vec::new(), unbound: Vec::new() };
+        let mut has_immediate = false;
+        for mounted in &pod.claims {
+            let claim = usable_claim(storage, pod, mounted)?;
+            if let Some(name) = bound_volume(claim) {
+                let claim = claim.name();
+                let missing =
+                    || format!("persistentvolumeclaim {claim:?} bound to non-existent persistentvolume {name:?}");
+                volumes.bound.push(storage.volume(name).ok_or_else(|| reject(missing()))?);
+            } else if volumes.unbound.iter().all(|known| !Arc::ptr_eq(known.claim, claim)) {
+                let unbound = Unbound::new(storage, claim);
+                has_immediate |= unbound.is_none();
+                volumes.unbound.extend(unbound);
+            }
         }
-        let class = cluster.classes.get(class_name(claim))?;
-        if class.provisioner == NO_PROVISIONER {
+        if has_immediate {
+            return Err(reject("pod has unbound immediate PersistentVolumeClaims".to_owned()));
+        }
+        volumes.unbound.sort_by_key(|unbound| unbound.bytes);
+        Ok(volumes)
+    }
+
+    /// Returns the actions for the unbound PVCs on the node. Source: `FindPodVolumes`.
+    fn plan(&self, node: &Node) -> Result<Vec<VolumeAction>, Rejection> {
+        let is_reachable = self.bound.iter().all(|volume| is_accessible(volume, node));
+        let reason = match (is_reachable, self.plan_unbound(node)) {
+            (true, Ok(actions)) => return Ok(actions),
+            (true, Err(reason)) => Reason::Text(reason.into()),
+            (false, Ok(_)) => Reason::Text(NODE_CONFLICT.into()),
+            (false, Err(reason)) => Reason::Several(vec![NODE_CONFLICT, reason]),
+        };
+        Err(Rejection { code: Code::UnschedulableAndUnresolvable, plugin: VOLUME_BINDING, reason })
+    }
+
+    fn plan_unbound(&self, node: &Node) -> Result<Vec<VolumeAction>, &'static str> {
+        let mut actions = Vec::new();
+        for unbound in &self.unbound {
+            let volume = match unbound.selected_node {
+                Some(selected) if selected != node.name() => return Err(BIND_CONFLICT),
+                Some(_) => None,
+                None => unbound.find_volume(self.storage, node, &actions),
+            };
+            let claim = unbound.claim.clone();
+            actions.push(match volume {
+                Some(volume) => VolumeAction::Bind { claim, volume: volume.clone() },
+                // The PV controller binds the PVC to its prebound volume, wherever another is provisioned.
+                None if unbound.prebound.is_some() && unbound.selected_node.is_none() => return Err(BIND_CONFLICT),
+                None => unbound.can_provision(self.storage, node).map(|()| VolumeAction::Provision { claim })?,
+            });
+        }
+        Ok(actions)
+    }
+}
+
+impl<'a> Unbound<'a> {
+    /// Returns `None` if the PVC is bound without the scheduler.
+    fn new(storage: &'a Storage, claim: &'a Arc<PersistentVolumeClaim>) -> Option<Self> {
+        let (spec, class) = (claim.spec.as_ref()?, storage.classes.get(class_of_claim(claim)?)?);
+        if class.volume_binding_mode.as_deref() != Some("WaitForFirstConsumer") || volume_name(claim).is_some() {
             return None;
         }
-        actions.push(VolumeAction::Provision { claim: claim.clone() });
+        let request = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()?.get("storage"));
+        let driver = storage.drivers.get(&class.provisioner);
+        let mut unbound = Self {
+            claim,
+            class,
+            bytes: request.map_or(0, units),
+            selector: spec.selector.as_ref().map(select::compile),
+            selected_node: storage.selected_node(claim),
+            prebound: None,
+            tracks_capacity: request.is_some() && driver.is_some_and(|own| own.spec.storage_capacity == Some(true)),
+        };
+        unbound.prebound = storage.volumes_for(&key_of(&**claim)).find(|volume| {
+            let uid = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_deref());
+            uid.is_none_or(|uid| uid.is_empty() || uid == claim.uid())
+                && class_of_volume(volume) == class.name()
+                && capacity_of(volume) >= unbound.bytes
+                && unbound.is_compatible(volume)
+        });
+        Some(unbound)
     }
-    Some(actions)
-}
 
-fn capacity(volume: &PersistentVolume) -> i64 {
-    let amounts = volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref());
-    amounts
-        .and_then(|amounts| amounts.get("storage"))
-        .and_then(|quantity| Quantity::parse(&quantity.0).ok())
-        .map_or(0, |quantity| quantity.value())
-}
+    fn is_compatible(&self, volume: &PersistentVolume) -> bool {
+        let (Some(offered), Some(wanted)) = (&volume.spec, &self.claim.spec) else { return false };
+        !volume.is_deleting()
+            && offered.volume_mode.as_deref().unwrap_or("Filesystem")
+                == wanted.volume_mode.as_deref().unwrap_or("Filesystem")
+            && offered.volume_attributes_class_name.as_deref().unwrap_or_default()
+                == wanted.volume_attributes_class_name.as_deref().unwrap_or_default()
+    }
 
-/// Returns whether the volume satisfies the PVC, ignoring node affinity.
-fn satisfies(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    let (Some(volume_spec), Some(claim_spec)) = (&volume.spec, &claim.spec) else { return false };
-    let reserved = volume_spec.claim_ref.as_ref().is_none_or(|owner| {
-        owner.namespace.as_deref() == Some(claim.namespace())
-            && owner.name.as_deref() == Some(claim.name())
-            && owner.uid.as_deref().is_none_or(|uid| uid.is_empty() || uid == claim.uid())
-    });
-    let modes = volume_spec.access_modes.as_deref().unwrap_or_default();
-    let requests = claim_spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-    let bytes = requests
-        .and_then(|requests| requests.get("storage"))
-        .and_then(|quantity| Quantity::parse(&quantity.0).ok())
-        .map_or(0, |quantity| quantity.value());
-    let selected = claim_spec
-        .selector
-        .as_ref()
-        .is_none_or(|selector| select::matches(&select::compile(selector), volume.metadata.labels.as_ref()));
-    reserved
-        && selected
-        && !volume.is_deleting()
-        && class_of_volume(volume) == class_name(claim)
-        && volume_spec.volume_mode.as_deref().unwrap_or("Filesystem")
-            == claim_spec.volume_mode.as_deref().unwrap_or("Filesystem")
-        && volume_spec.volume_attributes_class_name.as_deref().unwrap_or_default()
-            == claim_spec.volume_attributes_class_name.as_deref().unwrap_or_default()
-        && claim_spec.access_modes.iter().flatten().all(|mode| modes.contains(mode))
-        && capacity(volume) >= bytes
+    /// Returns the smallest PV that suits the PVC on the node. Source: `FindMatchingVolume`.
+    fn find_volume(
+        &self,
+        storage: &'a Storage,
+        node: &Node,
+        taken: &[VolumeAction],
+    ) -> Option<&'a Arc<PersistentVolume>> {
+        if let Some(volume) = self.prebound {
+            return is_accessible(volume, node).then_some(volume);
+        }
+        let modes = self.claim.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
+        let suits = |volume: &Arc<PersistentVolume>| {
+            let offered = volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
+            let is_taken = |action: &VolumeAction| matches!(action, VolumeAction::Bind { volume: own, .. } if Arc::ptr_eq(own, volume));
+            volume.status.as_ref().and_then(|status| status.phase.as_deref()).is_none_or(|phase| phase == "Available")
+                && self.is_compatible(volume)
+                && self.selector.as_ref().is_none_or(|own| select::matches(own, volume.metadata.labels.as_ref()))
+                && modes.clone().all(|mode| offered.contains(mode))
+                && is_accessible(volume, node)
+                && !taken.iter().any(is_taken)
+        };
+        let smallest = storage.available(self.class.name())?.near(node).filter_map(|volumes| {
+            volumes.range((self.bytes, String::new())..).find(|(_, name)| storage.volume(name).is_some_and(suits))
+        });
+        storage.volume(&smallest.min()?.1)
+    }
+
+    /// Source: `checkVolumeProvisions`.
+    fn can_provision(&self, storage: &Storage, node: &Node) -> Result<(), &'static str> {
+        let allows = |term: &TopologySelectorTerm| {
+            let rules = term.match_label_expressions.as_deref().unwrap_or_default();
+            !rules.is_empty()
+                && rules.iter().all(|rule| rule.values.iter().any(|value| node.label(&rule.key) == Some(value)))
+        };
+        let terms = self.class.allowed_topologies.as_deref().unwrap_or_default();
+        if self.class.provisioner == NO_PROVISIONER || !(terms.is_empty() || terms.iter().any(allows)) {
+            return Err(BIND_CONFLICT);
+        }
+        if self.tracks_capacity && !storage.has_capacity(self.class.name(), self.bytes, node) {
+            return Err(NOT_ENOUGH_SPACE);
+        }
+        Ok(())
+    }
 }

@@ -3,48 +3,59 @@
 //! Source: `pkg/scheduler/framework/plugins/volumerestrictions`.
 
 use coracle_api_meta::ObjectKey;
-use coracle_api_types::Object;
-use coracle_api_types::k8s_openapi::api::core::v1::Volume;
+use k8s_openapi::api::core::v1::Volume;
 
 use super::VOLUME_RESTRICTIONS;
 use crate::cluster::Cluster;
-use crate::info::{NodeInfo, PodInfo};
-use crate::status::{FilterResult, Rejection};
+use crate::info::PodInfo;
+use crate::object::Source;
+use crate::plugin::{Plugin, PreFilter, filter};
+use crate::queue::ClusterEvent;
+use crate::status::Rejection;
 
-/// Counts the uses of the pod's `ReadWriteOncePod` PVCs by assigned pods.
-#[derive(Debug, Clone, Default)]
-pub struct Counts {
-    namespace: String,
-    claims: Vec<String>,
-    uses: i64,
-}
+const CLAIM_IN_USE: &str =
+    "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod";
 
-fn claims_of(pod: &PodInfo) -> impl Iterator<Item = &str> {
-    volumes(pod).iter().filter_map(|volume| Some(volume.persistent_volume_claim.as_ref()?.claim_name.as_str()))
-}
+#[derive(Debug)]
+pub struct VolumeRestrictions;
 
-impl Counts {
-    #[must_use]
-    pub fn new(cluster: &Cluster, pod: &PodInfo) -> Self {
-        let namespace = pod.pod.namespace().to_owned();
-        let is_exclusive = |name: &&str| {
-            let claim = cluster.claims.get(&ObjectKey::new(namespace.as_str(), *name));
-            let modes = claim.and_then(|claim| claim.spec.as_ref()?.access_modes.as_ref());
-            modes.into_iter().flatten().any(|mode| mode == "ReadWriteOncePod")
-        };
-        let claims: Vec<String> = claims_of(pod).filter(is_exclusive).map(str::to_owned).collect();
-        let mut counts = Self { namespace, claims, uses: 0 };
-        if !counts.claims.is_empty() {
-            cluster.nodes().flat_map(|node| &node.pods).for_each(|other| counts.count(other, 1));
-        }
-        counts
+impl Plugin for VolumeRestrictions {
+    fn name(&self) -> &'static str {
+        VOLUME_RESTRICTIONS
     }
 
-    pub fn count(&mut self, other: &PodInfo, delta: i64) {
-        if other.pod.namespace() == self.namespace {
-            let uses = claims_of(other).filter(|name| self.claims.iter().any(|claim| claim == name)).count();
-            self.uses += delta * i64::try_from(uses).unwrap_or(i64::MAX);
+    fn requeues_on(&self) -> &'static [ClusterEvent] {
+        &[ClusterEvent::Node, ClusterEvent::PodRemoved, ClusterEvent::Storage]
+    }
+
+    fn needs(&self, pod: &PodInfo) -> Option<Source> {
+        (!pod.claims.is_empty()).then_some(Source::Storage)
+    }
+
+    fn pre_filter<'a>(&'a self, cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
+        let is_exclusive = |key: &&ObjectKey| {
+            let modes = cluster.storage.claims.get(*key).and_then(|claim| claim.spec.as_ref()?.access_modes.as_ref());
+            modes.into_iter().flatten().any(|mode| mode == "ReadWriteOncePod")
+        };
+        let exclusive: Vec<&ObjectKey> = pod.claims.iter().map(|claim| &claim.key).filter(is_exclusive).collect();
+        let disks: Vec<&Volume> = pod.volumes().iter().filter(is_disk).collect();
+        if exclusive.is_empty() && disks.is_empty() {
+            return Ok(None);
         }
+        let uses = exclusive.iter().map(|key| cluster.users_of_claim(key)).sum::<usize>() as i64;
+        Ok(filter(move |node| {
+            let is_taken = |disk: &&Volume| node.pods().flat_map(|pod| pod.volumes()).any(|used| conflicts(disk, used));
+            if disks.iter().any(is_taken) {
+                return Err(Rejection::unschedulable(VOLUME_RESTRICTIONS, "node(s) had no available disk"));
+            }
+            let uses_of = |other: &PodInfo| {
+                exclusive.iter().filter(|key| other.claims.iter().any(|claim| claim.key == ***key)).count() as i64
+            };
+            match uses + node.delta(uses_of) {
+                ..=0 => Ok(()),
+                _ => Err(Rejection::unschedulable(VOLUME_RESTRICTIONS, CLAIM_IN_USE)),
+            }
+        }))
     }
 }
 
@@ -66,28 +77,9 @@ fn conflicts(a: &Volume, b: &Volume) -> bool {
     is_same && writes(a.read_only, b.read_only)
 }
 
-fn volumes(pod: &PodInfo) -> &[Volume] {
-    pod.spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default()
-}
-
 fn is_disk(volume: &&Volume) -> bool {
     volume.gce_persistent_disk.is_some()
         || volume.aws_elastic_block_store.is_some()
         || volume.iscsi.is_some()
         || volume.rbd.is_some()
-}
-
-pub fn filter(counts: &Counts, pod: &PodInfo, node: &NodeInfo) -> FilterResult {
-    let is_taken = |volume: &Volume| {
-        let mut others = node.pods.iter().flat_map(|other| volumes(other));
-        others.any(|other| conflicts(volume, other))
-    };
-    if volumes(pod).iter().filter(is_disk).any(is_taken) {
-        return Err(Rejection::unschedulable(VOLUME_RESTRICTIONS, "node(s) had no available disk"));
-    }
-    if counts.uses <= 0 {
-        return Ok(());
-    }
-    let reason = "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod";
-    Err(Rejection::unschedulable(VOLUME_RESTRICTIONS, reason))
 }

@@ -1,11 +1,16 @@
 //! Table-style tests of scheduling decisions and failure messages.
 
+mod config;
+mod generate;
+mod planner;
+mod reference;
+mod volumes;
+
 use std::sync::Arc;
 
 use coracle_api_types::Object;
 use coracle_json::{Value, json};
-use coracle_plan_core::rng::Rng;
-use coracle_plan_scheduler::{Cluster, ClusterEvent, Decision, Nomination, PodInfo, Queue, schedule};
+use coracle_plan_scheduler::{ApiObject, ClusterEvent, Config, Placement, PodInfo, Queue, Simulation, simulate};
 use expect_test::{Expect, expect};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -53,30 +58,40 @@ fn on(node: &str, extra: &Value) -> Value {
     on
 }
 
-fn cluster(nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> Cluster {
-    let mut cluster = Cluster::default();
-    nodes.iter().for_each(|node| cluster.set_node(node.clone()));
-    pods.iter().for_each(|pod| cluster.set_pod(pod));
-    cluster
+fn object(value: &Value) -> ApiObject {
+    ApiObject::from_value(value).expect("valid").expect("a known kind")
 }
 
-fn decide(cluster: &Cluster, pod: &Arc<Pod>) -> String {
-    match schedule(cluster, &Arc::new(PodInfo::new(pod.clone())), &mut Rng::new(1)) {
-        Decision::Bind { node, .. } => format!("bind to {node}"),
-        Decision::Reject(failure) => {
-            let victims = match &failure.nomination {
-                Nomination::Preempt(preemption) => {
-                    let names: Vec<&str> = preemption.victims.iter().map(|victim| victim.pod.name()).collect();
-                    format!(" [evict {} on {}]", names.join(", "), preemption.node)
-                }
-                _ => String::new(),
-            };
-            format!("{}{victims}", failure.message)
-        }
+fn objects(nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> Vec<ApiObject> {
+    nodes.iter().map(|node| node.clone().into()).chain(pods.iter().map(|pod| pod.clone().into())).collect()
+}
+
+fn cluster(nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> Simulation {
+    Simulation::new(&Config::default(), objects(nodes, pods), 1)
+}
+
+fn decide(cluster: &Simulation, pod: &Arc<Pod>) -> String {
+    let explanation = cluster.explain(pod);
+    if let Some(preemption) = explanation.preemption {
+        let names: Vec<&str> = preemption.victims.iter().map(|victim| victim.pod.name()).collect();
+        return format!(
+            "{} [evict {} on {}]",
+            explanation.message.unwrap_or_default(),
+            names.join(", "),
+            preemption.node
+        );
+    }
+    describe(cluster.clone().schedule(pod))
+}
+
+fn describe(placement: Placement) -> String {
+    match placement {
+        Placement::Bound { node, .. } => format!("bind to {node}"),
+        Placement::Unschedulable { message } => message,
     }
 }
 
-fn check(cluster: &Cluster, pod: &Arc<Pod>, expected: &Expect) {
+fn check(cluster: &Simulation, pod: &Arc<Pod>, expected: &Expect) {
     expected.assert_eq(&decide(cluster, pod));
 }
 
@@ -255,15 +270,14 @@ fn preempts_lowest_priority_pods() {
         "metadata": {"name": "b", "namespace": "default", "uid": "b"},
         "spec": {"selector": {"matchLabels": {"app": "low"}}}, "status": {"disruptionsAllowed": 0}});
     let budget = Arc::new(PodDisruptionBudget::from_value(&budget).expect("budget"));
-    cluster.budgets.insert(coracle_api_meta::ObjectKey::new("default", "b"), budget);
+    cluster.set(&budget.into());
     check(&cluster, &high, &expect!["0/2 nodes are available: 2 Insufficient cpu. [evict mid-1 on a]"]);
     for (name, value, node) in [("less", 2, "a"), ("more", 20, "a"), ("elsewhere", 2, "b")] {
-        let waiting = Arc::new(PodInfo::new(pod(name, &priority(value, &cpu("1m")))));
-        cluster.nominated.insert(name.to_owned(), (node.to_owned(), waiting));
+        let mut extra = priority(value, &cpu("1m"));
+        extra["status"] = json!({"nominatedNodeName": node});
+        cluster.set(&pod(name, &extra).into());
     }
-    let decision = schedule(&cluster, &Arc::new(PodInfo::new(high)), &mut Rng::new(1));
-    let Decision::Reject(failure) = decision else { panic!("expected no feasible node") };
-    let Nomination::Preempt(preemption) = &failure.nomination else { panic!("{failure:?}") };
+    let preemption = cluster.explain(&high).preemption.expect("a preemption");
     let displaced: Vec<&str> = preemption.displaced.iter().map(|pod| pod.pod.name()).collect();
     assert_eq!((preemption.node.as_str(), displaced), ("a", vec!["less"]));
 }
@@ -277,15 +291,14 @@ fn rejects_pod_with_resource_claims() {
 
 #[test]
 fn read_write_once_pod_claim_is_exclusive() {
-    let key = |name: &str| coracle_api_meta::ObjectKey::new("default", name);
     let with_claim = json!({"spec": {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}});
     let decide_for = |mode: &str| {
         let mut cluster = cluster(&[node("a", &json!({}))], &[pod("x", &on("a", &with_claim))]);
-        let claim = json!({"metadata": {"name": "c", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
+        let claim = json!({"metadata": {"name": "c", "namespace": "default", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
             "spec": {"accessModes": [mode], "volumeName": "v"}});
-        cluster.claims.insert(key("c"), Arc::new(coracle_json::from_value(claim).expect("claim")));
+        cluster.set(&ApiObject::PersistentVolumeClaim(coracle_json::from_value(claim).expect("claim")));
         let volume = coracle_json::from_value(json!({"metadata": {"name": "v"}, "spec": {}})).expect("volume");
-        cluster.volumes.insert("v".to_owned(), Arc::new(volume));
+        cluster.set(&ApiObject::PersistentVolume(volume));
         decide(&cluster, &pod("p", &with_claim))
     };
     assert_eq!(decide_for("ReadWriteOnce"), "bind to a");
@@ -313,15 +326,16 @@ fn filters_by_volume_zone_and_mode() {
     let mut decide_for = |claim: Value, volume: Value| {
         let read = |mut value: Value, name: &str| {
             value["metadata"]["name"] = json!(name);
+            value["metadata"]["namespace"] = json!("default");
             value
         };
         let claim = coracle_json::from_value(read(claim, "c")).expect("claim");
-        cluster.claims.insert(coracle_api_meta::ObjectKey::new("default", "c"), Arc::new(claim));
+        cluster.set(&ApiObject::PersistentVolumeClaim(claim));
         let volume = coracle_json::from_value(read(volume, "v")).expect("volume");
-        cluster.volumes.insert("v".to_owned(), Arc::new(volume));
+        cluster.set(&ApiObject::PersistentVolume(volume));
         let class = json!({"metadata": {"name": "by-hand"}, "provisioner": "kubernetes.io/no-provisioner",
             "volumeBindingMode": "WaitForFirstConsumer"});
-        cluster.classes.insert("by-hand".to_owned(), Arc::new(coracle_json::from_value(class).expect("class")));
+        cluster.set(&ApiObject::StorageClass(coracle_json::from_value(class).expect("class")));
         let claimed = json!({"spec": {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}});
         decide(&cluster, &pod("p", &claimed))
     };
@@ -343,13 +357,11 @@ fn filters_by_volume_zone_and_mode() {
 fn prefers_emptier_node_and_breaks_ties_by_seed() {
     let nodes = [node("a", &json!({})), node("b", &json!({}))];
     check(&cluster(&nodes, &[pod("x", &on("a", &cpu("1")))]), &pod("p", &json!({})), &expect!["bind to b"]);
-    let empty = cluster(&nodes, &[]);
-    let place = |seed| match schedule(&empty, &Arc::new(PodInfo::new(pod("p", &json!({})))), &mut Rng::new(seed)) {
-        Decision::Bind { node, .. } => node,
-        Decision::Reject(failure) => failure.message,
+    let place = |seed| {
+        describe(Simulation::new(&Config::default(), objects(&nodes, &[]), seed).schedule(&pod("p", &json!({}))))
     };
     assert_eq!((0..50).map(place).collect::<Vec<_>>(), (0..50).map(place).collect::<Vec<_>>());
-    assert!((0..50).map(place).any(|name| name == "a") && (0..50).map(place).any(|name| name == "b"));
+    assert!((0..50).map(place).any(|text| text == "bind to a") && (0..50).map(place).any(|text| text == "bind to b"));
 }
 
 #[test]
@@ -362,11 +374,13 @@ fn spreads_replicas_and_avoids_nodes_without_zone() {
     };
     let nodes = [node("a", &json!({})), node("b", &json!({}))];
     let mut both = cluster(&nodes, &[pod("s-1", &on("a", &of_set(&cpu("100m")))), pod("x", &on("b", &cpu("150m")))]);
+    both.set(&object(&json!({"apiVersion": "apps/v1", "kind": "ReplicaSet",
+        "metadata": {"name": "s", "namespace": "default"}, "spec": {"selector": {"matchLabels": {"app": "s"}}}})));
     check(&both, &pod("s-2", &of_set(&json!({}))), &expect!["bind to b"]);
     check(&both, &pod("y", &json!({})), &expect!["bind to a"]);
-    both.remove_pod("s-1");
-    both.set_pod(&pod("f", &on("a", &cpu("400m"))));
-    both.set_pod(&pod("s-3", &on("b", &of_set(&cpu("1m")))));
+    both.remove(&pod("s-1", &json!({})).into());
+    both.set(&pod("f", &on("a", &cpu("400m"))).into());
+    both.set(&pod("s-3", &on("b", &of_set(&cpu("1m")))).into());
     check(&both, &pod("s-2", &of_set(&json!({}))), &expect!["bind to a"]);
     let zone = |name: &str| json!({"metadata": {"labels": {"topology.kubernetes.io/zone": name}}});
     let spread = json!({"spec": {"topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "topology.kubernetes.io/zone",
@@ -374,6 +388,43 @@ fn spreads_replicas_and_avoids_nodes_without_zone() {
     let nodes = [node("a", &json!({})), node("b", &zone("east"))];
     let cluster = cluster(&nodes, &[pod("z-1", &on("b", &cpu("100m")))]);
     check(&cluster, &pod("z-2", &spread), &expect!["bind to b"]);
+}
+
+#[test]
+fn explains_every_objection_with_amounts() {
+    let tainted = node("b", &json!({"spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}}));
+    let cluster = cluster(&[node("a", &json!({})), tainted], &[pod("x", &on("a", &cpu("1900m")))]);
+    let mut lines = String::new();
+    for report in cluster.explain(&pod("p", &cpu("2500m"))).nodes {
+        for rejection in report.rejections {
+            let detail = match &rejection.reason {
+                coracle_plan_scheduler::Reason::Insufficient(all) => {
+                    format!("{} {}", all[0].missing(), all[0].resource)
+                }
+                _ => rejection.messages().join(", "),
+            };
+            lines += &format!("{}: {}: {detail}\n", report.name, rejection.plugin);
+        }
+    }
+    expect![[r"
+        a: NodeResourcesFit: 2400 cpu
+        b: TaintToleration: node(s) had untolerated taint(s)
+        b: NodeResourcesFit: 500 cpu
+    "]]
+    .assert_eq(&lines);
+}
+
+#[test]
+fn simulates_pods_by_priority_with_preemption() {
+    let mut urgent = cpu("1500m");
+    urgent["spec"]["priority"] = json!(5);
+    let existing = objects(&[node("a", &json!({}))], &[pod("old", &on("a", &cpu("1")))]);
+    let placements = simulate(&Config::default(), existing, &[pod("late", &cpu("1")), pod("urgent", &urgent)]);
+    let [Placement::Unschedulable { message }, Placement::Bound { node, victims }] = placements.as_slice() else {
+        panic!("{placements:?}")
+    };
+    assert!(message.contains("1 Insufficient cpu"), "{message}");
+    assert_eq!((node.as_str(), victims.iter().map(|pod| pod.name()).collect::<Vec<_>>()), ("a", vec!["old"]));
 }
 
 fn at(second: i64) -> Timestamp {
@@ -384,26 +435,26 @@ fn at(second: i64) -> Timestamp {
 fn queue_orders_by_priority_and_requeues_on_relevant_events() {
     let info = |name: &str, priority: i32| Arc::new(PodInfo::new(pod(name, &json!({"spec": {"priority": priority}}))));
     let mut queue = Queue::default();
-    queue.set(info("low", 0), at(0));
-    queue.set(info("high", 9), at(1));
-    queue.set(Arc::new(PodInfo::new(pod("gated", &json!({"spec": {"schedulingGates": [{"name": "g"}]}})))), at(0));
+    queue.set(info("low", 0), false, at(0));
+    queue.set(info("high", 9), false, at(1));
+    queue.set(info("gated", 0), true, at(0));
     let pop = |queue: &mut Queue, now| queue.pop(now).map(|pod| pod.pod.name().to_owned());
     assert_eq!(pop(&mut queue, at(2)).as_deref(), Some("high"));
-    queue.failed("high", ["NodeResourcesFit"].into(), at(2));
+    queue.failed("high", [ClusterEvent::Node, ClusterEvent::PodRemoved].into(), at(2));
     assert_eq!(pop(&mut queue, at(2)).as_deref(), Some("low"));
-    queue.failed("low", ["NodeAffinity"].into(), at(2));
+    queue.failed("low", [ClusterEvent::Node].into(), at(2));
     queue.notify(ClusterEvent::PodRemoved, at(10));
     assert_eq!(pop(&mut queue, at(10)).as_deref(), Some("high"));
     assert_eq!(pop(&mut queue, at(10)), None);
-    queue.set(info("gated", 0), at(11));
+    queue.set(info("gated", 0), false, at(11));
     assert_eq!(pop(&mut queue, at(11)).as_deref(), Some("gated"));
-    queue.failed("high", ["NodeResourcesFit"].into(), at(11));
+    queue.failed("high", [ClusterEvent::Node, ClusterEvent::PodRemoved].into(), at(11));
     queue.notify(ClusterEvent::Node, at(11));
     assert_eq!(pop(&mut queue, at(11)).as_deref(), Some("low"));
     assert_eq!(pop(&mut queue, at(12)), None, "in its backoff");
     assert_eq!(queue.next_due(), Some(at(13)));
     assert_eq!(pop(&mut queue, at(13)).as_deref(), Some("high"));
-    queue.failed("high", ["NodeAffinity"].into(), at(13));
+    queue.failed("high", [ClusterEvent::Node].into(), at(13));
     queue.displaced("high", at(20));
     assert_eq!(pop(&mut queue, at(20)), None);
     assert_eq!(pop(&mut queue, at(30)).as_deref(), Some("high"));

@@ -1,0 +1,155 @@
+//! Selectors over pods, inter-pod affinity terms, and the hashes by which both are indexed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coracle_api_meta::selector::Requirement;
+use coracle_api_types::Object;
+use coracle_plan_core::select::{self, LabelSelector};
+use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, WeightedPodAffinityTerm};
+
+use crate::hash_of;
+
+/// Labels by namespace name.
+pub type NamespaceLabels = BTreeMap<String, BTreeMap<String, String>>;
+
+/// Selects pods by namespace and labels.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodQuery {
+    pub selector: LabelSelector,
+    pub namespaces: Vec<String>,
+    /// Selects further namespaces.
+    pub namespace_selector: Option<LabelSelector>,
+}
+
+impl PodQuery {
+    #[must_use]
+    pub fn matches(&self, pod: &Pod, namespaces: &NamespaceLabels) -> bool {
+        let namespace = pod.namespace();
+        let is_selected = |selector| select::matches(selector, namespaces.get(namespace));
+        select::matches(&self.selector, pod.metadata.labels.as_ref())
+            && (self.namespaces.iter().any(|name| name == namespace)
+                || self.namespace_selector.as_ref().is_some_and(is_selected))
+    }
+
+    /// Returns the hashes of the labels that every matching pod has.
+    pub(crate) fn required_labels(&self) -> impl Iterator<Item = u64> {
+        self.selector.requirements.iter().filter_map(|requirement| match requirement {
+            Requirement::Equals(key, value) => Some(label_hash(key, value)),
+            Requirement::In(key, values) if values.len() == 1 => values.first().map(|value| label_hash(key, value)),
+            _ => None,
+        })
+    }
+
+    /// Returns sets of hashes. Every matching pod has exactly one hash of each set.
+    pub(crate) fn alternatives(&self) -> Vec<Vec<u64>> {
+        let by_label = self.selector.requirements.iter().filter_map(|requirement| match requirement {
+            Requirement::Equals(key, value) => Some(vec![label_hash(key, value)]),
+            Requirement::In(key, values) => Some(values.iter().map(|value| label_hash(key, value)).collect()),
+            _ => None,
+        });
+        let by_namespace = self.namespaces.iter().map(|name| namespace_hash(name));
+        by_label.chain(self.namespace_selector.is_none().then(|| by_namespace.collect())).collect()
+    }
+
+    /// Returns a namespace hash and a label hash that every matching pod has, each 0 if there is none.
+    pub(crate) fn anchor(&self) -> (u64, u64) {
+        let namespace = match (self.namespaces.as_slice(), &self.namespace_selector) {
+            ([only], None) => namespace_hash(only),
+            _ => 0,
+        };
+        (namespace, self.required_labels().next().unwrap_or_default())
+    }
+}
+
+/// The list of a pod's spec that a term is from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TermKind {
+    Affinity,
+    AntiAffinity,
+    PreferredAffinity,
+    PreferredAntiAffinity,
+}
+
+/// One term of inter-pod affinity.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AffinityTerm {
+    /// Of the other fields.
+    pub(crate) hash: u64,
+    pub kind: TermKind,
+    pub query: PodQuery,
+    pub topology_key: String,
+    /// 1 to 100; 0 for required terms.
+    pub weight: i32,
+}
+
+impl AffinityTerm {
+    fn new(kind: TermKind, term: &PodAffinityTerm, weight: i32, pod: &Pod) -> Arc<Self> {
+        let mut selector = select::compile_opt(term.label_selector.as_ref());
+        let own = |key: &String| Some((key.clone(), pod.label(key)?.to_owned()));
+        for (key, value) in term.match_label_keys.iter().flatten().filter_map(own) {
+            selector.requirements.push(Requirement::Equals(key, value));
+        }
+        for (key, value) in term.mismatch_label_keys.iter().flatten().filter_map(own) {
+            selector.requirements.push(Requirement::NotIn(key, [value].into()));
+        }
+        let mut namespaces = term.namespaces.clone().unwrap_or_default();
+        namespaces.sort();
+        namespaces.dedup();
+        let namespace_selector = term.namespace_selector.as_ref().map(select::compile);
+        if namespaces.is_empty() && namespace_selector.is_none() {
+            namespaces.push(pod.namespace().to_owned());
+        }
+        let query = PodQuery { selector, namespaces, namespace_selector };
+        let hash = hash_of((kind as u8, query.alternatives(), &term.topology_key, weight));
+        Arc::new(Self { hash, kind, query, topology_key: term.topology_key.clone(), weight })
+    }
+}
+
+pub(crate) fn terms_of(pod: &Pod) -> Vec<Arc<AffinityTerm>> {
+    let mut terms = Vec::new();
+    let Some(affinity) = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref()) else { return terms };
+    let mut add = |kinds: [TermKind; 2],
+                   required: &Option<Vec<PodAffinityTerm>>,
+                   preferred: &Option<Vec<WeightedPodAffinityTerm>>| {
+        terms.extend(required.iter().flatten().map(|term| AffinityTerm::new(kinds[0], term, 0, pod)));
+        let preferred = preferred.iter().flatten();
+        terms.extend(preferred.map(|term| AffinityTerm::new(kinds[1], &term.pod_affinity_term, term.weight, pod)));
+    };
+    if let Some(rules) = &affinity.pod_affinity {
+        add(
+            [TermKind::Affinity, TermKind::PreferredAffinity],
+            &rules.required_during_scheduling_ignored_during_execution,
+            &rules.preferred_during_scheduling_ignored_during_execution,
+        );
+    }
+    if let Some(rules) = &affinity.pod_anti_affinity {
+        add(
+            [TermKind::AntiAffinity, TermKind::PreferredAntiAffinity],
+            &rules.required_during_scheduling_ignored_during_execution,
+            &rules.preferred_during_scheduling_ignored_during_execution,
+        );
+    }
+    terms
+}
+
+pub(crate) fn label_hash(key: &str, value: &str) -> u64 {
+    hash_of((key, value))
+}
+
+pub(crate) fn namespace_hash(name: &str) -> u64 {
+    hash_of(name)
+}
+
+pub(crate) fn label_hashes(pod: &Pod) -> impl Iterator<Item = u64> {
+    pod.metadata.labels.iter().flatten().map(|(key, value)| label_hash(key, value))
+}
+
+/// Sets two bits of a Bloom filter for each hash.
+pub(crate) fn bloom(hashes: impl Iterator<Item = u64>) -> u64 {
+    hashes.fold(0, |bits, hash| bits | 1 << (hash % 64) | 1 << (hash >> 58))
+}
+
+pub(crate) fn bits_of(pod: &Pod, terms: &[Arc<AffinityTerm>]) -> u64 {
+    bloom(label_hashes(pod).chain(terms.iter().map(|term| term.hash)))
+}

@@ -1,0 +1,393 @@
+//! The scheduler as a state machine: changes of objects go in, bindings and failures come out.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coracle_api_types::Object;
+use coracle_plan_core::pod::{is_finished, node_name};
+use coracle_plan_core::rng::Rng;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::cluster::{Cluster, NodeId};
+use crate::config::{Config, Profile};
+use crate::cycle::Cycle;
+use crate::explain::{self, Diagnosis};
+use crate::info::PodInfo;
+use crate::node_cache::{NodeCache, Signature};
+use crate::object::{ApiObject, Source};
+use crate::preemption::{self, Nomination};
+use crate::queue::{ClusterEvent, Queue};
+use crate::scoring;
+use crate::status::Rejection;
+use crate::step::{Binding, ExtenderVerdict, Failure, Shortlist, Step};
+
+/// The cache, the queue and the profiles of one scheduler.
+#[derive(Debug, Clone)]
+pub struct Planner {
+    config: Arc<Config>,
+    cluster: Cluster,
+    queue: Queue,
+    /// One per profile.
+    caches: Vec<NodeCache>,
+    /// Where in the search order the next cycle starts.
+    position: usize,
+    wanted: BTreeSet<Source>,
+    synced: BTreeSet<Source>,
+    rng: Rng,
+}
+
+/// A cycle's outcome, before it is recorded.
+enum Decision {
+    Node(NodeId),
+    Fail(Failure),
+    Extend(Shortlist),
+}
+
+/// Input.
+impl Planner {
+    /// `seed` breaks ties between nodes.
+    #[must_use]
+    pub fn new(config: Arc<Config>, seed: u64) -> Self {
+        Self {
+            cluster: Cluster::default(),
+            queue: Queue::new(config.backoff),
+            caches: vec![NodeCache::default(); config.profiles.len()],
+            position: 0,
+            wanted: BTreeSet::new(),
+            synced: BTreeSet::new(),
+            rng: Rng::new(seed),
+            config,
+        }
+    }
+
+    #[must_use]
+    pub fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    #[must_use]
+    pub fn queue(&self) -> &Queue {
+        &self.queue
+    }
+
+    /// Returns the sources that pods have needed so far. Those pods wait for [`Self::source_synced`].
+    #[must_use]
+    pub fn wanted_sources(&self) -> &BTreeSet<Source> {
+        &self.wanted
+    }
+
+    /// Declares that all existing objects of the source have been passed to [`Self::set`].
+    pub fn source_synced(&mut self, source: Source) {
+        self.synced.insert(source);
+        self.queue.unpark(source);
+    }
+
+    /// Adds or updates an object. If it replaces one with another UID, remove that first.
+    pub fn set(&mut self, object: &ApiObject, now: Timestamp) {
+        self.apply(object, true, now);
+    }
+
+    /// Removes an object, given its last known version.
+    pub fn remove(&mut self, object: &ApiObject, now: Timestamp) {
+        self.apply(object, false, now);
+    }
+
+    fn apply(&mut self, object: &ApiObject, exists: bool, now: Timestamp) {
+        use ApiObject as O;
+        let event = match object {
+            O::Pod(pod) => return self.apply_pod(pod, exists, now),
+            O::Node(node) if exists => self.cluster.set_node(node).then_some(ClusterEvent::Node),
+            O::Node(node) => {
+                // Its pods stop counting, and its topology domain may be gone.
+                self.cluster.remove_node(node.name());
+                Some(ClusterEvent::PodAssigned)
+            }
+            O::Namespace(object) => self.cluster.apply_namespace(object, exists).then_some(ClusterEvent::PodAssigned),
+            O::PodDisruptionBudget(budget) => return self.cluster.apply_budget(budget, exists),
+            O::Service(_) | O::ReplicationController(_) | O::ReplicaSet(_) | O::StatefulSet(_) => {
+                return self.cluster.workloads.apply(object, exists);
+            }
+            O::PersistentVolume(_)
+            | O::PersistentVolumeClaim(_)
+            | O::StorageClass(_)
+            | O::CSIDriver(_)
+            | O::CSINode(_)
+            | O::CSIStorageCapacity(_)
+            | O::VolumeAttachment(_) => {
+                self.cluster.storage.apply(object, exists);
+                Some(ClusterEvent::Storage)
+            }
+            O::ResourceClaim(_) | O::ResourceSlice(_) | O::DeviceClass(_) => {
+                self.cluster.devices.apply(object, exists).then_some(ClusterEvent::Devices)
+            }
+        };
+        if let Some(event) = event {
+            self.queue.notify(event, now);
+        }
+    }
+
+    fn apply_pod(&mut self, pod: &Arc<Pod>, exists: bool, now: Timestamp) {
+        let node = node_name(pod);
+        if !exists || is_finished(pod) || (node.is_empty() && pod.is_deleting()) {
+            self.queue.remove(pod.uid());
+            if self.cluster.remove_pod(pod.uid(), node) {
+                self.queue.notify(ClusterEvent::PodRemoved, now);
+            }
+        } else if node.is_empty() {
+            self.set_pending(Arc::new(PodInfo::new(pod.clone())), now);
+        } else {
+            self.set_assigned(Arc::new(PodInfo::new(pod.clone())), node, now);
+        }
+    }
+
+    fn set_pending(&mut self, pod: Arc<PodInfo>, now: Timestamp) {
+        let Some(profile) = self.config.profile_of(&pod) else { return };
+        // After the first sight, the cache knows the nomination better than the status does.
+        let nominated = match self.queue.get(pod.uid()) {
+            Some(_) => self.cluster.nominated_node(pod.uid()),
+            None => {
+                let name = pod.pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
+                name.and_then(|name| self.cluster.node_id(name))
+            }
+        };
+        if let Some(node) = nominated {
+            self.cluster.nominate(pod.clone(), node);
+        }
+        let is_gated = self.config.profiles[profile].honors_gates && pod.is_gated();
+        self.queue.set(pod, is_gated, now);
+    }
+
+    fn set_assigned(&mut self, pod: Arc<PodInfo>, node: &str, now: Timestamp) {
+        let was_pending = self.queue.get(pod.uid()).is_some();
+        let old = self.cluster.pod(pod.uid());
+        let is_relabeled = old.is_none_or(|(old, _)| {
+            old.pod.metadata.labels != pod.pod.metadata.labels || old.pod.is_deleting() != pod.pod.is_deleting()
+        });
+        let frees = old.is_some_and(|(old, id)| old.requests != pod.requests || self.cluster[id].name() != node)
+            || self.cluster.nominated_node(pod.uid()).is_some();
+        self.queue.remove(pod.uid());
+        self.cluster.set_pod(pod, node);
+        if was_pending || is_relabeled {
+            self.queue.notify(ClusterEvent::PodAssigned, now);
+        }
+        if frees {
+            self.queue.notify(ClusterEvent::PodRemoved, now);
+        }
+    }
+
+    /// Frees what a binding reserved and requeues its pod. Returns the failure to record, if the pod is still pending.
+    pub fn binding_failed(&mut self, binding: &Binding, message: String, now: Timestamp) -> Option<Failure> {
+        let uid = binding.pod.uid();
+        if let Some(profile) = self.config.profile_of(&binding.pod) {
+            for plugin in self.config.profiles[profile].reservers().rev() {
+                plugin.unreserve(&mut self.cluster, &binding.pod, &binding.writes);
+            }
+        }
+        if self.cluster.is_assumed(uid) {
+            self.cluster.remove_pod(uid, "");
+        }
+        self.queue.notify(ClusterEvent::PodRemoved, now);
+        if !binding.writes.is_empty() {
+            self.queue.notify(ClusterEvent::Storage, now);
+            self.queue.notify(ClusterEvent::Devices, now);
+        }
+        self.queue.failed(uid, BTreeSet::new(), now);
+        self.queue.get(uid).map(|pod| Failure::new(pod, "SchedulerError", message))
+    }
+}
+
+/// Output.
+impl Planner {
+    /// Schedules the next pod. After `None`, call again once an object changes or [`Queue::next_due`] has come.
+    pub fn next(&mut self, now: Timestamp) -> Option<Step> {
+        loop {
+            let pod = self.queue.pop(now)?;
+            let Some(profile) = self.config.profile_of(&pod) else { continue };
+            let mut missing = None;
+            for source in self.config.profiles[profile].needs(&pod).filter(|source| !self.synced.contains(source)) {
+                self.wanted.insert(source);
+                missing = Some(source);
+            }
+            match missing {
+                Some(source) => self.queue.park(pod.uid(), source),
+                None => return Some(self.schedule(profile, &pod, now)),
+            }
+        }
+    }
+
+    pub(crate) fn schedule(&mut self, profile: usize, pod: &Arc<PodInfo>, now: Timestamp) -> Step {
+        let decision = self.decide(profile, pod);
+        self.record(profile, pod, decision, now)
+    }
+
+    fn decide(&mut self, index: usize, pod: &Arc<PodInfo>) -> Decision {
+        let (cluster, profile) = (&self.cluster, &self.config.profiles[index]);
+        let cycle = match start_cycle(cluster, profile, pod) {
+            Ok(cycle) => cycle,
+            Err(failure) => return Decision::Fail(*failure),
+        };
+        let mut cached = cycle.signature(&mut self.caches[index]);
+        let (feasible, diagnosis) = cycle.find_feasible(cached.as_deref_mut(), &mut self.position);
+        if !feasible.is_empty() && self.config.extenders.iter().any(|extender| extender.judges(pod)) {
+            let nodes = feasible.iter().map(|id| cluster[*id].node.clone()).collect();
+            return Decision::Extend(Shortlist { pod: pod.clone(), nodes, diagnosis });
+        }
+        match scoring::select(&cycle, cached.as_deref_mut(), &feasible, vec![0; feasible.len()], &mut self.rng) {
+            Some(node) => Decision::Node(node),
+            None => Decision::Fail(no_feasible_node(&cycle, cached, &diagnosis, &mut self.rng)),
+        }
+    }
+
+    /// Completes a cycle with the extenders' verdict or error. The result is never [`Step::Extend`].
+    pub fn resume(&mut self, shortlist: Shortlist, verdict: Result<ExtenderVerdict, String>, now: Timestamp) -> Step {
+        let pod = shortlist.pod.clone();
+        let profile = self.config.profile_of(&pod).unwrap_or_default();
+        let decision = match verdict {
+            Ok(verdict) => self.decide_extended(profile, shortlist, verdict),
+            Err(message) => Decision::Fail(Failure::new(&pod, "SchedulerError", message)),
+        };
+        self.record(profile, &pod, decision, now)
+    }
+
+    fn decide_extended(&mut self, index: usize, shortlist: Shortlist, mut verdict: ExtenderVerdict) -> Decision {
+        let Shortlist { pod, nodes, mut diagnosis } = shortlist;
+        let cycle = match start_cycle(&self.cluster, &self.config.profiles[index], &pod) {
+            Ok(cycle) => cycle,
+            Err(failure) => return Decision::Fail(*failure),
+        };
+        let (mut feasible, mut totals) = (Vec::new(), Vec::new());
+        for (name, id) in nodes.iter().filter_map(|node| Some((node.name(), self.cluster.node_id(node.name())?))) {
+            if let Some(score) = verdict.scores.get(name) {
+                feasible.push(id);
+                totals.push(*score);
+            } else if let Some(rejection) = verdict.rejections.remove(name) {
+                diagnosis.add(id, rejection);
+            }
+        }
+        let mut cached = cycle.signature(&mut self.caches[index]);
+        if let Some(node) = scoring::select(&cycle, cached.as_deref_mut(), &feasible, totals, &mut self.rng) {
+            return Decision::Node(node);
+        }
+        let mut failure = no_feasible_node(&cycle, cached, &diagnosis, &mut self.rng);
+        // No event tells when an extender changes its mind, so the pod is retried after its backoff.
+        failure.plugins.clear();
+        if diagnosis.nodes.is_empty() && self.cluster.nominated_node(pod.uid()).is_some() {
+            failure.nomination = Nomination::Clear;
+        }
+        Decision::Fail(failure)
+    }
+
+    fn record(&mut self, profile: usize, pod: &Arc<PodInfo>, decision: Decision, now: Timestamp) -> Step {
+        let failure = match decision {
+            Decision::Extend(shortlist) => return Step::Extend(shortlist),
+            Decision::Fail(failure) => failure,
+            Decision::Node(node) => match self.reserve(profile, pod, node) {
+                Ok(binding) => return Step::Bind(binding),
+                Err(rejection) => {
+                    let reasons = rejection.messages().join(", ");
+                    let message = format!("running Reserve plugin {:?}: {reasons}", rejection.plugin);
+                    Failure::new(pod, "SchedulerError", message)
+                }
+            },
+        };
+        match &failure.nomination {
+            Nomination::Preempt(preemption) => {
+                for other in &preemption.displaced {
+                    self.cluster.clear_nomination(other.uid());
+                    self.queue.displaced(other.uid(), now);
+                }
+                if let Some(node) = self.cluster.node_id(&preemption.node) {
+                    self.cluster.nominate(pod.clone(), node);
+                }
+            }
+            Nomination::Clear if self.cluster.clear_nomination(pod.uid()) => {
+                self.queue.notify(ClusterEvent::PodRemoved, now);
+            }
+            Nomination::Clear | Nomination::Keep => {}
+        }
+        self.queue.failed(pod.uid(), self.config.profiles[profile].requeue_events(&failure.plugins), now);
+        Step::Fail(failure)
+    }
+
+    /// Retries a pod after its backoff because the writes or evictions of its [`Failure`] did not succeed.
+    pub fn retry(&mut self, uid: &str, now: Timestamp) {
+        self.queue.displaced(uid, now);
+    }
+
+    fn reserve(&mut self, profile: usize, pod: &Arc<PodInfo>, node: NodeId) -> Result<Binding, Rejection> {
+        let profile = &self.config.profiles[profile];
+        let mut writes = Vec::new();
+        for plugin in profile.reservers() {
+            match plugin.reserve(&mut self.cluster, pod, node) {
+                Ok(own) => writes.extend(own),
+                Err(rejection) => {
+                    profile.reservers().rev().for_each(|plugin| plugin.unreserve(&mut self.cluster, pod, &writes));
+                    return Err(rejection);
+                }
+            }
+        }
+        self.cluster.assume(pod.clone(), node);
+        Ok(Binding { pod: pod.clone(), node: self.cluster[node].name().to_owned(), writes })
+    }
+}
+
+/// Runs the PreFilter phase, or says why the pod fits nowhere.
+pub(crate) fn start_cycle<'a>(
+    cluster: &'a Cluster,
+    profile: &'a Profile,
+    pod: &'a Arc<PodInfo>,
+) -> Result<Cycle<'a>, Box<Failure>> {
+    if cluster.node_count() == 0 {
+        let mut failure = Failure::new(pod, "Unschedulable", "no nodes available to schedule pods".to_owned());
+        failure.plugins.insert(crate::plugins::NODE_UNSCHEDULABLE);
+        return Err(Box::new(failure));
+    }
+    Cycle::new(cluster, profile, pod).map_err(|rejection| {
+        let message = explain::summary(cluster.node_count(), &rejection.messages());
+        let mut failure = Failure::new(pod, "Unschedulable", message);
+        failure.plugins.insert(rejection.plugin);
+        post_filter(cluster, profile, &mut failure, |_| preemption::not_helpful(cluster, pod));
+        Box::new(failure)
+    })
+}
+
+pub(crate) fn no_feasible_node(
+    cycle: &Cycle<'_>,
+    cached: Option<&mut Signature>,
+    diagnosis: &Diagnosis,
+    rng: &mut Rng,
+) -> Failure {
+    let nodes = cycle.cluster.node_count();
+    let mut failure = Failure::new(cycle.pod, "Unschedulable", diagnosis.message(nodes));
+    failure.plugins.extend(diagnosis.counts(nodes).iter().map(|(rejection, _)| rejection.plugin));
+    let preempt = |args| preemption::try_preempt(cycle, cached, args, diagnosis, rng);
+    post_filter(cycle.cluster, cycle.profile, &mut failure, preempt);
+    failure
+}
+
+/// Runs the PostFilter phase, of which preemption is the last part.
+fn post_filter(
+    cluster: &Cluster,
+    profile: &Profile,
+    failure: &mut Failure,
+    preempt: impl FnOnce(crate::config::PreemptionArgs) -> (Nomination, String),
+) {
+    let mut notes = Vec::new();
+    for plugin in &profile.post_filters {
+        let result = plugin.post_filter(cluster, &failure.pod);
+        notes.extend(Some(result.message).filter(|message| !message.is_empty()));
+        failure.writes.extend(result.writes);
+    }
+    if let Some(args) = profile.preemption.filter(|_| failure.writes.is_empty()) {
+        let (nomination, note) = preempt(args);
+        match nomination {
+            Nomination::Preempt(_) => notes.clear(),
+            _ => notes.push(format!("preemption: {note}")),
+        }
+        failure.nomination = nomination;
+    }
+    if !notes.is_empty() {
+        failure.message = format!("{} {}", failure.message, notes.join(", "));
+    }
+}

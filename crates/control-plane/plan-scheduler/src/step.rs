@@ -1,0 +1,67 @@
+//! What the planner asks its caller to do.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Node;
+
+use crate::explain::Diagnosis;
+use crate::info::PodInfo;
+use crate::plugin::Write;
+use crate::preemption::Nomination;
+use crate::status::Rejection;
+
+/// The outcome of one scheduling cycle.
+#[derive(Debug, Clone)]
+pub enum Step {
+    Bind(Binding),
+    Fail(Failure),
+    /// Ask the extenders, and pass their verdict to [`crate::Planner::resume`] before any other call.
+    Extend(Shortlist),
+}
+
+/// A pod that is assumed on a node. Make the writes, bind it, and call [`crate::Planner::binding_failed`] on an error.
+#[derive(Debug, Clone)]
+pub struct Binding {
+    pub pod: Arc<PodInfo>,
+    pub node: String,
+    pub writes: Vec<Write>,
+}
+
+/// A pod that went back to the queue. Record the message, make the writes and evict the victims.
+#[derive(Debug, Clone)]
+pub struct Failure {
+    pub pod: Arc<PodInfo>,
+    /// Of the `PodScheduled` condition: `Unschedulable` or `SchedulerError`.
+    pub reason: &'static str,
+    /// For the event and the condition, in upstream's wording.
+    pub message: String,
+    /// The plugins that rejected the pod, which determine the events that requeue it.
+    pub plugins: BTreeSet<&'static str>,
+    pub nomination: Nomination,
+    pub writes: Vec<Write>,
+}
+
+impl Failure {
+    pub(crate) fn new(pod: &Arc<PodInfo>, reason: &'static str, message: String) -> Self {
+        let (plugins, nomination) = (BTreeSet::new(), Nomination::Clear);
+        Self { pod: pod.clone(), reason, message, plugins, nomination, writes: Vec::new() }
+    }
+}
+
+/// The nodes that passed the plugins' filters.
+#[derive(Debug, Clone)]
+pub struct Shortlist {
+    pub pod: Arc<PodInfo>,
+    pub nodes: Vec<Arc<Node>>,
+    pub(crate) diagnosis: Diagnosis,
+}
+
+/// The extenders' combined opinion of a [`Shortlist`].
+#[derive(Debug, Clone, Default)]
+pub struct ExtenderVerdict {
+    /// The nodes that remain, each with its weighted score on the plugins' scale.
+    pub scores: BTreeMap<String, i64>,
+    /// Reasons for nodes that do not.
+    pub rejections: BTreeMap<String, Rejection>,
+}

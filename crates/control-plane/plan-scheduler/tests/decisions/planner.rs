@@ -1,0 +1,95 @@
+//! The planner as a state machine: sources, failed bindings, nominations, sampling and extenders.
+
+use coracle_plan_scheduler::{Binding, ExtenderVerdict, Nomination, Planner, Rejection, Source, Step};
+
+use super::*;
+
+pub fn planner(config: Config, objects: &[ApiObject]) -> Planner {
+    let mut planner = Planner::new(Arc::new(config), 1);
+    Source::ALL.into_iter().for_each(|source| planner.source_synced(source));
+    objects.iter().for_each(|object| planner.set(object, at(0)));
+    planner
+}
+
+pub fn bound(step: Option<Step>) -> Binding {
+    match step {
+        Some(Step::Bind(binding)) => binding,
+        other => panic!("{other:?}"),
+    }
+}
+
+pub fn failed(step: Option<Step>) -> coracle_plan_scheduler::Failure {
+    match step {
+        Some(Step::Fail(failure)) => failure,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn asks_for_a_source_only_when_a_pod_needs_it() {
+    let mut planner = Planner::new(Arc::default(), 1);
+    let pods = [pod("bare", &json!({"metadata": {"labels": null}})), pod("labeled", &json!({}))];
+    objects(&[node("a", &json!({}))], &pods).iter().for_each(|object| planner.set(object, at(0)));
+    assert_eq!(bound(planner.next(at(0))).pod.uid(), "bare");
+    assert!(planner.wanted_sources().is_empty());
+    assert!(planner.next(at(0)).is_none());
+    assert_eq!(*planner.wanted_sources(), [Source::Workloads].into());
+    planner.source_synced(Source::Workloads);
+    assert_eq!(bound(planner.next(at(0))).pod.uid(), "labeled");
+}
+
+#[test]
+fn failed_binding_frees_the_node_for_others() {
+    let pods = [pod("first", &cpu("2")), pod("second", &cpu("2"))];
+    let mut planner = planner(Config::default(), &objects(&[node("a", &json!({}))], &pods));
+    let first = bound(planner.next(at(0)));
+    assert!(failed(planner.next(at(0))).message.contains("Insufficient cpu"));
+    planner.set(&pods[0].clone().into(), at(1));
+    assert!(planner.next(at(5)).is_none(), "a late event does not requeue a pod that is being bound");
+    assert_eq!(planner.binding_failed(&first, "refused".to_owned(), at(5)).expect("pending").reason, "SchedulerError");
+    assert_eq!(bound(planner.next(at(5))).pod.uid(), "second");
+    planner.set(&pod("second", &on("a", &cpu("2"))).into(), at(5));
+    assert_eq!(planner.queue().len(), 1);
+    assert_eq!(failed(planner.next(at(6))).pod.uid(), "first");
+}
+
+#[test]
+fn nomination_keeps_the_freed_room() {
+    let (victim, mut high) = (pod("victim", &on("a", &cpu("2"))), cpu("2"));
+    high["spec"]["priority"] = json!(9);
+    let existing = objects(&[node("a", &json!({}))], &[victim.clone(), pod("high", &high)]);
+    let mut planner = planner(Config::default(), &existing);
+    assert!(matches!(failed(planner.next(at(0))).nomination, Nomination::Preempt(_)));
+    planner.remove(&victim.into(), at(0));
+    planner.set(&pod("low", &cpu("1")).into(), at(0));
+    assert_eq!(failed(planner.next(at(0))).pod.uid(), "low");
+    assert_eq!(bound(planner.next(at(1))).pod.uid(), "high");
+}
+
+#[test]
+fn sampling_reaches_all_nodes_and_finds_the_only_one() {
+    let one_pod = json!({"status": {"allocatable": {"pods": "1"}}});
+    let nodes: Vec<_> = (0..400).map(|index| node(&format!("n{index}"), &one_pod)).collect();
+    let pods: Vec<_> = (0..401).map(|index| pod(&format!("p-{index}"), &json!({}))).collect();
+    let mut planner = planner(Config::default(), &objects(&nodes, &pods));
+    let used: std::collections::BTreeSet<String> = (0..400).map(|_| bound(planner.next(at(0))).node).collect();
+    assert_eq!(used.len(), 400);
+    assert!(failed(planner.next(at(0))).message.starts_with("0/400 nodes are available: 400 Too many pods."));
+}
+
+#[test]
+fn extender_verdicts_filter_score_and_fail() {
+    let config = json!({"extenders": [{"urlPrefix": "http://extender.invalid", "filterVerb": "filter"}]});
+    let nodes = ["a", "b", "c"].map(|name| node(name, &json!({})));
+    let mut planner = planner(Config::parse(&config).expect("valid"), &objects(&nodes, &[pod("p", &json!({}))]));
+    let mut answer = |second: i64, verdict: Result<ExtenderVerdict, String>| {
+        let Some(Step::Extend(shortlist)) = planner.next(at(second)) else { panic!("no call at {second}") };
+        Some(planner.resume(shortlist, verdict, at(second)))
+    };
+    assert_eq!(failed(answer(0, Err("down".to_owned()))).reason, "SchedulerError");
+    let rejections = ["a", "b", "c"].map(|name| (name.to_owned(), Rejection::unresolvable("Extender", "too warm")));
+    let none = ExtenderVerdict { rejections: rejections.into(), ..ExtenderVerdict::default() };
+    assert!(failed(answer(1, Ok(none))).message.starts_with("0/3 nodes are available: 3 too warm."));
+    let scores = [("a".to_owned(), 0), ("c".to_owned(), 10)].into();
+    assert_eq!(bound(answer(3, Ok(ExtenderVerdict { scores, ..ExtenderVerdict::default() }))).node, "c");
+}

@@ -1,0 +1,131 @@
+//! Volume limits, storage capacity, allowed topologies and reservations.
+
+use coracle_plan_scheduler::plugins::volume_binding::VolumeAction;
+use coracle_plan_scheduler::{Binding, Write};
+
+use super::planner::{bound, failed, planner};
+use super::*;
+
+fn storage(kind: &str, name: &str, extra: &Value) -> ApiObject {
+    let version = if kind.starts_with("Persistent") { "v1" } else { "storage.k8s.io/v1" };
+    let mut value =
+        json!({"apiVersion": version, "kind": kind, "metadata": {"name": name, "namespace": "default", "uid": name}});
+    merge(&mut value, extra);
+    object(&value)
+}
+
+fn class(provisioner: &str, extra: &Value) -> ApiObject {
+    let mut class = json!({"provisioner": provisioner, "volumeBindingMode": "WaitForFirstConsumer"});
+    merge(&mut class, extra);
+    storage("StorageClass", "class", &class)
+}
+
+fn claim(name: &str, size: &str) -> ApiObject {
+    let spec = json!({"storageClassName": "class", "resources": {"requests": {"storage": size}}});
+    storage("PersistentVolumeClaim", name, &json!({"spec": spec}))
+}
+
+fn local_volume(name: &str, size: &str, node: &str, extra: &Value) -> ApiObject {
+    let term = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]});
+    let mut volume = json!({"spec": {"storageClassName": "class", "capacity": {"storage": size},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}});
+    merge(&mut volume, extra);
+    storage("PersistentVolume", name, &volume)
+}
+
+fn user(name: &str, claim: &str) -> Arc<Pod> {
+    pod(name, &json!({"spec": {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]}}))
+}
+
+fn nodes() -> Vec<ApiObject> {
+    objects(&["a", "b"].map(|name| node(name, &json!({}))), &[])
+}
+
+fn volume_of(binding: &Binding) -> &str {
+    match binding.writes.as_slice() {
+        [Write::Volume(VolumeAction::Bind { volume, .. })] => volume.name(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn pods_of_a_burst_get_distinct_volumes() {
+    let mut all = nodes();
+    all.push(class("kubernetes.io/no-provisioner", &json!({})));
+    all.extend(
+        [("large", "9Gi"), ("small", "2Gi"), ("tiny", "1Mi")]
+            .map(|(name, size)| local_volume(name, size, "b", &json!({}))),
+    );
+    all.extend(["x", "y", "z"].map(|name| claim(name, "1Gi")));
+    all.extend([("p", "x"), ("q", "y"), ("same", "x"), ("r", "z")].map(|(name, claim)| user(name, claim).into()));
+    let mut planner = planner(Config::default(), &all);
+    let [p, q, same] = [(); 3].map(|()| bound(planner.next(at(0))));
+    assert_eq!([&p, &q, &same].map(volume_of), ["small", "large", "small"]);
+    assert_eq!(p.node, "b");
+    assert!(failed(planner.next(at(0))).message.contains("2 node(s) didn't find available persistent volumes to bind"));
+
+    planner.set(&local_volume("small", "2Gi", "b", &json!({"metadata": {"labels": {"a": "b"}}})), at(2));
+    assert_eq!(failed(planner.next(at(2))).pod.uid(), "r", "an unrelated update keeps the reservation");
+    planner.set(
+        &local_volume("small", "2Gi", "b", &json!({"spec": {"claimRef": {"namespace": "default", "name": "x"}}})),
+        at(9),
+    );
+    planner.binding_failed(&q, "conflict".to_owned(), at(9));
+    assert_eq!(volume_of(&bound(planner.next(at(9)))), "large");
+}
+
+#[test]
+fn pods_of_one_claim_go_where_it_is_provisioned() {
+    let mut cluster = Simulation::new(&Config::default(), nodes(), 1);
+    [class("driver", &json!({})), claim("x", "1Gi")].iter().for_each(|object| cluster.set(object));
+    let first = describe(cluster.schedule(&user("p", "x")));
+    assert!(first.starts_with("bind to"), "{first}");
+    assert_eq!(["q", "r"].map(|name| describe(cluster.schedule(&user(name, "x")))), [first.clone(), first]);
+}
+
+#[test]
+fn provisions_within_allowed_topologies_and_capacity() {
+    let mut cluster = Simulation::new(&Config::default(), nodes(), 1);
+    let rule = json!({"key": "kubernetes.io/hostname", "values": ["b"]});
+    cluster.set(&class("driver", &json!({"allowedTopologies": [{"matchLabelExpressions": [rule]}]})));
+    cluster.set(&claim("x", "5Gi"));
+    assert_eq!(decide(&cluster, &user("p", "x")), "bind to b");
+
+    cluster.set(&storage("CSIDriver", "driver", &json!({"spec": {"storageCapacity": true}})));
+    let capacity = |node: &str, total: &str, largest: Option<&str>| {
+        let fields = json!({"storageClassName": "class", "capacity": total, "maximumVolumeSize": largest,
+            "nodeTopology": {"matchLabels": {"kubernetes.io/hostname": node}}});
+        storage("CSIStorageCapacity", node, &fields)
+    };
+    cluster.set(&capacity("a", "100Gi", None));
+    for (offer, fits) in [
+        (capacity("b", "4Gi", None), false),
+        (capacity("b", "5Gi", None), true),
+        (capacity("b", "9Gi", Some("4Gi")), false),
+    ] {
+        cluster.set(&offer);
+        let text = decide(&cluster, &user("p", "x"));
+        assert!(text.contains(if fits { "bind to b" } else { "1 node(s) did not have enough free storage" }), "{text}");
+    }
+}
+
+#[test]
+fn counts_distinct_and_still_attached_volumes_against_the_limit() {
+    let mut cluster = cluster(&[node("a", &json!({}))], &[]);
+    let driver = json!({"name": "driver", "nodeID": "a", "allocatable": {"count": 2}});
+    let attachment = storage(
+        "VolumeAttachment",
+        "left",
+        &json!({"spec": {"attacher": "driver", "nodeName": "a",
+        "source": {"persistentVolumeName": "old"}}}),
+    );
+    let old = storage("PersistentVolume", "old", &json!({"spec": {"csi": {"driver": "driver", "volumeHandle": "1"}}}));
+    let limit = storage("CSINode", "a", &json!({"spec": {"drivers": [driver]}}));
+    let all = [class("driver", &json!({})), claim("x", "1Gi"), claim("y", "1Gi"), limit, old, attachment.clone()];
+    all.iter().for_each(|object| cluster.set(object));
+    assert_eq!(["p", "q"].map(|name| describe(cluster.schedule(&user(name, "x")))), ["bind to a"; 2]);
+    let text = decide(&cluster, &user("r", "y"));
+    assert!(text.contains("1 node(s) exceed max volume count"), "{text}");
+    cluster.remove(&attachment);
+    assert_eq!(decide(&cluster, &user("r", "y")), "bind to a");
+}

@@ -1,0 +1,124 @@
+//! Records on a pod why it is pending, and evicts its preemption victims.
+
+use coracle_api_types::Object;
+use coracle_client::{Api, Client, DeleteParams, EventRecorder, Patch, PatchParams, Result, reference_to};
+use coracle_json::{Value, json};
+use coracle_plan_core::pod::condition;
+use coracle_plan_core::time::seconds;
+use coracle_plan_scheduler::{Failure, Nomination, PodInfo, Write};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::devices;
+
+/// Returns whether the writes and evictions that the pod waits for succeeded.
+pub async fn report(client: &Client, recorder: &EventRecorder, failure: &Failure) -> bool {
+    let pod = &*failure.pod.pod;
+    recorder.warning(&reference_to(pod), "FailedScheduling", &failure.message);
+    if let Err(error) = set_unscheduled(client, pod, failure.reason, &failure.message, &failure.nomination).await {
+        tracing::debug!(%error, pod = pod.name(), "failed to update the PodScheduled condition");
+    }
+    let mut is_done = true;
+    for write in &failure.writes {
+        if let Write::Devices(write) = write
+            && let Err(error) = devices::write(client, pod, write).await
+        {
+            tracing::warn!(%error, pod = pod.name(), "failed to update a ResourceClaim");
+            is_done = false;
+        }
+    }
+    let Nomination::Preempt(preemption) = &failure.nomination else { return is_done };
+    for victim in &preemption.victims {
+        if let Err(error) = evict(client, recorder, failure.pod.scheduler_name(), pod, &preemption.node, victim).await {
+            tracing::warn!(%error, pod = victim.pod.name(), "failed to preempt pod");
+            is_done = false;
+        }
+    }
+    for other in &preemption.displaced {
+        if let Err(error) = patch_status(client, &other.pod, json!({"nominatedNodeName": null})).await {
+            tracing::debug!(%error, pod = other.pod.name(), "failed to clear the nominated node");
+        }
+    }
+    is_done
+}
+
+/// Sets the `PodScheduled=False` condition and the nominated node, unless they are up to date.
+async fn set_unscheduled(
+    client: &Client,
+    pod: &Pod,
+    reason: &str,
+    message: &str,
+    nomination: &Nomination,
+) -> Result<()> {
+    let before = condition(pod, "PodScheduled");
+    let unchanged = before.is_some_and(|before| {
+        before.status == "False"
+            && before.reason.as_deref() == Some(reason)
+            && before.message.as_deref() == Some(message)
+    });
+    let nominated = pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref()).unwrap_or_default();
+    let new_nomination = match nomination {
+        Nomination::Preempt(preemption) => Some(preemption.node.as_str()),
+        Nomination::Clear if !nominated.is_empty() => Some(""),
+        _ => None,
+    };
+    if unchanged && new_nomination.is_none() {
+        return Ok(());
+    }
+    let now = seconds(Timestamp::now());
+    let since = before.filter(|before| before.status == "False").and_then(|before| before.last_transition_time.clone());
+    let mut status = json!({"conditions": [{
+        "type": "PodScheduled",
+        "status": "False",
+        "reason": reason,
+        "message": message,
+        "observedGeneration": pod.metadata.generation,
+        "lastProbeTime": null,
+        "lastTransitionTime": since.unwrap_or(now),
+    }]});
+    if let Some(node) = new_nomination {
+        status["nominatedNodeName"] = if node.is_empty() { Value::Null } else { Value::from(node) };
+    }
+    patch_status(client, pod, status).await
+}
+
+async fn patch_status(client: &Client, pod: &Pod, status: Value) -> Result<()> {
+    let patch = Patch::Strategic(json!({"metadata": {"uid": pod.uid()}, "status": status}));
+    let api = Api::<Pod>::namespaced(client, pod.namespace());
+    match api.patch_status(pod.name(), &patch, &PatchParams::default()).await {
+        Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+async fn evict(
+    client: &Client,
+    recorder: &EventRecorder,
+    scheduler: &str,
+    preemptor: &Pod,
+    node: &str,
+    victim: &PodInfo,
+) -> Result<()> {
+    let pod = &victim.pod;
+    if pod.is_deleting() {
+        return Ok(());
+    }
+    let message = format!("{scheduler}: preempting to accommodate a higher priority pod");
+    let target = json!({"conditions": [{
+        "type": "DisruptionTarget",
+        "status": "True",
+        "reason": "PreemptionByScheduler",
+        "message": message,
+        "observedGeneration": pod.metadata.generation,
+        "lastTransitionTime": seconds(Timestamp::now()),
+    }]});
+    patch_status(client, pod, target).await?;
+    let api = Api::<Pod>::namespaced(client, pod.namespace());
+    match api.delete(pod.name(), &DeleteParams::uid(pod.uid())).await {
+        Err(error) if !error.is_not_found() && !error.is_conflict() => return Err(error),
+        _ => {}
+    }
+    let message = format!("Preempted by pod {} on node {node}", preemptor.uid());
+    recorder.normal(&reference_to(&**pod), "Preempted", &message);
+    Ok(())
+}
