@@ -291,7 +291,14 @@ fn start_overlay(context: &AgentContext<'_>) -> Result<()> {
         crate::cluster_network::ClusterNetwork::of(&config.settings)?.overlay_config(&config.settings.node_name)?;
     let client = clients.client(Identity::Agent, "coracle-network");
     let sockets = host_sockets(config, context.names);
-    crate::load_balancer::start_node(&overlay, &context.names.host, host.network.clone(), sockets, &client, scope);
+    crate::load_balancer::start_node(
+        &overlay,
+        &context.names.host,
+        Some(host.network.clone()),
+        sockets,
+        &client,
+        scope,
+    );
     scope.run("pod network", coracle_network::overlay::run(overlay, host.network.clone(), client, scope.stop.clone()));
     Ok(())
 }

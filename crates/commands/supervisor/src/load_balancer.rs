@@ -85,17 +85,17 @@ pub(crate) fn start_controller(
 pub(crate) fn start_node(
     overlay: &overlay::Config,
     names: &HostNames,
-    network: Arc<Network>,
+    network: Option<Arc<Network>>,
     host_sockets: Vec<SocketAddr>,
     client: &Client,
     scope: &Scope,
 ) {
-    let advertise: Advertise = Box::new(move |addresses| network.advertise(addresses));
+    let advertise = |network: Arc<Network>| -> Advertise { Box::new(move |addresses| network.advertise(addresses)) };
     let config = node::Config {
         node_name: overlay.node_name.clone(),
         host_sockets,
         state: host_state(names),
-        advertise: overlay.backend.uses_bgp().then_some(advertise),
+        advertise: network.filter(|_| overlay.backend.uses_bgp()).map(advertise),
     };
     scope.spawn(node::run(config, client.with_user_agent(NAME)));
 }

@@ -46,6 +46,7 @@ pub(super) async fn start(config: NetworkConfig, scope: &Scope) -> Result<()> {
     );
     if is_cni {
         crate::cni::serve_plugin(&names, crate::cni::plugins(&config.cni, pod_cidrs, &config.data_dir), scope).await?;
+        crate::load_balancer::start_node(&config.overlay, &names, None, Vec::new(), &client, scope);
         endpoints.set_ready(true);
         return Ok(());
     }
@@ -56,7 +57,7 @@ pub(super) async fn start(config: NetworkConfig, scope: &Scope) -> Result<()> {
     scope.spawn(crate::agent::sync_service_cidrs(network.clone(), client.clone(), scope.stop.clone()));
     let gated =
         crate::network_policy::start(&config.overlay.node_name, &names, network.clone(), client.clone(), scope)?;
-    crate::load_balancer::start_node(&config.overlay, &names, network.clone(), Vec::new(), &client, scope);
+    crate::load_balancer::start_node(&config.overlay, &names, Some(network.clone()), Vec::new(), &client, scope);
     scope.run("overlay", overlay::run(config.overlay, network, client, scope.stop.clone()));
     crate::cni::serve_plugin(&names, gated, scope).await?;
     endpoints.set_ready(true);

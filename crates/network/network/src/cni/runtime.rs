@@ -26,8 +26,9 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(45);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The kubelet asks ten times a second while the node is not ready.
 const STATUS_LIFETIME: Duration = Duration::from_secs(1);
-/// Source: the burst that containerd passes with every bandwidth limit, in bits.
-const BURST: u32 = u32::MAX;
+/// The burst of a bandwidth limit is the traffic of a tenth of a second, within these bounds.
+const BURST_BITS_MIN: u64 = 1 << 20;
+const BURST_BITS_MAX: u64 = 1 << 31;
 
 /// Where the plugins and their configuration are.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,7 +97,8 @@ impl Plugins {
         }
         let Bandwidth { ingress, egress } = Bandwidth::of(&request.annotations)?;
         if ingress.or(egress).is_some() {
-            let [ingress, egress] = [ingress, egress].map(|rate| rate.map_or((0, 0), |rate| (rate, BURST)));
+            let [ingress, egress] = [ingress, egress]
+                .map(|rate| rate.map_or((0, 0), |rate| (rate, (rate / 10).clamp(BURST_BITS_MIN, BURST_BITS_MAX))));
             arguments["bandwidth"] = json!({"ingressRate": ingress.0, "ingressBurst": ingress.1,
                 "egressRate": egress.0, "egressBurst": egress.1});
         }
