@@ -5,16 +5,6 @@ source "$(dirname "$0")/cluster.sh"
 trap 'echo "failed in line $LINENO: $BASH_COMMAND" >&2' ERR
 trap '[ $? = 0 ] || { tail -n 8 kubelet.log ./*.log | cut -c -400; kubectl get nodes,csr,pods,events --request-timeout 10s; }' EXIT
 
-# usage: prints PATTERN COMMAND...
-prints() {
-  local output
-  output=$("${@:2}" 2>&1) || true
-  [[ $output == $1 ]] || { echo "not $1: $output" && return 1; }
-}
-value() { kubectl get "$1" -o "jsonpath={$2}"; }
-page() { curl --silent --max-time 2 "http://$1/"; }
-step() { echo "== $SECONDS s: $1"; }
-
 step 'a node joins'
 start_api_server
 start_control_plane

@@ -20,6 +20,16 @@ soon() {
   done
 }
 
+# usage: prints PATTERN COMMAND...
+prints() {
+  local output
+  output=$("${@:2}" 2>&1) || true
+  [[ $output == $1 ]] || { echo "not $1: $output" && return 1; }
+}
+value() { kubectl get "$1" -o "jsonpath={$2}"; }
+page() { curl --silent --max-time 2 "http://$1/"; }
+step() { echo "== $SECONDS s: $1"; }
+
 # usage: kubeconfig TOKEN ; prints the name of a new file
 kubeconfig() {
   cat >"$1.conf" <<END
@@ -54,6 +64,11 @@ start_runtime() {
   mkdir cni
   echo '{"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "ptp",
     "ipam": {"type": "host-local", "subnet": "10.244.0.0/24", "routes": [{"dst": "0.0.0.0/0"}]}}]}' >cni/pods.conflist
+  start_containerd "$PROGRAMS/debian/usr/lib/cni"
+}
+
+# usage: start_containerd CNI_BIN_DIR
+start_containerd() {
   cat >containerd.toml <<END
 version = 2
 disabled_plugins = ["io.containerd.internal.v1.opt"]
@@ -62,15 +77,15 @@ sandbox_image = "$image"
 restrict_oom_score_adj = true
 disable_apparmor = true
 containerd = { snapshotter = "native" }
-cni = { bin_dir = "$PROGRAMS/debian/usr/lib/cni", conf_dir = "$PWD/cni" }
+cni = { bin_dir = "$1", conf_dir = "$PWD/cni" }
 END
   start containerd --config containerd.toml
+  containerd=$!
   tar -cf image.tar -C image blobs index.json oci-layout
   soon ctr --namespace k8s.io images import --snapshotter native --base-name "${image%:*}" image.tar
 }
 
-# The kubelet requests its certificate with a bootstrap token.
-start_node() {
+write_kubelet_configuration() {
   cat >kubelet.yaml <<END
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -83,6 +98,11 @@ makeIPTablesUtilChains: false
 resolvConf: ''
 volumePluginDir: /run/flex
 END
+}
+
+# The kubelet requests its certificate with a bootstrap token.
+start_node() {
+  write_kubelet_configuration
   local token
   token=$(kubeadm token create --kubeconfig "$KUBECONFIG")
   # The kubelet exits on transient errors at start-up, and relies on systemd to restart it.
