@@ -206,7 +206,9 @@ impl Worker {
     fn drain_inbox(&mut self) {
         let PendingUpdates { pod, mirror, gone, sandboxes, containers, verdicts, resources_freed, evict, objects } =
             self.inbox.take();
-        let mut needs_sync = objects || !sandboxes.is_empty() || !containers.is_empty() || !verdicts.is_empty();
+        // A sandbox that fails to start can cause events itself, which must not cut the delay before the next attempt.
+        let has_sandbox_event = !sandboxes.is_empty() && self.runtime.ready_sandbox().is_some();
+        let mut needs_sync = objects || has_sandbox_event || !containers.is_empty() || !verdicts.is_empty();
         if let Some(pod) = pod {
             if let Some(reporter) = &self.reporter {
                 reporter.seen(&pod);

@@ -160,7 +160,7 @@ pub fn encode_resources(resources: &LinuxContainerResources) -> m::LinuxContaine
 }
 
 /// Decodes limits that are to be enforced.
-pub fn decode_limits(resources: m::LinuxContainerResources) -> Result<LinuxContainerResources> {
+pub fn decode_limits(mut resources: m::LinuxContainerResources) -> Result<LinuxContainerResources> {
     if ![0, resources.memory_limit_in_bytes].contains(&resources.memory_swap_limit_in_bytes) {
         let message = "memory_swap_limit_in_bytes must equal the memory limit: this runtime gives containers no swap";
         return Err(Error::Unimplemented(message.to_owned()));
@@ -168,6 +168,8 @@ pub fn decode_limits(resources: m::LinuxContainerResources) -> Result<LinuxConta
     if !(-1000..=1000).contains(&resources.oom_score_adj) {
         return Err(out_of_range("oom_score_adj", resources.oom_score_adj));
     }
+    // The kubelet lists every page size, also without the controller. None is a container's default.
+    resources.hugepage_limits.retain(|limit| limit.limit > 0);
     Ok(decode_resources(resources))
 }
 
