@@ -29,10 +29,10 @@ impl OverlayFlags {
 
 #[derive(Debug, Args)]
 pub struct CniFlags {
-    /// With `--network cni`, the directory whose first file configures the plugins.
+    /// With `--network cni` or --container-runtime-endpoint, the directory whose first file configures the plugins.
     #[arg(long, value_name = "DIR", default_value_os_t = CniOptions::default().conf_dir)]
     cni_conf_dir: PathBuf,
-    /// With `--network cni`, the directories of the plugins [default: /opt/cni/bin,/usr/lib/cni].
+    /// With `--network cni` or --container-runtime-endpoint, the directories of the plugins [default: /opt/cni/bin,/usr/lib/cni].
     #[arg(long, value_name = "DIR,...", value_delimiter = ',')]
     cni_bin_dir: Vec<PathBuf>,
 }

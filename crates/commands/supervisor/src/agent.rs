@@ -210,6 +210,12 @@ impl Agent {
         let setup = RuntimeSetup { options, data_dir, shim, names: &names.host, images, network: pod_network.clone() };
         let runtime = NodeRuntime::start(setup, scope).await?;
         runtime.serve(&crate::cri::socket_path(&names.host), scope)?;
+        if options.remote.is_some() && names.cni_cidrs.is_some() {
+            crate::cri::remove_plugin(data_dir, &names.host)?;
+        } else if options.remote.is_some() {
+            crate::cni::serve_plugin(&names.host, pod_network, scope).await?;
+            crate::cri::install_plugin(&config.options.cni, shim, data_dir, &names.host)?;
+        }
         let context = AgentContext { config, names, host, runtime: &runtime.builtin, clients, scope };
         let kubelet = start_kubelet(&context, &runtime, tls).await?;
         start_components(&context).await?;

@@ -1,5 +1,6 @@
 //! The container runtime of a node: the built-in one and its CRI socket, or one in another process.
 
+mod cni;
 mod record;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use coracle_cri_grpc::{RemoteConfig, RemoteRuntime};
 use coracle_image::ImageStore;
 use coracle_runtime::Runtime;
 
+pub(crate) use self::cni::{install_plugin, remove_plugin};
 use self::record::Record;
 pub(crate) use self::record::release;
 use crate::names::HostNames;
@@ -72,7 +74,9 @@ impl NodeRuntime {
         }
         let oci_runtimes = options.oci_runtimes.clone();
         let settings = coracle_runtime::Config { oci_runtimes, ..crate::agent::runtime_config(data_dir, shim, names) };
-        let network: Arc<dyn PodNetwork> = if remote.is_some() { Arc::new(NoNetwork) } else { network };
+        // The network would take an empty list of pods for all that there are, and detach those of the other runtime.
+        let is_idle = remote.is_some() && coracle_runtime::pod_containers(&settings.data_dir)?.is_empty();
+        let network: Arc<dyn PodNetwork> = if is_idle { Arc::new(NoNetwork) } else { network };
         let builtin = Runtime::start(settings, images, network).await.context("start the runtime")?;
         if let (Some(socket), Some((runtime, _))) = (socket, &remote) {
             for sandbox in builtin.list_pod_sandboxes().await? {
@@ -153,7 +157,7 @@ async fn connect(config: &RemoteConfig, requested: Option<CgroupDriver>) -> Resu
     Ok((runtime, driver))
 }
 
-/// The network of a runtime that starts no pods. The interfaces of its old ones vanish with their namespaces.
+/// The network of a runtime that starts no pods.
 struct NoNetwork;
 
 #[async_trait]

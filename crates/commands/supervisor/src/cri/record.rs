@@ -1,5 +1,6 @@
 //! What a node has left in a runtime of another process, so that `reset` can remove it.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ pub(super) struct Record {
     cgroup_root: String,
     pub socket: PathBuf,
     /// Files that were installed for the runtime.
-    pub files: Vec<PathBuf>,
+    pub files: BTreeSet<PathBuf>,
 }
 
 impl Record {
