@@ -501,7 +501,7 @@ fn element<'a>(operand: &Val<'a>, index: &Val<'a>) -> Result<Val<'a>> {
         };
         return usize::try_from(at).ok().and_then(|at| operand.item(at)).ok_or(EvalError::Index(at));
     }
-    if let (Val::Json(..), Val::Str(key)) = (operand, index) {
+    if let (Val::Json(..) | Val::MapOfMaps(_), Val::Str(key)) = (operand, index) {
         return operand.field(key).ok_or_else(|| EvalError::NoKey(key.to_string()));
     }
     let mut entries = operand.iter_entries().ok_or(EvalError::Overload)?;

@@ -169,7 +169,7 @@ fn unary<'a>(name: &str, a: &Val<'a>) -> CallResult<'a> {
 fn size<'a>(value: &Val<'a>) -> Result<Val<'a>> {
     let size = match value {
         Val::Str(text) => text.chars().count() as u64,
-        Val::Bytes(_) | Val::List(_) | Val::Map(_) | Val::Json(..) => value.size(),
+        Val::Bytes(_) | Val::List(_) | Val::Map(_) | Val::MapOfMaps(_) | Val::Json(..) => value.size(),
         _ => return Err(EvalError::Overload),
     };
     Ok(Val::Int(i64::try_from(size).unwrap_or(i64::MAX)))

@@ -10,6 +10,7 @@
 mod ast;
 mod check;
 mod cost;
+mod device;
 mod error;
 mod estimate;
 mod eval;
@@ -29,6 +30,7 @@ use std::{fmt, sync::Arc};
 
 use coracle_api_meta::regexp::SizeBudget;
 
+pub use device::device_env;
 pub use error::{CompileError, EvalError, Issue};
 pub use eval::Meter;
 pub use names::unescape;

@@ -45,6 +45,8 @@ pub enum Val<'a> {
     Timestamp(Timestamp),
     List(Arc<Vec<Val<'a>>>),
     Map(Arc<Vec<(Val<'a>, Val<'a>)>>),
+    /// A map in which a missing key selects an empty map, such as the attributes of a device by domain.
+    MapOfMaps(Arc<Vec<(Val<'a>, Val<'a>)>>),
     /// A JSON array or object, with its schema type.
     Json(&'a Value, Ty),
     /// `Object.spec{...}`: name and fields.
@@ -94,6 +96,12 @@ impl<'a> Val<'a> {
         }
     }
 
+    /// Parses a strict semantic version.
+    #[must_use]
+    pub fn semver(text: &str) -> Option<Self> {
+        crate::semver::Semver::parse(text, false).map(|version| Self::Semver(Arc::new(version)))
+    }
+
     pub(crate) fn text(text: impl Into<Arc<str>>) -> Self {
         Self::Str(Text::Owned(text.into()))
     }
@@ -134,7 +142,7 @@ impl<'a> Val<'a> {
             Self::Str(text) => text.len(),
             Self::Bytes(bytes) => bytes.len(),
             Self::List(items) => items.len(),
-            Self::Map(entries) => entries.len(),
+            Self::Map(entries) | Self::MapOfMaps(entries) => entries.len(),
             Self::Json(Value::Array(items), _) => items.len(),
             Self::Json(Value::Object(fields), _) => fields.len(),
             _ => 1,
@@ -143,7 +151,7 @@ impl<'a> Val<'a> {
     }
 
     pub(crate) fn is_map(&self) -> bool {
-        matches!(self, Self::Map(_) | Self::Object(_) | Self::Json(Value::Object(_), _))
+        matches!(self, Self::Map(_) | Self::MapOfMaps(_) | Self::Object(_) | Self::Json(Value::Object(_), _))
     }
 
     pub(crate) fn is_list(&self) -> bool {
@@ -184,7 +192,7 @@ impl<'a> Val<'a> {
     /// Iterates lazily over the entries of a map.
     pub(crate) fn iter_entries(&self) -> Option<ValueIter<'_, (Self, Self)>> {
         match self {
-            Self::Map(entries) => Some(Box::new(entries.iter().cloned())),
+            Self::Map(entries) | Self::MapOfMaps(entries) => Some(Box::new(entries.iter().cloned())),
             Self::Json(Value::Object(fields), ty) => {
                 let entry = move |(key, value): (&'a String, &'a Value)| {
                     (Self::Str(Text::Borrowed(key.as_str())), Self::from_json(value, &field_type(ty, key)))
@@ -206,6 +214,9 @@ impl<'a> Val<'a> {
                 // A null field of a typed object counts as absent.
                 let found = fields.get(&name).filter(|value| !(value.is_null() && matches!(ty, Ty::Object(_))));
                 found.map(|value| Self::from_json(value, &field_type(ty, &name)))
+            }
+            Self::MapOfMaps(entries) => {
+                Self::Map(entries.clone()).field(name).or_else(|| Some(Self::Map(Arc::default())))
             }
             Self::Map(entries) => {
                 let found = entries.iter().find(|(key, _)| matches!(key, Self::Str(text) if **text == *name));
@@ -232,7 +243,7 @@ impl<'a> Val<'a> {
             Self::Duration(_) => "google.protobuf.Duration",
             Self::Timestamp(_) => "google.protobuf.Timestamp",
             Self::List(_) | Self::Json(Value::Array(_), _) => "list",
-            Self::Map(_) | Self::Json(..) => "map",
+            Self::Map(_) | Self::MapOfMaps(_) | Self::Json(..) => "map",
             Self::Object(object) => return object.0.clone(),
             Self::Optional(_) => "optional_type",
             Self::Type(_) => "type",

@@ -173,7 +173,7 @@ pub fn expression_errors(kind: &str, object: &Value) -> Vec<FieldError> {
 /// Source: `validateCELSelector`, `k8s.io/dynamic-resource-allocation/cel`.
 #[must_use]
 pub fn device_errors(object: &Value) -> Vec<FieldError> {
-    let env = Env { allow_bind: true, ..Env::default() }.with("device", device());
+    let env = coracle_api_cel::device_env();
     let mut errors = Vec::new();
     check_device_selectors(&object["spec"], &FieldPath::new("spec"), &env, &mut errors);
     errors
@@ -203,23 +203,6 @@ fn check_device_selectors(value: &Value, path: &FieldPath, env: &Env, errors: &m
         };
         errors.push(FieldError::invalid(&path.child("expression"), source, detail));
     }
-}
-
-fn device() -> Ty {
-    const NAME_CHARS_MAX: u64 = 63;
-    const ID_CHARS_MAX: u64 = 32;
-    const FIELDS_MAX: u64 = 32;
-    let by_domain =
-        |of: Ty| Ty::map(Ty::String(NAME_CHARS_MAX), Ty::map(Ty::String(ID_CHARS_MAX), of, FIELDS_MAX), FIELDS_MAX);
-    object_type(
-        "kubernetes.DRADevice",
-        &[
-            ("driver", Ty::String(NAME_CHARS_MAX)),
-            ("attributes", by_domain(Ty::Dyn)),
-            ("capacity", by_domain(Ty::Opaque("kubernetes.Quantity"))),
-            ("allowMultipleAllocations", Ty::Bool),
-        ],
-    )
 }
 
 fn check_policy(object: &Value, errors: &mut Vec<FieldError>) {

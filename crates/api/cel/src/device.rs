@@ -1,0 +1,36 @@
+//! The environment of DRA device selectors. Source: `k8s.io/dynamic-resource-allocation/cel`.
+
+use std::sync::Arc;
+
+use crate::{Env, ObjectType, Ty};
+
+const NAME_CHARS_MAX: u64 = 63;
+const ID_CHARS_MAX: u64 = 32;
+const FIELDS_MAX: u64 = 32;
+
+/// Returns the environment that declares `device`.
+#[must_use]
+pub fn device_env() -> Env {
+    Env { allow_bind: true, ..Env::default() }.with("device", Ty::Object(Arc::new(Device)))
+}
+
+#[derive(Debug)]
+struct Device;
+
+impl ObjectType for Device {
+    fn name(&self) -> &str {
+        "kubernetes.DRADevice"
+    }
+
+    fn field(&self, name: &str) -> Option<Ty> {
+        let by_domain =
+            |of: Ty| Ty::map(Ty::String(NAME_CHARS_MAX), Ty::map(Ty::String(ID_CHARS_MAX), of, FIELDS_MAX), FIELDS_MAX);
+        Some(match name {
+            "driver" => Ty::String(NAME_CHARS_MAX),
+            "attributes" => by_domain(Ty::Dyn),
+            "capacity" => by_domain(Ty::Opaque("kubernetes.Quantity")),
+            "allowMultipleAllocations" => Ty::Bool,
+            _ => return None,
+        })
+    }
+}
