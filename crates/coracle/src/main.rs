@@ -30,6 +30,7 @@ mod kubeconfigs;
 mod net;
 mod node;
 mod node_flags;
+mod node_policy_flags;
 mod overlay_flags;
 mod proxy_flags;
 #[cfg(test)]

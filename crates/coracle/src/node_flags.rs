@@ -13,8 +13,21 @@ use ipnet::IpNet;
 const TAINT_EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 /// The IDs of the flags, which conflict with `--no-node`.
-pub const IDS: [&str; 7] =
-    ["provider_id", "max_pods", "node_ip", "node_labels", "register_with_taints", "kube_reserved", "system_reserved"];
+pub const IDS: [&str; 13] = [
+    "provider_id",
+    "max_pods",
+    "node_ip",
+    "node_labels",
+    "register_with_taints",
+    "kube_reserved",
+    "system_reserved",
+    "cpu_manager_policy",
+    "cpu_manager_policy_options",
+    "reserved_cpus",
+    "shutdown_grace_period",
+    "shutdown_grace_period_critical_pods",
+    "shutdown_grace_period_by_pod_priority",
+];
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Node")]
@@ -45,6 +58,8 @@ pub struct NodeFlags {
     /// Resources reserved for the rest of the host, in the same form.
     #[arg(long, value_name = "RESOURCE=QUANTITY,...", value_delimiter = ',')]
     system_reserved: Vec<String>,
+    #[command(flatten)]
+    policies: crate::node_policy_flags::NodePolicyFlags,
 }
 
 impl NodeFlags {
@@ -60,6 +75,8 @@ impl NodeFlags {
                 provider_id: self.provider_id.clone().filter(|id| !id.is_empty()),
                 provided_ips: ips.iter().copied().filter(|ip| !ip.is_unspecified()).collect(),
             },
+            cpu_policy: self.policies.cpu_policy(&mut reserved)?,
+            shutdown_periods: self.policies.shutdown_periods()?,
             max_pods: self.max_pods.map(|count| max_pods(count, pod_cidr)).transpose()?,
             ips,
             labels: labels(&self.node_labels).context("--node-labels")?,
@@ -109,7 +126,7 @@ fn node_ips(text: &str) -> Result<Vec<IpAddr>> {
 }
 
 /// Parses `key=value` items; a later value wins. Source: `component-base/cli/flag` `MapStringString`.
-fn pairs(items: &[String]) -> Result<BTreeMap<String, String>> {
+pub fn pairs(items: &[String]) -> Result<BTreeMap<String, String>> {
     let pair = |item: &String| {
         let (key, value) =
             item.split_once('=').with_context(|| format!("malformed pair {item:?}, expect string=string"))?;
@@ -231,6 +248,16 @@ mod tests {
             ("--kube-reserved=gpu=1", "cannot reserve"),
             ("--system-reserved=cpu=-1", "cannot be negative"),
             ("--system-reserved=memory=lots", "failed to parse quantity"),
+            ("--cpu-manager-policy=static", "needs --reserved-cpus"),
+            ("--reserved-cpus=3-1", "neither a CPU number nor a range"),
+            ("--cpu-manager-policy-options=full-pcpus-only=true", "needs --cpu-manager-policy=static"),
+            (
+                "--cpu-manager-policy=static --reserved-cpus=0 --cpu-manager-policy-options=align-by-socket=true",
+                "not supported",
+            ),
+            ("--shutdown-grace-period-critical-pods=1s", "must not exceed"),
+            ("--shutdown-grace-period-by-pod-priority=high=1", "expected PRIORITY=SECONDS"),
+            ("--shutdown-grace-period=1s --shutdown-grace-period-by-pod-priority=0=1", "exclude each other"),
             ("--no-node --max-pods=1", "cannot be used with"),
         ] {
             let error = format!("{:#}", parse(arguments).expect_err(arguments));

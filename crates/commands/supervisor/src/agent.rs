@@ -283,12 +283,16 @@ async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, t
         taints: options.node.taints.clone(),
         cloud: options.node.cloud.clone(),
         reserved: options.node.reserved,
+        cpu_policy: options.node.cpu_policy.clone(),
+        shutdown_periods: options.node.shutdown_periods.clone(),
         ..defaults
     };
     let client = clients.client(Identity::Kubelet, "kubelet");
     let (runtime, images) = node_runtime.services(crate::local_nodes::image_service(&config.data_dir, runtime)?);
     let deps = coracle_kubelet::Deps { client, runtime, images };
-    Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")
+    let kubelet = Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")?;
+    scope.opened.shutdown.get_or_init(|| kubelet.shutdown());
+    Ok(kubelet)
 }
 
 fn start_overlay(context: &AgentContext<'_>) -> Result<()> {

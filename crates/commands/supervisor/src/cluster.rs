@@ -259,6 +259,7 @@ impl Cluster {
 
     /// Stops all components. Pods keep running.
     pub async fn stop(self) {
+        crate::node_shutdown::terminate_pods(&self.scope).await;
         if let Some(nodes) = &self.local_nodes {
             nodes.stop().await;
         }

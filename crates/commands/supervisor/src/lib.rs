@@ -39,6 +39,7 @@ mod network_status;
 pub mod network_trace;
 mod node_certificates;
 mod node_options;
+mod node_shutdown;
 mod refresh;
 #[cfg(test)]
 mod refresh_tests;
@@ -68,7 +69,7 @@ pub use coracle_apiserver::{
 pub use coracle_cri::CgroupDriver;
 pub use coracle_cri_grpc::RemoteConfig;
 pub use coracle_image::{DEFAULT_HOSTS_DIRS, Proxies};
-pub use coracle_kubelet::{Cloud, Reserved};
+pub use coracle_kubelet::{Cloud, CpuPolicy, CpuSet, Reserved, StaticPolicy};
 pub use coracle_load_balancer::Range as LoadBalancerRange;
 pub use coracle_network::cni::Config as CniOptions;
 pub use coracle_network::overlay::Backend;
@@ -84,6 +85,7 @@ pub use load_balancer::LoadBalancer;
 pub use names::{Names, default_node_name, instance_name, is_root};
 pub use network_status::network_status;
 pub use node_options::{AgentOptions, NodeOptions, ProxyAddresses, ProxyBackend, Registries};
+pub use node_shutdown::notify_service_manager;
 pub use reset::{release, reset, reset_without_settings};
 pub use storage::{StorageOptions, copy_store, move_to_etcd, restore_to_etcd};
 pub use tls_options::{CertificateOptions, NamedFiles};

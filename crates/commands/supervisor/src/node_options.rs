@@ -46,6 +46,9 @@ pub struct NodeOptions {
     pub cloud: coracle_kubelet::Cloud,
     /// Sum of `--kube-reserved` and `--system-reserved`.
     pub reserved: Reserved,
+    pub cpu_policy: coracle_kubelet::CpuPolicy,
+    /// Grace periods at a shutdown of the host, by the lowest pod priority that they apply to.
+    pub shutdown_periods: BTreeMap<i32, std::time::Duration>,
 }
 
 /// How the service proxy programs the kernel.

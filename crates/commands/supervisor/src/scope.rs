@@ -29,6 +29,7 @@ pub(crate) struct Scope {
 pub(crate) struct OpenedResources {
     pub store: OnceLock<Arc<Embedded>>,
     pub network: OnceLock<Arc<Network>>,
+    pub shutdown: OnceLock<coracle_kubelet::Shutdown>,
     pub etcd: OnceLock<crate::ha::etcd::Process>,
 }
 

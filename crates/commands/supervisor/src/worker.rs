@@ -149,6 +149,7 @@ impl Worker {
 
     /// Stops all components. Pods keep running.
     pub async fn stop(self) {
+        crate::node_shutdown::terminate_pods(&self.scope).await;
         self.scope.shut_down().await;
     }
 }

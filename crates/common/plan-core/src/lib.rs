@@ -5,6 +5,7 @@
 //! a planner never sees the result of an action directly, only in the next observed state. This crate also has shared
 //! helpers for pods, owners and time. It uses no clients, tasks, clocks or system randomness.
 
+pub mod devices;
 pub mod hash;
 pub mod node;
 pub mod owner;

@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::rbac::v1::ClusterRole;
+use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate, ResourceSlice};
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttributesClass};
 use tokio_util::sync::CancellationToken;
 
@@ -54,6 +55,7 @@ informers! {
     attributes_classes: VolumeAttributesClass;
     autoscalers: HorizontalPodAutoscaler;
     budgets: PodDisruptionBudget;
+    claim_templates: ResourceClaimTemplate;
     claims: PersistentVolumeClaim;
     classes: StorageClass;
     cluster_roles: ClusterRole;
@@ -71,6 +73,8 @@ informers! {
     replica_sets: ReplicaSet;
     replication_controllers: ReplicationController;
     requests: CertificateSigningRequest;
+    resource_claims: ResourceClaim;
+    resource_slices: ResourceSlice;
     revisions: ControllerRevision;
     service_accounts: ServiceAccount;
     services: Service;

@@ -9,6 +9,7 @@ mod access;
 mod attach_detach;
 mod autoscaling;
 mod certificates;
+mod devices;
 mod discovery;
 mod endpoints;
 mod gc;
@@ -77,6 +78,7 @@ pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinH
             storage::start(&context);
             attach_detach::start(&context);
             certificates::start(&context);
+            devices::start(&context);
             let index = gc::start(&context);
             policy::start(&context, &index);
         }

@@ -97,7 +97,7 @@ fn is_zero(value: &Value) -> bool {
 /// Formats a value as upstream's flag of the same meaning takes it.
 fn flag_value(value: &Value) -> Option<String> {
     let items: Option<Vec<String>> = if let Some(items) = value.as_array() {
-        items.iter().map(|item| taint(item).or_else(|| scalar(item))).collect()
+        items.iter().map(|item| taint(item).or_else(|| shutdown_period(item)).or_else(|| scalar(item))).collect()
     } else if let Some(fields) = value.as_object() {
         fields.iter().map(|(name, value)| Some(format!("{name}={}", scalar(value)?))).collect()
     } else {
@@ -109,6 +109,10 @@ fn flag_value(value: &Value) -> Option<String> {
 fn scalar(value: &Value) -> Option<String> {
     let is_nested = value.as_array().is_some() || value.as_object().is_some();
     (!is_nested).then(|| value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+}
+
+fn shutdown_period(item: &Value) -> Option<String> {
+    Some(format!("{}={}", item["priority"].as_i64().unwrap_or(0), item["shutdownGracePeriodSeconds"].as_i64()?))
 }
 
 fn taint(item: &Value) -> Option<String> {

@@ -142,6 +142,8 @@ impl KubeletFlags {
             cloud: node.cloud,
             pods_max: node.max_pods.unwrap_or(defaults.pods_max),
             reserved: node.reserved,
+            cpu_policy: node.cpu_policy,
+            shutdown_periods: node.shutdown_periods,
             ..defaults
         };
         Ok(KubeletConfig {

@@ -34,6 +34,8 @@ cgroupDriver: systemd
 clusterDNS: [10.32.0.10, 10.32.0.11]
 evictionHard: {{memory.available: 1Mi, nodefs.available: 7%}}
 kubeReserved: {{cpu: 100m}}
+cpuManagerPolicy: static
+shutdownGracePeriodByPodPriority: [{{priority: -5, shutdownGracePeriodSeconds: 9}}]
 maxPods: 16
 memorySwap: {{swapBehavior: NoSwap}}
 port: 1234
@@ -45,6 +47,8 @@ resolvConf: ''"
     let settings = &kubelet.settings;
     assert_eq!((kubelet.listen.port(), settings.pods_max, settings.cluster_dns.len()), (4321, 16, 2));
     assert_eq!((settings.eviction_memory_available, settings.eviction_disk_available_percent), (1 << 20, 7));
+    assert_ne!(settings.cpu_policy, coracle_supervisor::CpuPolicy::None);
+    assert_eq!(settings.shutdown_periods, [(-5, std::time::Duration::from_secs(9))].into());
     assert_eq!((settings.reserved.cpu_millis, settings.taints.len()), (100, 1));
     assert_eq!(settings.resolv_conf.to_str(), Some("/dev/null"));
     assert_eq!(kubelet.client_ca_file, Some(kubelet.data_dir.root().join("ca.pem")));

@@ -1,8 +1,5 @@
 //! Calls to systemd: `systemctl`, the journal and readiness notification.
 
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::process::Command;
 
@@ -69,12 +66,5 @@ pub fn is_supervised() -> bool {
 
 /// Reports readiness to the service manager, if there is one. Source: sd_notify(3).
 pub fn notify_ready() {
-    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    let address = match socket.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name),
-        None => SocketAddr::from_pathname(&socket),
-    };
-    if let Err(error) = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address)) {
-        tracing::warn!(%error, "failed to notify the service manager");
-    }
+    coracle_supervisor::notify_service_manager("READY=1");
 }

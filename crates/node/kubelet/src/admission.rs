@@ -9,14 +9,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api_types::Object;
 use coracle_client::Informer;
+use coracle_devices::Devices;
 use coracle_host::lsm::is_apparmor_enabled;
 use coracle_plan_pods::Ended;
 use coracle_plan_pods::admission::{NodeState, Rejection, admit, preemption_victims};
 use coracle_plan_pods::resize::{same_resources, with_reported_resources, with_resources_of};
 use coracle_plan_pods::resources::pod_requests;
 use k8s_openapi::api::core::v1::{Node, Pod};
-
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::source::Workers;
 
@@ -25,6 +27,9 @@ pub(crate) struct Admission {
     /// Used until the Node object is available from the API server.
     initial_node: Node,
     workers: Workers,
+    devices: Devices,
+    /// Cancelled once the node shuts down.
+    pub(crate) closed: CancellationToken,
     state: Mutex<State>,
     /// The pressure conditions that are true.
     pressure: watch::Sender<Vec<&'static str>>,
@@ -50,6 +55,8 @@ pub(crate) enum Resized {
     Allocated,
     /// The resize does not fit on the node, for this reason.
     Deferred(String),
+    /// It never will.
+    Infeasible(String),
 }
 
 impl Admission {
@@ -58,10 +65,11 @@ impl Admission {
         initial_node: Node,
         workers: Workers,
         host_sockets: Vec<SocketAddr>,
+        devices: Devices,
     ) -> Self {
         let (pressure, releases) = (watch::Sender::default(), watch::Sender::default());
         let state = Mutex::new(State { host_sockets, ..State::default() });
-        Self { node, initial_node, workers, state, pressure, releases }
+        Self { node, initial_node, workers, devices, closed: CancellationToken::new(), state, pressure, releases }
     }
 
     fn locked(&self) -> MutexGuard<'_, State> {
@@ -71,6 +79,28 @@ impl Admission {
     /// Returns the Node object from the informer's cache.
     pub(crate) fn node(&self) -> Arc<Node> {
         self.node.get("", self.initial_node.name()).unwrap_or_else(|| Arc::new(self.initial_node.clone()))
+    }
+
+    /// Returns the Node with the resources of device plugins as they are now, which the cache may not show yet.
+    fn node_with_devices(&self) -> Arc<Node> {
+        let mut node = self.node();
+        for (name, count) in self.devices.counts().into_iter().filter(|(_, count)| count.total > 0) {
+            let allocatable =
+                Arc::make_mut(&mut node).status.get_or_insert_default().allocatable.get_or_insert_default();
+            allocatable.insert(name, Quantity(count.admissible.to_string()));
+        }
+        node
+    }
+
+    /// Rejects all further pods.
+    pub(crate) fn close(&self) {
+        let _state = self.locked();
+        self.closed.cancel();
+    }
+
+    /// Returns the pods that hold resources.
+    pub(crate) fn pods(&self) -> Vec<Arc<Pod>> {
+        self.locked().pods.values().cloned().collect()
     }
 
     pub(crate) fn node_informer(&self) -> &Informer<Node> {
@@ -85,9 +115,14 @@ impl Admission {
 
     /// Admits a new pod if it fits, preempting others if it is critical.
     pub(crate) fn admit(&self, pod: &Arc<Pod>) -> Result<(), Rejection> {
-        let node = self.node();
+        self.devices.admit(pod)?;
+        let node = self.node_with_devices();
         let pressure = self.pressure();
         let mut state = self.locked();
+        if self.closed.is_cancelled() {
+            let message = "Pod was rejected as the node is shutting down.".to_owned();
+            return Err(Rejection { reason: "NodeShutdown".to_owned(), message });
+        }
         let victims = match state.check(pod, &node, &pressure) {
             Ok(()) => Vec::new(),
             Err(rejection) => state.preemption_victims(pod, &node, &pressure).ok_or(rejection)?,
@@ -105,7 +140,7 @@ impl Admission {
 
     /// Allocates the pod's desired resources if they fit. Returns the pod with its allocated resources.
     pub(crate) fn resize(&self, pod: &Arc<Pod>) -> (Arc<Pod>, Resized) {
-        let (node, pressure) = (self.node(), self.pressure());
+        let (node, pressure) = (self.node_with_devices(), self.pressure());
         let mut state = self.locked();
         let uid = pod.uid().to_owned();
         let Some(allocated) = state.pods.get(&uid).cloned() else { return (pod.clone(), Resized::Unchanged) };
@@ -113,6 +148,12 @@ impl Admission {
         if same_resources(pod, &allocated) {
             state.pods.insert(uid, pod.clone());
             return (pod.clone(), Resized::Unchanged);
+        }
+        if self.devices.cpus().prevents_resize(&allocated, pod) {
+            let unchanged = Arc::new(with_resources_of(pod, &allocated));
+            state.pods.insert(uid, unchanged.clone());
+            let message = r#"Resize is infeasible for Guaranteed Pods alongside CPU Manager policy "static""#;
+            return (unchanged, Resized::Infeasible(message.to_owned()));
         }
         if let Err(rejection) = state.check(pod, &node, &pressure) {
             let unchanged = Arc::new(with_resources_of(pod, &allocated));

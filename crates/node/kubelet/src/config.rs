@@ -52,6 +52,9 @@ pub struct Config {
     pub pods_max: u32,
     /// Sum of `--kube-reserved` and `--system-reserved`.
     pub reserved: Reserved,
+    pub cpu_policy: crate::CpuPolicy,
+    /// Grace periods at a shutdown of the node, by the lowest pod priority that they apply to. See [`crate::Shutdown`].
+    pub shutdown_periods: BTreeMap<i32, Duration>,
     /// The limit of processes and threads per pod. If `None`, it is 90% of the host's limit, so that a fork bomb leaves
     /// PIDs for other pods. Source: `podPidsLimit`.
     pub pod_pids_max: Option<u64>,
@@ -101,6 +104,8 @@ impl Default for Config {
             cloud: crate::Cloud::default(),
             pods_max: 110,
             reserved: Reserved::default(),
+            cpu_policy: crate::CpuPolicy::None,
+            shutdown_periods: BTreeMap::new(),
             pod_pids_max: None,
             image_pulls_parallel_max: 5,
             node_credentials: coracle_keyring::ConfigFiles::default(),

@@ -40,6 +40,8 @@ pub(crate) struct Context {
     pub(crate) machine: coracle_host::info::Machine,
     pub(crate) workers: Workers,
     pub(crate) admission: Admission,
+    pub(crate) devices: coracle_devices::Devices,
+    pub(crate) applied_cpus: crate::devices::AppliedCpus,
     pub(crate) users: UserRanges,
     pub(crate) stop: CancellationToken,
 }

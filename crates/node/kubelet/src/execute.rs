@@ -320,10 +320,13 @@ impl Worker {
             image_volumes,
             downward_values: &downward_values,
         };
-        let config = match container::config_for(&self.ctx, &inputs).await {
+        let mut config = match container::config_for(&self.ctx, &inputs).await {
             Ok(config) => config,
             Err(error) => return failed("CreateContainerConfigError", error.to_string()),
         };
+        if let Err(failure) = self.ctx.devices.apply(&self.pod, container, &mut config).await {
+            return failed(failure.reason, failure.message);
+        }
         let sandbox_config = match sandbox::config_for(&self.ctx, &self.pod, sandbox.metadata.attempt) {
             Ok(config) => config,
             Err(error) => return failed("CreateContainerConfigError", error.to_string()),
@@ -333,6 +336,8 @@ impl Worker {
             Err(error) => return failed("CreateContainerError", error.to_string()),
         };
         self.known_containers.push(id.clone());
+        // The shared pool may have changed meanwhile.
+        crate::devices::apply_cpus(&self.ctx).await;
         self.ctx.normal(&self.pod, Some(container), "Created", "Container created");
         if let Err(error) = self.ctx.runtime.start_container(&id).await {
             return failed("RunContainerError", error.to_string());

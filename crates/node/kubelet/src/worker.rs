@@ -80,7 +80,8 @@ pub(crate) struct Worker {
     ended: Option<Ended>,
     /// The pod failed admission.
     rejected: bool,
-    gone: bool,
+    pub(crate) gone: bool,
+    pub(crate) devices: crate::devices::PodDevices,
     volumes_stale: bool,
     volume_backoff: Backoff,
     terminated_statuses: BTreeMap<String, ContainerStatus>,
@@ -119,6 +120,7 @@ impl Worker {
             ended: None,
             rejected: false,
             gone: false,
+            devices: Default::default(),
             volumes_stale: true,
             volume_backoff: Backoff::new(VOLUME_BACKOFF.0, VOLUME_BACKOFF.1),
             terminated_statuses: BTreeMap::new(),
@@ -203,7 +205,7 @@ impl Worker {
         }
     }
 
-    fn drain_inbox(&mut self) {
+    pub(crate) fn drain_inbox(&mut self) {
         let PendingUpdates { pod, mirror, gone, sandboxes, containers, verdicts, resources_freed, evict, objects } =
             self.inbox.take();
         // A sandbox that fails to start can cause events itself, which must not cut the delay before the next attempt.
@@ -263,6 +265,7 @@ impl Worker {
         let (allocated, resized) = self.ctx.admission.resize(&self.desired_pod);
         self.pod = allocated;
         let (generation, since) = (self.desired_pod.metadata.generation, Timestamp::now());
+        let is_infeasible = matches!(resized, Resized::Infeasible(_));
         match resized {
             Resized::Unchanged => self.resize.pending = None,
             Resized::Allocated => {
@@ -271,14 +274,15 @@ impl Worker {
                 let message = format!("Pod resize started: {}", summary(&self.pod, generation, ""));
                 self.ctx.normal(&self.pod, None, "ResizeStarted", &message);
             }
-            Resized::Deferred(reason) => {
+            Resized::Deferred(reason) | Resized::Infeasible(reason) => {
                 let already_reported =
                     self.resize.pending.as_ref().is_some_and(|pending| pending.generation == generation);
                 if !already_reported {
-                    let message = format!("Pod resize Deferred: {}", summary(&self.desired_pod, generation, &reason));
-                    self.ctx.warning(&self.pod, None, "ResizeDeferred", &message);
+                    let outcome = if is_infeasible { "Infeasible" } else { "Deferred" };
+                    let message = format!("Pod resize {outcome}: {}", summary(&self.desired_pod, generation, &reason));
+                    self.ctx.warning(&self.pod, None, &format!("Resize{outcome}"), &message);
                 }
-                self.resize.pending = Some(Pending { message: reason, generation, since });
+                self.resize.pending = Some(Pending { is_infeasible, message: reason, generation, since });
             }
         }
     }
@@ -354,6 +358,9 @@ impl Worker {
     async fn sync_running(&mut self) -> Result<Option<Timestamp>, Interrupted> {
         if let Err(wake) = self.ensure_volumes().await? {
             return Ok(Some(wake));
+        }
+        if let Err(wake) = self.ensure_devices().await? {
+            return Ok(earliest(Some(wake), self.volumes.refresh));
         }
         if let Some(at) = self.retry_at.take_if(|at| *at > Timestamp::now()) {
             self.retry_at = Some(at);
@@ -490,6 +497,7 @@ impl Worker {
         if self.runtime_is_down {
             return false;
         }
+        self.release_devices().await;
         self.stage = Stage::Ended;
         self.publish();
         self.ctx.metrics.set_volumes(self.pod.uid(), Vec::new());
@@ -654,10 +662,14 @@ impl Worker {
     pub(crate) fn publish(&mut self) {
         let terminal = self.stage == Stage::Ended;
         self.check_resize();
-        let status = match &self.ended {
+        let mut status = match &self.ended {
             Some(ended) if self.rejected => rejected_status(&self.desired_pod, &self.status, ended, Timestamp::now()),
             ended => self.with_view(|view| pod_status(view, &self.status, terminal, ended.as_ref())),
         };
+        let has_devices = self.ctx.devices.concern(&self.pod);
+        if has_devices {
+            self.ctx.devices.set_health(&self.pod, &mut status);
+        }
         if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
             // Release before reporting, because the scheduler may then bind another pod.
             self.ctx.admission.release(self.desired_pod.uid());
@@ -665,8 +677,9 @@ impl Worker {
         if let Some(since) = self.pending_since.take_if(|_| status.phase.as_deref() == Some("Running")) {
             self.ctx.metrics.observe(POD_START_DURATION, &[], since.elapsed());
         }
-        if status != self.status || !terminal {
-            if let Some(reporter) = &self.reporter {
+        if status != self.status || !terminal || has_devices {
+            if let Some(reporter) = self.reporter.as_ref().filter(|_| terminal || !self.must_unprepare_before(&status))
+            {
                 reporter.report(&status);
             }
             self.status = status;
@@ -763,7 +776,7 @@ fn seconds_from_now(seconds: i64) -> Timestamp {
     Timestamp::now().checked_add(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX)
 }
 
-async fn sleep_until(wake: Option<Timestamp>) {
+pub(crate) async fn sleep_until(wake: Option<Timestamp>) {
     let Some(wake) = wake else { return std::future::pending().await };
     let left = wake.as_nanosecond() - Timestamp::now().as_nanosecond();
     tokio::time::sleep(Duration::from_nanos(u64::try_from(left).unwrap_or(0))).await;

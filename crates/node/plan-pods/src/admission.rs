@@ -107,6 +107,13 @@ pub fn is_static(pod: &Pod) -> bool {
     pod.annotation("kubernetes.io/config.source").is_some_and(|source| source != "api")
 }
 
+/// Returns whether the scheduler satisfied the pod's request for an extended resource with a ResourceClaim.
+#[must_use]
+pub fn is_provided_by_claim(pod: &Pod, resource: &str) -> bool {
+    let claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
+    claim.is_some_and(|claim| claim.request_mappings.iter().any(|mapping| mapping.resource_name == resource))
+}
+
 /// Returns whether the pod is critical, which exempts it from node pressure. Source: kubelet `IsCriticalPod`.
 #[must_use]
 pub fn is_critical(pod: &Pod) -> bool {
@@ -260,8 +267,12 @@ fn check_resources(pod: &Pod, node_state: &NodeState<'_>) -> Result<(), Rejectio
         return Err(insufficient("pods", 1, count, has("pods")));
     }
     let mut used = Amounts::new();
-    for (name, amount) in node_state.others.iter().flat_map(|other| amounts(&pod_requests(other))) {
-        *used.entry(name).or_default() += amount;
+    for other in node_state.others {
+        for (name, amount) in
+            amounts(&pod_requests(other)).into_iter().filter(|(name, _)| !is_provided_by_claim(other, name))
+        {
+            *used.entry(name).or_default() += amount;
+        }
     }
     let requested = amounts(&pod_requests(pod));
     let first = ["cpu", "memory", "ephemeral-storage"];
@@ -271,7 +282,7 @@ fn check_resources(pod: &Pod, node_state: &NodeState<'_>) -> Result<(), Rejectio
         // Extended resources that the node does not advertise are managed at cluster level.
         let is_unknown_extended = name.contains('/') && !capacity.contains_key(name);
         let used = used.get(name).copied().unwrap_or(0);
-        if amount > 0 && !is_unknown_extended && amount > has(name) - used {
+        if amount > 0 && !is_unknown_extended && !is_provided_by_claim(pod, name) && amount > has(name) - used {
             return Err(insufficient(name, amount, used, has(name)));
         }
     }

@@ -32,5 +32,5 @@ pub use plan::{ContainerKind, Kill, Plan, Start, Update, plan, spec_hash};
 pub use probe::{ProbeKind, ProbeRun, ProbeVerdict};
 pub use resize::Resize;
 pub use restart::should_restart;
-pub use status::{Ended, pod_status, rejected_status};
+pub use status::{Ended, SHUTDOWN_REASON, pod_status, rejected_status};
 pub use view::{NodeInfo, Probes, RuntimePod, View, Waiting, is_sidecar};

@@ -15,6 +15,7 @@ use crate::resources::{container_resources, differs};
 const PENDING: &str = "PodResizePending";
 const IN_PROGRESS: &str = "PodResizeInProgress";
 const DEFERRED: &str = "Deferred";
+const INFEASIBLE: &str = "Infeasible";
 const ERROR: &str = "Error";
 
 /// The resize state of a pod.
@@ -27,9 +28,11 @@ pub struct Resize {
     pub pod_cgroup_stale: bool,
 }
 
-/// A resize that is deferred because it does not fit on the node.
+/// A resize that does not fit on the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pending {
+    /// Whether it never will, instead of being deferred.
+    pub is_infeasible: bool,
     pub message: String,
     pub generation: Option<i64>,
     pub since: Timestamp,
@@ -48,7 +51,7 @@ impl Resize {
     pub(crate) fn conditions(&self) -> impl Iterator<Item = PodCondition> {
         let pending = self.pending.as_ref().map(|pending| PodCondition {
             type_: PENDING.to_owned(),
-            reason: Some(DEFERRED.to_owned()),
+            reason: Some(if pending.is_infeasible { INFEASIBLE } else { DEFERRED }.to_owned()),
             message: Some(pending.message.clone()).filter(|message| !message.is_empty()),
             observed_generation: pending.generation,
             last_probe_time: Some(Time(pending.since)),

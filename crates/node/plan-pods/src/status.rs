@@ -7,6 +7,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use crate::container_status::{Lifecycle, statuses};
 use crate::{ContainerKind, View, conditions::conditions, phase::phase, qos::qos_class};
 
+/// The reason of a pod that was terminated because its node shuts down. Such a pod can still succeed.
+pub const SHUTDOWN_REASON: &str = "Terminated";
+
 /// Why the kubelet terminated a pod: eviction, an exceeded deadline or rejection at admission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ended {
@@ -39,7 +42,9 @@ pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Optio
     if let Some(ended) = ended
         && (terminal || new.phase.as_deref() == Some("Failed"))
     {
-        new.phase = Some("Failed".to_owned());
+        if ended.reason != SHUTDOWN_REASON || new.phase.as_deref() != Some("Succeeded") {
+            new.phase = Some("Failed".to_owned());
+        }
         new.reason = Some(ended.reason.clone());
         new.message = Some(ended.message.clone()).filter(|message| !message.is_empty());
     }

@@ -5,6 +5,9 @@
 
 mod authority;
 pub mod csi;
+pub mod device;
+pub mod dra;
+pub mod pod_resources;
 pub mod registration;
 mod server;
 mod socket;

@@ -19,8 +19,7 @@ const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Does nothing unless the host is shutting down. Returns the exit code.
 pub(crate) fn main() -> i32 {
-    let state = Command::new("systemctl").arg("is-system-running").output();
-    if !state.is_ok_and(|output| output.stdout.trim_ascii() == b"stopping") {
+    if !is_host_shutting_down() {
         return 0;
     }
     let remaining = Cgroups::discover().and_then(|cgroups| {
@@ -34,6 +33,13 @@ pub(crate) fn main() -> i32 {
         Err(error) => eprintln!("failed to terminate pods: {error}"),
     }
     1
+}
+
+/// Asks systemd whether the host is shutting down. Without systemd, it is not.
+#[must_use]
+pub fn is_host_shutting_down() -> bool {
+    let state = Command::new("systemctl").arg("is-system-running").output();
+    state.is_ok_and(|output| output.stdout.trim_ascii() == b"stopping")
 }
 
 /// Sends SIGTERM to the shims in `shim_cgroups`, which makes them terminate their pods gracefully, and waits for them to exit.

@@ -5,6 +5,7 @@
 
 mod cgroups;
 mod dev;
+mod hooks;
 mod identity;
 mod oci;
 mod rootfs;

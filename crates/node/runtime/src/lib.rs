@@ -14,6 +14,7 @@
 
 mod adopt;
 mod apparmor;
+mod cdi;
 mod client;
 mod container;
 mod features;
@@ -41,7 +42,7 @@ mod streams;
 mod users;
 
 pub use adopt::remove_leftovers;
-pub use host_shutdown::terminate_shims;
+pub use host_shutdown::{is_host_shutting_down, terminate_shims};
 pub use image_users::{PodContainer, pod_containers};
 pub use runtime::{Config, Runtime};
 pub use sandbox::is_netns_name;

@@ -13,7 +13,7 @@ use coracle_image::{ImageConfig, ImageRecord, ImageStore};
 use crate::records::Directories;
 use crate::spec::{ContainerSpec, DeviceSpec, MountSource, MountSpec, PidMode, ProcessSpec, Propagation, StopSpec};
 use crate::users::{Tables, User};
-use crate::{apparmor, privileges, propagation, seccomp, signals};
+use crate::{apparmor, cdi, privileges, propagation, seccomp, signals};
 
 /// Source: containerd `defaultUnixEnv`.
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -95,7 +95,11 @@ pub(crate) fn container(request: Request<'_>) -> Result<Prepared> {
         layers: request.layers,
         ..ContainerSpec::default()
     };
-    Ok(Prepared { spec, user, device_rules })
+    let mut prepared = Prepared { spec, user, device_rules };
+    let injected = cdi::resolve(request.config, &cdi::SPEC_DIRS.map(Path::new))
+        .and_then(|all| all.iter().try_for_each(|edits| cdi::apply(edits, &mut prepared)));
+    injected.map_err(|error| invalid(format!("CDI device injection failed: {error}")))?;
+    Ok(prepared)
 }
 
 fn stop_spec(config: &ContainerConfig, image: &ImageConfig) -> StopSpec {

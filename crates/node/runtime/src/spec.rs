@@ -99,6 +99,9 @@ pub(crate) struct ContainerSpec {
     pub stdin_once: bool,
     #[serde(default)]
     pub stop: StopSpec,
+    /// The `createContainer` hooks of CDI devices.
+    #[serde(default)]
+    pub hooks: Vec<HookSpec>,
     /// Set if an OCI runtime starts the container's processes.
     #[serde(default)]
     pub oci: Option<OciSpec>,
@@ -111,6 +114,16 @@ pub(crate) struct OciSpec {
     /// The profile as JSON.
     pub seccomp: Option<String>,
     pub device_rules: Vec<coracle_host::cgroup::DeviceRule>,
+}
+
+/// A program of the host.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct HookSpec {
+    pub path: PathBuf,
+    /// Starts with the program's name.
+    pub arguments: Vec<String>,
+    pub environment: Vec<String>,
+    pub timeout_seconds: Option<u64>,
 }
 
 impl ContainerSpec {

@@ -83,6 +83,7 @@ pub(super) async fn start(config: KubeletConfig, scope: &Scope) -> Result<Runnin
     let (service, images) = runtime.services(runtime.builtin.clone());
     let deps = Deps { client: client.clone(), runtime: service, images };
     let kubelet = Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")?;
+    scope.opened.shutdown.get_or_init(|| kubelet.shutdown());
     crate::control::serve(&instance, &runtime.builtin, scope)?;
     scope.spawn(crate::memory::release_when_idle());
 

@@ -92,6 +92,7 @@ pub async fn run(component: Component, shutdown: impl Future<Output = ()>) -> Re
     match running {
         Running::ApiServer(server) => server.stop(&scope).await,
         Running::Kubelet(kubelet) => {
+            crate::node_shutdown::terminate_pods(&scope).await;
             scope.shut_down().await;
             drop(kubelet);
         }

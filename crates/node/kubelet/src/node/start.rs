@@ -45,6 +45,7 @@ impl Kubelet {
         let address = listener.as_ref().and_then(api::Listener::local_address);
         let ctx = context(config, &deps, stop.clone()).await?;
         let updater = Updater { ctx: ctx.clone(), tls: listener.as_ref().map(api::Listener::tls) };
+        crate::devices::serve_pod_resources(&ctx)?;
         let (ready_sender, ready) = watch::channel(false);
         let mut tasks = JoinSet::new();
         if let Some(listener) = listener {
@@ -55,6 +56,7 @@ impl Kubelet {
         tasks.spawn(stop.clone().run_until_cancelled_owned(lease::run(ctx.clone())).discard());
         crate::volumes::csi::reconstruct(&ctx);
         tasks.spawn(stop.clone().run_until_cancelled_owned(crate::volumes::csi::run(ctx.clone())).discard());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(crate::devices::run(ctx.clone())).discard());
         tasks.spawn(pods::run(ctx.clone()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(crate::plugins::run(ctx.clone())).discard());
         if ctx.config.cgroup_driver.is_some() {
@@ -70,6 +72,12 @@ impl Kubelet {
     #[must_use]
     pub fn updater(&self) -> Updater {
         self.updater.clone()
+    }
+
+    /// Returns a handle that terminates the pods before the host shuts down.
+    #[must_use]
+    pub fn shutdown(&self) -> crate::Shutdown {
+        crate::Shutdown { ctx: self.ctx.clone() }
     }
 
     /// Returns the listen address of the API, or `None` if it is served only in-process.
@@ -163,8 +171,10 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
     let node = Informer::start(Api::all(&client), params, stop.clone());
     let services = Informer::start(Api::all(&client), ListParams::default(), stop.clone());
     let pulls = PullRecords::open(config.root_dir.join("pulled-images.json"), &deps.images.list_images().await?);
+    let events = EventRecorder::new(&client, "kubelet", &config.node_name);
+    let devices = crate::devices::start(&config, &client, &events, &stop)?;
     Ok(Arc::new(Context {
-        events: EventRecorder::new(&client, "kubelet", &config.node_name),
+        events,
         images: ImagePuller::new(deps.images.clone(), config.image_pulls_parallel_max, pulls),
         credential_providers: config.credential_providers.iter().cloned().map(coracle_keyring::Provider::new).collect(),
         services,
@@ -182,7 +192,10 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
             register::placeholder_node(&config, &machine),
             workers.clone(),
             config.host_sockets.clone(),
+            devices.clone(),
         ),
+        devices,
+        applied_cpus: Default::default(),
         users: crate::users::UserRanges::default(),
         workers,
         machine,

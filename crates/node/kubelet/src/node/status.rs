@@ -1,8 +1,10 @@
 //! Computes and reports the node's status.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use coracle_client::{Api, Changes, Patch, PatchParams};
+use coracle_devices::ResourceCount;
 use coracle_json::Value;
 use coracle_plan_pods::resources::ResourceList as QuantityMap;
 use jiff::Timestamp;
@@ -10,6 +12,7 @@ use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
     NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSystemInfo, ObjectReference,
 };
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use tokio::sync::watch;
 
@@ -85,6 +88,7 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
     let mut reported = node.status.unwrap_or_default();
     let mut sent = Timestamp::UNIX_EPOCH;
     let mut failures = Failures::default();
+    let mut device_changes = ctx.devices.changes();
     let mut node_ips = ctx.node_ips.subscribe();
     let mut node_changes = ctx.admission.node_informer().subscribe();
     loop {
@@ -110,7 +114,7 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
                 }
             }
         }
-        if let Some(patch) = extended_resources(&ctx.admission.node())
+        if let Some(patch) = extended_resources(&ctx.admission.node(), &ctx.devices.counts())
             && let Err(error) = patch_status(ctx, patch).await
         {
             tracing::debug!(%error, "failed to update allocatable extended resources");
@@ -121,6 +125,9 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
             () = tokio::time::sleep(if is_ready { POLL_INTERVAL } else { POLL_INTERVAL_UNREADY }) => {}
             () = ctx.admission.pressure_changed() => {}
             Ok(()) = node_ips.changed() => {}
+            // The pause lets the cached Node catch up with the last patch.
+            Ok(()) = device_changes.changed() => tokio::time::sleep(POLL_INTERVAL_UNREADY).await,
+            () = ctx.admission.closed.cancelled(), if is_ready => {}
             () = wait_overwritten(ctx, &mut node_changes, &reported) => {}
         }
     }
@@ -197,20 +204,33 @@ async fn patch_status(ctx: &Context, status: Value) -> coracle_client::Result<()
     api.patch_status(&ctx.config.node_name, &body, &PatchParams::default()).await.map(drop)
 }
 
-/// Returns a patch that copies extended resources, which other clients write, from capacity to allocatable. Source:
-/// `pkg/kubelet/nodestatus MachineInfo`.
-fn extended_resources(node: &Node) -> Option<Value> {
+/// Returns a patch that publishes the resources of device plugins, and copies the other extended resources, which other
+/// clients write, from capacity to allocatable. Source: `pkg/kubelet/nodestatus MachineInfo`.
+fn extended_resources(node: &Node, plugins: &BTreeMap<String, ResourceCount>) -> Option<Value> {
     let status = node.status.as_ref()?;
     let extended = |map: &Option<QuantityMap>| {
         let all = map.iter().flatten().filter(|(name, _)| name.contains('/'));
         all.map(|(name, amount)| (name.clone(), amount.clone())).collect::<QuantityMap>()
     };
-    let (capacity, offered) = (extended(&status.capacity), extended(&status.allocatable));
-    let gone = offered.keys().filter(|name| !capacity.contains_key(*name)).map(|name| (name.clone(), Value::Null));
-    let new = capacity.iter().filter(|(name, amount)| offered.get(*name) != Some(amount));
-    let changes: coracle_json::Map =
-        new.map(|(name, amount)| (name.clone(), amount.0.as_str().into())).chain(gone).collect();
-    (!changes.is_empty()).then(|| coracle_json::json!({"allocatable": changes}))
+    let (mut capacity, mut allocatable) = (extended(&status.capacity), extended(&status.capacity));
+    let canonical = |count: usize| Quantity(coracle_api_meta::Quantity::from_millis(count as i64 * 1000).to_string());
+    for (name, count) in plugins {
+        capacity.insert(name.clone(), canonical(count.total));
+        allocatable.insert(name.clone(), canonical(count.healthy));
+    }
+    let fields = [("capacity", &status.capacity, capacity), ("allocatable", &status.allocatable, allocatable)];
+    let mut patch = coracle_json::Map::new();
+    for (field, stored, desired) in fields {
+        let stored = extended(stored);
+        let gone = stored.keys().filter(|name| !desired.contains_key(*name)).map(|name| (name.clone(), Value::Null));
+        let new = desired.iter().filter(|(name, amount)| stored.get(*name) != Some(amount));
+        let changes: coracle_json::Map =
+            new.map(|(name, amount)| (name.clone(), amount.0.as_str().into())).chain(gone).collect();
+        if !changes.is_empty() {
+            patch.insert(field.to_owned(), changes.into());
+        }
+    }
+    (!patch.is_empty()).then(|| patch.into())
 }
 
 fn without_heartbeats(status: &NodeStatus) -> NodeStatus {
@@ -353,6 +373,9 @@ async fn conditions(ctx: &Context, old: Option<&NodeStatus>) -> Vec<NodeConditio
 }
 
 async fn not_ready_reason(ctx: &Context) -> Option<String> {
+    if ctx.admission.closed.is_cancelled() {
+        return Some("node is shutting down".to_owned());
+    }
     let status = match ctx.runtime.status().await {
         Ok(status) => status,
         Err(error) => return Some(format!("container runtime is down: {error}")),
@@ -383,7 +406,7 @@ mod tests {
     fn extended_resources_become_allocatable() {
         let changes = |capacity: Value, allocatable: Value| {
             let node = json!({"metadata": {}, "status": {"capacity": capacity, "allocatable": allocatable}});
-            extended_resources(&coracle_json::from_value(node).expect("a node"))
+            extended_resources(&coracle_json::from_value(node).expect("a node"), &BTreeMap::new())
         };
         assert_eq!(changes(json!({"cpu": "2", "a.b/c": "4"}), json!({"cpu": "1", "a.b/c": "4"})), None);
         let offered = changes(json!({"a.b/c": "4", "a.b/d": "1"}), json!({"a.b/d": "2", "a.b/e": "1"}));

@@ -48,6 +48,7 @@ pub(super) fn enter(
         mask(&root, Path::new(path), &mut empty_dir).map_err(to_failure)?;
     }
     drop(root);
+    super::hooks::run(spec)?;
     process::pivot_root(&spec.rootfs).map_err(to_failure)
 }
 

@@ -42,6 +42,7 @@ pub(crate) fn container_config(
         "root": {"path": text(rootfs), "readonly": spec.readonly_rootfs},
         "process": process_config(&spec.process),
         "mounts": mounts(spec, volumes),
+        "hooks": {"createContainer": hooks(spec)},
         "linux": linux,
     })
 }
@@ -90,6 +91,13 @@ fn mounts(spec: &ContainerSpec, volumes: &[PathBuf]) -> Vec<Value> {
         mounts.push(mount("bind", &text(source), &text(&volume.target), &options));
     }
     mounts
+}
+
+fn hooks(spec: &ContainerSpec) -> Vec<Value> {
+    let each = spec.hooks.iter().map(|hook| {
+        json!({"path": text(&hook.path), "args": hook.arguments, "env": hook.environment, "timeout": hook.timeout_seconds})
+    });
+    each.collect()
 }
 
 fn devices(spec: &ContainerSpec) -> Vec<Value> {

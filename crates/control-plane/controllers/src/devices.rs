@@ -1,0 +1,158 @@
+//! Dynamic resource allocation: the ResourceClaim controller, and eviction for device taints.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use coracle_api_meta::ObjectKey;
+use coracle_api_types::Object;
+use coracle_client::{Api, Change};
+use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
+use coracle_plan_controllers::{device_taints, resource_claim};
+use coracle_plan_core::devices::claim_names;
+use coracle_plan_core::pod::node_name;
+use coracle_plan_core::{Action, EventKind, Plan};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::ResourceClaim;
+
+use crate::Context;
+use crate::informers::Informers;
+
+const CLAIMS: &str = "resource-claim-controller";
+const TAINTS: &str = "device-taint-eviction-controller";
+const WORKERS: usize = 4;
+
+pub fn start(context: &Context) {
+    start_pods(context);
+    start_claims(context);
+    start_taints(context);
+}
+
+fn key_of<K: Object>(object: &K) -> ObjectKey {
+    ObjectKey::new(object.namespace(), object.name())
+}
+
+fn has_claims(pod: &Pod) -> bool {
+    let entries = pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_ref());
+    entries.is_some_and(|entries| !entries.is_empty()) || claim_names(pod).next().is_some()
+}
+
+fn pod_with_claims(change: &Change<Pod>) -> Vec<ObjectKey> {
+    change.new.iter().filter(|pod| has_claims(pod)).map(|_| change.key.clone()).collect()
+}
+
+fn pods_of(claim: &ResourceClaim) -> impl Iterator<Item = ObjectKey> {
+    resource_claim::pods_of(claim).map(|(name, _)| ObjectKey::new(claim.namespace(), name))
+}
+
+fn start_pods(context: &Context) {
+    let (queue, informers) = (Queue::new(), context.informers.clone());
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, pod_with_claims);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.resource_claims, &queue, {
+        let pods = informers.pods.clone();
+        move |change| {
+            let owners = change.old.iter().chain(&change.new).flat_map(|claim| pods_of(claim));
+            let pods = pods.list_namespace(&change.key.namespace);
+            let bound = pods.iter().filter(|pod| !node_name(pod).is_empty());
+            let users = bound.filter(|pod| claim_names(pod).any(|name| name == change.key.name));
+            owners.chain(users.map(|pod| key_of(&**pod))).collect()
+        }
+    });
+    enqueue_mapped(&context.tasks, &context.stop, &informers.claim_templates, &queue, {
+        let pods = informers.pods.clone();
+        move |change| {
+            let pods = pods.list_namespace(&change.key.namespace);
+            pods.iter().filter(|pod| has_claims(pod)).map(|pod| key_of(&**pod)).collect()
+        }
+    });
+    let plan = move |request: &Request<ObjectKey>| {
+        let Some(pod) = informers.pods.get_key(&request.key) else { return Plan::nothing() };
+        let claims = informers.resource_claims.list_namespace(pod.namespace());
+        let templates = informers.claim_templates.list_namespace(pod.namespace());
+        let mut plan =
+            resource_claim::plan_pod(&resource_claim::PodView { pod: &pod, claims: &claims, templates: &templates });
+        if let Some(failure) = request.failure.as_ref().filter(|failure| failure.verb == "create") {
+            let message = format!("create ResourceClaim: {}", failure.message);
+            plan.actions.insert(0, Action::event(&*pod, EventKind::Warning, resource_claim::FAILED_CREATION, message));
+        }
+        plan
+    };
+    context.spawn(Planned::new(CLAIMS, context.executor(CLAIMS), plan), &queue, WORKERS);
+}
+
+fn start_claims(context: &Context) {
+    let (queue, informers) = (Queue::new(), context.informers.clone());
+    enqueue_changes(&context.tasks, &context.stop, &informers.resource_claims, &queue);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
+        let claims = informers.resource_claims.clone();
+        move |change| {
+            let is_replaced = change.old.as_ref().map(|pod| pod.uid()) != change.new.as_ref().map(|pod| pod.uid());
+            let goes_on = change.new.as_ref().is_some_and(|pod| !resource_claim::is_done(pod));
+            if goes_on && (change.old.is_none() || !is_replaced) {
+                return Vec::new();
+            }
+            let claims = claims.list_namespace(&change.key.namespace);
+            let used = claims.iter().filter(|claim| pods_of(claim).any(|pod| pod == change.key));
+            used.map(|claim| key_of(&**claim)).collect()
+        }
+    });
+    context.spawn(Releaser { informers, executor: context.executor(CLAIMS) }, &queue, WORKERS);
+}
+
+/// Releases the claims of pods that are done.
+struct Releaser {
+    informers: Informers,
+    executor: PlanExecutor,
+}
+
+#[async_trait]
+impl Reconcile for Releaser {
+    type Key = ObjectKey;
+
+    fn name(&self) -> &str {
+        "resource-claim-release"
+    }
+
+    async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
+        let Some(claim) = self.informers.resource_claims.get_key(&request.key) else { return Ok(None) };
+        let mut pods = BTreeMap::new();
+        for (name, uid) in resource_claim::pods_of(&claim) {
+            let mut pod = self.informers.pods.get(claim.namespace(), name).filter(|pod| pod.uid() == uid);
+            if pod.is_none() {
+                // Confirm with the server: the cache may lack a new pod, whose devices would be given away.
+                let found = Api::<Pod>::namespaced(self.executor.client(), claim.namespace()).get_opt(name).await;
+                pod = found.map_err(|error| Failure::read("pods", &error))?.map(Arc::new);
+            }
+            pods.extend(pod.map(|pod| (name, pod)));
+        }
+        let plan = resource_claim::plan_claim(&claim, |name| pods.get(name).cloned());
+        self.executor.execute(&plan).await?;
+        let is_status_written = matches!(plan.actions.first(), Some(Action::Update { subresource: "status", .. }));
+        if let Some(claim) = self.informers.resource_claims.get_key(&request.key).filter(|_| is_status_written) {
+            self.executor.execute(&resource_claim::plan_finalizer(&claim)).await?;
+        }
+        Ok(None)
+    }
+}
+
+fn start_taints(context: &Context) {
+    let (queue, informers) = (Queue::new(), context.informers.clone());
+    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, pod_with_claims);
+    enqueue_mapped(&context.tasks, &context.stop, &informers.resource_claims, &queue, |change| {
+        change.new.iter().flat_map(|claim| pods_of(claim)).collect()
+    });
+    enqueue_mapped(&context.tasks, &context.stop, &informers.resource_slices, &queue, {
+        let claims = informers.resource_claims.clone();
+        move |change| match change.new.iter().flat_map(|slice| device_taints::evicting_taints(slice)).next() {
+            Some(_) => claims.list().iter().flat_map(|claim| pods_of(claim)).collect(),
+            None => Vec::new(),
+        }
+    });
+    let plan = move |request: &Request<ObjectKey>| {
+        let Some(pod) = informers.pods.get_key(&request.key) else { return Plan::nothing() };
+        let claims = claim_names(&pod).filter_map(|name| informers.resource_claims.get(pod.namespace(), name));
+        device_taints::plan(&pod, &claims.collect::<Vec<_>>(), &informers.resource_slices.list(), request.now)
+    };
+    context.spawn(Planned::new(TAINTS, context.executor(TAINTS), plan), &queue, 1);
+}

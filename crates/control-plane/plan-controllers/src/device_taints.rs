@@ -1,0 +1,97 @@
+//! Evicts pods whose devices have a `NoExecute` taint. Source: `pkg/controller/devicetainteviction`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api_types::Object;
+use coracle_json::json;
+use coracle_plan_core::devices::{allocated_devices, is_reserved_for, tolerates};
+use coracle_plan_core::pod::{is_active, node_name};
+use coracle_plan_core::time::{from_seconds, left, seconds};
+use coracle_plan_core::{Action, EventKind, Plan};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice};
+
+/// Returns the names of a slice's devices with each of their `NoExecute` taints.
+pub fn evicting_taints(slice: &ResourceSlice) -> impl Iterator<Item = (&str, &DeviceTaint)> {
+    slice.spec.devices.iter().flatten().flat_map(|device| {
+        let taints = device.taints.iter().flatten().filter(|taint| taint.effect == "NoExecute");
+        taints.map(|taint| (device.name.as_str(), taint))
+    })
+}
+
+/// Deletes the pod once a taint on a device of its `claims` is no longer tolerated.
+#[must_use]
+pub fn plan(pod: &Pod, claims: &[Arc<ResourceClaim>], slices: &[Arc<ResourceSlice>], now: Timestamp) -> Plan {
+    let mut plan = Plan::nothing();
+    let results = claims.iter().filter(|claim| is_reserved_for(claim, pod)).flat_map(|claim| allocated_devices(claim));
+    let soonest = results.filter_map(|result| time_left(result, slices, now)).min();
+    let Some(soonest) = soonest.filter(|_| is_active(pod) && !node_name(pod).is_empty()) else { return plan };
+    if !soonest.is_zero() {
+        plan.requeue(soonest);
+        return plan;
+    }
+    let condition = json!({
+        "type": "DisruptionTarget",
+        "status": "True",
+        "reason": "DeletionByDeviceTaintManager",
+        "message": "Device Taint manager: deleting due to NoExecute taint",
+        "lastTransitionTime": seconds(now),
+    });
+    plan.because("delete the pod", "one of its devices has a taint that it does not tolerate any longer");
+    plan.push(Action::event(pod, EventKind::Normal, "DeviceTaintManagerEviction", "Marking for deletion"));
+    let patch = json!({"metadata": {"uid": pod.uid()}, "status": {"conditions": [condition]}});
+    plan.push(Action::strategic(pod, "status", patch));
+    plan.push(Action::delete(pod));
+    plan
+}
+
+/// Returns how long a device may still be used, or `None` if there is no limit.
+fn time_left(
+    result: &DeviceRequestAllocationResult,
+    slices: &[Arc<ResourceSlice>],
+    now: Timestamp,
+) -> Option<Duration> {
+    let pool = slices.iter().filter(|slice| slice.spec.driver == result.driver && slice.spec.pool.name == result.pool);
+    let generation = pool.clone().map(|slice| slice.spec.pool.generation).max()?;
+    let taints = pool.filter(|slice| slice.spec.pool.generation == generation).flat_map(|slice| evicting_taints(slice));
+    let limits = taints.filter(|(device, _)| *device == result.device).filter_map(|(_, taint)| {
+        let matching = result.tolerations.iter().flatten().filter(|toleration| tolerates(toleration, taint));
+        let periods: Option<Vec<i64>> = matching.map(|toleration| toleration.toleration_seconds).collect();
+        let tolerated = from_seconds(periods?.into_iter().min().unwrap_or(0));
+        let added = taint.time_added.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+        Some(left(added, tolerated, now).unwrap_or(Duration::ZERO))
+    });
+    limits.min()
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::{Value, from_value};
+
+    use super::*;
+
+    #[test]
+    fn evicts_when_the_toleration_ends() {
+        let pod = json!({"metadata": {"name": "p", "uid": "u"}, "spec": {"containers": [], "nodeName": "n"}});
+        let taint = json!({"key": "k", "effect": "NoExecute", "timeAdded": "2026-01-01T00:00:00Z"});
+        let slice = json!({"metadata": {}, "spec": {"driver": "d", "devices": [{"name": "a", "taints": [taint]}],
+            "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}}});
+        let (pod, slices): (Pod, _) = (from_value(pod).expect("pod"), [Arc::new(from_value(slice).expect("slice"))]);
+        let outcome = |device: &str, tolerations: Value| {
+            let result =
+                json!({"driver": "d", "pool": "p", "device": device, "request": "r", "tolerations": tolerations});
+            let claim = json!({"metadata": {}, "spec": {}, "status": {"allocation": {"devices": {"results": [result]}},
+                "reservedFor": [{"resource": "pods", "name": "p", "uid": "u"}]}});
+            let now = "2026-01-01T00:00:10Z".parse().expect("time");
+            let plan = plan(&pod, &[Arc::new(from_value(claim).expect("claim"))], &slices, now);
+            (!plan.is_empty(), plan.requeue_after.map(|after| after.as_secs()))
+        };
+        assert_eq!(outcome("a", json!([])), (true, None));
+        assert_eq!(outcome("b", json!([])), (false, None));
+        assert_eq!(outcome("a", json!([{"operator": "Exists"}])), (false, None));
+        assert_eq!(outcome("a", json!([{"key": "k", "tolerationSeconds": 30}])), (false, Some(20)));
+        assert_eq!(outcome("a", json!([{"key": "k", "tolerationSeconds": 5}])), (true, None));
+    }
+}

@@ -1,0 +1,211 @@
+//! The device plugin manager. Source: kubelet `cm/devicemanager`.
+
+mod allocation;
+mod registration;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use coracle_api_types::Object;
+use coracle_cri::ContainerConfig;
+use coracle_plugins::device::{ContainerEdits, Device, HEALTHY, Options};
+use coracle_plugins::pod_resources::Devices;
+use k8s_openapi::api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use crate::checkpoint::Checkpoint;
+use crate::locks::{Locks, locked};
+use crate::{Error, Shared};
+
+/// The number of devices of an extended resource.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ResourceCount {
+    /// The Node's capacity.
+    pub total: usize,
+    /// The Node's allocatable amount.
+    pub healthy: usize,
+    /// What admission allows. While a plugin restarts, its pods wait instead of failing.
+    pub admissible: usize,
+}
+
+#[derive(Clone)]
+pub(crate) struct PluginManager(Arc<Inner>);
+
+struct Inner {
+    shared: Arc<Shared>,
+    checkpoint: Checkpoint<State>,
+    /// By resource name. A resource whose plugin is gone stays, so that the Node reports it as 0.
+    resources: Mutex<BTreeMap<String, Resource>>,
+    /// By resource name; held from choosing devices until they are in the checkpoint.
+    locks: Locks,
+}
+
+/// What is known of a resource in this process.
+#[derive(Default)]
+struct Resource {
+    endpoint: Option<Endpoint>,
+    /// By ID. `None` until the plugin has sent its list, and after it is gone.
+    devices: Option<BTreeMap<String, Device>>,
+    /// Ends the task that follows the current plugin.
+    replaced: CancellationToken,
+}
+
+#[derive(Clone)]
+struct Endpoint {
+    socket: PathBuf,
+    options: Options,
+}
+
+/// The content of the checkpoint.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct State {
+    /// The IDs that each resource last had.
+    devices: BTreeMap<String, BTreeSet<String>>,
+    /// By pod UID.
+    pods: BTreeMap<String, Vec<Allocation>>,
+}
+
+/// The devices of one resource in one container.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Allocation {
+    container: String,
+    resource: String,
+    ids: BTreeSet<String>,
+    edits: ContainerEdits,
+    /// Whether the plugin must be called before each start of the container.
+    needs_pre_start: bool,
+}
+
+impl PluginManager {
+    pub fn start(shared: Arc<Shared>) -> Result<Self, Error> {
+        let checkpoint = Checkpoint::open(shared.config.root_dir.join("device-plugins.json"))?;
+        let manager =
+            Self(Arc::new(Inner { shared, checkpoint, resources: Mutex::default(), locks: Locks::default() }));
+        manager.accept_registrations()?;
+        Ok(manager)
+    }
+
+    pub fn counts(&self) -> BTreeMap<String, ResourceCount> {
+        let known: BTreeMap<String, usize> =
+            self.0.checkpoint.read(|state| state.devices.iter().map(|(name, ids)| (name.clone(), ids.len())).collect());
+        let resources = locked(&self.0.resources);
+        let each = resources.iter().map(|(name, resource)| {
+            let count = match &resource.devices {
+                Some(devices) => {
+                    let healthy = devices.values().filter(|device| device.health == HEALTHY).count();
+                    ResourceCount { total: devices.len(), healthy, admissible: healthy }
+                }
+                None => {
+                    let total = known.get(name).copied().unwrap_or(0);
+                    ResourceCount { total, healthy: 0, admissible: total }
+                }
+            };
+            (name.clone(), count)
+        });
+        each.collect()
+    }
+
+    pub fn holders(&self) -> Vec<String> {
+        self.0.checkpoint.read(|state| state.pods.keys().cloned().collect())
+    }
+
+    pub fn release(&self, uid: &str) -> Result<(), String> {
+        let release = |state: &mut State| {
+            state.pods.remove(uid);
+            Ok(())
+        };
+        if self.0.checkpoint.read(|state| state.pods.contains_key(uid)) && self.0.checkpoint.update(release)? {
+            self.0.shared.notify();
+        }
+        Ok(())
+    }
+
+    /// Adds what the plugins returned for a container. The container's own variables and mounts win.
+    pub fn edit(&self, pod: &Pod, container: &Container, config: &mut ContainerConfig) {
+        for Allocation { edits, .. } in self.allocations(pod, container) {
+            for (name, value) in edits.envs {
+                if !config.envs.iter().any(|(other, _)| *other == name) {
+                    config.envs.push((name, value));
+                }
+            }
+            for mount in edits.mounts {
+                if !config.mounts.iter().any(|other| other.container_path == mount.container_path) {
+                    let (container_path, host_path, readonly) =
+                        (mount.container_path, mount.host_path, mount.read_only);
+                    config.mounts.push(coracle_cri::Mount {
+                        container_path,
+                        host_path,
+                        readonly,
+                        ..Default::default()
+                    });
+                }
+            }
+            for node in edits.devices {
+                if !config.devices.iter().any(|other| other.container_path == node.container_path) {
+                    let (container_path, host_path, permissions) =
+                        (node.container_path, node.host_path, node.permissions);
+                    config.devices.push(coracle_cri::Device { container_path, host_path, permissions });
+                }
+            }
+            for (name, value) in edits.annotations {
+                config.annotations.entry(name).or_insert(value);
+            }
+            config.cdi_devices.extend(edits.cdi_devices.into_iter().map(|device| device.name));
+        }
+    }
+
+    pub fn health(&self, pod: &Pod, container: &Container) -> Vec<ResourceStatus> {
+        let each = self.allocations(pod, container).into_iter().map(|Allocation { resource, ids, .. }| {
+            let devices = ids.into_iter().map(|resource_id| {
+                let health = match self.device(&resource, &resource_id) {
+                    Some(device) if device.health == HEALTHY => "Healthy",
+                    Some(_) => "Unhealthy",
+                    None => "Unknown",
+                };
+                ResourceHealth { resource_id, health: Some(health.to_owned()), message: None }
+            });
+            let resources = Some(devices.collect());
+            ResourceStatus { name: resource, resources }
+        });
+        each.collect()
+    }
+
+    /// Lists a container's devices for the pod-resources API.
+    pub fn devices_of(&self, pod: &Pod, container: &Container) -> Vec<Devices> {
+        let allocations = self.allocations(pod, container);
+        let each = allocations.iter().flat_map(|allocation| allocation.ids.iter().map(|id| (&allocation.resource, id)));
+        each.map(|(resource, id)| self.listed(resource, id)).collect()
+    }
+
+    /// Lists the healthy devices for the pod-resources API.
+    pub fn allocatable(&self) -> Vec<Devices> {
+        let resources: Vec<String> = locked(&self.0.resources).keys().cloned().collect();
+        let each =
+            resources.iter().flat_map(|resource| self.healthy(resource).into_iter().map(move |id| (resource, id)));
+        each.map(|(resource, id)| self.listed(resource, &id)).collect()
+    }
+
+    fn listed(&self, resource: &str, id: &str) -> Devices {
+        let topology = self.device(resource, id).and_then(|device| device.topology);
+        Devices { resource_name: resource.to_owned(), device_ids: vec![id.to_owned()], topology }
+    }
+
+    fn allocations(&self, pod: &Pod, container: &Container) -> Vec<Allocation> {
+        self.0.checkpoint.read(|state| {
+            let all = state.pods.get(pod.uid()).into_iter().flatten();
+            all.filter(|allocation| allocation.container == container.name).cloned().collect()
+        })
+    }
+
+    fn device(&self, resource: &str, id: &str) -> Option<Device> {
+        locked(&self.0.resources).get(resource)?.devices.as_ref()?.get(id).cloned()
+    }
+
+    fn healthy(&self, resource: &str) -> BTreeSet<String> {
+        let resources = locked(&self.0.resources);
+        let devices = resources.get(resource).and_then(|resource| resource.devices.as_ref()).into_iter().flatten();
+        devices.filter(|(_, device)| device.health == HEALTHY).map(|(id, _)| id.clone()).collect()
+    }
+}

@@ -1,0 +1,262 @@
+//! The Container Device Interface: resolves device names to the edits that vendors' specs ask for.
+//! Source: `tags.cncf.io/container-device-interface`, `SPEC.md`.
+
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use coracle_api_meta::yaml;
+use coracle_cri::ContainerConfig;
+use coracle_host::cgroup::DeviceRule;
+use coracle_json::Value;
+use serde::Deserialize;
+
+use crate::prepare::{Prepared, check_target};
+use crate::spec::{DeviceSpec, HookSpec, MountSource, MountSpec, Propagation};
+
+/// A device in a later directory replaces one of the same name in an earlier one.
+pub(crate) const SPEC_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
+/// Older device plugins name their devices in annotations.
+const ANNOTATION_PREFIX: &str = "cdi.k8s.io/";
+const SPEC_BYTES_MAX: u64 = 16 << 20;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    kind: String,
+    devices: Vec<NamedEdits>,
+    /// For containers with any of the devices.
+    container_edits: Edits,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct NamedEdits {
+    /// YAML makes a number of an unquoted `0`.
+    name: Value,
+    #[serde(default)]
+    container_edits: Edits,
+}
+
+/// Changes to a container.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Edits {
+    env: Option<Vec<String>>,
+    device_nodes: Option<Vec<DeviceNode>>,
+    mounts: Option<Vec<Mount>>,
+    hooks: Option<Vec<Hook>>,
+    additional_gids: Option<Vec<u32>>,
+    intel_rdt: Option<Value>,
+    net_devices: Option<Vec<Value>>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct DeviceNode {
+    path: PathBuf,
+    host_path: Option<PathBuf>,
+    r#type: String,
+    major: u32,
+    minor: u32,
+    file_mode: Option<u32>,
+    permissions: String,
+    uid: Option<u32>,
+    gid: Option<u32>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Mount {
+    host_path: PathBuf,
+    container_path: PathBuf,
+    r#type: String,
+    options: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Hook {
+    hook_name: String,
+    path: PathBuf,
+    args: Vec<String>,
+    env: Vec<String>,
+    timeout: Option<u64>,
+}
+
+/// Returns the edits for the container's devices. Specs are read only if it has any, since drivers write them just before.
+pub(crate) fn resolve(config: &ContainerConfig, dirs: &[&Path]) -> Result<Vec<Edits>, String> {
+    let annotated = config.annotations.iter().filter(|(key, _)| key.starts_with(ANNOTATION_PREFIX));
+    let annotated = annotated.flat_map(|(_, names)| names.split(',')).filter(|name| !name.is_empty());
+    let names: Vec<&str> = config.cdi_devices.iter().map(String::as_str).chain(annotated).collect();
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (mut specs, mut problems) = (Vec::new(), String::new());
+    // The indexes of spec and device by qualified name; `None` if two specs of one directory have that name.
+    let mut index: BTreeMap<String, Option<(usize, usize)>> = BTreeMap::new();
+    for dir in dirs {
+        let mut found = BTreeMap::new();
+        for (path, spec) in read_dir(dir) {
+            let Ok(spec) = spec.map_err(|error| problems += &format!("; {}: {error}", path.display())) else {
+                continue;
+            };
+            for (at, device) in spec.devices.iter().enumerate() {
+                let name = device.name.as_str().map_or_else(|| device.name.to_string(), str::to_owned);
+                found
+                    .entry(format!("{}={name}", spec.kind))
+                    .and_modify(|twice| *twice = None)
+                    .or_insert(Some((specs.len(), at)));
+            }
+            specs.push(spec);
+        }
+        index.extend(found);
+    }
+    let (mut edits, mut applied) = (Vec::new(), Vec::new());
+    for name in names {
+        let found = index.get(name).ok_or_else(|| format!("unresolvable CDI devices {name}{problems}"))?;
+        let (spec, device) = found.ok_or_else(|| format!("CDI device {name} is defined twice"))?;
+        if !applied.iter().any(|(other, _)| *other == spec) {
+            edits.push(specs[spec].container_edits.clone());
+        }
+        if !applied.contains(&(spec, device)) {
+            edits.push(specs[spec].devices[device].container_edits.clone());
+            applied.push((spec, device));
+        }
+    }
+    Ok(edits)
+}
+
+/// Applies edits to a container. They win over its own variables, mounts and devices.
+pub(crate) fn apply(edits: &Edits, prepared: &mut Prepared) -> Result<(), String> {
+    if edits.intel_rdt.is_some() || edits.net_devices.iter().flatten().next().is_some() {
+        return Err("intelRdt and netDevices are not supported".to_owned());
+    }
+    let spec = &mut prepared.spec;
+    for entry in edits.env.iter().flatten() {
+        let (name, _) = entry.split_once('=').ok_or_else(|| format!("invalid environment variable {entry:?}"))?;
+        spec.process.environment.retain(|existing| existing.split('=').next() != Some(name));
+        spec.process.environment.push(entry.clone());
+    }
+    for node in edits.device_nodes.iter().flatten() {
+        let device = device(node, spec.process.uid, spec.process.gid)?;
+        let access = if node.permissions.is_empty() { "rwm" } else { &node.permissions };
+        if !spec.privileged && access != "none" {
+            let (kind, access) = (if device.character { 'c' } else { 'b' }, access.to_owned());
+            prepared.device_rules.push(DeviceRule {
+                kind,
+                major: Some(device.major),
+                minor: Some(device.minor),
+                access,
+            });
+        }
+        spec.devices.retain(|existing| existing.path != device.path);
+        spec.devices.push(device);
+    }
+    for mount in edits.mounts.iter().flatten() {
+        let mount = mount_spec(mount)?;
+        spec.mounts.retain(|existing| existing.target != mount.target);
+        spec.mounts.push(mount);
+    }
+    for Hook { hook_name, path, args, env, timeout } in edits.hooks.iter().flatten().cloned() {
+        if hook_name != "createContainer" {
+            return Err(format!("{hook_name} hooks are not supported, only createContainer"));
+        }
+        spec.hooks.push(HookSpec { path, arguments: args, environment: env, timeout_seconds: timeout });
+    }
+    for gid in edits.additional_gids.iter().flatten() {
+        if *gid != 0 && !spec.process.groups.contains(gid) {
+            spec.process.groups.push(*gid);
+            prepared.user.groups.push(*gid);
+        }
+    }
+    Ok(())
+}
+
+fn read_dir(dir: &Path) -> Vec<(PathBuf, Result<Spec, String>)> {
+    let mut paths: Vec<PathBuf> =
+        std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|suffix| suffix == "json" || suffix == "yaml") && path.is_file());
+    paths.sort();
+    paths.into_iter().map(|path| (path.clone(), read_spec(&path))).collect()
+}
+
+fn read_spec(path: &Path) -> Result<Spec, String> {
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(SPEC_BYTES_MAX + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| error.to_string())? as u64 > SPEC_BYTES_MAX {
+        return Err(format!("larger than {SPEC_BYTES_MAX} bytes"));
+    }
+    coracle_json::from_value(yaml::first(&yaml::text(&bytes)?)?.value).map_err(|error| error.to_string())
+}
+
+/// What a spec omits comes from the host's node. A container that is not root owns the device.
+fn device(node: &DeviceNode, uid: u32, gid: u32) -> Result<DeviceSpec, String> {
+    let host_path = node.host_path.as_ref().unwrap_or(&node.path);
+    let host = coracle_host::fs::device_node(host_path);
+    let (character, major, minor) = match (node.r#type.as_str(), &host) {
+        ("c" | "u" | "b", _) if node.major != 0 => (node.r#type != "b", node.major, node.minor),
+        ("" | "c" | "u" | "b", Some(host)) => (host.character, host.major, host.minor),
+        _ => return Err(format!("{} is not a character or block device", host_path.display())),
+    };
+    let mode = node.file_mode.or(host.map(|host| host.mode)).unwrap_or(0o666) & 0o777;
+    let (path, uid, gid) = (Path::new("/").join(&node.path), node.uid.unwrap_or(uid), node.gid.unwrap_or(gid));
+    Ok(DeviceSpec { path, character, major, minor, mode, uid, gid })
+}
+
+fn mount_spec(mount: &Mount) -> Result<MountSpec, String> {
+    let has = |names: &[&str]| mount.options.iter().any(|option| names.contains(&option.as_str()));
+    let source = match mount.r#type.as_str() {
+        "tmpfs" => {
+            let pairs = mount.options.iter().filter_map(|option| option.split_once('='));
+            let options = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+            MountSource::Tmpfs { options, exec: !has(&["noexec"]) }
+        }
+        "" | "bind" | "none" => {
+            let resolved = mount.host_path.canonicalize();
+            MountSource::Path(resolved.map_err(|error| format!("mount {}: {error}", mount.host_path.display()))?)
+        }
+        other => return Err(format!("mounts of type {other} are not supported, only bind and tmpfs")),
+    };
+    let target = Path::new("/").join(&mount.container_path);
+    check_target(&target, &source).map_err(|error| error.to_string())?;
+    let propagation = match (has(&["shared", "rshared"]), has(&["slave", "rslave"])) {
+        (true, _) => Propagation::Bidirectional,
+        (_, true) => Propagation::HostToContainer,
+        _ => Propagation::Private,
+    };
+    Ok(MountSpec { source, target, readonly: has(&["ro", "rro"]), recursive_readonly: has(&["rro"]), propagation })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec(value: &str) -> String {
+        format!(
+            "cdiVersion: 0.6.0\nkind: x.io/gpu\ncontainerEdits: {{env: [ALL={value}]}}\ndevices:\n- {{name: 0, containerEdits: {{env: [A={value}]}}}}\n- {{name: b, containerEdits: {{env: [B={value}]}}}}\n"
+        )
+    }
+
+    #[test]
+    fn resolves_names_by_directory_priority() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().expect("directory"));
+        let write =
+            |dir: usize, name: &str, text: &str| std::fs::write(dirs[dir].path().join(name), text).expect("write");
+        let variables = |names: &[&str]| {
+            let cdi_devices = names.iter().map(|name| (*name).to_owned()).collect();
+            let annotations = [("cdi.k8s.io/plugin".to_owned(), "x.io/gpu=b".to_owned())].into();
+            let config = ContainerConfig { cdi_devices, annotations, ..ContainerConfig::default() };
+            let edits = resolve(&config, &[dirs[0].path(), dirs[1].path()])?;
+            Ok::<_, String>(edits.into_iter().flat_map(|edits| edits.env).flatten().collect::<Vec<_>>().join(" "))
+        };
+        write(0, "static.yaml", &spec("static"));
+        write(1, "dynamic.yaml", &spec("dynamic"));
+        write(1, "broken.json", "{");
+        assert_eq!(variables(&["x.io/gpu=0", "x.io/gpu=0"]).as_deref(), Ok("ALL=dynamic A=dynamic B=dynamic"));
+        let error = variables(&["x.io/gpu=9"]).expect_err("unknown");
+        assert!(error.starts_with("unresolvable CDI devices x.io/gpu=9; ") && error.contains("broken.json"), "{error}");
+        write(1, "again.yaml", &spec("again"));
+        assert!(variables(&[]).expect_err("conflict").contains("defined twice"));
+    }
+}
