@@ -78,9 +78,8 @@ impl Inventory {
     }
 
     /// Frees the devices of an assumed allocation that was not written.
-    pub fn forget(&mut self, claim: &ResourceClaim) {
-        let key = key_of(claim);
-        self.change_claim(&key, |inventory| drop(inventory.assumed.remove(&key)));
+    pub fn forget(&mut self, key: &ObjectKey) {
+        self.change_claim(key, |inventory| drop(inventory.assumed.remove(key)));
     }
 
     /// Returns the class that provides an extended resource. Of several, the newest wins.
@@ -98,11 +97,14 @@ impl Inventory {
     }
 
     /// Returns a claim as it is in the API.
-    pub(crate) fn claim(&self, key: &ObjectKey) -> Option<&Arc<ResourceClaim>> {
+    #[must_use]
+    pub fn claim(&self, key: &ObjectKey) -> Option<&Arc<ResourceClaim>> {
         self.claims.get(key)
     }
 
-    pub(crate) fn is_assumed(&self, key: &ObjectKey) -> bool {
+    /// Returns whether the claim has an assumed allocation.
+    #[must_use]
+    pub fn is_assumed(&self, key: &ObjectKey) -> bool {
         self.assumed.contains_key(key)
     }
 

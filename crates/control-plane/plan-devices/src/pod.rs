@@ -115,22 +115,21 @@ impl<'a> PodClaims<'a> {
     }
 }
 
-/// For a pod that fits nowhere, returns the claims to deallocate, and the leftover claim for extended resources to
+/// For a pod that fits nowhere, returns a claim to deallocate, and the leftover claim for extended resources to
 /// delete. An allocation that no other pod uses and that excludes a node may be what keeps the pod from running.
 #[must_use]
 pub fn claims_to_release<'a>(
     pod: &Pod,
     inventory: &Inventory,
     nodes: impl Iterator<Item = &'a Node> + Clone,
-) -> (Vec<Arc<ResourceClaim>>, Option<Arc<ResourceClaim>>) {
-    let mut claims = claims_of(pod, inventory).unwrap_or_default();
-    claims.retain(|claim| {
+) -> (Option<Arc<ResourceClaim>>, Option<Arc<ResourceClaim>>) {
+    let stuck = claims_of(pod, inventory).unwrap_or_default().into_iter().find(|claim| {
         reservations(claim).iter().all(|reserved| reserved.uid == pod.uid())
             && allocation_of(claim).is_some()
             && nodes.clone().any(|node| !is_available_on(claim, node))
     });
     let leftover = inventory.claim(&extended::claim_key(pod));
-    (claims, leftover.filter(|claim| is_controlled_by(&claim.metadata, pod.uid())).cloned())
+    (stuck, leftover.filter(|claim| is_controlled_by(&claim.metadata, pod.uid())).cloned())
 }
 
 /// Returns `claim` reserved for the pod, with `allocation` if that is new. `planned` is the claim as it was when the

@@ -213,7 +213,7 @@ fn an_assumed_allocation_holds_its_devices() {
     inventory.set_claim(&object("first", &json!({"devices": selecting("true")})), true);
     assert!(assign(&inventory, &pod_of("first"), &node("n1")).is_err());
     assert!(allocate(&mut inventory, "second", &selecting("true")).is_err());
-    inventory.forget(&allocated);
+    inventory.forget(&coracle_api_meta::ObjectKey::new("ns", "first"));
     assert!(allocate(&mut inventory, "second", &selecting("true")).is_ok());
 }
 
@@ -223,10 +223,10 @@ fn an_allocation_pins_the_pod_and_can_be_released() {
     let claim = allocate(&mut inventory, "c", &selecting("true")).expect("allocated");
     let (pod, other) = (pod_of("c"), node("n2"));
     assert!(assign(&inventory, &pod, &other).is_err());
-    assert_eq!(claims_to_release(&pod, &inventory, [&*other].into_iter()).0.len(), 1);
+    assert!(claims_to_release(&pod, &inventory, [&*other].into_iter()).0.is_some());
     let mut stranger = (*pod).clone();
     stranger.metadata.uid = Some("stranger".to_owned());
-    assert!(claims_to_release(&stranger, &inventory, [&*other].into_iter()).0.is_empty());
+    assert!(claims_to_release(&stranger, &inventory, [&*other].into_iter()).0.is_none());
     let planned = assign(&inventory, &stranger, &node("n1")).expect("shared").claims.remove(0);
     assert!(reserved(ResourceClaim { status: None, ..claim }, &planned, &stranger).is_err());
 }

@@ -38,7 +38,7 @@ impl<'a> Cycle<'a> {
         let mut cycle = Self { cluster, profile, pod, filters: Vec::new(), local: Vec::new(), named: None };
         for (plugin, filters) in &profile.filters {
             if let Some(filter) = plugin.pre_filter(cluster, pod)?.filter(|_| *filters) {
-                if plugin.is_node_local() && cycle.local.len() == cycle.filters.len() {
+                if plugin.is_node_local() && filter.is_cacheable() && cycle.local.len() == cycle.filters.len() {
                     cycle.local.push(plugin.name());
                 }
                 cycle.filters.push(filter);
@@ -60,6 +60,11 @@ impl<'a> Cycle<'a> {
 
     pub fn is_node_local(&self) -> bool {
         self.local.len() == self.filters.len()
+    }
+
+    /// Returns the first error that a filter has met.
+    pub fn error(&self) -> Option<String> {
+        self.filters.iter().find_map(|filter| filter.error())
     }
 
     /// Returns the first rejection of the node.

@@ -118,7 +118,9 @@ impl Planner {
                 self.cluster.storage.apply(object, exists);
                 Some(ClusterEvent::Storage)
             }
-            O::ResourceClaim(_) | O::ResourceSlice(_) | O::DeviceClass(_) => {
+            // A class may provide an extended resource, as if the nodes had gained it.
+            O::DeviceClass(_) => self.cluster.devices.apply(object, exists).then_some(ClusterEvent::Node),
+            O::ResourceClaim(_) | O::ResourceSlice(_) => {
                 self.cluster.devices.apply(object, exists).then_some(ClusterEvent::Devices)
             }
         };
@@ -229,6 +231,9 @@ impl Planner {
         };
         let mut cached = cycle.signature(&mut self.caches[index]);
         let (feasible, diagnosis) = cycle.find_feasible(cached.as_deref_mut(), &mut self.position);
+        if let Some(message) = cycle.error() {
+            return Decision::Fail(Failure::new(pod, "SchedulerError", message));
+        }
         if !feasible.is_empty() && self.config.extenders.iter().any(|extender| extender.judges(pod)) {
             let nodes = feasible.iter().map(|id| cluster[*id].node.clone()).collect();
             return Decision::Extend(Shortlist { pod: pod.clone(), nodes, diagnosis });

@@ -78,6 +78,16 @@ pub trait Plugin: std::fmt::Debug + Send + Sync {
 /// Decides whether one pod fits a node.
 pub trait Filter {
     fn check(&self, node: &NodeView<'_>) -> FilterResult;
+
+    /// `false` if, for this pod, a node-local plugin depends on more than the node.
+    fn is_cacheable(&self) -> bool {
+        true
+    }
+
+    /// An error that a check has met. It fails the attempt, even if other nodes fit.
+    fn error(&self) -> Option<String> {
+        None
+    }
 }
 
 impl<F: Fn(&NodeView<'_>) -> FilterResult> Filter for F {

@@ -132,12 +132,7 @@ impl Shared {
         if !watches.is_empty() {
             slot = self.bind_volumes(binding, watches, timeout, slot).await?;
         }
-        let _slot = slot;
-        for write in &binding.writes {
-            if let Write::Devices(write) = write {
-                devices::write(&self.client, pod, write).await.map_err(BindError::Failed)?;
-            }
-        }
+        let _slot = self.bind_devices(binding, slot).await?;
         if let Some(binder) = self.binder.as_ref().filter(|binder| binder.config.is_interested(&binding.pod)) {
             let bound = self.stop.run_until_cancelled(binder.bind(pod, node)).await.ok_or(BindError::Abandoned)?;
             return bound.map_err(BindError::Failed);
@@ -154,6 +149,26 @@ impl Shared {
             Err(error) if error.is_not_found() => Err(BindError::Abandoned),
             Err(error) => Err(BindError::Failed(format!("binding rejected: {error}"))),
         }
+    }
+
+    /// Gives up the slot if it has to wait for drivers, and returns a new one.
+    async fn bind_devices(&self, binding: &Binding, slot: Slot) -> Result<Slot, BindError> {
+        let (pod, mut waiting) = (&*binding.pod.pod, Vec::new());
+        for write in &binding.writes {
+            if let Write::Devices(write) = write {
+                devices::write(&self.client, pod, write).await.map_err(BindError::Failed)?;
+                waiting.extend(devices::has_binding_conditions(write).then_some(write));
+            }
+        }
+        if waiting.is_empty() {
+            return Ok(slot);
+        }
+        drop(slot);
+        for write in waiting {
+            let ready = self.stop.run_until_cancelled(devices::wait_ready(&self.client, pod, write)).await;
+            ready.ok_or(BindError::Abandoned)?.map_err(BindError::Failed)?;
+        }
+        self.slots.clone().acquire_owned().await.map_err(|_| BindError::Abandoned)
     }
 
     /// Gives up the slot while it waits, and returns a new one.

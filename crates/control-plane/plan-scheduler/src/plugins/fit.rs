@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use super::NODE_RESOURCES_FIT;
 use crate::cluster::Cluster;
 use crate::info::{NodeInfo, PodInfo};
-use crate::plugin::{NodeView, Plugin, PreFilter, SCORE_MAX, filter};
+use crate::plugin::{Filter, NodeView, Plugin, PreFilter, SCORE_MAX};
 use crate::queue::ClusterEvent;
 use crate::status::{Code, FilterResult, Reason, Rejection, Shortage};
 
@@ -42,8 +42,9 @@ impl Plugin for Fit {
         true
     }
 
-    fn pre_filter<'a>(&'a self, _cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
-        Ok(filter(|node| self.check(pod, node)))
+    fn pre_filter<'a>(&'a self, cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
+        let from_classes = pod.requests.scalars.keys().filter(|name| cluster.devices.provides(name)).collect();
+        Ok(Some(Box::new(FitFilter { fit: self, pod, from_classes })))
     }
 
     fn score_node(&self, pod: &PodInfo, node: &NodeInfo) -> i64 {
@@ -68,9 +69,20 @@ impl Plugin for Fit {
     }
 }
 
-impl Fit {
-    fn check(&self, pod: &PodInfo, node: &NodeView<'_>) -> FilterResult {
-        let (wanted, used, allocatable) = (&pod.requests, node.requested, &node.info.allocatable);
+struct FitFilter<'a> {
+    fit: &'a Fit,
+    pod: &'a PodInfo,
+    /// Extended resources that DynamicResources allocates on nodes without a device plugin for them.
+    from_classes: Vec<&'a String>,
+}
+
+impl Filter for FitFilter<'_> {
+    fn is_cacheable(&self) -> bool {
+        self.from_classes.is_empty()
+    }
+
+    fn check(&self, node: &NodeView<'_>) -> FilterResult {
+        let (wanted, used, allocatable) = (&self.pod.requests, node.requested, &node.info.allocatable);
         let is_short = |requested: i64, used: i64, total: i64| requested > 0 && requested > total.saturating_sub(used);
         let mut shortages = Vec::new();
         for (name, requested, used, allocatable) in [
@@ -85,7 +97,8 @@ impl Fit {
         }
         for (name, &requested) in &wanted.scalars {
             let (used, allocatable) = (used.get(name), allocatable.get(name));
-            if is_short(requested, used, allocatable) && !self.ignores(name) {
+            let is_delegated = allocatable == 0 && self.from_classes.contains(&name);
+            if is_short(requested, used, allocatable) && !self.fit.ignores(name) && !is_delegated {
                 shortages.push(Shortage { resource: Cow::Owned(name.clone()), requested, used, allocatable });
             }
         }
@@ -96,7 +109,9 @@ impl Fit {
         let code = if is_too_big { Code::UnschedulableAndUnresolvable } else { Code::Unschedulable };
         Err(Rejection { code, plugin: NODE_RESOURCES_FIT, reason: Reason::Insufficient(shortages) })
     }
+}
 
+impl Fit {
     fn ignores(&self, name: &str) -> bool {
         let Some((group, _)) = name.split_once('/').filter(|_| !name.contains("kubernetes.io/")) else { return false };
         self.ignored_resources.iter().any(|ignored| ignored == name)
