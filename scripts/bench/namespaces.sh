@@ -9,6 +9,7 @@ if [ -z "${CORACLE_BENCH_ISOLATED:-}" ]; then
   CORACLE_BENCH_ISOLATED=1 exec unshare --net --mount --pid --mount-proc --kill-child "$0" "$@"
 fi
 
+shopt -s inherit_errexit
 coracle=$(realpath "$1")
 work=$(mktemp -d)
 cluster=
@@ -21,8 +22,7 @@ clean_up() {
 trap clean_up EXIT
 cd "$work" || exit
 export HOME=$work KUBECONFIG=$work/kubeconfig no_proxy='*'
-mount -t tmpfs tmpfs /run
-mount -t tmpfs tmpfs /var/log
+for dir in /run /var/lib /var/log; do mount -t tmpfs tmpfs $dir; done
 ip link set lo up
 ip link add eth0 up type veth peer name peer0
 ip link set peer0 up

@@ -42,7 +42,8 @@ pub(crate) fn check(config: &Config) -> Result<()> {
             config.listen
         );
         let network = ClusterNetwork::of(&config.settings)?;
-        for (name, cidr) in [("pod", network.cluster_cidr), ("Service", network.service_cidr)] {
+        let pairs = [(network.cluster_cidr, network.service_cidr)].into_iter().chain(network.secondary);
+        for (name, cidr) in pairs.flat_map(|(pods, services)| [("pod", pods), ("Service", services)]) {
             ensure!(!range.overlaps(&cidr), "--load-balancer-range {range} overlaps the {name} network {cidr}");
         }
     }
