@@ -34,12 +34,7 @@ fn survives_the_loss_of_each_machine_behind_nginx_and_keepalived() -> Result<()>
         site.client.sh("kubectl create service clusterip web --tcp 80")?;
         site.wait_until_healthy()?;
         let load = Load::start(&site.client, &endpoint)?;
-        let controllers_move = |site: &mut Site, dead: usize| {
-            let holder =
-                "kubectl -n kube-system get lease kube-controller-manager -o jsonpath='{.spec.holderIdentity}'";
-            site.client.prints(&format!("{holder} | grep -c '^c[^{dead}]'"), "1")?;
-            (0..3).try_for_each(|_| load.wait_for_writes())
-        };
+        let controllers_move = |site: &mut Site, dead| site.wait_for_controllers_without(dead);
         site.kill_each_machine(&load, controllers_move, |site, index| boot(site, index, &mut processes))?;
         site.verify(load)
     })

@@ -94,6 +94,15 @@ impl Site {
         Ok(self.client.sh("cut -c2 holder")?.parse().unwrap_or(0))
     }
 
+    /// Waits until a control plane other than `gone` leads the controllers, and they have acted.
+    fn wait_for_controllers_without(&self, gone: usize) -> Result<()> {
+        let holder = "kubectl -n kube-system get lease kube-controller-manager -o jsonpath='{.spec.holderIdentity}'";
+        self.client.prints(&format!("{holder} | grep -c '^c[^{gone}]'"), "1")?;
+        let observed = "kubectl get replicaset load -o jsonpath='{.status.observedGeneration}'";
+        self.client.prints(&format!("{observed} >observed"), "")?;
+        self.client.prints(&format!("test $({observed}) -gt $(cat observed)"), "")
+    }
+
     /// Cuts the power of each machine in turn. `boot` starts what it runs beside Coracle.
     fn kill_each_machine(
         &mut self,

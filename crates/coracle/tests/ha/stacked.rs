@@ -78,6 +78,8 @@ fn grow_from_the_embedded_store(site: &mut Site) -> Result<String> {
         first
             .fails(&format!("timeout 170 coracle init --foreground --data-dir data --resolv-conf= {flags}"), message)?;
     }
+    // `up` elects no leaders.
+    first.sh("rm -f data/audit/audit.log")?;
     let output = first.start(&init(), "To add a machine")?;
     first.prints(CONTAINERS, &before)?;
     site.step("moved to stacked etcd");
@@ -141,7 +143,8 @@ fn worker_starts_without_the_server_it_joined(site: &mut Site, dead: usize) -> R
     // Only a worker that has reached another server runs a new pod.
     let run = format!(r#"kubectl run later --image {} --overrides '{{"spec":{{"nodeName":"w1"}}}}'"#, host::IMAGE);
     site.client.prints(&format!("kubectl get pod later >/dev/null || {run} >/dev/null"), "")?;
-    site.client.prints("kubectl get pod later -o jsonpath='{.status.phase}'", "Running")
+    site.client.prints("kubectl get pod later -o jsonpath='{.status.phase}'", "Running")?;
+    site.wait_for_controllers_without(dead)
 }
 
 /// Resets the last control plane.
@@ -173,9 +176,7 @@ fn partitions(site: &Site, load: &Load) -> Result<()> {
     site.hosts[leader].machine.disconnect()?;
     load.wait_for_writes()?;
     site.hosts[leader].prints(&format!("! ip address | grep -F {VIRTUAL_IP}/"), "")?;
-    let holder = "kubectl -n kube-system get lease kube-controller-manager -o jsonpath='{.spec.holderIdentity}'";
-    site.client.prints(&format!("{holder} | grep -c '^c[^{leader}]'"), "1")?;
-    (0..3).try_for_each(|_| load.wait_for_writes())?;
+    site.wait_for_controllers_without(leader)?;
     site.step("the majority has a new leader");
 
     second.machine.disconnect()?;
