@@ -50,7 +50,7 @@ fn pins_guaranteed_pods_and_terminates_pods_at_shutdown() -> Result<()> {
 
 /// Starts without the static policy and with a stand-in for `systemctl`, then stops as at a shutdown of the host.
 fn shut_down(host: &mut Host, online: &str) -> Result<()> {
-    host.sh("printf '#!/bin/sh\\ncat state\\n' > bin/systemctl; chmod +x bin/systemctl; echo running > state")?;
+    host.sh("printf '#!/bin/sh\\ncat $HOME/state\\n' > bin/systemctl; chmod +x bin/systemctl; echo running > state")?;
     let start = |host: &Host| {
         let script = "PATH=$HOME/bin:$PATH exec coracle up --data-dir=data --resolv-conf= \
                       --shutdown-grace-period 120s --shutdown-grace-period-critical-pods 60s";

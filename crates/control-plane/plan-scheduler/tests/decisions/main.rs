@@ -1,6 +1,7 @@
 //! Table-style tests of scheduling decisions and failure messages.
 
 mod config;
+mod devices;
 mod generate;
 mod planner;
 mod reference;
@@ -280,13 +281,6 @@ fn preempts_lowest_priority_pods() {
     let preemption = cluster.explain(&high).preemption.expect("a preemption");
     let displaced: Vec<&str> = preemption.displaced.iter().map(|pod| pod.pod.name()).collect();
     assert_eq!((preemption.node.as_str(), displaced), ("a", vec!["less"]));
-}
-
-#[test]
-fn rejects_pod_with_resource_claims() {
-    let claims = json!({"spec": {"resourceClaims": [{"name": "gpu", "resourceClaimName": "g"}]}});
-    let text = decide(&cluster(&[node("a", &json!({}))], &[]), &pod("p", &claims));
-    assert!(text.starts_with("0/1 nodes are available: 1 cannot allocate all claims."), "{text}");
 }
 
 #[test]
