@@ -99,9 +99,9 @@ impl Planner {
             O::Pod(pod) => return self.apply_pod(pod, exists, now),
             O::Node(node) if exists => self.cluster.set_node(node).then_some(ClusterEvent::Node),
             O::Node(node) => {
-                // Its pods stop counting, and its topology domain may be gone.
+                // Its pods stop counting, its topology domain may be gone, and PVCs no longer wait for it.
                 self.cluster.remove_node(node.name());
-                Some(ClusterEvent::PodAssigned)
+                Some(ClusterEvent::Node)
             }
             O::Namespace(object) => self.cluster.apply_namespace(object, exists).then_some(ClusterEvent::PodAssigned),
             O::PodDisruptionBudget(budget) => return self.cluster.apply_budget(budget, exists),
@@ -277,13 +277,24 @@ impl Planner {
         let mut failure = no_feasible_node(&cycle, cached, &diagnosis, &mut self.rng);
         // No event tells when an extender changes its mind, so the pod is retried after its backoff.
         failure.plugins.clear();
-        if diagnosis.nodes.is_empty() && self.cluster.nominated_node(pod.uid()).is_some() {
-            failure.nomination = Nomination::Clear;
-        }
         Decision::Fail(failure)
     }
 
     fn record(&mut self, profile: usize, pod: &Arc<PodInfo>, decision: Decision, now: Timestamp) -> Step {
+        let nominated = self.cluster.nominated_node(pod.uid());
+        let step = self.commit(profile, pod, decision, now);
+        let held = self.cluster.pod(pod.uid()).map(|(_, node)| node).or(self.cluster.nominated_node(pod.uid()));
+        if nominated.is_some() && held != nominated {
+            self.queue.notify(ClusterEvent::PodRemoved, now);
+        }
+        if let Step::Fail(failure) = &step {
+            self.queue.failed(pod.uid(), self.config.profiles[profile].requeue_events(&failure.plugins), now);
+        }
+        step
+    }
+
+    /// Assumes or nominates the pod.
+    fn commit(&mut self, profile: usize, pod: &Arc<PodInfo>, decision: Decision, now: Timestamp) -> Step {
         let failure = match decision {
             Decision::Extend(shortlist) => return Step::Extend(shortlist),
             Decision::Fail(failure) => failure,
@@ -306,12 +317,9 @@ impl Planner {
                     self.cluster.nominate(pod.clone(), node);
                 }
             }
-            Nomination::Clear if self.cluster.clear_nomination(pod.uid()) => {
-                self.queue.notify(ClusterEvent::PodRemoved, now);
-            }
-            Nomination::Clear | Nomination::Keep => {}
+            Nomination::Clear => _ = self.cluster.clear_nomination(pod.uid()),
+            Nomination::Keep => {}
         }
-        self.queue.failed(pod.uid(), self.config.profiles[profile].requeue_events(&failure.plugins), now);
         Step::Fail(failure)
     }
 

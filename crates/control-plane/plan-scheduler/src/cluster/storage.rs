@@ -140,12 +140,11 @@ impl Storage {
             ApiObject::PersistentVolumeClaim(claim) => {
                 let key = key_of(&**claim);
                 let is_bound = claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_some());
-                if !exists || is_bound || claim.annotation(SELECTED_NODE).is_some() {
-                    // A PV stays reserved until it shows its own `claimRef`.
-                    let is_node = |held: &Reservation| matches!(held.target, Target::Node(_));
-                    if self.reservations.get(&key).is_some_and(is_node) {
-                        self.release(&key);
-                    }
+                // A PV stays reserved until it shows its own `claimRef`.
+                if let Some(Reservation { target: Target::Node(node), .. }) = self.reservations.get(&key)
+                    && (!exists || is_bound || claim.annotation(SELECTED_NODE) == Some(node))
+                {
+                    self.release(&key);
                 }
                 put(&mut self.claims, key, claim, exists);
             }
@@ -240,10 +239,10 @@ impl Storage {
     /// Returns the node for which the PVC is being provisioned.
     #[must_use]
     pub fn selected_node<'a>(&'a self, claim: &'a PersistentVolumeClaim) -> Option<&'a str> {
-        claim.annotation(SELECTED_NODE).or_else(|| match self.reservations.get(&key_of(claim)) {
-            Some(Reservation { target: Target::Node(name), .. }) => Some(name.as_str()),
-            _ => None,
-        })
+        match self.reservations.get(&key_of(claim)) {
+            Some(Reservation { target: Target::Node(name), .. }) => Some(name),
+            _ => claim.annotation(SELECTED_NODE),
+        }
     }
 
     /// Returns whether a CSIStorageCapacity of the class offers the node a volume of this size.

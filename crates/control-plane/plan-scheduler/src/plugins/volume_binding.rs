@@ -67,7 +67,7 @@ impl Plugin for VolumeBinding {
         if pod.claims.is_empty() {
             return Ok(None);
         }
-        let volumes = PodVolumes::new(&cluster.storage, pod)?;
+        let volumes = PodVolumes::new(cluster, pod)?;
         Ok(filter(move |node| volumes.plan(&node.info.node).map(drop)))
     }
 
@@ -76,11 +76,11 @@ impl Plugin for VolumeBinding {
             return Ok(Vec::new());
         }
         let node = cluster[node].node.clone();
-        let actions = PodVolumes::new(&cluster.storage, pod)?.plan(&node)?;
+        let actions = PodVolumes::new(cluster, pod)?.plan(&node)?;
         for action in &actions {
             let target = match action {
                 VolumeAction::Bind { volume, .. } if is_unclaimed(volume) => Target::Volume(volume.name().to_owned()),
-                VolumeAction::Provision { claim } if claim.annotation(SELECTED_NODE).is_none() => {
+                VolumeAction::Provision { claim } if claim.annotation(SELECTED_NODE) != Some(node.name()) => {
                     Target::Node(node.name().to_owned())
                 }
                 _ => continue,
@@ -165,7 +165,8 @@ fn usable_claim<'a>(
 }
 
 impl<'a> PodVolumes<'a> {
-    fn new(storage: &'a Storage, pod: &PodInfo) -> Result<Self, Rejection> {
+    fn new(cluster: &'a Cluster, pod: &PodInfo) -> Result<Self, Rejection> {
+        let storage = &cluster.storage;
         let mut volumes = Self { storage, bound: Vec::new(), unbound: Vec::new() };
         let mut has_immediate = false;
         for mounted in &pod.claims {
@@ -176,7 +177,7 @@ impl<'a> PodVolumes<'a> {
                     || format!("persistentvolumeclaim {claim:?} bound to non-existent persistentvolume {name:?}");
                 volumes.bound.push(storage.volume(name).ok_or_else(|| reject(missing()))?);
             } else if volumes.unbound.iter().all(|known| !Arc::ptr_eq(known.claim, claim)) {
-                let unbound = Unbound::new(storage, claim);
+                let unbound = Unbound::new(cluster, claim);
                 has_immediate |= unbound.is_none();
                 volumes.unbound.extend(unbound);
             }
@@ -222,7 +223,8 @@ impl<'a> PodVolumes<'a> {
 
 impl<'a> Unbound<'a> {
     /// Returns `None` if the PVC is bound without the scheduler.
-    fn new(storage: &'a Storage, claim: &'a Arc<PersistentVolumeClaim>) -> Option<Self> {
+    fn new(cluster: &'a Cluster, claim: &'a Arc<PersistentVolumeClaim>) -> Option<Self> {
+        let storage = &cluster.storage;
         let (spec, class) = (claim.spec.as_ref()?, storage.classes.get(class_of_claim(claim)?)?);
         if class.volume_binding_mode.as_deref() != Some("WaitForFirstConsumer") || volume_name(claim).is_some() {
             return None;
@@ -234,7 +236,8 @@ impl<'a> Unbound<'a> {
             class,
             bytes: request.map_or(0, units),
             selector: spec.selector.as_ref().map(select::compile),
-            selected_node: storage.selected_node(claim),
+            // A provisioner that ran on a deleted node cannot remove the annotation.
+            selected_node: storage.selected_node(claim).filter(|name| cluster.node_id(name).is_some()),
             prebound: None,
             tracks_capacity: request.is_some() && driver.is_some_and(|own| own.spec.storage_capacity == Some(true)),
         };

@@ -67,6 +67,25 @@ fn nomination_keeps_the_freed_room() {
 }
 
 #[test]
+fn unused_nomination_wakes_other_pods() {
+    let mut high = cpu("2");
+    (high["spec"]["priority"], high["status"]) = (json!(9), json!({"nominatedNodeName": "a"}));
+    let mut low = cpu("1");
+    low["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": "a"});
+    let mut leaving = on("a", &cpu("1"));
+    leaving["metadata"] = json!({"deletionTimestamp": "2030-01-01T00:00:00Z"});
+    leaving["status"] =
+        json!({"conditions": [{"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"}]});
+    let other = pod("other", &on("b", &cpu("2")));
+    let pods = [pod("leaving", &leaving), other.clone(), pod("high", &high), pod("low", &low)];
+    let mut planner = planner(Config::default(), &objects(&["a", "b"].map(|name| node(name, &json!({}))), &pods));
+    assert!(failed(planner.next(at(0))).message.ends_with("a terminating pod on the nominated node."));
+    planner.remove(&other.into(), at(0));
+    assert_eq!(failed(planner.next(at(0))).pod.uid(), "low");
+    assert_eq!([(); 2].map(|()| bound(planner.next(at(1))).node), ["b", "a"]);
+}
+
+#[test]
 fn sampling_reaches_all_nodes_and_finds_the_only_one() {
     let one_pod = json!({"status": {"allocatable": {"pods": "1"}}});
     let nodes: Vec<_> = (0..400).map(|index| node(&format!("n{index}"), &one_pod)).collect();

@@ -84,6 +84,20 @@ fn pods_of_one_claim_go_where_it_is_provisioned() {
 }
 
 #[test]
+fn selected_node_holds_while_it_exists() {
+    let mut cluster = Simulation::new(&Config::default(), nodes(), 1);
+    let selected = json!({"metadata": {"annotations": {"volume.kubernetes.io/selected-node": "b"}},
+        "spec": {"storageClassName": "class"}});
+    let busy = pod("busy", &on("b", &cpu("1"))).into();
+    [class("driver", &json!({})), storage("PersistentVolumeClaim", "x", &selected), busy]
+        .iter()
+        .for_each(|own| cluster.set(own));
+    assert_eq!(decide(&cluster, &user("p", "x")), "bind to b");
+    cluster.remove(&node("b", &json!({})).into());
+    assert_eq!(decide(&cluster, &user("p", "x")), "bind to a");
+}
+
+#[test]
 fn provisions_within_allowed_topologies_and_capacity() {
     let mut cluster = Simulation::new(&Config::default(), nodes(), 1);
     let rule = json!({"key": "kubernetes.io/hostname", "values": ["b"]});
