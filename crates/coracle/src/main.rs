@@ -105,6 +105,8 @@ enum Command {
     Restore(etcd::RestoreOptions),
     /// Moves a stopped cluster's data from the embedded store to etcd. Pods keep running.
     MoveToEtcd(etcd::ImportOptions),
+    /// Serves a web page on 127.0.0.1 that shows the cluster live, with the rights of your kubeconfig.
+    Dashboard(coracle_dashboard::Options),
     /// Benchmarks any Kubernetes API server.
     #[command(subcommand)]
     Bench(coracle_bench::Bench),
@@ -254,6 +256,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::Backup(options) => backup::run(options).await,
             Command::Restore(options) => etcd::restore(options).await,
             Command::MoveToEtcd(options) => etcd::move_to_etcd(options).await,
+            Command::Dashboard(options) => coracle_dashboard::run(options).await,
             Command::Bench(bench) => coracle_bench::run(bench).await.map(|()| ExitCode::SUCCESS),
             Command::Engine(command) => Ok(coracle_engine_cli::run(command)),
             Command::Cli(command) => coracle_cli::run(command).await,

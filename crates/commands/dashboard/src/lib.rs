@@ -1,0 +1,74 @@
+//! `coracle dashboard`: serves a web page on loopback, and makes the page's API requests with the caller's kubeconfig.
+
+mod access;
+mod assets;
+mod routes;
+mod watch;
+
+use std::convert::Infallible;
+use std::io::Write as _;
+use std::net::Ipv4Addr;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use coracle_cli::insight::{Connection, Discovery, Flags};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+
+use access::Access;
+use routes::Dashboard;
+
+const CONNECTIONS_MAX: usize = 256;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Port on 127.0.0.1 [default: any free port].
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
+    #[command(flatten)]
+    connection: Flags,
+}
+
+/// Serves the dashboard until the process is interrupted.
+pub async fn run(options: Options) -> Result<ExitCode> {
+    let mut connection = Connection::open(&options.connection)?;
+    connection.client = connection.client.with_user_agent("coracle-dashboard");
+    // Fails now, rather than in the browser, if the cluster is down or the credentials are wrong.
+    Discovery::load(&connection.client).await?;
+    let port = options.port.unwrap_or(0);
+    let listener =
+        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.with_context(|| format!("listen on 127.0.0.1:{port}"))?;
+    let access = Access::new(listener.local_addr()?.port());
+    say(&format!("Dashboard for {}. Ctrl-C stops it. This link works once:", connection.config.server), &access);
+    let dashboard = Arc::new(Dashboard { connection, access });
+    let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    loop {
+        let permit = connections.clone().acquire_owned().await?;
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        };
+        let dashboard = dashboard.clone();
+        tokio::spawn(async move {
+            let service = service_fn(|request| {
+                let dashboard = dashboard.clone();
+                async move { Ok::<_, Infallible>(dashboard.handle(request).await) }
+            });
+            // An error means that the browser went away. The timer closes connections that send no request.
+            let _ =
+                http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service).await;
+            drop(permit);
+        });
+    }
+}
+
+/// Prints the current link below a message. A closed standard output does not stop the server.
+fn say(message: &str, access: &Access) {
+    let _ = writeln!(std::io::stdout(), "{message}\n\n  {}\n", access.link());
+}
