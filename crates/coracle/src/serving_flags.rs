@@ -45,6 +45,12 @@ pub struct ServingFlags {
     /// How long to retain events [default: 1h].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     event_ttl: Option<Duration>,
+    /// How long changes stay in `coracle history`; 0s keeps none and deletes what is there [default: 168h].
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    history_max_age: Option<Duration>,
+    /// Disk space for the history, in MiB [default: 64].
+    #[arg(long, value_name = "MIB")]
+    history_max_size: Option<u32>,
     /// Port range for NodePort Services [default: 30000-32767].
     #[arg(long, value_name = "FIRST-LAST", value_parser = ports)]
     service_node_port_range: Option<RangeInclusive<u16>>,
@@ -114,6 +120,10 @@ impl ServingFlags {
             allowed_origins: AllowedOrigins::new(&self.cors_allowed_origins).map_err(anyhow::Error::msg)?,
             ..usual
         })
+    }
+
+    pub fn history(&self) -> coracle_supervisor::HistoryOptions {
+        coracle_supervisor::HistoryOptions { age_max: self.history_max_age, mebibytes_max: self.history_max_size }
     }
 
     pub fn event_ttl(&self) -> Option<Duration> {

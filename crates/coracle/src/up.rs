@@ -330,6 +330,7 @@ impl ApiServerFlags {
             serving,
             admission: self.admission.options()?,
             certificates: self.tls.options()?,
+            history: self.serving.history(),
             event_ttl: self.serving.event_ttl(),
             node_ports: self.serving.node_ports(),
             ..self.api.options()?

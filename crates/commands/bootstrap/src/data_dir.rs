@@ -136,6 +136,12 @@ impl DataDir {
         self.0.join("audit/audit.log")
     }
 
+    /// The history of objects.
+    #[must_use]
+    pub fn history(&self) -> PathBuf {
+        self.0.join("history")
+    }
+
     #[must_use]
     pub fn admin_kubeconfig(&self) -> PathBuf {
         self.0.join("admin.kubeconfig")
@@ -159,6 +165,7 @@ impl DataDir {
             "api-servers",
             "pki",
             "audit",
+            "history",
             "manifests",
             "admin.kubeconfig",
             "kubeconfigs.json",

@@ -5,6 +5,7 @@
 
 mod image;
 pub mod images;
+pub mod insight;
 mod kubectl;
 mod location;
 mod unsupported;
@@ -26,6 +27,8 @@ pub enum Command {
     Image(image::Command),
     /// Runs the most common kubectl commands, for machines without kubectl.
     Kubectl(kubectl::Arguments),
+    #[command(flatten)]
+    Insight(insight::Command),
 }
 
 /// Runs one command.
@@ -33,6 +36,7 @@ pub async fn run(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Image(command) => image::run(command).await,
         Command::Images(command) => images::run(command).await,
+        Command::Insight(command) => insight::run(command).await,
         Command::Kubectl(arguments) => kubectl::run(arguments).await,
     }
 }

@@ -37,6 +37,7 @@ const STATIC_TOKENS_MAX: usize = 10_000;
 /// API server options, under upstream's names. Unset fields use the flag's default.
 #[derive(Debug, Clone, Default)]
 pub struct ApiOptions {
+    pub history: crate::HistoryOptions,
     pub encryption_provider_config: Option<PathBuf>,
     /// The file is reloaded on change unless this is `false`.
     pub encryption_provider_config_automatic_reload: Option<bool>,

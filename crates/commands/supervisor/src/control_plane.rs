@@ -95,11 +95,12 @@ impl ControlPlane {
                         .tls(config.node.then_some(names.gateway).into_iter().chain(nodes_gateway).collect())?,
                     ..config.api.serving.clone()
                 },
-                encryption: Some(Arc::new(EncryptionStatus(encryption))),
+                encryption: Some(Arc::new(EncryptionStatus(encryption.clone()))),
             },
             store.clone(),
         )
         .await?;
+        config.api.history.start(&server, &config.data_dir, encryption);
         config.api.watch_files(&server, scope)?;
         let mut plane =
             Self { server, listen: listen_address, kubelets, store, virtual_ip: None, pool: Pool::default() };

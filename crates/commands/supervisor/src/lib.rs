@@ -24,6 +24,7 @@ mod dns;
 mod endpoint;
 mod files;
 pub mod ha;
+mod history;
 mod host_address;
 mod ingress;
 mod join;
@@ -79,6 +80,7 @@ pub use coracle_simulated::{Config as SimulatedNodes, NODES_MAX as SIMULATED_NOD
 pub use cri::RuntimeOptions;
 pub use dns::{DNS_SERVER_COMMAND, dns_server_main};
 pub use endpoint::Endpoint;
+pub use history::HistoryOptions;
 pub use host_address::{is_global_unicast, is_local};
 pub use join::{Discovery, enroll, is_member, is_pinned, rejoin};
 pub use load_balancer::LoadBalancer;

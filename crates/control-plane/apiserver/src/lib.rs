@@ -20,6 +20,7 @@ mod connection;
 mod derived;
 mod discovery;
 mod driver;
+mod history;
 mod http;
 mod io_threads;
 mod lenient_x509;
@@ -43,6 +44,7 @@ pub use config::{
     NodeConnector, NodeTarget, PodDialer, RequestHeader, ResourceMetrics, ServingCertificate, StartError,
     StorageEncryption, TokenConfig, TokenWebhook,
 };
+pub use history::HistoryConfig;
 pub use http::cors::AllowedOrigins;
 pub use registry::runtime_config::RuntimeConfig;
 pub use server::{InProcess, Server};

@@ -51,6 +51,7 @@ pub struct Server {
     pub(crate) metrics: Metrics,
     pub(crate) impersonation: Impersonation,
     pub(crate) audit: Audit,
+    pub(crate) history: std::sync::OnceLock<Arc<crate::history::History>>,
     pub(crate) outgoing: Outgoing,
     pub(crate) aggregation: Aggregation,
     pub(crate) policies: Policies,
@@ -104,6 +105,7 @@ impl Server {
             metrics: Metrics::new(),
             impersonation: Impersonation::default(),
             audit,
+            history: std::sync::OnceLock::new(),
             outgoing,
             aggregation: Aggregation::new(),
             policies: Policies::new(),
@@ -191,9 +193,12 @@ impl Server {
         self.stopping.cancel();
     }
 
-    /// Flushes pending audit events to the file and the webhook, without a timeout. Later events are lost, so call this
+    /// Flushes the history, and pending audit events to the file and the webhook, without a timeout. Later events are lost, so call this
     /// after serving has ended.
     pub async fn close_audit(&self) {
+        if let Some(history) = self.history.get() {
+            history.flush().await;
+        }
         self.audit.close().await;
     }
 

@@ -18,20 +18,20 @@ mod info;
 mod jsonpath;
 mod label;
 mod logs;
-mod manifest;
+pub(crate) mod manifest;
 mod output;
 mod patch;
-mod pod;
+pub(crate) mod pod;
 mod port_forward;
 mod rollout;
 mod run;
 mod scale;
-mod selection;
+pub(crate) mod selection;
 mod taint;
 mod top;
 mod wait;
-mod write;
-mod yaml;
+pub(crate) mod write;
+pub(crate) mod yaml;
 
 use std::process::ExitCode;
 

@@ -90,8 +90,10 @@ pub(super) async fn start(mut config: ApiServerConfig, scope: &Scope) -> Result<
     };
     let store = storage::open(&store, encryption.clone(), scope).await?;
     coracle_bootstrap::write_private(&marker, b"")?;
-    let settings = coracle_apiserver::Config { encryption: Some(Arc::new(EncryptionStatus(encryption))), ..settings };
+    let settings =
+        coracle_apiserver::Config { encryption: Some(Arc::new(EncryptionStatus(encryption.clone()))), ..settings };
     let server = Server::new(settings, store.clone()).await?;
+    config.api.history.start(&server, &config.data_dir, encryption);
     config.api.watch_files(&server, scope)?;
     let (renewed, front_proxy) = (server.clone(), serving_certificate(&credentials.front_proxy_client));
     watch_key_pair(&serving, scope, move |issued| {

@@ -8,6 +8,9 @@ use super::{Target, storage, transform};
 use crate::http::{Ctx, Reply};
 
 pub(crate) async fn get(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
+    if ctx.query.get("history") == "true" && ctx.info.subresource.is_empty() {
+        return crate::history::get(ctx, target).await;
+    }
     let item = object_key(&target.namespace, &target.name);
     if let Some(requested) = storage::revision(ctx.query.get("resourceVersion"))? {
         storage::wait_for_revision(&ctx.server, requested).await?;

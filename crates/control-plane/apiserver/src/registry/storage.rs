@@ -16,6 +16,7 @@ use super::encode;
 use super::entry_cache::EntryCache;
 use super::objects;
 use super::resources::{CRDS, Resource};
+use crate::history::History;
 use crate::http::Ctx;
 use crate::io_threads::{self, ExclusiveThread};
 use crate::server::Server;
@@ -268,11 +269,18 @@ pub(crate) async fn commit(
     let transaction = Transaction { expect, writes, durability, may_block, guard: preconditions.held };
     let operation = operation(condition, &transaction.writes);
     let started = std::time::Instant::now();
+    let history = History::of(ctx, resource).map(|history| (history, server.store.local_get(&key(resource, item))));
     let outcome = server.store.commit(transaction).await;
     drop(exclusive);
     server.metrics.storage.took(operation, &resource.collection, started.elapsed());
     match outcome.map_err(|error| error_status(&error))? {
-        Outcome::Committed { revision, entries } => Ok(Committed::Done(entries.into_iter().next().flatten(), revision)),
+        Outcome::Committed { revision, entries } => {
+            let entry = entries.into_iter().next().flatten();
+            if let Some((history, before)) = history {
+                history.record(ctx, key(resource, item), revision, [before, entry.clone()]);
+            }
+            Ok(Committed::Done(entry, revision))
+        }
         Outcome::Refused { index: 0, current } => Ok(Committed::Refused(current)),
         Outcome::Refused { .. } => Ok(Committed::DependencyChanged),
     }

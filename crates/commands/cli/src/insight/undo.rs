@@ -1,0 +1,191 @@
+//! Reverts a change from the history.
+
+use anyhow::{Context as _, Result, bail};
+use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_client::WriteParams;
+
+use super::history::{Change, changes, content, diff};
+use super::{Connection, Resource};
+use crate::kubectl::connection::kubectl_error;
+
+/// The labels by which a Job selects the pods of one UID.
+const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+
+/// Returns what was done, as text.
+pub(super) async fn run(
+    connection: &Connection,
+    resource: &Resource,
+    name: &str,
+    revision: Option<u64>,
+    dry_run: bool,
+) -> Result<String> {
+    let (client, namespace, described) = (&connection.client, &connection.namespace, resource.qualified_name(name));
+    let changes = changes(client, resource, namespace, name).await?;
+    // The history has objects in the version in which they were stored.
+    let stored = changes.iter().rev().find_map(|change| change.after.as_ref().or(change.before.as_ref())?.gvk());
+    let mut resource = resource.clone();
+    resource.gvr.version = stored.map_or(resource.gvr.version, |gvk| gvk.version);
+    let api = resource.api(client, namespace);
+    let params = WriteParams { dry_run, field_manager: "coracle-undo".to_owned(), ..WriteParams::default() };
+    let suffix = if dry_run { " (dry run)" } else { "" };
+    let current: Value = match api.get(name).await {
+        Err(error) if error.is_not_found() => {
+            let change = choose(&changes, revision, |_| true)?;
+            let last =
+                if change.verb.starts_with("delete") || revision.is_some() { change.before.as_ref() } else { None };
+            let last =
+                last.or(change.after.as_ref()).or(change.before.as_ref()).context("the last version cannot be read")?;
+            let object = restorable(last);
+            api.create(object.to_string().into_bytes(), &params).await.map_err(kubectl_error)?;
+            return Ok(format!(
+                "{}{described} restored{suffix}\n",
+                if dry_run { diff(None, Some(&object)) } else { String::new() }
+            ));
+        }
+        found => coracle_json::from_slice(&found.map_err(kubectl_error)?)?,
+    };
+    if current["metadata"].get("deletionTimestamp").is_some() {
+        bail!("{described} is still being deleted: run this again once it is gone");
+    }
+    // Controllers would only make their changes again.
+    let is_by_user = |change: &Change| {
+        !["system:serviceaccount:kube-system:", "system:kube-", "system:node:"]
+            .iter()
+            .any(|it| change.user.starts_with(it))
+    };
+    let change = choose(&changes, revision, is_by_user)?;
+    let reverted = reverted(&current, change, &changes).with_context(|| format!("{described} was not changed"))?;
+    api.update(name, "", reverted.to_string().into_bytes(), &params).await.map_err(kubectl_error)?;
+    Ok(format!(
+        "{}{described} reverted{suffix}: undid the {} by {}\n",
+        diff(Some(&current), Some(&reverted)),
+        change.verb,
+        change.origin()
+    ))
+}
+
+fn choose(changes: &[Change], revision: Option<u64>, is_candidate: impl Fn(&Change) -> bool) -> Result<&Change> {
+    let has_effect = |change: &Change| {
+        change.error.is_some() || change.before.as_ref().map(content) != change.after.as_ref().map(content)
+    };
+    let change = match revision {
+        Some(revision) => changes
+            .iter()
+            .find(|change| change.revision == revision)
+            .with_context(|| format!("the history has no revision {revision}"))?,
+        None => changes
+            .iter()
+            .rfind(|change| is_candidate(change) && has_effect(change))
+            .context("only controllers have changed it: choose a change with --revision")?,
+    };
+    match &change.error {
+        Some(error) => bail!("revision {} cannot be read: {error}", change.revision),
+        None => Ok(change),
+    }
+}
+
+/// Returns a deleted object without what tied it to its first life.
+fn restorable(object: &Value) -> Value {
+    let mut object = content(object);
+    // The garbage collector would delete it again if its owners are gone. One that is there adopts it.
+    ["deletionTimestamp", "deletionGracePeriodSeconds", "ownerReferences"]
+        .iter()
+        .for_each(|field| object.remove_meta(field));
+    if let Some(finalizers) = object.pointer_mut("/metadata/finalizers").and_then(Value::as_array_mut) {
+        finalizers.retain(|finalizer| *finalizer != "foregroundDeletion" && *finalizer != "orphan");
+    }
+    if object.kind() == "Job" && object["spec"]["manualSelector"] != true {
+        object["spec"].as_object_mut().map(|spec| spec.remove("selector"));
+        for path in ["/metadata/labels", "/spec/template/metadata/labels"] {
+            if let Some(labels) = object.pointer_mut(path).and_then(Value::as_object_mut) {
+                labels.retain(|key, _| !JOB_UID_LABELS.contains(&key.as_str()));
+            }
+        }
+    }
+    object
+}
+
+/// Returns `current` with the fields that `change` set put back. Later changes to other fields stay.
+fn reverted(current: &Value, change: &Change, changes: &[Change]) -> Result<Value> {
+    let (Some(before), Some(after)) = (&change.before, &change.after) else {
+        bail!(
+            "revision {} created or deleted it, and it exists now: delete it first if that is what you want",
+            change.revision
+        );
+    };
+    if after.uid() != current.uid() {
+        bail!("it was deleted and created again after revision {}", change.revision);
+    }
+    let mut result = Some(current.clone());
+    if let Err(path) = revert(&mut result, Some(&content(before)), Some(&content(after)), &mut Vec::new()) {
+        let path: Vec<&str> = path.iter().map(String::as_str).collect();
+        let at = |object: &Option<Value>| object.as_ref().and_then(|object| object.at(&path)).cloned();
+        let newer =
+            changes.iter().rfind(|other| other.revision > change.revision && at(&other.before) != at(&other.after));
+        let by = newer.map(|newer| format!(" by {} (revision {})", newer.origin(), newer.revision)).unwrap_or_default();
+        bail!("the undo conflicts with a newer change: {} was changed again{by}", path.join("."));
+    }
+    Ok(result.unwrap_or_default())
+}
+
+/// Fails with the path of a field that has neither value any more. Lists are compared as a whole.
+fn revert(
+    current: &mut Option<Value>,
+    before: Option<&Value>,
+    after: Option<&Value>,
+    path: &mut Vec<String>,
+) -> Result<(), Vec<String>> {
+    if before == after || current.as_ref() == before {
+        return Ok(());
+    }
+    if current.as_ref() == after {
+        *current = before.cloned();
+        return Ok(());
+    }
+    let are_objects = [before, after].into_iter().flatten().all(Value::is_object);
+    let Some(fields) = current.as_mut().and_then(Value::as_object_mut).filter(|_| are_objects) else {
+        return Err(path.clone());
+    };
+    for key in [before, after].into_iter().flatten().filter_map(Value::as_object).flat_map(|fields| fields.keys()) {
+        let mut field = fields.get(key).cloned();
+        path.push(key.clone());
+        revert(&mut field, before.and_then(|it| it.get(key)), after.and_then(|it| it.get(key)), path)?;
+        path.pop();
+        match field {
+            Some(value) => fields.insert(key.clone(), value),
+            None => fields.shift_remove(key),
+        };
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    #[test]
+    fn keeps_newer_changes_and_reports_conflicts() {
+        let object = |data: Value| json!({"metadata": {"uid": "1"}, "data": data});
+        let change = |revision, before, after| Change {
+            revision,
+            user: "bob".into(),
+            before: Some(object(before)),
+            after: Some(object(after)),
+            ..Change::default()
+        };
+        let changes = [
+            change(1, json!({"a": "1", "gone": "x"}), json!({"a": "2", "new": "y"})),
+            change(2, json!({"a": "2"}), json!({"a": "3"})),
+        ];
+        let undo = |data| {
+            reverted(&object(data), &changes[0], &changes)
+                .map(|it| it["data"].clone())
+                .map_err(|error| error.to_string())
+        };
+        assert_eq!(undo(json!({"a": "2", "new": "y", "later": "z"})), Ok(json!({"a": "1", "later": "z", "gone": "x"})));
+        let conflict = undo(json!({"a": "3", "new": "y"})).expect_err("a conflict");
+        assert!(conflict.contains("data.a was changed again by bob") && conflict.contains("revision 2"), "{conflict}");
+    }
+}

@@ -1,0 +1,32 @@
+//! Turns on the history of objects.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_apiserver::{HistoryConfig, Server};
+use coracle_bootstrap::DataDir;
+use coracle_store::Encryptor;
+
+const AGE_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3600);
+const MEBIBYTES_DEFAULT: u32 = 64;
+
+/// Limits of the history. Unset fields use the flag's default, and a zero turns it off.
+#[derive(Debug, Clone, Default)]
+pub struct HistoryOptions {
+    pub age_max: Option<Duration>,
+    pub mebibytes_max: Option<u32>,
+}
+
+impl HistoryOptions {
+    pub(crate) fn start(&self, server: &Arc<Server>, data_dir: &DataDir, seal: Arc<dyn Encryptor>) {
+        let (dir, age_max) = (data_dir.history(), self.age_max.unwrap_or(AGE_DEFAULT));
+        let bytes_max = u64::from(self.mebibytes_max.unwrap_or(MEBIBYTES_DEFAULT)) << 20;
+        if !age_max.is_zero() && bytes_max > 0 {
+            server.keep_history(HistoryConfig { dir, age_max, bytes_max, seal });
+        } else if dir.exists()
+            && let Err(error) = std::fs::remove_dir_all(&dir)
+        {
+            tracing::warn!(%error, dir = %dir.display(), "failed to delete the history");
+        }
+    }
+}
