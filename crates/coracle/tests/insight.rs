@@ -55,12 +55,18 @@ struct User<'a>(&'a Cluster);
 impl User<'_> {
     fn run(&self, line: &str) -> (bool, String) {
         let output = self.0.coracle(&line.split(' ').collect::<Vec<_>>()).expect("run");
-        (output.status.success(), format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr)))
+        (
+            output.status.success(),
+            format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr)),
+        )
     }
 
     fn expect(&self, line: &str, succeeds: bool, parts: &[&str]) -> String {
         let (success, text) = self.run(line);
-        assert!(success == succeeds && parts.iter().all(|part| text.contains(part)), "{line}: expected {parts:?} in:\n{text}");
+        assert!(
+            success == succeeds && parts.iter().all(|part| text.contains(part)),
+            "{line}: expected {parts:?} in:\n{text}"
+        );
         text
     }
 
@@ -140,7 +146,8 @@ fn container_verbs(user: &User<'_>) {
     user.eventually("kubectl top pods -l d=w", &["CPU(cores)", "web-", "Mi"]);
     user.eventually("kubectl top nodes", &["MEMORY(%)", "Mi"]);
 
-    let mut forward = user.0.command(&["kubectl", "port-forward", "service/web", ":80"]).stdout(Stdio::piped()).spawn().expect("run");
+    let mut forward =
+        user.0.command(&["kubectl", "port-forward", "service/web", ":80"]).stdout(Stdio::piped()).spawn().expect("run");
     let mut lines = BufReader::new(forward.stdout.take().expect("piped")).lines().map_while(Result::ok);
     let first = lines.next().unwrap_or_default();
     let mut response = String::new();
@@ -161,10 +168,25 @@ fn history_obeys_rbac_and_hides_secrets(user: &User<'_>) {
     let history = user.expect("history secret/word", true, &["+  key: (hidden, after)"]);
     assert!(!history.contains(encoded), "{history}");
     for file in std::fs::read_dir(user.0.data_dir().join("history")).expect("the history's directory") {
-        assert!(!String::from_utf8_lossy(&std::fs::read(file.expect("a file").path()).expect("read")).contains(encoded));
+        assert!(
+            !String::from_utf8_lossy(&std::fs::read(file.expect("a file").path()).expect("read")).contains(encoded)
+        );
     }
-    let second = history.lines().filter_map(|line| line.strip_prefix("revision ")?.split(':').next()).nth(1).expect("a revision");
-    user.expect(&format!("undo secret/word --revision {second}"), false, &["was not changed", "data.key was changed again by"]);
-    let denied = user.0.kubectl("default").fails(&["--as=nobody", "get", "--raw", "/api/v1/namespaces/default/secrets/word?history=true"]);
+    let second = history
+        .lines()
+        .filter_map(|line| line.strip_prefix("revision ")?.split(':').next())
+        .nth(1)
+        .expect("a revision");
+    user.expect(
+        &format!("undo secret/word --revision {second}"),
+        false,
+        &["was not changed", "data.key was changed again by"],
+    );
+    let denied = user.0.kubectl("default").fails(&[
+        "--as=nobody",
+        "get",
+        "--raw",
+        "/api/v1/namespaces/default/secrets/word?history=true",
+    ]);
     assert!(denied.contains("Forbidden"), "{denied}");
 }

@@ -1,0 +1,31 @@
+//! Runs seeds. `CORACLE_SEEDS=17..18` replays one, and a wider range searches for more.
+
+use coracle_simulator::{Sabotage, run};
+
+#[test]
+fn invariants_hold_and_everything_converges() {
+    let range = std::env::var("CORACLE_SEEDS").unwrap_or_else(|_| "0..200".to_owned());
+    let (first, end) = range.split_once("..").expect("CORACLE_SEEDS is FIRST..END");
+    for seed in first.parse().expect("a number")..end.parse().expect("a number") {
+        if let Err(report) = run(seed, None) {
+            panic!("{report}\nreplay it with CORACLE_SEEDS={seed}..{}", seed + 1);
+        }
+    }
+}
+
+#[test]
+fn a_seed_replays() {
+    assert_eq!(run(7, None), run(7, None));
+    assert_ne!(run(7, None), run(8, None));
+}
+
+#[test]
+fn planted_bugs_are_found() {
+    for (sabotage, symptoms) in
+        [(Sabotage::ForgetBindings, &["bound again", "overcommitted"][..]), (Sabotage::TrustCache, &["has an owner"])]
+    {
+        let report = (0..500).find_map(|seed| run(seed, Some(sabotage)).err()).expect("a seed fails");
+        let last = report.lines().last().unwrap_or_default();
+        assert!(symptoms.iter().any(|symptom| last.contains(symptom)), "{sabotage:?}: {report}");
+    }
+}
