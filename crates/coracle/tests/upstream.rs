@@ -16,6 +16,11 @@ fn our_kubelet_runs_pods_on_containerd() {
 }
 
 #[test]
+fn our_kubelet_puts_pods_into_slices_of_systemd() {
+    run("systemd.sh");
+}
+
+#[test]
 fn upstream_kubelet_runs_pods_on_our_runtime() {
     run("runtime.sh");
 }

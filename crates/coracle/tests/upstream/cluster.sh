@@ -67,7 +67,7 @@ start_runtime() {
   start_containerd "$PROGRAMS/debian/usr/lib/cni"
 }
 
-# usage: start_containerd CNI_BIN_DIR
+# usage: start_containerd CNI_BIN_DIR [USES_SYSTEMD]
 start_containerd() {
   cat >containerd.toml <<END
 version = 2
@@ -76,8 +76,9 @@ disabled_plugins = ["io.containerd.internal.v1.opt"]
 sandbox_image = "$image"
 restrict_oom_score_adj = true
 disable_apparmor = true
-containerd = { snapshotter = "native" }
 cni = { bin_dir = "$1", conf_dir = "$PWD/cni" }
+containerd.snapshotter = "native"
+containerd.runtimes.runc = { runtime_type = "io.containerd.runc.v2", options = { SystemdCgroup = ${2:-false} } }
 END
   start containerd --config containerd.toml
   containerd=$!

@@ -34,7 +34,7 @@ up_on_containerd
 soon prints 'containerd://*' value node/ours .status.nodeInfo.containerRuntimeVersion
 create_pods '' ''
 check_pods ''
-kubectl expose pod web --port 80
+kubectl expose pod web --port 80 --target-port 8000
 soon prints served kubectl exec web -- wget -qO- http://web.default.svc.cluster.local
 
 step 'the kubelet limits and measures the pod'
@@ -62,7 +62,7 @@ soon prints '*container runtime is down*did not respond*' node_condition
 kill -KILL "$containerd"
 wait "$containerd" || true
 soon prints '*container runtime is down*connect to*' node_condition
-prints served page "$(value pod/web .status.podIP)"
+prints served page "$(value pod/web .status.podIP):8000"
 # Nobody knows whether its container has stopped.
 kubectl get pod doomed
 ls "data/node/kubelet/pods/$doomed_uid/volumes"/*
@@ -78,7 +78,7 @@ up_on_containerd
 soon prints served kubectl exec web -- cat /tmp/index.html
 run_pod later 'exec sleep 3600'
 ready later
-soon prints served kubectl exec later -- wget -qO- "http://$(value pod/web .status.podIP)"
+soon prints served kubectl exec later -- wget -qO- "http://$(value pod/web .status.podIP):8000"
 prints 0 container web restartCount
 
 step 'pods move to the built-in runtime and back'

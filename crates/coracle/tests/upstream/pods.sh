@@ -17,7 +17,7 @@ memory_limit() { kubectl exec "$1" -- sh -c 'cd /sys/fs/cgroup; cat memory/memor
 # usage: create_pods PREFIX FIELDS_OF_THE_SPEC
 create_pods() {
   soon kubectl get serviceaccount/default configmap/kube-root-ca.crt
-  run_pod "$1web" 'echo started; echo served >/tmp/index.html; exec httpd -f -h /tmp' "$2" \
+  run_pod "$1web" 'echo started; echo served >/tmp/index.html; exec httpd -f -p 8000 -h /tmp' "$2" \
     'resources: {limits: {memory: 64Mi}}, readinessProbe: {exec: {command: [ls, /tmp/index.html]}, periodSeconds: 1},
      securityContext: {runAsUser: 1000, seccompProfile: {type: RuntimeDefault}},'
   run_pod "$1echo" 'read line; sleep 1; echo "got $line"; exit 7' "$2 restartPolicy: Never," 'stdin: true, stdinOnce: true,'
@@ -28,15 +28,15 @@ check_pods() {
   local web=$1web forward
   ready "$web" "$1echo"
   soon prints started kubectl logs "$web"
-  prints served page "$(value "pod/$web" .status.podIP)"
+  prints served page "$(value "pod/$web" .status.podIP):8000"
   prints 67108864 memory_limit "$web"
   prints '1000*Seccomp:?2' kubectl exec "$web" -- sh -c 'id -u; grep Seccomp: /proc/1/status'
   prints default kubectl exec "$web" -- cat /var/run/secrets/kubernetes.io/serviceaccount/namespace
   head -c 1000000 /dev/zero | prints '1000000*exit code 3' timeout 60 kubectl exec -i "$web" -- sh -c 'wc -c; exit 3'
   prints '*missing*not found*' kubectl exec "$web" -- missing
-  prints '*/dev/pts/*' timeout 60 script --quiet --command "kubectl exec -it $web -- tty" /dev/null </dev/zero
+  prints '*/dev/pts/*' timeout 60 script --quiet --command "kubectl exec -it $web -- tty" /dev/null </dev/null
 
-  start kubectl port-forward "pod/$web" 8080:80
+  start kubectl port-forward "pod/$web" 8080:8000
   forward=$!
   soon prints served page 127.0.0.1:8080
   kill $forward

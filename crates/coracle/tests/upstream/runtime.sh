@@ -44,7 +44,8 @@ soon prints '/dev/pts/0*pause*' kubectl logs shared
 soon prints '*no runtime for "unknown" is configured*' kubectl get events --field-selector involvedObject.name=unknown
 soon prints '*logging-runc: *not a directory*' container broken state.terminated.message
 id=$(container runc-web containerID) && id=${id#coracle://}
-grep -q " create .*$id" runc.log && grep -q " exec .*$id" runc.log
+grep -q " create .*$id" runc.log
+grep -q " exec .*$id" runc.log
 own_id=$(container web containerID)
 prints 0 grep -c "${own_id#coracle://}" runc.log
 soon prints '*"name": "main"*"workingSetBytes": [1-9]*' kubectl get --raw /api/v1/nodes/theirs/proxy/stats/summary
@@ -59,7 +60,7 @@ for pod in web runc-web; do
 done
 run_pod later 'exec sleep 3600'
 ready later
-prints served kubectl exec later -- wget -qO- "http://$(value pod/web .status.podIP)"
+prints served kubectl exec later -- wget -qO- "http://$(value pod/web .status.podIP):8000"
 
 step 'deleted pods are stopped'
 kubectl delete pods --all --timeout 180s

@@ -61,10 +61,16 @@ impl RemoteRuntime {
             if let Ok(connection) = self.runtime.connect().await {
                 let request = Box::pin(futures::stream::iter([()]));
                 let events = connection.streaming::<(), ()>("/runtime.v1.RuntimeService/GetContainerEvents", request);
-                if let Ok(mut events) = events.await {
-                    while let Ok(Some(())) = events.message().await {
+                let followed = async {
+                    let mut events = events.await?;
+                    while events.message().await?.is_some() {
                         self.changed.notify_one();
                     }
+                    Ok::<_, tonic::Status>(())
+                };
+                // containerd logs an error for each attempt.
+                if followed.await.is_err_and(|status| status.code() == tonic::Code::Unimplemented) {
+                    return;
                 }
             }
             tokio::time::sleep(SUBSCRIBE_DELAY).await;

@@ -182,8 +182,19 @@ impl RuntimeService for RemoteRuntime {
     }
 
     async fn list_pod_sandbox_stats(&self) -> Result<Vec<PodSandboxStats>> {
-        let response: m::ListPodSandboxStatsResponse = self.call(runtime!("ListPodSandboxStats"), ()).await?;
-        Ok(response.stats.into_iter().map(stats::decode_sandbox).collect())
+        // One by one, because containerd 1.6 fails the whole list if any sandbox is not ready.
+        let mut all = Vec::new();
+        for item in self.sandbox_items().await? {
+            if state::decode_sandbox_state(item.state) != coracle_cri::SandboxState::Ready {
+                continue;
+            }
+            match self.call::<_, m::PodSandboxStatsResponse>(runtime!("PodSandboxStats"), Text::from(&*item.id)).await {
+                Ok(response) => all.extend(response.stats.map(stats::decode_sandbox)),
+                Err(error @ (Error::Unavailable(_) | Error::Unimplemented(_))) => return Err(error),
+                Err(error) => tracing::debug!(sandbox = item.id, %error, "failed to get the usage of a sandbox"),
+            }
+        }
+        Ok(all)
     }
 
     fn events(&self) -> EventReceiver {

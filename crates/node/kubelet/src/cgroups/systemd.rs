@@ -67,14 +67,14 @@ pub(super) fn properties(limits: &Limits, is_v2: bool, weight: Option<u64>) -> V
 fn call(method: &str, signature: &str, body: &[u8]) -> io::Result<()> {
     let mut stream = UnixStream::connect(SOCKET)?;
     stream.set_read_timeout(Some(RESPONSE_WAIT_MAX))?;
-    // The identity is UID 0, in hexadecimal.
-    stream.write_all(b"\0AUTH EXTERNAL 30\r\n")?;
+    // The identity is UID 0, in hexadecimal. systemd may overlook a message that it reads together with BEGIN.
+    stream.write_all(b"\0AUTH EXTERNAL 30\r\nBEGIN\r\n")?;
     let mut line = [0; 256];
     let length = stream.read(&mut line)?;
     if !line.starts_with(b"OK ") || !line.get(..length).is_some_and(|line| line.ends_with(b"\r\n")) {
         return Err(io::Error::other("authentication failed"));
     }
-    stream.write_all(&[b"BEGIN\r\n".as_slice(), &message(method, signature, body)].concat())?;
+    stream.write_all(&message(method, signature, body))?;
     // Signals may come first.
     loop {
         match receive(&mut stream)? {
