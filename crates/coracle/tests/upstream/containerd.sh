@@ -25,6 +25,11 @@ node_condition() { value node/ours '.status.conditions[?(@.type=="Ready")].messa
 # usage: pod_cgroups NAME ; prints the directories
 pod_cgroups() { find /sys/fs/cgroup/{,*/}coracle-* -maxdepth 2 -name "pod$1" 2>/dev/null || true; }
 tasks() { ctr --namespace k8s.io tasks list --quiet | wc -l; }
+# usage: call METHOD FRAME ; calls the CRI socket of `up`, and prints the headers and trailers
+call() {
+  printf '%b' "$2" | curl --silent --http2-prior-knowledge --unix-socket /run/coracle-*/cri.sock --dump-header - --output response \
+    --header 'content-type: application/grpc' --data-binary @- "http://localhost/runtime.v1.RuntimeService/$1"
+}
 
 step 'pods run'
 mkdir cni plugins
@@ -62,7 +67,7 @@ soon prints '*container runtime is down*did not respond*' node_condition
 kill -KILL "$containerd"
 wait "$containerd" || true
 soon prints '*container runtime is down*connect to*' node_condition
-prints served page "$(value pod/web .status.podIP):8000"
+soon prints served page "$(value pod/web .status.podIP):8000"
 # Nobody knows whether its container has stopped.
 kubectl get pod doomed
 ls "data/node/kubelet/pods/$doomed_uid/volumes"/*
@@ -87,6 +92,10 @@ stop "$coracle"
 up
 soon prints 'coracle://*' container later containerID
 prints 0 tasks
+prints '*grpc-status: 0*' call ListPodSandbox '\0\0\0\0\0'
+grep -q later response
+prints '*grpc-status: 3*' call RunPodSandbox '\0\0\0\0\1\377'
+prints '*grpc-status: 12*' call CheckpointContainer '\0\0\0\0\0'
 stop "$coracle"
 up_on_containerd
 soon prints 'containerd://*' container later containerID

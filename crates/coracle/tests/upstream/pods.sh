@@ -28,7 +28,7 @@ check_pods() {
   local web=$1web forward
   ready "$web" "$1echo"
   soon prints started kubectl logs "$web"
-  prints served page "$(value "pod/$web" .status.podIP):8000"
+  soon prints served page "$(value "pod/$web" .status.podIP):8000"
   prints 67108864 memory_limit "$web"
   prints '1000*Seccomp:?2' kubectl exec "$web" -- sh -c 'id -u; grep Seccomp: /proc/1/status'
   prints default kubectl exec "$web" -- cat /var/run/secrets/kubernetes.io/serviceaccount/namespace
