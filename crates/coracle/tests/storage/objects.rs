@@ -11,6 +11,7 @@ pub const DRIVER: &str = "csi.test";
 /// Marks every VolumeAttachment as attached.
 pub const ATTACHER: &str = r#"export KUBECONFIG=$HOME/one.kubeconfig
     while sleep 0.5; do
+        [ -e "$KUBECONFIG" ] || continue
         kubectl get volumeattachments --watch -o jsonpath='{.metadata.name} {.status.attached}{"\n"}' |
             while read -r name attached; do
                 [ "$attached" = true ] || kubectl patch volumeattachment "$name" --subresource status --type merge \
@@ -29,7 +30,7 @@ pub fn driver(data: &Path) -> Result<Vec<Value>> {
     let paths = [
         ("/driver", program.as_path(), "File", none),
         ("/data", data, "Directory", none),
-        ("/dev", Path::new("/dev"), "Directory", none),
+        ("/host/dev", Path::new("/dev"), "Directory", none),
         ("/csi", Path::new("/var/lib/kubelet/plugins/test"), "DirectoryOrCreate", none),
         ("/registration", Path::new("/var/lib/kubelet/plugins_registry"), "Directory", none),
         ("/var/lib/kubelet/pods", Path::new("/var/lib/kubelet/pods"), "Directory", both),
@@ -78,12 +79,23 @@ pub fn volume(name: &str, device: Option<&str>) -> Vec<Value> {
     volume["csi"] = json!({
         "driver": DRIVER,
         "volumeHandle": name,
-        "volumeAttributes": {"device": device.unwrap_or_default()},
+        "volumeAttributes": {"device": format!("/host{}", device.unwrap_or_default())},
         "nodeStageSecretRef": {"namespace": "default", "name": "key"},
     });
     claim["volumeName"] = json!(name);
     claim["resources"] = json!({"requests": {"storage": "1Gi"}});
     vec![object("v1", "PersistentVolume", name, volume), object("v1", "PersistentVolumeClaim", name, claim)]
+}
+
+/// Returns the PV and PVC `device` for a `local` raw block volume on the second node.
+pub fn local_device(path: &str) -> Vec<Value> {
+    let mut objects = volume("device", Some(path));
+    let node = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["node-2"]});
+    let spec = &mut objects[0]["spec"];
+    spec["csi"] = Value::Null;
+    spec["local"] = json!({"path": path});
+    spec["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}});
+    objects
 }
 
 /// Returns a pod that has the PVC at `/data`, and its directory `sub` at `/sub`.

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use coracle_json::json;
 
 use crate::cluster::Cluster;
-use crate::objects::{DRIVER, pod, volume, wait_calls, wait_event, wait_running};
+use crate::objects::{DRIVER, local_device, pod, volume, wait_calls, wait_event, wait_running};
 
 pub fn driver_is_registered(cluster: &Cluster<'_>) -> Result<()> {
     let drivers =
@@ -53,13 +53,18 @@ pub fn inline_and_block_volumes(cluster: &Cluster<'_>) -> Result<()> {
     let spec = &mut pod["spec"];
     spec["securityContext"] = json!({});
     spec["containers"][0]["volumeMounts"] = json!([{"name": "inline", "mountPath": "/inline"}]);
-    spec["containers"][0]["volumeDevices"] = json!([{"name": "v", "devicePath": "/dev/raw"}]);
-    spec["volumes"] = json!([spec["volumes"][0], {"name": "inline", "csi": {"driver": DRIVER}}]);
+    spec["containers"][0]["volumeDevices"] =
+        json!([{"name": "v", "devicePath": "/dev/raw"}, {"name": "local", "devicePath": "/dev/local"}]);
+    let local = json!({"name": "local", "persistentVolumeClaim": {"claimName": "device"}});
+    spec["volumes"] = json!([spec["volumes"][0], local, {"name": "inline", "csi": {"driver": DRIVER}}]);
     let using = || {
-        cluster.apply(&[volume("block", Some(&device)), vec![pod]].concat())?;
+        cluster.apply(&[volume("block", Some(&device)), local_device(&device), vec![pod]].concat())?;
         wait_running(cluster, "raw")?;
         cluster.sh("kubectl exec raw -- sh -c 'echo one >/inline/file; echo two | dd of=/dev/raw conv=fsync'")?;
-        cluster.prints("cat csi/volumes/csi-*/file; head -c 3 disk", "one\ntwo")?;
+        cluster.prints(
+            "cat csi/volumes/csi-*/file; head -c 4 disk; kubectl exec raw -- head -c 3 /dev/local",
+            "one\ntwo\ntwo",
+        )?;
         cluster.sh("kubectl delete pod raw; grep -q 'node-2 Publish csi-.*ephemeral\": \"true\"' csi/calls")?;
         wait_calls(cluster, "block", false, "Stage Publish Unpublish Unstage")
     };
@@ -81,5 +86,14 @@ pub fn local_path_grows(cluster: &Cluster<'_>) -> Result<()> {
     cluster.apply(&[claim("3Gi")])?;
     cluster.prints("kubectl get pvc local -o jsonpath='{.status.capacity.storage}'", "3Gi")?;
     cluster.sh("kubectl delete pvc local")?;
-    cluster.prints("ls one/local-nodes/node-2/volumes", "")
+    cluster.prints("ls one/local-nodes/node-2/volumes", "")?;
+
+    // Both nodes provision this one, and the slower must clean up.
+    let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "now"},
+        "provisioner": "coracle.local/local-path"});
+    let mut immediate = claim("1Gi");
+    immediate["spec"]["storageClassName"] = json!("now");
+    cluster.apply(&[class, immediate])?;
+    cluster.prints("kubectl get pvc local -o jsonpath='{.status.phase}'", "Bound")?;
+    cluster.prints("find one -path '*/volumes/pvc-*' | wc -l", "1")
 }
