@@ -58,7 +58,8 @@ fn history_is_sound_under_each_fault() {
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
 fn history_is_sound_under_many_faults() {
-    run(rand::random(), 10);
+    let rounds = std::env::var("CORACLE_FAULT_ROUNDS").map_or(10, |rounds| rounds.parse().expect("a number"));
+    run(rand::random(), rounds);
 }
 
 /// The API server of [`Cluster::start_server`].
