@@ -15,8 +15,16 @@ use crate::signals::Signals;
 /// The name of the hidden command.
 pub const COMMAND: &str = "join-control-plane";
 /// The flags of `up` whose values come from the cluster.
-const INHERITED: [&str; 7] =
-    ["--listen", "--pod-cidr", "--service-cidr", "--network", "--network-cross-subnet", "--etcd-servers", "--no-node"];
+const INHERITED: [&str; 8] = [
+    "--listen",
+    "--ip-families",
+    "--pod-cidr",
+    "--service-cidr",
+    "--network",
+    "--network-cross-subnet",
+    "--etcd-servers",
+    "--no-node",
+];
 
 #[derive(Debug, Args)]
 #[group(id = "join-control-plane")]

@@ -2,13 +2,16 @@
 //! quorum of etcd, so it doubles as the health check.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_api_types::k8s_openapi::api::coordination::v1::Lease;
-use coracle_client::{Api, Client};
+use coracle_client::{Api, Body, Client, Informer, ListParams, Transport, TransportError, full_body};
 use coracle_driver::LeaderElection;
 use coracle_host_net::{FloatingAddresses, Interface};
+use http::{Method, Request, Response};
+use hyper::body::Bytes;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -48,7 +51,9 @@ impl VirtualIp {
             ..LeaderElection::new(LEASE, identity)
         };
         let (resign, (alive, running)) = (scope.stop.child_token(), watch::channel(()));
-        let resigned = resign.clone();
+        let own = ListParams::default().fields(&format!("metadata.name={LEASE}"));
+        let leases = Informer::start(Api::namespaced(&client, &election.namespace), own, scope.stop.clone());
+        let (resigned, client) = (resign.clone(), Client::new(Arc::new(CachedReads { client, leases }), "coracle"));
         scope.tasks.spawn(async move {
             run(ip, &election, &client, &resigned).await;
             drop(alive);
@@ -65,6 +70,24 @@ impl VirtualIp {
 
     pub async fn remove(&self) {
         release(self.ip).await;
+    }
+}
+
+/// Serves reads of the Lease from an informer, so that a candidate sees the last renewal at once and not only after etcd
+/// has elected a leader. A stale read is safe, because taking the Lease over is conditional on its version.
+struct CachedReads {
+    client: Client,
+    leases: Informer<Lease>,
+}
+
+#[async_trait::async_trait]
+impl Transport for CachedReads {
+    async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError> {
+        let cached = self.leases.list().pop().filter(|_| request.method() == Method::GET);
+        match cached.and_then(|lease| coracle_json::to_string(&*lease).ok()) {
+            Some(text) => Ok(Response::new(full_body(text))),
+            None => self.client.transport().send(request).await,
+        }
     }
 }
 
