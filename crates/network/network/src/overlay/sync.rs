@@ -227,6 +227,11 @@ impl Overlay {
             let Some(source) = gateways.iter().find(|source| source.is_ipv4() == route.net.addr().is_ipv4()) else {
                 continue;
             };
+            // IPv6 rejects an on-link gateway that an existing route reaches through another device.
+            let is_in_the_way = |old: &&RouteEntry| source.is_ipv6() && route.onlink && old.device != route.device;
+            if let Some(old) = existing.get(&route.net).filter(is_in_the_way) {
+                self.kernel.delete_peer_route(old).await?;
+            }
             match self.kernel.replace_peer_route(route, *source).await {
                 Ok(()) => tracing::debug!(%route, "added a route to another node"),
                 Err(error) => drop(plan.problems.insert(format!("Failed to {}", error.chain()))),
