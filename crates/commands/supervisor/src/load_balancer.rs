@@ -41,6 +41,9 @@ pub(crate) fn check(config: &Config) -> Result<()> {
             "--load-balancer-range needs nodes, and none can reach --listen {}",
             config.listen
         );
+        if let Some(ip) = config.settings.init.as_ref().and_then(|init| init.virtual_ip) {
+            ensure!(!range.overlaps(&ip.into()), "--load-balancer-range {range} contains --virtual-ip {ip}");
+        }
         let network = ClusterNetwork::of(&config.settings)?;
         let pairs = [(network.cluster_cidr, network.service_cidr)].into_iter().chain(network.secondary);
         for (name, cidr) in pairs.flat_map(|(pods, services)| [("pod", pods), ("Service", services)]) {
