@@ -170,9 +170,9 @@ mod tests {
         const MAC: &str = "02:00:00:00:00:0a";
         let (holder, neighbor) = (Namespace::new(), Namespace::new());
         let peer = neighbor.run(nix::unistd::gettid);
-        sh(&holder, format!("ip link add a address {MAC} up type veth peer name b netns {peer}"));
-        sh(&holder, "ip address add 192.0.2.1/24 dev a; ip address add 2001:db8::1/64 dev a nodad".to_owned());
-        sh(&neighbor, "ip link set b up; ip address add 192.0.2.2/24 dev b".to_owned());
+        sh(&holder, format!("ip link add veth0 address {MAC} up type veth peer name veth1 netns {peer}"));
+        sh(&holder, "ip address add 192.0.2.1/24 dev veth0; ip address add 2001:db8::1/64 dev veth0 nodad".to_owned());
+        sh(&neighbor, "ip link set veth1 up; ip address add 192.0.2.2/24 dev veth1".to_owned());
         for ip in ["192.0.2.100", "2001:db8::100"].map(|ip| ip.parse::<IpAddr>().expect("address")) {
             let is_held = || sh(&holder, "ip address".to_owned()).contains(&format!("{ip}/"));
             let hold = |lifetime| {
@@ -183,7 +183,7 @@ mod tests {
                     interface.announce(ip).expect("announce");
                 });
             };
-            sh(&neighbor, format!("ip neighbor add {ip} dev b lladdr 02:00:00:00:00:99 nud stale"));
+            sh(&neighbor, format!("ip neighbor add {ip} dev veth1 lladdr 02:00:00:00:00:99 nud stale"));
             wait_until("the neighbor has the new holder", || {
                 hold(None);
                 sh(&neighbor, format!("ip neighbor show {ip}")).contains(MAC)
