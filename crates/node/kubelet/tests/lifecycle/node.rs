@@ -54,6 +54,7 @@ fn server_config() -> coracle_apiserver::Config {
         advertise: address,
         external_address: address,
         service_cidr: "10.96.0.0/16".parse().expect("CIDR"),
+        secondary_service_cidr: None,
         node_ports: 30000..=32767,
         static_tokens: Default::default(),
         anonymous: false,
