@@ -72,9 +72,9 @@ fn our_scores(explanation: &Explanation) -> Scores {
     feasible.map(|node| (node.name.clone(), node.scores.iter().filter_map(nonzero).collect())).collect()
 }
 
-/// Returns the reasons of a failure message. The installed version still names the taint.
+/// Returns the reasons of a failure message.
 fn reasons(message: &str) -> String {
-    message.split(". ").next().unwrap_or_default().replace("taint {special: }", "taint(s)")
+    message.split(". ").next().unwrap_or_default().to_owned()
 }
 
 fn compare(seed: u64) {

@@ -61,7 +61,7 @@ fn plugins_and_arguments_change_decisions() {
     for (yaml, extra, default, expected) in [
         (with_args("NodeResourcesFit", "{ignoredResourceGroups: [example.com]}"), &gpus, "Insufficient", "bind to b"),
         (without("NodeResourcesFit"), &gpus, "Insufficient", "bind to b"),
-        (without("DefaultPreemption"), &urgent, "[evict web-1 on a]", "node affinity/selector.$"),
+        (without("DefaultPreemption"), &urgent, "[evict web-1 on a]", "no new claims to deallocate$"),
         (without("SchedulingGates"), &gated, "waiting for scheduling gates: [g]", "bind to b"),
         (with_args("NodeAffinity", &added), &on_a, "bind to a", "1 node(s) didn't match scheduler-enforced"),
         (with_args("PodTopologySpread", spread), &on_a, "bind to a", "1 node(s) didn't match pod topology spread"),
@@ -98,5 +98,24 @@ fn rejects_what_is_invalid_or_unsupported() {
         with_args("InterPodAffinity", "{kind: NodeAffinityArgs}"),
     ];
     let errors: String = cases.iter().map(|yaml| parse(yaml).expect_err(yaml) + "\n").collect();
-    expect![[""]].assert_eq(&errors);
+    expect![[r#"
+        profile: unknown field
+        profiles[1].schedulerName: is used twice
+        profiles[1].schedulerName: is required
+        percentageOfNodesToScore: must be from 0 to 100
+        podMaxBackoffSeconds: must be at least podInitialBackoffSeconds
+        extenders[0]: preemptVerb is not supported
+        extenders[0]: prioritizeVerb needs a positive weight
+        profiles[0].plugins.permit: the plugin "Coscheduling" is unknown or not supported
+        profiles[0].plugins.scoring: is not a supported extension point
+        profiles[0].plugins.score: NodePorts is not a score plugin
+        profiles[0].plugins.queueSort: PrioritySort must be enabled
+        profiles[0].plugins.reserve: VolumeBinding must be enabled while it is a filter
+        profiles[0].pluginConfig[0].args.scoringStrategy: type must be LeastAllocated, MostAllocated or RequestedToCapacityRatio
+        profiles[0].pluginConfig[0].args.scoringStrategy: requestedToCapacityRatio.shape needs at least one point
+        profiles[0].pluginConfig[0].args: unknown field `shape`, expected `bindTimeoutSeconds`
+        profiles[0].pluginConfig[0].args.addedAffinity: unknown field `required`
+        profiles[0].pluginConfig[0].args: defaultConstraints need the defaultingType List
+        profiles[0].pluginConfig[0].args: kind must be InterPodAffinityArgs
+    "#]].assert_eq(&errors);
 }

@@ -12,7 +12,6 @@ use k8s_openapi::api::core::v1::{Service, TopologySpreadConstraint};
 use super::generate::{Generator, NAMESPACES};
 use super::*;
 
-const SEEDS: u64 = 40;
 const STEPS: usize = 250;
 const NODES: usize = 10;
 const HOST: &str = "kubernetes.io/hostname";
@@ -338,8 +337,18 @@ impl Run {
 
 #[test]
 fn incremental_decisions_match_the_reference() {
+    compare((0..40).step_by(5));
+}
+
+#[test]
+#[ignore = "slow: the reference recounts everything for each of 5,000 decisions"]
+fn incremental_decisions_match_the_reference_on_more_clusters() {
+    compare(0..40);
+}
+
+fn compare(seeds: impl Iterator<Item = u64>) {
     let mut outcomes = BTreeSet::new();
-    for seed in 0..SEEDS {
+    for seed in seeds {
         println!("seed {seed}");
         let mut random = Generator::new(seed);
         let mut templates: Vec<Value> = (0..5 + 2 * seed).map(|_| random.pod("template")).collect();
