@@ -23,6 +23,12 @@ pub struct ClusterLocation {
 }
 
 impl ClusterLocation {
+    /// Returns the flags that reach this cluster's API server.
+    pub(crate) fn flags(&self, namespace: Option<String>) -> crate::insight::Flags {
+        let Self { data_dir, kubeconfig, context } = self.clone();
+        crate::insight::Flags { kubeconfig, context, data_dir, namespace }
+    }
+
     /// Returns the data directory. A missing kubeconfig or context is an error only if it was specified explicitly.
     pub fn data_dir(&self, is_root: bool) -> Result<DataDir> {
         if let Some(data_dir) = &self.data_dir {

@@ -68,8 +68,26 @@ pub struct HistoryOptions {
     /// Prints sizes and times for people; `--human=false` prints bytes and dates.
     #[arg(long, short = 'H', default_value_t = true, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     human: bool,
-    /// Name or ID.
-    image: String,
+    /// Name or ID of an image.
+    pub(crate) image: String,
+}
+
+impl HistoryOptions {
+    pub(crate) fn location(&self) -> &ClusterLocation {
+        &self.table.location
+    }
+
+    /// Returns whether the image is on this machine, without creating a store.
+    pub(crate) fn is_stored(&self) -> bool {
+        let has_dir =
+            self.location().data_dir(rustix::process::geteuid().is_root()).is_ok_and(|dir| dir.node().exists());
+        has_dir && Store::open(self.location()).is_ok_and(|store| store.images.resolve(&self.image).is_ok())
+    }
+
+    /// Returns whether a flag was given that only applies to images.
+    pub(crate) fn has_table_flags(&self) -> bool {
+        !self.human || self.table.no_trunc || self.table.quiet || self.table.format != "table"
+    }
 }
 
 #[derive(Debug, Args)]
@@ -151,7 +169,7 @@ fn names(image: &ImageRecord) -> Vec<[String; 3]> {
     rows
 }
 
-pub(super) fn history(options: &HistoryOptions) -> Result<()> {
+pub(crate) fn history(options: &HistoryOptions) -> Result<()> {
     let Store { images: store, .. } = Store::open(&options.table.location)?;
     let image = store.resolve(&options.image)?;
     let (config, mut sizes) = (store.image_config(&image.id)?, store.layer_sizes(&image).into_iter());

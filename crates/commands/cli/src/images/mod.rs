@@ -26,6 +26,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Subcommand;
 pub use list::inspect;
+pub(crate) use list::{HistoryOptions, history};
 pub use store::open_store;
 pub use transfer::{Login, pull};
 
@@ -62,8 +63,6 @@ pub enum SharedCommand {
     Push(transfer::PushOptions),
     /// Writes images to an archive that is both an OCI layout and in the format of `docker save`.
     Save(archive::SaveOptions),
-    /// Shows the steps that made an image.
-    History(list::HistoryOptions),
 }
 
 /// The commands below `image`.
@@ -71,6 +70,8 @@ pub enum SharedCommand {
 pub enum ImageCommand {
     #[command(flatten)]
     Shared(SharedCommand),
+    /// Shows the steps that made an image.
+    History(list::HistoryOptions),
     /// Shows the configuration and the layers of images.
     Inspect(list::InspectOptions),
     /// Removes images that have no tag and that no container or pod uses.
@@ -101,6 +102,7 @@ pub(crate) async fn run(command: Command) -> Result<ExitCode> {
 pub(crate) async fn run_image_command(command: ImageCommand) -> Result<ExitCode> {
     match command {
         ImageCommand::Shared(command) => run_shared(command).await,
+        ImageCommand::History(options) => list::history(&options).map(|()| ExitCode::SUCCESS),
         ImageCommand::Inspect(options) => list::inspect_command(&options),
         ImageCommand::Prune(options) => remove::prune(&options).map(|()| ExitCode::SUCCESS),
     }
@@ -111,7 +113,6 @@ async fn run_shared(command: SharedCommand) -> Result<ExitCode> {
         SharedCommand::Build(options) => build::run(*options).await,
         SharedCommand::Push(options) => transfer::push(options).await,
         SharedCommand::Save(options) => archive::save(&options),
-        SharedCommand::History(options) => list::history(&options),
     }
     .map(|()| ExitCode::SUCCESS)
 }

@@ -31,14 +31,8 @@ pub enum Command {
     },
     /// Shows where pods would go after applying a manifest or draining a node. Changes nothing.
     WhatIf(what_if::Options),
-    /// Shows who changed an object, when and how, even if it was deleted.
-    History {
-        #[command(flatten)]
-        object: ObjectArguments,
-        /// Output format.
-        #[arg(long, short, value_name = "FORMAT", value_parser = ["json"])]
-        output: Option<String>,
-    },
+    /// Shows who changed an object, when and how, even if it was deleted; or the steps that made an image.
+    History(HistoryOptions),
     /// Reverts the last change to an object, or restores it if it was deleted.
     Undo {
         #[command(flatten)]
@@ -73,6 +67,48 @@ impl ObjectArguments {
     }
 }
 
+/// Docker has a `history` too, so the argument decides which is meant.
+#[derive(Debug, Args)]
+#[command(mut_arg("image", |arg| arg.value_name("KIND/NAME|IMAGE").help("An object such as `deployment/web`, or an image. An image of that name on this machine wins, unless -n is given")))]
+#[group(id = "object_history")]
+pub struct HistoryOptions {
+    #[command(flatten)]
+    image: crate::images::HistoryOptions,
+    /// Name of the object, after its kind.
+    name: Option<String>,
+    /// Namespace of the object [default: the context's, or `default`].
+    #[arg(long, short, value_name = "NAME")]
+    namespace: Option<String>,
+    /// Output format for an object.
+    #[arg(long, short, value_name = "FORMAT", value_parser = ["json"])]
+    output: Option<String>,
+}
+
+impl HistoryOptions {
+    async fn run(self) -> Result<()> {
+        let is_object = self.name.is_some() || self.namespace.is_some() || self.output.is_some();
+        let first = &self.image.image;
+        if !is_object && (!first.contains('/') || self.image.has_table_flags() || self.image.is_stored()) {
+            return crate::images::history(&self.image);
+        }
+        anyhow::ensure!(
+            !self.image.has_table_flags(),
+            "--format, --human, --no-trunc and --quiet apply to images only"
+        );
+        let what = std::iter::once(first.clone()).chain(self.name).collect();
+        let object = ObjectArguments { what, connection: self.image.location().flags(self.namespace) };
+        let (connection, _, resource, name) = match object.resolve().await {
+            Err(error) if !is_object => {
+                return Err(error.context(format!("no such image: {first}, and no such object")));
+            }
+            resolved => resolved?,
+        };
+        let changes = changes(&connection.client, &resource, &connection.namespace, &name).await?;
+        let shown: Vec<Value> = changes.iter().map(Change::summary).collect();
+        print(self.output.is_some(), &shown, &changes.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+    }
+}
+
 pub(crate) async fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Why { object, output } => {
@@ -81,12 +117,7 @@ pub(crate) async fn run(command: Command) -> Result<ExitCode> {
             print(output.is_some(), &report, &report.to_string())?;
         }
         Command::WhatIf(options) => what_if::run(&options).await?,
-        Command::History { object, output } => {
-            let (connection, _, resource, name) = object.resolve().await?;
-            let changes = changes(&connection.client, &resource, &connection.namespace, &name).await?;
-            let shown: Vec<Value> = changes.iter().map(Change::summary).collect();
-            print(output.is_some(), &shown, &changes.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))?;
-        }
+        Command::History(options) => options.run().await?,
         Command::Undo { object, revision, dry_run } => {
             let (connection, _, resource, name) = object.resolve().await?;
             print(false, &(), &undo::run(&connection, &resource, &name, revision, dry_run).await?)?;
