@@ -202,7 +202,11 @@ mod tests {
         assert_eq!(plan(&pending, &claims, &[]), "");
         pending.spec.get_or_insert_default().node_name = Some("n".to_owned());
         steps += &plan(&pending, &claims, &[]);
-        expect![[r#""#]].assert_eq(&steps);
+        expect![[r#"
+            create resourceclaims.resource.k8s.io p-gpu-*
+            patch pods p status {"metadata":{"uid":"u"},"status":{"resourceClaimStatuses":[{"name":"gpu","resourceClaimName":"c"}]}}
+            update resourceclaims.resource.k8s.io c status {"allocation":{},"reservedFor":[{"name":"p","resource":"pods","uid":"u"}]}
+        "#]].assert_eq(&steps);
     }
 
     #[test]
@@ -217,6 +221,11 @@ mod tests {
         let mut steps = plan(&used, "Succeeded") + &plan(&shared, "Succeeded") + &plan(&unused, "Succeeded");
         unused.metadata.deletion_timestamp = Some(coracle_plan_core::time::seconds(jiff::Timestamp::UNIX_EPOCH));
         steps += &plan(&unused, "Pending");
-        expect![[r#""#]].assert_eq(&steps);
+        expect![[r#"
+            update resourceclaims.resource.k8s.io c status {}
+            update resourceclaims.resource.k8s.io c status {"allocation":{},"reservedFor":[{"apiGroup":"x.io","name":"j","resource":"jobs","uid":"j"}]}
+            delete resourceclaims.resource.k8s.io c
+            update resourceclaims.resource.k8s.io c
+        "#]].assert_eq(&steps);
     }
 }

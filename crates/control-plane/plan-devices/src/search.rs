@@ -18,7 +18,7 @@ const CLAIM_DEVICES_MAX: usize = 32;
 /// Limits the depth of the recursion, which is one call per device and two per request.
 const POD_DEVICES_MAX: usize = 256;
 /// The limit of devices tried for one node. The search is exponential for claims that nearly fit.
-const STEPS_MAX: usize = 200_000;
+const STEPS_MAX: usize = 50_000;
 
 /// A device that was chosen for a request.
 pub(crate) struct Pick<'a> {

@@ -23,12 +23,12 @@ const CALL_WAIT_MAX: Duration = Duration::from_secs(30);
 impl PluginManager {
     /// Returns the resources of device plugins that the pod requests.
     pub fn demands(&self, pod: &Pod) -> Vec<String> {
+        let mut known: BTreeSet<String> = locked(&self.0.resources).keys().cloned().collect();
         self.0.checkpoint.read(|state| {
-            let held = state.pods.values().flatten().map(|allocation| &allocation.resource);
-            let known: BTreeSet<&String> = state.devices.keys().chain(held).collect();
-            let is_requested = |resource: &str| containers(pod).any(|(container, _)| count(container, resource) > 0);
-            known.into_iter().filter(|name| is_requested(name) && !is_provided_by_claim(pod, name)).cloned().collect()
-        })
+            known.extend(state.pods.get(pod.uid()).into_iter().flatten().map(|allocation| allocation.resource.clone()));
+        });
+        let is_requested = |resource: &str| containers(pod).any(|(container, _)| count(container, resource) > 0);
+        known.into_iter().filter(|name| is_requested(name) && !is_provided_by_claim(pod, name)).collect()
     }
 
     pub async fn allocate(&self, pod: &Pod) -> Result<(), String> {
