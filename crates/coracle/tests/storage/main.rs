@@ -29,6 +29,7 @@ fn csi_and_local_path_volumes() -> Result<()> {
         volumes::local_path_grows(cluster)?;
         faults::driver_misbehaves(cluster)?;
         faults::kubelet_and_driver_disappear(cluster)?;
+        volumes::republish_and_limit(cluster)?;
         cluster.prints(LEFTOVERS, "")?;
         faults::node_dies(cluster)
     })

@@ -8,15 +8,17 @@ use coracle_json::{Value, json};
 use crate::cluster::{Cluster, IMAGE};
 
 pub const DRIVER: &str = "csi.test";
-/// Marks every VolumeAttachment as attached.
+/// Marks every VolumeAttachment as attached, except that the node has no room for the PV `full`.
 pub const ATTACHER: &str = r#"export KUBECONFIG=$HOME/one.kubeconfig
+    fields='{.metadata.name} {.spec.source.persistentVolumeName} {.status.attached}{"\n"}'
     while sleep 0.5; do
         [ -e "$KUBECONFIG" ] || continue
-        kubectl get volumeattachments --watch -o jsonpath='{.metadata.name} {.status.attached}{"\n"}' |
-            while read -r name attached; do
-                [ "$attached" = true ] || kubectl patch volumeattachment "$name" --subresource status --type merge \
-                    -p '{"status": {"attached": true, "attachmentMetadata": {"lun": "7"}}}'
-            done
+        kubectl get volumeattachments --watch -o jsonpath="$fields" | while read -r name volume attached; do
+            status='{"attached": true, "attachmentMetadata": {"lun": "7"}}'
+            [ "$volume" != full ] || status='{"attachError": {"message": "no room", "errorCode": 8}}'
+            [ "$attached" = true ] ||
+                kubectl patch volumeattachment "$name" --subresource status --type merge -p "{\"status\": $status}"
+        done
     done"#;
 
 fn object(api_version: &str, kind: &str, name: &str, spec: Value) -> Value {

@@ -73,6 +73,19 @@ pub fn inline_and_block_volumes(cluster: &Cluster<'_>) -> Result<()> {
     result
 }
 
+/// Changes the CSIDriver for all later pods.
+pub fn republish_and_limit(cluster: &Cluster<'_>) -> Result<()> {
+    let spec = json!({"spec": {"requiresRepublish": true, "nodeAllocatableUpdatePeriodSeconds": 10}});
+    cluster.sh(&format!("kubectl patch csidriver {DRIVER} -p '{spec}'"))?;
+    cluster
+        .apply(&["again", "full"].map(|name| [volume(name, None), vec![pod(name, "first", name)]].concat()).concat())?;
+    cluster.prints("grep -m 3 -c ' Publish again ' csi/calls", "3")?;
+    wait_event(cluster, "Attach failed for volume .full. : no room .CSI driver csi.test")?;
+    let status = "kubectl get pod full -o jsonpath='{.status.phase} {.status.reason}'";
+    cluster.prints(status, "Failed VolumeAttachmentLimitExceeded")?;
+    cluster.sh("kubectl delete pod again full").map(drop)
+}
+
 pub fn local_path_grows(cluster: &Cluster<'_>) -> Result<()> {
     let claim = |size: &str| {
         let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}});

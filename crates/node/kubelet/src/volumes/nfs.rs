@@ -72,7 +72,7 @@ fn mount(export: &str, target: &Path, address: IpAddr, options: &MountOptions) -
         let Err(error) = coracle_host::mount::mount(export, target, "nfs", options.flags, &data) else { return Ok(()) };
         let errno = Errno::from_raw_os_error(error.errno());
         if errno == Errno::NODEV {
-            return Err(Error::message("the node's kernel has no NFS client"));
+            return Err(Error::message("the node's kernel has not loaded an NFS client (module nfs)"));
         }
         let version = option(&data, &["vers", "nfsvers"]).unwrap_or_default();
         reasons.push(format!("version {version}: {}", coracle_host::describe(error.errno())));
