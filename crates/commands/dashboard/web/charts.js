@@ -24,11 +24,13 @@ function plot(title, name, samples, allocatable) {
   const end = samples.at(-1)?.time ?? 0;
   const span = Math.max(SPAN_MS_MIN, end - (samples[0]?.time ?? 0));
   const peak = Math.max(...samples.flatMap(({ used, requested }) => [used?.[name] ?? 0, requested[name]]), name === "cpu" ? 0.001 : 2 ** 20);
-  const top = name === "cpu" ? 0.001 * 2 ** Math.ceil(Math.log2(peak * 1100)) : 2 ** Math.ceil(Math.log2(peak * 1.1));
+  const unit = name === "cpu" ? 10 ** Math.floor(Math.log10(peak)) : 2 ** Math.floor(Math.log2(peak));
+  const top = unit * ([2, 4, 6, 10].find((factor) => factor * unit > 1.05 * peak) ?? 12);
   const line = (/** @type {"used" | "requested"} */ kind) => {
     const points = samples.flatMap(({ time, [kind]: value }) => (value ? [[100 - (100 * (end - time)) / span, 100 - (100 * value[name]) / top]] : []));
     if (points.length === 0) return [];
-    const path = `M${points.join("L")}`;
+    // The first point is repeated, so that a single one shows as a dot.
+    const path = `M${points[0]}L${points.join("L")}`;
     return [kind === "used" && h("path.area", { d: `${path}V100H${points[0][0]}Z` }), h("path", { class: kind, d: path })];
   };
   const latest = samples.at(-1);

@@ -63,7 +63,7 @@ const loaded = ({ data, error }, show) => (data === undefined ? failure(error) |
 function summary(subject) {
   const { resource, namespace, name, object, row } = subject;
   const pods = podsOf(subject);
-  const isRunning = resource === "nodes" || pods.length > 0;
+  const isRunning = resource === "nodes" || pods.some((pod) => pod.node);
   const used = isRunning ? usage(namespace) : new Map();
   const names = resource === "nodes" ? [name] : pods.map((pod) => pod.name);
   const measure = () => ({ used: names.flatMap((name) => used.get(name) ?? []), pods });

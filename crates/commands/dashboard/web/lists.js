@@ -61,7 +61,7 @@ export const COLUMNS = {
     Seen: (row) => duration(Date.now() - row.seen),
     Reason: badge,
     Object: (row) => referenceLink(row.about, row.about.namespace ?? row.namespace),
-    Message: (row) => h("span.message", {}, row.message, row.count > 1 && h("span.note", {}, ` ×${row.count}`)),
+    Message: (row) => h("span.message", { title: row.message }, row.message, row.count > 1 && h("span.note", {}, ` ×${row.count}`)),
   },
   other: { ...NAME, ...AGE },
 };
