@@ -35,7 +35,8 @@ export function objectView() {
     (to !== "Logs" || hasLogs) && h("a", { href: href({ view: "object", resource, namespace, name, tab: to }), "aria-current": to === tab && "page" }, to);
   return h("div.stack", { key: `${resource}/${namespace}/${name}` },
     h("header.title", {},
-      h("div", {}, note(namespace ? `${kind} in ${namespace}` : kind), h("h1", {}, name)),
+      note(namespace ? `${kind} in ${namespace}` : kind),
+      h("h1", {}, name),
       row?.status && badge(row),
       row && progress(row),
       h("div.actions", {}, object ? actions(resource, object) : []),
