@@ -10,7 +10,6 @@ use coracle_plan_core::rng::Rng;
 use coracle_plan_core::{Action, Plan, Target};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-use crate::Sabotage;
 use crate::api::{Api, Rejected, Stored, is_deleting, list};
 use crate::cache::{Cache, Change};
 
@@ -32,7 +31,6 @@ pub struct Controllers {
     cache: Cache,
     graph: Graph,
     tasks: BTreeMap<Key, Task>,
-    sabotage: Option<Sabotage>,
 }
 
 fn item(target: &Target, stored: &Stored) -> Item {
@@ -50,9 +48,9 @@ fn item(target: &Target, stored: &Stored) -> Item {
 }
 
 impl Controllers {
-    pub fn start(api: &Api, sabotage: Option<Sabotage>) -> Self {
+    pub fn start(api: &Api) -> Self {
         let mut controllers =
-            Self { cache: Cache::default(), graph: Graph::default(), tasks: BTreeMap::new(), sabotage };
+            Self { cache: Cache::default(), graph: Graph::default(), tasks: BTreeMap::new() };
         controllers.catch_up(api);
         controllers
     }
@@ -156,9 +154,6 @@ impl Controllers {
         let (Work::AttemptDelete(uid) | Work::Orphan(uid)) = work;
         let latest = api.find_uid(uid).map(|(target, stored)| item(target, stored))?;
         let owner_state = |owner: &OwnerReference| match api.find_uid(&owner.uid) {
-            _ if self.sabotage == Some(Sabotage::TrustCache) && self.graph.get(&owner.uid).is_none() => {
-                OwnerState::Absent
-            }
             Some((target, stored)) if item(target, stored).waits_for_dependents() => OwnerState::Waiting,
             Some(_) => OwnerState::Present,
             None => OwnerState::Absent,

@@ -28,8 +28,6 @@ const ROUNDS_MAX: usize = 200;
 pub enum Sabotage {
     /// The scheduler forgets a binding before its cache shows it.
     ForgetBindings,
-    /// The garbage collector asks its cache instead of the server whether an owner exists.
-    TrustCache,
 }
 
 /// Runs one seed and returns the log of all writes and faults.
@@ -47,14 +45,14 @@ pub fn run(seed: u64, sabotage: Option<Sabotage>) -> Result<String, String> {
 fn simulate(api: &mut Api, rng: &mut Rng, sabotage: Option<Sabotage>) -> Result<(), String> {
     api.now = Timestamp::UNIX_EPOCH + SignedDuration::from_hours(500_000);
     users::set_up(api);
-    let (mut controllers, mut scheduler) = (Controllers::start(api, sabotage), Scheduler::start(api, rng, sabotage));
+    let (mut controllers, mut scheduler) = (Controllers::start(api), Scheduler::start(api, rng, sabotage));
     converge(api, &mut controllers, &mut scheduler)?;
     for _ in 0..FAULTY_STEPS {
         api.now += SignedDuration::from_millis(50);
         match rng.below(100) {
             0 => {
                 api.note("the controllers crash");
-                controllers = Controllers::start(api, sabotage);
+                controllers = Controllers::start(api);
             }
             1 => {
                 api.note("the scheduler crashes");

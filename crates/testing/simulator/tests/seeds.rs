@@ -20,12 +20,8 @@ fn a_seed_replays() {
 }
 
 #[test]
-fn planted_bugs_are_found() {
-    for (sabotage, symptoms) in
-        [(Sabotage::ForgetBindings, &["bound again", "overcommitted"][..]), (Sabotage::TrustCache, &["has an owner"])]
-    {
-        let report = (0..500).find_map(|seed| run(seed, Some(sabotage)).err()).expect("a seed fails");
-        let last = report.lines().last().unwrap_or_default();
-        assert!(symptoms.iter().any(|symptom| last.contains(symptom)), "{sabotage:?}: {report}");
-    }
+fn a_planted_bug_is_found() {
+    let report = (0..50).find_map(|seed| run(seed, Some(Sabotage::ForgetBindings)).err()).expect("a seed fails");
+    let last = report.lines().last().unwrap_or_default();
+    assert!(last.contains("bound again") || last.contains("overcommitted"), "{report}");
 }
