@@ -49,8 +49,7 @@ fn item(target: &Target, stored: &Stored) -> Item {
 
 impl Controllers {
     pub fn start(api: &Api) -> Self {
-        let mut controllers =
-            Self { cache: Cache::default(), graph: Graph::default(), tasks: BTreeMap::new() };
+        let mut controllers = Self { cache: Cache::default(), graph: Graph::default(), tasks: BTreeMap::new() };
         controllers.catch_up(api);
         controllers
     }

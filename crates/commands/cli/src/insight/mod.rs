@@ -69,12 +69,13 @@ impl ObjectArguments {
 
 /// Docker has a `history` too, so the argument decides which is meant.
 #[derive(Debug, Args)]
-#[command(mut_arg("image", |arg| arg.value_name("KIND/NAME|IMAGE").help("An object such as `deployment/web`, or an image. An image of that name on this machine wins, unless -n is given")))]
+#[command(mut_arg("image", |arg| arg.index(1).value_name("KIND/NAME|IMAGE").help("An object such as `deployment/web`, or an image. An image of that name on this machine wins, unless -n is given")))]
 #[group(id = "object_history")]
 pub struct HistoryOptions {
     #[command(flatten)]
     image: crate::images::HistoryOptions,
     /// Name of the object, after its kind.
+    #[arg(index = 2)]
     name: Option<String>,
     /// Namespace of the object [default: the context's, or `default`].
     #[arg(long, short, value_name = "NAME")]
