@@ -116,6 +116,9 @@ fn explains_a_broken_cluster_and_undoes_changes() {
     container_verbs(&user);
     history_obeys_rbac_and_hides_secrets(&user);
 
+    user.expect(r#"kubectl patch pvc data -p {"spec":{"volumeName":"gone"}}"#, true, &[]);
+    user.expect("kubectl delete pod/stateful pvc/data", true, &[]);
+    user.expect("undo pvc/data", true, &["restored", "Its PV gone is gone"]);
     user.expect("kubectl scale deployment/web --replicas=2", true, &[]);
     user.expect("history deployment/web", true, &["create by ", "patch scale by ", "-  replicas: 1\n+  replicas: 2"]);
     user.expect("undo deployment/web", true, &["reverted", "+  replicas: 1"]);
@@ -132,6 +135,8 @@ fn what_if(user: &User<'_>) {
     let manifest = r#"{apiVersion: apps/v1, kind: Deployment, metadata: {name: twins}, spec: {replicas: 2, selector: {matchLabels: {d: t}}, template: {metadata: {labels: {d: t}}, spec: {containers: [{name: a, RUN sleep 9], ports: [{containerPort: 80, hostPort: 18099}]}]}}}}"#;
     let line = format!("what-if -f {}", user.write("twins.yaml", manifest));
     user.expect(&line, true, &["deployment default/twins\n  1 pod on ", "1 pod would stay pending", "free ports"]);
+    let mistyped = user.write("typo.yaml", &manifest.replace("replicas", "replica"));
+    user.expect(&format!("what-if -f {mistyped}"), false, &["unknown field \"spec.replica\""]);
     user.expect("kubectl get deployment twins", false, &["NotFound"]);
     let node = user.expect("kubectl get nodes -o jsonpath={.items[0].metadata.name}", true, &[]);
     let parts = ["pod default/crashing\n  would be lost", "replicaset default/web-", "were unschedulable"];

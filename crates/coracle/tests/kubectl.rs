@@ -293,6 +293,12 @@ label pod one tier=back
 label pod one tier=back --overwrite
 label pod one tier=back
 label pod one tier- absent-
+label pod one x=y x-
+scale deployment web --replicas=7 --dry-run=server
+delete pod one --dry-run=client
+delete pod one --dry-run=server
+patch deployment web -p {"spec":{"replica":3}}
+create role odd --verb=gte --resource=pods
 label pods -l a=b seen=yes --dry-run=client
 annotate configmap settings note=one
 annotate configmap settings note=two

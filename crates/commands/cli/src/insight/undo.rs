@@ -35,10 +35,15 @@ pub(super) async fn run(
                 if change.verb.starts_with("delete") || revision.is_some() { change.before.as_ref() } else { None };
             let last =
                 last.or(change.after.as_ref()).or(change.before.as_ref()).context("the last version cannot be read")?;
-            let object = restorable(last);
+            let mut object = restorable(last);
+            let note = if object.kind() == "PersistentVolumeClaim" {
+                unbind(connection, &mut object).await?
+            } else {
+                String::new()
+            };
             api.create(object.to_string().into_bytes(), &params).await.map_err(kubectl_error)?;
             return Ok(format!(
-                "{}{described} restored{suffix}\n",
+                "{}{described} restored{suffix}\n{note}",
                 if dry_run { diff(None, Some(&object)) } else { String::new() }
             ));
         }
@@ -84,6 +89,22 @@ fn choose(changes: &[Change], revision: Option<u64>, is_candidate: impl Fn(&Chan
     }
 }
 
+/// Lets a PVC bind again, to its old PV if that is still there. Returns what the user has to know.
+async fn unbind(connection: &Connection, claim: &mut Value) -> Result<String> {
+    if let Some(annotations) = claim.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
+        annotations
+            .retain(|key, _| !key.starts_with("pv.kubernetes.io/") && key != "volume.kubernetes.io/selected-node");
+    }
+    let Some(volume) = claim["spec"]["volumeName"].as_str().map(str::to_owned) else { return Ok(String::new()) };
+    match connection.client.get(&format!("/api/v1/persistentvolumes/{volume}")).await {
+        Err(error) if error.is_not_found() => {
+            claim["spec"].as_object_mut().map(|spec| spec.remove("volumeName"));
+            Ok(format!("Its PV {volume} is gone, so it gets a new, empty volume.\n"))
+        }
+        _ => Ok(format!("It binds to the PV {volume} again once that has no `spec.claimRef.uid`.\n")),
+    }
+}
+
 /// Returns a deleted object without what tied it to its first life.
 fn restorable(object: &Value) -> Value {
     let mut object = content(object);
@@ -109,7 +130,7 @@ fn restorable(object: &Value) -> Value {
 fn reverted(current: &Value, change: &Change, changes: &[Change]) -> Result<Value> {
     let (Some(before), Some(after)) = (&change.before, &change.after) else {
         bail!(
-            "revision {} created or deleted it, and it exists now: delete it first if that is what you want",
+            "revision {} created or deleted it, and it exists now: to get an earlier object back, delete this one and give the --revision of that one's deletion",
             change.revision
         );
     };

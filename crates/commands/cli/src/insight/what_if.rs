@@ -71,6 +71,7 @@ pub(super) async fn run(options: &Options) -> Result<()> {
     }
     for mut document in documents {
         let (resource, namespace) = document.resolve(&discovery, &connection)?;
+        validate(&resource.api(&connection.client, &namespace), &document.object).await?;
         if resource.namespaced {
             document.object.set_meta("namespace", namespace);
         }
@@ -81,6 +82,18 @@ pub(super) async fn run(options: &Options) -> Result<()> {
     }
     let outcomes = scenario.schedule();
     super::print(options.output.is_some(), &outcomes, &text(&outcomes)?)
+}
+
+/// Fails if the server finds the object malformed. That it exists already, or that its namespace does not yet, is fine.
+async fn validate(api: &DynamicApi, object: &Value) -> Result<()> {
+    let params = WriteParams { dry_run: true, field_validation: "Strict".to_owned(), ..WriteParams::default() };
+    // An existing Service holds its own addresses, and an exported object has a resource version.
+    let mut object = object.clone();
+    object.remove_meta("resourceVersion");
+    match api.create(object.to_string().into_bytes(), &params).await {
+        Err(Error::Api(status)) if status.code != 400 && (status.code != 422 || object.kind() == "Service") => Ok(()),
+        created => created.map(drop).map_err(kubectl_error),
+    }
 }
 
 fn workload_name(kind: &str, namespace: &str, name: &str) -> String {
@@ -149,7 +162,10 @@ impl Scenario {
         let spec = if kind == "CronJob" { &object["spec"]["jobTemplate"]["spec"] } else { &object["spec"] };
         let template = if kind == "Pod" { object } else { &spec["template"] };
         if !template["spec"]["containers"].is_array() {
-            return Ok(ApiObject::from_value(object)?.iter().for_each(|object| self.simulation.set(object)));
+            if let Some(object) = ApiObject::from_value(object)? {
+                self.simulation.set(&object);
+            }
+            return Ok(());
         }
         let workload = workload_name(kind, namespace, name);
         self.outcomes.entry(workload.clone()).or_default();

@@ -13,6 +13,7 @@ use super::connection::{Connection, kubectl_error};
 use super::discovery::{Discovery, Resource};
 use super::manifest;
 use super::selection::select;
+use super::write::DryRun;
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -41,6 +42,9 @@ pub struct Options {
     /// Waits until the objects are deleted.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
     wait: bool,
+    /// With `client`, only prints what would happen. With `server`, submits the request without persisting anything.
+    #[arg(long, value_name = "HOW", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
+    dry_run: DryRun,
 }
 
 struct Target<'a> {
@@ -71,9 +75,13 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     let mut code = ExitCode::SUCCESS;
     let mut gone = Vec::new();
     for target in targets {
-        match target.api.delete(&target.name, &params).await {
+        let result = match options.dry_run {
+            DryRun::Client => target.api.get(&target.name).await,
+            DryRun::None | DryRun::Server => target.api.delete(&target.name, &params).await,
+        };
+        match result {
             Ok(response) => {
-                println!("{}", target.deleted(options.force));
+                println!("{}{}", target.deleted(options.force), options.dry_run.suffix());
                 let response: Value = coracle_json::from_slice(&response)?;
                 gone.push((target, response));
             }
@@ -84,7 +92,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
             }
         }
     }
-    if options.wait && !options.force {
+    if options.wait && !options.force && options.dry_run == DryRun::None {
         for (target, response) in gone {
             wait_deleted(&target, &response).await?;
         }
@@ -104,6 +112,7 @@ fn delete_params(options: &Options) -> Result<DeleteParams> {
         other => bail!("error: invalid cascade value ({other}). Must be \"background\", \"foreground\", or \"orphan\""),
     };
     let mut params = DeleteParams::default().propagation(policy);
+    params.dry_run.extend((options.dry_run == DryRun::Server).then(|| "All".to_owned()));
     // A negative value selects the object's own grace period.
     let grace = options.grace_period.filter(|seconds| *seconds >= 0);
     params.grace_period_seconds = match grace {

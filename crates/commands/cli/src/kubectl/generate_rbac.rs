@@ -11,6 +11,7 @@ use super::discovery::Discovery;
 use super::generate::named;
 use super::write::set_some;
 
+const VERBS: &str = "* get delete list create update patch watch proxy deletecollection use bind escalate impersonate";
 const GROUP: &str = "rbac.authorization.k8s.io";
 const API_VERSION: &str = "rbac.authorization.k8s.io/v1";
 
@@ -59,6 +60,11 @@ impl Role {
             kind == "ClusterRole" || self.non_resource_url.is_empty(),
             "error: only a ClusterRole takes --non-resource-url"
         );
+        for verb in
+            self.verb.iter().filter(|verb| !self.resource.is_empty() && !VERBS.split(' ').any(|known| known == *verb))
+        {
+            eprintln!("Warning: '{verb}' is not a standard resource verb");
+        }
         let verbs = if self.verb.iter().any(|verb| verb == "*") { json!(["*"]) } else { json!(&self.verb) };
         let mut by_group: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for text in &self.resource {

@@ -45,6 +45,16 @@ pub async fn run(connection: &Connection, options: &Options, field: Field) -> Re
             .ok_or_else(|| anyhow::anyhow!("error: all resources must be specified before {noun} changes: {change}"))
     };
     let changes: Vec<_> = changes.iter().map(|change| parse(change.as_str())).collect::<Result<_>>()?;
+    for (key, value) in &changes {
+        if value.is_some() && changes.contains(&(key, None)) {
+            bail!("error: can not both modify and remove a {noun} in the same command");
+        }
+        let reasons =
+            value.filter(|_| field == Field::Labels).map(coracle_api_meta::names::is_label_value).unwrap_or_default();
+        if !reasons.is_empty() {
+            bail!("error: invalid label value: \"{key}={}\": {}", value.unwrap_or_default(), reasons.join(";"));
+        }
+    }
     let discovery = Discovery::load(&connection.client).await?;
     for mut target in options.targets.load(connection, &discovery, what).await? {
         let before = target.object["metadata"][name].as_object().cloned().unwrap_or_default();

@@ -30,6 +30,7 @@ pub(crate) mod selection;
 mod taint;
 mod top;
 mod wait;
+mod warnings;
 pub(crate) mod write;
 pub(crate) mod yaml;
 
@@ -118,7 +119,10 @@ enum Verb {
 
 pub async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let flags = &arguments.connection;
-    let open = || Connection::open(flags);
+    let open = || {
+        Connection::open(flags)
+            .map(|connection| Connection { client: warnings::printing(&connection.client), ..connection })
+    };
     match &arguments.verb {
         Verb::Get(options) => get::run(&open()?, options).await,
         Verb::Apply(options) => apply::run(&open()?, options).await,

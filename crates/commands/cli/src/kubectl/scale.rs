@@ -11,6 +11,7 @@ use coracle_json::json;
 use super::connection::{Connection, kubectl_error};
 use super::discovery::Discovery;
 use super::selection::select;
+use super::write::DryRun;
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -25,6 +26,9 @@ pub struct Options {
     /// Label selector.
     #[arg(long, short = 'l', default_value = "")]
     selector: String,
+    /// With `client`, only prints what would happen. With `server`, submits the request without persisting anything.
+    #[arg(long, value_name = "HOW", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
+    dry_run: DryRun,
 }
 
 pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
@@ -59,8 +63,12 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
                 bail!("error: no objects passed to scale {}", status.message);
             }
             let patch = Patch::Merge(json!({"spec": {"replicas": options.replicas}}));
-            api.patch(&name, "scale", &patch, &PatchParams::default()).await.map_err(kubectl_error)?;
-            println!("{} scaled", selection.resource.qualified_name(&name));
+            let mut params = PatchParams::default();
+            params.write.dry_run = options.dry_run == DryRun::Server;
+            if options.dry_run != DryRun::Client {
+                api.patch(&name, "scale", &patch, &params).await.map_err(kubectl_error)?;
+            }
+            println!("{} scaled{}", selection.resource.qualified_name(&name), options.dry_run.suffix());
         }
     }
     Ok(ExitCode::SUCCESS)

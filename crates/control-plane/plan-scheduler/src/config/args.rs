@@ -126,7 +126,7 @@ impl Args {
                 self.volume_bind_timeout =
                     seconds.map_or(self.volume_bind_timeout, |own| Duration::from_secs(own.into()));
             }
-            _ => drop(decode::<NoArgs>(value, field)?),
+            _ => _ = decode::<NoArgs>(value, field)?,
         }
         Ok(())
     }

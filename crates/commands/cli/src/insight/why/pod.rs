@@ -32,6 +32,17 @@ pub(super) async fn examine(reader: &Reader<'_>, pod: &Value) -> Result<Finding>
     if broken_node.is_some() {
         return Ok(Finding::problem("is not ready").because(broken_node));
     }
+    for name in
+        items(&pod["spec"]["volumes"]).iter().filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
+    {
+        let unbound = reader
+            .get("persistentvolumeclaims", pod.namespace(), name)
+            .await?
+            .filter(|claim| claim["status"]["phase"] != "Bound");
+        if unbound.is_some() {
+            return Ok(Finding::problem("cannot mount its volumes").because(unbound));
+        }
+    }
     let has_finished =
         |container: &&Value| container["state"]["terminated"]["exitCode"] == 0 && container["restartCount"] == 0;
     let mut containers = items(&status["initContainerStatuses"]).iter().chain(items(&status["containerStatuses"]));

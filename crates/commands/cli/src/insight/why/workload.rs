@@ -47,7 +47,8 @@ pub(super) async fn deployment(reader: &Reader<'_>, deployment: &Value) -> Resul
     let newest = owned(reader, "replicasets.apps", deployment).await?.into_iter().max_by_key(revision);
     let stalled = condition(deployment, "Progressing", "False").map(message);
     Ok(Finding::problem(format!(
-        "is not rolled out: of {wanted} pods, {updated} are updated and {available} available"
+        "is not rolled out (pods: {wanted} wanted, {updated} new, {} old; {available} of these available)",
+        all - updated
     ))
     .details(stalled)
     .because(newest))
