@@ -93,5 +93,5 @@ fn nfs(cluster: &GuestCluster) {
     kubectl.wait_described("pod/missing", &["127.0.0.1:/missing failed: version 4.2"], TIMEOUT);
 
     let _ = kubectl.ok(&["delete", "pod", "inline", "reader", "missing"]);
-    assert_eq!(cluster.ok("grep -c 'kubernetes.io~nfs' /proc/mounts; cat /export/a/file"), "0\nkept");
+    assert_eq!(cluster.ok("grep -c 'kubernetes.io~nfs' /proc/mounts || true; cat /export/a/file"), "0\nkept");
 }
