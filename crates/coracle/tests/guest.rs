@@ -14,7 +14,7 @@ use coracle_guest::{File, Guest, Options};
 use coracle_testkit::{Kubectl, busybox_files, wait_for, write_layout};
 
 /// The guest is emulated, and may share its CPUs with a compiler.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(600);
 const PORT: u16 = 6443;
 const IMAGE: &str = "localhost/busybox:1.0";
 
