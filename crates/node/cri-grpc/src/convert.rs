@@ -92,8 +92,8 @@ mod tests {
     }
 
     fn pod() -> PodSandboxConfig {
-        let mut config = PodSandboxConfig::default();
-        config.metadata = PodSandboxMetadata { name: "a".into(), uid: "u".into(), namespace: "n".into(), attempt: 2 };
+        let metadata = PodSandboxMetadata { name: "a".into(), uid: "u".into(), namespace: "n".into(), attempt: 2 };
+        let mut config = PodSandboxConfig { metadata, ..PodSandboxConfig::default() };
         config.dns_config = Some(DnsConfig { servers: vec!["10.0.0.1".into()], ..DnsConfig::default() });
         let port = PortMapping { protocol: Protocol::Udp, container_port: 53, host_port: 5353, host_ip: "::1".into() };
         config.port_mappings = vec![port];
