@@ -35,17 +35,21 @@ pub(crate) fn exit_failure(command: &Command, output: &Output) -> Error {
 }
 
 async fn communicate(command: &mut Command, input: &[u8]) -> std::io::Result<Output> {
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    // A program need not read its input. `command` keeps the reading end open, so the write cannot raise SIGPIPE.
+    let (reader, writer) = std::io::pipe()?;
+    command.stdin(reader).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut stdin = tokio::net::unix::pipe::Sender::from_owned_fd(writer.into())?;
     let mut child = command.spawn()?;
-    let stdin = child.stdin.take();
     let write = async move {
-        if let Some(mut stdin) = stdin {
-            // A program need not read its input.
-            stdin.write_all(input).await.ok();
-        }
-        Ok(())
+        stdin.write_all(input).await?;
+        drop(stdin);
+        std::future::pending().await
     };
-    let ((), stdout, stderr) = tokio::try_join!(write, read(child.stdout.take()), read(child.stderr.take()))?;
+    let (stdout, stderr) = (read(child.stdout.take()), read(child.stderr.take()));
+    let (stdout, stderr) = tokio::select! {
+        failed = write => failed,
+        outputs = async { tokio::try_join!(stdout, stderr) } => outputs,
+    }?;
     Ok(Output { status: child.wait().await?, stdout, stderr })
 }
 

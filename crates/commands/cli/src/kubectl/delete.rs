@@ -212,6 +212,7 @@ mod tests {
     fn immediate_deletion_requires_force() {
         let grace = |grace_period, force| {
             let options = Options {
+                dry_run: DryRun::None,
                 what: Vec::new(),
                 files: Vec::new(),
                 selector: String::new(),
