@@ -114,9 +114,12 @@ fn server_of(registry: &str) -> &str {
 
 fn run_helper(program: &str, verb: &str, input: &str) -> Result<()> {
     ensure!(!program.contains('/'), "{program}: the name of a credential helper cannot contain '/'");
-    let child = Command::new(program).arg(verb).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-    let mut child = child.with_context(|| format!("run {program}"))?;
-    child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()))?;
+    // `command` keeps the reading end open, so the write cannot raise SIGPIPE if the helper exits first.
+    let ((reader, mut writer), mut command) = (std::io::pipe()?, Command::new(program));
+    let child = command.arg(verb).stdin(reader).stdout(Stdio::piped()).spawn();
+    let child = child.with_context(|| format!("run {program}"))?;
+    writer.write_all(input.as_bytes())?;
+    drop(writer);
     let output = child.wait_with_output()?;
     if !output.status.success() {
         bail!("{program} {verb}: {}: {}", output.status, String::from_utf8_lossy(&output.stdout).trim());
