@@ -7,7 +7,10 @@ if [ $# = 0 ]; then
   for file in /sys/fs/cgroup/cpuset/cpuset.{cpus,mems}; do
     [ ! -e "$file" ] || cat "$file" >"${file%/*}$CGROUP/${file##*/}"
   done
-  while read -r dir; do echo $$ >"$dir$CGROUP/cgroup.procs"; done < <(awk '$3 ~ /^cgroup2?$/ { print $2 }' /proc/mounts)
+  # Process 1 moves too, because runc puts its cgroup in front of a slice's path.
+  while read -r dir; do
+    for pid in 1 $$; do echo "$pid" >"$dir$CGROUP/cgroup.procs"; done
+  done < <(awk '$3 ~ /^cgroup2?$/ { print $2 }' /proc/mounts)
   exec unshare --cgroup "$0" entered
 fi
 mapfile -t hierarchies < <(awk '$3 ~ /^cgroup2?$/ { print $2 }' /proc/mounts)
