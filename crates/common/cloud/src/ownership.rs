@@ -27,7 +27,7 @@ pub fn condition(service: &Service) -> Option<&Condition> {
     conditions(service).iter().find(|condition| condition.type_ == CONDITION)
 }
 
-/// Returns the addresses in the status, whoever wrote them.
+/// Returns the addresses in the status, from any controller.
 #[must_use]
 pub fn ingress(service: &Service) -> &[LoadBalancerIngress] {
     service.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_deref()).unwrap_or_default()

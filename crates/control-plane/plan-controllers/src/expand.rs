@@ -1,6 +1,6 @@
 //! PVCs that request more than they have. Source: `pkg/controller/volume/expand`.
 //!
-//! Whoever provisioned a volume grows it. A CSI driver's resizer and the kubelet also update the PVC. For `local-path`
+//! A volume's provisioner expands it. A CSI driver's resizer and the kubelet also update the PVC. For `local-path`
 //! that is done here, because a node may write only the PVCs of its current pods.
 
 use std::collections::BTreeMap;
