@@ -4,15 +4,34 @@ use std::net::SocketAddr;
 
 use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HOST, TE, TRANSFER_ENCODING, UPGRADE};
 use http::request::Parts;
-use http::uri::Authority;
+use http::uri::{Authority, PathAndQuery};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
 
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+const X_FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
+const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
+
 /// How a client is connected.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(crate) struct Peer {
     pub address: SocketAddr,
-    pub local_port: u16,
-    pub tls: bool,
+    /// The headers that are the same for all its requests.
+    forwarded: [(HeaderName, HeaderValue); 4],
+}
+
+impl Peer {
+    pub fn new(address: SocketAddr, local_port: u16, tls: bool) -> http::Result<Peer> {
+        let client = HeaderValue::try_from(address.ip().to_canonical().to_string())?;
+        let forwarded = [
+            (X_FORWARDED_FOR, client.clone()),
+            (X_REAL_IP, client),
+            (X_FORWARDED_PORT, local_port.into()),
+            (X_FORWARDED_PROTO, HeaderValue::from_static(if tls { "https" } else { "http" })),
+        ];
+        Ok(Peer { address, forwarded })
+    }
 }
 
 /// Returns the host and port that a valid request is for.
@@ -34,8 +53,9 @@ pub(crate) fn validate(head: &Parts) -> Result<Authority, StatusCode> {
 
 /// A backend would resolve `..` to a path that no rule exposes.
 fn is_routable(path: &str) -> bool {
-    let decoded = path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/").replace("%5c", "/");
-    path.starts_with('/') && !decoded.split(['/', '\\', ';']).any(|segment| segment == "..")
+    let ascends = |path: &str| path.split(['/', '\\', ';']).any(|segment| segment == "..");
+    let decoded = || path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/").replace("%5c", "/");
+    path.starts_with('/') && !if path.contains('%') { ascends(&decoded()) } else { ascends(path) }
 }
 
 fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
@@ -59,9 +79,11 @@ pub(crate) fn is_grpc(head: &Parts) -> bool {
 
 /// Source: RFC 9110, section 7.6.1.
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let listed: Vec<HeaderName> = tokens(headers, CONNECTION).filter_map(|name| name.parse().ok()).collect();
-    let fixed = ["connection", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
-    for name in listed.iter().map(HeaderName::as_str).chain(fixed) {
+    const FIXED: [&str; 6] = ["connection", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
+    let listed = tokens(headers, CONNECTION).filter(|name| !FIXED.contains(name)).filter_map(|name| name.parse().ok());
+    let names: Vec<HeaderName> =
+        headers.keys().filter(|name| FIXED.contains(&name.as_str())).cloned().chain(listed).collect();
+    for name in names {
         headers.remove(name);
     }
 }
@@ -73,12 +95,14 @@ pub(crate) fn set_websocket(headers: &mut HeaderMap) {
 
 /// CGI and its descendants do not tell `_` from `-`, and turn `Proxy` into the variable `HTTP_PROXY`.
 fn is_reserved(name: &HeaderName) -> bool {
-    let name = name.as_str().replace('_', "-");
-    name.starts_with("x-forwarded-") || matches!(name.as_str(), "forwarded" | "x-real-ip" | "proxy")
+    let is_listed =
+        |name: &str| name.starts_with("x-forwarded-") || matches!(name, "forwarded" | "x-real-ip" | "proxy");
+    let name = name.as_str();
+    if name.contains('_') { is_listed(&name.replace('_', "-")) } else { is_listed(name) }
 }
 
 /// Turns a client's request into the one for the backend.
-pub(crate) fn rewrite(head: &mut Parts, authority: &Authority, peer: Peer, http2: bool) -> http::Result<()> {
+pub(crate) fn rewrite(head: &mut Parts, authority: &Authority, peer: &Peer, http2: bool) -> http::Result<()> {
     let headers = &mut head.headers;
     let accepts_trailers = has_token(headers, TE, "trailers");
     remove_hop_by_hop(headers);
@@ -89,15 +113,11 @@ pub(crate) fn rewrite(head: &mut Parts, authority: &Authority, peer: Peer, http2
     if accepts_trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
-    let client = HeaderValue::try_from(peer.address.ip().to_canonical().to_string())?;
     let host = HeaderValue::from_str(authority.as_str())?;
-    headers.insert("x-forwarded-for", client.clone());
-    headers.insert("x-real-ip", client);
-    headers.insert("x-forwarded-host", host.clone());
-    headers.insert("x-forwarded-port", peer.local_port.into());
-    headers.insert("x-forwarded-proto", HeaderValue::from_static(if peer.tls { "https" } else { "http" }));
+    headers.extend(peer.forwarded.iter().cloned().chain([(X_FORWARDED_HOST, host.clone())]));
 
-    let uri = Uri::builder().path_and_query(head.uri.path_and_query().map_or("/", |target| target.as_str()));
+    let target = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
+    let uri = Uri::builder().path_and_query(target);
     if http2 {
         (head.version, head.uri) = (Version::HTTP_2, uri.scheme("http").authority(authority.clone()).build()?);
         return Ok(());

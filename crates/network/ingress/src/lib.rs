@@ -21,6 +21,7 @@ mod server;
 mod table;
 #[cfg(test)]
 mod tests;
+mod worker;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -18,10 +18,11 @@ use crate::class;
 use crate::plan::{self, Inputs, Key, Problem};
 use crate::proxy::Proxy;
 use crate::server::{self, Server};
+use crate::worker::Worker;
 
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
-/// How often a port in use is tried again, and idle connections to endpoints are closed.
+/// How often a port in use is tried again.
 const TICK: Duration = Duration::from_secs(2);
 
 /// Configuration of a node's proxy.
@@ -94,6 +95,7 @@ async fn serve(config: &Config, client: &Client, ingresses: &mut Ingresses) {
     let events = EventRecorder::new(client, "coracle-ingress", &config.node_name);
     let mut reported = BTreeSet::new();
     let mut tick = tokio::time::interval(TICK);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let served = ingresses.served();
         if served.is_empty() {
@@ -125,10 +127,7 @@ async fn serve(config: &Config, client: &Client, ingresses: &mut Ingresses) {
             _ = loaded.changed() => true,
             changes = service_changes.next() => affects(&changes, &plan.services, service_key),
             changes = slice_changes.next() => affects(&changes, &plan.services, plan::service_of),
-            _ = tick.tick() => {
-                ports.proxy.pool.sweep();
-                must_retry
-            }
+            _ = tick.tick(), if must_retry => true,
         } {}
     }
 }
@@ -182,10 +181,10 @@ impl Ports<'_> {
             return Err(std::io::Error::other(format!("Service {}/{} has it", service.namespace(), service.name())));
         }
         let listener = TcpListener::bind(SocketAddr::new(self.config.listen, port)).await?;
-        let (proxy, stop) = (self.proxy.clone(), CancellationToken::new());
+        let (proxy, stop, workers) = (self.proxy.clone(), CancellationToken::new(), Worker::start_all()?);
         let tls = tls.then(|| server::tls_acceptor(&proxy));
         self.open.insert(port, stop.clone().drop_guard());
-        tokio::spawn(Server { proxy, tls, head_timeout: server::HEAD_TIMEOUT, stop }.run(listener));
+        tokio::spawn(Server { proxy, tls, head_timeout: server::HEAD_TIMEOUT, stop }.run(listener, workers));
         Ok(())
     }
 }

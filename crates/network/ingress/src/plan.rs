@@ -137,8 +137,17 @@ impl Planner<'_> {
     fn limits(&mut self, ingress: &Ingress) -> Limits {
         // Such annotations may ask for authentication, so their having no effect must be visible.
         let names = ingress.metadata.annotations.iter().flat_map(|annotations| annotations.keys());
-        for name in names.filter(|name| name.contains("ingress.kubernetes.io/")) {
-            self.report(ingress, "InvalidAnnotation", format!("{name} is for another controller and has no effect"));
+        for name in names.filter(|name| ![TIMEOUT_ANNOTATION, BODY_ANNOTATION].contains(&name.as_str())) {
+            if name.contains("ingress.kubernetes.io/") {
+                self.report(
+                    ingress,
+                    "InvalidAnnotation",
+                    format!("{name} is for another controller and has no effect"),
+                );
+            } else if name.starts_with("coracle.local/") {
+                let message = format!("{name} has no effect; there are {TIMEOUT_ANNOTATION} and {BODY_ANNOTATION}");
+                self.report(ingress, "InvalidAnnotation", message);
+            }
         }
         let mut number = |name: &str, default: u64, max: u64| {
             let Some(text) = ingress.annotation(name) else { return default };

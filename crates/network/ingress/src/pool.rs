@@ -26,6 +26,8 @@ pub(crate) struct Failure {
     pub error: BoxError,
     /// The request, if none of it was sent.
     pub unsent: Option<Request<LimitedBody>>,
+    /// Whether no connection could be made.
+    pub is_unreachable: bool,
 }
 
 /// Each connection is stored with the time of its last use.
@@ -43,9 +45,9 @@ impl Pool {
         request: Request<LimitedBody>,
     ) -> Result<Response<Incoming>, Box<Failure>> {
         let result = if request.version() == http::Version::HTTP_2 {
-            match self.http2(endpoint).await {
+            match Box::pin(self.http2(endpoint)).await {
                 Ok(mut sender) => sender.try_send_request(request).await,
-                Err(error) => return Err(Box::new(Failure { error, unsent: Some(request) })),
+                Err(error) => return Err(Box::new(Failure { error, unsent: Some(request), is_unreachable: true })),
             }
         } else {
             match self.http1(endpoint).await {
@@ -54,14 +56,14 @@ impl Pool {
                     tokio::spawn(self.clone().release(endpoint, sender));
                     result
                 }
-                Err(error) => return Err(Box::new(Failure { error, unsent: Some(request) })),
+                Err(error) => return Err(Box::new(Failure { error, unsent: Some(request), is_unreachable: true })),
             }
         };
         result.map_err(|mut error| {
             // The endpoint's other connections are likely to be closed too.
             locked(&self.http1).remove(&endpoint);
             locked(&self.http2).remove(&endpoint);
-            Box::new(Failure { unsent: error.take_message(), error: error.into_error().into() })
+            Box::new(Failure { unsent: error.take_message(), error: error.into_error().into(), is_unreachable: false })
         })
     }
 
@@ -82,9 +84,14 @@ impl Pool {
         if let Some((_, sender)) = idle {
             return Ok(sender);
         }
-        let (sender, connection) = http1::handshake(connect(endpoint).await?).await?;
-        tokio::spawn(connection.with_upgrades());
-        Ok(sender)
+        // Boxed, like other rare paths, because a request's future is moved several times.
+        Box::pin(async {
+            let stream = connect(endpoint).await?;
+            let (sender, connection) = http1::Builder::new().writev(false).handshake(stream).await?;
+            tokio::spawn(connection.with_upgrades());
+            Ok(sender)
+        })
+        .await
     }
 
     /// Returns a connection to the pool once its response has been read.

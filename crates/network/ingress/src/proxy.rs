@@ -1,11 +1,12 @@
 //! Forwards a request to an endpoint.
 
 use std::error::Error;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, TRANSFER_ENCODING};
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode, Version};
 use http_body::Body as _;
@@ -25,6 +26,9 @@ use crate::{headers, locked, metrics};
 const ATTEMPTS_MAX: usize = 3;
 /// Time for new endpoints to arrive, once all known ones have failed.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How long an endpoint that could not be connected to comes last. Its node stays Ready for a while after it has died.
+const AVOID_TIME: Duration = Duration::from_secs(10);
+const AVOIDED_MAX: usize = 256;
 const TUNNEL_BUFFER_BYTES: usize = 8 << 10;
 
 type ProxyResponse = Response<Either<LimitedBody, Full<Bytes>>>;
@@ -32,7 +36,8 @@ type ProxyResponse = Response<Either<LimitedBody, Full<Bytes>>>;
 #[derive(Default)]
 pub(crate) struct Proxy {
     table: Mutex<Arc<Table>>,
-    pub pool: Arc<Pool>,
+    /// Endpoints, with the time of their failure.
+    avoided: Mutex<Vec<(SocketAddr, Instant)>>,
 }
 
 impl Proxy {
@@ -47,16 +52,18 @@ impl Proxy {
 
     pub async fn handle(&self, request: Request<Incoming>, connection: Arc<Connection>) -> ProxyResponse {
         let (started, client) = (Instant::now(), connection.peer.address);
-        let (method, uri, host) =
-            (request.method().clone(), request.uri().clone(), request.headers().get("host").cloned());
+        let logged = tracing::enabled!(target: "coracle_ingress::access", tracing::Level::DEBUG)
+            .then(|| Box::new((request.method().clone(), request.uri().clone(), request.headers().get(HOST).cloned())));
         let response = self.forward(request, connection).await.unwrap_or_else(error_response);
         let (status, duration) = (response.status(), started.elapsed());
         metrics::record(status, duration);
-        tracing::debug!(
-            target: "coracle_ingress::access",
-            %client, %method, host = uri.host().or_else(|| host.as_ref()?.to_str().ok()), path = uri.path(),
-            status = status.as_u16(), ?duration,
-        );
+        if let Some((method, uri, host)) = logged.as_deref() {
+            tracing::debug!(
+                target: "coracle_ingress::access",
+                %client, %method, host = uri.host().or_else(|| host.as_ref()?.to_str().ok()), path = uri.path(),
+                status = status.as_u16(), ?duration,
+            );
+        }
         response
     }
 
@@ -74,7 +81,7 @@ impl Proxy {
         }
         let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| headers::is_websocket(&head));
         let http2 = upgrade.is_none() && (backend.http2 || headers::is_grpc(&head));
-        headers::rewrite(&mut head, &authority, connection.peer, http2).map_err(|_| StatusCode::BAD_REQUEST)?;
+        headers::rewrite(&mut head, &authority, &connection.peer, http2).map_err(|_| StatusCode::BAD_REQUEST)?;
         if upgrade.is_some() {
             headers::set_websocket(&mut head.headers);
         }
@@ -85,7 +92,8 @@ impl Proxy {
         let progress = Progress::start(connection.deadline.clone(), backend.limits.timeout);
         let body = LimitedBody::new(body, backend.limits.body_bytes_max, &progress);
         let mut response = tokio::select! {
-            response = self.send(&host, backend, head, body, &progress) => response?,
+            biased;
+            response = self.send(&connection.worker.pool, &host, backend, head, body, &progress) => response?,
             () = progress.request.expired() => return Err(StatusCode::GATEWAY_TIMEOUT),
         };
         progress.record();
@@ -103,9 +111,28 @@ impl Proxy {
         Ok(response.map(|body| Either::Left(LimitedBody::new(Some(body), u64::MAX, &progress))))
     }
 
+    fn avoid(&self, endpoint: SocketAddr) {
+        let mut avoided = locked(&self.avoided);
+        avoided.retain(|(other, _)| *other != endpoint);
+        if avoided.len() < AVOIDED_MAX {
+            avoided.push((endpoint, Instant::now()));
+        }
+    }
+
+    /// Prefers endpoints that have failed neither this request nor a recent one.
+    fn pick(&self, backend: &Backend, failed: &[SocketAddr]) -> Option<SocketAddr> {
+        let suspects: Vec<SocketAddr> = {
+            let mut avoided = locked(&self.avoided);
+            avoided.retain(|(_, since)| since.elapsed() < AVOID_TIME);
+            avoided.iter().map(|(endpoint, _)| endpoint).chain(failed).copied().collect()
+        };
+        [&suspects[..], failed, &[]].into_iter().find_map(|excluded| backend.pick(excluded))
+    }
+
     /// Tries other endpoints if the request was not sent, or is safe to repeat.
     async fn send(
         &self,
+        pool: &Arc<Pool>,
         host: &str,
         mut backend: Arc<Backend>,
         head: Parts,
@@ -115,13 +142,15 @@ impl Proxy {
         let repeatable = head.method.is_safe() && body.is_end_stream();
         let mut failed = Vec::new();
         while failed.len() < ATTEMPTS_MAX {
-            let endpoint =
-                backend.pick(&failed).or_else(|| backend.pick(&[])).ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
-            let failure = match self.pool.send(endpoint, Request::from_parts(head.clone(), body)).await {
+            let endpoint = self.pick(&backend, &failed).ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
+            let failure = match pool.send(endpoint, Request::from_parts(head.clone(), body)).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => *failure,
             };
             tracing::debug!(ingress = backend.ingress, %endpoint, error = ?failure.error, "failed to forward a request");
+            if failure.is_unreachable {
+                self.avoid(endpoint);
+            }
             body = match failure.unsent {
                 Some(request) => request.into_body(),
                 None if repeatable => LimitedBody::new(None, 0, progress),
@@ -129,7 +158,7 @@ impl Proxy {
             };
             failed.push(endpoint);
             if backend.endpoints.iter().all(|endpoint| failed.contains(endpoint)) {
-                tokio::time::sleep(RETRY_DELAY).await;
+                Box::pin(tokio::time::sleep(RETRY_DELAY)).await;
                 backend = self.table().route(host, head.uri.path()).cloned().unwrap_or(backend);
             }
         }
@@ -182,5 +211,22 @@ async fn copy(
         to.write_all(&buffer[..length]).await?;
         to.flush().await?;
         progress.record();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::table::Limits;
+
+    #[test]
+    fn an_unreachable_endpoint_comes_last() {
+        let [dead, live] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let limits = Limits { timeout: Duration::ZERO, body_bytes_max: 0 };
+        let backend =
+            Backend { ingress: String::new(), endpoints: vec![dead, live], http2: false, limits, next: 0.into() };
+        let proxy = Proxy::default();
+        proxy.avoid(dead);
+        assert_eq!([&[][..], &[], &[live]].map(|failed| proxy.pick(&backend, failed)), [live, live, dead].map(Some));
     }
 }

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::deadline::Deadline;
 use crate::headers::Peer;
 use crate::proxy::Proxy;
+use crate::worker::Worker;
 
 /// Time for the TLS handshake and the head of the first request.
 pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,6 +31,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct Connection {
     pub peer: Peer,
     pub deadline: Arc<Deadline>,
+    pub worker: Arc<Worker>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -43,14 +45,19 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    pub async fn run(self, listener: TcpListener) {
+    /// Hands the connections to the workers in turn.
+    pub async fn run(self, listener: TcpListener, workers: Vec<Arc<Worker>>) {
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let accept = async {
-            while let Ok(permit) = permits.clone().acquire_owned().await {
+            for worker in workers.iter().cycle() {
+                let Ok(permit) = permits.clone().acquire_owned().await else { return };
                 match self.accept(&listener).await {
                     Ok((stream, peer)) => {
                         let deadline = Arc::new(Deadline::after(self.head_timeout));
-                        tokio::spawn(self.clone().serve(stream, Connection { peer, deadline, _permit: permit }));
+                        let connection = Connection { peer, deadline, worker: worker.clone(), _permit: permit };
+                        // Polling a token takes its lock, so each connection gets its own.
+                        let server = Server { stop: self.stop.child_token(), ..self.clone() };
+                        worker.runtime.spawn(server.serve(stream, connection));
                     }
                     Err(error) => {
                         tracing::debug!(%error, "failed to accept a connection");
@@ -62,14 +69,19 @@ impl Server {
         self.stop.run_until_cancelled(accept).await;
     }
 
-    async fn accept(&self, listener: &TcpListener) -> std::io::Result<(TcpStream, Peer)> {
+    async fn accept(&self, listener: &TcpListener) -> std::io::Result<(std::net::TcpStream, Peer)> {
         let (stream, address) = listener.accept().await?;
         stream.set_nodelay(true)?;
-        let peer = Peer { address, local_port: stream.local_addr()?.port(), tls: self.tls.is_some() };
-        Ok((stream, peer))
+        let peer =
+            Peer::new(address, stream.local_addr()?.port(), self.tls.is_some()).map_err(std::io::Error::other)?;
+        Ok((stream.into_std()?, peer))
     }
 
-    async fn serve(self, stream: TcpStream, connection: Connection) {
+    async fn serve(self, stream: std::net::TcpStream, connection: Connection) {
+        let stream = match TcpStream::from_std(stream) {
+            Ok(stream) => stream,
+            Err(error) => return tracing::debug!(%error, "failed to accept a connection"),
+        };
         let deadline = connection.deadline.clone();
         let serve = async {
             let Some(tls) = &self.tls else { return self.serve_http(stream, connection).await };
@@ -91,7 +103,7 @@ impl Server {
             async move { Ok::<_, Infallible>(proxy.handle(request, connection).await) }
         });
         let mut builder = auto::Builder::new(TokioExecutor::new());
-        builder.http1().max_buf_size(HEAD_BYTES_MAX as usize);
+        builder.http1().max_buf_size(HEAD_BYTES_MAX as usize).writev(false);
         builder.http2().max_header_list_size(HEAD_BYTES_MAX).max_concurrent_streams(STREAMS_MAX);
         let mut serving = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
         let result = tokio::select! {

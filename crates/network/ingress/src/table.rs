@@ -66,7 +66,7 @@ impl Table {
 
 /// Returns the entries that cover `host`, most specific first. A wildcard covers one label.
 fn matching<'a, T>(map: &'a HashMap<String, T>, host: &str) -> impl Iterator<Item = &'a T> + use<'a, T> {
-    let wildcard = host.split_once('.').and_then(|(_, parent)| map.get(&format!("*.{parent}")));
+    let wildcard = host.find('.').and_then(|dot| map.get(&["*", &host[dot..]].concat()));
     [map.get(host), wildcard, map.get("")].into_iter().flatten()
 }
 

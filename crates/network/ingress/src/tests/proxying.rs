@@ -99,7 +99,10 @@ impl Fixture {
 async fn listen(proxy: &Arc<Proxy>, tls: bool, head_timeout: Duration) -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let (address, tls) = (listener.local_addr()?, tls.then(|| server::tls_acceptor(proxy)));
-    tokio::spawn(Server { proxy: proxy.clone(), tls, head_timeout, stop: CancellationToken::new() }.run(listener));
+    tokio::spawn(
+        Server { proxy: proxy.clone(), tls, head_timeout, stop: CancellationToken::new() }
+            .run(listener, crate::worker::Worker::start_all()?),
+    );
     Ok(address)
 }
 
