@@ -100,6 +100,16 @@ impl PodInfo {
         self.spec().and_then(|spec| spec.scheduling_gates.as_ref()).is_some_and(|gates| !gates.is_empty())
     }
 
+    /// Whether a ResourceClaim is yet to be made from a template. Source: `DynamicResources.PreEnqueue`.
+    #[must_use]
+    pub fn awaits_generated_claims(&self) -> bool {
+        let statuses = self.pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_deref());
+        self.spec().iter().flat_map(|spec| spec.resource_claims.iter().flatten()).any(|claim| {
+            claim.resource_claim_template_name.is_some()
+                && statuses.unwrap_or_default().iter().all(|status| status.name != claim.name)
+        })
+    }
+
     #[must_use]
     pub fn tolerations(&self) -> &[Toleration] {
         self.spec().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default()

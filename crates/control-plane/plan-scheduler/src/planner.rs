@@ -133,6 +133,7 @@ impl Planner {
         let node = node_name(pod);
         if !exists || is_finished(pod) || (node.is_empty() && pod.is_deleting()) {
             self.queue.remove(pod.uid());
+            self.queue.victim_removed(pod.uid(), now);
             if self.cluster.remove_pod(pod.uid(), node) {
                 self.queue.notify(ClusterEvent::PodRemoved, now);
             }
@@ -156,7 +157,10 @@ impl Planner {
         if let Some(node) = nominated {
             self.cluster.nominate(pod.clone(), node);
         }
-        let is_gated = self.config.profiles[profile].honors_gates && pod.is_gated();
+        let profile = &self.config.profiles[profile];
+        let awaits_claims =
+            pod.awaits_generated_claims() && profile.needs(&pod).any(|source| source == Source::Devices);
+        let is_gated = awaits_claims || (profile.honors_gates && pod.is_gated());
         self.queue.set(pod, is_gated, now);
     }
 
@@ -309,6 +313,8 @@ impl Planner {
         };
         match &failure.nomination {
             Nomination::Preempt(preemption) => {
+                self.queue
+                    .preempts(pod.uid(), preemption.victims.iter().map(|victim| victim.uid().to_owned()).collect());
                 for other in &preemption.displaced {
                     self.cluster.clear_nomination(other.uid());
                     self.queue.displaced(other.uid(), now);

@@ -62,6 +62,8 @@ struct QueuedPod {
     /// When the pod last became active.
     activated: Timestamp,
     state: PodState,
+    /// The UIDs of the pods that it has preempted and that still exist.
+    victims: Vec<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -90,6 +92,8 @@ pub struct Queue {
     timers: BTreeSet<(Timestamp, Ticket)>,
     by_event: BTreeMap<ClusterEvent, BTreeSet<Ticket>>,
     parked: BTreeMap<Source, BTreeSet<Ticket>>,
+    /// By the UID of a victim. An entry lasts as long as the victim.
+    preemptors: HashMap<String, BTreeSet<Ticket>>,
 }
 
 fn affects_scheduling(before: &PodInfo, after: &PodInfo) -> bool {
@@ -142,7 +146,7 @@ impl Queue {
             self.next_ticket += 1;
             self.tickets.insert(pod.uid().to_owned(), ticket);
             let state = if is_gated { PodState::Gated } else { PodState::Active };
-            self.pods.insert(ticket, QueuedPod { pod, attempts: 0, activated: now, state });
+            self.pods.insert(ticket, QueuedPod { pod, attempts: 0, activated: now, state, victims: Vec::new() });
             return self.index(ticket, true);
         };
         let wakes = match queued.state {
@@ -232,6 +236,27 @@ impl Queue {
     pub fn unpark(&mut self, source: Source) {
         for ticket in self.parked.remove(&source).unwrap_or_default() {
             self.update(ticket, |queued| queued.state = PodState::Active);
+        }
+    }
+
+    /// Records whom a pod preempts.
+    pub fn preempts(&mut self, uid: &str, victims: Vec<String>) {
+        let Some((ticket, _)) = self.find(uid) else { return };
+        for victim in &victims {
+            self.preemptors.entry(victim.clone()).or_default().insert(ticket);
+        }
+        self.pods.entry(ticket).and_modify(|queued| queued.victims = victims);
+    }
+
+    /// Ends the backoff of the pods whose last victim this was. An earlier attempt could preempt a second time.
+    pub fn victim_removed(&mut self, uid: &str, now: Timestamp) {
+        for ticket in self.preemptors.remove(uid).unwrap_or_default() {
+            let Some(queued) = self.pods.get_mut(&ticket) else { continue };
+            let was_last = queued.victims == [uid];
+            queued.victims.retain(|victim| victim != uid);
+            if was_last && matches!(queued.state, PodState::Backoff(_) | PodState::Unschedulable { .. }) {
+                self.activate(ticket, now);
+            }
         }
     }
 

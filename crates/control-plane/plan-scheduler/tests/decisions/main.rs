@@ -453,3 +453,18 @@ fn queue_orders_by_priority_and_requeues_on_relevant_events() {
     assert_eq!(pop(&mut queue, at(20)), None);
     assert_eq!(pop(&mut queue, at(30)).as_deref(), Some("high"));
 }
+
+#[test]
+fn a_preemptor_skips_its_backoff_only_once_its_victims_are_gone() {
+    let mut queue = Queue::default();
+    queue.set(Arc::new(PodInfo::new(pod("high", &json!({})))), false, at(0));
+    assert!(queue.pop(at(0)).is_some());
+    queue.preempts("high", vec!["a".to_owned(), "b".to_owned()]);
+    queue.failed("high", [ClusterEvent::PodRemoved].into(), at(0));
+    let popped = ["other", "a", "b"].map(|removed| {
+        queue.victim_removed(removed, at(0));
+        queue.notify(ClusterEvent::PodRemoved, at(0));
+        queue.pop(at(0)).is_some()
+    });
+    assert_eq!(popped, [false, false, true]);
+}
