@@ -31,11 +31,12 @@ impl Pool {
         if object.uid().is_empty() {
             return Arc::new(object);
         }
+        // A decoded list has room for at least four elements, and a Container or Volume takes kilobytes. A copy has none to spare.
+        let object = Arc::new(K::clone(&object));
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(shared) = entries.find::<K>(object.uid(), object.resource_version()) {
             return shared;
         }
-        let object = Arc::new(object);
         let weak: Weak<dyn Any + Send + Sync> = Arc::downgrade(&object) as _;
         entries.latest.entry(TypeId::of::<K>()).or_default().insert(object.uid().to_owned(), weak);
         entries.count += 1;
@@ -68,9 +69,16 @@ impl Entries {
 #[cfg(test)]
 mod tests {
     use coracle_json::json;
-    use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+    use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
 
     use super::*;
+
+    #[test]
+    fn shared_objects_have_no_spare_capacity() {
+        let pod: Pod =
+            Object::from_slice(br#"{"metadata":{"uid":"a"},"spec":{"containers":[{"name":"a"}]}}"#).expect("a pod");
+        assert_eq!(Pool::default().share(pod).spec.as_ref().map(|spec| spec.containers.capacity()), Some(1));
+    }
 
     fn object<K: Object>(uid: &str, version: &str) -> K {
         K::from_value(&json!({"metadata": {"name": "a", "uid": uid, "resourceVersion": version}})).expect("an object")
