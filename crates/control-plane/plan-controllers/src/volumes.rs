@@ -57,7 +57,8 @@ fn reserved_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Opt
     (named && (uid.is_empty() || uid == claim.uid())).then_some(uid == claim.uid())
 }
 
-/// Returns why the volume does not satisfy the PVC. Source: `checkVolumeSatisfyClaim`.
+/// Returns why the volume does not satisfy the PVC. One that is reserved for it may have any class.
+/// Source: `checkVolumeSatisfyClaim`, `FindMatchingVolume`.
 fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<String> {
     let (Some(volume_spec), Some(claim_spec)) = (&volume.spec, &claim.spec) else { return Some("no spec".to_owned()) };
     let modes = volume_spec.access_modes.as_deref().unwrap_or_default();
@@ -68,7 +69,7 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<
         return Some(format!("the volume is marked for deletion {:?}", volume.name()));
     } else if storage(volume_spec.capacity.as_ref()) < desired {
         "requested PV is too small"
-    } else if class_of_volume(volume) != class_name(claim) {
+    } else if class_of_volume(volume) != class_name(claim) && reserved_for(volume, claim).is_none() {
         "storageClassName does not match"
     } else if attributes(&volume_spec.volume_attributes_class_name)
         != attributes(&claim_spec.volume_attributes_class_name)
@@ -145,12 +146,10 @@ pub fn plan_claim(view: &ClaimView<'_>) -> Plan {
 
 fn choose(view: &ClaimView<'_>) -> Plan {
     let claim = view.claim;
-    let kept =
-        view.volumes.iter().filter(|volume| satisfies(volume, claim) || reserved_for(volume, claim) == Some(true));
-    if let Some(volume) =
-        kept.filter_map(|volume| Some((reserved_for(volume, claim)?, volume))).max_by_key(|candidate| candidate.0)
-    {
-        return bind(claim, volume.1);
+    let reserved = view.volumes.iter().filter_map(|volume| Some((reserved_for(volume, claim)?, volume)));
+    let usable = reserved.filter(|(by_uid, volume)| *by_uid || mismatch(volume, claim).is_none());
+    if let Some((_, volume)) = usable.max_by_key(|(by_uid, _)| *by_uid) {
+        return bind(claim, volume);
     }
     let waits = view.class.and_then(|class| class.volume_binding_mode.as_deref()) == Some("WaitForFirstConsumer");
     let selected = claim.annotation(SELECTED_NODE).is_some();
@@ -510,6 +509,21 @@ mod tests {
         assert!(text.contains("patch persistentvolumes v"), "{text}");
         let text = plan(json!({}));
         assert!(text.contains(r#"{"spec":{"storageClassName":"fast"}}"#), "{text}");
+    }
+
+    #[test]
+    fn a_reserved_volume_may_have_another_class_but_must_be_large_enough() {
+        let binds = |capacity: &str| {
+            let claim = read::<PersistentVolumeClaim>(json!({
+                "metadata": {"name": "c", "namespace": "d", "uid": "c", "finalizers": [CLAIM_PROTECTION]},
+                "spec": {"storageClassName": "fast", "resources": {"requests": {"storage": "2Gi"}}}}));
+            let volume =
+                read::<PersistentVolume>(json!({"metadata": {"name": "v"}, "spec": {"storageClassName": "slow",
+                "capacity": {"storage": capacity}, "claimRef": {"name": "c", "namespace": "d"}}}));
+            let view = ClaimView { claim: &claim, volumes: &[volume], class: None, default_class: None, pods: &[] };
+            plan_claim(&view).to_string().contains("patch persistentvolumes v")
+        };
+        assert!(binds("2Gi") && !binds("1Gi"));
     }
 
     #[test]
