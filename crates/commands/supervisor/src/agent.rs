@@ -357,5 +357,6 @@ fn start_provisioner(context: &AgentContext<'_>) {
         reclaim_manual_volumes: config.api.is_some(),
     };
     let client = clients.client(Identity::Provisioner, "local-path-provisioner");
-    scope.run("volumes", coracle_provisioner::run(volumes, client, scope.stop.clone()));
+    let nodes = coracle_client::Api::all(&clients.client(Identity::Kubelet, "local-path-provisioner"));
+    scope.run("volumes", coracle_provisioner::run(volumes, client, nodes, scope.stop.clone()));
 }

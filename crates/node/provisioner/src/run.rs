@@ -11,23 +11,30 @@ use coracle_client::{
 };
 use coracle_driver::{Failure, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped, run as work};
 use coracle_json::json;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::volume::{
-    FINALIZER, Provision, Reclaim, is_on_node, plan_expansion, plan_provision, plan_reclaim, requested,
+    FINALIZER, Provision, Reclaim, allows, is_on_node, plan_expansion, plan_provision, plan_reclaim, requested,
 };
 use crate::{Config, PROVISIONER, dirs, quota};
 
 /// The number of PVCs, and of PVs, that are reconciled concurrently.
 const WORKERS: usize = 4;
+/// The labels of a node that a class does not allow may change.
+const TOPOLOGY_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The deprecated annotation, which takes precedence over `spec.storageClassName`.
 const BETA_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// Runs the provisioner until `stop` is cancelled.
-pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Result<(), std::convert::Infallible> {
+/// Runs the provisioner until `stop` is cancelled. `nodes` may read the local Node.
+pub async fn run(
+    config: Config,
+    client: Client,
+    nodes: Api<Node>,
+    stop: CancellationToken,
+) -> Result<(), std::convert::Infallible> {
     let all = ListParams::default();
     let claims = Informer::<PersistentVolumeClaim>::start(Api::all(&client), all.clone(), stop.clone());
     let volumes = Informer::<PersistentVolume>::start(Api::all(&client), all.clone(), stop.clone());
@@ -53,7 +60,7 @@ pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Res
         move |_| claims.list().iter().map(|claim| ObjectKey::new(claim.namespace(), claim.name())).collect()
     });
     let recorder = EventRecorder::new(&client, PROVISIONER, &config.node_name);
-    let shared = Shared { config, client, claims, volumes, classes, recorder };
+    let shared = Shared { config, client, nodes, claims, volumes, classes, recorder };
     tasks.spawn(work(Claims(shared.clone()), claim_queue, WORKERS, stop.clone()));
     tasks.spawn(work(Volumes(shared), volume_queue, WORKERS, stop));
     tasks.close();
@@ -65,6 +72,7 @@ pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Res
 struct Shared {
     config: Config,
     client: Client,
+    nodes: Api<Node>,
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
     classes: Informer<StorageClass>,
@@ -106,6 +114,19 @@ impl Reconcile for Claims {
         };
         if self.0.volumes.get("", &name).is_some() {
             return Ok(None);
+        }
+        if let Some(class) = class.as_ref().filter(|class| class.allowed_topologies.is_some()) {
+            let node = self.0.nodes.get(&config.node_name).await;
+            if !allows(class, &node.map_err(|error| Failure::read("nodes", &error))?) {
+                return Ok(Some(TOPOLOGY_RETRY_DELAY));
+            }
+        }
+        for name in class.iter().flat_map(|class| class.parameters.iter().flat_map(|all| all.keys())) {
+            let message = format!(
+                "{PROVISIONER} takes no parameters: {name:?} has no effect, and the volume is {}",
+                path.display()
+            );
+            recorder.warning(&reference, "UnknownParameter", &message);
         }
         let message = format!("External provisioner is provisioning volume for claim \"{}\"", request.key);
         recorder.normal(&reference, "Provisioning", &message);

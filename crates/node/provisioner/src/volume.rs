@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_json::{Value, json};
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::{Config, PROVISIONER};
@@ -55,6 +55,15 @@ pub(crate) fn plan_provision(
     let path = config.volumes_dir.join(format!("{name}_{}_{}", claim.namespace(), claim.name()));
     let object = object(&name, &path, claim, class, config);
     Provision::Volume { name, path, object }
+}
+
+/// Whether the class allows volumes on the node. Source: `MatchTopologySelectorTerms`.
+pub(crate) fn allows(class: &StorageClass, node: &Node) -> bool {
+    let terms = class.allowed_topologies.as_deref().unwrap_or_default();
+    terms.is_empty()
+        || terms.iter().filter_map(|term| term.match_label_expressions.as_ref().filter(|all| !all.is_empty())).any(
+            |all| all.iter().all(|wanted| wanted.values.iter().any(|value| node.label(&wanted.key) == Some(value))),
+        )
 }
 
 fn unsupported_reason(claim: &PersistentVolumeClaim) -> Option<String> {
@@ -250,6 +259,16 @@ mod tests {
         assert_eq!((name.as_str(), path.to_str()), ("pvc-u1", Some("/data/volumes/pvc-u1_a_c")));
         expect![[r#"{"accessModes":["ReadWriteOnce"],"capacity":{"storage":"1Gi"},"claimRef":{"apiVersion":"v1","kind":"PersistentVolumeClaim","name":"c","namespace":"a","resourceVersion":"7","uid":"u1"},"local":{"path":"/data/volumes/pvc-u1_a_c"},"nodeAffinity":{"required":{"nodeSelectorTerms":[{"matchExpressions":[{"key":"kubernetes.io/hostname","operator":"In","values":["n1"]}]}]}},"persistentVolumeReclaimPolicy":"Delete","storageClassName":"local-path","volumeMode":"Filesystem"}"#]]
         .assert_eq(&sorted(&object["spec"]));
+    }
+
+    #[test]
+    fn allowed_topologies_select_nodes() {
+        let node: Node = read(json!({"metadata": {"labels": {"zone": "a"}}}));
+        let in_zones = |zones: &[&str]| {
+            let terms = json!([{"matchLabelExpressions": [{"key": "zone", "values": zones}]}]);
+            allows(&read(json!({"metadata": {}, "provisioner": PROVISIONER, "allowedTopologies": terms})), &node)
+        };
+        assert!(allows(&class("Immediate"), &node) && in_zones(&["b", "a"]) && !in_zones(&["b"]));
     }
 
     /// Sorts keys, because their order depends on which crates are built.
