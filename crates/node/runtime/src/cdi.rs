@@ -136,7 +136,9 @@ pub(crate) fn apply(edits: &Edits, prepared: &mut Prepared) -> Result<(), String
     for entry in edits.env.iter().flatten() {
         let (name, _) = entry.split_once('=').ok_or_else(|| format!("invalid environment variable {entry:?}"))?;
         spec.process.environment.retain(|existing| existing.split('=').next() != Some(name));
-        spec.process.environment.push(entry.clone());
+        // The default `HOME` stays last, as under runc.
+        let has_home = spec.process.environment.last().is_some_and(|last| last.starts_with("HOME="));
+        spec.process.environment.insert(spec.process.environment.len() - usize::from(has_home), entry.clone());
     }
     for node in edits.device_nodes.iter().flatten() {
         let device = device(node, spec.process.uid, spec.process.gid)?;

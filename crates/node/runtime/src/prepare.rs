@@ -233,8 +233,10 @@ fn mounts(request: &Request<'_>) -> Result<Vec<MountSpec>> {
 
 fn mount_spec(mount: &cri::Mount, request: &Request<'_>) -> Result<MountSpec> {
     let Request { images, dirs, .. } = request;
-    let is_image = mount.image.is_some();
     let source = match &mount.image {
+        Some(image) if !mount.readonly => {
+            return Err(Error::InvalidArgument(format!("the mount of image {image:?} must be read-only")));
+        }
         Some(image) => {
             let record = images.find(image).ok_or_else(|| Error::NotFound(format!("image {image:?}: not found")))?;
             let mut layers = layer_dirs(&record, images, dirs);
@@ -254,7 +256,7 @@ fn mount_spec(mount: &cri::Mount, request: &Request<'_>) -> Result<MountSpec> {
     Ok(MountSpec {
         source,
         target,
-        readonly: mount.readonly || is_image,
+        readonly: mount.readonly,
         recursive_readonly: mount.recursive_read_only,
         propagation: match mount.propagation {
             cri::MountPropagation::Private => Propagation::Private,

@@ -314,7 +314,12 @@ async fn privileged_containers_and_images_as_volumes() {
     let image = fixture.runtime.images().find("linked:1").unwrap().id.to_string();
     assert!(fixture.runtime.pods_using_image(&image).is_empty());
     let mut config = fixture.config("main", "exec sleep 1000");
-    config.mounts.push(Mount { container_path: "/image".into(), image: Some(image.clone()), ..Mount::default() });
+    config.mounts.push(Mount {
+        container_path: "/image".into(),
+        image: Some(image.clone()),
+        readonly: true,
+        ..Mount::default()
+    });
     let id = fixture.start_of(&pod, &config).await;
     assert_eq!(fixture.runtime.pods_using_image(&image).len(), 1, "a mounted image is in use");
     fixture.runtime.remove_container(&id).await.unwrap();

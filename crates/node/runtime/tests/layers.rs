@@ -50,7 +50,7 @@ async fn pod_with_user_namespace(fixture: &Fixture) -> Pod {
 }
 
 fn image_mount(image: &str, path: &str) -> Mount {
-    Mount { container_path: path.into(), image: Some(image.into()), ..Mount::default() }
+    Mount { container_path: path.into(), image: Some(image.into()), readonly: true, ..Mount::default() }
 }
 
 async fn run_deep_image(fixture: Fixture) {

@@ -255,11 +255,18 @@ impl RemoteRuntime {
         Ok(usage)
     }
 
-    /// Rejects settings that the runtime would ignore without notice, leaving the container less confined.
+    /// Rejects settings that the runtime would ignore without notice.
     async fn check_features(&self, sandbox_id: &str, config: &ContainerConfig) -> Result<()> {
         let is_strict = config.linux.security_context.supplemental_groups_strict;
         if is_strict && !self.status().await?.supplemental_groups_policy {
             return Err(unsupported("supplementalGroupsPolicy: Strict"));
+        }
+        if !config.cdi_devices.is_empty() {
+            // The CRI has no feature flag for CDI.
+            let RuntimeVersion { runtime_name, runtime_version } = self.version().await?;
+            if runtime_name == "containerd" && runtime_version.trim_start_matches('v').starts_with("1.6.") {
+                return Err(unsupported("CDI devices: use containerd 2, or 1.7 with `enable_cdi = true`"));
+            }
         }
         if config.mounts.iter().any(|mount| mount.recursive_read_only) {
             let name = self.pod_sandbox_status(sandbox_id).await?.runtime_handler;
