@@ -40,7 +40,9 @@ fn pair(text: &str) -> Result<(String, String), String> {
 
 fn resource(text: &str) -> Result<(String, String), String> {
     let (name, quantity) = pair(text)?;
-    Quantity::parse(&quantity).map_err(|error| error.to_string())?;
+    if Quantity::parse(&quantity).map_err(|error| error.to_string())?.is_negative() {
+        return Err("must not be negative".to_owned());
+    }
     Ok((name, quantity))
 }
 

@@ -74,10 +74,12 @@ pub async fn run(bench: Bench) -> Result<()> {
     let keep = matches!(&bench, Bench::Cluster(options) if options.keep);
     let has_cluster_objects = matches!(&bench, Bench::Scheduler(_));
     let client = target.client()?;
+    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let bench_namespace = BenchNamespace::acquire(&client, &target.namespace).await?;
     let result = tokio::select! {
         result = measure(bench, &client, &bench_namespace) => result,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
+        _ = terminate.recv() => Err(anyhow::anyhow!("terminated")),
     };
     if keep {
         return result;

@@ -8,7 +8,7 @@ use coracle_client::{Client, DeleteParams, DynamicApi, ListParams};
 use coracle_json::{Value, json};
 
 use crate::load::{api, create_all, pod_spec, wait_for, watch};
-use crate::workloads::{Workload, bound_volume};
+use crate::workloads::{Workload, ZONE, bound_volume};
 use crate::{Target, process};
 
 const CHURN_INTERVAL: Duration = Duration::from_millis(10);
@@ -51,7 +51,12 @@ pub(crate) async fn run(options: Options, client: &Client) -> Result<()> {
     ensure!(!run.hosts.is_empty(), "no node takes pods: start the cluster with `coracle up --simulated-nodes NUMBER`");
     println!("workload                    pods    pods/s  cpu ms/pod");
     let all = if options.workloads.is_empty() { Workload::value_variants() } else { &options.workloads };
+    let has_zones = nodes.iter().any(|node| node["metadata"]["labels"].get(ZONE).is_some());
     for (index, workload) in all.iter().enumerate() {
+        if !has_zones && matches!(workload, Workload::Spread | Workload::Affinity) {
+            println!("{:<24}skipped: no node has the label {ZONE}", workload.name());
+            continue;
+        }
         run.measure(*workload, &format!("{}-{index}", run.id)).await.with_context(|| workload.name())?;
     }
     Ok(())

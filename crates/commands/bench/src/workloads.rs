@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 use coracle_json::{Value, json};
 
-const ZONE: &str = "topology.kubernetes.io/zone";
+pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Victims and preemptors conflict on this host port, whatever the size of the node.
 const CONTESTED_PORT: u16 = 31_999;

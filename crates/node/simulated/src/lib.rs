@@ -7,7 +7,7 @@ mod kubelet;
 mod node;
 mod pod;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use coracle_api_types::Object as _;
 use coracle_client::{Api, Client, DeleteParams, Informer, ListParams, Patch, PatchParams, Result};
@@ -51,12 +51,18 @@ fn selector() -> ListParams {
 /// If the API server rejects a Node, or a Node that is not simulated has one of the names.
 pub async fn register(config: &Config, admin: &Client) -> Result<()> {
     let api = &Api::<Node>::all(admin);
-    let existing: HashSet<String> = api.list(&selector()).await?.items.iter().map(|node| node.name().into()).collect();
+    let existing = api.list(&selector()).await?.items;
+    let existing: HashMap<&str, &Node> = existing.iter().map(|node| (node.name(), node)).collect();
     let wanted: HashSet<String> = (0..config.count).map(node::name).collect();
     let existing = &existing;
     let register = |index| async move {
         let (name, object) = (node::name(index), node::object(config, index));
-        if existing.contains(&name) {
+        if let Some(old) = existing.get(name.as_str()) {
+            // Before the scheduler starts. Later, resources that a user has added stay.
+            if !node::is_current(config, old) || node::has_surplus(config, old) {
+                let patch = Patch::Merge(node::status_patch(config, old, jiff::Timestamp::now()));
+                api.patch_status(&name, &patch, &PatchParams::default()).await?;
+            }
             let params = PatchParams::apply(FIELD_MANAGER);
             return api.dynamic().patch(&name, "", &Patch::Apply(object), &params).await.map(drop);
         }
@@ -67,7 +73,8 @@ pub async fn register(config: &Config, admin: &Client) -> Result<()> {
         api.dynamic().patch(&name, "", &Patch::Apply(object), &PatchParams::apply(FIELD_MANAGER)).await.map(drop)
     };
     stream::iter(0..config.count).map(Ok).try_for_each_concurrent(REQUESTS_IN_FLIGHT_MAX, register).await?;
-    let surplus: Vec<String> = existing.difference(&wanted).cloned().collect();
+    let surplus: Vec<String> =
+        existing.keys().filter(|name| !wanted.contains(**name)).map(|name| (*name).into()).collect();
     let delete = |name: String| async move { api.delete(&name, &DeleteParams::default()).await };
     stream::iter(surplus).map(Ok).try_for_each_concurrent(REQUESTS_IN_FLIGHT_MAX, delete).await
 }

@@ -54,7 +54,24 @@ pub(crate) fn status(config: &Config, now: Timestamp) -> Value {
     })
 }
 
-/// Returns whether the Node is Ready and has the configured capacity.
+/// Returns whether the Node has a resource that is not configured.
+pub(crate) fn has_surplus(config: &Config, node: &Node) -> bool {
+    let reported = node.status.as_ref().and_then(|status| status.capacity.as_ref());
+    reported.is_some_and(|reported| reported.len() > capacity(config).len())
+}
+
+/// Returns the merge patch that makes the Node Ready, with exactly the configured capacity.
+pub(crate) fn status_patch(config: &Config, node: &Node, now: Timestamp) -> Value {
+    let (mut status, wanted) = (status(config, now), capacity(config));
+    let reported = node.status.iter().flat_map(|status| status.capacity.iter().flat_map(BTreeMap::keys));
+    for name in reported.filter(|name| !wanted.contains_key(name.as_str())) {
+        status["capacity"][name.as_str()] = Value::Null;
+        status["allocatable"][name.as_str()] = Value::Null;
+    }
+    json!({"status": status})
+}
+
+/// Returns whether the Node is Ready and has the configured capacity, and maybe more.
 pub(crate) fn is_current(config: &Config, node: &Node) -> bool {
     let Some(status) = &node.status else { return false };
     let is_ready = status.conditions.iter().flatten().any(|it| it.type_ == "Ready" && it.status == "True");
@@ -70,6 +87,14 @@ mod tests {
     use coracle_api_types::Object as _;
 
     use super::*;
+
+    #[test]
+    fn a_resource_that_is_no_longer_configured_is_removed() {
+        let node = Node::from_value(&json!({"metadata": {}, "status": {"capacity": {"cpu": "1", "a.test/gpu": "2"}}}));
+        let patch = status_patch(&Config::default(), &node.expect("a node"), Timestamp::UNIX_EPOCH);
+        let allocatable = &patch["status"]["allocatable"];
+        assert_eq!((allocatable.get("a.test/gpu"), allocatable["cpu"].as_str()), (Some(&Value::Null), Some("32")));
+    }
 
     #[test]
     fn a_changed_capacity_is_reported() {
