@@ -97,6 +97,7 @@ pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
     );
     if let Some(VirtualIp(Some(ip))) = options.init.virtual_ip {
         ha::check_virtual_ip(ip).await?;
+        ha::check_virtual_ip_is_unused(ip, &options.up.data_dir()?).await?;
     }
     if let Some(warning) = options.init.advertise_warning() {
         eprintln!("coracle: {warning}");

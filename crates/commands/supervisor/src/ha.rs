@@ -12,4 +12,4 @@ pub use etcd::find_binary as find_etcd;
 pub use membership::{Joining, enroll, is_joining};
 pub(crate) use membership::{finish_start, leave};
 pub use shared_keys::upload_certificates;
-pub use virtual_ip::check as check_virtual_ip;
+pub use virtual_ip::{check as check_virtual_ip, check_unused as check_virtual_ip_is_unused};

@@ -7,6 +7,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use nlink::netlink::addr::INFINITY_LIFE_TIME;
 use nlink::netlink::messages::{AddressMessage, LinkMessage};
+use nlink::netlink::neigh::Neighbor;
 use nlink::netlink::{Connection, Route};
 use nlink::{Ipv4Address, Ipv6Address};
 
@@ -36,11 +37,16 @@ impl FloatingAddresses {
         Ok(Self { route: Connection::<Route>::new().context(|| "open a route netlink socket".to_owned())? })
     }
 
-    /// Returns the interface with the most specific subnet that contains `ip`, if there is one.
+    /// Returns the interface with the most specific subnet in which a host can have `ip`, if there is one.
     pub async fn interface_for(&self, ip: IpAddr) -> Result<Option<Interface>> {
         let is_on_link = |own: &&AddressMessage| {
             let subnet = own.primary_address().and_then(|address| IpNet::new(*address, own.prefix_len()).ok());
-            subnet.is_some_and(|subnet| subnet.prefix_len() < subnet.max_prefix_len() && subnet.contains(&ip))
+            let is_edge = |subnet: IpNet| {
+                ip.is_ipv4() && subnet.prefix_len() < 31 && [subnet.network(), subnet.broadcast()].contains(&ip)
+            };
+            subnet.is_some_and(|subnet| {
+                subnet.prefix_len() < subnet.max_prefix_len() && subnet.contains(&ip) && !is_edge(subnet)
+            })
         };
         let addresses = self.addresses().await?;
         let Some(own) = addresses.iter().filter(is_on_link).max_by_key(|own| own.prefix_len()) else { return Ok(None) };
@@ -87,6 +93,21 @@ impl FloatingAddresses {
     pub async fn is_own(&self, ip: IpAddr) -> Result<bool> {
         let prefix = IpNet::from(ip).prefix_len();
         Ok(self.addresses().await?.iter().any(|own| own.primary_address() == Some(&ip) && own.prefix_len() < prefix))
+    }
+
+    /// Returns whether another host on the interface's link answers ARP or NDP for `ip`.
+    pub async fn is_taken(&self, interface: &Interface, ip: IpAddr) -> Result<bool> {
+        const DISCARD_PORT: u16 = 9;
+        const REPLY_TIME: Duration = Duration::from_millis(200);
+        let what = || format!("look for a host with the address {ip}");
+        // An entry may be from a host that has given the address up.
+        self.route.del_neighbor_if_exists(Neighbor::with_index(interface.index, ip)).await.context(what)?;
+        let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        // A firewall may refuse to send, which leaves the question open.
+        let _ = std::net::UdpSocket::bind((any, 0)).and_then(|socket| socket.send_to(&[], (ip, DISCARD_PORT)));
+        tokio::time::sleep(REPLY_TIME).await;
+        let neighbors = self.route.get_neighbors_by_index(interface.index).await.context(what)?;
+        Ok(neighbors.iter().any(|neighbor| neighbor.destination() == Some(&ip) && neighbor.is_reachable()))
     }
 
     async fn addresses(&self) -> Result<Vec<AddressMessage>> {
@@ -163,6 +184,28 @@ mod tests {
             assert!(Instant::now() < deadline, "timed out waiting until {what}");
             std::thread::sleep(Duration::from_millis(50));
         }
+    }
+
+    #[test]
+    fn finds_addresses_that_are_taken_or_reserved() {
+        let (host, neighbor) = (Namespace::new(), Namespace::new());
+        let peer = neighbor.run(nix::unistd::gettid);
+        sh(
+            &host,
+            format!(
+                "ip link add veth0 up type veth peer name veth1 netns {peer}; ip address add 192.0.2.1/24 dev veth0"
+            ),
+        );
+        sh(&neighbor, "ip link set veth1 up; ip address add 192.0.2.2/24 dev veth1".to_owned());
+        let is_taken = |last: u8| {
+            host.block_on(async move || {
+                let (addresses, ip) = (FloatingAddresses::new().expect("netlink"), IpAddr::from([192, 0, 2, last]));
+                let interface = addresses.interface_for(ip).await.expect("list")?;
+                Some(addresses.is_taken(&interface, ip).await.expect("neighbors"))
+            })
+        };
+        wait_until("the neighbor is found", || is_taken(2) == Some(true));
+        assert_eq!([0, 3, 255].map(is_taken), [None, Some(false), None]);
     }
 
     #[test]

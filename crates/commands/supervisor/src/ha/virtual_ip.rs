@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_api_types::k8s_openapi::api::coordination::v1::Lease;
+use coracle_bootstrap::{DataDir, EtcdLocation};
 use coracle_client::{Api, Body, Client, Informer, ListParams, Transport, TransportError, full_body};
 use coracle_driver::LeaderElection;
 use coracle_host_net::{FloatingAddresses, Interface};
@@ -96,6 +97,20 @@ pub async fn check(ip: IpAddr) -> Result<()> {
     interface(&FloatingAddresses::new()?, ip).await.map(drop)
 }
 
+/// Fails if another machine has `ip`, unless the cluster in `data_dir` has other control planes that may.
+pub async fn check_unused(ip: IpAddr, data_dir: &DataDir) -> Result<()> {
+    if EtcdLocation::load(data_dir)?.is_some() {
+        return Ok(());
+    }
+    let addresses = FloatingAddresses::new()?;
+    let is_taken = addresses.is_taken(&interface(&addresses, ip).await?, ip).await?;
+    ensure!(
+        !is_taken,
+        "--virtual-ip {ip} is in use by another machine: choose an unused address of the control planes' subnet"
+    );
+    Ok(())
+}
+
 async fn run(ip: IpAddr, election: &LeaderElection, client: &Client, resign: &CancellationToken) {
     while let Some(leadership) = election.acquire(client, resign).await {
         let failure = leadership.token().run_until_cancelled(hold(ip)).await;
@@ -151,6 +166,6 @@ async fn interface(addresses: &FloatingAddresses, ip: IpAddr) -> Result<Interfac
         "--virtual-ip {ip} is this machine's own address or a reserved one: choose an unused address of the control planes' subnet"
     );
     addresses.interface_for(ip).await?.with_context(|| {
-        format!("--virtual-ip {ip} is in no subnet of this machine: all control planes must be in the address's subnet")
+        format!("--virtual-ip {ip} is in no subnet of this machine, or is its first or last address: all control planes must be in the address's subnet")
     })
 }
