@@ -18,7 +18,7 @@ type Step = fn(&mut Host);
 
 #[test]
 fn serves_a_private_image_across_a_reboot_with_a_new_address() {
-    let steps: [(&str, Step); 9] = [
+    let steps: [(&str, Step); 10] = [
         ("doctor", doctor_accepts_the_host),
         ("install", install),
         ("deploy", deploy_from_the_private_registry),
@@ -26,6 +26,7 @@ fn serves_a_private_image_across_a_reboot_with_a_new_address() {
         ("restart", restarts_and_updates_keep_containers),
         ("reboot", reboot_with_another_address),
         ("uninstall", uninstall_and_reset),
+        ("init", init_installs_the_service),
         ("failed install", failed_install_leaves_no_service),
         ("no memory controller", doctor_names_the_boot_option),
     ];
@@ -214,6 +215,14 @@ fn uninstall_and_reset(host: &mut Host) {
     let leftovers = "ls -A /home/ada/.kube; ls -d /var/lib/coracle /sys/fs/cgroup/coracle 2>/dev/null || true
                      nft list tables; pgrep -f '^httpd' || true; cat /proc/sys/net/ipv4/ip_forward";
     assert_eq!(host.sh(leftovers), "0");
+}
+
+fn init_installs_the_service(host: &mut Host) {
+    let output = host.sh("coracle init --no-node");
+    assert!(output.contains("--discovery-token-ca-cert-hash sha256:"), "{output}");
+    assert_eq!(host.sh("systemctl is-enabled coracle; systemctl is-active coracle"), "enabled\nactive");
+    assert!(host.sh("systemctl restart coracle; coracle token list").contains("system:bootstrappers"));
+    host.sh("coracle service uninstall; coracle reset --yes");
 }
 
 fn failed_install_leaves_no_service(host: &mut Host) {

@@ -1,6 +1,7 @@
 //! Records and checks a history through two API servers on three etcd members, each on a machine of namespaces, while
 //! faults are injected. `CORACLE_FAULT_SEED` selects the order of the faults and their victims.
 
+use std::ops::RangeInclusive;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -87,38 +88,49 @@ async fn child_process() {
 fn run(default_seed: u64, rounds: usize) {
     let seed = std::env::var("CORACLE_FAULT_SEED").map_or(default_seed, |seed| seed.parse().expect("a number"));
     println!("CORACLE_FAULT_SEED={seed}");
-    let (mut random, workload) = (StdRng::seed_from_u64(seed), Arc::new(Workload::new("faults")));
-    let mut cluster = Cluster::start(Arc::clone(&workload));
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut cluster = Cluster::start(Arc::new(Workload::new("faults")));
+    let before = record_and_check(&mut cluster, |cluster| {
+        cluster.save_snapshot();
+        for _ in 0..rounds {
+            let mut faults = FAULTS;
+            faults.shuffle(&mut random);
+            for fault in faults {
+                println!("{fault:?}");
+                cluster.inject_and_heal(fault, random.random_range(0..2), random.random_range(0..3));
+                cluster.wait_for_writes(&[0, 1]);
+            }
+        }
+    });
+    // A restore discards writes on purpose, so a new history starts. No resource version may be used again.
+    cluster.restore_snapshot();
+    cluster.workload = Arc::new(Workload::new("restored"));
+    let after = record_and_check(&mut cluster, |cluster| (0..5).for_each(|_| cluster.wait_for_writes(&[0, 1])));
+    assert!(before.end() < after.start(), "revisions {after:?} follow {before:?}");
+}
+
+/// Runs the cluster's workload during `faults`. Returns the range of the revisions that its watchers saw.
+fn record_and_check(cluster: &mut Cluster, faults: impl FnOnce(&mut Cluster)) -> RangeInclusive<u64> {
     let mut anchor = cluster.client.spawn("anchor", cluster.client.command("sleep").arg("infinity")).expect("sleep");
     let network = std::fs::File::open(format!("/proc/{}/ns/net", anchor.pid().expect("PID"))).expect("namespace");
     let urls = [0, 1].map(|server| cluster.server_url(server));
-    let running = Arc::clone(&workload);
+    let (workload, running) = (Arc::clone(&cluster.workload), Arc::clone(&cluster.workload));
     let clients = std::thread::spawn(move || {
         move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).expect("setns");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
         runtime.block_on(async { running.run(&urls.map(connect)).await });
     });
     cluster.wait_for_writes(&[0, 1]);
-    for _ in 0..rounds {
-        let mut faults = FAULTS;
-        faults.shuffle(&mut random);
-        for fault in faults {
-            println!("{fault:?}");
-            cluster.inject_and_heal(fault, random.random_range(0..2), random.random_range(0..3));
-            cluster.wait_for_writes(&[0, 1]);
-        }
-    }
+    faults(cluster);
     workload.stop.store(true, Ordering::SeqCst);
     clients.join().expect("the clients finish");
     let history = workload.history.lock().expect("history");
-    let events: usize = history.watches.iter().map(|log| log.events.len()).sum();
-    println!(
-        "{} operations, {events} events, {} lists of Services",
-        history.operations.len(),
-        history.allocations.len()
-    );
-    assert!(events > 0 && history.allocations.iter().any(|values| values.len() > 1));
+    let revisions = || history.watches.iter().flat_map(|log| &log.events).map(|event| event.revision);
+    let (operations, lists) = (history.operations.len(), history.allocations.len());
+    println!("{operations} operations, {} events, {lists} lists of Services", revisions().count());
+    assert!(history.allocations.iter().any(|values| values.len() > 1));
     assert_eq!(check(&history), Findings::new());
+    revisions().min().expect("an event")..=revisions().max().expect("an event")
 }
 
 fn connect(server: String) -> Client {
@@ -172,8 +184,12 @@ impl Cluster {
         format!("https://{}:6443", self.servers[server].machine.address())
     }
 
+    fn peers(&self) -> String {
+        [0, 1, 2].map(|peer| format!("e{peer}={}", self.member_url(peer, 2380))).join(",")
+    }
+
     fn start_member(&mut self, member: usize) {
-        let peers = [0, 1, 2].map(|peer| format!("e{peer}={}", self.member_url(peer, 2380))).join(",");
+        let peers = self.peers();
         let (client, peer, host) =
             (self.member_url(member, 2379), self.member_url(member, 2380), &mut self.members[member]);
         let mut etcd = host.machine.command(etcd_program("etcd"));
@@ -210,6 +226,28 @@ impl Cluster {
     fn leader(&self) -> usize {
         let line = self.script("etcdctl endpoint status | awk -F ', ' '$5 == \"true\"' | grep .");
         (0..3).find(|member| line.starts_with(&self.member_url(*member, 2379))).expect("a member")
+    }
+
+    fn save_snapshot(&self) {
+        let (etcdctl, url) = (etcd_program("etcdctl"), self.member_url(0, 2379));
+        self.script(&format!("'{}' --endpoints={url} snapshot save snapshot", etcdctl.display()));
+    }
+
+    /// Replaces the data of all members, while the API servers keep running.
+    fn restore_snapshot(&mut self) {
+        self.members.iter_mut().for_each(|member| member.process = None);
+        let (etcdutl, snapshot) = (etcd_program("etcdutl"), self.client.dir().join("snapshot"));
+        for member in 0..3 {
+            let restore = format!(
+                "rm -r e{member}.etcd; '{}' snapshot restore '{}' --name e{member} --initial-cluster {} --initial-advertise-peer-urls {}",
+                etcdutl.display(),
+                snapshot.display(),
+                self.peers(),
+                self.member_url(member, 2380)
+            );
+            self.members[member].machine.sh(&restore).expect("restore");
+            self.start_member(member);
+        }
     }
 
     fn compact(&self) {
