@@ -49,6 +49,14 @@ start_cluster() {
   wait_for 60 grep -q 'Ready after' cluster.log || { cat cluster.log >&2 && return 1; }
 }
 
+# Builds an image that has only /busybox, and sleeps. usage: build_image NAME
+build_image() {
+  mkdir context
+  cp "$(command -v busybox)" context/busybox
+  printf 'FROM scratch\nCOPY busybox /\nCMD ["/busybox", "sleep", "3600"]\n' >context/Dockerfile
+  "$coracle" build --data-dir data -t "$1" context >/dev/null 2>&1
+}
+
 # usage: report WHAT PEER CORACLE-FIGURE PEER-FIGURE
 report() {
   awk -v what="$1" -v peer="$2" -v ours="$3" -v theirs="$4" \
