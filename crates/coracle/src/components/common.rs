@@ -27,7 +27,11 @@ pub struct LogFlags {
 impl LogFlags {
     pub fn filter(&self) -> &str {
         let is_verbose = self.verbosity.is_some_and(|level| level >= 4);
-        self.log.as_deref().unwrap_or(if is_verbose { "info,coracle=debug,nlink=error" } else { "info,nlink=error" })
+        self.log.as_deref().unwrap_or(if is_verbose {
+            "info,coracle=debug,nlink=error,boringtun=off"
+        } else {
+            "info,nlink=error,boringtun=off"
+        })
     }
 }
 

@@ -21,7 +21,6 @@ fn ipv6_only() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: scripts/test-slow runs it"]
 fn ipip_in_a_guest() -> Result<()> {
     run_in_guest("ipip")
 }

@@ -1,5 +1,5 @@
-//! One scenario on three machines for each `--network` backend, and the tests of IP families and CNI. `ipip` and `mesh`
-//! need kernel modules that the test host may lack, so their nodes run in a guest.
+//! One scenario on three machines for each `--network` backend, and the tests of IP families and CNI. `ipip` and the
+//! kernel's WireGuard need modules that the test host may lack, so their nodes run in a guest.
 
 mod cni;
 mod dual_stack;
@@ -39,6 +39,11 @@ fn bgp() -> Result<()> {
     run("bgp", "10.244.1.0/24 via 192.0.2.")
 }
 
+#[test]
+fn mesh() -> Result<()> {
+    run("mesh", "10.244.1.0/24 dev cor")
+}
+
 /// `route` starts the first node's route to the second.
 fn run(backend: &str, route: &str) -> Result<()> {
     let lab = Lab::new()?;
@@ -67,9 +72,9 @@ fn scenario([a, b, c]: &mut [Host; 3], backend: &str, route: &str) -> Result<()>
 
     admit_only_c_to_b(a)?;
 
-    // The agent itself forwards the packets of `udp`.
+    let agent_forwards = !b.sh("ip link show type tun")?.is_empty();
     b.process()?.stop("KILL")?;
-    if backend != "udp" {
+    if !agent_forwards {
         reaches(a, "c", "b")?;
     }
     b.start("join --foreground", "Ready after")?;

@@ -17,8 +17,10 @@ pub struct Config {
     pub networks: Vec<IpNet>,
     /// The speaker's addresses, at most one per family. Without one, it announces no network of that family.
     pub next_hops: Vec<IpAddr>,
-    /// Only routes inside these networks are used.
+    /// Routes inside these networks are used.
     pub accepted: BTreeSet<IpNet>,
+    /// Routes to exactly these networks are used. One to a part of them would win over it, and is not.
+    pub whole: BTreeSet<IpNet>,
     pub peers: BTreeMap<IpAddr, PeerConfig>,
 }
 
@@ -32,7 +34,10 @@ impl Config {
     /// Whether a route to the prefix may be used.
     #[must_use]
     pub fn accepts(&self, prefix: &IpNet) -> bool {
-        std::iter::successors(Some(*prefix), IpNet::supernet).any(|net| self.accepted.contains(&net))
+        let is_inside = |nets: &BTreeSet<IpNet>| {
+            std::iter::successors(Some(*prefix), IpNet::supernet).any(|net| nets.contains(&net))
+        };
+        (self.whole.contains(prefix) || (is_inside(&self.accepted) && !is_inside(&self.whole)))
             && !self.networks.iter().any(|own| own.contains(prefix))
     }
 

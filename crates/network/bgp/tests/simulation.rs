@@ -41,6 +41,7 @@ fn config(number: u8, peers: &[u8]) -> Config {
         networks: vec![format!("10.0.{number}.0/24").parse().expect("a prefix")],
         next_hops: vec![address(number).into()],
         accepted: ["10.0.0.0/16".parse().expect("a prefix")].into(),
+        whole: ["10.0.200.0/24", "10.7.0.0/24"].map(|prefix| prefix.parse().expect("a prefix")).into(),
         peers: peers.iter().map(peer).collect(),
     }
 }
@@ -238,4 +239,13 @@ fn malformed_input_ends_only_its_connection() {
         matches!(&speaker.poll(now)[..], [Action::Send(_, bytes), Action::Close(_)] if bytes.ends_with(&[3, 1, 1]))
     );
     assert_eq!(network.routes(1), "2>2");
+}
+
+#[test]
+fn a_part_of_a_nodes_network_is_not_accepted() {
+    let accepts = |prefix: &str| config(1, &[]).accepts(&prefix.parse().expect("a prefix"));
+    assert_eq!(
+        ["10.7.0.0/24", "10.7.0.0/25", "10.0.200.0/24", "10.0.200.7/32"].map(accepts),
+        [true, false, true, false]
+    );
 }

@@ -17,6 +17,7 @@
 //! The server listens on an address of the node, the pods' gateway, and the Service rules lead there as for any other
 //! Service. It never resolves recursively and never signs responses.
 
+mod batch;
 mod cache;
 mod config;
 mod error;

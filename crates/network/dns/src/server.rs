@@ -14,6 +14,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::batch::{self, Batch};
 use crate::cache::Question;
 use crate::forward::Forwarder;
 use crate::index::Index;
@@ -269,34 +270,39 @@ impl Server {
     pub async fn serve_udp(self: Arc<Self>, socket: UdpSocket) {
         let socket = Arc::new(socket);
         let mut buffer = [0; QUERY_BYTES_MAX];
-        while let Some(received) = self.stopping.run_until_cancelled(socket.recv_from(&mut buffer)).await {
-            let (size, peer) = match received {
-                Ok(received) => received,
-                // An ICMP error for an earlier response; the socket is fine.
-                Err(_) => continue,
-            };
-            let Some(bytes) = buffer.get(..size) else { continue };
-            self.handle_datagram(&socket, bytes, peer).await;
+        let mut batch = Batch::default();
+        while let Some(Ok(())) = self.stopping.run_until_cancelled(socket.readable()).await {
+            for _ in 0..batch::QUERIES_MAX {
+                match socket.try_recv_from(&mut buffer) {
+                    Ok((size, peer)) => {
+                        batch.push(self.handle_datagram(&socket, &buffer[..size], peer).unwrap_or_default(), peer)
+                    }
+                    Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => break,
+                    // An ICMP error for an earlier response; the socket is fine.
+                    Err(_) => {}
+                }
+            }
+            batch.send(&socket).await;
+            tokio::task::coop::consume_budget().await;
         }
     }
 
-    async fn handle_datagram(self: &Arc<Self>, socket: &Arc<UdpSocket>, bytes: &[u8], peer: SocketAddr) {
+    /// Returns the response, unless there is none or a task will send it.
+    fn handle_datagram(self: &Arc<Self>, socket: &Arc<UdpSocket>, bytes: &[u8], peer: SocketAddr) -> Option<Vec<u8>> {
         let start = Instant::now();
         let request = match message::parse(bytes, Transport::Udp) {
             Parsed::Request(request) => request,
-            Parsed::Reject(response) => return send(socket, &response, peer).await,
-            Parsed::Ignore => return,
+            Parsed::Reject(response) => return Some(response),
+            Parsed::Ignore => return None,
         };
         let step = match self.try_without_upstream(&request, self.step(&request, peer.ip())) {
             ControlFlow::Continue(step) => step,
             ControlFlow::Break(response) => {
                 self.metrics.record_response(&response, start);
-                return send(socket, &response, peer).await;
+                return Some(response);
             }
         };
-        let Some(permit) = self.forwarded.take(peer.ip()) else {
-            return send(socket, &request.fail().unwrap_or_default(), peer).await;
-        };
+        let Some(permit) = self.forwarded.take(peer.ip()) else { return request.fail() };
         let (server, socket) = (self.clone(), socket.clone());
         self.tasks.spawn(async move {
             let response = server.finish(&request, step).await.unwrap_or_default();
@@ -304,6 +310,7 @@ impl Server {
             send(&socket, &response, peer).await;
             drop(permit);
         });
+        None
     }
 
     /// Serves the connections of a TCP listener until the server stops.

@@ -18,7 +18,7 @@ pub trait HostNet: Send + Sync + 'static {
     async fn delete_link(&self, name: &str) -> Result<bool>;
     /// Creates a veth pair with one end on the bridge and the other in a namespace. Replaces a link of the same name.
     async fn add_veth(&self, spec: &VethSpec) -> Result<()>;
-    /// Reattaches the host end of a veth to the bridge. Returns `false` if the link does not exist.
+    /// Reattaches the host end of a veth to the bridge. Returns `false` if the link does not exist or is attached.
     async fn attach(&self, name: &str, bridge: &str) -> Result<bool>;
     /// Adds static FDB and neighbor entries for a pod, so that other pods cannot spoof its addresses.
     async fn bind(&self, attachment: &PodAttachment) -> Result<()>;

@@ -66,6 +66,20 @@ impl Journal {
         self.save(dir)
     }
 
+    /// Sets a host-wide sysctl if it exists and is lower.
+    pub(crate) async fn raise(
+        &mut self,
+        host: &dyn HostNet,
+        dir: Option<&Path>,
+        key: &str,
+        value: u64,
+    ) -> Result<(), Error> {
+        match host.sysctl(key).await?.and_then(|current| current.parse::<u64>().ok()) {
+            Some(current) if current < value => self.set(host, dir, key, &value.to_string()).await,
+            _ => Ok(()),
+        }
+    }
+
     /// Sets a host-wide sysctl, recording its original value first.
     pub(crate) async fn set(
         &mut self,

@@ -33,6 +33,10 @@ pub(crate) const POD_INTERFACE: &str = "eth0";
 const MTU_DEFAULT: u32 = 1500;
 /// Interval of the periodic check of the rules, in addition to the kernel's notifications.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
+/// With the default of 60 s, a half-closed connection that waits for its response loses its translation.
+const CLOSE_WAIT_TIMEOUT: &str = "net/netfilter/nf_conntrack_tcp_timeout_close_wait";
+/// Source: kube-proxy's `--conntrack-tcp-timeout-close-wait`.
+const CLOSE_WAIT_SECONDS: u64 = 3600;
 /// Interval of the check of the bridge's routes.
 const BRIDGE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -375,6 +379,11 @@ impl Network {
         changes.extend(desired.changes_from_empty());
         self.host.apply(family, &self.config.table, &changes).await?;
         tables.insert(family, desired);
+        // The table has loaded conntrack, and with it this setting. A container may not be allowed to change it.
+        let dir = self.config.state_dir.as_deref();
+        if let Err(error) = Journal::load(dir).raise(&*self.host, dir, CLOSE_WAIT_TIMEOUT, CLOSE_WAIT_SECONDS).await {
+            tracing::info!(%error, "failed to raise the conntrack timeout of half-closed connections");
+        }
         Ok(())
     }
 

@@ -5,7 +5,7 @@
 //! node, and everything stays in place when the agent stops; [`crate::reset`] removes it.
 //!
 //! `nodes` parses Nodes, `plan` and `rules` decide, and `sync` applies the result to the kernel. `bgp`,
-//! `mesh` and `udp` hold what only those backends need.
+//! `mesh`, `wireguard` and `udp` hold what only those backends need.
 
 mod bgp;
 mod config;
@@ -16,11 +16,13 @@ mod mesh;
 pub(crate) mod names;
 mod nodes;
 mod plan;
+mod prober;
 mod rules;
 mod status;
 mod sync;
 mod udp;
 mod watch;
+mod wireguard;
 
 pub use config::{Backend, Config, preflight};
 pub use explain::explain_route;

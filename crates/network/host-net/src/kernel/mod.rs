@@ -86,7 +86,7 @@ impl HostNet for Kernel {
     }
 
     async fn attach(&self, name: &str, bridge: &str) -> Result<bool> {
-        if links::link(&self.route, name).await?.is_none() {
+        if links::link(&self.route, name).await?.is_none_or(|link| link.master().is_some()) {
             return Ok(false);
         }
         links::attach(&self.route, name, bridge).await.map(|()| true)

@@ -29,7 +29,7 @@ pub enum Backend {
     Bgp,
     /// IP-in-IP in the kernel, with routes distributed by BGP.
     Ipip,
-    /// WireGuard in the kernel, relayed through a third node where a link is broken.
+    /// WireGuard, relayed through a third node where a link is broken.
     Mesh,
     /// None of ours: CNI plugins connect the pods.
     Cni,
@@ -137,7 +137,10 @@ pub async fn preflight(backend: Backend) -> Result<(), Error> {
         Backend::Ipip => {
             (Kernel::new()?.check_tunnel_support(TunnelKind::Ipip { local: Ipv4Addr::LOCALHOST }).await, "ipip")
         }
-        Backend::Mesh => (Kernel::new()?.check_tunnel_support(TunnelKind::Wireguard).await, "wireguard"),
+        Backend::Mesh => {
+            let in_kernel = Kernel::new()?.check_tunnel_support(TunnelKind::Wireguard).await;
+            (in_kernel.or_else(|error| Tun::check_support().map_err(|_| error)), "wireguard")
+        }
         Backend::Udp => (Tun::check_support(), "tun"),
     };
     checked.map_err(|error| {

@@ -23,6 +23,7 @@ pub(super) fn tunnels(
     names: &Names,
     underlay: &Underlay,
     port: Option<u16>,
+    wireguard: TunnelKind,
 ) -> BTreeMap<String, TunnelKind> {
     match (config.backend, port, underlay.get(&Family::Ip)) {
         (Backend::Vxlan, Some(port), _) => {
@@ -31,8 +32,22 @@ pub(super) fn tunnels(
         }
         (Backend::Ipip, _, Some(IpAddr::V4(local))) => [(names.ipip(), TunnelKind::Ipip { local: *local })].into(),
         (Backend::Udp, ..) => [(names.tun(), TunnelKind::Tun)].into(),
-        (Backend::Mesh, ..) => [(names.wireguard(), TunnelKind::Wireguard)].into(),
+        (Backend::Mesh, ..) => [(names.wireguard(), wireguard)].into(),
         _ => BTreeMap::new(),
+    }
+}
+
+/// The kernel's WireGuard device if it has one, and a TUN device for WireGuard in user space otherwise.
+pub(super) async fn wireguard_kind(kernel: &Kernel) -> TunnelKind {
+    match kernel.check_tunnel_support(TunnelKind::Wireguard).await {
+        Ok(()) => TunnelKind::Wireguard,
+        Err(error) => {
+            tracing::info!(
+                error = error.chain(),
+                "WireGuard runs in user space, which is slower; `modprobe wireguard` may help"
+            );
+            TunnelKind::Tun
+        }
     }
 }
 

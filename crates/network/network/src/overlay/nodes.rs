@@ -37,6 +37,7 @@ pub(super) struct NodeInfo {
     pub(super) addresses: Vec<IpAddr>,
     pub(super) pod_cidrs: Vec<IpNet>,
     pub(super) published: Published,
+    pub(super) ready: bool,
 }
 
 /// What a node's agent has published. Unreadable values count as absent.
@@ -58,8 +59,10 @@ impl NodeInfo {
         let addresses = of_type("InternalIP").chain(of_type("ExternalIP"));
         let cidrs = node.spec.as_ref().map(|spec| spec.pod_cidrs.as_deref().unwrap_or(spec.pod_cidr.as_slice()));
         let cidrs = cidrs.unwrap_or_default().iter().filter_map(|cidr| cidr.parse::<IpNet>().ok());
+        let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
         NodeInfo {
             name: node.name().to_owned(),
+            ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
             labels: node.metadata.labels.clone().unwrap_or_default(),
             addresses: addresses.filter_map(|address| address.address.parse().ok()).collect(),
             pod_cidrs: cidrs.map(|cidr| cidr.trunc()).collect(),

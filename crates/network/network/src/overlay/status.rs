@@ -107,7 +107,7 @@ impl fmt::Display for Status {
 }
 
 /// Sends a small packet, then one as large as the MTU.
-async fn reach(gateway: IpAddr, mtu: u32) -> Result<Duration, String> {
+pub(super) async fn reach(gateway: IpAddr, mtu: u32) -> Result<Duration, String> {
     let headers = if gateway.is_ipv4() { 28 } else { 48 };
     let round_trip = probe(gateway, 1).await.map_err(|error| match error.kind() {
         ErrorKind::TimedOut => "no reply; check the node and the firewalls on the way".to_owned(),

@@ -12,7 +12,9 @@ use ipnet::IpNet;
 use super::names::Names;
 use super::nodes::{NodeInfo, Published};
 use super::plan::{self, Plan};
-use super::{Backend, Config, bgp, devices, firewall, mesh, rules, udp};
+use super::prober::{Prober, Targets};
+use super::{Backend, Config, bgp, devices, firewall, mesh, rules, udp, wireguard};
+use crate::pool::Pool;
 use crate::{Error, Network};
 
 /// The overlay of a node that has peers.
@@ -31,6 +33,10 @@ pub(super) struct Overlay {
     forwarder: Option<udp::Forwarder>,
     speaker: Option<bgp::Driver>,
     liveness: mesh::Liveness,
+    /// The kind of device that `mesh` uses.
+    wireguard_kind: TunnelKind,
+    wireguard: Option<wireguard::Device>,
+    prober: Prober,
 }
 
 /// The API objects that a sync reads.
@@ -51,7 +57,11 @@ pub(super) struct Synced {
 }
 
 impl Overlay {
-    pub(super) fn new(config: Config, network: Arc<Network>, kernel: Kernel) -> Overlay {
+    pub(super) async fn new(config: Config, network: Arc<Network>, kernel: Kernel) -> Overlay {
+        let wireguard_kind = match config.backend {
+            Backend::Mesh => devices::wireguard_kind(&kernel).await,
+            _ => TunnelKind::Wireguard,
+        };
         Overlay {
             config,
             names: Names::of(network.config()),
@@ -64,6 +74,9 @@ impl Overlay {
             forwarder: None,
             speaker: None,
             liveness: mesh::Liveness::default(),
+            wireguard_kind,
+            wireguard: None,
+            prober: Prober::start(),
         }
     }
 
@@ -97,11 +110,13 @@ impl Overlay {
         self.network.limit_mtu(mtu);
         self.kernel.limit_mtu(&self.names.bridge, mtu).await?;
         self.sync_forwarder(&plan).await?;
-        let tunnels = devices::tunnels(&self.config, &self.names, &underlay, self.port);
+        self.sync_wireguard().await?;
+        let tunnels = devices::tunnels(&self.config, &self.names, &underlay, self.port, self.wireguard_kind);
         self.sync_tunnels(&tunnels, mtu, &plan.vxlan).await?;
         self.sync_routes(&mut plan).await?;
         self.sync_firewall(tunnels.keys().cloned().collect(), &plan).await?;
         plan.problems.extend(self.firewall_problems.iter().cloned());
+        plan.problems.extend(self.unreachable_nodes(view, &plan));
         let vtep = |kind: &TunnelKind| match *kind {
             TunnelKind::Vxlan { vni, local, mac, .. } => Some((Family::of(local), (vni, mac))),
             _ => None,
@@ -151,9 +166,42 @@ impl Overlay {
         Ok(self.speaker.insert(speaker).status())
     }
 
+    /// Has the Ready nodes probed, and returns a problem for each that failed.
+    fn unreachable_nodes(&self, view: &View<'_>, plan: &Plan) -> Vec<String> {
+        let gateway = |node: &NodeInfo| {
+            let cidr = node.pod_cidrs.iter().find(|cidr| plan.routes.contains_key(cidr))?;
+            Some((node.name.clone(), Pool::new(*cidr)?.gateway()))
+        };
+        let peers = view.peers.iter().filter(|node| node.ready && node.published.backend.is_some());
+        let targets = Targets { gateways: peers.filter_map(|node| gateway(node)).collect(), mtu: self.network.mtu() };
+        let openings: Vec<String> = self.config.backend.openings(self.port).iter().map(Opening::to_string).collect();
+        let needed =
+            if openings.is_empty() { "packets with the pods' addresses".to_owned() } else { openings.join(" and ") };
+        let problem = |(node, reason)| {
+            format!("Probing the pod network of node {node} failed: {reason}. The path must pass {needed}")
+        };
+        self.prober.update(targets).into_iter().map(problem).collect()
+    }
+
+    async fn sync_wireguard(&mut self) -> Result<(), Error> {
+        if self.wireguard_kind != TunnelKind::Tun || self.wireguard.as_ref().is_some_and(wireguard::Device::is_running)
+        {
+            return Ok(());
+        }
+        // After a failure, the next sync chooses a port again.
+        if let Some(port) = self.port.take() {
+            self.wireguard = Some(wireguard::Device::start(&self.names.wireguard(), port).await?);
+            self.port = Some(port);
+        }
+        Ok(())
+    }
+
     async fn sync_mesh(&mut self, view: &View<'_>, plan: &Plan, published: &mut Published) -> Result<(), Error> {
         let (Backend::Mesh, Some(port)) = (self.config.backend, self.port) else { return Ok(()) };
-        let state = self.kernel.set_wireguard(&self.names.wireguard(), port, &plan.wireguard).await?;
+        let state = match &self.wireguard {
+            Some(device) => device.set_peers(&plan.wireguard),
+            None => self.kernel.set_wireguard(&self.names.wireguard(), port, &plan.wireguard).await?,
+        };
         let verdict = self.liveness.update(view.local, view.peers, &state.received_bytes, Instant::now());
         verdict.probes.into_iter().for_each(mesh::probe);
         (published.public_key, published.silent_nodes) = (Some(state.public_key), verdict.silent);

@@ -12,7 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::Error;
 
-const PACKET_BYTES_MAX: usize = 65_535;
+pub(super) const PACKET_BYTES_MAX: usize = 65_535;
 
 /// Where packets may go.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,8 +29,7 @@ pub(super) struct Forwarder {
 
 impl Forwarder {
     pub(super) async fn start(device: &str, port: u16, routes: Routes) -> Result<Forwarder, Error> {
-        let socket = Socket::bind(port).await;
-        let socket = socket.map_err(|error| Error::Overlay(format!("failed to listen on UDP port {port}: {error}")))?;
+        let socket = Socket::bind(port).await?;
         let tun = Tun::open(device)?;
         let (routes, receiver) = watch::channel(routes);
         let task = tokio::spawn(async move {
@@ -51,28 +50,31 @@ impl Forwarder {
 }
 
 /// A UDP socket for both families, or for IPv4 on a host without IPv6.
-struct Socket {
+pub(super) struct Socket {
     socket: UdpSocket,
     dual_stack: bool,
 }
 
 impl Socket {
-    async fn bind(port: u16) -> io::Result<Socket> {
-        match UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).await {
+    pub(super) async fn bind(port: u16) -> Result<Socket, Error> {
+        let bound = match UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).await {
             Ok(socket) => Ok(Socket { socket, dual_stack: true }),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(error),
-            Err(_) => Ok(Socket { socket: UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).await?, dual_stack: false }),
-        }
+            Err(_) => {
+                UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).await.map(|socket| Socket { socket, dual_stack: false })
+            }
+        };
+        bound.map_err(|error| Error::Overlay(format!("failed to listen on UDP port {port}: {error}")))
     }
 
     /// Cancel safe.
-    async fn recv(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+    pub(super) async fn recv(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         let (length, from) = self.socket.recv_from(buffer).await?;
         Ok((length, SocketAddr::new(from.ip().to_canonical(), from.port())))
     }
 
     /// A datagram that cannot be sent at once is lost, as on any link.
-    fn send(&self, datagram: &[u8], to: SocketAddr) {
+    pub(super) fn send(&self, datagram: &[u8], to: SocketAddr) {
         let to = match to.ip() {
             IpAddr::V4(address) if self.dual_stack => SocketAddr::new(address.to_ipv6_mapped().into(), to.port()),
             _ => to,
@@ -115,7 +117,7 @@ pub(super) fn lookup<T>(cidrs: &BTreeMap<IpNet, T>, address: IpAddr) -> Option<&
 }
 
 /// The destination address of an IP packet.
-fn destination(packet: &[u8]) -> Option<IpAddr> {
+pub(super) fn destination(packet: &[u8]) -> Option<IpAddr> {
     match packet.first()? >> 4 {
         4 => Some((*packet.get(16..)?.first_chunk::<4>()?).into()),
         6 => Some((*packet.get(24..)?.first_chunk::<16>()?).into()),

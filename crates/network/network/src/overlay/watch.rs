@@ -201,7 +201,7 @@ impl Watcher {
             State::Unknown | State::Idle => {
                 let kernel = Kernel::new()?;
                 self.ruleset_events = kernel.ruleset_events();
-                Box::new(Overlay::new(self.config.clone(), self.network.clone(), kernel))
+                Box::new(Overlay::new(self.config.clone(), self.network.clone(), kernel).await)
             }
         };
         let synced = overlay.sync(&view).await;

@@ -8,7 +8,7 @@ use coracle_guest::{File, Guest, Options};
 use coracle_host_net::lab::Namespace;
 use coracle_network::overlay::{Backend, preflight};
 
-use crate::site::{Cluster, Switch, check, sh, wait, wait_connected};
+use crate::site::{Cluster, sh};
 use crate::{NFT_FIREWALL, lifecycle_behind};
 
 pub const IN_GUEST: &str = "CORACLE_IN_GUEST";
@@ -44,23 +44,14 @@ fn programs() -> Vec<File> {
 
 #[test]
 fn preflight_agrees_with_the_kernel() {
-    for (backend, kind) in [(Backend::Ipip, "ipip"), (Backend::Mesh, "wireguard")] {
-        let host = Namespace::new();
-        let supported = sh(
-            &host,
-            &format!(
-                "ip link add test type {kind} local 192.0.2.1 2>&1 || ip link add test type {kind} 2>&1 || echo no"
-            ),
-        );
-        match host.block_on(async move || preflight(backend).await) {
-            Ok(()) => assert!(!supported.ends_with("no\n"), "{supported}"),
-            Err(error) => assert!(
-                supported.ends_with("no\n") && error.to_string().contains(&format!("modprobe {kind}")),
-                "{error}"
-            ),
-        }
-        assert!(!sh(&host, "ip link").contains("probe"));
+    let host = Namespace::new();
+    let supported = !sh(&host, "ip link add test type ipip local 192.0.2.1 2>&1 || echo no").ends_with("no\n");
+    match host.block_on(async move || preflight(Backend::Ipip).await) {
+        Ok(()) => assert!(supported),
+        Err(error) => assert!(!supported && error.to_string().contains("modprobe ipip"), "{error}"),
     }
+    host.block_on(async move || preflight(Backend::Mesh).await).expect("mesh runs with or without the module");
+    assert!(!sh(&host, "ip link").contains("probe"));
 }
 
 #[test]
@@ -75,21 +66,8 @@ fn ipip_lifecycle() {
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
 fn mesh_lifecycle_and_relay() {
-    if ran_in_guest("mesh_lifecycle_and_relay") {
-        return;
+    if !ran_in_guest("mesh_lifecycle_and_relay") {
+        lifecycle_behind(&Cluster::new(Backend::Mesh), 1420, [NFT_FIREWALL; 3]);
+        crate::mesh_relays_around_a_broken_link();
     }
-    lifecycle_behind(&Cluster::new(Backend::Mesh), 1420, [NFT_FIREWALL; 3]);
-    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Mesh));
-    let [a, b, c] = [1, 2, 3].map(|number| cluster.join(&switch.host(number)));
-    wait_connected(&[&a, &b, &c]);
-    a.host.sh("ip route add blackhole 192.0.2.3");
-    c.host.sh("ip route add blackhole 192.0.2.1");
-    wait_connected(&[&a, &b, &c]);
-    let silent = || cluster.api.list("nodes").iter().any(|node| node.to_string().contains("network-silent-nodes"));
-    assert!(silent());
-    a.host.sh("ip route del blackhole 192.0.2.3");
-    c.host.sh("ip route del blackhole 192.0.2.1");
-    wait("the direct link to be used again", || check(!silent(), String::new()));
-    b.host.sh("ip link set eth0 down");
-    wait_connected(&[&a, &c]);
 }

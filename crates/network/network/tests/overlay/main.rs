@@ -49,6 +49,7 @@ fn lifecycle_behind(cluster: &Cluster, pod_mtu: u32, firewalls: [&str; 3]) {
     }
 
     a.wait_status("   yes, ");
+    assert_eq!(a.host.sh("cat /proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait"), "3600\n");
 
     // Hosts and the pods of other nodes reach each other.
     a.wait_reply(&a.host.netns, "10.244.2.2:80", "node2 10.244.1.1");
@@ -62,8 +63,9 @@ fn lifecycle_behind(cluster: &Cluster, pod_mtu: u32, firewalls: [&str; 3]) {
     let link = sh(&new_pod, "ip link show eth0");
     assert!(link.contains(&format!("mtu {pod_mtu} ")), "{link}");
 
+    let agent_forwards = !b.host.sh("ip link show type tun").is_empty();
     b.stop();
-    if cluster.backend != Backend::Udp {
+    if !agent_forwards {
         wait_connected(&[&a, &b]);
     }
     // The restarted agent removes the node that left meanwhile.
@@ -129,6 +131,29 @@ fn udp_lifecycle() {
 #[test]
 fn bgp_lifecycle() {
     lifecycle(&Cluster::new(Backend::Bgp), 1500);
+}
+
+/// In user space if the host's kernel has no WireGuard.
+#[test]
+fn mesh_lifecycle() {
+    lifecycle(&Cluster::new(Backend::Mesh), 1420);
+}
+
+#[test]
+fn mesh_relays_around_a_broken_link() {
+    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Mesh));
+    let [a, b, c] = [1, 2, 3].map(|number| cluster.join(&switch.host(number)));
+    wait_connected(&[&a, &b, &c]);
+    a.host.sh("ip route add blackhole 192.0.2.3");
+    c.host.sh("ip route add blackhole 192.0.2.1");
+    wait_connected(&[&a, &b, &c]);
+    let silent = || cluster.api.list("nodes").iter().any(|node| node.to_string().contains("network-silent-nodes"));
+    assert!(silent());
+    a.host.sh("ip route del blackhole 192.0.2.3");
+    c.host.sh("ip route del blackhole 192.0.2.1");
+    wait("the direct link to be used again", || check(!silent(), String::new()));
+    b.host.sh("ip link set eth0 down");
+    wait_connected(&[&a, &c]);
 }
 
 #[test]
@@ -248,4 +273,21 @@ fn status_finds_an_mtu_black_hole_and_a_dead_node() {
     assert!(!a.wait_status("no: packets of 1430 bytes are lost"));
     switch.sh("ip link set port2 down");
     a.wait_status("no: no reply");
+}
+
+#[test]
+fn reports_a_blocked_port_and_an_mtu_black_hole() {
+    let (switch, cluster) = (Switch::new(), Cluster::new(Backend::Vxlan));
+    let [a, b] = [1, 2].map(|number| cluster.join(&switch.host(number)));
+    wait_connected(&[&a, &b]);
+    switch.sh("nft add table netdev path
+               nft add chain netdev path in '{ type filter hook ingress device port1 priority 0; }'
+               nft add rule netdev path in udp dport 8472 drop");
+    cluster.wait_event(
+        "node2 failed: no reply; check the node and the firewalls on the way. The path must pass UDP port 8472",
+    );
+    switch.sh("nft flush ruleset; ip link set port2 mtu 1300");
+    cluster.wait_event("node2 failed: packets of 1430 bytes are lost");
+    switch.sh("ip link set port2 mtu 1500");
+    wait("a healthy status", || check(a.wait_status("Pod MTU"), String::new()));
 }

@@ -96,7 +96,8 @@ impl Cluster {
     pub fn register(&self, number: u8) {
         let addresses = [format!("192.0.2.{number}"), format!("2001:db8::{number}")];
         let addresses = addresses.map(|address| json!({"type": "InternalIP", "address": address}));
-        let node = json!({"spec": {"podCIDRs": self.pod_cidrs(number)}, "status": {"addresses": addresses}});
+        let status = json!({"addresses": addresses, "conditions": [{"type": "Ready", "status": "True"}]});
+        let node = json!({"spec": {"podCIDRs": self.pod_cidrs(number)}, "status": status});
         self.api.merge("nodes", &format!("node{number}"), &node);
     }
 

@@ -126,7 +126,8 @@ impl Settings {
             reflector: is_reflector(local),
             networks: pod_cidrs.to_vec(),
             next_hops: addresses.into_values().collect(),
-            accepted: others.iter().flat_map(|node| &node.pod_cidrs).chain(&self.accept).copied().collect(),
+            accepted: self.accept.iter().copied().collect(),
+            whole: others.iter().flat_map(|node| &node.pod_cidrs).copied().collect(),
             peers,
         }
     }
