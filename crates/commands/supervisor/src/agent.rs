@@ -30,7 +30,8 @@ use crate::{AgentOptions, Names, Registries, Step};
 /// The annotation of Nodes that run an agent. Its value is Coracle's version.
 pub(crate) const AGENT_ANNOTATION: &str = "coracle.local/agent";
 /// How long the node may take to become Ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Source: kubeadm's `kubeletHealthCheck`.
+const READY_TIMEOUT: Duration = Duration::from_secs(240);
 const DNS_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) const DNS_PORT: u16 = 53;
 /// Source: CoreDNS' plugin `prometheus`.

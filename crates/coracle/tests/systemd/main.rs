@@ -221,7 +221,7 @@ fn init_installs_the_service(host: &mut Host) {
     let output = host.sh("coracle init --no-node");
     assert!(output.contains("--discovery-token-ca-cert-hash sha256:"), "{output}");
     assert_eq!(host.sh("systemctl is-enabled coracle; systemctl is-active coracle"), "enabled\nactive");
-    assert!(host.sh("systemctl restart coracle; coracle token list").contains("system:bootstrappers"));
+    assert!(host.sh("systemctl restart coracle; coracle token list").contains("Created by coracle init"));
     host.sh("coracle service uninstall; coracle reset --yes");
 }
 

@@ -291,6 +291,8 @@ mod tests {
         // The first connection fills the accept queue, and the kernel drops the others' SYNs.
         let made = [(); 4].map(|()| connect(port).unwrap());
         assert!(start_time.elapsed() < std::time::Duration::from_secs(2));
+        // Closing is not enough: a child that another test has just forked holds a copy.
+        rustix::net::shutdown(&socket, rustix::net::Shutdown::Read).unwrap();
         drop((made, socket));
         assert_eq!(connect(port).unwrap_err(), format!("dial tcp4 127.0.0.1:{port}: connect: connection refused"));
     }

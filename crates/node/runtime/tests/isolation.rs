@@ -306,7 +306,13 @@ async fn privileged_containers_and_images_as_volumes() {
 
     let mut config = fixture.config("main", "cat /image/passwd | head -1; touch /image/x");
     let image = Some(support::IMAGE.to_owned());
-    let mount = Mount { container_path: "/image".into(), image, image_sub_path: "etc".into(), ..Mount::default() };
+    let mount = Mount {
+        container_path: "/image".into(),
+        image,
+        image_sub_path: "etc".into(),
+        readonly: true,
+        ..Mount::default()
+    };
     config.mounts.push(mount);
     let (_, output) = fixture.run_of(&pod, &config).await;
     assert!(output.contains("root:x:0:0") && output.contains("Read-only"), "{output}");

@@ -239,7 +239,8 @@ impl Cluster {
         let (etcdutl, snapshot) = (etcd_program("etcdutl"), self.client.dir().join("snapshot"));
         for member in 0..3 {
             let restore = format!(
-                "rm -r e{member}.etcd; '{}' snapshot restore '{}' --name e{member} --initial-cluster {} --initial-advertise-peer-urls {}",
+                "rm -r e{member}.etcd; '{}' snapshot restore '{}' --data-dir e{member}.etcd --name e{member} \
+                 --initial-cluster {} --initial-advertise-peer-urls {}",
                 etcdutl.display(),
                 snapshot.display(),
                 self.peers(),

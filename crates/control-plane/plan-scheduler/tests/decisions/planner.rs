@@ -55,15 +55,16 @@ fn failed_binding_frees_the_node_for_others() {
 
 #[test]
 fn nomination_keeps_the_freed_room() {
-    let (victim, mut high) = (pod("victim", &on("a", &cpu("2"))), cpu("2"));
+    let ([first, second], mut high) = (["first", "second"].map(|name| pod(name, &on("a", &cpu("1")))), cpu("2"));
     high["spec"]["priority"] = json!(9);
-    let existing = objects(&[node("a", &json!({}))], &[victim.clone(), pod("high", &high)]);
+    let existing = objects(&[node("a", &json!({}))], &[first.clone(), second.clone(), pod("high", &high)]);
     let mut planner = planner(Config::default(), &existing);
     assert!(matches!(failed(planner.next(at(0))).nomination, Nomination::Preempt(_)));
-    planner.remove(&victim.into(), at(0));
+    planner.remove(&first.into(), at(0));
     planner.set(&pod("low", &cpu("1")).into(), at(0));
     assert_eq!(failed(planner.next(at(0))).pod.uid(), "low");
-    assert_eq!(bound(planner.next(at(1))).pod.uid(), "high");
+    planner.remove(&second.into(), at(0));
+    assert_eq!(bound(planner.next(at(0))).pod.uid(), "high");
 }
 
 #[test]

@@ -287,7 +287,8 @@ fn reports_a_blocked_port_and_an_mtu_black_hole() {
         "node2 failed: no reply; check the node and the firewalls on the way. The path must pass UDP port 8472",
     );
     switch.sh("nft flush ruleset; ip link set port2 mtu 1300");
-    cluster.wait_event("node2 failed: packets of 1430 bytes are lost");
+    // The switch may fragment what it sends to that port, but not what it receives on it.
+    cluster.wait_event("node1 failed: packets of 1430 bytes are lost");
     switch.sh("ip link set port2 mtu 1500");
     wait("a healthy status", || check(a.wait_status("Pod MTU"), String::new()));
 }
