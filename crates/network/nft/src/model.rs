@@ -159,6 +159,8 @@ pub enum Expr {
     },
     /// `numgen random mod N vmap { 0 : goto ..., }`: goes to one of the chains, with equal probability.
     GotoRandom(Vec<String>),
+    /// `numgen random mod N 0`: matches one packet in N.
+    OneIn(u32),
     Verdict(Verdict),
     /// `reject`: an ICMP port unreachable.
     Reject,

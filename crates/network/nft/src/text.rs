@@ -124,6 +124,7 @@ fn expr_text(family: Family, expr: &Expr) -> String {
             let targets = join(chains.iter().enumerate().map(|(i, chain)| format!("{i} : goto {chain}")), ", ");
             format!("numgen random mod {} vmap {{ {targets} }}", chains.len())
         }
+        Expr::OneIn(count) => format!("numgen random mod {count} 0"),
         Expr::Verdict(verdict) => verdict.to_string(),
         Expr::Reject => "reject".to_owned(),
         Expr::Dnat { address: std::net::IpAddr::V4(v4), port } => format!("dnat to {v4}:{port}"),

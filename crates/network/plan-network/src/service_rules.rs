@@ -24,6 +24,8 @@ use crate::{Mode, Settings, ipvs};
 const ENTRIES_MAX: usize = 1 << 17;
 /// The weight of an endpoint that has its own chain and set.
 const ENTRIES_PER_CHAIN: usize = 16;
+/// Up to so many endpoints get a rule each instead of a map, because the kernel scans all maps to add one.
+const RULES_PER_ENDPOINT_MAX: usize = 8;
 
 /// The rules of one Service, with its UDP targets and health check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -199,11 +201,7 @@ impl Builder<'_> {
     fn balance(&self, endpoints: &[SocketAddr]) -> Vec<Rule> {
         let mut rules = self.masquerade_outsiders();
         let Some(seconds) = self.service.affinity_seconds else {
-            let to = match endpoints {
-                [only] => Expr::Dnat { address: only.ip(), port: only.port() },
-                all => Expr::DnatRandom(all.to_vec()),
-            };
-            rules.push(Rule::new(vec![Expr::L4Proto(self.port.protocol), to]));
+            rules.extend(self.translate_to_any(endpoints));
             return rules;
         };
         for endpoint in endpoints {
@@ -214,6 +212,19 @@ impl Builder<'_> {
         let chains = endpoints.iter().map(|endpoint| self.endpoint_chain(*endpoint)).collect();
         rules.push(Rule::new(vec![Expr::GotoRandom(chains)]));
         rules
+    }
+
+    fn translate_to_any(&self, endpoints: &[SocketAddr]) -> Vec<Rule> {
+        let protocol = Expr::L4Proto(self.port.protocol);
+        if endpoints.len() > RULES_PER_ENDPOINT_MAX {
+            return vec![Rule::new(vec![protocol, Expr::DnatRandom(endpoints.to_vec())])];
+        }
+        let rule = |(left, endpoint): (u32, &SocketAddr)| {
+            let (chance, dnat) =
+                ((left > 1).then_some(Expr::OneIn(left)), Expr::Dnat { address: endpoint.ip(), port: endpoint.port() });
+            Rule::new([protocol.clone()].into_iter().chain(chance).chain([dnat]).collect())
+        };
+        (1..=endpoints.len() as u32).rev().zip(endpoints).map(rule).collect()
     }
 
     /// The kernel cannot change the timeout of a set, so the timeout is part of the name.

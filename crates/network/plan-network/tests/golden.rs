@@ -177,32 +177,33 @@ fn a_cluster_ip_with_two_endpoints() {
         json!({"clusterIP": "10.96.0.10", "ports": ports()}),
         &two(),
         expect![[r#"
-        table ip t {
-        	set cluster-ips {
-        		type ipv4_addr;
-        		elements = {
-        			10.96.0.10
-        		};
-        	}
-        	set hairpins {
-        		type ipv4_addr . ipv4_addr;
-        		elements = {
-        			10.244.0.5 . 10.244.0.5,
-        			10.244.1.5 . 10.244.1.5
-        		};
-        	}
-        	map service-ips {
-        		type ipv4_addr . inet_proto . inet_service : verdict;
-        		elements = {
-        			10.96.0.10 . tcp . 80 : goto service-M0HGKM0Q941TF-default/web/tcp/http
-        		};
-        	}
-        	chain service-M0HGKM0Q941TF-default/web/tcp/http {
-        		ip daddr 10.96.0.10/32 ip saddr != 10.244.0.0/24 jump mark-for-masquerade
-        		meta l4proto tcp dnat ip addr . port to numgen random mod 2 map { 0 : 10.244.0.5 . 8080, 1 : 10.244.1.5 . 8080 }
-        	}
-        }
-    "#]],
+            table ip t {
+            	set cluster-ips {
+            		type ipv4_addr;
+            		elements = {
+            			10.96.0.10
+            		};
+            	}
+            	set hairpins {
+            		type ipv4_addr . ipv4_addr;
+            		elements = {
+            			10.244.0.5 . 10.244.0.5,
+            			10.244.1.5 . 10.244.1.5
+            		};
+            	}
+            	map service-ips {
+            		type ipv4_addr . inet_proto . inet_service : verdict;
+            		elements = {
+            			10.96.0.10 . tcp . 80 : goto service-M0HGKM0Q941TF-default/web/tcp/http
+            		};
+            	}
+            	chain service-M0HGKM0Q941TF-default/web/tcp/http {
+            		ip daddr 10.96.0.10/32 ip saddr != 10.244.0.0/24 jump mark-for-masquerade
+            		meta l4proto tcp numgen random mod 2 0 dnat to 10.244.0.5:8080
+            		meta l4proto tcp dnat to 10.244.1.5:8080
+            	}
+            }
+        "#]],
     );
 }
 
@@ -375,10 +376,12 @@ fn a_local_load_balancer_with_source_ranges() {
         	}
         	chain service-M0HGKM0Q941TF-default/web/tcp/http {
         		ip daddr 10.96.0.10/32 ip saddr != 10.244.0.0/24 jump mark-for-masquerade
-        		meta l4proto tcp dnat ip addr . port to numgen random mod 2 map { 0 : 10.244.0.5 . 8080, 1 : 10.244.1.5 . 8080 }
+        		meta l4proto tcp numgen random mod 2 0 dnat to 10.244.0.5:8080
+        		meta l4proto tcp dnat to 10.244.1.5:8080
         	}
         }
-    "#]].assert_eq(&service_rules_text(&planner));
+    "#]]
+    .assert_eq(&service_rules_text(&planner));
     expect![[r#"
         {
             31000: HealthCheck {
@@ -680,4 +683,19 @@ fn host_sockets_are_exempt() {
     for chain in ["services", "firewall-check", "service-endpoints-check", "nodeport-endpoints-check"] {
         assert_eq!(table.chains[chain].rules.first(), exemption.as_ref(), "{chain}");
     }
+}
+
+#[test]
+fn only_services_with_many_endpoints_get_a_map() {
+    let has_map = |count: u8| {
+        let endpoints: Vec<Value> =
+            (1..=count).map(|host| json!({"addresses": [format!("10.244.0.{host}")]})).collect();
+        let mut planner = planner();
+        let spec = json!({"clusterIP": "10.96.0.10", "clusterIPs": ["10.96.0.10"], "ports": ports()});
+        planner.set(&name(), Some(&service(spec)), &[&slice_of(json!(endpoints))]);
+        let parts = planner.full_table();
+        let mut exprs = parts.chains.values().flat_map(|chain| &chain.rules).flat_map(|rule| &rule.exprs);
+        exprs.any(|expr| matches!(expr, Expr::DnatRandom(_)))
+    };
+    assert_eq!([8, 9].map(has_map), [false, true]);
 }

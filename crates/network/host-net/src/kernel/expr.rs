@@ -106,6 +106,10 @@ fn lower_one(family: Family, expr: &Expr, anonymous_map: u32, out: &mut Vec<nl::
         Expr::Verdict(verdict) => out.push(nl::Expr::Verdict(lower_verdict(verdict)?)),
         Expr::Reject => out.push(nl::Expr::Reject { reject_type: 0, icmp_code: port_unreachable(family) }),
         Expr::Dnat { address, port } => dnat(*address, *port, out),
+        Expr::OneIn(count) => {
+            out.push(nl::Expr::Numgen { dreg: R1, kind: NumgenKind::Random, modulus: *count, offset: 0 });
+            out.push(equal(vec![0; 4], false));
+        }
         Expr::DnatRandom(targets) => {
             choose(targets.len(), R1, anonymous_map, out);
             out.push(dnat_expr(family, 0, address_words(family)));
