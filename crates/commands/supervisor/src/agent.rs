@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, ensure};
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
 use coracle_bootstrap::{ClusterSettings, DataDir};
@@ -18,6 +18,7 @@ use coracle_image::ImageStore;
 use coracle_kubelet::{Kubelet, ServingTls};
 use coracle_network::{Network, Proto};
 use coracle_runtime::Runtime;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::claims::Claims;
@@ -32,6 +33,8 @@ pub(crate) const AGENT_ANNOTATION: &str = "coracle.local/agent";
 /// How long the node may take to become Ready.
 /// Source: kubeadm's `kubeletHealthCheck`.
 const READY_TIMEOUT: Duration = Duration::from_secs(240);
+/// How long cluster DNS may take after that.
+const DNS_TIMEOUT: Duration = Duration::from_secs(60);
 const DNS_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) const DNS_PORT: u16 = 53;
 /// Source: CoreDNS' plugin `prometheus`.
@@ -226,20 +229,21 @@ impl Agent {
     /// Waits until the kubelet has reported the node Ready and DNS responds.
     pub async fn wait_ready(&self, config: &AgentConfig, names: &Names) -> Result<Step> {
         let domain = &config.settings.cluster_domain;
-        let ready = async {
-            // A CNI plugin is installed through the running cluster, and the node is not Ready before.
-            if names.cni_cidrs.is_none() && !self.kubelet.wait_ready().await {
-                bail!("the kubelet stopped before it was ready");
-            }
-            let name = format!("kubernetes.default.svc.{domain}");
-            while let Err(error) = crate::demo::resolve(SocketAddr::new(names.gateway, DNS_PORT), &name).await {
+        // A CNI plugin is installed through the running cluster, and the node is not Ready before.
+        if names.cni_cidrs.is_none() {
+            let is_ready = timeout(READY_TIMEOUT, self.kubelet.wait_ready()).await;
+            let is_ready = is_ready.with_context(|| format!("the node is not ready after {READY_TIMEOUT:?}"))?;
+            ensure!(is_ready, "the kubelet stopped before it was ready");
+        }
+        let (server, name) = (SocketAddr::new(names.gateway, DNS_PORT), format!("kubernetes.default.svc.{domain}"));
+        let resolves = async {
+            while let Err(error) = crate::demo::resolve(server, &name).await {
                 tracing::warn!("waiting for cluster DNS: {error:#}");
                 tokio::time::sleep(DNS_RETRY_DELAY).await;
             }
-            Ok(())
         };
-        let limit = tokio::time::timeout(READY_TIMEOUT, ready).await;
-        limit.with_context(|| format!("the node is not ready after {READY_TIMEOUT:?}"))??;
+        let failure = || format!("the node is not ready after {DNS_TIMEOUT:?}: cluster DNS does not resolve {name}");
+        timeout(DNS_TIMEOUT, resolves).await.with_context(failure)?;
         Ok(Step::done("DNS", format!("{domain} at {}", names.dns)))
     }
 }

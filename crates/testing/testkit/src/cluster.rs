@@ -11,7 +11,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use crate::registry::free_port;
 use crate::{POLL_INTERVAL, wait_for};
 
-const READY_WAIT_MAX: Duration = Duration::from_secs(90);
+/// Longer than `up` waits for its node and DNS, so that a failed start shows its own error.
+const READY_WAIT_MAX: Duration = Duration::from_secs(330);
 
 const DIR_PREFIX: &str = "coracle-test-";
 /// File that holds the PID of the test that created the directory.
