@@ -16,8 +16,9 @@ prints() {
   shift
   until output=$("$@" 2>&1) && [ "$output" = "$expected" ]; do
     if [ "$(date +%s)" -gt "$deadline" ]; then
-      printf '%s printed "%s", not "%s"\n' "$*" "$output" "$expected"
       tail -n 30 coracle.log
+      { kubectl get nodes; kubectl get pods -o wide; kubectl get endpoints; coracle node ls --data-dir data; } || true
+      printf '%s printed "%s", not "%s"\n' "$*" "$output" "$expected"
       exit 1
     fi
     sleep 0.3

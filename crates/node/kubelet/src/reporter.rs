@@ -157,6 +157,10 @@ impl Sender {
                     Ok(written) => {
                         self.version = written.resource_version().parse().unwrap_or(self.version);
                         self.server_status = new;
+                        // The node controller may have changed a condition since the pod was last seen.
+                        if let Some(conditions) = written.status.and_then(|status| status.conditions) {
+                            self.server_status["conditions"] = coracle_json::to_value(conditions).unwrap_or_default();
+                        }
                     }
                     // An invalid status stays invalid, and must not keep the pod in Terminating.
                     Err(coracle_client::Error::Api(error)) if desired.delete && error.code == 422 => {
@@ -261,7 +265,41 @@ fn map_patch(old: Option<&Value>, new: &Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::Bytes;
+    use coracle_client::{Body, Transport, TransportError, full_body};
     use coracle_json::json;
+    use http::{Request, Response};
+
+    /// Passes on each patch, and responds with a pod that was marked as not ready just before.
+    struct MarkedMeanwhile(tokio::sync::mpsc::UnboundedSender<Value>);
+
+    fn pod(version: &str, ready: &str) -> Value {
+        let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]});
+        json!({"metadata": {"name": "pod", "namespace": "default", "resourceVersion": version}, "status": status})
+    }
+
+    #[async_trait::async_trait]
+    impl Transport for MarkedMeanwhile {
+        async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError> {
+            self.0.send(coracle_json::from_slice(request.body()).expect("JSON")).expect("a receiver");
+            Ok(Response::new(full_body(pod("3", "False").to_string())))
+        }
+    }
+
+    #[tokio::test]
+    async fn reverts_a_condition_that_changed_during_a_patch() {
+        let (sender, mut patches) = tokio::sync::mpsc::unbounded_channel();
+        let typed = |version, ready| coracle_json::from_value::<Pod>(pod(version, ready)).expect("a pod");
+        let reporter = Reporter::start(&Client::new(Arc::new(MarkedMeanwhile(sender)), "test"), &typed("1", "True"));
+        let status = typed("1", "True").status.expect("a status");
+        reporter.report(&PodStatus { message: Some("new".to_owned()), ..status });
+        assert_eq!(patches.recv().await.expect("a patch")["status"], json!({"message": "new"}));
+
+        reporter.seen(&typed("3", "False"));
+        reporter.finish(&CancellationToken::new()).await;
+        let repair = patches.try_recv().expect("a second patch");
+        assert_eq!(repair["status"], json!({"conditions": [{"type": "Ready", "status": "True"}]}));
+    }
 
     #[test]
     fn retries_deletion_indefinitely() {
