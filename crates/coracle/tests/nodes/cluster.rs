@@ -1,5 +1,6 @@
 //! A cluster of `coracle up` on a machine.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -15,16 +16,18 @@ pub struct Cluster<'a> {
     machine: &'a Machine,
     /// The name of its data directory, kubeconfig and log.
     name: &'static str,
+    /// The program that `up` runs.
+    pub binary: PathBuf,
     process: Option<Process>,
 }
 
 impl<'a> Cluster<'a> {
     pub fn new(machine: &'a Machine, name: &'static str) -> Self {
-        Self { machine, name, process: None }
+        Self { machine, name, binary: CORACLE.into(), process: None }
     }
 
     pub fn up(&mut self, flags: &str) -> Result<()> {
-        let mut command = self.machine.command(CORACLE);
+        let mut command = self.machine.command(&self.binary);
         command.args(["up", "--data-dir", self.name, "--kubeconfig", &format!("{}.kubeconfig", self.name)]);
         command.arg("--resolv-conf=resolv.conf").args(flags.split_whitespace());
         self.process.insert(self.machine.spawn(self.name, &mut command)?).wait_for_log("Ready after", TIMEOUT).map(drop)

@@ -105,7 +105,12 @@ fn side_by_side(one: &mut Cluster<'_>, two: &mut Cluster<'_>) -> Result<()> {
     two.fails("coracle node add", "start it with `coracle up --nodes 2`")?;
     two.stop("TERM")?;
     one.up("--nodes 2")?;
+    // An upgrade unlinks the running binary, before a node is added.
+    let old_release = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+    two.binary = old_release.path().join("coracle");
+    std::fs::hard_link(CORACLE, &two.binary)?;
     two.up("--nodes 2 --network host-gw")?;
+    drop(old_release);
     load_image(one)?;
     workloads::run_servers(one, &NODES[..2])?;
     add_and_remove(two)?;

@@ -154,7 +154,9 @@ impl Runtime {
     pub(crate) fn shim_command(&self) -> tokio::process::Command {
         let program = match &self.shim_program {
             Some(file) => PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd())),
-            None => self.config.shim_exe.clone(),
+            None if self.config.shim_exe.exists() => self.config.shim_exe.clone(),
+            // The file was replaced before this process started, so a container can overwrite nothing that is run again.
+            None => PathBuf::from("/proc/self/exe"),
         };
         let mut command = tokio::process::Command::new(program);
         command.arg0(&self.config.shim_exe).env_clear().envs(SHIM_ENVIRONMENT);
