@@ -9,6 +9,7 @@ use ipnet::IpNet;
 
 use super::names::Names;
 use super::nodes::{NodeInfo, VNI};
+use super::status::Links;
 use super::{Backend, Config, mesh, udp};
 
 pub(super) struct Inputs<'a> {
@@ -34,6 +35,7 @@ pub(super) struct Plan {
     /// Where the agent sends the packets for each pod CIDR.
     pub(super) endpoints: BTreeMap<IpNet, SocketAddr>,
     pub(super) wireguard: BTreeMap<PublicKey, WireguardPeer>,
+    pub(super) links: Links,
     /// Why pods are unreachable, with the remedy.
     pub(super) problems: BTreeSet<String>,
 }
@@ -194,6 +196,9 @@ impl<'a> Planner<'a> {
                 "Node {name} does not respond, and no node can relay to it: check that it runs and that its UDP port {port} is open"
             );
             self.plan.problems.insert(problem);
+        }
+        if let Some(relay) = next_hop.filter(|relay| relay.name != peer.name) {
+            self.plan.links.relays.insert(peer.name.clone(), relay.name.clone());
         }
         self.allow(next_hop.unwrap_or(peer), cidr)?;
         Ok(Some(RouteEntry { net: cidr, gateway: None, device: self.inputs.names.wireguard(), onlink: false }))

@@ -3,6 +3,7 @@
 //! The agent keeps a record of its peers and problems on the host, so the command needs no credentials and works
 //! without the API server. Routes and reachability are looked up when it runs.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -35,7 +36,36 @@ pub(super) struct Record {
     pub(super) mtu: u32,
     /// The name, address and pod CIDR of each other node, once per address family.
     pub(super) peers: Vec<(String, IpAddr, String)>,
+    #[serde(default)]
+    pub(super) links: Links,
     pub(super) problems: Vec<String>,
+}
+
+/// What the routes do not show.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Links {
+    /// The address of each BGP peer, and whether its session is established.
+    pub(super) bgp_sessions: Vec<(IpAddr, bool)>,
+    /// The relay of each node that `mesh` cannot reach directly.
+    pub(super) relays: BTreeMap<String, String>,
+}
+
+impl fmt::Display for Links {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if *self != Self::default() {
+            writeln!(formatter)?;
+        }
+        for (address, is_established) in &self.bgp_sessions {
+            writeln!(
+                formatter,
+                "BGP session with {address}: {}",
+                if *is_established { "established" } else { "down" }
+            )?;
+        }
+        self.relays
+            .iter()
+            .try_for_each(|(node, relay)| writeln!(formatter, "Node {node} is reached through node {relay}"))
+    }
 }
 
 /// A snapshot of a node's connections to the other nodes. `Display` prints it for people.
@@ -87,7 +117,7 @@ impl Status {
 
 impl fmt::Display for Status {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Record { node, backend, mtu, peers, problems } = &self.record;
+        let Record { node, backend, mtu, peers, links, problems } = &self.record;
         writeln!(formatter, "Node:     {node}\nBackend:  {backend}\nPod MTU:  {mtu}\n")?;
         let mut rows = vec![["NODE", "ADDRESS", "ROUTE", "REACHABLE"].map(str::to_owned)];
         for ((name, address, cidr), peer) in peers.iter().zip(&self.peers) {
@@ -102,6 +132,7 @@ impl fmt::Display for Status {
         for [name, address, route, reachable] in &rows {
             writeln!(formatter, "{name:a$}   {address:b$}   {route:c$}   {reachable}")?;
         }
+        write!(formatter, "{links}")?;
         problems.iter().try_for_each(|problem| writeln!(formatter, "\n{problem}"))
     }
 }

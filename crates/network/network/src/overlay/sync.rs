@@ -13,6 +13,7 @@ use super::names::Names;
 use super::nodes::{NodeInfo, Published};
 use super::plan::{self, Plan};
 use super::prober::{Prober, Targets};
+use super::status::Links;
 use super::{Backend, Config, bgp, devices, firewall, mesh, rules, udp, wireguard};
 use crate::pool::Pool;
 use crate::{Error, Network};
@@ -37,6 +38,8 @@ pub(super) struct Overlay {
     wireguard_kind: TunnelKind,
     wireguard: Option<wireguard::Device>,
     prober: Prober,
+    /// As of the last sync.
+    pub(super) links: Links,
 }
 
 /// The API objects that a sync reads.
@@ -77,6 +80,7 @@ impl Overlay {
             wireguard_kind,
             wireguard: None,
             prober: Prober::start(),
+            links: Links::default(),
         }
     }
 
@@ -129,6 +133,7 @@ impl Overlay {
             ..Published::default()
         };
         self.sync_mesh(view, &plan, &mut published).await?;
+        self.links = plan.links;
         Ok(Synced { published, problems: plan.problems })
     }
 
@@ -148,6 +153,7 @@ impl Overlay {
         for route in retained.into_iter().filter(|_| !status.converged) {
             plan.routes.entry(route.net).or_insert_with(|| route.clone());
         }
+        plan.links.bgp_sessions = status.sessions.into_iter().collect();
         plan.problems.extend(status.problems);
         Ok(plan)
     }

@@ -266,8 +266,12 @@ impl Watcher {
         }
         let Config { node_name: node, backend, .. } = self.config.clone();
         let problems = self.reported.iter().cloned().collect();
-        let record = Record { node, backend, mtu: self.network.mtu(), peers, problems };
-        let record = Some(record).filter(|_| matches!(self.state, State::Active(_)));
+        let record = match &self.state {
+            State::Active(overlay) => {
+                Some(Record { node, backend, mtu: self.network.mtu(), peers, links: overlay.links.clone(), problems })
+            }
+            State::Unknown | State::Idle => None,
+        };
         if self.record != record {
             if let Err(error) = status::write_record(&Names::of(self.network.config()), record.as_ref()) {
                 tracing::warn!(%error, "failed to record the status of the network between nodes");

@@ -119,6 +119,7 @@ accept: [10.9.0.0/16]";
     let b = cluster.join(&switch.host(2));
     wait_connected(&[&a, &b]);
     a.wait_route("10.244.2.0/24 via 192.0.2.9", true);
+    a.wait_status("BGP session with 192.0.2.9: established");
     bird.wait_shows("show route 10.244.2.0/24 all", "BGP.as_path: 4200000002\n");
 
     configure(&cluster, "asNumber: none");

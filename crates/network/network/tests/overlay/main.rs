@@ -149,6 +149,7 @@ fn mesh_relays_around_a_broken_link() {
     wait_connected(&[&a, &b, &c]);
     let silent = || cluster.api.list("nodes").iter().any(|node| node.to_string().contains("network-silent-nodes"));
     assert!(silent());
+    a.wait_status("Node node3 is reached through node node2");
     a.host.sh("ip route del blackhole 192.0.2.3");
     c.host.sh("ip route del blackhole 192.0.2.1");
     wait("the direct link to be used again", || check(!silent(), String::new()));

@@ -36,6 +36,8 @@ pub(crate) struct Status {
     pub(crate) routes: BTreeMap<IpNet, IpAddr>,
     /// Whether `routes` is complete.
     pub(crate) converged: bool,
+    /// Whether the session with each peer is established.
+    pub(crate) sessions: BTreeMap<IpAddr, bool>,
     pub(crate) problems: BTreeSet<String>,
 }
 
@@ -180,7 +182,13 @@ impl Worker {
             let reason = peer.last_error.as_deref().unwrap_or("no response");
             format!("The BGP session with {address} is down ({reason}): check that the peer runs, its AS number, and that its TCP port is open")
         });
-        Status { routes: self.speaker.routes(), converged: self.speaker.is_converged(), problems: problems.collect() }
+        let sessions = self.speaker.peers().map(|(address, peer)| (address, peer.established)).collect();
+        Status {
+            routes: self.speaker.routes(),
+            sessions,
+            converged: self.speaker.is_converged(),
+            problems: problems.collect(),
+        }
     }
 }
 
