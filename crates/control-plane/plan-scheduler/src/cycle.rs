@@ -93,6 +93,9 @@ impl<'a> Cycle<'a> {
 
     /// Runs `check` on the node with its nominated pods of equal or higher priority, if there are any.
     fn with_nominated<T>(&self, node: &NodeView<'_>, check: impl Fn(&NodeView<'_>) -> T) -> Option<T> {
+        if node.info.nominated.is_empty() {
+            return None;
+        }
         let counts = |other: &&Arc<PodInfo>| other.priority() >= self.pod.priority() && other.uid() != self.pod.uid();
         let added: Vec<Arc<PodInfo>> = node.info.nominated.iter().filter(counts).cloned().collect();
         if added.is_empty() {

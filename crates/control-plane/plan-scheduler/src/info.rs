@@ -186,6 +186,11 @@ pub struct NodeInfo {
     pub claim_mounts: usize,
     /// The TCP addresses that the node itself listens on.
     pub host_sockets: Vec<SocketAddr>,
+    /// This and the next two let a pass over all nodes skip most `Node` objects, which are scattered in memory.
+    pub(crate) is_unschedulable: bool,
+    pub(crate) has_taints: bool,
+    /// A Bloom filter of the labels.
+    pub(crate) label_bits: u64,
 }
 
 impl NodeInfo {
@@ -203,6 +208,9 @@ impl NodeInfo {
         self.allocatable = Resources::of(node.status.as_ref().and_then(|status| status.allocatable.as_ref()));
         let sockets = node.annotation(HOST_SOCKETS_ANNOTATION).unwrap_or_default().split(',');
         self.host_sockets = sockets.filter_map(|socket| socket.parse().ok()).collect();
+        self.is_unschedulable = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
+        self.has_taints = !coracle_plan_core::node::taints(&node).is_empty();
+        self.label_bits = query::label_bits(node.metadata.labels.as_ref());
         self.node = node;
     }
 

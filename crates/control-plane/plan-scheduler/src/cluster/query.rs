@@ -150,6 +150,10 @@ pub(crate) fn bloom(hashes: impl Iterator<Item = u64>) -> u64 {
     hashes.fold(0, |bits, hash| bits | 1 << (hash % 64) | 1 << (hash >> 58))
 }
 
+pub(crate) fn label_bits(labels: Option<&BTreeMap<String, String>>) -> u64 {
+    bloom(labels.into_iter().flatten().map(|(key, value)| label_hash(key, value)))
+}
+
 pub(crate) fn bits_of(pod: &Pod, terms: &[Arc<AffinityTerm>]) -> u64 {
     bloom(label_hashes(pod).chain(terms.iter().map(|term| term.hash)))
 }

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1;
 
 use super::NODE_AFFINITY;
 use crate::cluster::Cluster;
+use crate::cluster::query::label_bits;
 use crate::info::{NodeInfo, PodInfo};
 use crate::plugin::{Plugin, PreFilter, filter, normalize};
 use crate::status::Rejection;
@@ -32,10 +33,12 @@ impl Plugin for NodeAffinity {
         }
         let added = self.added.as_ref();
         let enforced = added.and_then(|added| added.required_during_scheduling_ignored_during_execution.as_ref());
+        let wanted_bits = label_bits(pod.spec().and_then(|spec| spec.node_selector.as_ref()));
         Ok(filter(move |node| {
+            let lacks_label = wanted_bits & !node.info.label_bits != 0;
             let reason = if enforced.is_some_and(|selector| !selector_matches(selector, &node.info.node)) {
                 "node(s) didn't match scheduler-enforced node affinity"
-            } else if pod.spec().is_some_and(|spec| !affinity_allows(spec, &node.info.node)) {
+            } else if lacks_label || pod.spec().is_some_and(|spec| !affinity_allows(spec, &node.info.node)) {
                 "node(s) didn't match Pod's node affinity/selector"
             } else {
                 return Ok(());

@@ -26,9 +26,9 @@ impl Plugin for NodeUnschedulable {
         if tolerates(pod.tolerations(), &Taint { key, effect, ..Taint::default() }) {
             return Ok(None);
         }
-        Ok(filter(|node| match node.info.node.spec.as_ref().and_then(|spec| spec.unschedulable) {
-            Some(true) => Err(Rejection::unresolvable(NODE_UNSCHEDULABLE, "node(s) were unschedulable")),
-            _ => Ok(()),
+        Ok(filter(|node| match node.info.is_unschedulable {
+            true => Err(Rejection::unresolvable(NODE_UNSCHEDULABLE, "node(s) were unschedulable")),
+            false => Ok(()),
         }))
     }
 }

@@ -24,7 +24,8 @@ impl Plugin for TaintToleration {
     fn pre_filter<'a>(&'a self, _cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
         Ok(filter(|node| {
             let is_hard = |taint: &&Taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
-            if taints(&node.info.node).iter().filter(is_hard).all(|taint| tolerates(pod.tolerations(), taint)) {
+            let is_tolerated = |taint| tolerates(pod.tolerations(), taint);
+            if !node.info.has_taints || taints(&node.info.node).iter().filter(is_hard).all(is_tolerated) {
                 return Ok(());
             }
             Err(Rejection::unresolvable(TAINT_TOLERATION, "node(s) had untolerated taint(s)"))
