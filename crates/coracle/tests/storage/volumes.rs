@@ -103,10 +103,11 @@ pub fn local_path_grows(cluster: &Cluster<'_>) -> Result<()> {
 
     // Both nodes provision this one, and the slower must clean up.
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "now"},
-        "provisioner": "coracle.local/local-path"});
+        "provisioner": "coracle.local/local-path", "parameters": {"nodePath": "/data"}});
     let mut immediate = claim("1Gi");
     immediate["spec"]["storageClassName"] = json!("now");
     cluster.apply(&[class, immediate])?;
     cluster.prints("kubectl get pvc local -o jsonpath='{.status.phase}'", "Bound")?;
+    wait_event(cluster, "takes no parameters: .nodePath. has no effect")?;
     cluster.prints("find one -path '*/volumes/pvc-*' | wc -l", "1")
 }

@@ -261,12 +261,8 @@ impl RemoteRuntime {
         if is_strict && !self.status().await?.supplemental_groups_policy {
             return Err(unsupported("supplementalGroupsPolicy: Strict"));
         }
-        if !config.cdi_devices.is_empty() {
-            // The CRI has no feature flag for CDI.
-            let RuntimeVersion { runtime_name, runtime_version } = self.version().await?;
-            if runtime_name == "containerd" && runtime_version.trim_start_matches('v').starts_with("1.6.") {
-                return Err(unsupported("CDI devices: use containerd 2, or 1.7 with `enable_cdi = true`"));
-            }
+        if !config.cdi_devices.is_empty() && ignores_cdi(&self.version().await?) {
+            return Err(unsupported("CDI devices: use containerd 2, or 1.7 with `enable_cdi = true`"));
         }
         if config.mounts.iter().any(|mount| mount.recursive_read_only) {
             let name = self.pod_sandbox_status(sandbox_id).await?.runtime_handler;
@@ -351,9 +347,23 @@ fn cgroup_in(info: &m::Labels) -> Option<String> {
     })
 }
 
+/// The CRI has no feature flag for CDI.
+fn ignores_cdi(version: &RuntimeVersion) -> bool {
+    version.runtime_name == "containerd" && version.runtime_version.trim_start_matches('v').starts_with("1.6.")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_containerd_1_6_ignores_cdi() {
+        let ignores = |(name, version): (&str, &str)| {
+            ignores_cdi(&RuntimeVersion { runtime_name: name.to_owned(), runtime_version: version.to_owned() })
+        };
+        assert!([("containerd", "1.6.20~ds1"), ("containerd", "v1.6.38")].into_iter().all(ignores));
+        assert!(![("containerd", "v1.7.0"), ("containerd", "v2.1.6"), ("cri-o", "1.6.0")].into_iter().any(ignores));
+    }
 
     #[test]
     fn finds_the_cgroup_under_either_driver() {
