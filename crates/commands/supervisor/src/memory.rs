@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_host::memory::{cpu_ticks, drop_executable_pages};
+use coracle_host::memory::{cpu_ticks, drop_executable_pages, release_free_pages};
 
 /// How often to check whether the process is idle.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
@@ -19,7 +19,11 @@ pub(crate) async fn release_when_idle() {
         let idle = now.saturating_sub(ticks) <= IDLE_TICKS_MAX;
         ticks = now;
         if idle && was_busy {
-            match tokio::task::spawn_blocking(drop_executable_pages).await {
+            let release = || {
+                release_free_pages();
+                drop_executable_pages()
+            };
+            match tokio::task::spawn_blocking(release).await {
                 Ok(Ok(bytes)) => tracing::debug!(bytes, "released memory after a burst"),
                 Ok(Err(error)) => tracing::debug!(%error, "failed to release memory"),
                 Err(error) => tracing::debug!(%error, "failed to release memory"),

@@ -4,6 +4,15 @@ use std::ops::Range;
 
 use crate::{Context, Result};
 
+unsafe extern "C" {
+    safe fn mi_collect(force: bool);
+}
+
+/// Returns the allocator's unused pages to the kernel. It does so itself only while the process keeps allocating.
+pub fn release_free_pages() {
+    mi_collect(true);
+}
+
 /// Drops the resident pages of the executable's code and constants, because startup touches far more of them than an
 /// idle process needs. They are faulted in again from the page cache on demand. Returns the size of the mappings in
 /// bytes.

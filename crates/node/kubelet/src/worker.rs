@@ -189,7 +189,8 @@ impl Worker {
                 operation = "kill";
             }
             let started = Instant::now();
-            let next = self.step().await;
+            // Boxed, so that an idle pod does not hold the state of a sync.
+            let next = Box::pin(self.step()).await;
             self.ctx.metrics.observe(POD_WORKER_DURATION, &[("operation_type", operation)], started.elapsed());
             operation = "sync";
             let wake = match next {

@@ -40,6 +40,7 @@ async fn serve(setup: Setup, feed: OwnedFd, sockets: Sockets) -> Result<()> {
     let listener = UnixListener::from_std(unix::listen(&setup.handover_socket)?.into())?;
     // Coracle may have exited meanwhile. Pods then depend on this process all the more.
     let _ = writer.write_u8(1).await;
+    coracle_host::memory::release_free_pages();
     if let Err(error) = coracle_host::memory::drop_executable_pages() {
         tracing::debug!(%error, "failed to release startup memory");
     }

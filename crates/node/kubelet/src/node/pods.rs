@@ -177,7 +177,7 @@ impl PodManager {
         let pause = async move {
             let _ = stop.run_until_cancelled(tokio::time::sleep(REPLACE_WAIT)).await;
         };
-        self.workers.spawn(catch_panic(uid, worker.run(), pause));
+        self.workers.spawn(catch_panic(uid, Box::pin(worker.run()), pause));
     }
 
     /// Replaces a worker that panicked, recovering the pod as after a kubelet restart.

@@ -24,6 +24,8 @@ pub(crate) fn main() -> i32 {
     process::set_name("coracle-shims");
     process::ignore_termination_signals();
     process::auto_reap_children();
+    // Relocation has read megabytes that are not needed again. A failure only costs memory.
+    let _ = coracle_host::memory::drop_executable_pages();
     let requests = std::io::stdin();
     while let Ok(Some(message)) = unix::receive(requests.as_fd()) {
         let unix::Message { bytes, descriptors } = message;
