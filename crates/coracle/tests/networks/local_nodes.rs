@@ -22,16 +22,17 @@ fn ipv6_only() -> Result<()> {
 
 #[test]
 fn ipip_in_a_guest() -> Result<()> {
-    run_in_guest("ipip")
+    // Only IPv4 is tunneled. IPv6 takes the routes of `bgp`, which is tested without a guest.
+    run_in_guest("--network ipip", "addresses: 10.243.0.2 10.200.0.2")
 }
 
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
 fn mesh_in_a_guest() -> Result<()> {
-    run_in_guest("mesh")
+    run_in_guest("--network mesh --ip-families IPv4,IPv6", "addresses: 10.243.0.2 10.200.0.2 fd00:10:244:1::2")
 }
 
-fn run_in_guest(backend: &str) -> Result<()> {
+fn run_in_guest(flags: &str, addresses: &str) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (binary, image) = (dir.path().join("coracle"), dir.path().join("image"));
     ensure!(Command::new("strip").arg("-o").arg(&binary).arg(env!("CARGO_BIN_EXE_coracle")).status()?.success());
@@ -39,8 +40,11 @@ fn run_in_guest(backend: &str) -> Result<()> {
     let files = [(binary, "/bin/coracle"), (image, "/root/image"), (SCRIPT.into(), "/root/scenario.sh")];
     let files = files.map(|(source, target)| File { source, target: target.to_owned() }).into();
     let guest = Guest::start(&Options { files, memory_mib: 2048, disk_mib: 2048, ..Options::default() })?;
-    let script = format!("cd /root; WAIT_SECONDS=600 sh scenario.sh --network {backend} --ip-families IPv4,IPv6 2>&1");
+    // An emulated agent takes about as long to restart as the default grace period.
+    let script = format!(
+        "cd /root; WAIT_SECONDS=600 REQUEST_SECONDS=15 sh scenario.sh --node-monitor-grace-period 600s {flags} 2>&1"
+    );
     let output = guest.ok(&script, GUEST_TIMEOUT)?;
-    ensure!(output.contains("addresses: 10.243.0.2 10.200.0.2 fd00:10:244:1::2"), "{output}");
+    ensure!(output.contains(addresses), "{output}");
     Ok(())
 }

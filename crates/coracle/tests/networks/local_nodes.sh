@@ -17,7 +17,7 @@ prints() {
   until output=$("$@" 2>&1) && [ "$output" = "$expected" ]; do
     if [ "$(date +%s)" -gt "$deadline" ]; then
       tail -n 30 coracle.log
-      { kubectl get nodes; kubectl get pods -o wide; kubectl get endpoints; coracle node ls --data-dir data; } || true
+      { ip route; kubectl get nodes; kubectl get pods -o wide; kubectl get endpoints; coracle node ls --data-dir data; } || true
       printf '%s printed "%s", not "%s"\n' "$*" "$output" "$expected"
       exit 1
     fi
@@ -37,7 +37,7 @@ run_server() {
 
 get() {
   case $2 in *:*) host="[$2]" ;; *) host=$2 ;; esac
-  kubectl exec "$1" -- sh -c "timeout 3 /bin/wget -qO- 'http://$host/' 2>/dev/null || echo blocked" 2>/dev/null
+  kubectl exec "$1" -- sh -c "timeout ${REQUEST_SECONDS:-3} /bin/wget -qO- 'http://$host/' 2>/dev/null || echo blocked" 2>/dev/null
 }
 
 reaches() {
