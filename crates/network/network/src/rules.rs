@@ -172,8 +172,8 @@ mod tests {
             		iifname "coracle0" ip daddr 127.0.0.0/8 ct status & dnat == 0 drop
             	}
             	chain host-ports {
-            		ip daddr 127.0.0.1/32 meta l4proto tcp th dport 6443 return
-            		fib daddr type local meta l4proto tcp th dport 10256 return
+            		meta l4proto tcp th dport 6443 ip daddr 127.0.0.1/32 return
+            		meta l4proto tcp th dport 10256 fib daddr type local return
             		dnat ip addr . port to ip daddr . meta l4proto . th dport map @host-ports-by-ip
             		dnat ip addr . port to meta l4proto . th dport map @host-ports-any-ip
             	}

@@ -65,6 +65,8 @@ pub struct ChainHook {
 pub enum ChainType {
     Filter,
     Nat,
+    /// Routes an outgoing packet again if its mark changes.
+    Route,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -337,8 +339,9 @@ impl Rule {
             address if Family::of(address) == family => Expr::Destination { net: address.into(), not: false },
             _ => return None,
         };
+        // First, because the address may take a route lookup, and every packet of a UDP tunnel counts as new.
         let to_port = Expr::DestinationPort(socket.port());
-        Some(Rule::new(vec![to_socket, Expr::L4Proto(protocol), to_port, Expr::r#return()]))
+        Some(Rule::new(vec![Expr::L4Proto(protocol), to_port, to_socket, Expr::r#return()]))
     }
 
     /// Sets the comment that `nft list` shows, truncated to 127 bytes.

@@ -166,6 +166,7 @@ impl Display for ChainType {
         f.write_str(match self {
             ChainType::Filter => "filter",
             ChainType::Nat => "nat",
+            ChainType::Route => "route",
         })
     }
 }

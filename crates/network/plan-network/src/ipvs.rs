@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use coracle_nft::{ChainHook, Data, Expr, Family, Hook, Key, Parts, Proto, Rule, Set, Type, Verdict};
+use coracle_nft::{ChainHook, ChainType, Data, Expr, Family, Hook, Key, Parts, Proto, Rule, Set, Type, Verdict};
 
 use crate::Planner;
 use crate::base::by_address;
@@ -16,6 +16,10 @@ use crate::base::by_address;
 pub const MARK_LOCAL: u32 = 0x1000;
 /// After DNAT at -100, which takes precedence.
 const PRIORITY_STEER: i32 = -90;
+/// For the host's own packets: after DNAT, and before IPVS at -98.
+const PRIORITY_STEER_OUTPUT: i32 = -99;
+/// IPVS passes a translated packet through the output hook again, where NAT at -100 routes it by its mark.
+const PRIORITY_UNMARK_OUTPUT: i32 = -150;
 /// Before IPVS at 98, so that the mark does not affect the route of a tunnel's packet.
 const PRIORITY_UNMARK: i32 = 0;
 
@@ -66,10 +70,14 @@ pub(crate) fn add_chains(parts: &mut Parts) {
     parts.chain(TO_IPVS, vec![Rule::new(vec![Expr::MarkOr(MARK_LOCAL)])]);
     parts.chain(DRAINING, vec![Rule::new(vec![Expr::CtEstablished, Expr::MarkOr(MARK_LOCAL)])]);
     let steer = vec![Rule::new(vec![by_address(VIRTUAL_SERVERS)])];
-    parts.base_chain("ipvs-prerouting", ChainHook::filter(Hook::Prerouting, PRIORITY_STEER), steer);
+    parts.base_chain("ipvs-prerouting", ChainHook::filter(Hook::Prerouting, PRIORITY_STEER), steer.clone());
+    // IPVS keeps a packet's route if the endpoint is on the host, so that route must be local.
+    let reroute = ChainHook { chain_type: ChainType::Route, hook: Hook::Output, priority: PRIORITY_STEER_OUTPUT };
+    parts.base_chain("ipvs-output", reroute, steer);
     let marked = Expr::Mark { value: 0, mask: MARK_LOCAL, not: true };
     let unmark = vec![Rule::new(vec![marked, Expr::MarkXor(MARK_LOCAL)])];
-    parts.base_chain("ipvs-input", ChainHook::filter(Hook::Input, PRIORITY_UNMARK), unmark);
+    parts.base_chain("ipvs-input", ChainHook::filter(Hook::Input, PRIORITY_UNMARK), unmark.clone());
+    parts.base_chain("ipvs-translated", ChainHook::filter(Hook::Output, PRIORITY_UNMARK_OUTPUT), unmark);
 }
 
 /// Without endpoints, new connections stay on the forwarding path, where they are rejected.

@@ -140,6 +140,7 @@ fn chain(family: nl::Family, table: &str, name: &str, hook: Option<ChainHook>) -
     let kind = match hook.chain_type {
         ChainType::Filter => nl::ChainType::Filter,
         ChainType::Nat => nl::ChainType::Nat,
+        ChainType::Route => nl::ChainType::Route,
     };
     let at = match hook.hook {
         Hook::Prerouting => nl::Hook::Prerouting,

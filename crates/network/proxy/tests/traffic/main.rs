@@ -187,6 +187,7 @@ macro_rules! in_every_mode {
 
 in_every_mode!(
     cluster_ip_balances_traffic_from_every_source,
+    an_endpoint_can_be_on_the_host,
     node_ports_are_served_on_every_address,
     the_local_policy_keeps_the_client_address,
     load_balancer_source_ranges_are_enforced,
@@ -210,6 +211,20 @@ fn cluster_ip_balances_traffic_from_every_source(fixture: &Fixture) {
         "a port that the Service does not have"
     );
     assert_eq!(fixture.host.call_tcp("10.96.0.1:8001"), "ConnectionRefused");
+}
+
+/// As those of the API server and of cluster DNS are.
+fn an_endpoint_can_be_on_the_host(fixture: &Fixture) {
+    fixture.host.serve_tcp(80, "host");
+    for address in [HOST, "10.244.0.1"] {
+        let mut endpoints = slice("web", http(), &[0]);
+        endpoints["endpoints"][0]["addresses"] = json!([address]);
+        fixture.proxy(vec![(service("web", "10.96.0.1", json!({})), vec![endpoints])]);
+        for client in [&fixture.host, &fixture.pods[0]] {
+            let reply = client.call_tcp("10.96.0.1:8000");
+            assert!(reply.starts_with("host "), "{address}: {reply}");
+        }
+    }
 }
 
 fn node_ports_are_served_on_every_address(fixture: &Fixture) {

@@ -138,8 +138,8 @@ fn a_kernel_without_ipvs_is_reported() {
 }
 
 #[test]
-fn one_scenario_passes_in_ipvs_mode() {
-    run_in_guest("--exact scenario::a_load_balancer_on_the_nodes_address");
+fn two_scenarios_pass_in_ipvs_mode() {
+    run_in_guest("--exact scenario::a_load_balancer_on_the_nodes_address scenario::an_endpoint_can_be_on_the_host");
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn ipvs_mode_in_a_guest() {
         removed_endpoints_keep_their_connections();
         return only_our_virtual_servers_are_removed();
     }
-    run_in_guest("--include-ignored --skip iptables_ --skip one_scenario_passes");
+    run_in_guest("--include-ignored --skip iptables_ --skip two_scenarios_pass");
 }
 
 /// Runs this test program in a guest, whose kernel has IPVS.
