@@ -10,20 +10,27 @@ use crate::{Result, program};
 /// Tens of thousands of rules take minutes.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-fn find(family: Family, action: &str) -> Result<PathBuf> {
-    program::find(&format!("{}-{action}", if family == Family::Ip { "iptables" } else { "ip6tables" }))
+fn find(family: Family, suffix: &str) -> Result<PathBuf> {
+    program::find(&format!("{}{suffix}", if family == Family::Ip { "iptables" } else { "ip6tables" }))
 }
 
 /// Returns the rules of all tables.
 pub async fn save(family: Family) -> Result<String> {
-    let output = program::run_with_input(&find(family, "save")?, &[], "", TIMEOUT).await?;
+    let output = program::run_with_input(&find(family, "-save")?, &[], "", TIMEOUT).await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns whether a chain exists and has a rule. Unlike [`save`], this is quick however many other chains there are.
+pub async fn has_rules(family: Family, table: &str, chain: &str) -> bool {
+    let Ok(iptables) = find(family, "") else { return false };
+    let output = program::run_with_input(&iptables, &["--wait", "-t", table, "-S", chain], "", TIMEOUT).await;
+    output.is_ok_and(|output| output.stdout.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"-A ")))
 }
 
 /// Applies the input, and keeps the chains that it does not declare.
 pub async fn restore(family: Family, input: &str) -> Result<()> {
     if !input.is_empty() {
-        program::run_with_input(&find(family, "restore")?, &["--wait", "--noflush"], input, TIMEOUT).await?;
+        program::run_with_input(&find(family, "-restore")?, &["--wait", "--noflush"], input, TIMEOUT).await?;
     }
     Ok(())
 }

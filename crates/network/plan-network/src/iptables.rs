@@ -124,6 +124,10 @@ impl Listing {
 }
 
 impl Ruleset {
+    pub fn chain_count(&self) -> usize {
+        self.0.len()
+    }
+
     /// The input that rewrites the chains that differ; empty if none does.
     pub fn changes_to(&self, desired: &Ruleset) -> String {
         input(self, desired, &[])

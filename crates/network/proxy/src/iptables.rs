@@ -7,6 +7,9 @@ use coracle_plan_network::iptables::{self, Listing, Ruleset};
 
 use crate::{Error, Mode, modes};
 
+/// Listing 30,000 chains takes 15 s and holds up changes, so one periodic check is skipped for each this many.
+const CHAINS_PER_SKIPPED_CHECK: usize = 500;
+
 pub(crate) struct IptablesRules {
     family: Family,
     /// The name of the proxy's nftables table, which is unique on the host.
@@ -14,11 +17,18 @@ pub(crate) struct IptablesRules {
     written: Ruleset,
     /// Whether the host's chains can be taken to be `written`.
     verified: bool,
+    skipped_checks: usize,
 }
 
 impl IptablesRules {
     pub(crate) fn new(family: Family, owner: &str) -> IptablesRules {
-        IptablesRules { family, owner: owner.to_owned(), written: Ruleset::default(), verified: false }
+        IptablesRules {
+            family,
+            owner: owner.to_owned(),
+            written: Ruleset::default(),
+            verified: false,
+            skipped_checks: 0,
+        }
     }
 
     pub(crate) async fn check(&self) -> Result<(), Error> {
@@ -39,6 +49,16 @@ impl IptablesRules {
 
     pub(crate) fn verify_on_next_sync(&mut self) {
         self.verified = false;
+    }
+
+    /// Makes the next sync list the chains if that is due, or if the table was flushed.
+    pub(crate) async fn check_periodically(&mut self) {
+        let is_due = self.skipped_checks >= self.written.chain_count() / CHAINS_PER_SKIPPED_CHECK;
+        if is_due || !programs::has_rules(self.family, "nat", "KUBE-POSTROUTING").await {
+            (self.verified, self.skipped_checks) = (false, 0);
+        } else {
+            self.skipped_checks += 1;
+        }
     }
 
     pub(crate) async fn sync(&mut self, planner: &Planner, host: &dyn HostNet) -> Result<(), Error> {

@@ -213,11 +213,13 @@ impl Rules {
     pub async fn repair(&mut self, ruleset_event: &RulesetEvent) -> Result<(), Error> {
         for family in &mut self.families {
             let of = family.planner.settings().family;
-            if self.mode != Mode::Nftables
-                && (*ruleset_event == RulesetEvent::Unknown
-                    || !modes::is_marked(self.mode, of, &self.table, &*self.host).await?)
-            {
+            if self.mode != Mode::Nftables && !modes::is_marked(self.mode, of, &self.table, &*self.host).await? {
                 family.iptables.iter_mut().for_each(IptablesRules::verify_on_next_sync);
+                family.ipvs.iter_mut().for_each(VirtualServers::verify_on_next_sync);
+            } else if *ruleset_event == RulesetEvent::Unknown {
+                if let Some(iptables) = &mut family.iptables {
+                    iptables.check_periodically().await;
+                }
                 family.ipvs.iter_mut().for_each(VirtualServers::verify_on_next_sync);
             }
             let changed_externally = ruleset_event.affects(of, &self.table);

@@ -102,6 +102,30 @@ fn iptables_rules_are_repaired() {
 }
 
 #[test]
+fn iptables_lists_many_chains_less_often_unless_they_are_flushed() {
+    let fixture = Fixture::new(Mode::Iptables);
+    let config = fixture.config.clone();
+    fixture.host.block_on(async move || {
+        let mut rules = Rules::new(&config, Arc::new(Kernel::new().expect("netlink")));
+        let numbered = |number: u8| {
+            let (name, spec) = (format!("web{number}"), json!({"ports": [{"name": "http", "port": 8000}]}));
+            (service(&name, &format!("10.96.0.{number}"), spec), vec![slice(&name, http(), &[0, 1])])
+        };
+        set(&mut rules, (1..=200).map(numbered).collect(), &[]);
+        rules.sync().await.expect("sync");
+        let is_complete = || sh("iptables -t nat -S KUBE-MARK-MASQ").contains("-A ");
+        sh("iptables -t nat -F KUBE-MARK-MASQ");
+        for is_repaired in [false, true] {
+            rules.repair(&RulesetEvent::Unknown).await.expect("repair");
+            assert_eq!(is_complete(), is_repaired);
+        }
+        sh("iptables -t nat -F");
+        rules.repair(&RulesetEvent::Unknown).await.expect("repair");
+        assert!(is_complete());
+    });
+}
+
+#[test]
 fn iptables_mode_replaces_nftables_and_is_removed_again() {
     let mut fixture = Fixture::new(Mode::Nftables);
     fixture.sh("iptables -t nat -N KUBE-KUBELET-CANARY");
