@@ -50,7 +50,7 @@ has_new_agent() { case $(agent "$1") in "$2" | -) echo no ;; *) echo yes ;; esac
 count_routes() { { ip route; ip -6 route; } | grep -c "^$1 " || true; }
 
 coracle up --nodes 2 --node-name node-1 --data-dir data --resolv-conf= "$@" >coracle.log 2>&1 &
-until grep -q '^Ready after' coracle.log; do
+until grep -qs '^Ready after' coracle.log; do
   kill -0 $! || { cat coracle.log; exit 1; }
   sleep 0.2
 done
