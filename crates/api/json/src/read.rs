@@ -1,19 +1,33 @@
 //! Deserializes a [`Value`] from any format, and any type from a [`Value`].
 
+use std::borrow::Borrow;
 use std::fmt;
 
-use serde::de::value::{MapAccessDeserializer, MapDeserializer, SeqDeserializer};
-use serde::de::{
-    Deserialize, DeserializeOwned, Deserializer, Error as _, IntoDeserializer, MapAccess, SeqAccess, Unexpected,
-    Visitor,
-};
-use serde::forward_to_deserialize_any;
+use serde::de::{Deserialize, DeserializeOwned, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 
 use crate::{Error, Map, Result, Value};
 
-/// Converts a [`Value`] into a `T`.
-pub fn from_value<T: DeserializeOwned>(value: Value) -> Result<T> {
-    T::deserialize(value)
+/// Converts a [`Value`], owned or borrowed, into a `T`.
+///
+/// The value is written as text and parsed, so that each type's decoder is compiled for one format only. The decoders
+/// of the Kubernetes types are the largest cost of a build.
+///
+/// # Errors
+/// If the value does not have the shape of `T`, or `T` nests more than 128 levels deep.
+pub fn from_value<T: DeserializeOwned>(value: impl Borrow<Value>) -> Result<T> {
+    crate::from_slice(&text_of(value.borrow())).map_err(without_position)
+}
+
+fn text_of(value: &Value) -> Vec<u8> {
+    let mut text = Vec::new();
+    value.write(&mut text);
+    text
+}
+
+/// Removes the line and column, which refer to text that the caller has not seen.
+fn without_position(error: Error) -> Error {
+    let (message, position) = (error.to_string(), format!(" at line {} column {}", error.line(), error.column()));
+    message.strip_suffix(&position).map_or(error, Error::custom)
 }
 
 struct ValueVisitor;
@@ -107,90 +121,3 @@ impl<'de> Deserialize<'de> for Map {
         deserializer.deserialize_map(MapVisitor)
     }
 }
-
-impl Value {
-    fn unexpected(&self) -> Unexpected<'_> {
-        match self {
-            Self::Null => Unexpected::Unit,
-            Self::Bool(value) => Unexpected::Bool(*value),
-            Self::Number(_) => Unexpected::Other("number"),
-            Self::String(value) => Unexpected::Str(value),
-            Self::Array(_) => Unexpected::Seq,
-            Self::Object(_) => Unexpected::Map,
-        }
-    }
-}
-
-/// Implements `Deserializer` for an owned or borrowed value. `$text` is the visitor method for strings.
-macro_rules! deserializer {
-    ($ty:ty, $text:ident, $fields:expr) => {
-        impl<'de> Deserializer<'de> for $ty {
-            type Error = Error;
-
-            fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-                match self {
-                    Value::Null => visitor.visit_unit(),
-                    Value::Bool(value) => visitor.visit_bool(value.to_owned()),
-                    Value::Number(value) => value.deserialize_any(visitor),
-                    Value::String(value) => visitor.$text(value),
-                    Value::Array(items) => {
-                        let mut items = SeqDeserializer::new(items.into_iter());
-                        let value = visitor.visit_seq(&mut items)?;
-                        items.end()?;
-                        Ok(value)
-                    }
-                    Value::Object(fields) => {
-                        let mut fields = MapDeserializer::new(fields.into_iter().map($fields));
-                        let value = visitor.visit_map(&mut fields)?;
-                        fields.end()?;
-                        Ok(value)
-                    }
-                }
-            }
-
-            fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-                if self.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
-            }
-
-            fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value> {
-                visitor.visit_newtype_struct(self)
-            }
-
-            fn deserialize_enum<V: Visitor<'de>>(
-                self,
-                _: &'static str,
-                _: &'static [&'static str],
-                visitor: V,
-            ) -> Result<V::Value> {
-                match self {
-                    Value::String(name) => visitor.visit_enum(name.as_str().into_deserializer()),
-                    Value::Object(fields) => {
-                        let fields = MapDeserializer::new(fields.into_iter().map($fields));
-                        visitor.visit_enum(MapAccessDeserializer::new(fields))
-                    }
-                    other => Err(Error::invalid_type(other.unexpected(), &"string or map")),
-                }
-            }
-
-            fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-                visitor.visit_unit()
-            }
-
-            forward_to_deserialize_any! {
-                bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf unit unit_struct
-                seq tuple tuple_struct map struct identifier
-            }
-        }
-
-        impl<'de> IntoDeserializer<'de, Error> for $ty {
-            type Deserializer = Self;
-
-            fn into_deserializer(self) -> Self {
-                self
-            }
-        }
-    };
-}
-
-deserializer!(Value, visit_string, |field| field);
-deserializer!(&'de Value, visit_borrowed_str, |(name, value)| (name.as_str(), value));

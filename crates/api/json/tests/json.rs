@@ -187,12 +187,12 @@ fn types_round_trip_through_value() {
     };
     let value = to_value(&typed).expect("converts");
     assert_eq!(value.to_string(), coracle_json::to_string(&typed).expect("serializes"));
-    assert_eq!(Typed::deserialize(&value).expect("deserializes"), typed);
+    assert_eq!(from_value::<Typed>(&value).expect("deserializes"), typed);
     assert_eq!(from_value::<Typed>(value).expect("deserializes"), typed);
     let error = from_value::<u8>(json!("x")).expect_err("type mismatch");
     assert_eq!(error.to_string(), r#"invalid type: string "x", expected u8"#);
-    let error = from_value::<Typed>(json!({"kinds": [5]})).expect_err("invalid variant");
-    assert_eq!(error.to_string(), "invalid type: number, expected string or map");
+    let error = from_value::<Typed>(json!({"kinds": ["Other"]})).expect_err("invalid variant");
+    assert!(error.to_string().starts_with("unknown variant `Other`"), "{error}");
 }
 
 #[test]

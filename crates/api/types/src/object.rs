@@ -128,40 +128,33 @@ macro_rules! objects {
                 coracle_json::to_vec(self).expect("objects have string keys only")
             }
             fn to_value(&self) -> coracle_json::Value {
-                coracle_json::to_value(self).expect("objects have string keys only")
+                Value::read(&self.to_vec()).expect("the text was just written")
             }
         }
     )*};
 }
 
-/// Decodes an object that may omit `apiVersion` and `kind`, as list items do. The typed decoder requires them.
+/// Decodes an object that may omit `apiVersion` and `kind`, as list items do, or hold times that the types reject.
 fn from_slice_lenient<T: DeserializeOwned>(bytes: &[u8], api_version: &str, kind: &str) -> coracle_json::Result<T> {
-    let first_error = match coracle_json::from_slice(bytes) {
-        Ok(object) => return Ok(object),
-        Err(error) => error,
-    };
-    let read = || -> coracle_json::Result<(Value, bool)> {
-        let mut value: Value = coracle_json::from_slice(bytes)?;
-        let Some(fields) = value.as_object_mut() else { return Ok((value, false)) };
-        let lacks_type_meta = !(fields.contains_key("kind") && fields.contains_key("apiVersion"));
-        if lacks_type_meta {
-            fields.insert("apiVersion".to_owned(), api_version.into());
-            fields.insert("kind".to_owned(), kind.into());
-        }
-        Ok((value, lacks_type_meta))
-    };
-    let (value, lacks_type_meta) = read()?;
-    let error = match lacks_type_meta.then(|| coracle_json::from_value(value)) {
-        Some(Ok(object)) => return Ok(object),
-        Some(Err(error)) => error,
-        None => first_error,
-    };
-    let (mut value, _) = read()?;
-    if clamp_timestamps(&mut value) { coracle_json::from_value(value) } else { Err(error) }
+    coracle_json::from_slice(bytes)
+        .or_else(|error| coracle_json::from_value(repaired(bytes, api_version, kind, error)?))
+}
+
+/// Parses an object that failed to decode, and sets its type and clamps its times. Returns `error` if neither applies.
+fn repaired(bytes: &[u8], api_version: &str, kind: &str, error: coracle_json::Error) -> coracle_json::Result<Value> {
+    let mut value = Value::read(bytes)?;
+    let untyped =
+        value.as_object_mut().filter(|fields| !(fields.contains_key("kind") && fields.contains_key("apiVersion")));
+    let was_untyped = untyped.is_some();
+    if let Some(fields) = untyped {
+        fields.insert("apiVersion".to_owned(), api_version.into());
+        fields.insert("kind".to_owned(), kind.into());
+    }
+    if clamp_timestamps(&mut value) || was_untyped { Ok(value) } else { Err(error) }
 }
 
 fn from_value_lenient<T: DeserializeOwned>(value: &Value) -> coracle_json::Result<T> {
-    T::deserialize(value).or_else(|error| {
+    coracle_json::from_value(value).or_else(|error| {
         let mut value = value.clone();
         if clamp_timestamps(&mut value) { coracle_json::from_value(value) } else { Err(error) }
     })
