@@ -11,47 +11,21 @@ macro_rules! say {
     }};
 }
 
-mod admission_flags;
-mod agent_flags;
-mod api_flags;
-mod backup;
-mod certs;
-mod components;
-mod demo;
-mod dns;
-mod doctor;
-mod etcd;
-mod feature_gates;
-mod init;
-mod ip_families;
-mod join;
-mod join_control_plane;
-mod kubeconfigs;
-mod net;
-mod node;
-mod node_flags;
-mod node_policy_flags;
-mod overlay_flags;
-mod proxy_flags;
+mod commands;
+mod flags;
 #[cfg(test)]
 mod reference;
-mod registries;
-mod reset;
-mod runtime_flags;
-mod service;
-mod serving_flags;
 mod signals;
-mod simulated_flags;
-mod status;
-mod tls_flags;
-mod token;
-mod up;
-mod upstream_flags;
 
 use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+
+use crate::commands::{
+    backup, certs, components, demo, dns, doctor, etcd, init, join, join_control_plane, net, node, reset, service,
+    status, token, up,
+};
 
 #[global_allocator]
 static ALLOCATOR: coracle_host::Allocator = coracle_host::Allocator;
@@ -184,7 +158,7 @@ fn strip_upstream_flags(mut arguments: Vec<String>) -> Result<Vec<String>, Strin
         _ => return Ok(arguments),
     };
     let flags = arguments.split_off(first_flag);
-    arguments.extend(upstream_flags::strip(&flags)?);
+    arguments.extend(flags::upstream::strip(&flags)?);
     Ok(arguments)
 }
 

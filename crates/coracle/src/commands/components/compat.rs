@@ -1,0 +1,127 @@
+//! Rewrites a command line written for an upstream component into the flags that Coracle implements.
+//!
+//! The fields of `--config` become flags, which those of the command line override. Every flag or field that has no
+//! effect gets a warning or an error with its name. Flags that no table knows are left for clap to reject.
+
+use std::fmt::Write as _;
+use std::path::Path;
+
+use super::config_file::ConfigFile;
+
+/// Flags that Coracle does not implement.
+pub struct Unsupported {
+    pub flags: &'static [&'static str],
+    /// The values that describe what Coracle does anyway.
+    pub accepted: &'static [&'static str],
+    /// Whether another value is an error rather than a warning.
+    pub is_fatal: bool,
+    pub reason: &'static str,
+}
+
+/// How the command line of one component differs from upstream's.
+pub struct Compat {
+    pub unsupported: &'static [&'static [Unsupported]],
+    pub config_file: Option<&'static ConfigFile>,
+}
+
+/// A flag, from the command line or from a field of the configuration file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Flag {
+    pub name: String,
+    pub value: Option<String>,
+    /// How messages refer to it.
+    pub origin: String,
+}
+
+/// The flags to parse, and the warnings to print.
+#[derive(Debug, Default)]
+pub struct Translated {
+    pub flags: Vec<Flag>,
+    pub warnings: Vec<String>,
+}
+
+impl Flag {
+    pub fn to_argument(&self) -> String {
+        match &self.value {
+            Some(value) => format!("--{}={value}", self.name),
+            None => format!("--{}", self.name),
+        }
+    }
+}
+
+impl Compat {
+    pub fn translate(&self, arguments: &[String]) -> Result<Translated, String> {
+        let mut flags = split(arguments)?;
+        let mut translated = Translated::default();
+        let path = flags.iter().rfind(|flag| flag.name == "config").and_then(|flag| flag.value.clone());
+        if let (Some(format), Some(path)) = (self.config_file, path) {
+            translated = format.load(Path::new(&path)).map_err(|error| format!("--config {path}: {error}"))?;
+            translated.flags.retain(|field| flags.iter().all(|flag| flag.name != field.name));
+            flags.splice(0..0, std::mem::take(&mut translated.flags));
+        }
+        for flag in flags {
+            let value = flag.value.as_deref().unwrap_or("true");
+            match self.rules().find(|rule| rule.flags.contains(&flag.name.as_str())) {
+                None if flag.name == "feature-gates" => crate::flags::feature_gates::check(value)?,
+                None => translated.flags.push(flag),
+                Some(rule) if rule.accepted.contains(&value) => {}
+                Some(rule) if rule.is_fatal => {
+                    return Err(format!("{}={value} is not supported: {}", flag.origin, rule.reason));
+                }
+                Some(rule) => translated.warnings.push(format!("{} has no effect: {}", flag.origin, rule.reason)),
+            }
+        }
+        Ok(translated)
+    }
+
+    /// Returns the trailing section of `--help`.
+    pub fn help(&self) -> String {
+        let mut text = String::new();
+        for (is_fatal, heading) in [(false, "that are ignored with a warning"), (true, "that are rejected")] {
+            let _ = writeln!(text, "Upstream flags {heading}:");
+            for rule in self.rules().filter(|rule| rule.is_fatal == is_fatal) {
+                let unless = rule.accepted.iter().filter(|value| !value.is_empty()).copied().collect::<Vec<_>>();
+                let unless =
+                    if unless.is_empty() { String::new() } else { format!(", unless {}", unless.join(" or ")) };
+                let _ = writeln!(text, "      --{}{unless}\n          {}", rule.flags.join(", --"), rule.reason);
+            }
+            text.push('\n');
+        }
+        if let Some(format) = self.config_file {
+            let fields: Vec<&str> = format.fields().map(|(field, _)| field).collect();
+            let _ = writeln!(text, "Fields of {} that stand for flags:\n      {}", format.kind, fields.join(", "));
+        }
+        text
+    }
+
+    fn rules(&self) -> impl Iterator<Item = &'static Unsupported> {
+        self.unsupported.iter().copied().flatten()
+    }
+}
+
+/// Splits a command line that has no positional arguments.
+fn split(arguments: &[String]) -> Result<Vec<Flag>, String> {
+    let is_flag = |text: &str| {
+        text.strip_prefix('-').is_some_and(|rest| rest.starts_with(|c: char| c == '-' || c.is_alphabetic()))
+    };
+    let mut flags = Vec::new();
+    let mut rest = arguments.iter().peekable();
+    while let Some(argument) = rest.next() {
+        let text = match argument.as_str() {
+            "-h" => "help".to_owned(),
+            "-V" => "version".to_owned(),
+            "-v" => "v".to_owned(),
+            other => match (other.strip_prefix("--"), other.strip_prefix("-v")) {
+                (Some(long), _) if !long.is_empty() => long.to_owned(),
+                (_, Some(level)) => format!("v={}", level.trim_start_matches('=')),
+                _ => return Err(format!("unexpected argument {other:?}")),
+            },
+        };
+        let (name, value) = match text.split_once('=') {
+            Some((name, value)) => (name, Some(value.to_owned())),
+            None => (text.as_str(), rest.next_if(|next| !is_flag(next)).cloned()),
+        };
+        flags.push(Flag { name: name.to_owned(), value, origin: format!("--{name}") });
+    }
+    Ok(flags)
+}

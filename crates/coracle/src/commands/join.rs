@@ -1,0 +1,255 @@
+//! `coracle join`: makes this machine a worker of a cluster.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::{ArgMatches, Args};
+use coracle_bootstrap::{DataDir, DataDirLock};
+use coracle_supervisor::tokens::BootstrapToken;
+use coracle_supervisor::{Discovery, Endpoint, Worker, WorkerConfig};
+
+use crate::signals::Signals;
+
+const API_PORT: u16 = 6443;
+const SHA256_HEX_DIGITS: usize = 64;
+/// The IDs of the arguments that only the first join needs. The service's unit does not get them.
+const DISCOVERY_IDS: [&str; 5] = [
+    "endpoint",
+    "token",
+    "discovery_token_ca_cert_hash",
+    "discovery_token_unsafe_skip_ca_verification",
+    "discovery_timeout",
+];
+
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    discovery: DiscoveryFlags,
+    /// Data directory of the node.
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/coracle")]
+    data_dir: PathBuf,
+    /// Kubeconfig to add the context `coracle` to at every start, with the permissions of the node [default: none].
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    /// Name of this node [default: the hostname].
+    #[arg(long, value_name = "NAME")]
+    node_name: Option<String>,
+    /// Runs in the foreground, as on a host without systemd, instead of installing the service.
+    #[arg(long)]
+    foreground: bool,
+    /// Joins as a control plane, which also takes the flags of `up`: see `coracle join --control-plane --help`.
+    #[arg(long = "control-plane")]
+    _control_plane: bool,
+    /// With --control-plane: the key from `coracle init --upload-certs` or `coracle token create --control-plane`.
+    #[arg(long = "certificate-key", value_name = "KEY", requires = "_control_plane")]
+    _certificate_key: Option<String>,
+    /// Joins even if the control plane cannot connect to this node's kubelet. Logs, exec and metrics then fail.
+    #[arg(long)]
+    skip_kubelet_port_check: bool,
+    /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel`.
+    #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
+    ignore_preflight_errors: Vec<coracle_doctor::Check>,
+    /// Log level on standard error: `warn`, `info`, `debug`, or a filter such as `coracle_kubelet=debug`.
+    #[arg(long, value_name = "FILTER", default_value = "warn,nlink=error,boringtun=off")]
+    log: String,
+    #[command(flatten)]
+    agent: crate::flags::agent::AgentFlags,
+}
+
+// How to find and trust a cluster.
+#[derive(Debug, Args)]
+pub struct DiscoveryFlags {
+    /// Address of the API server. A node that has joined starts again without it.
+    #[arg(value_name = "HOST:PORT", requires = "token")]
+    endpoint: Option<String>,
+    /// Bootstrap token from `coracle init` or `coracle token create`. It is not stored.
+    #[arg(long, value_name = "TOKEN", value_parser = BootstrapToken::parse, requires = "endpoint")]
+    token: Option<BootstrapToken>,
+    /// Hash of the public key of the cluster's CA. May be repeated.
+    #[arg(long, value_name = "sha256:HEX", value_delimiter = ',', value_parser = ca_hash, requires = "endpoint")]
+    discovery_token_ca_cert_hash: Vec<String>,
+    /// Joins without a hash. Anyone who has the token can then pose as the control plane.
+    #[arg(long, conflicts_with = "discovery_token_ca_cert_hash")]
+    discovery_token_unsafe_skip_ca_verification: bool,
+    /// How long to wait for the API server to respond.
+    #[arg(long, value_name = "DURATION", value_parser = crate::flags::api::duration, default_value = "20s")]
+    discovery_timeout: Duration,
+}
+
+fn ca_hash(text: &str) -> Result<String, String> {
+    let is_hash = |hex: &&str| hex.len() == SHA256_HEX_DIGITS && hex.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let hash = text.strip_prefix("sha256:").filter(is_hash).map(str::to_ascii_lowercase);
+    hash.ok_or_else(|| format!("expected sha256:HEX, where HEX is {SHA256_HEX_DIGITS} hexadecimal digits"))
+}
+
+impl DiscoveryFlags {
+    /// Returns whether the CA in a file has the given hash, or none is given.
+    pub fn matches_ca(&self, path: &std::path::Path) -> Result<bool> {
+        let pem = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+        coracle_supervisor::is_pinned(&pem, &self.discovery_token_ca_cert_hash)
+    }
+
+    pub fn discovery(&self) -> Result<Option<Discovery>> {
+        let (Some(endpoint), Some(token)) = (&self.endpoint, &self.token) else { return Ok(None) };
+        ensure!(
+            !self.discovery_token_ca_cert_hash.is_empty() || self.discovery_token_unsafe_skip_ca_verification,
+            "--discovery-token-ca-cert-hash is missing: `coracle token create --print-join-command` on the control plane prints the whole command"
+        );
+        Ok(Some(Discovery {
+            server: Endpoint::parse(endpoint)?.url(API_PORT),
+            token: token.clone(),
+            ca_hashes: self.discovery_token_ca_cert_hash.clone(),
+            timeout: self.discovery_timeout,
+        }))
+    }
+}
+
+impl Options {
+    /// Gets or renews the node's credentials. Returns whether an expired certificate was replaced.
+    async fn enroll(&self, data_dir: &DataDir, discovery: &Discovery, is_member: bool) -> Result<bool> {
+        if is_member {
+            return coracle_supervisor::rejoin(data_dir, discovery).await;
+        }
+        let name = self.node_name.clone().unwrap_or_else(coracle_supervisor::default_node_name);
+        crate::commands::up::check_node_name(&name)?;
+        coracle_supervisor::enroll(data_dir, discovery, &name, &self.agent.options(data_dir, None)?.node).await?;
+        Ok(false)
+    }
+
+    fn worker_config(&self, data_dir: &DataDir) -> Result<WorkerConfig> {
+        let settings = coracle_bootstrap::load_settings(data_dir)?;
+        // All workers' ranges have the same size.
+        let pod_cidr = match (settings.pod_cidr.as_str(), &settings.cluster_cidr) {
+            ("", Some(cluster_cidr)) => coracle_supervisor::first_node_cidr(cluster_cidr.parse()?)?.to_string(),
+            _ => settings.pod_cidr,
+        };
+        let agent = self.agent.options(data_dir, Some(&pod_cidr))?;
+        Ok(WorkerConfig { data_dir: data_dir.clone(), agent, check_kubelet_port: !self.skip_kubelet_port_check })
+    }
+}
+
+pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
+    let started_at = Instant::now();
+    ensure!(coracle_supervisor::is_root(), "running pods needs root: run this as root");
+    crate::commands::up::prepare_process(&options.log, true)?;
+    let mut signals = Signals::new()?;
+    let data_dir = DataDir::new(&crate::commands::up::absolute(&options.data_dir)?);
+    let discovery = options.discovery.discovery()?;
+    options.agent.options(&data_dir, None)?;
+    options.kubeconfig.as_deref().map_or(Ok(()), coracle_bootstrap::check_kubeconfig)?;
+    let is_member = coracle_supervisor::is_member(&data_dir, options.node_name.as_deref())?;
+    if discovery.is_none() && !data_dir.exists() {
+        bail!(
+            "this machine has not joined a cluster: run the command that `coracle token create --print-join-command` prints on the control plane"
+        );
+    }
+    crate::commands::doctor::preflight(data_dir.root(), &options.ignore_preflight_errors)?;
+    let as_service = !options.foreground && crate::commands::service::should_install();
+    // A member may be running, and takes up a new certificate by itself.
+    let lock = if is_member { None } else { Some(data_dir.lock()?) };
+    if let Some(discovery) = &discovery {
+        let enrolled = tokio::select! {
+            renewed = options.enroll(&data_dir, discovery, is_member) => renewed.map(Ok),
+            code = signals.received() => Ok(Err(code)),
+        };
+        match enrolled {
+            Ok(Ok(true)) if !as_service && data_dir.lock_holder().is_some() => {
+                say!("Renewed the certificate of the running node.");
+                return Ok(ExitCode::SUCCESS);
+            }
+            Ok(Ok(_)) => {}
+            Ok(Err(code)) => return undo(lock, Ok(code)),
+            Err(error) => return undo(lock, Err(error)),
+        }
+    }
+    if as_service {
+        return install(&options, matches, &data_dir, lock).await;
+    }
+    let lock = lock.map_or_else(|| data_dir.lock(), Ok)?;
+    run_worker(&options, &data_dir, lock, signals, started_at).await
+}
+
+/// Removes what a first join has stored, and returns `result`.
+fn undo(lock: Option<DataDirLock>, result: Result<ExitCode>) -> Result<ExitCode> {
+    if let Some(Err(error)) = lock.map(DataDirLock::undo_first_start) {
+        eprintln!("coracle: failed to clean up after the failed start: {error}");
+    }
+    result
+}
+
+async fn install(
+    options: &Options,
+    matches: &ArgMatches,
+    data_dir: &DataDir,
+    lock: Option<DataDirLock>,
+) -> Result<ExitCode> {
+    let is_first = lock.is_some();
+    if let Err(error) = options.worker_config(data_dir) {
+        return undo(lock, Err(error));
+    }
+    drop(lock);
+    let mut flags = crate::commands::service::flags_of::<Options>(matches, &DISCOVERY_IDS)?;
+    flags.push("--foreground".to_owned());
+    let installed = crate::commands::service::activate("join", &flags, data_dir);
+    if installed.is_err() && is_first {
+        let _lock = data_dir.lock().context("clean up after the failed start")?;
+        if let Err(error) = coracle_supervisor::leave(data_dir).await {
+            eprintln!("coracle: {error:#}");
+        }
+        for leftover in coracle_supervisor::reset(data_dir).await? {
+            eprintln!("coracle: failed to remove {leftover}");
+        }
+    }
+    say!("{} coracle.service. This machine is a node of the cluster and starts at boot.", installed?);
+    say!("Log: journalctl -u coracle");
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn run_worker(
+    options: &Options,
+    data_dir: &DataDir,
+    lock: DataDirLock,
+    mut signals: Signals,
+    started_at: Instant,
+) -> Result<ExitCode> {
+    crate::commands::up::print_banner(data_dir);
+    let mut code = ExitCode::SUCCESS;
+    let started = match options.worker_config(data_dir) {
+        Ok(config) => Worker::start(config, async { code = signals.received().await }).await,
+        Err(error) => Err(error),
+    };
+    let worker = match started {
+        Ok(Some(worker)) => worker,
+        failed => return undo(Some(lock), failed.map(|_| code)),
+    };
+    crate::commands::up::print_steps(worker.steps(), started_at);
+    if let Some(path) = &options.kubeconfig
+        && let Err(error) = crate::commands::up::absolute(path)
+            .and_then(|path| coracle_supervisor::write_node_kubeconfig(data_dir, &path))
+    {
+        eprintln!("coracle: the context is not in {}: {error:#}", path.display());
+    }
+    crate::commands::service::notify_ready();
+    let elapsed = started_at.elapsed().as_millis();
+    match worker.is_ready() {
+        true => say!("Ready after {elapsed} ms. This machine is a node of the cluster."),
+        false => {
+            say!("Started after {elapsed} ms without the API server. The node becomes Ready when it is reachable.")
+        }
+    }
+    say!(
+        "\nCtrl-C stops Coracle and leaves the pods running; `coracle join` adopts them again; `coracle reset` leaves the cluster."
+    );
+    let code = tokio::select! {
+        _ = signals.received() => ExitCode::SUCCESS,
+        reason = worker.failed() => {
+            eprintln!("coracle: {reason}");
+            ExitCode::FAILURE
+        }
+    };
+    worker.stop().await;
+    drop(lock);
+    Ok(code)
+}

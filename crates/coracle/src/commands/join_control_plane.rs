@@ -1,0 +1,135 @@
+//! `coracle join --control-plane`: makes this machine a further control plane. It takes the flags of `up`, which a
+//! worker does not, so it is parsed as a hidden command of its own.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::{ArgMatches, Args};
+use coracle_bootstrap::DataDir;
+use coracle_supervisor::ha::{self, CertificateKey, Joining};
+
+use crate::signals::Signals;
+
+/// The name of the hidden command.
+pub const COMMAND: &str = "join-control-plane";
+/// The flags of `up` whose values come from the cluster.
+const INHERITED: [&str; 8] = [
+    "--listen",
+    "--ip-families",
+    "--pod-cidr",
+    "--service-cidr",
+    "--network",
+    "--network-cross-subnet",
+    "--etcd-servers",
+    "--no-node",
+];
+
+#[derive(Debug, Args)]
+#[group(id = "join-control-plane")]
+pub struct Options {
+    #[command(flatten)]
+    discovery: crate::commands::join::DiscoveryFlags,
+    /// Key of the uploaded certificates, from `coracle init --upload-certs` or `coracle token create --control-plane`.
+    #[arg(long, value_name = "KEY", value_parser = CertificateKey::parse)]
+    certificate_key: Option<CertificateKey>,
+    /// Address that this API server and its etcd member publish [default: this node's address].
+    #[arg(long, value_name = "IP")]
+    apiserver_advertise_address: Option<IpAddr>,
+    /// The etcd program, for a cluster with stacked etcd [default: etcd in $PATH].
+    #[arg(long, value_name = "FILE")]
+    etcd_binary: Option<PathBuf>,
+    /// Runs in the foreground, as on a host without systemd, instead of installing the service.
+    #[arg(long)]
+    foreground: bool,
+    #[command(flatten)]
+    up: crate::commands::up::Options,
+}
+
+/// Rewrites `join ... --control-plane ...` to the hidden command.
+pub fn select(arguments: &mut Vec<String>) {
+    if arguments.get(1).is_some_and(|command| command == "join")
+        && let Some(index) = arguments.iter().position(|argument| argument == "--control-plane")
+    {
+        arguments.remove(index);
+        COMMAND.clone_into(&mut arguments[1]);
+    }
+}
+
+pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
+    ensure!(coracle_supervisor::is_root(), "running pods needs root: run this as root");
+    let mut flags = crate::commands::service::flags_of::<crate::commands::up::Options>(matches, &[])?;
+    if let Some(flag) = flags.iter().filter_map(|flag| flag.split('=').next()).find(|flag| INHERITED.contains(flag)) {
+        anyhow::bail!("{flag} cannot be chosen when joining, because the cluster determines it: omit the flag");
+    }
+    options.up.validate()?;
+    let data_dir = options.up.data_dir()?;
+    if data_dir.exists() {
+        check_is_member(&options, &data_dir)?;
+    } else if let Some(code) = enroll(&options, &data_dir).await? {
+        return Ok(code);
+    }
+    let result = if options.foreground || !crate::commands::service::should_install() {
+        crate::commands::up::run_with(options.up, None).await
+    } else {
+        flags.push("--foreground".to_owned());
+        crate::commands::service::install_cluster("init", &options.up, flags).map(|()| ExitCode::SUCCESS)
+    };
+    if ha::is_joining(&data_dir) {
+        undo(&data_dir).await;
+    }
+    result
+}
+
+/// A machine that has joined starts again with the same command.
+fn check_is_member(options: &Options, data_dir: &DataDir) -> Result<()> {
+    let has_joined = coracle_bootstrap::EtcdLocation::load(data_dir)?.is_some()
+        && options.discovery.matches_ca(&data_dir.pki("ca.crt"))?;
+    ensure!(
+        has_joined,
+        "{} holds a worker or another cluster: remove it first with `coracle reset`",
+        data_dir.root().display()
+    );
+    Ok(())
+}
+
+/// Returns an exit code if it was interrupted.
+async fn enroll(options: &Options, data_dir: &DataDir) -> Result<Option<ExitCode>> {
+    let remedy =
+        "`coracle token create --print-join-command --control-plane` on a control plane prints the whole command";
+    let (node_name, node, api) = options.up.identity(data_dir)?;
+    let joining = Joining {
+        discovery: options.discovery.discovery()?.with_context(|| format!("this machine has not joined: {remedy}"))?,
+        key: options.certificate_key.clone().with_context(|| format!("--certificate-key is missing: {remedy}"))?,
+        node_name,
+        node,
+        advertise_address: options.apiserver_advertise_address,
+        etcd_binary: options.etcd_binary.clone(),
+        has_encryption_config: api.encryption_provider_config.is_some(),
+    };
+    options.up.preflight(data_dir)?;
+    let (mut signals, lock) = (Signals::new()?, data_dir.lock()?);
+    let enrolled = tokio::select! {
+        enrolled = ha::enroll(data_dir, &joining) => enrolled.map(|()| None),
+        code = signals.received() => Ok(Some(code)),
+    };
+    if !matches!(enrolled, Ok(None))
+        && let Err(error) = lock.undo_first_start()
+    {
+        eprintln!("coracle: failed to clean up after the failed join: {error}");
+    }
+    enrolled
+}
+
+/// Takes back a join whose first start has failed. A member that stayed in etcd would count against its quorum.
+async fn undo(data_dir: &DataDir) {
+    // Another process may be starting it.
+    let Ok(_lock) = data_dir.lock() else { return };
+    if let Err(error) = coracle_supervisor::leave(data_dir).await {
+        eprintln!("coracle: {error:#}");
+    }
+    for leftover in coracle_supervisor::reset(data_dir).await.unwrap_or_else(|error| vec![format!("{error:#}")]) {
+        eprintln!("coracle: failed to remove {leftover}");
+    }
+}

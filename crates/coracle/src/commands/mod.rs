@@ -1,0 +1,19 @@
+//! The subcommands, one module each.
+
+pub mod backup;
+pub mod certs;
+pub mod components;
+pub mod demo;
+pub mod dns;
+pub mod doctor;
+pub mod etcd;
+pub mod init;
+pub mod join;
+pub mod join_control_plane;
+pub mod net;
+pub mod node;
+pub mod reset;
+pub mod service;
+pub mod status;
+pub mod token;
+pub mod up;

@@ -1,0 +1,163 @@
+//! Installing, updating and removing the service.
+
+use std::fs;
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use coracle_bootstrap::DataDir;
+
+use super::systemd::{self, systemctl};
+use super::{UNIT, unit};
+use crate::commands::up::Options;
+
+const UNIT_FILE: &str = "/etc/systemd/system/coracle.service";
+/// A binary elsewhere may be rebuilt, unmounted or writable by its user, so the service runs a copy.
+const SYSTEM_DIRS: [&str; 7] =
+    ["/usr/local/bin", "/usr/local/sbin", "/usr/bin", "/usr/sbin", "/bin", "/sbin", "/opt/bin"];
+const BINARY_COPY: &str = "/usr/local/bin/coracle";
+const PROXY_VARIABLES: [&str; 3] = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"];
+const PATH_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
+
+/// The contents of the service's files.
+struct Files {
+    unit: String,
+    environment: String,
+}
+
+impl Files {
+    /// Returns `None` if the service is not installed.
+    fn read() -> Result<Option<Self>> {
+        let read = |path: &str| ignore_missing(fs::read_to_string(path)).with_context(|| format!("read {path}"));
+        let environment = read(unit::ENVIRONMENT_FILE)?.unwrap_or_default();
+        Ok(read(UNIT_FILE)?.map(|unit| Self { unit, environment }))
+    }
+
+    /// Writes the files and (re)starts the service; returns when it is ready.
+    fn activate(&self) -> Result<()> {
+        replace(Path::new(unit::ENVIRONMENT_FILE), self.environment.as_bytes(), 0o600)?;
+        replace(Path::new(UNIT_FILE), self.unit.as_bytes(), 0o644)?;
+        // This also reloads systemd's configuration.
+        systemctl(&["enable", UNIT])?;
+        systemctl(&["restart", UNIT])
+    }
+}
+
+/// Installs or updates the service of a control plane, which runs `up` or `init`.
+pub fn install_cluster(subcommand: &str, options: &Options, mut flags: Vec<String>) -> Result<()> {
+    ensure!(
+        !options.accept_data_loss,
+        "--accept-data-loss must not apply to every start: run `coracle up --accept-data-loss` once instead"
+    );
+    options.validate()?;
+    systemd::check_available()?;
+    let data_dir = options.data_dir()?;
+    options.preflight(&data_dir)?;
+    let kubeconfigs = options.kubeconfigs.targets()?;
+    flags.extend(options.kubeconfigs.flags_from_environment()?);
+    let verb = activate(subcommand, &flags, &data_dir)?;
+    say!("{verb} {UNIT}. The cluster in {} is ready and starts at boot.", data_dir.root().display());
+    let written = coracle_bootstrap::recorded_kubeconfigs(&data_dir)?;
+    for target in &kubeconfigs {
+        if written.iter().any(|file| file.path == target.path) {
+            say!("The context `coracle` is in {}.", target.path.display());
+        } else {
+            say!("The context `coracle` could not be written to {}; the log says why.", target.path.display());
+        }
+    }
+    say!("Log: journalctl -u coracle");
+    Ok(())
+}
+
+/// Makes the service run a subcommand. If it does not start, the previous configuration is restored. Returns the verb that
+/// describes the change.
+pub fn activate(subcommand: &str, flags: &[String], data_dir: &DataDir) -> Result<&'static str> {
+    let current = std::env::current_exe().context("find this binary")?;
+    let binary = if is_system_binary(&current) { current.clone() } else { PathBuf::from(BINARY_COPY) };
+    let files = Files { unit: unit::unit(&binary, subcommand, flags, data_dir.root())?, environment: environment()? };
+    let previous = Files::read()?;
+    if binary != current {
+        replace(&binary, fs::File::open("/proc/self/exe").context("open this binary")?, 0o755)?;
+        say!("Copied {} to {BINARY_COPY}.", current.display());
+    }
+    let cursor = systemd::journal_cursor();
+    if let Err(error) = files.activate() {
+        let journal = systemd::journal_since(cursor.as_deref());
+        let cause = if journal.is_empty() { format!("{error:#}") } else { journal };
+        bail!("{UNIT} failed to start:\n{cause}\n{}", roll_back(previous.as_ref()));
+    }
+    Ok(if previous.is_some() { "Updated" } else { "Installed" })
+}
+
+/// Stops and removes the service.
+pub fn uninstall() -> Result<()> {
+    systemd::check_available()?;
+    if Files::read()?.is_none() {
+        say!("{UNIT} is not installed.");
+        return Ok(());
+    }
+    remove()?;
+    say!("Removed {UNIT}. Pods keep running and the data stays: `coracle reset` removes both.");
+    Ok(())
+}
+
+/// Undoes a failed installation and returns a sentence about the result.
+fn roll_back(previous: Option<&Files>) -> String {
+    let result = match previous {
+        Some(files) => files.activate().map(|()| "The service runs with its previous configuration."),
+        None => remove().map(|()| "The service was not installed."),
+    };
+    result.map_or_else(|error| format!("Restoring the previous state failed too: {error:#}"), str::to_owned)
+}
+
+fn remove() -> Result<()> {
+    systemctl(&["disable", "--now", UNIT])?;
+    for path in [UNIT_FILE, unit::ENVIRONMENT_FILE] {
+        ignore_missing(fs::remove_file(path)).with_context(|| format!("remove {path}"))?;
+    }
+    // Fails unless the unit is in the failed state.
+    let _ = systemctl(&["reset-failed", UNIT]);
+    systemctl(&["daemon-reload"])
+}
+
+fn is_system_binary(path: &Path) -> bool {
+    let in_system_dir = SYSTEM_DIRS.iter().any(|dir| path.parent() == Some(Path::new(dir)));
+    in_system_dir && fs::metadata(path).is_ok_and(|metadata| metadata.uid() == 0)
+}
+
+/// Renders the variables of this process that affect image pulls.
+fn environment() -> Result<String> {
+    let lookup = |name: String| std::env::var(&name).ok().filter(|value| !value.is_empty()).map(|value| (name, value));
+    let proxies = PROXY_VARIABLES.iter().flat_map(|name| [(*name).to_owned(), name.to_ascii_lowercase()]);
+    let mut variables: Vec<(String, String)> = proxies.filter_map(lookup).collect();
+    for (name, paths) in PATH_VARIABLES.map(str::to_owned).into_iter().filter_map(lookup) {
+        let paths =
+            paths.split(':').map(|path| Ok(crate::commands::up::absolute(Path::new(path))?.display().to_string()));
+        variables.push((name, paths.collect::<Result<Vec<_>>>()?.join(":")));
+    }
+    unit::environment(&variables)
+}
+
+/// Replaces a file atomically, which also works for a running binary.
+fn replace(path: &Path, mut contents: impl Read, mode: u32) -> Result<()> {
+    let temporary = path.with_added_extension("new");
+    let mut write = || {
+        fs::create_dir_all(path.parent().unwrap_or(path))?;
+        ignore_missing(fs::remove_file(&temporary))?;
+        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+        std::io::copy(&mut contents, &mut file)?;
+        // Regardless of the umask.
+        file.set_permissions(fs::Permissions::from_mode(mode))?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)
+    };
+    write().inspect_err(|_| _ = fs::remove_file(&temporary)).with_context(|| format!("write {}", path.display()))
+}
+
+fn ignore_missing<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}

@@ -1,0 +1,52 @@
+//! `coracle service`: runs `coracle up` as a systemd service.
+
+mod flags;
+mod install;
+mod systemd;
+mod unit;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{ArgMatches, Subcommand};
+
+pub use flags::flags_of;
+pub use install::{activate, install_cluster};
+pub use systemd::{is_supervised, notify_ready, should_install};
+
+const UNIT: &str = "coracle.service";
+
+#[derive(Debug, Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "there is only one value")]
+pub enum Command {
+    /// Installs and starts a systemd service that runs `coracle up` with these flags, also after a reboot. Run it again to
+    /// change the flags or to upgrade; pods keep running.
+    Install(crate::commands::up::Options),
+    /// Stops and removes the service. Pods keep running and the data stays, until `coracle reset`.
+    Uninstall,
+}
+
+/// Runs the command; `matches` are those that it was parsed from, with the flags as the user wrote them.
+pub fn run(command: &Command, matches: &ArgMatches) -> Result<ExitCode> {
+    match command {
+        Command::Install(options) => {
+            install_cluster("up", options, flags_of::<crate::commands::up::Options>(matches, &[])?)?;
+        }
+        Command::Uninstall => install::uninstall()?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Replaces the error that a data directory is locked with what to do about it, if the service holds the lock.
+pub fn explain_lock_error(error: anyhow::Error) -> anyhow::Error {
+    let Some(coracle_bootstrap::Error::InUse { path, pid }) = error.downcast_ref() else { return error };
+    let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    if !cgroups.lines().any(|line| line.rsplit('/').next() == Some(UNIT)) {
+        return error;
+    }
+    anyhow::anyhow!(
+        "the cluster in {} is run by {UNIT}: first remove the service with `coracle service uninstall`, or stop it until \
+         the next boot with `systemctl stop coracle`",
+        path.display()
+    )
+}

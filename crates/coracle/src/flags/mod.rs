@@ -1,0 +1,18 @@
+//! Groups of flags that subcommands share, and their validation.
+
+pub mod admission;
+pub mod agent;
+pub mod api;
+pub mod feature_gates;
+pub mod ip_families;
+pub mod kubeconfigs;
+pub mod node;
+pub mod node_policy;
+pub mod overlay;
+pub mod proxy;
+pub mod registries;
+pub mod runtime;
+pub mod serving;
+pub mod simulated;
+pub mod tls;
+pub mod upstream;
