@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 
 /// External crates for IO, tasks and randomness, which pure crates must not use.
-const IMPURE: [&str; 5] = ["tokio", "hyper", "rand", "nlink", "rustix"];
+const IMPURE: [&str; 7] = ["tokio", "hyper", "rand", "nlink", "rustix", "nix", "libc"];
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -66,9 +66,9 @@ fn compare(architecture: &Architecture, found: &BTreeMap<String, Found>) -> Resu
             ensure!(used_layer <= *layer, "{name} uses {used} of a higher layer");
             ensure!((*layer, used_layer) != (Layer::Components, Layer::Components), "{name} uses the component {used}");
         }
-        // `cri` names tokio's stream traits, but performs no IO.
-        if *layer <= Layer::Planners && name != "cri" {
-            for impure in IMPURE {
+        if *layer <= Layer::Planners {
+            // `cri` names tokio's stream traits, but performs no IO.
+            for impure in IMPURE.into_iter().filter(|impure| (name.as_str(), *impure) != ("cri", "tokio")) {
                 ensure!(!dependencies.contains(impure), "{name} is pure and must not use {impure}");
             }
         }
@@ -134,6 +134,7 @@ mod tests {
             (io, component, &["coracle-b"], "a uses b of a higher layer"),
             (component, component, &["coracle-b"], "a uses the component b"),
             (types, types, &["coracle-b", "tokio"], "a is pure and must not use tokio"),
+            (types, types, &["coracle-b", "libc"], "a is pure and must not use libc"),
         ] {
             assert_eq!(violation(a, b, dependencies).as_deref(), Some(expected));
         }

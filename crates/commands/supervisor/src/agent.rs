@@ -2,43 +2,47 @@
 //!
 //! It reaches the control plane only through [`Clients`]. [`start_components`] lists what runs beside the kubelet.
 
+pub(crate) mod clients;
+pub(crate) mod cni;
+pub(crate) mod control;
+pub(crate) mod cri;
+pub(crate) mod dns;
+pub(crate) mod network_policy;
+pub(crate) mod network_socket;
+pub(crate) mod rollback;
+pub(crate) mod shutdown;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
 use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_host_net::Kernel;
-use coracle_image::ImageStore;
+use coracle_instance::configs::{network_config, open_images, proxy_config};
+use coracle_instance::nodes::{AGENT_ANNOTATION, DNS_MONITOR_PORT, DNS_PORT};
+use coracle_instance::reservations::Reservations;
+use coracle_instance::{Names, Step};
 use coracle_kubelet::{Kubelet, ServingTls};
 use coracle_network::{Network, Proto};
 use coracle_runtime::Runtime;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::claims::Claims;
-use crate::clients::{Clients, Identity};
-use crate::cri::{NodeRuntime, RuntimeSetup};
-use crate::names::HostNames;
-use crate::scope::Scope;
-use crate::{AgentOptions, Names, Registries, Step};
+use self::clients::{Clients, Identity};
+use self::cri::{NodeRuntime, RuntimeSetup};
+use crate::AgentOptions;
+use crate::scope::ProcessScope;
 
-/// The annotation of Nodes that run an agent. Its value is Coracle's version.
-pub(crate) const AGENT_ANNOTATION: &str = "coracle.local/agent";
 /// How long the node may take to become Ready.
 /// Source: kubeadm's `kubeletHealthCheck`.
 const READY_TIMEOUT: Duration = Duration::from_secs(240);
 /// How long cluster DNS may take after that.
 const DNS_TIMEOUT: Duration = Duration::from_secs(60);
 const DNS_RETRY_DELAY: Duration = Duration::from_secs(1);
-pub(crate) const DNS_PORT: u16 = 53;
-/// Source: CoreDNS' plugin `prometheus`.
-pub(crate) const DNS_MONITOR_PORT: u16 = 9153;
 
 /// Configuration of an agent.
 #[derive(Debug, Clone)]
@@ -63,13 +67,13 @@ pub(crate) struct AgentContext<'a> {
     pub host: &'a NodeHost,
     pub runtime: &'a Arc<Runtime>,
     pub clients: &'a Clients,
-    pub scope: &'a Scope,
+    pub scope: &'a ProcessScope,
 }
 
 /// What is set up on the host before the agent starts.
 pub(crate) struct NodeHost {
     pub network: Arc<Network>,
-    pub claims: Claims,
+    pub reservations: Reservations,
     /// The node's addresses, the primary one first.
     pub ips: Vec<IpAddr>,
 }
@@ -79,61 +83,26 @@ impl NodeHost {
     pub async fn prepare(
         config: &AgentConfig,
         names: &mut Names,
-        claims: Claims,
+        reservations: Reservations,
         ips: Vec<IpAddr>,
-        scope: &Scope,
+        scope: &ProcessScope,
     ) -> Result<Self> {
-        names.kubelet = Some(claims.kubelet_listener.local_addr()?);
+        names.kubelet = Some(reservations.kubelet_listener.local_addr()?);
         let host = Arc::new(Kernel::new().context("open netlink")?);
         let network = coracle_network::Config { host_sockets: guarded_sockets(config, names), ..network_config(names) };
         let network = Network::start(network, host).await.context("set up the pod network")?;
-        let _ = scope.opened.network.set(network.clone());
-        Ok(Self { network, claims, ips })
+        let _ = scope.network.set(network.clone());
+        Ok(Self { network, reservations, ips })
     }
 
     pub fn steps(&self, config: &AgentConfig) -> Result<[Step; 3]> {
-        let Claims { kubelet_listener, kubelet_root, logs } = &self.claims;
+        let Reservations { kubelet_listener, kubelet_root, logs } = &self.reservations;
         let address = SocketAddr::new(self.ips[0], kubelet_listener.local_addr()?.port());
         Ok([
             Step::done("node", config.settings.node_name.clone()),
             Step::done("kubelet", format!("https://{address}, root {}", kubelet_root.display())),
             Step::done("pod logs", format!("{}, links in {}", logs.pods.display(), logs.containers.display())),
         ])
-    }
-}
-
-/// Returns whether the Node's Ready condition is true.
-pub(crate) fn is_ready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
-}
-
-/// Returns the runtime's directories and resource names.
-pub(crate) fn runtime_config(data_dir: &DataDir, shim: &Path, names: &HostNames) -> coracle_runtime::Config {
-    coracle_runtime::Config {
-        data_dir: data_dir.node().join("runtime"),
-        run_dir: names.run_dir.join("runtime"),
-        shim_exe: shim.to_owned(),
-        shim_cgroup: format!("{}/shims", names.cgroup_root),
-        netns_prefix: names.netns_prefix.clone(),
-        oci_runtimes: BTreeMap::new(),
-    }
-}
-
-/// Returns the pod network's configuration.
-pub(crate) fn network_config(names: &Names) -> coracle_network::Config {
-    coracle_network::Config {
-        pod_cidrs: names.bridge_cidrs(),
-        service_cidrs: names.service_cidrs(),
-        ..names.host.network_config()
-    }
-}
-
-pub(crate) fn proxy_config(node_name: &str, names: &Names) -> coracle_proxy::Config {
-    coracle_proxy::Config {
-        pod_cidrs: names.pod_sources(),
-        service_cidrs: names.service_cidrs(),
-        ..names.host.proxy_config(node_name)
     }
 }
 
@@ -171,21 +140,6 @@ fn node_annotations(config: &AgentConfig, names: &Names) -> BTreeMap<String, Str
     ])
 }
 
-/// Opens the image store of a data directory.
-pub(crate) async fn open_images(data_dir: &DataDir, registries: Registries) -> Result<ImageStore> {
-    let config = coracle_image::Config {
-        dir: data_dir.node().join("images"),
-        insecure_registries: registries.insecure,
-        mirrors: registries.mirrors,
-        proxies: registries.proxies,
-        ca_file: registries.ca_file,
-        hosts_dirs: registries.hosts_dirs,
-        node_credentials: registries.node_credentials,
-    };
-    let open = move || ImageStore::open(config);
-    Ok(tokio::task::spawn_blocking(open).await??)
-}
-
 impl Agent {
     /// Starts the components. None of them waits for a remote API server.
     pub async fn start(
@@ -194,10 +148,10 @@ impl Agent {
         host: &NodeHost,
         tls: ServingTls,
         clients: &Clients,
-        scope: &Scope,
+        scope: &ProcessScope,
     ) -> Result<Self> {
         // Usually absent. If removal fails, `reset` refuses to run, which is harmless.
-        let _ = std::fs::remove_file(crate::traces::released_marker(&config.data_dir));
+        let _ = std::fs::remove_file(coracle_instance::host_resources::released_marker(&config.data_dir));
         let images =
             open_images(&config.data_dir, config.options.registries.clone()).await.context("open the images")?;
         if let Err(error) = images.save_registries() {
@@ -205,20 +159,20 @@ impl Agent {
         }
         let (node_name, client) = (&config.settings.node_name, clients.client(Identity::Agent, "coracle-network"));
         let pod_network = if names.cni_cidrs.is_some() {
-            crate::network_policy::hand_over(&names.host).await?;
-            crate::cni::plugins(&config.options.cni, names.pod_cidrs(), &config.data_dir)
+            network_policy::hand_over(&names.host).await?;
+            coracle_instance::configs::cni_plugins(&config.options.cni, names.pod_cidrs(), &config.data_dir)
         } else {
-            crate::network_policy::start(node_name, &names.host, host.network.clone(), client, scope)?
+            network_policy::start(node_name, &names.host, host.network.clone(), client, scope)?
         };
         let (options, data_dir, shim) = (&config.options.runtime, &config.data_dir, config.options.shim.as_path());
         let setup = RuntimeSetup { options, data_dir, shim, names: &names.host, images, network: pod_network.clone() };
         let runtime = NodeRuntime::start(setup, scope).await?;
-        runtime.serve(&crate::cri::socket_path(&names.host), scope)?;
+        runtime.serve(&cri::socket_path(&names.host), scope)?;
         if options.remote.is_some() && names.cni_cidrs.is_some() {
-            crate::cri::remove_plugin(data_dir, &names.host)?;
+            cri::remove_plugin(data_dir, &names.host)?;
         } else if options.remote.is_some() {
-            crate::cni::serve_plugin(&names.host, pod_network, scope).await?;
-            crate::cri::install_plugin(&config.options.cni, shim, data_dir, &names.host)?;
+            cni::serve_plugin(&names.host, pod_network, scope).await?;
+            cri::install_plugin(&config.options.cni, shim, data_dir, &names.host)?;
         }
         let context = AgentContext { config, names, host, runtime: &runtime.builtin, clients, scope };
         let kubelet = start_kubelet(&context, &runtime, tls).await?;
@@ -237,7 +191,7 @@ impl Agent {
         }
         let (server, name) = (SocketAddr::new(names.gateway, DNS_PORT), format!("kubernetes.default.svc.{domain}"));
         let resolves = async {
-            while let Err(error) = crate::demo::resolve(server, &name).await {
+            while let Err(error) = coracle_instance::dns_probe::resolve(server, &name).await {
                 tracing::warn!("waiting for cluster DNS: {error:#}");
                 tokio::time::sleep(DNS_RETRY_DELAY).await;
             }
@@ -255,22 +209,22 @@ async fn start_components(context: &AgentContext<'_>) -> Result<()> {
     start_provisioner(context);
     crate::ingress::start_proxy(context);
     start_dns(context).await?;
-    crate::control::serve(&context.config.settings.instance, context.runtime, context.scope)
+    control::serve(&context.config.settings.instance, context.runtime, context.scope)
 }
 
 async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, tls: ServingTls) -> Result<Kubelet> {
     let AgentContext { config, names, host, runtime, clients, scope } = *context;
-    let root_dir = crate::claims::kubelet_dir(&config.data_dir);
+    let root_dir = coracle_instance::reservations::kubelet_dir(&config.data_dir);
     std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;
-    host.claims.expose_root(&config.data_dir).await?;
+    host.reservations.expose_root(&config.data_dir).await?;
     let (options, defaults) = (&config.options, coracle_kubelet::Config::default());
     let settings = coracle_kubelet::Config {
         node_name: config.settings.node_name.clone(),
         node_ips: host.ips.clone(),
         root_dir,
-        logs: host.claims.logs.clone(),
+        logs: host.reservations.logs.clone(),
         static_pod_dir: Some(config.data_dir.manifests()),
-        listener: Some(host.claims.kubelet_listener.clone()),
+        listener: Some(host.reservations.kubelet_listener.clone()),
         host_sockets: host_sockets(config, names),
         tls: Some(tls),
         cgroup_root: names.host.cgroup_root.trim_start_matches('/').to_owned(),
@@ -280,7 +234,7 @@ async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, t
         cluster_dns: vec![names.dns],
         resolv_conf: options.resolv_conf.clone(),
         cluster_domain: config.settings.cluster_domain.clone(),
-        version: crate::KUBERNETES_VERSION.to_owned(),
+        version: coracle_instance::KUBERNETES_VERSION.to_owned(),
         pod_pids_max: options.pod_pids_max,
         pods_max: options.node.max_pods.unwrap_or(defaults.pods_max),
         labels: options.node.labels.clone(),
@@ -293,17 +247,17 @@ async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, t
         ..defaults
     };
     let client = clients.client(Identity::Kubelet, "kubelet");
-    let (runtime, images) = node_runtime.services(crate::local_nodes::image_service(&config.data_dir, runtime)?);
+    let (runtime, images) = node_runtime.services(coracle_local_nodes::image_service(&config.data_dir, runtime)?);
     let deps = coracle_kubelet::Deps { client, runtime, images };
     let kubelet = Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")?;
-    scope.opened.shutdown.get_or_init(|| kubelet.shutdown());
+    scope.shutdown.get_or_init(|| kubelet.shutdown());
     Ok(kubelet)
 }
 
 fn start_overlay(context: &AgentContext<'_>) -> Result<()> {
     let AgentContext { config, host, clients, scope, .. } = *context;
-    let overlay =
-        crate::cluster_network::ClusterNetwork::of(&config.settings)?.overlay_config(&config.settings.node_name)?;
+    let overlay = coracle_instance::cluster_network::ClusterNetwork::of(&config.settings)?
+        .overlay_config(&config.settings.node_name)?;
     let client = clients.client(Identity::Agent, "coracle-network");
     let sockets = host_sockets(config, context.names);
     crate::load_balancer::start_node(
@@ -349,8 +303,8 @@ async fn start_dns(context: &AgentContext<'_>) -> Result<()> {
     let client = clients.client(Identity::Dns, "coracle-dns");
     let feed = coracle_dns::Feed::start(&client, &config.settings.node_name, &scope.stop);
     match clients {
-        Clients::InProcess { .. } => crate::dns::start(dns, monitor, feed, &names.host, scope).await,
-        Clients::Remote(_) => crate::dns::start_in_background(dns, monitor, feed, &names.host, scope).await,
+        Clients::InProcess { .. } => dns::start(dns, monitor, feed, &names.host, scope).await,
+        Clients::Remote(_) => dns::start_in_background(dns, monitor, feed, &names.host, scope).await,
     }
 }
 

@@ -2,26 +2,25 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use coracle_api_meta::UserInfo;
 use coracle_bootstrap::{ClusterSettings, Credentials, DataDir, KubeconfigContext};
 use coracle_client::Client;
+use coracle_instance::reservations::Reservations;
+use coracle_instance::{Names, STOP_TIMEOUT, Step};
+use coracle_local_nodes::{LocalNodes, Switch};
 use coracle_pki::Issued;
-use coracle_store::Store;
 
+use crate::AgentOptions;
+use crate::agent::rollback::NodeRollback;
 use crate::agent::{Agent, AgentConfig, NodeHost};
-use crate::api_options::ApiOptions;
-use crate::claims::Claims;
+use crate::control_plane::addresses::HostAddresses;
+use crate::control_plane::refresh::{Refresher, kubelet_tls, prepare_credentials};
 use crate::control_plane::{ControlPlane, listen};
-use crate::host_address::HostAddresses;
-use crate::local_nodes::{self, LocalNodes, Switch};
-use crate::refresh::{Refresher, kubelet_tls, prepare_credentials};
-use crate::rollback::NodeRollback;
-use crate::scope::STOP_TIMEOUT;
-pub(crate) use crate::scope::Scope;
-use crate::{AgentOptions, Names};
+use crate::options::api::ApiOptions;
+use crate::scope::ProcessScope;
 
 /// Configuration of a cluster.
 #[derive(Debug, Clone)]
@@ -32,7 +31,7 @@ pub struct Config {
     /// Whether to run a node.
     pub node: bool,
     pub agent: AgentOptions,
-    pub local_nodes: local_nodes::Options,
+    pub local_nodes: coracle_local_nodes::Options,
     pub simulated_nodes: Option<crate::SimulatedNodes>,
     pub parts: Components,
     pub scheduler: coracle_scheduler::Config,
@@ -45,6 +44,36 @@ impl Config {
     /// Returns whether an agent runs in this process or can reach it.
     pub(crate) fn has_agents(&self) -> bool {
         self.node || !self.listen.ip().is_loopback()
+    }
+
+    /// Starts this machine's member of a stacked etcd, if it has one. The store then opens on etcd.
+    async fn start_etcd(&mut self, address: IpAddr, scope: &ProcessScope) -> Result<()> {
+        let member = coracle_storage::etcd::Config {
+            data_dir: &self.data_dir,
+            node_name: &self.settings.node_name,
+            address,
+            storage: &self.api.storage,
+            encryption_provider_config: self.api.encryption_provider_config.clone(),
+        };
+        self.api.storage.other_servers = coracle_storage::etcd::start(&member, &scope.storage, scope).await?;
+        Ok(())
+    }
+
+    /// Returns the address at which local nodes reach the API server, if the cluster has any.
+    pub(crate) fn local_nodes_gateway(&self) -> Option<IpAddr> {
+        coracle_local_nodes::gateway(&self.settings).filter(|_| self.node)
+    }
+
+    /// Creates or adopts the bridge of the local nodes, if there are any. The first node then has its address on it too,
+    /// unless other machines may depend on the usual one.
+    async fn start_switch(&mut self) -> Result<Option<Switch>> {
+        let switch = if self.node { Switch::start(&self.data_dir, &self.settings).await? } else { None };
+        if let Some(switch) =
+            switch.as_ref().filter(|_| self.agent.node.ips.is_empty() && self.listen.ip().is_loopback())
+        {
+            self.agent.node.ips = switch.host_ips();
+        }
+        Ok(switch)
     }
 
     fn agent_config(&self, api: SocketAddr) -> AgentConfig {
@@ -70,20 +99,6 @@ pub struct Components {
     pub node_monitor_grace_period: Option<Duration>,
 }
 
-/// A completed step of the start-up.
-#[derive(Debug, Clone)]
-pub struct Step {
-    pub name: &'static str,
-    pub at: Instant,
-    pub detail: String,
-}
-
-impl Step {
-    pub(crate) fn done(name: &'static str, detail: String) -> Self {
-        Self { name, at: Instant::now(), detail }
-    }
-}
-
 /// A running cluster.
 pub struct Cluster {
     config: Config,
@@ -95,7 +110,7 @@ pub struct Cluster {
     control_plane: ControlPlane,
     agent: Option<Agent>,
     local_nodes: Option<Arc<LocalNodes>>,
-    scope: Scope,
+    scope: ProcessScope,
 }
 
 impl Cluster {
@@ -108,23 +123,20 @@ impl Cluster {
             config.agent.check_host()?;
         }
         crate::load_balancer::check(&config)?;
-        crate::storage::check(&config)?;
+        coracle_storage::check(&config.data_dir, &config.settings, &config.api.storage, config.accept_data_loss)?;
         let rollback = match config.node {
             true => Some(NodeRollback::begin(&config.data_dir, &config.settings).await?),
             false => None,
         };
-        let switch_owner = local_nodes::gateway(&config).map(|_| config.settings.instance.clone());
-        let scope = Scope::default();
+        let switch_owner = config.local_nodes_gateway().map(|_| config.settings.instance.clone());
+        let scope = ProcessScope::default();
         let started = tokio::select! {
             started = Self::start_components(config, names, scope.clone()) => started.map(Some),
             () = interrupted => Ok(None),
         };
         if !matches!(started, Ok(Some(_))) {
             scope.shut_down().await;
-            if let Some(store) = scope.opened.store.get() {
-                close(&**store).await;
-            }
-            scope.stop_etcd().await;
+            scope.storage.abort().await;
             if let Some(instance) = switch_owner {
                 Switch::remove_if_unused(&instance).await;
             }
@@ -135,11 +147,11 @@ impl Cluster {
         started
     }
 
-    async fn start_components(mut config: Config, mut names: Names, scope: Scope) -> Result<Self> {
-        let switch = Switch::start(&mut config).await?;
+    async fn start_components(mut config: Config, mut names: Names, scope: ProcessScope) -> Result<Self> {
+        let switch = config.start_switch().await?;
         let addresses = HostAddresses::detect(&config, &names, None).await;
         if config.settings.init.is_some() {
-            let network = crate::cluster_network::ClusterNetwork::of(&config.settings)?;
+            let network = coracle_instance::cluster_network::ClusterNetwork::of(&config.settings)?;
             let own = addresses.node.iter().copied().chain([addresses.api]).filter(|ip| *ip != names.gateway);
             network.check_addresses(&own.collect::<Vec<_>>())?;
             coracle_network::overlay::preflight(network.overlay_config(&config.settings.node_name)?.backend).await?;
@@ -157,11 +169,12 @@ impl Cluster {
         if config.node {
             let ipv6 =
                 names.gateway.is_ipv6() || addresses.node.iter().chain(&config.agent.node.ips).any(IpAddr::is_ipv6);
-            let claims = Claims::acquire(&config.data_dir, &config.settings.instance, ipv6).await?;
-            host = Some(NodeHost::prepare(&agent_config, &mut names, claims, addresses.node.clone(), &scope).await?);
+            let reservations = Reservations::acquire(&config.data_dir, &config.settings.instance, ipv6).await?;
+            host =
+                Some(NodeHost::prepare(&agent_config, &mut names, reservations, addresses.node.clone(), &scope).await?);
             steps.push(Step::done("network", names.describe_networks()));
         }
-        crate::ha::etcd::start(&mut config, addresses.api, &scope).await?;
+        config.start_etcd(addresses.api, &scope).await?;
         let control_plane = ControlPlane::start(&config, &names, &addresses, &credentials, listener, &scope).await?;
         steps.push(Step::done("API server", format!("https://{}", control_plane.listen)));
         let mut agent = None;
@@ -189,20 +202,28 @@ impl Cluster {
         };
         scope.spawn(refresher.run());
         let cluster = Self { config, names, credentials, admin, steps, control_plane, agent, local_nodes: None, scope };
-        crate::ha::finish_start(&cluster.config, &cluster.admin()).await?;
+        let Config { data_dir, settings, node, .. } = &cluster.config;
+        coracle_ha::finish_start(data_dir, settings, *node, &cluster.admin()).await?;
         cluster.start_local_nodes(switch).await
     }
 
     async fn start_local_nodes(mut self, switch: Option<Switch>) -> Result<Self> {
         if let Some(switch) = switch {
             let (port, ca_pem) = (self.control_plane.listen.port(), &self.credentials.ca_cert_pem);
-            let (nodes, steps) =
-                LocalNodes::start(&self.config, switch, self.admin(), port, ca_pem, &self.scope).await?;
+            let config = coracle_local_nodes::Config {
+                data_dir: self.config.data_dir.clone(),
+                settings: self.config.settings.clone(),
+                options: self.config.local_nodes.clone(),
+                resolv_conf: self.config.agent.resolv_conf.clone(),
+            };
+            let (nodes, steps) = LocalNodes::start(&config, switch, self.admin(), port, ca_pem, &self.scope).await?;
             self.local_nodes = Some(nodes);
             self.steps.extend(steps);
         }
         if let Some(simulated) = &self.config.simulated_nodes {
-            let step = crate::simulated_nodes::start(simulated, &self.control_plane, self.admin(), &self.scope).await?;
+            let step =
+                crate::control_plane::simulated_nodes::start(simulated, &self.control_plane, self.admin(), &self.scope)
+                    .await?;
             self.steps.push(step);
         }
         Ok(self)
@@ -218,8 +239,11 @@ impl Cluster {
         &self.names
     }
 
-    pub(crate) fn agent(&self) -> Option<&Agent> {
-        self.agent.as_ref()
+    /// Deploys the application of `up --demo` and calls it.
+    pub async fn deploy_demo(&self) -> Result<coracle_demo::DemoResult> {
+        let runtime = &self.agent.as_ref().context("the cluster has no node")?.runtime;
+        anyhow::ensure!(runtime.cgroup_driver().is_none(), "its image can only be made for the built-in runtime");
+        coracle_demo::deploy(&self.admin(), runtime.builtin.images().clone(), self.names.dns).await
     }
 
     /// Returns a client with administrator permissions.
@@ -259,7 +283,7 @@ impl Cluster {
 
     /// Stops all components. Pods keep running.
     pub async fn stop(self) {
-        crate::node_shutdown::terminate_pods(&self.scope).await;
+        crate::agent::shutdown::terminate_pods(&self.scope).await;
         if let Some(nodes) = &self.local_nodes {
             nodes.stop().await;
         }
@@ -268,17 +292,11 @@ impl Cluster {
         if let Some(virtual_ip) = &self.control_plane.virtual_ip {
             virtual_ip.remove().await;
         }
-        close(&*self.control_plane.store).await;
-        self.scope.stop_etcd().await;
+        coracle_storage::close(&*self.control_plane.store).await;
+        self.scope.storage.stop_etcd().await;
         if tokio::time::timeout(STOP_TIMEOUT, self.control_plane.server.close_audit()).await.is_err() {
             tracing::warn!("timed out flushing audit events");
         }
-    }
-}
-
-pub(crate) async fn close(store: &dyn Store) {
-    if tokio::time::timeout(STOP_TIMEOUT, store.close()).await.is_err() {
-        tracing::warn!("timed out closing the store; the next start recovers it from the WAL");
     }
 }
 

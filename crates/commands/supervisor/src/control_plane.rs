@@ -1,5 +1,17 @@
 //! The control plane: store, API server, controllers, scheduler and add-ons.
 
+mod addons;
+pub(crate) mod addresses;
+pub(crate) mod kubelets;
+pub(crate) mod leader;
+pub(crate) mod metrics;
+pub(crate) mod refresh;
+#[cfg(test)]
+mod refresh_tests;
+#[cfg(test)]
+mod reload_tests;
+pub(crate) mod simulated_nodes;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,22 +22,23 @@ use coracle_apiserver::{DirectDialer, FrontProxy, Server, ServingOptions};
 use coracle_bootstrap::Credentials;
 use coracle_client::{Client, Pool};
 use coracle_driver::LeaderElection;
+use coracle_ha::virtual_ip::VirtualIp;
+use coracle_instance::Names;
+use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_metrics::Metrics;
+use coracle_storage::StoreConfig;
 use coracle_store::Store;
 use tokio::net::TcpListener;
 
-use crate::Names;
-use crate::api_options::EncryptionStatus;
-use crate::clients::Clients;
-use crate::cluster::{Config, Scope};
-use crate::cluster_network::ClusterNetwork;
-use crate::ha::virtual_ip::VirtualIp;
-use crate::host_address::HostAddresses;
-use crate::kubelets::Kubelets;
-use crate::leader;
-use crate::metrics::LocalMetrics;
-use crate::refresh::serving_certificate;
-use crate::storage::{self, StoreConfig};
+use self::addresses::HostAddresses;
+use self::kubelets::Kubelets;
+
+use self::metrics::LocalMetrics;
+use self::refresh::serving_certificate;
+use crate::agent::clients::Clients;
+use crate::cluster::Config;
+use crate::options::api::EncryptionStatus;
+use crate::scope::ProcessScope;
 
 pub(crate) const EVENT_TTL: Duration = Duration::from_secs(3600);
 /// Source: `--service-node-port-range`.
@@ -48,22 +61,23 @@ impl ControlPlane {
         addresses: &HostAddresses,
         credentials: &Credentials,
         listener: TcpListener,
-        scope: &Scope,
+        scope: &ProcessScope,
     ) -> Result<Self> {
         let encryption = config.api.encryption(&credentials.encryption_key, scope)?;
         let store = StoreConfig {
-            api: &config.api,
+            storage: &config.api.storage,
+            encryption_provider_config: config.api.encryption_provider_config.clone(),
             data_dir: &config.data_dir,
             cluster_key: &credentials.encryption_key,
             must_exist: config.settings.begun,
             accept_data_loss: config.accept_data_loss,
         };
-        let store = storage::open(&store, Arc::clone(&encryption), scope).await?;
+        let store = coracle_storage::open(&store, Arc::clone(&encryption), &scope.storage, scope).await?;
         let listen_address = listener.local_addr()?;
         let kubelets = Arc::new(Kubelets::new(credentials, config.api.kubelet_ca_bundle()?)?);
         let metrics = Arc::new(LocalMetrics::default());
         let (advertise, outside) = addresses.api_endpoints(config, names, listen_address.port());
-        let nodes_gateway = crate::local_nodes::gateway(config);
+        let nodes_gateway = config.local_nodes_gateway();
         let server = Server::new(
             coracle_apiserver::Config {
                 serving: serving_certificate(&credentials.apiserver),
@@ -123,12 +137,12 @@ impl ControlPlane {
     }
 
     /// Competes for the virtual IP, and remembers the other API servers.
-    fn start_failover(&mut self, config: &Config, addresses: &HostAddresses, scope: &Scope) {
+    fn start_failover(&mut self, config: &Config, addresses: &HostAddresses, scope: &ProcessScope) {
         let Some(init) = &config.settings.init else { return };
         let admin = self.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle");
         if self.store.is_shared() {
             let (data_dir, stop) = (config.data_dir.clone(), scope.stop.clone());
-            scope.spawn(crate::ha::api_servers::follow(admin.clone(), Default::default(), data_dir, stop));
+            scope.spawn(coracle_join::api_servers::follow(admin.clone(), Default::default(), data_dir, stop));
         }
         let identity = format!("{}_{}", config.settings.node_name, addresses.api);
         self.virtual_ip = init.virtual_ip.map(|ip| VirtualIp::start(ip, &identity, admin, scope));
@@ -140,7 +154,7 @@ impl ControlPlane {
         config: &Config,
         names: &Names,
         credentials: &Credentials,
-        scope: &Scope,
+        scope: &ProcessScope,
     ) -> Result<()> {
         if config.parts.controllers {
             self.start_controllers(config, names, credentials, scope)?;
@@ -148,10 +162,10 @@ impl ControlPlane {
         if config.parts.scheduler {
             self.start_scheduler(config, scope);
         }
-        crate::addons::start(config, names, &credentials.ca_cert_pem, self, scope).await
+        addons::start(config, names, &credentials.ca_cert_pem, self, scope).await
     }
 
-    fn serve(&self, listener: TcpListener, scope: &Scope) {
+    fn serve(&self, listener: TcpListener, scope: &ProcessScope) {
         let (server, stop) = (self.server.clone(), scope.stop.clone());
         scope.run("API server", async move {
             // The server is already stopped by then, unless the start was aborted.
@@ -168,7 +182,7 @@ impl ControlPlane {
         });
     }
 
-    fn start_metrics(&self, local_metrics: &LocalMetrics, scope: &Scope) {
+    fn start_metrics(&self, local_metrics: &LocalMetrics, scope: &ProcessScope) {
         let metrics = Metrics::new(self.client(system_account("metrics-server"), "coracle-metrics"));
         local_metrics.set(metrics.clone());
         let run = metrics.run(scope.stop.clone());
@@ -183,12 +197,13 @@ impl ControlPlane {
         config: &Config,
         names: &Names,
         credentials: &Credentials,
-        scope: &Scope,
+        scope: &ProcessScope,
     ) -> Result<()> {
         let manager = UserInfo::authenticated("system:kube-controller-manager", &[]);
         let local = config.node.then_some((config.settings.node_name.as_str(), names.pod_cidrs()));
         let node_ipam = match config.has_agents() {
-            true => ClusterNetwork::of(&config.settings)?.node_ipam(local, crate::claims::peer_cidrs(&config.data_dir)),
+            true => ClusterNetwork::of(&config.settings)?
+                .node_ipam(local, coracle_instance::reservations::peer_cidrs(&config.data_dir)),
             false => Default::default(),
         };
         let settings = coracle_controllers::Config {
@@ -213,7 +228,7 @@ impl ControlPlane {
         Ok(())
     }
 
-    fn start_scheduler(&self, config: &Config, scope: &Scope) {
+    fn start_scheduler(&self, config: &Config, scope: &ProcessScope) {
         let scheduler = UserInfo::authenticated("system:kube-scheduler", &[]);
         let (client, settings) = (self.client(scheduler, "kube-scheduler"), config.scheduler.clone());
         let scheduler = leader::run(

@@ -6,10 +6,11 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_client::{Client, Informer};
 use coracle_ingress::{control_plane, node};
+use coracle_instance::Scope;
+use coracle_instance::nodes::{AGENT_ANNOTATION, is_ready};
 
-use crate::agent::{AGENT_ANNOTATION, AgentContext, is_ready};
-use crate::clients::Identity;
-use crate::scope::Scope;
+use crate::agent::AgentContext;
+use crate::agent::clients::Identity;
 
 pub(crate) fn start_proxy(context: &AgentContext<'_>) {
     let listen =

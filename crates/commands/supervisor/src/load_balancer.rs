@@ -1,4 +1,4 @@
-//! Starts the two halves of the built-in load balancer, and removes what it leaves on a host.
+//! Starts the two halves of the built-in load balancer.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,14 +9,13 @@ use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_client::{Client, Informer};
 use coracle_cloud::service;
 use coracle_driver::LeaderElection;
-use coracle_load_balancer::node::{self, Advertise, HostState};
+use coracle_instance::cluster_network::ClusterNetwork;
+use coracle_instance::{HostNames, Scope};
+use coracle_load_balancer::node::{self, Advertise};
 use coracle_load_balancer::{Range, provider};
 use coracle_network::{Network, overlay};
 
 use crate::cluster::Config;
-use crate::cluster_network::ClusterNetwork;
-use crate::names::HostNames;
-use crate::scope::Scope;
 
 pub(crate) const NAME: &str = "coracle-load-balancer";
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -74,7 +73,7 @@ pub(crate) fn start_controller(
             if stop.run_until_cancelled(service::wait_until_needed(&client)).await.is_none() {
                 return Ok(());
             }
-            let terms = crate::leader::run(election, client.clone(), stop, move |term| {
+            let terms = crate::control_plane::leader::run(election, client.clone(), stop, move |term| {
                 let (client, nodes) = (client.until(&term), nodes.clone());
                 let provider = provider::load_balancers(ranges.clone());
                 tokio::spawn(async move {
@@ -98,17 +97,8 @@ pub(crate) fn start_node(
     let config = node::Config {
         node_name: overlay.node_name.clone(),
         host_sockets,
-        state: host_state(names),
+        state: coracle_instance::configs::load_balancer_state(names),
         advertise: network.filter(|_| overlay.backend.uses_bgp()).map(advertise),
     };
     scope.spawn(node::run(config, client.with_user_agent(NAME)));
-}
-
-/// Returns what could not be removed.
-pub(crate) async fn reset(names: &HostNames) -> Option<String> {
-    node::reset(&host_state(names)).await.err().map(|error| format!("load balancer addresses: {error}"))
-}
-
-fn host_state(names: &HostNames) -> HostState {
-    HostState { table: names.load_balancer_table.clone(), file: names.run_dir.join("load-balancer-addresses") }
 }

@@ -3,9 +3,6 @@
 //! A worker that has joined starts even if the API server is unreachable, from the settings that it stored. Its pods, the
 //! Service rules and the previous DNS process then keep working until the link is back.
 
-mod membership;
-pub(crate) mod registration;
-
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -14,30 +11,29 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::DataDir;
 use coracle_client::{Api, Client, Informer, ListParams};
+use coracle_instance::cluster_network::ClusterNetwork;
+use coracle_instance::host_address::NetworkEvents;
+use coracle_instance::nodes::pod_cidr_of;
+use coracle_instance::reservations::Reservations;
+use coracle_instance::{HostCluster, HostNames, Names, NodeOptions, Step};
+use coracle_join::certificates::Purpose;
+use coracle_join::{Membership, api_servers, leave, registration};
 use coracle_kubelet::Updater;
 use ipnet::IpNet;
-pub(crate) use membership::Membership;
-pub use membership::{leave, renew_worker_certificates, write_node_kubeconfig};
 use tokio::sync::watch;
 
+use crate::AgentOptions;
+use crate::agent::clients::Clients;
+use crate::agent::rollback::NodeRollback;
 use crate::agent::{Agent, AgentConfig, NodeHost};
-use crate::claims::Claims;
-use crate::clients::Clients;
-use crate::cluster_network::ClusterNetwork;
-use crate::ha::api_servers;
-use crate::host_address::NetworkEvents;
-use crate::names::{HostNames, pod_cidr_of};
-use crate::node_certificates::Purpose;
-use crate::rollback::NodeRollback;
-use crate::scope::Scope;
-use crate::{AgentOptions, HostCluster, Names, NodeOptions, Step};
+use crate::scope::ProcessScope;
 
 /// A worker that has joined waits this long for the API server before it starts without it.
 const OFFLINE_AFTER: Duration = Duration::from_secs(5);
 /// How often the host's addresses are checked if no notification arrives.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Configuration of a worker, apart from what [`crate::enroll`] has stored.
+/// Configuration of a worker, apart from what [`coracle_join::enroll`] has stored.
 #[derive(Debug, Clone)]
 pub struct WorkerConfig {
     pub data_dir: DataDir,
@@ -50,7 +46,7 @@ pub struct WorkerConfig {
 pub struct Worker {
     steps: Vec<Step>,
     is_ready: bool,
-    scope: Scope,
+    scope: ProcessScope,
     _agent: Agent,
 }
 
@@ -68,7 +64,7 @@ impl Worker {
         }
         config.data_dir.root().clone_into(&mut member.settings.root);
         let rollback = NodeRollback::begin(&config.data_dir, &member.settings).await?;
-        let scope = Scope::default();
+        let scope = ProcessScope::default();
         let started = tokio::select! {
             started = Self::start_components(&config, member, scope.clone()) => started.map(Some),
             reason = scope.failure() => Err(anyhow::anyhow!(reason)),
@@ -86,17 +82,17 @@ impl Worker {
         started
     }
 
-    async fn start_components(config: &WorkerConfig, mut member: Membership, scope: Scope) -> Result<Self> {
+    async fn start_components(config: &WorkerConfig, mut member: Membership, scope: ProcessScope) -> Result<Self> {
         let WorkerConfig { data_dir, agent: options, .. } = config;
         let client = member.client()?;
         let is_online = update_settings(&mut member, &client).await?;
         let network = ClusterNetwork::of(&member.settings)?;
         let ips = registration::node_ips(&options.node, &network, &[]).await?;
         let ipv6 = ips.iter().chain(&options.node.ips).any(IpAddr::is_ipv6);
-        let claims = Claims::acquire(data_dir, &member.settings.instance, ipv6).await?;
+        let reservations = Reservations::acquire(data_dir, &member.settings.instance, ipv6).await?;
         let mut steps = Vec::new();
         if is_online {
-            register(config, &mut member, &client, &ips, claims.kubelet_listener.local_addr()?.port()).await?;
+            register(config, &mut member, &client, &ips, reservations.kubelet_listener.local_addr()?.port()).await?;
             steps.push(Step::done("API server", member.settings.server.clone().unwrap_or_default()));
         }
         let serving = match member.certificates.load(Purpose::Serving).filter(|_| member.settings.begun) {
@@ -110,7 +106,7 @@ impl Worker {
             options: options.clone(),
             api: None,
         };
-        let host = NodeHost::prepare(&agent_config, &mut names, claims, ips.clone(), &scope).await?;
+        let host = NodeHost::prepare(&agent_config, &mut names, reservations, ips.clone(), &scope).await?;
         steps.push(Step::done("network", names.describe_networks()));
         // Pods can run from here on.
         coracle_bootstrap::mark_has_data(data_dir)?;
@@ -149,7 +145,7 @@ impl Worker {
 
     /// Stops all components. Pods keep running.
     pub async fn stop(self) {
-        crate::node_shutdown::terminate_pods(&self.scope).await;
+        crate::agent::shutdown::terminate_pods(&self.scope).await;
         self.scope.shut_down().await;
     }
 }
@@ -202,11 +198,11 @@ async fn register(
     if settings.begun && (settings.pod_cidr != pod_cidr || second_changed) {
         // The Node was deleted, and its pods with it. Another node may have their addresses by now.
         tracing::warn!(from = settings.pod_cidr, to = pod_cidr, "the node has a new pod CIDR; stopping its old pods");
-        let trace = HostCluster { instance: settings.instance.clone(), data_dir: Some(data_dir.node()) };
-        for leftover in crate::traces::remove_node_traces(&trace).await? {
+        let cluster = HostCluster { instance: settings.instance.clone(), data_dir: Some(data_dir.node()) };
+        for leftover in coracle_instance::host_resources::remove_node_resources(&cluster).await? {
             tracing::warn!("failed to remove {leftover}");
         }
-        crate::traces::record_data_dir(&HostNames::of(&settings.instance).run_dir, data_dir.root())?;
+        coracle_instance::host_resources::record_data_dir(&HostNames::of(&settings.instance).run_dir, data_dir.root())?;
     }
     settings.pod_cidr = pod_cidr;
     Ok(coracle_bootstrap::save_settings(data_dir, settings)?)
@@ -217,7 +213,7 @@ fn start_rotation(
     client: &Client,
     ips: watch::Receiver<Vec<IpAddr>>,
     kubelet: Updater,
-    scope: &Scope,
+    scope: &ProcessScope,
 ) {
     let (certificates, member) = (member.certificates.clone(), member.clone());
     scope.spawn(certificates.clone().rotate_client(client.clone()));
@@ -255,7 +251,7 @@ async fn follow_addresses(
 }
 
 /// Fails the worker if its Node gets another pod CIDR, which takes a new start.
-fn watch_own_node(client: &Client, node_name: &str, pod_cidr: IpNet, mut is_dual_stack: bool, scope: &Scope) {
+fn watch_own_node(client: &Client, node_name: &str, pod_cidr: IpNet, mut is_dual_stack: bool, scope: &ProcessScope) {
     let own = ListParams::default().fields(&format!("metadata.name={node_name}"));
     let nodes = Informer::<Node>::start(Api::all(client), own, scope.stop.clone());
     let watch = scope.stop.clone().run_until_cancelled_owned(async move {

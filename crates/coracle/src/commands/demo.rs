@@ -43,7 +43,7 @@ pub async fn serve(options: WebOptions) -> Result<()> {
 
 /// Deploys the application and prints its response and the timings.
 pub async fn run(cluster: &Cluster) -> Result<()> {
-    let result = coracle_supervisor::demo::deploy(cluster).await.context("demo")?;
+    let result = cluster.deploy_demo().await.context("demo")?;
     say!();
     say!("Demo: Deployment and Service `demo` in namespace `default`");
     for (step, millis) in &result.timings {

@@ -7,21 +7,22 @@ use anyhow::{Context as _, Result, bail};
 use coracle_apiserver::{DirectDialer, FrontProxy, Server, ServingOptions};
 use coracle_bootstrap::{Credentials, DataDir, DataDirLock};
 use coracle_client::Client;
+use coracle_instance::STOP_TIMEOUT;
 use coracle_metrics::Metrics;
 use coracle_pki::Issued;
+use coracle_storage::StoreConfig;
 use coracle_store::Store;
 use ipnet::IpNet;
 
 use super::KeyPairFiles;
 use super::certificates::{read_ca_bundle, read_key_pair, watch_key_pair};
 use crate::ApiOptions;
-use crate::api_options::EncryptionStatus;
+use crate::control_plane::kubelets::Kubelets;
+use crate::control_plane::metrics::LocalMetrics;
+use crate::control_plane::refresh::serving_certificate;
 use crate::control_plane::{EVENT_TTL, NODE_PORTS, system_account};
-use crate::kubelets::Kubelets;
-use crate::metrics::LocalMetrics;
-use crate::refresh::serving_certificate;
-use crate::scope::{STOP_TIMEOUT, Scope};
-use crate::storage::{self, StoreConfig};
+use crate::options::api::EncryptionStatus;
+use crate::scope::ProcessScope;
 
 /// Exists once the store does. From then on, a missing store means data loss.
 const STORE_MARKER: &str = "store-created";
@@ -48,17 +49,17 @@ pub(super) struct Running {
 }
 
 impl Running {
-    pub async fn stop(self, scope: &Scope) {
+    pub async fn stop(self, scope: &ProcessScope) {
         self.server.shut_down().await;
         scope.shut_down().await;
-        crate::cluster::close(&*self.store).await;
+        coracle_storage::close(&*self.store).await;
         if tokio::time::timeout(STOP_TIMEOUT, self.server.close_audit()).await.is_err() {
             tracing::warn!("timed out flushing audit events");
         }
     }
 }
 
-pub(super) async fn start(mut config: ApiServerConfig, scope: &Scope) -> Result<Running> {
+pub(super) async fn start(mut config: ApiServerConfig, scope: &ProcessScope) -> Result<Running> {
     let certificates = &mut config.api.certificates;
     // This is the cluster's certificate rather than an additional one.
     let (Some(cert), Some(key)) = (certificates.cert_file.take(), certificates.private_key_file.take()) else {
@@ -82,13 +83,14 @@ pub(super) async fn start(mut config: ApiServerConfig, scope: &Scope) -> Result<
     let encryption = config.api.encryption(&key, scope)?;
     let marker = config.data_dir.pki(STORE_MARKER);
     let store = StoreConfig {
-        api: &config.api,
+        storage: &config.api.storage,
+        encryption_provider_config: config.api.encryption_provider_config.clone(),
         data_dir: &config.data_dir,
         cluster_key: &key,
         must_exist: marker.exists(),
         accept_data_loss: config.accept_data_loss,
     };
-    let store = storage::open(&store, encryption.clone(), scope).await?;
+    let store = coracle_storage::open(&store, encryption.clone(), &scope.storage, scope).await?;
     coracle_bootstrap::write_private(&marker, b"")?;
     let settings =
         coracle_apiserver::Config { encryption: Some(Arc::new(EncryptionStatus(encryption.clone()))), ..settings };

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use coracle_instance::Scope;
 use coracle_pki::{Authority, Issued, LeafParams};
 use jiff::{SignedDuration, Timestamp};
 
 use super::KeyPairFiles;
-use crate::files;
-use crate::scope::Scope;
+use crate::options::files;
 
 const SELF_SIGNED_VALIDITY: SignedDuration = SignedDuration::from_hours(24 * 365);
 
@@ -18,7 +18,7 @@ pub(super) fn read_key_pair(pair: &KeyPairFiles, cert_flag: &str, key_flag: &str
     let (cert_pem, key_pem) = (files::read(cert_flag, &pair.cert)?, files::read(key_flag, &pair.key)?);
     let issued = Issued { cert_pem, key_pem };
     let context = || format!("{cert_flag} {} and {key_flag} {}", pair.cert.display(), pair.key.display());
-    crate::refresh::serving_certificate(&issued).validate().with_context(context)?;
+    crate::control_plane::refresh::serving_certificate(&issued).validate().with_context(context)?;
     Ok(issued)
 }
 

@@ -2,11 +2,11 @@
 
 use anyhow::Result;
 use coracle_driver::LeaderElection;
+use coracle_instance::Scope;
 use coracle_load_balancer::Range;
 
 use super::{Connection, SecurePort};
-use crate::leader;
-use crate::scope::Scope;
+use crate::control_plane::leader;
 
 /// Configuration of `coracle cloud-controller-manager`.
 #[derive(Debug, Clone)]

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use coracle_dns::{Feed, FeedReader, Server, Sockets, Upstreams};
+use coracle_instance::Scope;
 use coracle_monitor::Endpoints;
 
 use super::Connection;
-use crate::scope::Scope;
 
 const FEED_BUFFER_BYTES: usize = 64 << 10;
 

@@ -7,20 +7,19 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::{DataDir, DataDirLock};
 use coracle_client::Client;
+use coracle_instance::reservations::Reservations;
+use coracle_instance::{HostNames, Registries, instance_name};
+use coracle_join::certificates::{NodeCertificates, Purpose};
 use coracle_kubelet::{Deps, Kubelet, ServingTls};
 use coracle_monitor::Response;
 use coracle_pki::Issued;
 use tokio::sync::watch;
 
 use super::certificates::{read_ca_bundle, read_key_pair, self_signed, watch_key_pair};
-use super::network_socket::{self, RemoteNetwork};
 use super::{Connection, KeyPairFiles, kubelet_credentials};
-use crate::Registries;
-use crate::claims::Claims;
-use crate::cri::{NodeRuntime, RuntimeSetup};
-use crate::names::{HostNames, instance_name};
-use crate::node_certificates::{NodeCertificates, Purpose};
-use crate::scope::Scope;
+use crate::agent::cri::{NodeRuntime, RuntimeSetup};
+use crate::agent::network_socket::{self, RemoteNetwork};
+use crate::scope::ProcessScope;
 
 /// Configuration of `coracle kubelet`.
 pub struct KubeletConfig {
@@ -49,9 +48,9 @@ pub(super) struct Running {
     _lock: DataDirLock,
 }
 
-pub(super) async fn start(config: KubeletConfig, scope: &Scope) -> Result<Running> {
+pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result<Running> {
     coracle_host::cgroup::Cgroups::discover()?;
-    crate::host_address::validate_node_ips(&config.settings.node_ips)?;
+    coracle_instance::host_address::validate_node_ips(&config.settings.node_ips)?;
     let node_ips = match config.settings.node_ips.as_slice() {
         ips @ ([] | [_]) => vec![super::host_ip(ips.first().copied(), "--node-ip").await?],
         ips => ips.to_vec(),
@@ -64,7 +63,7 @@ pub(super) async fn start(config: KubeletConfig, scope: &Scope) -> Result<Runnin
     let lock = config.data_dir.lock()?;
     let instance = instance_name(config.data_dir.root());
     let names = HostNames::of(&instance);
-    crate::traces::record_data_dir(&names.run_dir, config.data_dir.root())?;
+    coracle_instance::host_resources::record_data_dir(&names.run_dir, config.data_dir.root())?;
     // Before the credentials, whose files may be below the kubelet's root.
     let settings = claim_host(&config, &instance, &names).await?;
     if let Some(address) = config.healthz {
@@ -83,8 +82,8 @@ pub(super) async fn start(config: KubeletConfig, scope: &Scope) -> Result<Runnin
     let (service, images) = runtime.services(runtime.builtin.clone());
     let deps = Deps { client: client.clone(), runtime: service, images };
     let kubelet = Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")?;
-    scope.opened.shutdown.get_or_init(|| kubelet.shutdown());
-    crate::control::serve(&instance, &runtime.builtin, scope)?;
+    scope.shutdown.get_or_init(|| kubelet.shutdown());
+    crate::agent::control::serve(&instance, &runtime.builtin, scope)?;
     scope.spawn(crate::memory::release_when_idle());
 
     let updater = kubelet.updater();
@@ -101,14 +100,14 @@ pub(super) async fn start(config: KubeletConfig, scope: &Scope) -> Result<Runnin
     Ok(Running { _kubelet: kubelet, _lock: lock })
 }
 
-/// Claims the kubelet's directories and port, and returns the settings with them.
+/// Reservations the kubelet's directories and port, and returns the settings with them.
 async fn claim_host(config: &KubeletConfig, instance: &str, names: &HostNames) -> Result<coracle_kubelet::Config> {
-    let claims = Claims::acquire(&config.data_dir, instance, config.listen.is_ipv6()).await?;
-    let root_dir = crate::claims::kubelet_dir(&config.data_dir);
+    let reservations = Reservations::acquire(&config.data_dir, instance, config.listen.is_ipv6()).await?;
+    let root_dir = coracle_instance::reservations::kubelet_dir(&config.data_dir);
     std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;
-    claims.expose_root(&config.data_dir).await?;
+    reservations.expose_root(&config.data_dir).await?;
     // The configured address replaces the port that was chosen automatically.
-    let Claims { logs, kubelet_listener, .. } = claims;
+    let Reservations { logs, kubelet_listener, .. } = reservations;
     drop(kubelet_listener);
     let listener = super::bind(config.listen, "--address and --port").await?.into_std()?;
     let host_sockets: Vec<SocketAddr> = [config.listen].into_iter().chain(config.healthz).collect();
@@ -122,14 +121,15 @@ async fn claim_host(config: &KubeletConfig, instance: &str, names: &HostNames) -
         cgroup_root: names.cgroup_root.trim_start_matches('/').to_owned(),
         node_credentials: config.registries.node_credentials.clone(),
         credential_providers: config.registries.credential_providers.clone(),
-        version: crate::KUBERNETES_VERSION.to_owned(),
+        version: coracle_instance::KUBERNETES_VERSION.to_owned(),
         ..config.settings.clone()
     })
 }
 
-async fn start_runtime(config: &KubeletConfig, names: &HostNames, scope: &Scope) -> Result<NodeRuntime> {
-    let images =
-        crate::agent::open_images(&config.data_dir, config.registries.clone()).await.context("open the images")?;
+async fn start_runtime(config: &KubeletConfig, names: &HostNames, scope: &ProcessScope) -> Result<NodeRuntime> {
+    let images = coracle_instance::configs::open_images(&config.data_dir, config.registries.clone())
+        .await
+        .context("open the images")?;
     let network = Arc::new(RemoteNetwork::new(network_socket::path(names)));
     let (options, data_dir, shim) = (&config.runtime, &config.data_dir, config.shim.as_path());
     let setup = RuntimeSetup { options, data_dir, shim, names, images, network: network.clone() };
@@ -138,7 +138,7 @@ async fn start_runtime(config: &KubeletConfig, names: &HostNames, scope: &Scope)
     if options.remote.is_none() {
         scope.spawn(network.follow_restarts());
     }
-    runtime.serve(&crate::cri::socket_path(names), scope)?;
+    runtime.serve(&crate::agent::cri::socket_path(names), scope)?;
     Ok(runtime)
 }
 

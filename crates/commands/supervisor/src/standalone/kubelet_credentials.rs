@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use coracle_client::{Client, ClientConfig};
+use coracle_join::certificates::{NodeCertificates, Purpose};
 use coracle_json::json;
 use coracle_pki::CertificateInfo;
 use jiff::Timestamp;
 
 use super::{KubeletConfig, load_kubeconfig};
-use crate::node_certificates::{NodeCertificates, Purpose};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);

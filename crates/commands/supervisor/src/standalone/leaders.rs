@@ -7,11 +7,12 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use coracle_client::{Client, ServiceAccounts};
 use coracle_controllers::{Clients, NodeIpam};
 use coracle_driver::LeaderElection;
+use coracle_instance::Scope;
 use coracle_pki::{Authority, TokenKey};
 
 use super::{Connection, KeyPairFiles, SecurePort};
-use crate::scope::Scope;
-use crate::{files, leader};
+use crate::control_plane::leader;
+use crate::options::files;
 
 const MANAGER: &str = "kube-controller-manager";
 

@@ -10,7 +10,7 @@ mod kubelet;
 mod kubelet_credentials;
 mod leaders;
 mod network;
-pub(crate) mod network_socket;
+
 mod proxy;
 mod runtime;
 mod secure_port;
@@ -20,16 +20,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use coracle_client::{Client, ClientConfig, Kubeconfig};
-use coracle_monitor::Endpoints;
-use tokio::net::TcpListener;
-
-pub use apiserver::ApiServerConfig;
-pub use cloud::CloudControllerManagerConfig;
 pub use coracle_cloud::Config as CloudSettings;
 pub use coracle_controllers::NodeIpam;
 pub use coracle_driver::LeaderElection;
+use coracle_instance::Scope;
 pub use coracle_kubelet::Config as KubeletSettings;
+use coracle_monitor::Endpoints;
 pub use coracle_network::overlay::{Backend, Config as OverlayConfig};
+use tokio::net::TcpListener;
+
+use crate::scope::ProcessScope;
+pub use apiserver::ApiServerConfig;
+pub use cloud::CloudControllerManagerConfig;
 pub use dns::DnsConfig;
 pub use kubelet::KubeletConfig;
 pub use leaders::{ControllerManagerConfig, SchedulerConfig};
@@ -37,8 +39,6 @@ pub use network::NetworkConfig;
 pub use proxy::ProxyConfig;
 pub use runtime::{RuntimeNetwork, RuntimeServerConfig};
 pub use secure_port::SecurePort;
-
-use crate::scope::Scope;
 
 /// A component and its configuration.
 pub enum Component {
@@ -79,7 +79,7 @@ enum Running {
 
 /// Runs a component until `shutdown` completes or the component fails.
 pub async fn run(component: Component, shutdown: impl Future<Output = ()>) -> Result<()> {
-    let scope = Scope::default();
+    let scope = ProcessScope::default();
     let mut running = Running::Tasks;
     let result = tokio::select! {
         result = async {
@@ -92,7 +92,7 @@ pub async fn run(component: Component, shutdown: impl Future<Output = ()>) -> Re
     match running {
         Running::ApiServer(server) => server.stop(&scope).await,
         Running::Kubelet(kubelet) => {
-            crate::node_shutdown::terminate_pods(&scope).await;
+            crate::agent::shutdown::terminate_pods(&scope).await;
             scope.shut_down().await;
             drop(kubelet);
         }
@@ -105,7 +105,7 @@ pub async fn run(component: Component, shutdown: impl Future<Output = ()>) -> Re
     result
 }
 
-async fn start(component: Component, scope: &Scope) -> Result<Running> {
+async fn start(component: Component, scope: &ProcessScope) -> Result<Running> {
     match component {
         Component::ApiServer(config) => return Ok(Running::ApiServer(apiserver::start(*config, scope).await?.into())),
         Component::Kubelet(config) => return Ok(Running::Kubelet(kubelet::start(*config, scope).await?.into())),
@@ -169,6 +169,6 @@ async fn host_ip(chosen: Option<IpAddr>, flag: &str) -> Result<IpAddr> {
     if let Some(ip) = chosen.filter(|ip| !ip.is_unspecified()) {
         return Ok(ip);
     }
-    let detected = crate::host_address::detect_ip(chosen.is_none_or(|ip| ip.is_ipv4()), None).await;
+    let detected = coracle_instance::host_address::detect_ip(chosen.is_none_or(|ip| ip.is_ipv4()), None).await;
     detected.with_context(|| format!("failed to find this host's address: set {flag}"))
 }

@@ -8,13 +8,13 @@ use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::DataDir;
 use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_host_net::Kernel;
+use coracle_instance::{HostNames, Scope, instance_name};
 use coracle_monitor::Endpoints;
 use coracle_network::{Network, overlay};
 use ipnet::IpNet;
 
-use super::{Connection, network_socket};
-use crate::names::{HostNames, instance_name};
-use crate::scope::Scope;
+use super::Connection;
+use crate::agent::network_socket;
 
 /// Configuration of `coracle network`.
 #[derive(Clone)]
@@ -37,7 +37,7 @@ pub(super) async fn start(config: NetworkConfig, scope: &Scope) -> Result<()> {
     let names = HostNames::of(&instance_name(config.data_dir.root()));
     let is_cni = config.overlay.backend == overlay::Backend::Cni;
     let pod_cidrs = assigned_pod_cidrs(&client, &config.overlay.node_name, !is_cni, scope).await?;
-    crate::traces::record_data_dir(&names.run_dir, config.data_dir.root())?;
+    coracle_instance::host_resources::record_data_dir(&names.run_dir, config.data_dir.root())?;
     let socket = network_socket::path(&names);
     ensure!(
         !network_socket::is_served(&socket),
@@ -45,7 +45,12 @@ pub(super) async fn start(config: NetworkConfig, scope: &Scope) -> Result<()> {
         socket.display()
     );
     if is_cni {
-        crate::cni::serve_plugin(&names, crate::cni::plugins(&config.cni, pod_cidrs, &config.data_dir), scope).await?;
+        crate::agent::cni::serve_plugin(
+            &names,
+            coracle_instance::configs::cni_plugins(&config.cni, pod_cidrs, &config.data_dir),
+            scope,
+        )
+        .await?;
         crate::load_balancer::start_node(&config.overlay, &names, None, Vec::new(), &client, scope);
         endpoints.set_ready(true);
         return Ok(());
@@ -56,10 +61,10 @@ pub(super) async fn start(config: NetworkConfig, scope: &Scope) -> Result<()> {
 
     scope.spawn(crate::agent::sync_service_cidrs(network.clone(), client.clone(), scope.stop.clone()));
     let gated =
-        crate::network_policy::start(&config.overlay.node_name, &names, network.clone(), client.clone(), scope)?;
+        crate::agent::network_policy::start(&config.overlay.node_name, &names, network.clone(), client.clone(), scope)?;
     crate::load_balancer::start_node(&config.overlay, &names, Some(network.clone()), Vec::new(), &client, scope);
     scope.run("overlay", overlay::run(config.overlay, network, client, scope.stop.clone()));
-    crate::cni::serve_plugin(&names, gated, scope).await?;
+    crate::agent::cni::serve_plugin(&names, gated, scope).await?;
     endpoints.set_ready(true);
     tracing::info!(?pod_cidrs, bridge = names.bridge, "the pod network is up");
     Ok(())

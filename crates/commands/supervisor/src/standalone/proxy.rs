@@ -6,12 +6,11 @@ use anyhow::Result;
 use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
 use coracle_bootstrap::DataDir;
 use coracle_client::{Api, Client, Informer, ListParams};
+use coracle_instance::{HostNames, Scope, instance_name};
 use coracle_network::Proto;
 use ipnet::IpNet;
 
 use super::Connection;
-use crate::names::{HostNames, instance_name};
-use crate::scope::Scope;
 
 /// Configuration of `coracle proxy`.
 #[derive(Debug, Clone)]

@@ -9,14 +9,13 @@ use async_trait::async_trait;
 use coracle_bootstrap::{DataDir, DataDirLock};
 use coracle_cri::{Error, PodNetwork, PodNetworkRequest, PodNetworkStatus};
 use coracle_host_net::Kernel;
+use coracle_instance::{HostNames, Registries, Scope, instance_name};
 use coracle_network::Network;
 use ipnet::IpNet;
 
-use super::network_socket::{self, RemoteNetwork};
-use crate::cri::{NodeRuntime, RuntimeSetup};
-use crate::names::{HostNames, instance_name};
-use crate::scope::Scope;
-use crate::{Registries, RuntimeOptions};
+use crate::RuntimeOptions;
+use crate::agent::cri::{NodeRuntime, RuntimeSetup};
+use crate::agent::network_socket::{self, RemoteNetwork};
 
 /// Configuration of `coracle runtime`.
 pub struct RuntimeServerConfig {
@@ -44,9 +43,10 @@ pub(super) async fn start(config: RuntimeServerConfig, scope: &Scope) -> Result<
     let lock = config.data_dir.lock()?;
     let instance = instance_name(config.data_dir.root());
     let names = HostNames::of(&instance);
-    crate::traces::record_data_dir(&names.run_dir, config.data_dir.root())?;
-    let images =
-        crate::agent::open_images(&config.data_dir, config.registries.clone()).await.context("open the images")?;
+    coracle_instance::host_resources::record_data_dir(&names.run_dir, config.data_dir.root())?;
+    let images = coracle_instance::configs::open_images(&config.data_dir, config.registries.clone())
+        .await
+        .context("open the images")?;
     let (network, remote) = match &config.network {
         RuntimeNetwork::Bridge(cidrs) => (start_bridge(cidrs, &config.data_dir, &names).await?, None),
         RuntimeNetwork::External => {
@@ -61,8 +61,8 @@ pub(super) async fn start(config: RuntimeServerConfig, scope: &Scope) -> Result<
     if let Some(remote) = remote {
         scope.spawn(remote.follow_restarts());
     }
-    crate::control::serve(&instance, &runtime.builtin, scope)?;
-    let socket = config.socket.unwrap_or_else(|| crate::cri::socket_path(&names));
+    crate::agent::control::serve(&instance, &runtime.builtin, scope)?;
+    let socket = config.socket.unwrap_or_else(|| crate::agent::cri::socket_path(&names));
     runtime.serve(&socket, scope)?;
     scope.spawn(crate::memory::release_when_idle());
     tracing::info!("serving the CRI on unix://{}", socket.display());

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use coracle_client::Client;
+use coracle_instance::Scope;
 use coracle_json::{Value, json};
 use coracle_monitor::Endpoints;
 use coracle_pki::CertificateInfo;
@@ -23,7 +24,6 @@ use tokio_rustls::TlsAcceptor;
 
 use super::KeyPairFiles;
 use super::certificates::{read_ca_bundle, read_key_pair, self_signed};
-use crate::scope::Scope;
 
 const CONNECTIONS_MAX: usize = 64;
 /// A connection serves one request.

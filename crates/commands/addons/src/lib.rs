@@ -1,0 +1,101 @@
+//! The objects that agents depend on. The control plane creates them, because a node may not.
+
+mod dns;
+mod rbac;
+mod serving_certificates;
+mod workers;
+
+use anyhow::{Context as _, Result};
+use coracle_api_meta::{Gvr, Value};
+
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_bootstrap::{ClusterSettings, DataDir};
+use coracle_client::{Api, Client, DynamicApi, Informer, ListParams, Patch, PatchParams, WriteParams};
+use coracle_instance::cluster_network::ClusterNetwork;
+use coracle_instance::{Names, Scope};
+
+const FIELD_MANAGER: &str = "coracle-addons";
+
+/// The group of an agent that runs in the API server's process.
+pub const LOCAL_AGENT_GROUP: &str = "system:coracle:local-agent";
+
+/// The cluster that gets the add-ons.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The control plane's data directory.
+    pub data_dir: DataDir,
+    /// The cluster's settings.
+    pub settings: ClusterSettings,
+    /// The cluster's well-known addresses.
+    pub names: Names,
+    /// Whether an agent runs in this process.
+    pub node: bool,
+}
+
+/// Creates what the local agent needs, and keeps the endpoints of cluster DNS current. Returns the informer of the Nodes.
+pub async fn start(config: &Config, admin: &Client, scope: &Scope) -> Result<Informer<Node>> {
+    let names = &config.names;
+    let dns = dns::Endpoints {
+        client: admin.with_user_agent("coracle-dns"),
+        cluster_ip: names.dns,
+        local: config.node.then(|| (config.settings.node_name.clone(), names.gateway)),
+        shared_address: names.cni_cidrs.as_ref().map(|_| names.gateway),
+    };
+    if config.node {
+        let [role, binding] = rbac::local_agent();
+        tokio::try_join!(dns.ensure_local(), ensure_storage_class(admin), apply(admin, role), apply(admin, binding))?;
+    }
+    let nodes = Informer::<Node>::start(Api::all(admin), ListParams::default(), scope.stop.clone());
+    scope.spawn(dns.run(nodes.clone()));
+    Ok(nodes)
+}
+
+/// Publishes the address of the API server on `port`, and adds what workers need as soon as there may be one.
+pub async fn start_for_workers(
+    config: Config,
+    admin: Client,
+    nodes: Informer<Node>,
+    port: u16,
+    ca_pem: &str,
+    scope: &Scope,
+) -> Result<()> {
+    let network = ClusterNetwork::of(&config.settings)?;
+    let workers = workers::Workers { admin, config, network, nodes };
+    workers.publish_endpoint(port, ca_pem).await?;
+    scope.spawn(workers.run(scope.stop.clone()));
+    Ok(())
+}
+
+async fn ensure_storage_class(admin: &Client) -> Result<()> {
+    coracle_provisioner::ensure_class(admin).await.context("create the StorageClass")
+}
+
+/// Applies an object of a built-in kind on the server side.
+pub async fn apply(client: &Client, object: Value) -> Result<()> {
+    let (api, name) = locate(client, &object);
+    let applied = api.patch(&name, "", &Patch::Apply(object), &PatchParams::apply(FIELD_MANAGER)).await;
+    applied.map(drop).with_context(|| format!("apply {} {name}", api.gvr().resource))
+}
+
+async fn create_if_missing(client: &Client, object: Value) -> Result<()> {
+    let (api, name) = locate(client, &object);
+    match api.create(object.to_string().into_bytes(), &WriteParams::default()).await {
+        Err(error) if error.is_already_exists() => Ok(()),
+        created => created.map(drop).with_context(|| format!("create {} {name}", api.gvr().resource)),
+    }
+}
+
+/// Returns the collection and the name of an object.
+fn locate(client: &Client, object: &Value) -> (DynamicApi, String) {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let (api_version, kind) = (text(&object["apiVersion"]), text(&object["kind"]).to_ascii_lowercase());
+    let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
+    let plural = match kind.strip_suffix('y') {
+        Some(stem) => format!("{stem}ies"),
+        None if kind.ends_with('s') => format!("{kind}es"),
+        None => format!("{kind}s"),
+    };
+    let api =
+        DynamicApi::namespaced(client, &Gvr::new(group, version, &plural), &text(&object["metadata"]["namespace"]));
+    (api, text(&object["metadata"]["name"]))
+}

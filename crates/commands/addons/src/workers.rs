@@ -1,0 +1,117 @@
+//! The add-ons that workers need. A cluster gets them with `init`, its first bootstrap token or its first worker.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use coracle_api_meta::Value;
+use coracle_api_types::Object as _;
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_client::{Client, Informer};
+use coracle_instance::cluster_network::{CONFIG_MAP, ClusterNetwork};
+use coracle_instance::nodes::AGENT_ANNOTATION;
+use coracle_join::cluster_info::ClusterInfo;
+use coracle_json::json;
+use tokio_util::sync::CancellationToken;
+
+use crate::serving_certificates::Approver;
+use crate::{Config, apply, create_if_missing, ensure_storage_class, rbac};
+
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The ConfigMaps in `kube-system` that a machine reads before it has a certificate.
+pub(crate) const JOIN_CONFIG_MAPS: [&str; 3] = [CONFIG_MAP, "kubeadm-config", "kubelet-config"];
+
+pub(crate) struct Workers {
+    pub admin: Client,
+    pub config: Config,
+
+    pub network: ClusterNetwork,
+    pub nodes: Informer<Node>,
+}
+
+impl Workers {
+    /// Publishes `--control-plane-endpoint` as the cluster's address.
+    pub async fn publish_endpoint(&self, port: u16, ca_pem: &str) -> Result<()> {
+        let Some(endpoint) = self.config.settings.init.as_ref().and_then(|init| init.endpoint()) else {
+            return Ok(());
+        };
+        let server = coracle_instance::Endpoint::parse(&endpoint).context("--control-plane-endpoint")?.url(port);
+        apply(&self.admin, ClusterInfo::object(&server, ca_pem)).await
+    }
+
+    pub async fn run(self, stop: CancellationToken) {
+        if self.config.settings.init.is_none() {
+            self.wait_until_needed(&stop).await;
+        }
+        while let Err(error) = self.create_objects().await {
+            tracing::warn!("failed to create the add-ons that workers need: {error:#}");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        let Self { admin, config, network, nodes, .. } = self;
+        Approver { admin, nodes, network, server_certificate: config.data_dir.pki("apiserver.crt") }.run(stop).await;
+    }
+
+    async fn wait_until_needed(&self, stop: &CancellationToken) {
+        let stop = stop.child_token();
+        let _stop_informer = stop.clone().drop_guard();
+        let (api, params) = coracle_join::tokens::secrets(&self.admin);
+        let tokens = Informer::start(api, params, stop);
+        let (mut tokens, mut nodes) = (tokens.subscribe(), self.nodes.subscribe());
+        let is_worker = |node: &Node| {
+            let is_local = self.config.node && node.name() == self.config.settings.node_name;
+            !is_local && node.annotation(AGENT_ANNOTATION).is_some()
+        };
+        let first_worker =
+            async { while !nodes.next().await.iter().any(|change| change.new.as_deref().is_some_and(is_worker)) {} };
+        tokio::select! {
+            _ = tokens.next() => {}
+            () = first_worker => {}
+        }
+    }
+
+    /// The settings go last, because a joining machine waits for them.
+    async fn create_objects(&self) -> Result<()> {
+        ensure_storage_class(&self.admin).await?;
+        for object in rbac::workers() {
+            apply(&self.admin, object).await?;
+        }
+        // Administrators may edit these.
+        create_if_missing(&self.admin, self.kubeadm_config()).await?;
+        create_if_missing(&self.admin, self.kubelet_config()).await?;
+        apply(&self.admin, config_map(CONFIG_MAP, json!(self.network.to_config_map()))).await
+    }
+
+    /// What `kubeadm join` reads about the cluster.
+    fn kubeadm_config(&self) -> Value {
+        let [pods, services] = [self.network.cluster_cidrs(), self.network.service_cidrs()]
+            .map(|cidrs| coracle_instance::names::comma_separated(&cidrs));
+        let configuration = json!({
+            "apiVersion": "kubeadm.k8s.io/v1beta4", "kind": "ClusterConfiguration",
+            "kubernetesVersion": coracle_instance::KUBERNETES_VERSION,
+            "networking": {"dnsDomain": self.network.domain, "podSubnet": pods, "serviceSubnet": services},
+        });
+        config_map("kubeadm-config", json!({"ClusterConfiguration": configuration.to_string()}))
+    }
+
+    /// The configuration that `kubeadm join` gives its kubelet.
+    fn kubelet_config(&self) -> Value {
+        let configuration = json!({
+            "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
+            "authentication": {"anonymous": {"enabled": false}, "webhook": {"enabled": true},
+                "x509": {"clientCAFile": "/etc/kubernetes/pki/ca.crt"}},
+            "authorization": {"mode": "Webhook"},
+            "cgroupDriver": "systemd",
+            "clusterDNS": [self.config.names.dns.to_string()],
+            "clusterDomain": self.network.domain,
+            "healthzBindAddress": "127.0.0.1",
+            "healthzPort": 10248,
+            "rotateCertificates": true,
+            "serverTLSBootstrap": true,
+            "staticPodPath": "/etc/kubernetes/manifests",
+        });
+        config_map("kubelet-config", json!({"kubelet": configuration.to_string()}))
+    }
+}
+
+fn config_map(name: &str, data: Value) -> Value {
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "kube-system"}, "data": data})
+}

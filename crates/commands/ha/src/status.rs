@@ -1,0 +1,222 @@
+//! The state of a cluster as one of its machines sees it. Each part is read separately, because the status matters most
+//! when some cannot be.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use coracle_api_types::Object as _;
+use coracle_api_types::k8s_openapi::api::coordination::v1::Lease;
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_bootstrap::{DataDir, EtcdLocation, StackedMember};
+use coracle_client::{Api, Client, ClientConfig, Kubeconfig, ListParams};
+use coracle_grpc::etcd_cluster::Member;
+use coracle_instance::nodes::{AGENT_ANNOTATION, is_ready};
+use coracle_join::{Membership, api_servers};
+use coracle_storage::etcd::members::Members;
+use jiff::Timestamp;
+use serde::Serialize;
+
+use crate::membership::ROLE_LABEL;
+
+const READ_TIME_MAX: Duration = Duration::from_secs(10);
+const LEASES: [&str; 3] = ["kube-controller-manager", "kube-scheduler", crate::virtual_ip::LEASE];
+
+/// What `coracle status` shows.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Status {
+    /// Whether there are no `problems`.
+    pub healthy: bool,
+    /// All Nodes.
+    pub nodes: Vec<NodeStatus>,
+    /// The endpoints of the `kubernetes` Service.
+    pub api_servers: Vec<ServerStatus>,
+    /// Empty on a worker, and where a single server needs no election.
+    pub leaders: Vec<Leader>,
+    /// Empty on a worker, and with the embedded store.
+    pub etcd_members: Vec<EtcdMember>,
+    /// Those of this machine.
+    pub certificates: Vec<Certificate>,
+    /// What is wrong, one sentence each.
+    pub problems: Vec<String>,
+}
+
+/// The state of a Node.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeStatus {
+    /// The Node's name.
+    pub name: String,
+    /// Its Ready condition.
+    pub ready: bool,
+    /// Whether it has the role of a control plane.
+    pub control_plane: bool,
+    /// Its first IP address.
+    pub address: Option<std::net::IpAddr>,
+    /// `None` for another kubelet.
+    pub coracle_version: Option<String>,
+}
+
+/// The state of an API server.
+#[derive(Debug, Serialize)]
+pub struct ServerStatus {
+    /// Where it is reached directly.
+    pub url: String,
+    /// Whether its `/readyz` succeeds.
+    pub ready: bool,
+}
+
+/// The holder of an election.
+#[derive(Debug, Serialize)]
+pub struct Leader {
+    /// The Lease's name in `kube-system`.
+    pub lease: String,
+    /// The node that holds the Lease; empty if none does.
+    pub holder: String,
+    /// When the holder last renewed it.
+    pub renewed: Option<Timestamp>,
+}
+
+/// The state of a member of etcd.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct EtcdMember {
+    /// Empty until it has started.
+    pub name: String,
+    /// In hexadecimal, as `etcdctl` takes it.
+    pub id: String,
+    /// Its first client URL.
+    pub url: String,
+    /// `leader`, `follower`, `learner` or `unreachable`.
+    pub role: &'static str,
+    /// etcd's version; `None` if it is unreachable.
+    pub version: Option<String>,
+    /// The size of its database; `None` if it is unreachable.
+    pub size_bytes: Option<i64>,
+    /// Its alarms, or why it is unreachable.
+    pub errors: Vec<String>,
+}
+
+/// A certificate in the data directory.
+#[derive(Debug, Serialize)]
+pub struct Certificate {
+    /// Its name in `pki`.
+    pub name: String,
+    /// `None` if it is damaged.
+    pub expires: Option<Timestamp>,
+}
+
+impl Status {
+    /// Fails only if the data directory holds no node or control plane.
+    pub async fn read(data_dir: &DataDir) -> Result<Self> {
+        let is_worker = coracle_bootstrap::load_settings(data_dir)?.server.is_some();
+        let mut status = Self::default();
+        let (api, etcd) = tokio::join!(status.read_api(data_dir, is_worker), read_etcd(data_dir));
+        let etcd = etcd.map(|members| status.etcd_members = members).context("cannot read etcd's members");
+        let certificates = coracle_bootstrap::expiration_times(data_dir)?.into_iter();
+        status.certificates = certificates.map(|(name, expires)| Certificate { name, expires }).collect();
+        status.problems = status.find_problems(Timestamp::now());
+        status.problems.extend([api, etcd].into_iter().filter_map(Result::err).map(|error| format!("{error:#}")));
+        status.healthy = status.problems.is_empty();
+        Ok(status)
+    }
+
+    /// Returns the output of `-o json`.
+    pub fn to_json(&self) -> Result<String> {
+        Ok(coracle_json::to_string_pretty(self)?)
+    }
+
+    async fn read_api(&mut self, data_dir: &DataDir, is_worker: bool) -> Result<()> {
+        let config = match is_worker {
+            true => Membership::load(data_dir)?.client_config()?,
+            false => Kubeconfig::load(&data_dir.admin_kubeconfig())?.client_config(None, data_dir.root())?,
+        };
+        let fallback_servers = api_servers::fallbacks(data_dir);
+        let client = Client::connect(ClientConfig { fallback_servers, ..config.clone() }, "coracle")?;
+        // Without a quorum, a server still lists from memory.
+        let cached = |params: ListParams| ListParams { resource_version: "0".to_owned(), ..params };
+        let (slices, params) = api_servers::slices(&client);
+        let read = async {
+            let nodes = Api::<Node>::all(&client).list(&cached(ListParams::default())).await?.items;
+            self.nodes = nodes.iter().map(node_status).collect();
+            if !is_worker {
+                let leases = Api::<Lease>::namespaced(&client, "kube-system");
+                self.leaders =
+                    leases.list(&cached(ListParams::default())).await?.items.iter().filter_map(leader).collect();
+            }
+            anyhow::Ok(slices.list(&cached(params)).await?.items.iter().flat_map(api_servers::urls).collect::<Vec<_>>())
+        };
+        let urls = tokio::time::timeout(READ_TIME_MAX, read).await.context("no response").and_then(|urls| urls);
+        let mut probes = Vec::new();
+        for url in urls.context("cannot read from an API server")? {
+            let direct = ClientConfig { server: url.clone(), fallback_servers: Default::default(), ..config.clone() };
+            let client = Client::connect(direct, "coracle")?;
+            probes.push(tokio::spawn(async move { ServerStatus { url, ready: api_servers::is_ready(&client).await } }));
+        }
+        for probe in probes {
+            self.api_servers.push(probe.await?);
+        }
+        Ok(())
+    }
+
+    fn find_problems(&self, now: Timestamp) -> Vec<String> {
+        let nodes = self.nodes.iter().filter(|node| !node.ready).map(|node| format!("node {} is not Ready", node.name));
+        let servers = self.api_servers.iter().filter(|server| !server.ready);
+        let leases = self.leaders.iter().filter(|leader| leader.holder.is_empty());
+        let members = self.etcd_members.iter().flat_map(|member| {
+            member.errors.iter().map(|error| format!("etcd member {} ({}): {}", member.name, member.id, error.trim()))
+        });
+        let expired = self.certificates.iter().filter(|certificate| certificate.expires.is_none_or(|at| at <= now));
+        nodes
+            .chain(servers.map(|server| format!("API server {} is not ready", server.url)))
+            .chain(leases.map(|leader| format!("{} has no leader", leader.lease)))
+            .chain(members)
+            .chain(expired.map(|certificate| format!("certificate {} has expired or is damaged", certificate.name)))
+            .collect()
+    }
+}
+
+fn node_status(node: &Node) -> NodeStatus {
+    NodeStatus {
+        name: node.name().to_owned(),
+        ready: is_ready(node),
+        control_plane: node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ROLE_LABEL)),
+        address: coracle_instance::nodes::addresses_of(node).next(),
+        coracle_version: node.annotation(AGENT_ANNOTATION).map(str::to_owned),
+    }
+}
+
+/// An identity is the node's name and a suffix.
+fn leader(lease: &Lease) -> Option<Leader> {
+    let spec = lease.spec.as_ref().filter(|_| LEASES.contains(&lease.name()))?;
+    let holder = spec.holder_identity.as_deref().unwrap_or_default().split('_').next()?.to_owned();
+    Some(Leader { lease: lease.name().to_owned(), holder, renewed: spec.renew_time.as_ref().map(|time| time.0) })
+}
+
+async fn read_etcd(data_dir: &DataDir) -> Result<Vec<EtcdMember>> {
+    let Some(location) = EtcdLocation::load(data_dir)? else { return Ok(Vec::new()) };
+    let (members, others) = (Members::new(&location), StackedMember::load(data_dir)?.map(|own| own.others));
+    let mut listed = Err(anyhow!("no server is configured"));
+    for url in location.servers.iter().chain(others.iter().flatten()) {
+        listed = members.list(url).await.with_context(|| url.clone());
+        if listed.is_ok() {
+            break;
+        }
+    }
+    let probes = listed?.into_iter().map(|member| probe_member(members.clone(), member));
+    let mut all = probes.collect::<tokio::task::JoinSet<_>>().join_all().await;
+    all.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(all)
+}
+
+async fn probe_member(members: Members, member: Member) -> EtcdMember {
+    let url = member.client_urls.first().cloned().unwrap_or_default();
+    let status = if url.is_empty() { Err(anyhow!("it has not started")) } else { members.status(&url).await };
+    let (role, errors) = match &status {
+        Ok(status) if status.is_learner => ("learner", status.errors.clone()),
+        Ok(status) => (if status.leader == member.id { "leader" } else { "follower" }, status.errors.clone()),
+        Err(error) => ("unreachable", vec![format!("{error:#}")]),
+    };
+    let (version, size_bytes) = status.ok().map(|status| (status.version, status.db_size)).unzip();
+    EtcdMember { name: member.name, id: format!("{:x}", member.id), url, role, version, size_bytes, errors }
+}

@@ -1,0 +1,70 @@
+//! The configurations of a node's components, as far as starting and removing them must agree.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Result;
+use coracle_bootstrap::DataDir;
+use coracle_cri::PodNetwork;
+use coracle_image::ImageStore;
+use coracle_load_balancer::node::HostState;
+use coracle_network::cni;
+use ipnet::IpNet;
+
+use crate::{HostNames, Names, Registries};
+
+/// Returns the runtime's directories and resource names.
+pub fn runtime_config(data_dir: &DataDir, shim: &Path, names: &HostNames) -> coracle_runtime::Config {
+    coracle_runtime::Config {
+        data_dir: data_dir.node().join("runtime"),
+        run_dir: names.run_dir.join("runtime"),
+        shim_exe: shim.to_owned(),
+        shim_cgroup: format!("{}/shims", names.cgroup_root),
+        netns_prefix: names.netns_prefix.clone(),
+        oci_runtimes: BTreeMap::new(),
+    }
+}
+
+/// Returns the pod network's configuration.
+pub fn network_config(names: &Names) -> coracle_network::Config {
+    coracle_network::Config {
+        pod_cidrs: names.bridge_cidrs(),
+        service_cidrs: names.service_cidrs(),
+        ..names.host.network_config()
+    }
+}
+
+/// Returns the service proxy's configuration.
+pub fn proxy_config(node_name: &str, names: &Names) -> coracle_proxy::Config {
+    coracle_proxy::Config {
+        pod_cidrs: names.pod_sources(),
+        service_cidrs: names.service_cidrs(),
+        ..names.host.proxy_config(node_name)
+    }
+}
+
+/// Opens the image store of a data directory.
+pub async fn open_images(data_dir: &DataDir, registries: Registries) -> Result<ImageStore> {
+    let config = coracle_image::Config {
+        dir: data_dir.node().join("images"),
+        insecure_registries: registries.insecure,
+        mirrors: registries.mirrors,
+        proxies: registries.proxies,
+        ca_file: registries.ca_file,
+        hosts_dirs: registries.hosts_dirs,
+        node_credentials: registries.node_credentials,
+    };
+    let open = move || ImageStore::open(config);
+    Ok(tokio::task::spawn_blocking(open).await??)
+}
+
+/// Returns the pod network of `--network cni`.
+pub fn cni_plugins(config: &cni::Config, pod_cidrs: Vec<IpNet>, data_dir: &DataDir) -> Arc<dyn PodNetwork> {
+    Arc::new(cni::Plugins::new(config.clone(), pod_cidrs, &data_dir.node().join("cni")))
+}
+
+/// Returns where the load balancer keeps its state on the host.
+pub fn load_balancer_state(names: &HostNames) -> HostState {
+    HostState { table: names.load_balancer_table.clone(), file: names.run_dir.join("load-balancer-addresses") }
+}

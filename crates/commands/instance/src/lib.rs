@@ -1,0 +1,29 @@
+//! A cluster as one machine has it: the names and reservations of its host resources, its networks, and the scope of its tasks.
+//!
+//! Several clusters can share a host, each under an instance name that is derived from its data directory. The crates that
+//! start, join and remove a cluster agree on all of this here.
+
+pub mod cluster_network;
+pub mod configs;
+pub mod dns_probe;
+mod endpoint;
+pub mod host_address;
+pub mod host_resources;
+pub mod names;
+pub mod nodes;
+mod options;
+pub mod remote_runtime;
+pub mod reservations;
+mod scope;
+mod step;
+
+pub use endpoint::Endpoint;
+pub use host_address::{is_global_unicast, is_local};
+pub use host_resources::HostCluster;
+pub use names::{HostNames, Names, default_node_name, instance_name, is_root};
+pub use options::{NodeOptions, Registries};
+pub use scope::{STOP_TIMEOUT, Scope};
+pub use step::Step;
+
+/// The Kubernetes version that is served.
+pub const KUBERNETES_VERSION: &str = "v1.36.2";

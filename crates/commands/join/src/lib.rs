@@ -1,0 +1,158 @@
+//! Gives a machine the credentials and settings of a worker. Its agent then starts from them.
+//!
+//! This changes nothing on the host but the data directory, and can be repeated after an interruption.
+
+pub mod api_servers;
+pub mod certificates;
+pub mod cluster_info;
+mod discovery;
+mod membership;
+pub mod registration;
+pub mod tokens;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_bootstrap::{ClusterSettings, DataDir, FORMAT_VERSION};
+use coracle_client::{Api, Client, ClientConfig};
+use coracle_instance::NodeOptions;
+use coracle_instance::cluster_network::ClusterNetwork;
+use coracle_pki::BootstrapToken;
+
+pub use self::membership::{Membership, leave, renew_worker_certificates, write_node_kubeconfig};
+
+/// How long the control plane may take to publish its settings after the first token was created.
+const SETTINGS_WAIT_MAX: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// How to find and trust a cluster.
+#[derive(Debug, Clone)]
+pub struct Discovery {
+    /// `https://HOST:PORT`
+    pub server: String,
+    /// Verifies `cluster-info`, and then authenticates the machine.
+    pub token: BootstrapToken,
+    /// SHA-256 hashes of the CA's public key, in lower-case hex. If there is none, the token alone is trusted.
+    pub ca_hashes: Vec<String>,
+    /// How long the server may take to respond.
+    pub timeout: Duration,
+}
+
+/// Returns whether the data directory belongs to a worker that has joined. Fails if it holds a control plane, or if the
+/// worker's name is not `node_name`.
+pub fn is_member(data_dir: &DataDir, node_name: Option<&str>) -> Result<bool> {
+    if !data_dir.exists() {
+        return Ok(false);
+    }
+    let settings = coracle_bootstrap::load_settings(data_dir)?;
+    let root = data_dir.root().display();
+    ensure!(
+        settings.server.is_some(),
+        "{root} holds a control plane: join from another machine, or remove that cluster with `coracle reset`"
+    );
+    if let Some(name) = node_name.filter(|name| settings.begun && *name != settings.node_name) {
+        bail!(
+            "the node in {root} is named {}, not {name}: omit --node-name, or run `coracle reset` first",
+            settings.node_name
+        );
+    }
+    Ok(settings.begun)
+}
+
+/// Checks that this machine can join, and stores its client certificate and settings. The caller must hold the data
+/// directory's lock.
+pub async fn enroll(data_dir: &DataDir, discovery: &Discovery, node_name: &str, options: &NodeOptions) -> Result<()> {
+    coracle_instance::host_address::validate_node_ips(&options.ips)?;
+    let (ca_pem, bootstrap) = connect(discovery).await?;
+    let network = fetch_network(&bootstrap, discovery).await?;
+    coracle_network::overlay::preflight(network.overlay_config(node_name)?.backend).await?;
+    let ips = registration::node_ips(options, &network, &[]).await?;
+    network.check_addresses(&ips)?;
+    // An interrupted attempt may have registered a Node.
+    if let Err(error) = leave(data_dir).await {
+        tracing::debug!("failed to undo an earlier attempt: {error:#}");
+    }
+    if let Some(node) = Api::<Node>::all(&bootstrap).get_opt(node_name).await.context("look up the node name")? {
+        registration::check_name_is_free(&node, &ips, None)?;
+    }
+    let mut settings = ClusterSettings {
+        format_version: FORMAT_VERSION,
+        node_name: node_name.to_owned(),
+        instance: coracle_instance::instance_name(data_dir.root()),
+        root: data_dir.root().to_owned(),
+        server: Some(discovery.server.clone()),
+        ..ClusterSettings::default()
+    };
+    network.store_in(&mut settings);
+    coracle_bootstrap::save_settings(data_dir, &settings)?;
+    coracle_bootstrap::write_private(&data_dir.pki("ca.crt"), ca_pem.as_bytes())?;
+    Membership::load(data_dir)?.certificates.request_client(&bootstrap).await.map(drop)
+}
+
+/// Repeats the join of a member, which may be running: checks that the cluster is the same, follows a new server address,
+/// and replaces an expired client certificate. Returns whether the certificate was replaced.
+pub async fn rejoin(data_dir: &DataDir, discovery: &Discovery) -> Result<bool> {
+    let member = Membership::load(data_dir)?;
+    let other_cluster = || {
+        format!(
+            "the node in {} belongs to a cluster with another CA: leave that one first with `coracle reset`",
+            data_dir.root().display()
+        )
+    };
+    discovery::pinned(&member.ca_pem, &discovery.ca_hashes)?.with_context(other_cluster)?;
+    let has_certificate = member.certificates.has_valid_client();
+    if has_certificate && member.settings.server.as_ref() == Some(&discovery.server) {
+        return Ok(false);
+    }
+    let (ca_pem, bootstrap) = connect(discovery).await?;
+    ensure!(ca_pem.contains(&member.ca_pem), other_cluster());
+    if !has_certificate {
+        member.certificates.request_client(&bootstrap).await?;
+    }
+    let settings = ClusterSettings { server: Some(discovery.server.clone()), ..member.settings };
+    coracle_bootstrap::save_settings(data_dir, &settings)?;
+    Ok(!has_certificate)
+}
+
+/// Returns whether a CA has one of the hashes, or there is no hash.
+pub fn is_pinned(ca_pem: &str, ca_hashes: &[String]) -> Result<bool> {
+    Ok(discovery::pinned(ca_pem, ca_hashes)?.is_some())
+}
+
+/// Returns the cluster's CA and a client that authenticates with the token.
+pub async fn connect(discovery: &Discovery) -> Result<(String, Client)> {
+    let Discovery { server, token, ca_hashes, timeout } = discovery;
+    let ca_pem = discovery::discover(server, token, ca_hashes, *timeout).await?;
+    let config = ClientConfig {
+        server: server.clone(),
+        ca_pem: Some(ca_pem.clone().into_bytes()),
+        token: Some(token.to_string()),
+        ..ClientConfig::default()
+    };
+    Ok((ca_pem, Client::connect(config, "coracle-join")?))
+}
+
+/// Reads the cluster's network settings, which may appear only shortly after the first token.
+pub async fn fetch_network(bootstrap: &Client, discovery: &Discovery) -> Result<ClusterNetwork> {
+    let deadline = tokio::time::Instant::now() + SETTINGS_WAIT_MAX;
+    loop {
+        let error = match registration::fetch_network(bootstrap).await {
+            Ok(network) => return Ok(network),
+            Err(error) => error,
+        };
+        match error.downcast_ref().and_then(coracle_client::Error::status).map(|status| status.code) {
+            Some(401) => bail!(
+                "the API server rejects token {}: it has expired or is not for authentication: {}",
+                discovery.token.id,
+                discovery::NEW_TOKEN
+            ),
+            Some(403 | 404) if tokio::time::Instant::now() < deadline => tokio::time::sleep(RETRY_DELAY).await,
+            _ => {
+                return Err(
+                    error.context("read the cluster's settings, which a control plane of `coracle init` publishes")
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,280 @@
+//! Follows a new connection through Services, policies and routes, for `coracle net trace`.
+//!
+//! No packet is sent. Each step asks the planner that makes the node's rules, given the objects in the API.
+
+mod status;
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Context as _, Result, ensure};
+use coracle_api_types::Object;
+use coracle_api_types::k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
+use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
+use coracle_api_types::k8s_openapi::api::networking::v1::NetworkPolicy;
+use coracle_bootstrap::ClusterSettings;
+use coracle_client::{Api, Client, ListParams};
+use coracle_host_net::{HostNet as _, Kernel, RouteTable};
+use coracle_instance::HostNames;
+use coracle_instance::cluster_network::ClusterNetwork;
+use coracle_instance::names::gateway_of;
+use coracle_instance::nodes::pod_cidr_of;
+use coracle_network::overlay;
+use coracle_nft::Family;
+pub use coracle_nft::Proto;
+use coracle_plan_network::explain::{Translation, translate};
+use coracle_plan_network::{Mode, Planner, ServiceName, Settings};
+use coracle_plan_policy::explain::{Cluster, Connection, Direction, decide};
+
+pub use self::status::network_status;
+
+/// Further endpoints of a Service are only counted.
+const ENDPOINTS_MAX: usize = 16;
+
+/// The namespace and name of an object.
+pub type Name = (String, String);
+
+/// The destination of a connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Target {
+    /// A pod's address.
+    Pod(Name),
+    /// A Service's cluster IP.
+    Service(Name),
+    /// Any address, inside or outside of the cluster.
+    Address(IpAddr),
+}
+
+/// The connection to trace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Request {
+    /// The pod that opens it.
+    pub from: Name,
+    /// Its destination.
+    pub to: Target,
+    /// Its protocol.
+    pub protocol: Proto,
+    /// The destination port.
+    pub port: u16,
+}
+
+/// The steps of the connection in each IP family, as text.
+#[derive(Default)]
+pub struct Trace {
+    /// One line for each step.
+    pub lines: Vec<String>,
+    /// Whether it is dropped or rejected on any path.
+    pub is_blocked: bool,
+}
+
+struct Tracer<'a> {
+    request: &'a Request,
+    settings: &'a ClusterSettings,
+    source: &'a Pod,
+    pods: &'a [Pod],
+    nodes: Vec<Node>,
+    services: Vec<Service>,
+    slices: Vec<EndpointSlice>,
+    policies: Vec<NetworkPolicy>,
+    namespaces: Vec<Namespace>,
+    /// The routes of the source's node, if that is this host.
+    installed: Option<RouteTable>,
+}
+
+/// Traces a connection in the cluster of `settings`. The client must be allowed to list the objects in all namespaces.
+pub async fn trace(client: &Client, settings: &ClusterSettings, request: &Request) -> Result<Trace> {
+    let backend = ClusterNetwork::of(settings)?.overlay_config("")?.backend;
+    ensure!(
+        backend != overlay::Backend::Cni,
+        "with --network cni the plugin decides routes and policies: use its own tools"
+    );
+    let pods: Vec<Pod> = list(client).await?;
+    let source = find(&pods, "pod", &request.from)?;
+    let installed = match coracle_instance::is_root() && node_of(source) == settings.node_name {
+        true => Some(Kernel::new()?.route_table(&HostNames::of(&settings.instance).bridge).await?),
+        false => None,
+    };
+    let (nodes, services, slices, policies, namespaces) =
+        tokio::try_join!(list(client), list(client), list(client), list(client), list(client))?;
+    let tracer =
+        Tracer { request, settings, source, pods: &pods, nodes, services, slices, policies, namespaces, installed };
+    let destinations = match &request.to {
+        Target::Pod(name) => pod_ips(find(&pods, "pod", name)?),
+        Target::Service(name) => cluster_ips(find(&tracer.services, "service", name)?),
+        Target::Address(address) => vec![*address],
+    };
+    ensure!(
+        !destinations.is_empty(),
+        "the destination has no address: the pod is not running, or the Service is headless"
+    );
+    let mut trace = Trace::default();
+    for from in pod_ips(source) {
+        if let Some(to) = destinations.iter().find(|to| to.is_ipv4() == from.is_ipv4()) {
+            tracer.follow(from, SocketAddr::new(*to, request.port), &mut trace)?;
+        }
+    }
+    ensure!(
+        !trace.lines.is_empty(),
+        "pod {} is not running, or has no address in the destination's IP family",
+        source.name()
+    );
+    Ok(trace)
+}
+
+impl Trace {
+    fn step(&mut self, name: &str, text: &str) {
+        self.lines.push(format!("{:<10}{text}", format!("{name}:")));
+    }
+
+    fn block(&mut self, text: &str) {
+        self.step("Result", text);
+        self.is_blocked = true;
+    }
+}
+
+impl Tracer<'_> {
+    fn follow(&self, from: IpAddr, to: SocketAddr, trace: &mut Trace) -> Result<()> {
+        let node = node_of(self.source);
+        trace.lines.extend((!trace.lines.is_empty()).then(String::new));
+        trace.step("From", &format!("{from}, {}", describe(self.source)));
+        let Some(translation) = self.translate(to) else { return self.deliver(from, to, trace) };
+        let owner = self.services.iter().find(|service| cluster_ips(service).contains(&to.ip()));
+        let service =
+            owner.map_or_else(|| to.to_string(), |owner| format!("{}/{} at {to}", owner.namespace(), owner.name()));
+        let blocked = match translation {
+            Translation::To { chain, endpoints } => {
+                trace.step("Service", &format!("{service}: chain {chain} picks one of {} endpoints", endpoints.len()));
+                return endpoints
+                    .into_iter()
+                    .take(ENDPOINTS_MAX)
+                    .try_for_each(|endpoint| self.deliver(from, endpoint, trace));
+            }
+            Translation::NoEndpoints => format!("rejected on node {node}: the Service has no ready endpoints"),
+            Translation::NoSuchPort => format!("rejected on node {node}: the Service has no such port"),
+            Translation::NoLocalEndpoints => {
+                format!("dropped on node {node}: the traffic policy is Local, and no endpoint is there")
+            }
+        };
+        trace.step("Service", &service);
+        trace.block(&blocked);
+        Ok(())
+    }
+
+    fn translate(&self, to: SocketAddr) -> Option<Translation> {
+        let name = node_of(self.source).to_owned();
+        let labels = self.node(&name).and_then(|node| node.metadata.labels.as_ref());
+        let zone = labels.and_then(|labels| labels.get("topology.kubernetes.io/zone").cloned());
+        let node = coracle_plan_network::Node { name, zone, pod_cidrs: Vec::new() };
+        let (mode, family) = (Mode::Nftables, Family::of(to.ip()));
+        let mut planner =
+            Planner::new(Settings { mode, family, node, service_cidrs: Vec::new(), host_sockets: Vec::new() });
+        for service in &self.services {
+            let slices: Vec<&EndpointSlice> = self.slices_of(service.namespace(), service.name()).collect();
+            planner.set(&ServiceName::new(service.namespace(), service.name()), Some(service), &slices);
+        }
+        translate(&planner.full_table(), self.request.protocol, to)
+    }
+
+    /// Follows the connection to its final destination.
+    fn deliver(&self, from: IpAddr, to: SocketAddr, trace: &mut Trace) -> Result<()> {
+        let node = node_of(self.source);
+        let target = self.pods.iter().find(|pod| !is_host_network(pod) && pod_ips(pod).contains(&to.ip()));
+        trace.step(
+            "To",
+            &format!("{to}/{}, {}", self.request.protocol.name(), target.map_or("not a pod".to_owned(), describe)),
+        );
+        let source = match is_host_network(self.source) {
+            // A node reaches pods from the address of its bridge.
+            true => (self.node(node).and_then(|node| gateway_of(&pod_cidr_of(node, from)?).ok()).unwrap_or(from), None),
+            false => (from, Some(self.source)),
+        };
+        let connection =
+            Connection { source, destination: (to.ip(), target), protocol: self.request.protocol, port: to.port() };
+        let is_own_node = target.is_some_and(|target| node_of(target) == node);
+        let is_exempt = from == to.ip() || (source.1.is_none() && is_own_node);
+        if !is_exempt && !self.passes(&connection, Direction::Egress, trace) {
+            trace.block(&format!("dropped on node {node} by the egress policies"));
+            return Ok(());
+        }
+        let Some(target) = target else {
+            trace.step("Result", "allowed as far as the node; what follows is up to the host");
+            return Ok(());
+        };
+        let config = ClusterNetwork::of(self.settings)?.overlay_config(node)?;
+        let network = HostNames::of(&self.settings.instance).network_config();
+        match (!is_own_node)
+            .then(|| overlay::explain_route(&config, &network, &self.nodes, to.ip(), self.installed.as_ref()))
+        {
+            None => trace.step("Route", "the node's bridge"),
+            Some(Ok(route)) => trace.step("Route", &route),
+            Some(Err(reason)) => {
+                trace.block(&format!("no route on node {node}: {reason}"));
+                return Ok(());
+            }
+        }
+        match is_exempt || self.passes(&connection, Direction::Ingress, trace) {
+            true => trace.step("Result", "delivered"),
+            false => trace.block(&format!("dropped on node {} by the ingress policies", node_of(target))),
+        }
+        Ok(())
+    }
+
+    fn passes(&self, connection: &Connection<'_>, direction: Direction, trace: &mut Trace) -> bool {
+        let endpoints = self.slices_of("kube-system", "kube-dns").flat_map(|slice| slice.endpoints.iter().flatten());
+        let addresses =
+            endpoints.filter(|endpoint| endpoint.target_ref.is_none()).flat_map(|endpoint| &endpoint.addresses);
+        let dns_servers: Vec<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
+        let cluster = Cluster { policies: &self.policies, namespaces: &self.namespaces, dns_servers: &dns_servers };
+        let decision = decide(&cluster, connection, direction);
+        let text = match (decision.selecting.join(", "), decision.allowing.join(", ")) {
+            (selecting, _) if selecting.is_empty() => "allowed: no policy selects the pod".to_owned(),
+            (selecting, allowing) if allowing.is_empty() => {
+                format!("denied: selected by {selecting}, and no rule matches")
+            }
+            (_, allowing) => format!("allowed by {allowing}"),
+        };
+        trace.step(if direction == Direction::Egress { "Egress" } else { "Ingress" }, &text);
+        decision.is_allowed()
+    }
+
+    fn node(&self, name: &str) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.name() == name)
+    }
+
+    fn slices_of(&self, namespace: &str, service: &str) -> impl Iterator<Item = &EndpointSlice> {
+        self.slices.iter().filter(move |slice| {
+            let owner = slice.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/service-name"));
+            slice.namespace() == namespace && owner.is_some_and(|owner| owner == service)
+        })
+    }
+}
+
+async fn list<K: Object>(client: &Client) -> Result<Vec<K>> {
+    Ok(Api::<K>::all(client).list(&ListParams::default()).await.with_context(|| format!("list {}", K::PLURAL))?.items)
+}
+
+fn find<'a, K: Object>(objects: &'a [K], kind: &str, (namespace, name): &Name) -> Result<&'a K> {
+    let found = objects.iter().find(|object| object.namespace() == namespace && object.name() == name);
+    found.with_context(|| format!("there is no {kind} {name:?} in namespace {namespace:?}"))
+}
+
+fn describe(pod: &Pod) -> String {
+    format!("pod {}/{} on node {}", pod.namespace(), pod.name(), node_of(pod))
+}
+
+fn node_of(pod: &Pod) -> &str {
+    pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or_default()
+}
+
+fn is_host_network(pod: &Pod) -> bool {
+    pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true))
+}
+
+/// A finished pod's status still names the addresses that it has released.
+fn pod_ips(pod: &Pod) -> Vec<IpAddr> {
+    let status = pod.status.iter().filter(|status| !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")));
+    status.flat_map(|status| status.pod_ips.iter().flatten()).filter_map(|entry| entry.ip.parse().ok()).collect()
+}
+
+fn cluster_ips(service: &Service) -> Vec<IpAddr> {
+    service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten()).filter_map(|ip| ip.parse().ok()).collect()
+}

@@ -1,0 +1,133 @@
+//! Reads and changes the membership of etcd.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use coracle_bootstrap::{DataDir, EtcdLocation, StackedMember};
+use coracle_grpc::etcd_cluster::{Client, Member, MemberStatus};
+use coracle_grpc::{Status, describe};
+use coracle_store::EtcdOptions;
+use tokio::time::{Instant, timeout};
+
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(3);
+const CALL_TIME_MAX: Duration = Duration::from_secs(5);
+const DEFRAGMENT_TIME_MAX: Duration = Duration::from_secs(300);
+/// etcd rejects a change until its members have been connected for five seconds, and while another machine is joining.
+const CHANGE_TIME_MAX: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Calls the members of one etcd, each time over a new connection.
+#[derive(Clone)]
+pub struct Members(EtcdOptions);
+
+impl Members {
+    /// Uses the CA and the client certificate of `location`.
+    pub fn new(location: &EtcdLocation) -> Self {
+        Self(EtcdOptions {
+            ca_file: location.ca_file.clone(),
+            identity_files: location.cert_file.clone().zip(location.key_file.clone()),
+            ..EtcdOptions::new(Vec::new())
+        })
+    }
+
+    pub(crate) fn stacked(data_dir: &DataDir, member: &StackedMember) -> Self {
+        Self::new(&member.location(data_dir, ""))
+    }
+
+    /// Returns the status of the member at `url`.
+    pub async fn status(&self, url: &str) -> Result<MemberStatus> {
+        call(self.connect(url).await?.status(), CALL_TIME_MAX).await
+    }
+
+    /// Returns the members that the one at `url` knows.
+    pub async fn list(&self, url: &str) -> Result<Vec<Member>> {
+        call(self.connect(url).await?.members(), CALL_TIME_MAX).await
+    }
+
+    pub(crate) async fn defragment(&self, url: &str) -> Result<()> {
+        call(self.connect(url).await?.defragment(), DEFRAGMENT_TIME_MAX).await
+    }
+
+    pub(crate) async fn disarm_no_space(&self, url: &str, id: u64) -> Result<()> {
+        call(self.connect(url).await?.disarm_no_space(id), CALL_TIME_MAX).await
+    }
+
+    /// Makes `own` a learner that has not started, and returns its `--initial-cluster`. A former member at the same
+    /// address, whose data is gone, is removed first.
+    pub(crate) async fn add_learner(&self, own: &StackedMember) -> Result<String> {
+        let added = self.change(own, |client, members| async move {
+            match members.iter().find(|member| member.peer_urls.contains(&own.peer_url())) {
+                Some(added) if added.name.is_empty() => return Ok(Some(initial_cluster(&members, own))),
+                Some(former) => call(client.remove(former.id), CALL_TIME_MAX).await?,
+                None => call(client.add_learner(own.peer_url()), CALL_TIME_MAX).await?,
+            }
+            Ok(None)
+        });
+        added.await.context("add this machine to etcd, whose members must all be running (see `coracle status`)")
+    }
+
+    pub(crate) async fn remove(&self, own: &StackedMember) -> Result<()> {
+        let removed = self.change(own, |client, members| async move {
+            if let Some(member) = members.iter().find(|member| member.peer_urls.contains(&own.peer_url())) {
+                call(client.remove(member.id), CALL_TIME_MAX).await?;
+            }
+            Ok(Some(()))
+        });
+        removed.await
+    }
+
+    pub(crate) async fn promote(&self, own: &StackedMember, id: u64) -> Result<()> {
+        call(self.connect_to_other(own, 0).await?.promote(id), CALL_TIME_MAX).await
+    }
+
+    /// Repeats `step`, through another member and with its list of members, until it returns a result.
+    async fn change<T, F>(&self, own: &StackedMember, step: impl Fn(Client, Vec<Member>) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<Option<T>>>,
+    {
+        let (deadline, mut failures) = (Instant::now() + CHANGE_TIME_MAX, 0);
+        loop {
+            let client = self.connect_to_other(own, failures).await?;
+            let attempt = async { step(client.clone(), call(client.members(), CALL_TIME_MAX).await?).await };
+            match attempt.await {
+                Ok(Some(result)) => return Ok(result),
+                Err(error) if Instant::now() >= deadline => return Err(error),
+                Ok(None) if Instant::now() >= deadline => bail!("etcd's members did not change"),
+                Ok(None) => {}
+                Err(_) => failures += 1,
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Connects to the first other member that responds, beginning after `skip` of them.
+    async fn connect_to_other(&self, own: &StackedMember, skip: usize) -> Result<Client> {
+        let mut errors = Vec::new();
+        for url in own.others.iter().cycle().skip(skip).take(own.others.len()) {
+            match self.connect(url).await {
+                Ok(client) => return Ok(client),
+                Err(error) => errors.push(format!("{url}: {error:#}")),
+            }
+        }
+        bail!("no other member responds: {}", errors.join("; "))
+    }
+
+    async fn connect(&self, url: &str) -> Result<Client> {
+        Ok(timeout(CONNECT_TIME_MAX, coracle_store::connect_to_member(url, &self.0)).await.context("no response")??)
+    }
+}
+
+async fn call<T>(call: impl Future<Output = Result<T, Status>>, time_max: Duration) -> Result<T> {
+    let response = timeout(time_max, call).await.map_err(|_| anyhow!("no response within {time_max:?}"))?;
+    response.map_err(|status| anyhow!(describe(&status)))
+}
+
+/// etcd matches the members by URL. Names only group them, so the others get their IDs, which are unique.
+fn initial_cluster(members: &[Member], own: &StackedMember) -> String {
+    let entries = members.iter().flat_map(|member| member.peer_urls.iter().map(|url| (member.id, url)));
+    let entry = |(id, url): (u64, &String)| match *url == own.peer_url() {
+        true => format!("{}={url}", own.name),
+        false => format!("{id:x}={url}"),
+    };
+    entries.map(entry).collect::<Vec<_>>().join(",")
+}

@@ -1,0 +1,278 @@
+//! Chooses and opens a cluster's store, embedded or on etcd, and copies data between the two.
+
+pub mod etcd;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use coracle_bootstrap::{ClusterSettings, DataDir, EtcdLocation};
+use coracle_encryption::{ClusterKey, Encryption};
+use coracle_instance::{STOP_TIMEOUT, Scope};
+use coracle_store::{Embedded, Etcd, EtcdOptions, Options, Store};
+use sha2::{Digest as _, Sha256};
+
+/// The `--etcd-*` flags. Without `servers`, the cluster uses the store that it used before.
+#[derive(Debug, Clone, Default)]
+pub struct StorageOptions {
+    /// Client URLs of etcd.
+    pub servers: Vec<String>,
+    /// The CA of etcd's certificates.
+    pub ca_file: Option<PathBuf>,
+    /// The client certificate.
+    pub cert_file: Option<PathBuf>,
+    /// The key of the client certificate.
+    pub key_file: Option<PathBuf>,
+    /// The prefix of all keys; `None` for the stored or the default one.
+    pub prefix: Option<String>,
+    /// `None` for the store's default.
+    pub compaction_interval: Option<Duration>,
+    /// Whether to run an etcd member, if the cluster has none yet.
+    pub stacked: bool,
+    /// The program of a stacked etcd; `None` for the stored one or that in `$PATH`.
+    pub etcd_binary: Option<PathBuf>,
+    /// The other members of a stacked etcd, once this machine's runs.
+    pub other_servers: Option<tokio::sync::watch::Receiver<Vec<String>>>,
+}
+
+impl StorageOptions {
+    /// Returns where the data is in etcd, or `None` for the embedded store.
+    fn location(&self, data_dir: &DataDir) -> Result<Option<EtcdLocation>> {
+        let stored = EtcdLocation::load(data_dir)?;
+        if self.servers.is_empty() {
+            return Ok(stored);
+        }
+        let (prefix, encryption) = stored.map(|stored| (stored.prefix, stored.encryption_provider_config)).unzip();
+        Ok(Some(EtcdLocation {
+            servers: self.servers.clone(),
+            prefix: self.prefix.clone().or(prefix).unwrap_or_else(|| EtcdOptions::DEFAULT_PREFIX.to_owned()),
+            ca_file: self.ca_file.clone(),
+            cert_file: self.cert_file.clone(),
+            key_file: self.key_file.clone(),
+            encryption_provider_config: encryption.flatten(),
+        }))
+    }
+}
+
+/// Fails if the cluster has lost its store, or if the flags name another one.
+pub fn check(
+    data_dir: &DataDir,
+    settings: &ClusterSettings,
+    storage: &StorageOptions,
+    accept_data_loss: bool,
+) -> Result<()> {
+    let is_embedded = Embedded::exists(&data_dir.store());
+    if storage.location(data_dir)?.is_none() {
+        return Ok(coracle_bootstrap::check_not_lost(data_dir, settings, is_embedded)?);
+    }
+    check_not_embedded(data_dir, accept_data_loss)
+}
+
+fn check_not_embedded(data_dir: &DataDir, accept_data_loss: bool) -> Result<()> {
+    ensure!(
+        !Embedded::exists(&data_dir.store()) || EtcdLocation::load(data_dir)?.is_some(),
+        "the cluster in {} has its data in the embedded store: move it with `coracle move-to-etcd`, or start without --etcd-servers",
+        data_dir.root().display()
+    );
+    ensure!(!accept_data_loss, "--accept-data-loss is only for the embedded store: use `coracle restore`");
+    Ok(())
+}
+
+/// What a server opens its store with.
+pub struct StoreConfig<'a> {
+    /// The `--etcd-*` flags.
+    pub storage: &'a StorageOptions,
+    /// `--encryption-provider-config`, which is recorded for commands that read etcd.
+    pub encryption_provider_config: Option<PathBuf>,
+    /// Holds the embedded store, or the location of etcd.
+    pub data_dir: &'a DataDir,
+    /// The content of `pki/encryption.key`.
+    pub cluster_key: &'a str,
+    /// The cluster has stored data, so an empty store is an error.
+    pub must_exist: bool,
+    /// Start with the readable part of a damaged embedded store.
+    pub accept_data_loss: bool,
+}
+
+/// What a start has opened so far.
+#[derive(Default)]
+pub struct Opened {
+    store: OnceLock<Arc<Embedded>>,
+    etcd: OnceLock<etcd::Process>,
+}
+
+impl Opened {
+    /// Closes everything after a start that failed or was interrupted.
+    pub async fn abort(&self) {
+        if let Some(store) = self.store.get() {
+            close(&**store).await;
+        }
+        self.stop_etcd().await;
+    }
+
+    /// Stops this machine's etcd member. Call it last, because the components release their Leases as they stop.
+    pub async fn stop_etcd(&self) {
+        if let Some(etcd) = self.etcd.get() {
+            etcd.stop().await;
+        }
+    }
+}
+
+/// Closes the store, or gives up after [`STOP_TIMEOUT`].
+pub async fn close(store: &dyn Store) {
+    if tokio::time::timeout(STOP_TIMEOUT, store.close()).await.is_err() {
+        tracing::warn!("timed out closing the store; the next start recovers it from the WAL");
+    }
+}
+
+/// Opens the store with encryption at rest.
+pub async fn open(
+    config: &StoreConfig<'_>,
+    encryption: Arc<Encryption>,
+    opened: &Arc<Opened>,
+    scope: &Scope,
+) -> Result<Arc<dyn Store>> {
+    let (storage, data_dir) = (config.storage, config.data_dir);
+    let Some(mut location) = storage.location(data_dir)? else {
+        ensure!(storage.compaction_interval.is_none(), "--etcd-compaction-interval needs etcd: omit the flag");
+        return open_embedded(config, encryption, opened, scope).await;
+    };
+    check_not_embedded(data_dir, config.accept_data_loss)?;
+    location.encryption_provider_config.clone_from(&config.encryption_provider_config);
+    let mut options = etcd_options(&location, config.cluster_key, encryption);
+    options.must_exist = config.must_exist;
+    options.other_servers = storage.other_servers.clone().unwrap_or(options.other_servers);
+    options.compaction_interval = storage.compaction_interval.unwrap_or(options.compaction_interval);
+    let store = Etcd::open(options).await.context("open the store")?;
+    location.save(data_dir)?;
+    if data_dir.exists() {
+        // The prefix is tied to this cluster's key, so a failed start must keep the key.
+        coracle_bootstrap::mark_has_data(data_dir)?;
+    }
+    Ok(Arc::new(store))
+}
+
+async fn open_embedded(
+    config: &StoreConfig<'_>,
+    encryption: Arc<Encryption>,
+    opened: &Arc<Opened>,
+    scope: &Scope,
+) -> Result<Arc<dyn Store>> {
+    let options = Options {
+        seal: Some(encryption),
+        must_exist: config.must_exist,
+        accept_data_loss: config.accept_data_loss,
+        ..Options::default()
+    };
+    let (data_dir, opened) = (config.data_dir.store(), opened.clone());
+    // Tracked, because an aborted start must wait for it before cleaning the data directory.
+    let opening = scope.tasks.spawn_blocking(move || {
+        let store = Arc::new(Embedded::open(&data_dir, options)?);
+        let _ = opened.store.set(store.clone());
+        Ok::<_, coracle_store::StoreError>(store)
+    });
+    Ok(opening.await?.context("open the store")?)
+}
+
+/// Copies a cluster's data, from either kind of store, to an embedded store in `to`. The cluster may be running. Blocks.
+pub async fn copy_store(from: &DataDir, to: &DataDir) -> Result<()> {
+    let Some(location) = EtcdLocation::load(from)? else { return Ok(Embedded::copy(&from.store(), &to.store())?) };
+    let options =
+        EtcdOptions { must_exist: true, compaction_interval: Duration::ZERO, ..offline_options(from, &location)? };
+    let target = Options { seal: options.seal.clone(), ..Options::default() };
+    let export = with_local_member(from, async { Ok(Etcd::open(options).await?.export().await?) }).await?;
+    Ok(Embedded::import(&to.store(), target, export).await?)
+}
+
+/// Moves a stopped cluster from the embedded store to etcd. Returns the number of entries and where the old files are.
+/// The caller must hold the data directory's lock. Blocks.
+pub async fn move_to_etcd(
+    data_dir: &DataDir,
+    storage: &StorageOptions,
+    encryption_config: Option<PathBuf>,
+    replace: bool,
+) -> Result<(usize, PathBuf)> {
+    ensure!(EtcdLocation::load(data_dir)?.is_none(), "the cluster in {} uses etcd already", data_dir.root().display());
+    let location = storage.location(data_dir)?.context("--etcd-servers is required")?;
+    let location = EtcdLocation { encryption_provider_config: encryption_config, ..location };
+    let count = import(data_dir, &location, replace).await?;
+    location.save(data_dir)?;
+    Ok((count, coracle_bootstrap::retire_embedded_store(data_dir)?))
+}
+
+/// Writes a backup to the etcd that `storage` names, or else to that of the cluster in `data_dir`. Returns the number of
+/// entries. Blocks.
+pub async fn restore_to_etcd(
+    backup: &DataDir,
+    data_dir: &DataDir,
+    storage: &StorageOptions,
+    encryption_config: Option<PathBuf>,
+    replace: bool,
+) -> Result<usize> {
+    let Some(mut location) = storage.location(data_dir)? else {
+        bail!(
+            "no cluster in {} uses etcd: pass --etcd-servers, or start the backup with `coracle up --data-dir {}`",
+            data_dir.root().display(),
+            backup.root().display()
+        );
+    };
+    location.encryption_provider_config = encryption_config.or(location.encryption_provider_config);
+    match storage.servers.is_empty() {
+        true => with_local_member(data_dir, import(backup, &location, replace)).await,
+        false => import(backup, &location, replace).await,
+    }
+}
+
+/// Runs `work` while the member of a stacked etcd runs, whether or not the cluster does.
+async fn with_local_member<T>(data_dir: &DataDir, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let offline = etcd::start_offline(data_dir).await?;
+    let result = work.await;
+    if let Some(offline) = offline {
+        offline.process.stop().await;
+    }
+    result
+}
+
+/// Writes the embedded store of `source` to etcd.
+async fn import(source: &DataDir, location: &EtcdLocation, replace: bool) -> Result<usize> {
+    let options = offline_options(source, location)?;
+    // Opening a store changes it, so the source is copied first.
+    let scratch =
+        tempfile::Builder::new().prefix("coracle-import-").tempdir().context("create a temporary directory")?;
+    let private = scratch.path().join("store");
+    std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700).create(&private)?;
+    Embedded::copy(&source.store(), &private).context("read the embedded store")?;
+    let store =
+        Embedded::open(&private, Options { seal: options.seal.clone(), must_exist: true, ..Options::default() })
+            .context("read the embedded store; pass --encryption-provider-config if the cluster uses one")?;
+    let export = store.export();
+    store.close().await;
+    let count = export.count();
+    Etcd::import(options, export, replace).await.context("write to etcd")?;
+    Ok(count)
+}
+
+/// Returns the options for a command that is not the server, with the keys in `data_dir`.
+fn offline_options(data_dir: &DataDir, location: &EtcdLocation) -> Result<EtcdOptions> {
+    let read = |path: &Path| std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
+    let key = read(&data_dir.pki("encryption.key"))?;
+    let configuration = location.encryption_provider_config.as_deref().map(read).transpose()?;
+    let encryption =
+        Encryption::new(&ClusterKey::parse(&key).context("pki/encryption.key")?, configuration.as_deref())?;
+    Ok(etcd_options(location, &key, Arc::new(encryption)))
+}
+
+fn etcd_options(location: &EtcdLocation, cluster_key: &str, encryption: Arc<Encryption>) -> EtcdOptions {
+    // Servers must share the cluster key, unless a configuration supplies the keys.
+    let digest = Sha256::digest(format!("cluster ID of {}", cluster_key.trim()));
+    let cluster_id = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+    EtcdOptions {
+        ca_file: location.ca_file.clone(),
+        identity_files: location.cert_file.clone().zip(location.key_file.clone()),
+        prefix: location.prefix.clone(),
+        cluster_id: if location.encryption_provider_config.is_none() { cluster_id } else { String::new() },
+        seal: Some(encryption),
+        ..EtcdOptions::new(location.servers.clone())
+    }
+}

@@ -1,0 +1,32 @@
+//! Graceful node shutdown: when systemd stops Coracle because the host shuts down, the kubelet first terminates its pods.
+
+use crate::scope::ProcessScope;
+
+/// Does nothing unless a shutdown grace period is set and the host is shutting down.
+pub(crate) async fn terminate_pods(scope: &ProcessScope) {
+    let Some(shutdown) = scope.shutdown.get().filter(|shutdown| !shutdown.duration_max().is_zero()) else {
+        return;
+    };
+    if tokio::task::spawn_blocking(coracle_runtime::is_host_shutting_down).await.unwrap_or(false) {
+        let needed = shutdown.duration_max().saturating_add(2 * coracle_instance::STOP_TIMEOUT);
+        notify_service_manager(&format!("EXTEND_TIMEOUT_USEC={}", needed.as_micros()));
+        shutdown.run().await;
+    }
+}
+
+/// Sends a message to the service manager, if there is one. Source: sd_notify(3).
+pub fn notify_service_manager(message: &str) {
+    use std::os::linux::net::SocketAddrExt as _;
+    use std::os::unix::ffi::OsStrExt as _;
+    use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
+    let address = match socket.as_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name),
+        None => SocketAddr::from_pathname(&socket),
+    };
+    if let Err(error) = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address))
+    {
+        tracing::warn!(%error, "failed to notify the service manager");
+    }
+}

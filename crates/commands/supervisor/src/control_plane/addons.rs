@@ -1,0 +1,41 @@
+//! Starts the add-ons and the controllers that serve the agents.
+
+use anyhow::Result;
+use coracle_api_meta::UserInfo;
+use coracle_api_types::Object as _;
+use coracle_instance::nodes::AGENT_ANNOTATION;
+use coracle_instance::{Names, Scope};
+
+use super::{ControlPlane, election};
+use crate::cluster::Config;
+use crate::{ingress, load_balancer};
+
+/// Does nothing if no agent can reach the control plane.
+pub(super) async fn start(
+    config: &Config,
+    names: &Names,
+    ca_pem: &str,
+    plane: &ControlPlane,
+    scope: &Scope,
+) -> Result<()> {
+    if !config.has_agents() {
+        return Ok(());
+    }
+    let admin = plane.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle");
+    let addons = coracle_addons::Config {
+        data_dir: config.data_dir.clone(),
+        settings: config.settings.clone(),
+        names: names.clone(),
+        node: config.node,
+    };
+    let nodes = coracle_addons::start(&addons, &admin, scope).await?;
+    ingress::start_controller(config.parts.ingress, &admin, &nodes, scope);
+    let election = election(config, &*plane.store, load_balancer::NAME);
+    load_balancer::start_controller(&config.parts.load_balancer, election, &admin, &nodes, scope);
+    // Other kubelets often sign their own certificates, unless `kubeadm join` has configured them.
+    let (known, verify_all) = (nodes.clone(), config.settings.init.is_some());
+    plane.kubelets.verify_with_cluster_ca(move |name| {
+        verify_all || known.get("", name).is_none_or(|node| node.annotation(AGENT_ANNOTATION).is_some())
+    });
+    coracle_addons::start_for_workers(addons, admin, nodes, plane.listen.port(), ca_pem, scope).await
+}

@@ -1,0 +1,55 @@
+//! Settings of a node that come from the command line.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use coracle_instance::{NodeOptions, Registries};
+
+/// Options of the components of a node.
+#[derive(Debug, Clone, Default)]
+pub struct AgentOptions {
+    pub node: NodeOptions,
+    /// The binary that runs as the container shim.
+    pub shim: PathBuf,
+    pub runtime: crate::RuntimeOptions,
+    /// The resolver configuration of pods and of cluster DNS.
+    pub resolv_conf: PathBuf,
+    pub registries: Registries,
+    /// The plugins of `--network cni`.
+    pub cni: crate::CniOptions,
+    pub proxy: ProxyAddresses,
+    pub proxy_backend: ProxyBackend,
+    /// PID limit per pod; `None` for the kubelet's default.
+    pub pod_pids_max: Option<u64>,
+}
+
+impl AgentOptions {
+    /// Fails if this host cannot run a node with these options.
+    pub(crate) fn check_host(&self) -> anyhow::Result<()> {
+        coracle_host::cgroup::Cgroups::discover()?;
+        coracle_instance::host_address::validate_node_ips(&self.node.ips)
+    }
+}
+
+/// How the service proxy programs the kernel.
+#[derive(Debug, Clone, Default)]
+pub struct ProxyBackend {
+    pub mode: coracle_proxy::Mode,
+    pub ipvs_scheduler: String,
+}
+
+/// Health and metrics addresses of the service proxy.
+#[derive(Debug, Clone, Copy)]
+pub struct ProxyAddresses {
+    /// `/healthz` and `/livez`.
+    pub healthz: SocketAddr,
+    /// `/metrics` and `/proxyMode`.
+    pub metrics: SocketAddr,
+}
+
+impl Default for ProxyAddresses {
+    /// kube-proxy's defaults.
+    fn default() -> Self {
+        Self { healthz: ([0, 0, 0, 0], 10256).into(), metrics: ([127, 0, 0, 1], 10249).into() }
+    }
+}

@@ -1,0 +1,61 @@
+//! Reads configuration files and watches them for changes.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use coracle_instance::Scope;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use tokio::io::unix::AsyncFd;
+
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// Reads the file given with `flag`.
+pub(crate) fn read(flag: &str, path: &Path) -> Result<String> {
+    let context = || format!("{flag} {}", path.display());
+    let size = std::fs::metadata(path).with_context(context)?.len();
+    ensure!(size <= FILE_BYTES_MAX, "{flag} {}: larger than {FILE_BYTES_MAX} bytes", path.display());
+    std::fs::read_to_string(path).with_context(context)
+}
+
+/// Calls `on_change` with the file's content whenever it differs from the last content, initially `current`, until the
+/// cluster stops.
+pub(crate) fn watch(
+    flag: &'static str,
+    path: PathBuf,
+    mut current: String,
+    scope: &Scope,
+    mut on_change: impl FnMut(&str) -> Result<(), String> + Send + 'static,
+) -> Result<()> {
+    // Watch the directory, because files and directory symlinks are replaced by renaming.
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).context("watch files")?;
+    let flags = WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::CLOSE_WRITE | WatchFlags::ONLYDIR;
+    inotify::add_watch(&events, dir, flags).with_context(|| format!("watch {}", dir.display()))?;
+    // `AsyncFd` owns the descriptor, so the unsafe `register` would guarantee nothing more.
+    #[allow(deprecated)]
+    let events = AsyncFd::new(events).context("watch files")?;
+    let watch = async move {
+        let mut buffer = [0; 4096];
+        while let Ok(mut ready) = events.readable().await {
+            while rustix::io::read(events.get_ref(), &mut buffer).is_ok() {}
+            ready.clear_ready();
+            let text = match read(flag, &path) {
+                Ok(text) if text != current => text,
+                Ok(_) => continue,
+                // The file may be missing while it is being replaced.
+                Err(_) if !path.exists() => continue,
+                Err(error) => {
+                    tracing::error!("{error:#}: keeping the previous configuration");
+                    continue;
+                }
+            };
+            match on_change(&text) {
+                Ok(()) => tracing::info!("{flag} {}: reloaded", path.display()),
+                Err(error) => tracing::error!("{flag} {}: {error}: keeping the previous configuration", path.display()),
+            }
+            current = text;
+        }
+    };
+    scope.tasks.spawn(scope.stop.clone().run_until_cancelled_owned(watch));
+    Ok(())
+}

@@ -1,0 +1,103 @@
+//! User-provided serving certificates and client CAs.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail};
+use coracle_apiserver::{CipherSuites, NamedCertificate, Server, ServingCertificate, TlsOptions};
+use coracle_instance::Scope;
+
+use super::files;
+
+const CERTIFICATE: &str = "--tls-cert-file";
+const KEY: &str = "--tls-private-key-file";
+const NAMED: &str = "--tls-sni-cert-key";
+const CLIENTS: &str = "--client-ca-file";
+
+/// The API server's certificate options, under upstream's names.
+#[derive(Debug, Clone, Default)]
+pub struct CertificateOptions {
+    pub cert_file: Option<PathBuf>,
+    pub private_key_file: Option<PathBuf>,
+    pub named: Vec<NamedFiles>,
+    pub client_ca_file: Option<PathBuf>,
+    pub cipher_suites: CipherSuites,
+}
+
+/// One value of `--tls-sni-cert-key`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamedFiles {
+    pub cert_file: PathBuf,
+    pub private_key_file: PathBuf,
+    pub names: Vec<String>,
+}
+
+impl CertificateOptions {
+    /// Returns whether the default serving certificate is user-provided.
+    pub(crate) fn has_custom_certificate(&self) -> bool {
+        self.cert_file.is_some()
+    }
+
+    fn pair(&self) -> Result<Option<(&PathBuf, &PathBuf)>> {
+        match (&self.cert_file, &self.private_key_file) {
+            (Some(certificate), Some(key)) => Ok(Some((certificate, key))),
+            (None, None) => Ok(None),
+            _ => bail!("{CERTIFICATE} and {KEY} must be specified together"),
+        }
+    }
+
+    /// Loads the serving certificates. Pods connect to `cluster_addresses` and get the cluster's certificate there, the
+    /// only one they trust.
+    pub(crate) fn tls(&self, own_addresses: Vec<IpAddr>) -> Result<TlsOptions> {
+        let certificate = self.pair()?.map(|(certificate, key)| read(certificate, key)).transpose()?;
+        let named = self.named.iter().map(|own| {
+            Ok(NamedCertificate {
+                certificate: ServingCertificate {
+                    certificate_pem: files::read(NAMED, &own.cert_file)?,
+                    key_pem: files::read(NAMED, &own.private_key_file)?,
+                },
+                names: own.names.clone(),
+            })
+        });
+        let named = named.collect::<Result<_>>()?;
+        Ok(TlsOptions {
+            certificate,
+            sni_certificates: named,
+            in_cluster_addresses: own_addresses,
+            cipher_suites: self.cipher_suites.clone(),
+        })
+    }
+
+    /// Returns the client CA bundle: the cluster CA and those of `--client-ca-file`.
+    pub(crate) fn client_ca_bundle(&self, own: &str) -> Result<String> {
+        let Some(path) = &self.client_ca_file else { return Ok(own.to_owned()) };
+        let extra = files::read(CLIENTS, path)?;
+        if !extra.contains("-----BEGIN CERTIFICATE-----") {
+            bail!("{CLIENTS} {}: contains no certificate", path.display());
+        }
+        Ok(format!("{}\n{extra}", own.trim_end()))
+    }
+
+    /// Reloads the serving certificate whenever its files change.
+    pub(crate) fn watch_files(&self, server: &Arc<Server>, scope: &Scope) -> Result<()> {
+        let Some((certificate, key)) = self.pair()? else { return Ok(()) };
+        for (flag, path) in [(CERTIFICATE, certificate), (KEY, key)] {
+            let (server, certificate, key) = (Arc::clone(server), certificate.clone(), key.clone());
+            let current = files::read(flag, path)?;
+            files::watch(flag, path.clone(), current, scope, move |_| {
+                // Read both files. While only one is new they do not match, and the next event brings the other.
+                let read = read(&certificate, &key).map_err(|error| format!("{error:#}"))?;
+                server.configure_certificate(&read).map_err(|error| error.to_string())
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn read(certificate: &Path, key: &Path) -> Result<ServingCertificate> {
+    let pair =
+        ServingCertificate { certificate_pem: files::read(CERTIFICATE, certificate)?, key_pem: files::read(KEY, key)? };
+    pair.validate().with_context(|| format!("{CERTIFICATE} {} and {KEY} {}", certificate.display(), key.display()))?;
+    Ok(pair)
+}
