@@ -1,0 +1,6 @@
+//! Tests of decoding, encoding and publishing by schema.
+
+mod crd;
+mod decode;
+mod openapi;
+mod proto;

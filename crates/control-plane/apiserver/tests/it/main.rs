@@ -1,0 +1,20 @@
+//! Tests of an API server that runs in this process.
+
+mod admission;
+mod aggregation;
+mod all_endpoints;
+mod api;
+mod audit;
+mod authentication;
+mod authorization;
+#[path = "../common/mod.rs"]
+mod common;
+mod custom_resources;
+mod frames;
+mod metrics;
+mod policies;
+mod proxy;
+mod responses;
+mod serving;
+mod transport;
+mod webhooks;

@@ -1,0 +1,5 @@
+//! Tests of the workload controllers against a model of the cluster.
+
+mod cluster;
+mod rollouts;
+mod sets_and_jobs;

@@ -1,0 +1,34 @@
+//! Tests of the binary that need root or other programs.
+
+mod authentication;
+mod build;
+mod cluster;
+mod components;
+mod dashboard;
+mod devices;
+mod disk;
+mod dns;
+mod e2e;
+mod engine;
+mod etcd;
+mod flags;
+mod guest;
+mod ha;
+mod images;
+mod ingress;
+mod insight;
+mod install;
+mod kubectl;
+mod load_balancer;
+mod networks;
+#[path = "../no_node/mod.rs"]
+mod no_node;
+mod node;
+mod nodes;
+mod pods;
+mod policy;
+mod scheduler;
+mod storage;
+mod systemd;
+mod upgrade;
+mod upstream;

@@ -1,0 +1,96 @@
+//! Tests the memory use of a control plane without a node under load.
+
+use crate::no_node;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use coracle_api_meta::Gvr;
+use coracle_client::{Client, DynamicApi, Kubeconfig, WriteParams};
+use coracle_json::json;
+use http_body_util::BodyExt as _;
+use no_node::TestDir;
+use tokio::task::JoinSet;
+
+/// In total half the size of 10,000 typical pods, and faster to create.
+const PODS: usize = 1_000;
+const POD_BYTES: usize = 10_000;
+const LISTS: usize = 64;
+
+fn pod(index: usize) -> Vec<u8> {
+    let text = json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {"name": format!("p{index}"), "annotations": {"text": "x".repeat(POD_BYTES)}},
+        "spec": {"containers": [{"name": "c", "image": "registry.example/web:1.0"}]},
+    });
+    text.to_string().into_bytes()
+}
+
+async fn create(pods: &Arc<DynamicApi>) {
+    let mut tasks = JoinSet::new();
+    for first in 0..16 {
+        let pods = pods.clone();
+        tasks.spawn(async move {
+            for index in (first..PODS).step_by(16) {
+                pods.create(pod(index), &WriteParams::default()).await.expect("create");
+            }
+        });
+    }
+    tasks.join_all().await;
+}
+
+/// Streams a list response, discarding the chunks, and returns its size in bytes.
+async fn drain_list(pods: &DynamicApi, accept: &str) -> usize {
+    let request = http::Request::get(pods.path("", "")).header("accept", accept).body(Default::default());
+    let mut body = pods.client().send(request.expect("request")).await.expect("response").into_body();
+    let mut bytes = 0;
+    while let Some(frame) = body.frame().await {
+        bytes += frame.expect("complete").data_ref().map_or(0, |data| data.len());
+    }
+    bytes
+}
+
+/// Returns the peak resident memory in bytes since [`reset_peak`].
+fn peak(pid: u32) -> usize {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("status");
+    let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("line");
+    line.trim().trim_end_matches(" kB").parse::<usize>().expect("number") * 1024
+}
+
+/// Resets the peak resident memory. See `man 5 proc_pid_clear_refs`.
+fn reset_peak(pid: u32) {
+    std::fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("write");
+}
+
+#[test]
+fn concurrent_lists_use_bounded_memory() {
+    let dir = TestDir::new();
+    let data = dir.path("data");
+    // A debug build on a busy machine needs more than the default minute for all lists.
+    let flags =
+        ["--no-scheduler", "--no-controllers", "--disable-admission-plugins=ServiceAccount", "--request-timeout=15m"];
+    let running = dir.start_with(&data, &flags);
+    let pid = running.0.id();
+    let kubeconfig = Kubeconfig::load(&dir.path("kubeconfig")).expect("kubeconfig");
+    let config = kubeconfig.client_config(None, Path::new("/")).expect("config");
+    let runtime = tokio::runtime::Runtime::new().expect("runtime");
+    runtime.block_on(async {
+        let client = Client::connect(config, "test").expect("client");
+        let pods = Arc::new(DynamicApi::namespaced(&client, &Gvr::new("", "v1", "pods"), "default"));
+        create(&pods).await;
+        for accept in ["application/json", "application/vnd.kubernetes.protobuf"] {
+            reset_peak(pid);
+            let before = peak(pid);
+            let mut lists = JoinSet::new();
+            for _ in 0..LISTS {
+                let pods = pods.clone();
+                lists.spawn(async move { drain_list(&pods, accept).await });
+            }
+            let bytes = lists.join_all().await;
+            let grown = peak(pid) - before;
+            eprintln!("{accept}: {} bytes each, grown by {grown} from {before}", bytes[0]);
+            assert!(bytes.iter().all(|length| *length > PODS * POD_BYTES), "{bytes:?}");
+            assert!(grown < 64 << 20, "grown by {grown} bytes for {LISTS} lists of {} bytes", bytes[0]);
+        }
+    });
+}

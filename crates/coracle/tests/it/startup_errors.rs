@@ -1,0 +1,279 @@
+//! Tests that a rejected start fails immediately with one clear message and leaves nothing behind. Uses the real
+//! binary, without a running node.
+
+use crate::no_node;
+
+use std::path::Path;
+use std::process::Command;
+
+use no_node::TestDir;
+
+/// Runs a start that must fail, and returns its standard error.
+fn failed_start(dir: &TestDir, data: &Path) -> String {
+    let output = dir.up(data).output().expect("run");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[test]
+fn rejects_invalid_data_dir_and_kubeconfig() {
+    let dir = TestDir::new();
+    let file = dir.path("file");
+    std::fs::write(&file, "precious").expect("write");
+    let text = failed_start(&dir, &file);
+    assert_eq!(
+        text,
+        format!("coracle: data directory {} is a file: pass a directory with --data-dir\n", file.display())
+    );
+    std::fs::write(dir.path("kubeconfig"), "}garbage{").expect("write");
+    let data = dir.path("data");
+    let text = failed_start(&dir, &data);
+    assert!(text.starts_with(&format!("coracle: kubeconfig {}: ", dir.path("kubeconfig").display())), "{text}");
+    assert!(!data.exists(), "validated before anything is created");
+    assert_eq!(std::fs::read_to_string(file).expect("read"), "precious");
+}
+
+#[test]
+fn rejects_invalid_and_conflicting_flags() {
+    let dir = TestDir::new();
+    let data = dir.path("data");
+    let failed_start = |arguments: &[&str]| {
+        let output = dir.up(&data).args(arguments).output().expect("run");
+        assert!(!output.status.success(), "{arguments:?}");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    let text = failed_start(&["--pod-cidr", "10.96.4.0/24"]);
+    assert!(text.contains("--pod-cidr 10.96.4.0/24 and --service-cidr 10.96.0.0/16 overlap"), "{text}");
+    let text = failed_start(&["--pod-cidr", "fd00::/64"]);
+    assert!(text.contains("not of the same family"), "{text}");
+    let text = failed_start(&["--pod-cidr", "10.244.0.7/24"]);
+    assert!(text.contains("did you mean 10.244.0.0/24?"), "{text}");
+    let text = failed_start(&["--node-name", &"n".repeat(64)]);
+    assert!(text.contains("must be no more than 63 characters"), "{text}");
+    let text = failed_start(&["--service-cidr", "127.0.0.0/16"]);
+    assert!(text.contains("--service-cidr \"127.0.0.0/16\" cannot be used"), "{text}");
+    let text = failed_start(&["--insecure-registry", "http://r.test"]);
+    assert!(text.contains("is not HOST:PORT"), "{text}");
+    let text = failed_start(&["--node-name", "Not_A_Name"]);
+    assert!(text.contains("a lowercase RFC 1123 subdomain"), "{text}");
+    // This error is detected after the store has been opened.
+    let text = failed_start(&["--token-auth-file", "/nonexistent"]);
+    assert!(text.contains("/nonexistent"), "{text}");
+    assert!(!data.exists(), "a failed first start leaves no partial cluster");
+}
+
+#[test]
+fn rejects_non_local_listen_address() {
+    let dir = TestDir::new();
+    let mut up = Command::new(env!("CARGO_BIN_EXE_coracle"));
+    up.args(["up", "--no-node", "--listen", "192.0.2.1:7000", "--kubeconfig"]).arg(dir.path("kubeconfig"));
+    let output = up.arg("--data-dir").arg(dir.path("data")).output().expect("run");
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(text, "coracle: 192.0.2.1 is not an address of this host: choose another with --listen\n");
+    assert!(!dir.path("data").exists(), "nothing is left behind");
+}
+
+#[test]
+fn rejects_host_without_cgroups() {
+    let dir = TestDir::new();
+    let data = dir.path("data");
+    // Reproduces the mounts that `ip netns exec` leaves.
+    let hidden = "umount -l /sys && mount -t tmpfs none /sys && exec \"$0\" \"$@\"";
+    let mut up = Command::new("unshare");
+    up.args(["--mount", "sh", "-c", hidden, env!("CARGO_BIN_EXE_coracle"), "up", "--listen", "127.0.0.1:0"]);
+    up.arg("--kubeconfig").arg(dir.path("kubeconfig")).arg("--data-dir").arg(&data);
+    let output = up.output().expect("run");
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(text.contains("nsenter --net="), "{text}");
+    assert!(!data.exists(), "the next start may choose another name for the node");
+}
+
+#[test]
+fn closed_stdout_does_not_panic() {
+    let dir = TestDir::new();
+    let data = dir.path("data");
+    let running = dir.start(&data);
+    let script = format!(
+        "{} kubectl get clusterroles -o yaml --kubeconfig {} | head -1",
+        env!("CARGO_BIN_EXE_coracle"),
+        dir.path("kubeconfig").display()
+    );
+    let output = Command::new("sh").args(["-c", &script]).output().expect("run");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "apiVersion: v1\n");
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "");
+    let alive = Command::new("kill").args(["-0", &running.0.id().to_string()]).status().expect("run");
+    assert!(alive.success(), "the cluster survives a closed stdout");
+    drop(running);
+}
+
+#[test]
+fn rejects_data_dir_in_use_or_damaged() {
+    let dir = TestDir::new();
+    let data = dir.path("data");
+    let running = dir.start(&data);
+    let text = failed_start(&dir, &data);
+    assert!(text.contains(&format!("is in use by process {}: stop that one first", running.0.id())), "{text}");
+    drop(running);
+
+    let good = std::fs::read(data.join("pki/ca.key")).expect("read");
+    std::fs::write(data.join("pki/ca.key"), "no key").expect("write");
+    let text = failed_start(&dir, &data);
+    assert!(
+        text.contains(&format!("{} is damaged: it holds no private key", data.join("pki/ca.key").display())),
+        "{text}"
+    );
+    std::fs::write(data.join("pki/ca.key"), good).expect("write");
+
+    for file in ["pki/encryption.key", "pki/sa.key", "cluster.json"] {
+        std::fs::rename(data.join(file), dir.path("away")).expect("rename");
+        let text = failed_start(&dir, &data);
+        assert!(text.contains(file) && text.contains("put it back from a copy, or remove the cluster"), "{text}");
+        assert!(!data.join(file).exists(), "{file} is not regenerated");
+        std::fs::rename(dir.path("away"), data.join(file)).expect("rename");
+    }
+    std::fs::rename(data.join("store"), dir.path("copy")).expect("rename");
+    let text = failed_start(&dir, &data);
+    assert!(text.contains("has lost its data") && text.contains("Put it back from a copy"), "{text}");
+    std::fs::rename(dir.path("copy"), data.join("store")).expect("rename");
+    drop(dir.start(&data));
+
+    // A cluster that cannot be repaired can still be reset, also when it is located by its kubeconfig context.
+    std::fs::write(data.join("cluster.json"), "").expect("write");
+    let text = failed_start(&dir, &data);
+    assert!(text.contains("cluster.json is damaged") && text.contains("coracle reset"), "{text}");
+    std::fs::write(data.join("mine"), "precious").expect("write");
+    let mut reset = Command::new(env!("CARGO_BIN_EXE_coracle"));
+    let reset = reset.args(["reset", "--yes", "--kubeconfig"]).arg(dir.path("kubeconfig")).output().expect("run");
+    assert!(reset.status.success(), "{reset:?}");
+    let left: Vec<_> = std::fs::read_dir(&data).expect("directory").flatten().map(|entry| entry.file_name()).collect();
+    assert_eq!(left, ["mine"]);
+    assert!(!dir.path("kubeconfig").exists(), "the kubeconfig held only this cluster's context");
+}
+
+#[test]
+fn truncated_wal_requires_accept_data_loss() {
+    let dir = TestDir::new();
+    let data = dir.path("data");
+    let mut running = dir.start(&data);
+    let stop = Command::new("kill").args(["-INT", &running.0.id().to_string()]).status().expect("run");
+    assert!(stop.success() && running.0.wait().expect("ends").success());
+    let log = data.join("store/log-1");
+    let good = std::fs::read(&log).expect("read");
+    std::fs::write(&log, "").expect("write");
+    let text = failed_start(&dir, &data);
+    let reason = format!("{} is damaged: it is empty: writes up to revision ", log.display());
+    assert!(text.contains(&reason) && text.contains("start once with --accept-data-loss"), "{text}");
+    std::fs::write(&log, good).expect("write");
+    // After a kill, the WAL itself does not record that it is complete.
+    drop(dir.start(&data));
+    let mark = data.join("store/mark");
+    std::fs::write(&mark, "").expect("write");
+    let text = failed_start(&dir, &data);
+    assert!(text.contains(&format!("{} is damaged: it is missing", mark.display())), "{text}");
+    drop(dir.start_with(&data, &["--accept-data-loss"]));
+    drop(dir.start(&data));
+}
+
+#[test]
+fn missing_encryption_key_requires_accept_data_loss() {
+    let dir = TestDir::new();
+    let data = dir.path("data");
+    let kubectl = |arguments: &[&str]| dir.kubectl(arguments);
+    let running = dir.start(&data);
+    for (kind, name) in [("Secret", "sealed"), ("ConfigMap", "open")] {
+        let manifest = dir.path(name);
+        std::fs::write(&manifest, format!("{{apiVersion: v1, kind: {kind}, metadata: {{name: {name}}}}}"))
+            .expect("write");
+        let text = kubectl(&["create", "-f", &manifest.display().to_string()]);
+        assert!(text.ends_with(" created\n"), "{text}");
+    }
+    drop(running);
+    std::fs::remove_file(data.join("pki/encryption.key")).expect("remove");
+    let text = failed_start(&dir, &data);
+    assert!(text.contains("start once with --accept-data-loss"), "{text}");
+    drop(dir.start_with(&data, &["--accept-data-loss"]));
+    let _running = dir.start(&data);
+    assert_eq!(kubectl(&["get", "configmap", "open", "-o", "name"]), "configmap/open\n");
+    let text = kubectl(&["get", "secret", "sealed"]);
+    assert!(text.contains("\"sealed\" not found"), "{text}");
+}
+
+#[test]
+fn resetting_a_copy_keeps_the_original() {
+    let dir = TestDir::new();
+    let (data, copy) = (dir.path("data"), dir.path("copy"));
+    let running = dir.start(&data);
+    std::fs::write(data.join("mine"), "precious").expect("write");
+    let copied = Command::new("cp").arg("-a").args([&data, &copy]).status().expect("run");
+    assert!(copied.success());
+    let reset = |data: &Path| {
+        let mut reset = Command::new(env!("CARGO_BIN_EXE_coracle"));
+        let output = reset.args(["reset", "--yes", "--data-dir"]).arg(data).output().expect("run");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    let expected_output = |data: &Path| {
+        let data = data.display();
+        format!("Removed the cluster in {data}.\nThe directory was kept because it contains other files.\n")
+    };
+    assert_eq!(reset(&copy), expected_output(&copy));
+    let context = std::fs::read_to_string(dir.path("kubeconfig")).expect("read");
+    assert!(context.contains("coracle") && data.join("cluster.json").exists(), "the original is unaffected");
+    drop(running);
+    assert_eq!(reset(&data), expected_output(&data));
+    assert_eq!(std::fs::read_to_string(data.join("mine")).expect("kept"), "precious");
+}
+
+#[test]
+fn starts_from_a_backup() {
+    let dir = TestDir::new();
+    let (data, copy) = (dir.path("data"), dir.path("copy"));
+    let running = dir.start(&data);
+    let coracle = |arguments: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_coracle"));
+        let output = command.args(arguments).env("KUBECONFIG", dir.path("kubeconfig")).output().expect("run");
+        format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+    };
+    let manifest = dir.path("secret.yaml");
+    std::fs::write(&manifest, "{apiVersion: v1, kind: Secret, metadata: {name: kept}, stringData: {a: b}}")
+        .expect("write");
+    assert_eq!(coracle(&["kubectl", "create", "-f", &manifest.display().to_string()]), "secret/kept created\n");
+    let target = copy.display().to_string();
+    let backup = || coracle(&["backup", &target, "--data-dir", &data.display().to_string()]);
+    let text = backup();
+    assert!(text.starts_with(&format!("Copied the cluster in {} to {target}.\n", data.display())), "{text}");
+    let text = backup();
+    assert!(text.contains("is not empty: choose a new directory"), "{text}");
+    drop(running);
+    let _restored = dir.start(&copy);
+    let text = coracle(&["kubectl", "get", "secret", "kept", "-o", "jsonpath={.data.a}"]);
+    assert_eq!(text, "Yg==");
+    let settings = |dir: &Path| std::fs::read_to_string(dir.join("cluster.json")).expect("read");
+    let instance = |text: String| text.lines().find(|line| line.contains("instance")).expect("named").to_owned();
+    assert_ne!(instance(settings(&data)), instance(settings(&copy)), "both can run side by side");
+}
+
+#[test]
+fn no_controllers_flag_disables_controllers() {
+    let dir = TestDir::new();
+    let data = dir.path("data");
+    let kubectl = |arguments: &[&str]| dir.kubectl(arguments);
+    let bare = dir.start_with(&data, &["--no-controllers", "--no-scheduler"]);
+    let manifest = dir.path("namespace.yaml");
+    std::fs::write(&manifest, "{apiVersion: v1, kind: Namespace, metadata: {name: left-alone}}").expect("write");
+    assert_eq!(kubectl(&["create", "-f", &manifest.display().to_string()]), "namespace/left-alone created\n");
+    drop(bare);
+    // The namespace has no default service account, which is the first thing that controllers would create.
+    let bare = dir.start_with(&data, &["--no-controllers"]);
+    let text = kubectl(&["get", "serviceaccounts", "-n", "left-alone"]);
+    assert!(text.contains("No resources found in left-alone namespace."), "{text}");
+    drop(bare);
+    let _full = dir.start(&data);
+    for _ in 0..200 {
+        if kubectl(&["get", "serviceaccounts", "-n", "left-alone"]).contains("default") {
+            return;
+        }
+        std::thread::sleep(std::time::Duration::from_millis(50));
+    }
+    panic!("the controllers did not create the default service account");
+}

@@ -1,0 +1,4 @@
+//! Tests of the DNS server on loopback addresses.
+
+mod answers;
+mod follow;

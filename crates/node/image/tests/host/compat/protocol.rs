@@ -1,0 +1,209 @@
+//! Resolving, retries, authentication and mirrors, against mock registries.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use coracle_image::{Credentials, Digest, ImageRecord};
+use coracle_json::json;
+use sha2::{Digest as _, Sha512};
+
+use crate::compat::image::{Image, MANIFEST_TYPE, Tar};
+use crate::compat::mock::{Mock, Request, Response};
+use crate::compat::{open_store, write};
+
+const BASIC: &str = "Basic bWU6c2VjcmV0";
+
+fn me() -> Credentials {
+    Credentials::basic("me", "secret")
+}
+
+async fn pull_in(dir: &Path, name: &str, credentials: &Credentials) -> Result<ImageRecord, String> {
+    open_store(dir).pull(name, credentials).await.map_err(|error| error.to_string())
+}
+
+async fn pull(registry: &Mock, credentials: &Credentials) -> Result<ImageRecord, String> {
+    pull_in(tempfile::tempdir().unwrap().path(), &registry.image_name(), credentials).await
+}
+
+fn challenge(realm: &str) -> Response {
+    Response::new(401, "").header("www-authenticate", format!("Bearer realm=\"http://{realm}/token\",service=\"test\""))
+}
+
+/// Starts a registry that accepts only the token `good`, which it expects from `realm`.
+fn registry_with_realm(realm: &Mock) -> Mock {
+    let (image, realm) = (Image::simple(), realm.address.clone());
+    Mock::start(move |request| match request.header("authorization") {
+        Some("Bearer good") => Response::from_image(&image, request),
+        _ => challenge(&realm),
+    })
+}
+
+fn redirect(to: &str, request: &Request) -> Response {
+    Response::new(307, "").header("location", format!("http://{to}{}", request.target))
+}
+
+fn assert_got_no_secret(server: &Mock) {
+    let requests = format!("{:?}", server.take_requests());
+    assert!(requests != "[]" && !requests.contains(BASIC) && !requests.contains("secret"), "{requests}");
+}
+
+#[tokio::test]
+async fn pulls_an_unchanged_image_with_one_head_request() {
+    let (dir, registry) = (tempfile::tempdir().unwrap(), Mock::serving(Image::simple()));
+    let record = pull_in(dir.path(), &registry.image_name(), &me()).await.unwrap();
+    assert_eq!(registry.take_requests()[0].method, "HEAD");
+    let other_tag = registry.image_name().replace(":v1", ":v2");
+    for name in [&registry.image_name(), record.digests.first().unwrap(), &other_tag] {
+        assert_eq!(pull_in(dir.path(), name, &me()).await.unwrap().id, record.id);
+        assert_eq!(registry.take_requests().iter().map(|request| &request.method).collect::<Vec<_>>(), ["HEAD"]);
+    }
+    assert!(open_store(dir.path()).find(&other_tag).is_some());
+}
+
+#[tokio::test]
+async fn falls_back_to_get_where_head_does_not_work() {
+    let wrong_digest = || Response::new(200, "").header("docker-content-digest", Digest::of(b""));
+    let responses: [fn() -> Response; 3] = [|| Response::new(405, ""), || Response::new(200, ""), wrong_digest];
+    for head in responses {
+        let image = Image::simple();
+        let registry =
+            Mock::start(
+                move |request| if request.method == "HEAD" { head() } else { Response::from_image(&image, request) },
+            );
+        pull(&registry, &me()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn retries_every_request_after_a_transient_failure() {
+    for status in [429, 503, 200] {
+        let (image, mut seen) = (Image::simple(), BTreeSet::new());
+        let registry = Mock::start(move |request| match (seen.insert(request.target.clone()), status) {
+            (false, _) => Response::from_image(&image, request),
+            (true, 200) => Response { cut_after: Some(10), ..Response::from_image(&image, request) },
+            (true, _) => Response::new(status, "").header("retry-after", 0),
+        });
+        pull(&registry, &me()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn gives_up_on_lasting_rate_limits() {
+    for (retry_after, attempts) in [(0, 5), (3600, 1)] {
+        let registry = Mock::start(move |_| Response::new(429, "").header("retry-after", retry_after));
+        let error = pull(&registry, &me()).await.unwrap_err();
+        assert!(error.ends_with(&format!("429 Too Many Requests (Retry-After: {retry_after})")), "{error}");
+        assert_eq!(registry.take_requests().len(), attempts);
+    }
+}
+
+#[tokio::test]
+async fn mirrors_and_redirect_targets_get_no_credentials() {
+    let foreign_realm = Mock::start(|_| Response::new(200, r#"{"token": "good"}"#));
+    let (mirror_realm, storage) = (Mock::start(|_| Response::new(401, "")), registry_with_realm(&foreign_realm));
+    let token_mirror = registry_with_realm(&mirror_realm);
+    let basic_mirror = Mock::start(|_| Response::new(401, "").header("www-authenticate", "Basic"));
+    let storage_address = storage.address.clone();
+    let registry = Mock::start(move |request| match (request.header("authorization"), request.header("x-key")) {
+        (Some(BASIC), Some("secret")) => redirect(&storage_address, request),
+        _ => Response::new(401, "").header("www-authenticate", "Basic realm=test"),
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let hosts = format!(
+        "header.x-key = 'secret'\n[host.'http://{}']\n[host.'http://{}']",
+        token_mirror.address, basic_mirror.address
+    );
+    write(&dir.path().join("certs.d").join(&registry.address).join("hosts.toml"), hosts);
+    pull_in(dir.path(), &registry.image_name(), &me()).await.unwrap();
+    for server in [&token_mirror, &mirror_realm, &basic_mirror, &storage, &foreign_realm] {
+        assert_got_no_secret(server);
+    }
+}
+
+#[tokio::test]
+async fn uses_a_mirror_only_within_its_capabilities() {
+    let (registry, mirror) = (Mock::serving(Image::simple()), Mock::serving(Image::simple()));
+    let dir = tempfile::tempdir().unwrap();
+    let hosts = format!("[host.'http://{}/v2/cache']\ncapabilities = ['pull']\noverride_path = true", mirror.address);
+    write(&dir.path().join("certs.d/_default/hosts.toml"), hosts);
+    pull_in(dir.path(), &registry.image_name(), &me()).await.unwrap();
+    let targets = |server: &Mock| server.take_requests().into_iter().map(|request| request.target).collect::<Vec<_>>();
+    assert_eq!(targets(&registry), ["/v2/team/app/manifests/v1"]);
+    let expected = format!(
+        "/v2/cache/team/app/manifests/{}?ns={}",
+        Image::simple().digest(),
+        registry.address.replace(':', "%3A")
+    );
+    assert_eq!(targets(&mirror)[0], expected);
+}
+
+#[tokio::test]
+async fn follows_redirects_of_the_token_service() {
+    let other = Mock::start(|_| Response::new(200, r#"{"token": "good"}"#));
+    let other_address = other.address.clone();
+    let realm = Mock::start(move |request| match (request.path(), request.header("authorization")) {
+        ("/token", _) => Response::new(302, "").header("location", "moved"),
+        ("/moved", Some(BASIC)) => redirect(&other_address, request),
+        _ => Response::new(403, ""),
+    });
+    pull(&registry_with_realm(&realm), &me()).await.unwrap();
+    assert_got_no_secret(&other);
+}
+
+#[tokio::test]
+async fn posts_passwords_and_identity_tokens_to_an_oauth2_service() {
+    let identity = Credentials { identity_token: "r+t".into(), ..Credentials::default() };
+    let grants = ["grant_type=password&username=me&password=secret", "grant_type=refresh_token&refresh_token=r%2Bt"];
+    for (credentials, grant) in [me(), identity].iter().zip(grants) {
+        let realm = Mock::start(move |request| match request.method.as_str() {
+            "POST" if request.body.ends_with(grant) => Response::new(200, r#"{"token": "", "access_token": "good"}"#),
+            _ => Response::new(405, ""),
+        });
+        pull(&registry_with_realm(&realm), credentials).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn renews_a_token_that_expires_during_the_pull() {
+    let (image, mut generation) = (Image::simple(), 0);
+    let registry = Mock::start(move |request| {
+        if request.path() == "/token" {
+            return Response::new(200, format!(r#"{{"token": "{generation}"}}"#));
+        }
+        if request.header("authorization") != Some(&format!("Bearer {generation}")) {
+            return challenge(&request.server);
+        }
+        generation += 1;
+        Response::from_image(&image, request)
+    });
+    pull(&registry, &Credentials::default()).await.unwrap();
+}
+
+#[tokio::test]
+async fn pulls_repeated_layers_with_sha512_digests_concurrently() {
+    let layers = ["a", "b", "a", "a", "c", "b"].map(|content| Tar::default().file("file", content).end());
+    let sha512 = |content: &[u8]| {
+        Sha512::digest(content).iter().fold("sha512:".to_owned(), |text, byte| format!("{text}{byte:02x}"))
+    };
+    let image = Image::with_digests(&layers, sha512);
+    let (dir, registry) = (tempfile::tempdir().unwrap(), Mock::serving(image.clone()));
+    let (store, credentials) = (open_store(dir.path()), me());
+    let (by_tag, by_digest) = (registry.image_name(), format!("{}/other@{}", registry.address, image.digest()));
+    let (record, _) =
+        tokio::try_join!(store.pull(&by_tag, &credentials), store.pull(&by_digest, &credentials)).unwrap();
+    store.collect(Default::default).unwrap();
+    let contents = store.layer_dirs(&record.layers).into_iter().map(|dir| std::fs::read_to_string(dir.join("file")));
+    assert_eq!(contents.map(Result::unwrap).collect::<String>(), "abaacb");
+    assert_eq!(record.layers.iter().collect::<BTreeSet<_>>().len(), 6);
+}
+
+#[tokio::test]
+async fn downloads_a_foreign_layer_from_its_url() {
+    let (mut image, storage) = (Image::simple(), Mock::serving(Image::simple()));
+    let mut manifest: coracle_json::Value = coracle_json::from_slice(&image.blobs[image.digest()]).unwrap();
+    let digest = manifest["layers"][0]["digest"].as_str().unwrap().to_owned();
+    manifest["layers"][0]["urls"] = json!([format!("http://{}/{digest}", storage.address)]);
+    image.blobs.remove(&digest);
+    pull(&Mock::serving(image.with_root(MANIFEST_TYPE, &manifest)), &me()).await.unwrap();
+    assert_got_no_secret(&storage);
+}

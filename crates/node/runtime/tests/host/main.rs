@@ -1,0 +1,9 @@
+//! Tests with real containers. They need root.
+
+mod adoption;
+mod host;
+mod isolation;
+mod layers;
+mod runtime;
+mod streams;
+mod support;
