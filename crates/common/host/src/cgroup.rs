@@ -5,8 +5,6 @@
 //! but can still kill, freeze and report emptiness. Nothing outside the given path is written, except
 //! `cgroup.subtree_control` of v2 ancestors and the cpusets of v1 ancestors.
 
-#[cfg(test)]
-mod enforced;
 mod io;
 mod limits;
 pub mod stats;
@@ -394,27 +392,6 @@ mod tests {
         assert_eq!(["cpu.max", "memory.max", "pids.max"].map(read), ["max 100000", "max", "max"]);
         std::fs::write(dir.path().join("a/b/memory.events"), "low 0\noom 1\noom_kill 2\n").unwrap();
         assert_eq!(group.oom_kills(), 2);
-    }
-
-    #[test]
-    fn cgroups_track_limit_and_kill_processes() {
-        let all = Cgroups::discover().unwrap();
-        let name = format!("/coracle-test-{}", std::process::id());
-        let (parent, group) = (all.group(&name).unwrap(), all.group(&format!("{name}/inner")).unwrap());
-        group.create().unwrap();
-        let limits = Limits { memory: 64 << 20, cpu_quota: 50_000, cpu_period: 100_000, pids: 10, ..Limits::default() };
-        group.set(&limits).unwrap();
-        let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
-        let pid = i32::try_from(child.id()).unwrap();
-        group.add(pid).unwrap();
-        assert_eq!(parent.pids(), vec![pid]);
-        assert_eq!(group.limits().memory, 64 << 20);
-        assert_eq!(group.limits().cpu_quota, 50_000);
-        assert_eq!(group.usage().pids, 1);
-        parent.kill().unwrap();
-        child.wait().unwrap();
-        parent.remove().unwrap();
-        assert!(!parent.exists());
     }
 
     #[test]

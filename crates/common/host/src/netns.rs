@@ -110,20 +110,3 @@ pub fn set_loopback_up() -> Result<()> {
     };
     if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()).context(operation) }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn creates_and_removes_named_namespaces() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("ns");
-        create_at(&path).unwrap();
-        let links = run_in(&path, || std::fs::read_to_string("/proc/thread-self/net/dev").unwrap()).unwrap();
-        assert_eq!(links.lines().count(), 3, "{links}");
-        remove_at(&path).unwrap();
-        remove_at(&path).unwrap();
-        assert!(!path.exists());
-    }
-}

@@ -1,13 +1,13 @@
 //! Authentication tests in which one cluster trusts another. Uses the real binary and stock kubectl, without a node.
 
-use crate::no_node;
-
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use coracle_testkit::wait_for;
-use no_node::TestDir;
+
+use crate::no_node;
+use crate::no_node::TestDir;
 
 /// Runs a program and returns its standard output, or its standard error on failure.
 fn run(program: &str, arguments: &[&str]) -> Result<String, String> {

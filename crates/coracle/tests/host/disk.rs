@@ -1,13 +1,11 @@
 //! Tests with a full or slow disk under the cluster's data directory.
 
-use crate::no_node;
-
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use no_node::{Running, TestDir};
+use crate::no_node::{Running, TestDir};
 
 const DISK_BYTES: u64 = 96 << 20;
 const VALUE_BYTES: usize = 200 << 10;

@@ -1,11 +1,9 @@
 //! Tests of kube-apiserver flags that change behavior, with the real binary and stock kubectl, without a node.
 
-use crate::no_node;
-
 use std::path::Path;
 use std::process::Command;
 
-use no_node::TestDir;
+use crate::no_node::TestDir;
 
 fn run(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output().expect("run");

@@ -1,11 +1,9 @@
 //! Tests that `coracle kubectl` and stock kubectl print the same output for the same objects.
 
-use crate::no_node;
-
 use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
 
-use no_node::TestDir;
+use crate::no_node::TestDir;
 
 const OBJECTS: &str = r#"
 apiVersion: networking.k8s.io/v1

@@ -1,5 +1,6 @@
 //! Tests of the binary that need root or other programs.
 
+mod startup_errors;
 mod authentication;
 mod build;
 mod cluster;

@@ -23,7 +23,8 @@ fn in_private_host(name: &str) -> bool {
     }
     let mut test = Command::new("unshare");
     test.args(["--net", "--mount"]).arg(std::env::current_exe().expect("test binary"));
-    let output = test.args(["--exact", &format!("node::{name}"), "--nocapture"]).env(INSIDE, "1").output().expect("run unshare");
+    let output =
+        test.args(["--exact", &format!("node::{name}"), "--nocapture"]).env(INSIDE, "1").output().expect("run unshare");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success() && text.contains("1 passed"), "{text}");
     false

@@ -1,11 +1,9 @@
 //! Tests that `coracle bench` cleans up after itself, even when interrupted. Uses a control plane without a node.
 
-use crate::no_node;
-
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use no_node::TestDir;
+use crate::no_node::TestDir;
 
 struct Bench {
     dir: TestDir,

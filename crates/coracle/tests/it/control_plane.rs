@@ -1,10 +1,9 @@
 //! Control plane guarantees that need the real process: durable Leases, and warnings that reach kubectl.
 
-use crate::no_node;
-
 use coracle_json::{Value, json};
 use coracle_testkit::Kubectl;
-use no_node::TestDir;
+
+use crate::no_node::TestDir;
 
 fn kubectl(dir: &TestDir) -> Kubectl {
     Kubectl { kubeconfig: dir.path("kubeconfig"), namespace: "default".to_owned() }

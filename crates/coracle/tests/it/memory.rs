@@ -1,7 +1,5 @@
 //! Tests the memory use of a control plane without a node under load.
 
-use crate::no_node;
-
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,8 +7,9 @@ use coracle_api_meta::Gvr;
 use coracle_client::{Client, DynamicApi, Kubeconfig, WriteParams};
 use coracle_json::json;
 use http_body_util::BodyExt as _;
-use no_node::TestDir;
 use tokio::task::JoinSet;
+
+use crate::no_node::TestDir;
 
 /// In total half the size of 10,000 typical pods, and faster to create.
 const PODS: usize = 1_000;

@@ -1,12 +1,11 @@
 //! Simulated nodes, and the benchmarks that run on them.
 
-use crate::no_node;
-
 use std::process::Command;
 use std::time::Duration;
 
 use coracle_testkit::wait_for;
-use no_node::TestDir;
+
+use crate::no_node::TestDir;
 
 const WAIT: Duration = Duration::from_secs(120);
 

@@ -1,12 +1,10 @@
 //! Tests that a rejected start fails immediately with one clear message and leaves nothing behind. Uses the real
 //! binary, without a running node.
 
-use crate::no_node;
-
 use std::path::Path;
 use std::process::Command;
 
-use no_node::TestDir;
+use crate::no_node::TestDir;
 
 /// Runs a start that must fail, and returns its standard error.
 fn failed_start(dir: &TestDir, data: &Path) -> String {
@@ -71,21 +69,6 @@ fn rejects_non_local_listen_address() {
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(text, "coracle: 192.0.2.1 is not an address of this host: choose another with --listen\n");
     assert!(!dir.path("data").exists(), "nothing is left behind");
-}
-
-#[test]
-fn rejects_host_without_cgroups() {
-    let dir = TestDir::new();
-    let data = dir.path("data");
-    // Reproduces the mounts that `ip netns exec` leaves.
-    let hidden = "umount -l /sys && mount -t tmpfs none /sys && exec \"$0\" \"$@\"";
-    let mut up = Command::new("unshare");
-    up.args(["--mount", "sh", "-c", hidden, env!("CARGO_BIN_EXE_coracle"), "up", "--listen", "127.0.0.1:0"]);
-    up.arg("--kubeconfig").arg(dir.path("kubeconfig")).arg("--data-dir").arg(&data);
-    let output = up.output().expect("run");
-    let text = String::from_utf8_lossy(&output.stderr);
-    assert!(text.contains("nsenter --net="), "{text}");
-    assert!(!data.exists(), "the next start may choose another name for the node");
 }
 
 #[test]

@@ -96,7 +96,7 @@ impl From<Digest> for String {
 }
 
 #[derive(Clone)]
-pub(crate) enum Hasher {
+pub enum Hasher {
     Sha256(Sha256),
     Sha384(Sha384),
     Sha512(Sha512),

@@ -48,8 +48,6 @@ mod save;
 mod session;
 mod stack;
 mod store;
-#[cfg(test)]
-mod tests;
 mod tls;
 mod token;
 mod tree;
@@ -77,6 +75,13 @@ pub use reference::Reference;
 pub use store::{ImageStore, Temporary};
 pub use tree::{Tree, TreeNode};
 pub use writer::LayerWriter;
+
+/// What the tests that need root use beside the public items.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::digest::Hasher;
+    pub use crate::layer::{Unpacked, unpack};
+}
 
 /// Runs blocking work outside the async executor.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {

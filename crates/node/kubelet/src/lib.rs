@@ -59,3 +59,12 @@ pub use error::{Error, Result};
 pub use log_dirs::LogDirs;
 pub use node::start::{InProcessConnector, Kubelet, Updater};
 pub use shutdown::Shutdown;
+
+/// What the tests that need root use beside the public items.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::volumes::device::format_and_mount;
+    pub use crate::volumes::empty_dir::{Medium, set_up as set_up_empty_dir};
+    pub use crate::volumes::local::mount as mount_local;
+    pub use crate::volumes::mount_options::MountOptions;
+}

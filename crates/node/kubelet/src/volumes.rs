@@ -3,11 +3,11 @@
 mod atomic;
 mod claims;
 pub(crate) mod csi;
-mod device;
-mod empty_dir;
+pub(crate) mod device;
+pub(crate) mod empty_dir;
 mod host_path;
-mod local;
-mod mount_options;
+pub(crate) mod local;
+pub(crate) mod mount_options;
 mod nfs;
 mod ownership;
 mod payload;

@@ -47,6 +47,12 @@ pub use image_users::{PodContainer, pod_containers};
 pub use runtime::{Config, Runtime};
 pub use sandbox::is_netns_name;
 
+/// What the tests that need kernel headers use beside the public items.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::seccomp::numbers::{Abi, X32_BIT};
+}
+
 /// Runs the internal subcommand that `arguments` (starting with the program name) select, and returns its exit code.
 /// Returns `None` for any other command line. Must be called before any thread is started.
 #[must_use]

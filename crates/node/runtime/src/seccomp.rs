@@ -5,7 +5,7 @@
 
 mod compile;
 mod default;
-mod numbers;
+pub(crate) mod numbers;
 pub(crate) mod oci;
 mod profile;
 

@@ -1,7 +1,5 @@
 //! Server-side apply and the ownership of fields.
 
-use crate::common;
-
 use coracle_api_merge::{
     ApplyError, FieldFilter, FieldManager, FieldSet, PathElement, SameSchemaVersions, manager_name,
     revert_times_if_unchanged,
@@ -10,6 +8,8 @@ use coracle_api_meta::Gvk;
 use coracle_api_schema::{Schemas, TypeId};
 use coracle_json::{Value, json};
 use expect_test::{Expect, expect};
+
+use crate::common;
 
 struct Fixture {
     schemas: Schemas,

@@ -1,7 +1,5 @@
 //! Property tests: apply is idempotent, disjoint appliers do not conflict, and field sets round-trip.
 
-use crate::common;
-
 use std::collections::BTreeSet;
 
 use coracle_api_merge::{FieldFilter, FieldManager, FieldSet, PathElement, SameSchemaVersions};
@@ -9,6 +7,8 @@ use coracle_api_meta::Gvk;
 use coracle_api_schema::{ScalarKind, Schemas, Type, TypeId};
 use coracle_json::{Value, json};
 use proptest::prelude::*;
+
+use crate::common;
 
 fn with_manager<T>(schemas: &Schemas, ty: Option<TypeId>, work: impl FnOnce(&FieldManager<'_>) -> T) -> T {
     let gvk = Gvk::new("apps", "v1", "Workload");

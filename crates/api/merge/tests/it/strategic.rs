@@ -1,13 +1,13 @@
 //! Applying and creating strategic merge patches.
 
-use crate::common;
-
 use coracle_api_merge::{
     ThreeWay, check_preconditions, create_three_way_merge_patch, create_two_way_merge_patch, strategic_merge_patch,
 };
 use coracle_json::{Value, json};
 use expect_test::{Expect, expect};
 use proptest::prelude::*;
+
+use crate::common;
 
 fn apply(original: Value, patch: &Value) -> String {
     let (schemas, ty) = common::workload();

@@ -262,28 +262,4 @@ mod tests {
         let pressure = parse_pressure("some avg10=0.00 avg60=0.00 avg300=0.00 total=12\n");
         assert_eq!(pressure, Pressure { some: Some(Duration::from_micros(12)), full: None });
     }
-
-    #[test]
-    fn reads_the_counters_of_a_real_cgroup() {
-        let cgroups = Cgroups::discover().unwrap();
-        let cgroup = cgroups.group(&format!("/coracle-stats-{}", std::process::id())).unwrap();
-        cgroup.create().unwrap();
-        cgroup.set(&crate::cgroup::Limits { cpu_quota: 50_000, cpu_period: 100_000, ..Default::default() }).unwrap();
-        let join: String = cgroup.procs_files().iter().map(|file| format!("echo $$ > {}; ", file.display())).collect();
-        let status =
-            std::process::Command::new("sh").args(["-c", &format!("{join} cat /proc/self/maps > /dev/null")]).status();
-        let stats = cgroup.stats();
-        cgroup.remove().unwrap();
-        assert!(status.unwrap().success());
-        let Stats { cpu, memory, threads, .. } = stats;
-        assert!(cpu.total > Some(Duration::ZERO) && cpu.user.is_some() && cpu.throttled_periods.is_some(), "{cpu:?}");
-        assert!([memory.usage, memory.rss, memory.cache, memory.oom_kills].iter().all(Option::is_some), "{memory:?}");
-        assert!(memory.page_faults.is_some() && threads.is_some(), "{memory:?}");
-    }
-
-    #[test]
-    fn root_cgroup_has_cpu_and_memory_usage() {
-        let stats = Cgroups::discover().unwrap().root_stats();
-        assert!(stats.cpu.total > Some(Duration::ZERO) && stats.memory.working_set() > Some(0), "{stats:?}");
-    }
 }

@@ -1,11 +1,10 @@
 //! Tests of the built-in admission plugins against a running server.
 
-use crate::common;
-
-use common::{Cluster, default_account};
 use coracle_client::Client;
 use coracle_json::{Value, json};
 use http::Method;
+
+use crate::common::{Cluster, default_account};
 
 async fn call(client: &Client, method: Method, path: &str, object: &Value) -> Result<Value, String> {
     let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };

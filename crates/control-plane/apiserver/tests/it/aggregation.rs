@@ -1,13 +1,9 @@
 //! Tests of API aggregation: registration, proxying with the user's identity, discovery, OpenAPI and availability.
 
-use crate::common;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use common::tls::{ClientCommonName, TlsServer};
-use common::{Cluster, FRONT_PROXY, found, until};
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::{AuditConfig, AuditPolicy, Config, RequestHeader};
 use coracle_client::{Body, BoxError, Client, full_body};
@@ -17,6 +13,9 @@ use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Incoming;
+
+use crate::common::tls::{ClientCommonName, TlsServer};
+use crate::common::{Cluster, FRONT_PROXY, found, until};
 
 const GROUP: &str = "wardle.example.com";
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";

@@ -1,16 +1,15 @@
 //! Calls every endpoint anonymously, as an unauthorized user and with invalid bodies. Each must return a Status and
 //! never panic.
 
-use crate::common;
-
 use bytes::Bytes;
-use common::{Cluster, until};
 use coracle_api_meta::UserInfo;
 use coracle_api_types::catalogue::{CATALOGUE, Resource, Subresource};
 use coracle_client::Transport;
 use coracle_json::{Value, json};
 use http::{Method, Request};
 use http_body_util::BodyExt;
+
+use crate::common::{Cluster, until};
 
 /// Protobuf with a field that is longer than its message.
 const TRUNCATED_PROTOBUF: &[u8] = b"k8s\0\x12\x04\x0a\x82\x10x";

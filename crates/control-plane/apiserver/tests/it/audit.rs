@@ -1,12 +1,9 @@
 //! Tests of the audit log, with an explicit policy and with the default one.
 
-use crate::common;
-
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use common::{Cluster, default_account, found, until};
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::{AuditConfig, AuditMode, AuditPolicy, AuditWebhook};
 use coracle_client::Client;
@@ -14,6 +11,9 @@ use coracle_json::{Value, json};
 use futures::FutureExt;
 use http::{Method, Request};
 use http_body_util::BodyExt;
+
+use crate::common;
+use crate::common::{Cluster, default_account, found, until};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const POLICY: &str = r#"

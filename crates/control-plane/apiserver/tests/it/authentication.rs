@@ -1,7 +1,5 @@
 //! Tests of authentication: OIDC, webhook and bootstrap tokens, the front proxy, and certificates from other CAs.
 
-use crate::common;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,8 +11,6 @@ use aws_lc_rs::signature::{
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use common::tls::{Handler, TlsServer};
-use common::{Cluster, FRONT_PROXY, until};
 use coracle_apiserver::{AuditConfig, Authentication, OidcFlags, RequestHeader, TokenWebhook};
 use coracle_client::{Client, ClientConfig, HttpTransport, Transport, full_body};
 use coracle_json::{Value, json};
@@ -23,6 +19,9 @@ use futures::FutureExt;
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
 use jiff::{SignedDuration, Timestamp};
+
+use crate::common::tls::{Handler, TlsServer};
+use crate::common::{Cluster, FRONT_PROXY, until};
 
 fn key_pair(pem: &str, algorithm: &'static EcdsaSigningAlgorithm) -> EcdsaKeyPair {
     let pem = pem.replace("PRIVATE KEY", "CERTIFICATE");

@@ -1,13 +1,9 @@
 //! Tests of authorization: webhooks in the chain, the Node authorizer, access reviews and denial messages.
 
-use crate::common;
-
 use std::sync::{Arc, Mutex};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use common::tls::{Handler, TlsServer};
-use common::{Cluster, default_account};
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::Authorization;
 use coracle_client::{Client, ClientConfig, full_body};
@@ -15,6 +11,9 @@ use coracle_json::{Value, json};
 use futures::FutureExt;
 use http::{Method, Response};
 use http_body_util::BodyExt;
+
+use crate::common::tls::{Handler, TlsServer};
+use crate::common::{Cluster, default_account};
 
 /// An authorization webhook server that records the reviews it receives.
 struct AuthzWebhook {

@@ -1,13 +1,9 @@
 //! Tests of custom resources: conversion webhooks, defaulting of stored objects, names and CRD deletion.
 
-use crate::common;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use common::tls::TlsServer;
-use common::{Cluster, until};
 use coracle_api_meta::UserInfo;
 use coracle_client::{Body, Client, Transport, full_body};
 use coracle_json::{Value, json};
@@ -16,6 +12,10 @@ use futures::future::BoxFuture;
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
+
+use crate::common;
+use crate::common::tls::TlsServer;
+use crate::common::{Cluster, until};
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,12 +1,9 @@
 //! Sends malicious frames to the streaming endpoints of a running server: watch, exec, attach and port-forward.
 
-use crate::common;
-
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use common::{Cluster, default_account};
 use coracle_apiserver::{ByteStream, NodeConnector, NodeTarget};
 use coracle_client::{Body, full_body};
 use coracle_json::{Value, json};
@@ -18,6 +15,8 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
+
+use crate::common::{Cluster, default_account};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -1,10 +1,9 @@
 //! Tests of the `metrics.k8s.io` objects, which are computed on request.
 
-use crate::common;
-
-use common::Cluster;
 use coracle_api_meta::{UserInfo, Value};
 use coracle_client::Error;
+
+use crate::common::Cluster;
 
 const ROOT: &str = "/apis/metrics.k8s.io/v1beta1";
 

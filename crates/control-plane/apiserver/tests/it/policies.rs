@@ -1,11 +1,10 @@
 //! Tests of CEL admission policies and validation rules against a running server.
 
-use crate::common;
-
-use common::{Cluster, default_account, found};
 use coracle_client::{Client, Error};
 use coracle_json::{Value, json};
 use http::Method;
+
+use crate::common::{Cluster, default_account, found};
 
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const ADMISSION: &str = "/apis/admissionregistration.k8s.io/v1";

@@ -1,13 +1,9 @@
 //! Tests of the `proxy` subresource of pods, services and nodes, with real backends behind a fake pod network.
 
-use crate::common;
-
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use common::Cluster;
-use common::tls::TlsServer;
 use coracle_apiserver::{ByteStream, PodDialer, RequestHeader};
 use coracle_client::{Body, full_body};
 use coracle_json::{Value, json};
@@ -17,6 +13,9 @@ use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::common::Cluster;
+use crate::common::tls::TlsServer;
 
 const POD_IP: &str = "10.1.2.3";
 const PAGE: &str = r#"<html><a href="/next">on</a><img src="pic.png"></html>"#;

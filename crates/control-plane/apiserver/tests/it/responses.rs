@@ -1,14 +1,14 @@
 //! Tests that responses match upstream's wording and format.
 
-use crate::common;
-
 use bytes::Bytes;
-use common::{Cluster, default_account};
 use coracle_api_meta::UserInfo;
 use coracle_client::Transport;
 use coracle_json::{Value, json};
 use http::{HeaderMap, Request};
 use http_body_util::BodyExt;
+
+use crate::common;
+use crate::common::{Cluster, default_account};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";

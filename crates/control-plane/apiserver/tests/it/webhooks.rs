@@ -1,20 +1,19 @@
 //! Tests of admission webhooks, which a running server calls over TLS.
 
-use crate::common;
-
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use common::tls::TlsServer;
-use common::{Cluster, default_account, found, until};
 use coracle_client::{Body, Client, full_body};
 use coracle_json::{Value, json};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
+
+use crate::common::tls::TlsServer;
+use crate::common::{Cluster, default_account, found, until};
 
 /// A webhook server and its base64-encoded CA bundle.
 struct Hooks {

@@ -1,8 +1,5 @@
 //! Runs the Deployment and ReplicaSet controllers against a fake cluster until they converge.
 
-use crate::cluster;
-
-use cluster::FakeCluster;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_json::json;
@@ -11,6 +8,8 @@ use expect_test::expect;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
+
+use crate::cluster::FakeCluster;
 
 const STEPS_MAX: usize = 200;
 

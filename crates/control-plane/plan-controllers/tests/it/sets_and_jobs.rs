@@ -1,8 +1,5 @@
 //! Runs the StatefulSet, DaemonSet and Job controllers against a fake cluster until they converge.
 
-use crate::cluster;
-
-use cluster::FakeCluster;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_json::{Value, json};
@@ -13,6 +10,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+
+use crate::cluster;
+use crate::cluster::FakeCluster;
 
 const STEPS_MAX: usize = 200;
 

@@ -1,7 +1,5 @@
 //! Runs the generic store suite on real etcd, and tests what is specific to that engine.
 
-use crate::suite;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,7 +9,9 @@ use coracle_store::{
     Revision, SealId, Sealed, Store, StoreError, Transaction, Write,
 };
 use coracle_testkit::EtcdServer;
-use suite::{delete, put};
+
+use crate::suite;
+use crate::suite::{delete, put};
 
 const WAIT_MAX: Duration = Duration::from_secs(120);
 

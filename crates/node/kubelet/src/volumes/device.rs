@@ -25,12 +25,7 @@ const BLKID_NOTHING_FOUND: i32 = 2;
 const FSCK_UNCORRECTED: i32 = 4;
 
 /// Mounts `device` at the directory `target`. Without `fs_type`, the device's own type is used, or ext4 if it is blank.
-pub(super) fn format_and_mount(
-    device: &Path,
-    target: &Path,
-    fs_type: Option<&str>,
-    options: &MountOptions,
-) -> Result<()> {
+pub fn format_and_mount(device: &Path, target: &Path, fs_type: Option<&str>, options: &MountOptions) -> Result<()> {
     let name = device.display();
     let mut lock = File::open(device).context(|| format!("open {name}"))?;
     // Keeps two pods from formatting or checking the device at once.
@@ -159,83 +154,4 @@ fn run(program: &str, arguments: &[&str], device: &Path) -> std::io::Result<Outp
 fn describe(output: &Output) -> String {
     let text = [output.stdout.as_slice(), output.stderr.as_slice()].concat();
     format!("{}: {}", output.status, String::from_utf8_lossy(&text).trim())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::FileExt;
-    use std::path::PathBuf;
-
-    use super::*;
-
-    /// A loop device over a sparse file.
-    struct Disk {
-        dir: tempfile::TempDir,
-        device: PathBuf,
-    }
-
-    impl Disk {
-        fn new() -> Self {
-            let dir = tempfile::tempdir().expect("create a directory");
-            let image = dir.path().join("image");
-            File::create(&image).and_then(|file| file.set_len(32 << 20)).expect("create the image");
-            let output = run("losetup", &["--find", "--show"], &image).expect("run losetup");
-            assert!(output.status.success(), "{}", describe(&output));
-            Self { dir, device: String::from_utf8_lossy(&output.stdout).trim().into() }
-        }
-
-        fn mount(&self, name: &str, fs_type: Option<&str>, options: &str) -> Result<PathBuf> {
-            let target = self.dir.path().join(name);
-            std::fs::create_dir_all(&target).expect("create the mount point");
-            format_and_mount(&self.device, &target, fs_type, &MountOptions::parse(&[options.to_owned()], false))?;
-            Ok(target)
-        }
-
-        fn unmount_all(&self) {
-            assert!(mount::umount_below(self.dir.path()).expect("read the mount table").is_empty());
-        }
-    }
-
-    impl Drop for Disk {
-        fn drop(&mut self) {
-            let _ = mount::umount_below(self.dir.path());
-            let _ = run("losetup", &["--detach"], &self.device);
-        }
-    }
-
-    #[test]
-    fn formats_once_and_shares_the_device_between_readers_and_writers() {
-        let disk = Disk::new();
-        let error = disk.mount("a", None, "ro").expect_err("the disk is blank").to_string();
-        assert!(error.contains("cannot mount unformatted disk"), "{error}");
-        std::fs::write(disk.mount("a", None, "").expect("mount").join("file"), "kept").expect("write");
-        let reader = disk.mount("b", None, "ro").expect("mount read-only beside a writer");
-        assert!(std::fs::write(reader.join("other"), "").is_err());
-        disk.unmount_all();
-        let reader = disk.mount("b", None, "ro").expect("mount read-only");
-        let writer = disk.mount("a", Some("ext4"), "noexec").expect("mount read-write beside a reader");
-        std::fs::write(writer.join("other"), "").expect("write");
-        assert!(std::fs::write(reader.join("other"), "").is_err());
-        assert!(coracle_host::fs::remove_all(disk.dir.path()).is_err(), "removal must stop at a mount point");
-        assert_eq!(std::fs::read_to_string(writer.join("file")).expect("read"), "kept");
-    }
-
-    #[test]
-    fn never_formats_a_device_that_has_content() {
-        let disk = Disk::new();
-        std::fs::write(disk.mount("a", None, "").expect("mount").join("file"), "kept").expect("write");
-        disk.unmount_all();
-        let error = disk.mount("a", Some("xfs"), "").expect_err("wrong type").to_string();
-        assert!(error.contains("the device is formatted as ext4"), "{error}");
-        assert!(disk.mount("a", None, "no-such-option").is_err());
-        assert!(disk.mount("a", None, "").expect("mount").join("file").exists());
-
-        let partitioned = Disk::new();
-        let device = OpenOptions::new().write(true).open(&partitioned.device).expect("open the device");
-        // An MBR with one Linux partition.
-        device.write_all_at(&[0, 0, 0, 0, 0x83, 0, 0, 0, 0, 8, 0, 0, 0, 8, 0, 0], 446).expect("write");
-        device.write_all_at(&[0x55, 0xaa], 510).expect("write");
-        let error = partitioned.mount("a", None, "").expect_err("partitioned").to_string();
-        assert!(error.contains("dos partition table"), "{error}");
-    }
 }

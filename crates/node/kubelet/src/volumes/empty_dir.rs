@@ -14,7 +14,7 @@ use crate::{Error, Result};
 
 /// What backs an `emptyDir`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Medium {
+pub enum Medium {
     Disk,
     /// A tmpfs of this many bytes.
     Memory(u64),
@@ -37,7 +37,7 @@ impl Medium {
 }
 
 /// Creates the volume at `path` unless it is there already, and gives it to `fs_group`.
-pub(super) fn set_up(path: &Path, medium: Medium, fs_group: Option<u32>) -> Result<()> {
+pub fn set_up(path: &Path, medium: Medium, fs_group: Option<u32>) -> Result<()> {
     let marker = path.with_extension("ready");
     std::fs::create_dir_all(path).context(|| format!("create {}", path.display()))?;
     let needs_mount = medium != Medium::Disk && !mount::is_mountpoint(path)?;
@@ -88,8 +88,6 @@ fn page_size(medium: &str, pod: &Pod) -> Result<i64> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt;
-
     use coracle_api_types::Object;
     use coracle_json::{Value, json};
 
@@ -129,23 +127,6 @@ mod tests {
         ] {
             let error = medium(json!({"medium": name}), resources).expect_err(name);
             assert!(error.contains(expected), "{error}");
-        }
-    }
-
-    #[test]
-    fn mounts_each_medium_once_with_its_mode() {
-        for (medium, fs_type, mode) in
-            [(Medium::Memory(1 << 20), "tmpfs", 0o3777), (Medium::HugePages(2 << 20), "hugetlbfs", 0o2777)]
-        {
-            let dir = tempfile::tempdir().expect("create a directory");
-            let path = dir.path().join("volume");
-            set_up(&path, medium, Some(123)).expect("set up");
-            set_up(&path, medium, Some(123)).expect("set up again");
-            let (metadata, mounts) = (path.metadata().expect("stat"), mount::mounts().expect("read the mount table"));
-            mount::umount_below(dir.path()).expect("unmount");
-            let types: Vec<_> =
-                mounts.into_iter().filter(|mount| mount.target == path).map(|mount| mount.fs_type).collect();
-            assert_eq!((types, metadata.mode() & 0o7777, metadata.gid()), (vec![fs_type.to_owned()], mode, 123));
         }
     }
 }

@@ -55,7 +55,7 @@ pub(super) async fn set_up(
 }
 
 /// Mounts the volume at `target` unless it is a directory that can be used as it is. Returns where its files are.
-fn mount(source: &LocalVolumeSource, target: PathBuf, options: &MountOptions) -> Result<PathBuf> {
+pub fn mount(source: &LocalVolumeSource, target: PathBuf, options: &MountOptions) -> Result<PathBuf> {
     if target.exists() && coracle_host::mount::is_mountpoint(&target)? {
         return Ok(target);
     }
@@ -100,24 +100,4 @@ fn is_used_by_another_pod(ctx: &Context, pod: &Pod, claim: &str) -> bool {
                 && ready_marker(ctx, &other, &volume.name).exists()
         })
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mount_options_apply_to_a_directory() {
-        let dir = tempfile::tempdir().expect("create a directory");
-        let (data, target) = (dir.path().join("data"), dir.path().join("target"));
-        create_dir(&data).expect("create a directory");
-        let source = LocalVolumeSource { path: data.to_string_lossy().into_owned(), fs_type: None };
-        let mount_with =
-            |option: &str| mount(&source, target.clone(), &MountOptions::parse(&[option.to_owned()], false));
-        assert_eq!(mount_with("ro").expect("mount"), data);
-        assert_eq!(mount_with("noexec").expect("mount"), target);
-        let mounts = coracle_host::mount::mounts().expect("read the mount table");
-        coracle_host::mount::umount_detach(&target).expect("unmount");
-        assert!(mounts.iter().any(|mount| mount.target == target && mount.options.contains("noexec")));
-    }
 }

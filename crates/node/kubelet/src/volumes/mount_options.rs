@@ -23,7 +23,7 @@ const GENERIC: [(&str, &str, Flags); 13] = [
 const USERSPACE: [&str; 8] = ["", "defaults", "auto", "noauto", "nofail", "nouser", "_netdev", "bind"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct MountOptions {
+pub struct MountOptions {
     pub(super) flags: Flags,
     /// The options that the file system interprets, joined by commas.
     pub(super) data: String,
@@ -31,7 +31,7 @@ pub(super) struct MountOptions {
 
 impl MountOptions {
     /// Later options override earlier ones; `read_only` overrides them all.
-    pub(super) fn parse(options: &[String], read_only: bool) -> Self {
+    pub fn parse(options: &[String], read_only: bool) -> Self {
         let mut flags = Flags::empty();
         let mut data = Vec::new();
         for option in options.iter().flat_map(|option| option.split(',')) {

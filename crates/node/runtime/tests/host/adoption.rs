@@ -1,11 +1,11 @@
 //! Containers are unaffected by a restart of the runtime.
 
-use crate::support;
-
 use std::time::Duration;
 
 use coracle_cri::{ContainerState, ExecRequest, NamespaceMode, RuntimeEvent, RuntimeService, SandboxState};
-use support::Fixture;
+
+use crate::support;
+use crate::support::Fixture;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn adopts_containers_and_keeps_exit_codes() {

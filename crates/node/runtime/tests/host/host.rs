@@ -1,10 +1,9 @@
 //! How containers depend on the host: shutdown, resource limits, cgroup namespaces, optional features.
 
-use crate::support;
-
 use coracle_cri::RuntimeService;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use support::{Fixture, WAIT_MAX};
+
+use crate::support::{Fixture, WAIT_MAX};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_gives_containers_their_stop_signal_and_grace_period() {

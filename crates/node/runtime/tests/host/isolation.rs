@@ -1,13 +1,13 @@
 //! Isolation, privileges and resource limits of containers.
 
-use crate::support;
-
 use coracle_cri::{
     Device, IdMapping, LinuxContainerResources, Mount, MountPropagation, NamespaceMode, RuntimeService,
     SecurityProfile, UserNamespace,
 };
 use coracle_image::{NewContent, ProcessConfig};
-use support::Fixture;
+
+use crate::support;
+use crate::support::Fixture;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn applies_user_capabilities_and_masked_paths() {

@@ -1,14 +1,14 @@
 //! Images of many, repeated, one or no layers, as root file systems and as volumes.
 
-use crate::support;
-
 use std::path::Path;
 use std::process::Command;
 
 use coracle_cri::{IdMapping, Mount, UserNamespace};
 use coracle_image::Digest;
 use coracle_json::json;
-use support::{Fixture, Pod};
+
+use crate::support;
+use crate::support::{Fixture, Pod};
 
 /// Writes the layer `<name>.tar` with the given files.
 fn write_layer(dir: &Path, name: &str, files: &[(&str, &[u8])]) -> String {

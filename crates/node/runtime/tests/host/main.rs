@@ -7,3 +7,4 @@ mod layers;
 mod runtime;
 mod streams;
 mod support;
+mod syscalls;

@@ -1,11 +1,11 @@
 //! Runs pods and containers of a busybox image through the CRI traits.
 
-use crate::support;
-
 use std::time::Duration;
 
 use coracle_cri::{ContainerState, DnsConfig, RuntimeEvent, RuntimeService, SandboxState};
-use support::Fixture;
+
+use crate::support;
+use crate::support::Fixture;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn containers_run_log_and_exit() {

@@ -1,12 +1,11 @@
 //! Exec, attach, terminals and port-forward.
 
-use crate::support;
-
 use std::time::Duration;
 
 use coracle_cri::{AttachRequest, Error, ExecRequest, RuntimeService, TerminalSize};
-use support::{Fixture, WAIT_MAX};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::support::{Fixture, WAIT_MAX};
 
 fn strings(list: &[&str]) -> Vec<String> {
     list.iter().map(|item| (*item).to_owned()).collect()

@@ -162,8 +162,8 @@ impl Workload {
                 if position >= last {
                     return self.history().watches.push(log);
                 }
-                let has_stalled =
-                    last != u64::MAX && stopped.get_or_insert_with(Instant::now).elapsed() > crate::ha::servers::WAIT_MAX;
+                let has_stalled = last != u64::MAX
+                    && stopped.get_or_insert_with(Instant::now).elapsed() > crate::ha::servers::WAIT_MAX;
                 assert!(!has_stalled, "a watch stays at revision {position}, before the last write at {last}");
                 let path = self.path(&format!("configmaps?watch=true&resourceVersion={position}"));
                 let received = tokio::time::timeout(WATCH_TIME, receive(next(), &path, &mut log.events)).await;

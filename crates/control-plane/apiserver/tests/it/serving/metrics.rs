@@ -81,7 +81,8 @@ async fn metrics_use_valid_exposition_format() {
     let mut stream = tokio::net::TcpStream::connect(cluster.address).await.expect("connected");
     tokio::io::AsyncWriteExt::write_all(&mut stream, b"GET / HTTP/1.1\r\n\r\n").await.expect("written");
     let shows = async |line: &str| get(&admin, "/metrics").await.1.contains(line);
-    crate::serving::until("the failed handshake is counted", || shows("\napiserver_tls_handshake_errors_total 1\n")).await;
+    crate::serving::until("the failed handshake is counted", || shows("\napiserver_tls_handshake_errors_total 1\n"))
+        .await;
     let lost = "\naggregator_unavailable_apiservice_total{name=\"v1.away.example.com\",reason=\"ServiceNotFound\"} 1\n";
     crate::serving::until("the missing server is counted", || shows(lost)).await;
     let (_, text) = get(&admin, "/metrics").await;

@@ -21,8 +21,9 @@ fn ran_in_guest(test: &str) -> bool {
     }
     let suite = File { source: std::env::current_exe().expect("this binary"), target: "/root/suite".to_owned() };
     let guest = Guest::start(&Options { files: [vec![suite], programs()].concat(), ..Options::default() });
-    let script =
-        format!("{IN_GUEST}=1 RUST_BACKTRACE=0 PATH=/sbin:/bin /root/suite --ignored --exact overlay::guest::{test} 2>&1");
+    let script = format!(
+        "{IN_GUEST}=1 RUST_BACKTRACE=0 PATH=/sbin:/bin /root/suite --ignored --exact overlay::guest::{test} 2>&1"
+    );
     let output = guest.expect("a guest").ok(&script, TIMEOUT).expect("the test passes in the guest");
     assert!(output.contains("1 passed"), "{output}");
     true

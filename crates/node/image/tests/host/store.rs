@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::*;
+use coracle_image::*;
 
 fn open(dir: &Path) -> ImageStore {
     ImageStore::open(Config { dir: dir.join("store"), ..Config::default() }).unwrap()

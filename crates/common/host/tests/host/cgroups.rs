@@ -3,8 +3,11 @@
 
 use std::io::Write as _;
 use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
 
-use super::{Cgroup, Cgroups, DeviceRule, Limits};
+use coracle_guest::{File, Guest, Options};
+use coracle_host::cgroup::stats::Stats;
+use coracle_host::cgroup::{Cgroup, Cgroups, DeviceRule, Limits};
 
 /// A shell that is moved into a cgroup before its script starts.
 struct Shell(Child);
@@ -90,15 +93,14 @@ fn frozen_processes_wait_and_can_be_killed() {
 
 /// Memory protection and throttling, as set by `MemoryQoS`, exist only on v2.
 #[test]
-fn unified_files_are_written_verbatim() {
+#[ignore = "runs in the guest"]
+fn subprocess_unified_files_are_written_verbatim() {
     with_group("unified", |all, group| {
         let values = [("memory.min", "4194304"), ("memory.low", "8388608"), ("memory.high", "12582912")];
         let unified = values.map(|(file, value)| (file.to_owned(), value.to_owned())).to_vec();
         group.set(&Limits { unified, ..Limits::default() }).unwrap();
-        if !all.is_v2() {
-            return;
-        }
-        let dir = group.dir_of("memory").unwrap();
+        assert!(all.is_v2());
+        let dir = group.procs_files()[0].with_file_name("");
         for (file, value) in values {
             assert_eq!(std::fs::read_to_string(dir.join(file)).unwrap().trim(), value, "{file}");
         }
@@ -111,17 +113,56 @@ fn unified_files_are_written_verbatim() {
 /// Reruns this crate's tests in a guest with cgroup v2 only and full capabilities.
 #[test]
 fn the_suite_passes_on_cgroup_v2() {
-    use coracle_guest::{File, Guest, Options};
-    const IN_GUEST: &str = "CORACLE_IN_GUEST";
-    const LIMIT: std::time::Duration = std::time::Duration::from_secs(180);
-    if std::env::var_os(IN_GUEST).is_some() {
-        return assert!(Cgroups::discover().unwrap().is_v2());
-    }
+    const LIMIT: Duration = Duration::from_secs(600);
     let suite = File { source: std::env::current_exe().unwrap(), target: "/bin/suite".to_owned() };
     let guest = Guest::start(&Options { files: vec![suite], ..Options::default() }).unwrap();
-    // The test of deep directories takes over a minute under emulation, and does not depend on cgroups.
-    let text = guest.ok(&format!("{IN_GUEST}=1 RUST_BACKTRACE=0 /bin/suite --skip any_depth"), LIMIT).unwrap();
-    assert!(text.contains("the_suite_passes_on_cgroup_v2 ... ok"), "{text}");
+    let text = guest.ok("RUST_BACKTRACE=0 /bin/suite --include-ignored --skip the_suite_passes", LIMIT).unwrap();
+    assert!(text.contains("subprocess_unified_files_are_written_verbatim ... ok"), "{text}");
     let left = guest.ok("find /sys/fs/cgroup -name 'coracle-*'", LIMIT).unwrap();
     assert_eq!(left, "");
+}
+
+#[test]
+fn cgroups_track_limit_and_kill_processes() {
+    let all = Cgroups::discover().unwrap();
+    let name = format!("/coracle-test-{}", std::process::id());
+    let (parent, group) = (all.group(&name).unwrap(), all.group(&format!("{name}/inner")).unwrap());
+    group.create().unwrap();
+    let limits = Limits { memory: 64 << 20, cpu_quota: 50_000, cpu_period: 100_000, pids: 10, ..Limits::default() };
+    group.set(&limits).unwrap();
+    let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
+    let pid = i32::try_from(child.id()).unwrap();
+    group.add(pid).unwrap();
+    assert_eq!(parent.pids(), vec![pid]);
+    assert_eq!(group.limits().memory, 64 << 20);
+    assert_eq!(group.limits().cpu_quota, 50_000);
+    assert_eq!(group.usage().pids, 1);
+    parent.kill().unwrap();
+    child.wait().unwrap();
+    parent.remove().unwrap();
+    assert!(!parent.exists());
+}
+
+#[test]
+fn reads_the_counters_of_a_real_cgroup() {
+    let cgroups = Cgroups::discover().unwrap();
+    let cgroup = cgroups.group(&format!("/coracle-stats-{}", std::process::id())).unwrap();
+    cgroup.create().unwrap();
+    cgroup.set(&Limits { cpu_quota: 50_000, cpu_period: 100_000, ..Default::default() }).unwrap();
+    let join: String = cgroup.procs_files().iter().map(|file| format!("echo $$ > {}; ", file.display())).collect();
+    let status =
+        std::process::Command::new("sh").args(["-c", &format!("{join} cat /proc/self/maps > /dev/null")]).status();
+    let stats = cgroup.stats();
+    cgroup.remove().unwrap();
+    assert!(status.unwrap().success());
+    let Stats { cpu, memory, threads, .. } = stats;
+    assert!(cpu.total > Some(Duration::ZERO) && cpu.user.is_some() && cpu.throttled_periods.is_some(), "{cpu:?}");
+    assert!([memory.usage, memory.rss, memory.cache, memory.oom_kills].iter().all(Option::is_some), "{memory:?}");
+    assert!(memory.page_faults.is_some() && threads.is_some(), "{memory:?}");
+}
+
+#[test]
+fn root_cgroup_has_cpu_and_memory_usage() {
+    let stats = Cgroups::discover().unwrap().root_stats();
+    assert!(stats.cpu.total > Some(Duration::ZERO) && stats.memory.working_set() > Some(0), "{stats:?}");
 }

@@ -1,0 +1,73 @@
+//! Addresses that move between hosts.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use coracle_host_net::FloatingAddresses;
+use coracle_host_net::lab::Namespace;
+
+fn sh(namespace: &Namespace, script: String) -> String {
+    let output = namespace.run(move || std::process::Command::new("sh").args(["-ec", &script]).output());
+    let output = output.expect("sh");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+#[test]
+fn finds_addresses_that_are_taken_or_reserved() {
+    let (host, neighbor) = (Namespace::new(), Namespace::new());
+    let peer = neighbor.run(nix::unistd::gettid);
+    sh(
+        &host,
+        format!("ip link add veth0 up type veth peer name veth1 netns {peer}; ip address add 192.0.2.1/24 dev veth0"),
+    );
+    sh(&neighbor, "ip link set veth1 up; ip address add 192.0.2.2/24 dev veth1".to_owned());
+    let is_taken = |last: u8| {
+        host.block_on(async move || {
+            let (addresses, ip) = (FloatingAddresses::new().expect("netlink"), IpAddr::from([192, 0, 2, last]));
+            let interface = addresses.interface_for(ip).await.expect("list")?;
+            Some(addresses.is_taken(&interface, ip).await.expect("neighbors"))
+        })
+    };
+    wait_until("the neighbor is found", || is_taken(2) == Some(true));
+    assert_eq!([0, 3, 255].map(is_taken), [None, Some(false), None]);
+}
+
+#[test]
+fn holds_announces_and_releases_addresses() {
+    const MAC: &str = "02:00:00:00:00:0a";
+    let (holder, neighbor) = (Namespace::new(), Namespace::new());
+    let peer = neighbor.run(nix::unistd::gettid);
+    sh(&holder, format!("ip link add veth0 address {MAC} up type veth peer name veth1 netns {peer}"));
+    sh(&holder, "ip address add 192.0.2.1/24 dev veth0; ip address add 2001:db8::1/64 dev veth0 nodad".to_owned());
+    sh(&neighbor, "ip link set veth1 up; ip address add 192.0.2.2/24 dev veth1".to_owned());
+    for ip in ["192.0.2.100", "2001:db8::100"].map(|ip| ip.parse::<IpAddr>().expect("address")) {
+        let is_held = || sh(&holder, "ip address".to_owned()).contains(&format!("{ip}/"));
+        let hold = |lifetime| {
+            holder.block_on(async move || {
+                let addresses = FloatingAddresses::new().expect("netlink");
+                let interface = addresses.interface_for(ip).await.expect("list").expect("an interface");
+                addresses.hold(&interface, ip, lifetime).await.expect("hold");
+                interface.announce(ip).expect("announce");
+            });
+        };
+        sh(&neighbor, format!("ip neighbor add {ip} dev veth1 lladdr 02:00:00:00:00:99 nud stale"));
+        wait_until("the neighbor has the new holder", || {
+            hold(None);
+            sh(&neighbor, format!("ip neighbor show {ip}")).contains(MAC)
+        });
+        assert!(is_held());
+        holder.block_on(async move || FloatingAddresses::new()?.release(ip).await).expect("release");
+        assert!(!is_held());
+        hold(Some(Duration::from_secs(1)));
+        wait_until("the address has expired", || !is_held());
+    }
+}

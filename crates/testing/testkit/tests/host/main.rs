@@ -1,0 +1,3 @@
+//! Tests of the machines made of namespaces. They need root.
+
+mod lab;
