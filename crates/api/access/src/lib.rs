@@ -2,11 +2,14 @@
 //! admission plugins.
 //!
 //! [`Rbac`] authorizes request [`Attributes`] against roles and bindings, [`node`] authorizes kubelets, and
-//! [`admission`] runs the built-in plugins. This crate does no IO and uses no clock.
+//! [`admission`] runs the built-in plugins. [`request_info`] finds the attributes in a URL. This crate does no IO and
+//! uses no clock.
 
 pub mod admission;
 pub mod node;
+pub mod query;
 mod rbac;
+pub mod request_info;
 mod rule;
 
 pub use rbac::{Binding, ClusterRbac, NamespacedRbac, Rbac, Rules};

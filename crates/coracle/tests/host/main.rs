@@ -1,6 +1,5 @@
 //! Tests of the binary that need root or other programs.
 
-mod startup_errors;
 mod authentication;
 mod build;
 mod cluster;
@@ -29,6 +28,7 @@ mod nodes;
 mod pods;
 mod policy;
 mod scheduler;
+mod startup_errors;
 mod storage;
 mod systemd;
 mod upgrade;

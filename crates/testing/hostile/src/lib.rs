@@ -6,13 +6,8 @@
 //! a finding.
 
 pub mod corpus;
-#[allow(dead_code)]
-#[path = "../../../control-plane/apiserver/src/http/query.rs"]
-mod query;
-#[allow(dead_code)]
-#[path = "../../../control-plane/apiserver/src/http/request_info.rs"]
-mod request_info;
 
+use coracle_api_access::{query, request_info};
 use coracle_api_cel as cel;
 use coracle_api_merge as merge;
 use coracle_api_meta::{FieldSelector, Gvk, LabelSelector, Quantity, Value};

@@ -9,6 +9,7 @@ mod api;
 mod cache;
 mod checks;
 mod controllers;
+pub mod generate;
 mod scheduler;
 mod users;
 

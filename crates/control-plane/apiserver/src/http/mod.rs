@@ -23,10 +23,10 @@ pub(crate) mod limits;
 pub(crate) mod metrics;
 pub(crate) mod negotiate;
 pub(crate) mod pipeline;
-pub(crate) mod query;
 pub(crate) mod reply;
-pub(crate) mod request_info;
 mod websocket;
+
+pub(crate) use coracle_api_access::{query, request_info};
 
 pub(crate) use context::Ctx;
 pub(crate) use reply::Reply;

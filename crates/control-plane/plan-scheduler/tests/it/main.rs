@@ -2,7 +2,6 @@
 
 mod config;
 mod devices;
-mod generate;
 mod planner;
 mod reference;
 mod volumes;

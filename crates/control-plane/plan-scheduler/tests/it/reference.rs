@@ -7,9 +7,9 @@ use coracle_plan_core::node::{affinity_allows, taints, tolerates};
 use coracle_plan_core::select::{LabelSelector, compile_opt, from_map, matches};
 use coracle_plan_scheduler::Explanation;
 use coracle_plan_scheduler::cluster::query::{AffinityTerm, NamespaceLabels, TermKind};
+use coracle_simulator::generate::{Generator, NAMESPACES};
 use k8s_openapi::api::core::v1::{Service, TopologySpreadConstraint};
 
-use super::generate::{Generator, NAMESPACES};
 use super::*;
 
 const STEPS: usize = 250;

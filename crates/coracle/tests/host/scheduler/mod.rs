@@ -1,8 +1,6 @@
 //! The scheduler on a control plane whose nodes are only API objects.
 
 mod configured;
-#[path = "../../../control-plane/plan-scheduler/tests/decisions/generate.rs"]
-mod generate;
 use crate::no_node;
 mod upstream;
 

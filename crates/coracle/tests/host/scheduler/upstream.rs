@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use coracle_plan_scheduler::{ApiObject, Config, Explanation, Simulation};
+use coracle_simulator::generate::{Generator, NAMESPACES};
 
-use super::generate::{Generator, NAMESPACES};
 use super::*;
 
 const NODES: usize = 14;

@@ -1,14 +1,11 @@
 //! The DNS server follows the API, and its Service is created.
 
-#[path = "../../proxy/tests/fake/mod.rs"]
-mod fake;
-
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use coracle_dns::{Config, DnsService, Feed, FeedReader, Server, Sockets, Upstreams, ensure_service};
+use coracle_fake_api::FakeApi;
 use coracle_json::json;
-use fake::FakeApi;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use tokio::net::UdpSocket;

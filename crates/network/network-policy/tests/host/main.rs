@@ -1,21 +1,18 @@
 //! Real traffic between network namespaces, in both address families, with a fake API server.
 
-#[path = "../../proxy/tests/fake/mod.rs"]
-mod fake;
-
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_cri::{PodNetwork, PodNetworkRequest};
+use coracle_fake_api::FakeApi;
 use coracle_host_net::Kernel;
 use coracle_host_net::lab::Namespace;
 use coracle_json::{Value, json};
 use coracle_network::Network;
 use coracle_network_policy::{Config, Gate};
 use coracle_nft::Family;
-use fake::FakeApi;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 const POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies";

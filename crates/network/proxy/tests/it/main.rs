@@ -1,17 +1,15 @@
 //! The proxy follows the API: its transactions on the host, and its health check responses.
 
-mod fake;
-
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_fake_api::FakeApi;
 use coracle_host_net::{Recorder, UdpFlow};
 use coracle_json::{Value, json};
 use coracle_nft::{Change, Family};
 use coracle_proxy::{Config, run_on};
-use fake::FakeApi;
 use tokio_util::sync::CancellationToken;
 
 const SERVICES: &str = "/api/v1/services";

@@ -6,7 +6,6 @@ mod clients;
 mod config;
 pub mod faults;
 pub mod killed;
-mod kube_rs;
 mod kubelet;
 mod network;
 mod node;
@@ -106,7 +105,6 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("killed_shim", faults::killed_shim),
     ("python", clients::python),
     ("javascript", clients::javascript),
-    ("kube_rs", kube_rs::operator_and_streams),
     ("helm", clients::helm),
     ("bad_manifests", bad_input::manifests),
     ("bad_images", bad_input::images),

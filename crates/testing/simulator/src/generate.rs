@@ -3,36 +3,44 @@
 use coracle_json::{Value, json};
 use coracle_plan_core::rng::Rng;
 
+/// The namespaces that generated pods are in and refer to.
 pub const NAMESPACES: [&str; 3] = ["red", "green", "blue"];
 const APPS: [&str; 4] = ["web", "db", "cache", "queue"];
 const TIERS: [&str; 2] = ["front", "back"];
 const KEYS: [&str; 3] = ["kubernetes.io/hostname", "topology.kubernetes.io/zone", "rack"];
 const IMAGES: [(&str, i64); 3] = [("small:1", 90 << 20), ("large:1", 900 << 20), ("plain:latest", 400 << 20)];
 
+/// A source of objects that its seed alone decides.
 pub struct Generator(Rng);
 
 impl Generator {
+    /// Creates a generator.
     pub fn new(seed: u64) -> Self {
         Self(Rng::new(seed))
     }
 
+    /// Returns a number below `end`.
     pub fn below(&mut self, end: usize) -> usize {
         self.0.below(end)
     }
 
+    /// Returns `true` once in `count` calls on average.
     pub fn one_in(&mut self, count: usize) -> bool {
         self.below(count) == 0
     }
 
+    /// Returns one of `choices`.
     pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
 
+    /// Returns a Namespace.
     pub fn namespace(&mut self, name: &str) -> Value {
         let labels = json!({"team": self.pick(&["a", "b"])});
         json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}})
     }
 
+    /// Returns a Service.
     pub fn service(&mut self, name: &str, namespace: &str) -> Value {
         let selector =
             if self.one_in(3) { json!({"tier": self.pick(&TIERS)}) } else { json!({"app": self.pick(&APPS)}) };
@@ -40,6 +48,7 @@ impl Generator {
             "spec": {"clusterIP": "None", "selector": selector}})
     }
 
+    /// Returns a Node.
     pub fn node(&mut self, name: &str) -> Value {
         let mut labels = json!({"kubernetes.io/hostname": name, "disk": self.pick(&["ssd", "hdd"])});
         for key in &KEYS[1..] {
@@ -58,10 +67,12 @@ impl Generator {
             "status": {"capacity": amounts, "allocatable": amounts, "images": images}})
     }
 
+    /// Returns the labels of a pod.
     pub fn labels(&mut self) -> Value {
         json!({"app": self.pick(&APPS), "tier": self.pick(&TIERS)})
     }
 
+    /// Returns a Pod with scheduling constraints.
     pub fn pod(&mut self, name: &str) -> Value {
         let image = self.pick(&["small:1", "large:1", "plain"]);
         let mut container = json!({"name": "c", "image": image, "resources": self.resources()});

@@ -28,6 +28,7 @@ pub struct FakeApi {
 }
 
 impl FakeApi {
+    /// Returns a client whose requests go to this server.
     pub fn client(&self) -> Client {
         Client::new(Arc::new(self.clone()), "test")
     }
@@ -42,7 +43,7 @@ impl FakeApi {
         state.notify(collection, if before.is_some() { "MODIFIED" } else { "ADDED" }, &object);
     }
 
-    #[allow(dead_code, reason = "not every test that includes this file deletes")]
+    /// Removes an object, if it exists.
     pub fn delete(&self, collection: &str, namespace: &str, name: &str) {
         let mut state = self.state.lock().expect("no panic");
         state.version += 1;
@@ -52,7 +53,7 @@ impl FakeApi {
         }
     }
 
-    #[allow(dead_code, reason = "not every test that includes this file reads")]
+    /// Returns an object, if it exists.
     pub fn get(&self, collection: &str, namespace: &str, name: &str) -> Option<Value> {
         let state = self.state.lock().expect("no panic");
         state.objects.get(collection)?.get(&format!("{namespace}/{name}")).cloned()

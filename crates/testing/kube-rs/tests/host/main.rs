@@ -1,10 +1,10 @@
-//! Scenarios that use kube-rs as operators do: a controller with a finalizer, and pod streams.
+//! Uses kube-rs as operators do: a controller with a finalizer, and pod streams. Run `cargo build` first.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use coracle_testkit::Kubectl;
+use coracle_testkit::{Cluster, Options, busybox_files, write_layout};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use k8s_openapi::serde_json::{from_value, json};
@@ -19,8 +19,8 @@ use kube::runtime::{finalizer, watcher};
 use kube::{Api, Client, Config, Resource as _, ResourceExt as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{SOON, World};
-
+const SOON: Duration = Duration::from_secs(180);
+const IMAGE: &str = "images.test/busybox:1.0";
 const DEFINITION: &str = "apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: notes.rust.example.com}
@@ -41,7 +41,16 @@ spec:
           status: {type: object, properties: {observedGeneration: {type: integer}}}
 ";
 
-pub fn operator_and_streams(world: &World, kubectl: &Kubectl) {
+#[test]
+fn operator_and_streams() {
+    // Cargo tells only a package's own tests where its binary is.
+    let binary = std::env::current_exe().expect("this program").with_file_name("../coracle");
+    let (pod_cidr, service_cidr) = ("10.239.0.0/24".to_owned(), "10.111.0.0/16".to_owned());
+    let cluster = Cluster::start(Options { binary, pod_cidr, service_cidr, ..Options::default() }).expect("a cluster");
+    let layout = write_layout(&cluster.scratch().join("image"), IMAGE, &busybox_files().expect("busybox"));
+    cluster.load_image(&layout.expect("layout")).expect("load");
+    let kubectl = cluster.kubectl("default");
+    kubectl.wait("serviceaccount/default", ".metadata.name", "default", SOON);
     kubectl.apply(DEFINITION);
     let _ = kubectl.ok(&["wait", "--for=condition=Established", "crd/notes.rust.example.com"]);
     let all = async {
@@ -51,7 +60,7 @@ pub fn operator_and_streams(world: &World, kubectl: &Kubectl) {
         config.proxy_url = None;
         let client = Client::try_from(config)?;
         tokio::time::timeout(SOON, operate(&client)).await.context("the operator")??;
-        tokio::time::timeout(SOON, use_a_pod(&client, &world.image)).await.context("the pod")?
+        tokio::time::timeout(SOON, use_a_pod(&client, IMAGE)).await.context("the pod")?
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(all).expect("kube-rs");

@@ -6,17 +6,26 @@ use http::Method;
 
 use super::query::{Query, unescape};
 
+/// What a request asks for. Parts that its URL lacks are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct RequestInfo {
+pub struct RequestInfo {
     /// False for paths such as `/healthz`.
     pub is_resource: bool,
+    /// The decoded path.
     pub path: String,
+    /// The API verb, or the HTTP method in lower case for a request that names no resource.
     pub verb: String,
+    /// The API group.
     pub group: String,
+    /// The version of the group.
     pub version: String,
+    /// The namespace.
     pub namespace: String,
+    /// The plural name of the resource.
     pub resource: String,
+    /// The subresource, such as `status`.
     pub subresource: String,
+    /// The name of the object.
     pub name: String,
     /// The path after the subresource, used by `proxy`.
     pub rest: String,
@@ -25,18 +34,19 @@ pub(crate) struct RequestInfo {
 impl RequestInfo {
     /// Returns whether the request is exempt from the timeout and the in-flight limit.
     /// Source: `BasicLongRunningRequestCheck` and `LongRunningFunc` of `pkg/controlplane`.
-    pub(crate) fn is_long_running(&self) -> bool {
+    pub fn is_long_running(&self) -> bool {
         matches!(self.verb.as_str(), "watch" | "proxy")
             || matches!(self.subresource.as_str(), "exec" | "attach" | "log" | "portforward" | "proxy")
     }
 
-    pub(crate) fn is_mutating(&self) -> bool {
+    /// Returns whether the verb may change objects.
+    pub fn is_mutating(&self) -> bool {
         !matches!(self.verb.as_str(), "get" | "list" | "watch" | "head" | "options")
     }
 
     /// Parses a request line. An escaped slash separates segments like a literal one, as it does for the servers that
     /// requests are proxied to.
-    pub(crate) fn parse(method: &Method, raw_path: &str, query: &Query) -> Self {
+    pub fn parse(method: &Method, raw_path: &str, query: &Query) -> Self {
         let path = unescape(raw_path, false);
         let mut info = Self::default();
         let mut parts: Vec<&str> = path.trim_matches('/').split('/').collect();

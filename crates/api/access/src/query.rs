@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 /// Query parameters in their original order.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Query(Vec<(String, String)>);
+pub struct Query(Vec<(String, String)>);
 
 /// Go ignores the whole query if it has more parameters than this. Source: `urlmaxqueryparams`.
 const PARAMETERS_MAX: usize = 10_000;
@@ -13,7 +13,7 @@ impl Query {
     /// Parses a query, skipping the same pairs as Go. Queries are proxied unchanged, so an aggregated server must not
     /// see parameters other than those that were authorized.
     /// Source: `net/url.ParseQuery`.
-    pub(crate) fn parse(text: &str) -> Self {
+    pub fn parse(text: &str) -> Self {
         if text.split('&').count() > PARAMETERS_MAX {
             return Self::default();
         }
@@ -25,29 +25,33 @@ impl Query {
         Self(pairs.collect())
     }
 
-    pub(crate) fn get(&self, key: &str) -> &str {
+    /// Returns the first value of a parameter, or an empty string.
+    pub fn get(&self, key: &str) -> &str {
         self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str()).unwrap_or_default()
     }
 
-    pub(crate) fn has(&self, key: &str) -> bool {
+    /// Returns whether the parameter is present.
+    pub fn has(&self, key: &str) -> bool {
         self.0.iter().any(|(name, _)| name == key)
     }
 
-    pub(crate) fn all<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
+    /// Returns every value of a parameter.
+    pub fn all<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
     /// Returns whether the parameter is present and neither `false` nor `0`. Source: `Convert_Slice_string_To_bool`.
-    pub(crate) fn flag(&self, key: &str) -> bool {
+    pub fn flag(&self, key: &str) -> bool {
         self.has(key) && self.get(key) != "0" && !self.get(key).eq_ignore_ascii_case("false")
     }
 
-    pub(crate) fn number(&self, key: &str) -> Option<i64> {
+    /// Returns the parameter if it is an integer.
+    pub fn number(&self, key: &str) -> Option<i64> {
         self.get(key).parse().ok()
     }
 
     /// Parses an integer parameter, with the error message of Go's `strconv.ParseInt`.
-    pub(crate) fn integer(&self, key: &str) -> Result<i64, String> {
+    pub fn integer(&self, key: &str) -> Result<i64, String> {
         let text = self.get(key);
         text.parse::<i64>().map_err(|error| {
             use std::num::IntErrorKind::{NegOverflow, PosOverflow};
@@ -61,11 +65,12 @@ impl Query {
 }
 
 /// Percent-decodes `text`, keeping invalid escapes. `plus` also decodes `+` as a space.
-pub(crate) fn decode(text: &str, plus: bool) -> String {
+pub fn decode(text: &str, plus: bool) -> String {
     unescape(text, plus).into_owned()
 }
 
-pub(crate) fn has_valid_escapes(text: &str) -> bool {
+/// Returns whether two hexadecimal digits follow every `%`.
+pub fn has_valid_escapes(text: &str) -> bool {
     text.split('%').skip(1).all(|after| escaped(after).is_some())
 }
 
@@ -75,7 +80,8 @@ fn escaped(after: &str) -> Option<u8> {
     u8::from_str_radix(digits, 16).ok()
 }
 
-pub(crate) fn unescape(text: &str, plus: bool) -> Cow<'_, str> {
+/// Like [`decode`], but copies only if there is something to decode.
+pub fn unescape(text: &str, plus: bool) -> Cow<'_, str> {
     let bytes = text.as_bytes();
     if !bytes.iter().any(|byte| *byte == b'%' || (plus && *byte == b'+')) {
         return text.into();
@@ -99,7 +105,7 @@ pub(crate) fn unescape(text: &str, plus: bool) -> Cow<'_, str> {
 }
 
 /// Percent-encodes everything but unreserved characters.
-pub(crate) fn encode(text: &str) -> String {
+pub fn encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
