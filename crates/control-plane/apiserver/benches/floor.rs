@@ -57,7 +57,7 @@ fn tls() -> rustls::ServerConfig {
 
 #[tokio::main]
 async fn main() {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<String> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
     if let [address, count] = &arguments[..] {
         return send_requests(address, count.parse().expect("a number")).await;
     }

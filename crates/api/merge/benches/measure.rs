@@ -1,6 +1,6 @@
 //! Measures the CPU time of patches and field management on a typical pod.
 //!
-//! `cargo run --profile fast -p coracle-api-merge --example measure`
+//! `cargo bench --profile fast -p coracle-api-merge --bench measure`
 
 use std::hint::black_box;
 use std::time::Instant;

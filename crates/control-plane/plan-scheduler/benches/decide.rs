@@ -1,6 +1,6 @@
 //! Measures the planner alone: microseconds per pod for each workload, on clusters that differ in their number of pods.
 //!
-//! usage: `cargo run --release -p coracle-plan-scheduler --example decide -- [NODES [PODS-PER-WORKLOAD [SIZE]...]]`
+//! usage: `cargo bench -p coracle-plan-scheduler --bench decide -- [NODES [PODS-PER-WORKLOAD [SIZE]...]]`
 //!
 //! A pod's cost covers its arrival, its decision and the event that confirms its binding. Decoding is not included.
 
@@ -165,7 +165,8 @@ fn measure(mut planner: Planner, workload: &str, nodes: usize, pods: usize) -> f
 }
 
 fn main() {
-    let numbers: Vec<usize> = std::env::args().skip(1).map(|word| word.parse().expect("a number")).collect();
+    let numbers: Vec<usize> =
+        std::env::args().skip(1).filter(|word| word != "--bench").map(|word| word.parse().expect("a number")).collect();
     let nodes = numbers.first().copied().unwrap_or(5000);
     let pods = numbers.get(1).copied().unwrap_or(2000).min(nodes);
     let sizes =

@@ -1,6 +1,6 @@
 //! Measures the setup and teardown of pod networks.
 //!
-//! `cargo run --release -p coracle-network --example pods -- 100` (needs root; creates its own network namespace)
+//! `cargo bench -p coracle-network --bench pods -- 100` (needs root; creates its own network namespace)
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -54,7 +54,7 @@ async fn round(store: &Arc<Embedded>, clients: usize, writes: usize) {
 
 #[tokio::main]
 async fn main() {
-    let mut arguments = std::env::args().skip(1);
+    let mut arguments = std::env::args().skip(1).filter(|word| word != "--bench");
     let parent = arguments.next().map_or_else(std::env::temp_dir, PathBuf::from);
     let mut number = |default: usize| arguments.next().map_or(default, |text| text.parse().expect("a number"));
     let (clients, writes) = (number(64), number(50_000));

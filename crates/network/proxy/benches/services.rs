@@ -1,6 +1,6 @@
 //! Measures the first sync of many Services, and the addition of one endpoint.
 //!
-//! `cargo run --release -p coracle-proxy --example services -- 5000 2` (needs root; creates its own network namespace)
+//! `cargo bench -p coracle-proxy --bench services -- 5000 2` (needs root; creates its own network namespace)
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -78,7 +78,7 @@ fn cpu() -> f64 {
 
 #[tokio::main]
 async fn main() {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<String> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
     let operation = arguments.first().map_or("create", String::as_str);
     let count: usize = arguments.get(1).map_or(5000, |count| count.parse().expect("a number"));
     let audit = tempfile::tempdir().expect("directory");
