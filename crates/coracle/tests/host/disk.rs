@@ -1,9 +1,10 @@
 //! Tests with a full or slow disk under the cluster's data directory.
 
+use coracle_testkit::wait_for;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::no_node::{Running, TestDir};
 
@@ -65,13 +66,14 @@ impl Drop for Disk {
     }
 }
 
-struct Cluster {
+/// A [`TestDir`] whose data directory is on a [`Disk`].
+struct OnDisk {
     // Dropped first, so that the directory can be removed.
     disk: Disk,
     dir: TestDir,
 }
 
-impl Cluster {
+impl OnDisk {
     fn new() -> Self {
         let dir = TestDir::new();
         let disk = Disk::at(&dir.path("disk"));
@@ -116,17 +118,9 @@ impl Cluster {
     }
 }
 
-fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + WAIT_MAX;
-    while !condition() {
-        assert!(Instant::now() < end, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 #[test]
 fn full_disk_allows_deletions_and_recovers() {
-    let cluster = Cluster::new();
+    let cluster = OnDisk::new();
     let mut running = cluster.start();
     let ballast = cluster.disk.path.join("ballast");
     assert_eq!(cluster.create("kept-0", VALUE_BYTES), "configmap/kept-0 created\n");
@@ -156,7 +150,7 @@ fn full_disk_allows_deletions_and_recovers() {
     running = cluster.start();
     assert_eq!(cluster.names().len(), created - 1);
     std::fs::remove_file(&ballast).expect("removed");
-    until("a write", || cluster.create("kept-again", VALUE_BYTES).contains("created"));
+    wait_for("a write", WAIT_MAX, || cluster.create("kept-again", VALUE_BYTES).contains("created"));
     drop(running);
     let _running = cluster.start();
     let names = cluster.names();
@@ -168,7 +162,7 @@ fn full_disk_allows_deletions_and_recovers() {
 
 #[test]
 fn slow_disk_does_not_block_reads() {
-    let cluster = Cluster::new();
+    let cluster = OnDisk::new();
     let running = cluster.start();
     assert_eq!(cluster.create("kept-0", 10), "configmap/kept-0 created\n");
     cluster.disk.throttle(running.0.id(), Some(1));

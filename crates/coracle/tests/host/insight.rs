@@ -3,9 +3,9 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use coracle_testkit::{Cluster, Options, busybox_files, write_layout};
+use coracle_testkit::{Cluster, Options, busybox_files, wait_for, write_layout};
 
 const IMAGE: &str = "example.test/busybox:1.0";
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -72,15 +72,10 @@ impl User<'_> {
 
     /// Repeats a command until it prints all of `parts`.
     fn eventually(&self, line: &str, parts: &[&str]) {
-        let end = Instant::now() + TIMEOUT;
-        loop {
+        wait_for(&format!("{parts:?} from `{line}`"), TIMEOUT, || {
             let (_, text) = self.run(line);
-            if parts.iter().all(|part| text.contains(part)) {
-                return;
-            }
-            assert!(Instant::now() < end, "{line}: expected {parts:?} in:\n{text}");
-            std::thread::sleep(Duration::from_millis(300));
-        }
+            if parts.iter().all(|part| text.contains(part)) { Ok(()) } else { Err(text) }
+        });
     }
 
     fn write(&self, name: &str, objects: &str) -> String {

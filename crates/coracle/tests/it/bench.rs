@@ -1,7 +1,8 @@
 //! Tests that `coracle bench` cleans up after itself, even when interrupted. Uses a control plane without a node.
 
+use coracle_testkit::{send_signal, wait_for};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::no_node::TestDir;
 
@@ -25,13 +26,9 @@ impl Bench {
     fn run_and_interrupt(&self, namespace: &str) {
         let mut bench = self.command(&["bench", "api", "--objects", "1000000", "--namespace", namespace]);
         let bench = bench.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("run");
-        let end = Instant::now() + Duration::from_secs(60);
-        while !self.stdout(&["kubectl", "get", "configmaps", "-o", "name", "-n", namespace]).contains("bench-") {
-            assert!(Instant::now() < end, "the benchmark creates objects");
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        let sent = Command::new("kill").args(["-INT", &bench.id().to_string()]).status().expect("run");
-        assert!(sent.success());
+        let names = || self.stdout(&["kubectl", "get", "configmaps", "-o", "name", "-n", namespace]);
+        wait_for("the benchmark's objects", Duration::from_secs(60), || names().contains("bench-"));
+        send_signal(bench.id(), "INT").expect("a signal");
         let output = bench.wait_with_output().expect("ends");
         assert!(!output.status.success());
         assert_eq!(String::from_utf8_lossy(&output.stderr), "coracle: interrupted\n");

@@ -3,6 +3,9 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
+
+use coracle_testkit::{send_signal, wait_for};
 
 use crate::no_node::TestDir;
 
@@ -75,7 +78,7 @@ fn rejects_non_local_listen_address() {
 fn closed_stdout_does_not_panic() {
     let dir = TestDir::new();
     let data = dir.path("data");
-    let running = dir.start(&data);
+    let mut running = dir.start(&data);
     let script = format!(
         "{} kubectl get clusterroles -o yaml --kubeconfig {} | head -1",
         env!("CARGO_BIN_EXE_coracle"),
@@ -84,9 +87,7 @@ fn closed_stdout_does_not_panic() {
     let output = Command::new("sh").args(["-c", &script]).output().expect("run");
     assert_eq!(String::from_utf8_lossy(&output.stdout), "apiVersion: v1\n");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
-    let alive = Command::new("kill").args(["-0", &running.0.id().to_string()]).status().expect("run");
-    assert!(alive.success(), "the cluster survives a closed stdout");
-    drop(running);
+    assert_eq!(running.0.try_wait().expect("a child"), None, "the cluster survives a closed stdout");
 }
 
 #[test]
@@ -138,8 +139,8 @@ fn truncated_wal_requires_accept_data_loss() {
     let dir = TestDir::new();
     let data = dir.path("data");
     let mut running = dir.start(&data);
-    let stop = Command::new("kill").args(["-INT", &running.0.id().to_string()]).status().expect("run");
-    assert!(stop.success() && running.0.wait().expect("ends").success());
+    send_signal(running.0.id(), "INT").expect("a signal");
+    assert!(running.0.wait().expect("ends").success());
     let log = data.join("store/log-1");
     let good = std::fs::read(&log).expect("read");
     std::fs::write(&log, "").expect("write");
@@ -252,11 +253,6 @@ fn no_controllers_flag_disables_controllers() {
     assert!(text.contains("No resources found in left-alone namespace."), "{text}");
     drop(bare);
     let _full = dir.start(&data);
-    for _ in 0..200 {
-        if kubectl(&["get", "serviceaccounts", "-n", "left-alone"]).contains("default") {
-            return;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(50));
-    }
-    panic!("the controllers did not create the default service account");
+    let accounts = || kubectl(&["get", "serviceaccounts", "-n", "left-alone"]);
+    wait_for("the default service account", Duration::from_secs(60), || accounts().contains("default"));
 }

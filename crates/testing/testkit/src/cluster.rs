@@ -9,10 +9,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::registry::free_port;
-use crate::{POLL_INTERVAL, wait_for};
+use crate::{send_signal, try_wait_for, wait_for};
 
 /// Longer than `up` waits for its node and DNS, so that a failed start shows its own error.
 const READY_WAIT_MAX: Duration = Duration::from_secs(330);
+const STOP_WAIT_MAX: Duration = Duration::from_secs(120);
+const LOG_TAIL_LINES: usize = 200;
 
 const DIR_PREFIX: &str = "coracle-test-";
 /// File that holds the PID of the test that created the directory.
@@ -41,25 +43,24 @@ fn remove(binary: &Path, data: &Path) -> bool {
     if let Ok(pid) = std::fs::read_to_string(data.join("lock")) {
         let command = std::fs::read(Path::new("/proc").join(pid.trim()).join("cmdline")).unwrap_or_default();
         if String::from_utf8_lossy(&command).contains(&*data.to_string_lossy()) {
-            let _ = Command::new("kill").args(["-KILL", pid.trim()]).status();
+            let _ = pid.trim().parse().map(|pid| send_signal(pid, "KILL"));
         }
     }
     // Killed processes take a moment to exit.
-    (0..20).any(|attempt| {
-        if attempt > 0 {
-            std::thread::sleep(Duration::from_millis(100));
-        }
+    try_wait_for("the reset", Duration::from_secs(5), || {
         let mut reset = Command::new(binary);
         reset.args(["reset", "--yes", "--data-dir"]).arg(data).stdout(Stdio::null()).stderr(Stdio::null());
         reset.status().is_ok_and(|status| status.success())
     })
+    .is_ok()
 }
 
 /// How to start a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     pub binary: PathBuf,
-    /// For example `10.200.0.0/24`. Must not overlap with that of another cluster on this host.
+    /// For example `10.200.0.0/24`. Must not overlap with that of another cluster on this host. If empty, `up`
+    /// chooses its CIDRs and ports as it does for a user, which is for tests on a private host.
     pub pod_cidr: String,
     pub service_cidr: String,
     /// Extra arguments for `up`.
@@ -116,20 +117,25 @@ impl Cluster {
         self.options.binary = binary;
     }
 
+    /// Replaces the extra arguments of the next `up`, which are separated by spaces.
+    pub fn set_arguments(&mut self, arguments: &str) {
+        self.options.arguments = arguments.split_whitespace().map(str::to_owned).collect();
+    }
+
     /// Runs `coracle up` and does not wait.
     pub fn begin(&mut self) -> Result<()> {
         let log = std::fs::File::create(self.dir.path().join("stderr.log"))?;
-        let mut process = Command::new(&self.options.binary)
-            .args(["up", "--node-name", "node-1", "--data-dir"])
-            .arg(self.data_dir())
-            .arg("--kubeconfig")
-            .arg(self.kubeconfig())
-            .args(["--listen", &format!("127.0.0.1:{}", self.port)])
-            .args(["--healthz-bind-address", &self.proxy_health, "--metrics-bind-address", &self.proxy_metrics])
-            .args(["--pod-cidr", &self.options.pod_cidr, "--service-cidr", &self.options.service_cidr])
+        let mut command = self.command(&["up", "--node-name", "node-1"]);
+        command.arg("--kubeconfig").arg(self.kubeconfig());
+        if !self.options.pod_cidr.is_empty() {
+            command
+                .args(["--listen", &format!("127.0.0.1:{}", self.port)])
+                .args(["--healthz-bind-address", &self.proxy_health, "--metrics-bind-address", &self.proxy_metrics])
+                .args(["--pod-cidr", &self.options.pod_cidr, "--service-cidr", &self.options.service_cidr]);
+        }
+        let mut process = command
             .args(&self.options.arguments)
             .envs(self.options.environment.iter().cloned())
-            .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(log)
             .spawn()
@@ -202,9 +208,8 @@ impl Cluster {
     /// Sends SIGINT, like Ctrl-C, and waits for the process to exit.
     pub fn interrupt(&mut self) -> Result<()> {
         let Some(mut process) = self.process.take() else { bail!("not running") };
-        let pid = process.id().to_string();
-        ensure!(Command::new("kill").args(["-INT", &pid]).status()?.success(), "kill -INT {pid}");
-        wait_for("the end of `up`", Duration::from_secs(20), || process.try_wait().ok().flatten());
+        send_signal(process.id(), "INT")?;
+        wait_for("the end of `up`", STOP_WAIT_MAX, || process.try_wait().ok().flatten());
         Ok(())
     }
 
@@ -237,6 +242,11 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            let log = self.log();
+            let lines: Vec<&str> = log.lines().collect();
+            eprintln!("log of the cluster:\n{}", lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n"));
+        }
         if self.process.is_some() {
             let _ = self.kill();
         }
@@ -340,13 +350,10 @@ impl Kubectl {
     /// # Panics
     /// If a part is still missing after `limit`. The message includes the description.
     pub fn wait_described(&self, object: &str, parts: &[&str], limit: Duration) -> String {
-        let deadline = std::time::Instant::now() + limit;
-        loop {
+        wait_for(&format!("{parts:?} in the description of {object}"), limit, || {
             let described = self.ok(&["describe", object]);
-            let Some(missing) = parts.iter().find(|part| !described.contains(**part)) else { return described };
-            assert!(std::time::Instant::now() < deadline, "{missing:?} is missing after {limit:?}:\n{described}");
-            std::thread::sleep(POLL_INTERVAL);
-        }
+            if parts.iter().all(|part| described.contains(part)) { Ok(described) } else { Err(described) }
+        })
     }
 
     /// Waits until a field of an object equals `expected`.
@@ -354,16 +361,16 @@ impl Kubectl {
     /// # Panics
     /// If it does not within `limit`. The message includes the object's description.
     pub fn wait(&self, object: &str, jsonpath: &str, expected: &str, limit: Duration) {
-        let deadline = std::time::Instant::now() + limit;
-        let mut found = self.value(object, jsonpath);
-        while found != expected {
-            if std::time::Instant::now() > deadline {
-                let described = self.command(&["describe", object]).output().map(|output| output.stdout);
-                let described = String::from_utf8_lossy(&described.unwrap_or_default()).into_owned();
-                panic!("{object} {jsonpath} is {found:?}, not {expected:?}, after {limit:?}\n{described}");
-            }
-            std::thread::sleep(Duration::from_millis(100));
-            found = self.value(object, jsonpath);
+        if let Err(error) =
+            crate::wait_for_output(
+                &format!("{object} {jsonpath}"),
+                expected,
+                limit,
+                || Ok(self.value(object, jsonpath)),
+            )
+        {
+            let described = self.command(&["describe", object]).output().map(|output| output.stdout);
+            panic!("{error}\n{}", String::from_utf8_lossy(&described.unwrap_or_default()));
         }
     }
 }

@@ -4,7 +4,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -78,16 +78,11 @@ impl EtcdServer {
         command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
         command.args(["--listen-peer-urls", &self.peer_url, "--heartbeat-interval=10", "--election-timeout=100"]);
         let process = self.process.insert(command.args(&self.flags).stderr(std::fs::File::create(&log)?).spawn()?);
-        let deadline = Instant::now() + START_TIMEOUT;
-        loop {
-            let text = std::fs::read_to_string(&log)?;
-            if text.contains("serving client traffic") {
-                return Ok(());
-            }
-            let last = text.lines().last().unwrap_or_default();
-            ensure!(process.try_wait()?.is_none() && Instant::now() < deadline, "etcd did not start: {last}");
-            std::thread::sleep(crate::POLL_INTERVAL);
-        }
+        let read = || std::fs::read_to_string(&log).unwrap_or_default();
+        let serves = || read().contains("serving client traffic");
+        crate::try_wait_for("etcd", START_TIMEOUT, || serves() || !matches!(process.try_wait(), Ok(None)))?;
+        ensure!(serves(), "etcd did not start: {}", read().lines().last().unwrap_or_default());
+        Ok(())
     }
 
     /// Kills the member and replaces its data with a snapshot.

@@ -10,17 +10,29 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use nix::sched::{CloneFlags, unshare};
 
-use crate::POLL_INTERVAL;
 use crate::process::{Process, child_of};
+use crate::try_wait_for;
 
 /// The switch's address and every machine's default gateway.
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const FIRST_HOST: u8 = 11;
 const CGROUP_REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Moves the calling thread, and all that it starts from now on, to a host with the address 192.0.2.10 on `eth0` and an
+/// empty `/run`, `/var/lib` and `/var/log`.
+///
+/// # Panics
+/// Without root.
+pub fn enter_private_host() {
+    unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS).expect("creating namespaces needs root");
+    let setup = format!("mount --make-rprivate /\n{}", include_str!("private-host.sh"));
+    run_script(Command::new("bash"), &setup).expect("a private host");
+}
 
 /// A switch on 192.0.2.0/24.
 pub struct Lab {
@@ -227,16 +239,12 @@ fn run_script(mut bash: Command, script: &str) -> Result<String> {
 fn remove_cgroups(name: &str) -> Result<()> {
     let root = Path::new("/sys/fs/cgroup");
     let hierarchies = std::fs::read_dir(root)?.flatten().map(|entry| entry.path()).chain([root.to_owned()]);
-    let deadline = Instant::now() + CGROUP_REMOVAL_TIMEOUT;
-    for cgroup in hierarchies.map(|hierarchy| hierarchy.join(name)) {
-        while cgroup.is_dir() {
-            let mut find = Command::new("find");
-            let output = find.arg(&cgroup).args(["-depth", "-type", "d", "-delete"]).output()?;
-            if !output.status.success() {
-                ensure!(Instant::now() < deadline, "{}", String::from_utf8_lossy(&output.stderr));
-                std::thread::sleep(POLL_INTERVAL);
-            }
-        }
+    for cgroup in hierarchies.map(|hierarchy| hierarchy.join(name)).filter(|cgroup| cgroup.is_dir()) {
+        try_wait_for("the removal of a cgroup", CGROUP_REMOVAL_TIMEOUT, || {
+            let output = Command::new("find").arg(&cgroup).args(["-depth", "-type", "d", "-delete"]).output()?;
+            ensure!(!cgroup.is_dir(), "{}", String::from_utf8_lossy(&output.stderr));
+            Ok(())
+        })?;
     }
     Ok(())
 }

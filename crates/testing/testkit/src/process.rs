@@ -2,13 +2,15 @@
 
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use nix::unistd::Pid;
 
-use crate::POLL_INTERVAL;
+use crate::try_wait_for;
 
 const LOG_TAIL_LINES: usize = 30;
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A process and its log. Dropping it kills the process, but not its children.
 pub struct Process {
@@ -40,17 +42,11 @@ impl Process {
 
     /// Waits until the log contains `text`, and returns the log. Fails early if the process exits.
     pub fn wait_for_log(&mut self, text: &str, limit: Duration) -> Result<String> {
-        let deadline = Instant::now() + limit;
-        loop {
-            let running = self.is_running();
-            let log = self.log();
-            if log.contains(text) {
-                return Ok(log);
-            }
-            ensure!(running, "the process exited without printing {text:?}:\n{}", self.log_tail());
-            ensure!(Instant::now() < deadline, "no {text:?} after {limit:?}:\n{}", self.log_tail());
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        let ended = try_wait_for(&format!("{text:?}"), limit, || !self.is_running() || self.log().contains(text));
+        ended.with_context(|| self.log_tail())?;
+        let log = self.log();
+        ensure!(log.contains(text), "the process exited without printing {text:?}:\n{}", self.log_tail());
+        Ok(log)
     }
 
     pub fn is_running(&mut self) -> bool {
@@ -60,43 +56,31 @@ impl Process {
     /// Returns the PID as the test sees it, or `None` after the process has exited.
     pub fn pid(&mut self) -> Option<u32> {
         // `nsenter` may not have forked yet.
-        while self.is_running() {
-            if let Some(pid) = child_of(self.parent.id()) {
-                return Some(pid);
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        None
+        let probe = || if self.is_running() { child_of(self.parent.id()).map(Some) } else { Some(None) };
+        try_wait_for("nsenter to fork", TIMEOUT, probe).ok()?
     }
 
     /// Sends a signal, named as for `kill`: `TERM`, `KILL`, `STOP`, `CONT`.
     pub fn signal(&mut self, signal: &str) -> Result<()> {
         let pid = self.pid().with_context(|| format!("the process has exited:\n{}", self.log_tail()))?;
-        let sent = Command::new("kill").args(["-s", signal, &pid.to_string()]).status()?;
-        ensure!(sent.success(), "kill -s {signal} {pid} failed");
+        send_signal(pid, signal)?;
         if matches!(signal, "CONT" | "KILL") {
             // `nsenter` stops together with its child.
-            Command::new("kill").args(["-s", "CONT", &self.parent.id().to_string()]).status()?;
+            send_signal(self.parent.id(), "CONT")?;
         }
         Ok(())
     }
 
     /// Waits for the process to exit.
     pub fn wait(&mut self, limit: Duration) -> Result<ExitStatus> {
-        let deadline = Instant::now() + limit;
-        loop {
-            if let Some(status) = self.parent.try_wait()? {
-                return Ok(status);
-            }
-            ensure!(Instant::now() < deadline, "still running after {limit:?}:\n{}", self.log_tail());
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        let status = try_wait_for("the process to exit", limit, || self.parent.try_wait().transpose());
+        Ok(status.with_context(|| self.log_tail())??)
     }
 
     /// Sends a signal and waits for the process to exit.
     pub fn stop(&mut self, signal: &str) -> Result<ExitStatus> {
         self.signal(signal)?;
-        self.wait(Duration::from_secs(120))
+        self.wait(TIMEOUT)
     }
 }
 
@@ -106,6 +90,12 @@ impl Drop for Process {
             let _ = self.stop("KILL");
         }
     }
+}
+
+/// Sends a signal, named as for `kill`, to a process.
+pub fn send_signal(pid: u32, signal: &str) -> Result<()> {
+    let number: nix::sys::signal::Signal = format!("SIG{signal}").parse()?;
+    nix::sys::signal::kill(Pid::from_raw(pid.try_into()?), number).with_context(|| format!("send {signal} to {pid}"))
 }
 
 /// Returns the oldest child of a process.

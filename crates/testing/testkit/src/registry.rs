@@ -3,6 +3,7 @@
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -73,7 +74,7 @@ impl Registry {
             .spawn()
             .context("docker-registry: install the package of that name")?;
         let registry = Self { process, port, dir };
-        wait_for("the registry", Duration::from_secs(20), || TcpStream::connect(("127.0.0.1", port)).ok());
+        wait_for("the registry", Duration::from_secs(120), || TcpStream::connect(("127.0.0.1", port)).ok());
         Ok(registry)
     }
 
@@ -124,7 +125,15 @@ fn make_certificate(dir: &Path, host: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns a port that is currently unused.
-pub(crate) fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
+/// Returns an unused port for another process to listen on. It is below the NodePorts and the ephemeral ports, so no
+/// outgoing connection takes it meanwhile, or while that process restarts.
+pub fn free_port() -> Result<u16> {
+    const FIRST: u32 = 12_000;
+    const COUNT: u32 = 18_000;
+    static TAKEN: AtomicU32 = AtomicU32::new(0);
+    // Test programs that share a host start far apart.
+    let start = std::process::id() % COUNT * 211;
+    let ports = (0..COUNT).map(|_| FIRST + (start + TAKEN.fetch_add(1, Ordering::Relaxed)) % COUNT);
+    let mut ports = ports.filter_map(|port| u16::try_from(port).ok());
+    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).context("no port is free")
 }

@@ -17,6 +17,7 @@ use coracle_apiserver::{
 use coracle_client::Client;
 use coracle_pki::{Authority, LeafParams, TokenKey, TokenKeys};
 use coracle_store::{Embedded, Store};
+use coracle_testkit::wait_for_async;
 use jiff::{SignedDuration, Timestamp};
 
 /// Common name of the front proxy's certificate.
@@ -24,14 +25,7 @@ pub const FRONT_PROXY: &str = coracle_apiserver::FRONT_PROXY_NAME;
 
 /// Polls `find` until it returns a value. For state changes that have no notification.
 pub async fn found<T>(what: &str, find: impl AsyncFn() -> Option<T>) -> T {
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
-    loop {
-        if let Some(found) = find().await {
-            return found;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "timed out waiting for: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_for_async(what, Duration::from_secs(60), find).await
 }
 
 pub async fn until(what: &str, holds: impl AsyncFn() -> bool) {

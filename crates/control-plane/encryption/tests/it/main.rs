@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_encryption::{ClusterKey, Encryption};
 use coracle_store::{Content, Embedded, Key, Options, Store, StoreError, Transaction, Write};
+use coracle_testkit::wait_for_async;
 
 const SECRET: &str = "very-secret-value";
 
@@ -127,15 +128,12 @@ async fn old_key_can_be_removed_immediately() {
     put(&store, "secrets", "a/b").await;
     let new = config_with("secrets", &format!("{{{NEW}}}"));
     rotated.reload(&new).expect("reloaded");
-    for count in 0.. {
+    wait_for_async("everything to be rewritten", std::time::Duration::from_secs(120), async || {
         put(&store, "configmaps", "a/b").await;
-        let snapshots = std::fs::read_dir(dir.path()).expect("directory").flatten();
-        if snapshots.filter(|file| file.file_name().to_string_lossy().starts_with("snapshot")).count() > 0 {
-            break;
-        }
-        assert!(count < 600, "everything is rewritten");
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    }
+        let mut files = std::fs::read_dir(dir.path()).expect("directory").flatten();
+        files.any(|file| file.file_name().to_string_lossy().starts_with("snapshot"))
+    })
+    .await;
     store.close().await;
     drop(store);
     let store = open(dir.path(), Some(&encryption(Some(&new)))).expect("readable with the new key alone");

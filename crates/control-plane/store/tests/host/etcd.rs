@@ -1,14 +1,14 @@
 //! Runs the generic store suite on real etcd, and tests what is specific to that engine.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_store::Durability::Synced;
 use coracle_store::{
     Condition, Content, Embedded, Encryptor, Etcd, EtcdOptions, Expectation, Key, Opened, Options, Outcome, Range,
     Revision, SealId, Sealed, Store, StoreError, Transaction, Write,
 };
-use coracle_testkit::EtcdServer;
+use coracle_testkit::{EtcdServer, wait_for_async};
 
 use crate::suite;
 use crate::suite::{delete, put};
@@ -39,14 +39,6 @@ async fn names(store: &dyn Store, collection: &str) -> Vec<String> {
 async fn try_put(store: &dyn Store, name: &str, bytes: usize) -> Result<Outcome, StoreError> {
     let write = Write::Put { key: Key::new("pods", name), content: Content::plain(vec![b'x'; bytes]), ttl: None };
     store.commit(Transaction { writes: vec![write], ..Transaction::default() }).await
-}
-
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + WAIT_MAX;
-    while !holds().await {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 /// Runs `change` while etcd listens on another address, where open stores cannot reach it.
@@ -104,13 +96,13 @@ async fn fails_during_an_outage_and_resumes_its_watches() {
         Etcd::open(EtcdOptions { request_timeout: Duration::from_secs(2), ..options(&server) }).await.expect("open");
     let mut watch = store.watch("pods", "", store.local_revision()).expect("watch");
     out_of_reach(&mut server, async |server| {
-        until("the outage is reported", async || store.write_error().is_some()).await;
+        wait_for_async("the outage is reported", WAIT_MAX, async || store.write_error().is_some()).await;
         assert!(matches!(try_put(&store, "lost", 1).await, Err(StoreError::Unavailable { .. })));
         assert!(matches!(store.revision().await, Err(StoreError::Unavailable { .. })));
         put(&open(server).await, "pods", "a", "x", Synced).await;
     })
     .await;
-    until("the store recovers", async || store.revision().await.is_ok()).await;
+    wait_for_async("the store recovers", WAIT_MAX, async || store.revision().await.is_ok()).await;
     let events = watch.try_next().expect("events").events;
     assert_eq!(events.iter().map(|event| &*event.name).collect::<Vec<_>>(), ["a"]);
 }
@@ -169,7 +161,10 @@ async fn compacts_etcd_periodically() {
     let old = put(&store, "pods", "a", "x", Synced).await;
     put(&store, "pods", "a", "y", Synced).await;
     let read = || server.ctl(&["get", "a", "--rev", &old.to_string()]);
-    until("etcd is compacted", async || read().is_err_and(|error| error.to_string().contains("compacted"))).await;
+    wait_for_async("etcd is compacted", WAIT_MAX, async || {
+        read().is_err_and(|error| error.to_string().contains("compacted"))
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -178,7 +173,10 @@ async fn full_etcd_allows_reads_and_deletions() {
     let store = open(&server).await;
     let too_large = try_put(&store, "large", 3 << 20).await.expect_err("too large").to_string();
     assert!(too_large.starts_with("etcdserver: request is too large"), "{too_large}");
-    until("etcd is full", async || matches!(try_put(&store, "a", 500_000).await, Err(StoreError::EtcdFull))).await;
+    wait_for_async("etcd is full", WAIT_MAX, async || {
+        matches!(try_put(&store, "a", 500_000).await, Err(StoreError::EtcdFull))
+    })
+    .await;
     assert_eq!(names(&store, "pods").await, ["a"]);
     let latest = delete(&store, "pods", "a").await.to_string();
     for command in [&["compact", "--physical", &latest][..], &["defrag"], &["alarm", "disarm"]] {

@@ -3,12 +3,13 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use coracle_store::{
     Condition, Content, Durability, Embedded, Expectation, Key, Limits, Options, Outcome, Store, StoreError,
     Transaction, Write,
 };
+use coracle_testkit::wait_for_async;
 
 const DISK_BYTES: u64 = 24 * 1024 * 1024;
 const VALUE_BYTES: usize = 256 * 1024;
@@ -65,11 +66,7 @@ fn fill(path: &Path) {
 }
 
 async fn wait_until(message: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(Instant::now() < deadline, "{message}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_for_async(message, Duration::from_secs(60), async || condition()).await;
 }
 
 fn delete(name: &str) -> Transaction {

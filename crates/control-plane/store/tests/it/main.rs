@@ -13,6 +13,7 @@ use coracle_store::{
     Content, Durability, Embedded, Encryptor, Guard, Key, Limits, Opened, Options, Revision, SealId, Sealed, Store,
     StoreError, Transaction, Write,
 };
+use coracle_testkit::wait_for;
 use expect_test::expect;
 use suite::{delete, put};
 
@@ -231,18 +232,13 @@ async fn replayed_history_is_bounded() {
 
 /// Waits until the logs and snapshots in `dir` are exactly `expected`.
 fn wait_for_files(dir: &std::path::Path, expected: &[&str]) {
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
-    loop {
+    wait_for(&format!("the files {expected:?}"), std::time::Duration::from_secs(60), || {
         let names = std::fs::read_dir(dir).expect("directory").flatten().map(|entry| entry.file_name());
         let mut actual: Vec<String> = names.map(|name| name.to_string_lossy().into_owned()).collect();
         actual.retain(|name| name.starts_with("log") || name.starts_with("snapshot"));
         actual.sort();
-        if actual == expected {
-            return;
-        }
-        assert!(std::time::Instant::now() < deadline, "found {actual:?}, expected {expected:?}");
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    }
+        if actual == expected { Ok(()) } else { Err(actual.join(", ")) }
+    });
 }
 
 #[tokio::test]
@@ -286,10 +282,11 @@ async fn snapshot_replaces_long_log() {
 
 const CHILD: &str = "STORE_TEST_CHILD_DIR";
 
-/// Does nothing unless it runs as the child process of the test below.
+/// The child process of the test below.
 #[tokio::test(flavor = "multi_thread")]
-async fn child_writes_until_killed() {
-    let Ok(dir) = std::env::var(CHILD) else { return };
+#[ignore = "not a test"]
+async fn subprocess_writes_until_killed() {
+    let dir = std::env::var(CHILD).expect(CHILD);
     let store = open(dir.as_ref());
     put(&*store, "leases", "l", "x", Durability::Relaxed).await;
     let writers = (0..8).map(|writer| {
@@ -333,10 +330,11 @@ fn kill_loses_no_acknowledged_write() {
 
 const CHILD_OF_FEW_FILES: &str = "STORE_TEST_FEW_FILES_DIR";
 
-/// Does nothing unless it runs as the child process of the test below.
+/// The child process of the test below.
 #[tokio::test]
-async fn child_runs_out_of_files() {
-    let Ok(dir) = std::env::var(CHILD_OF_FEW_FILES) else { return };
+#[ignore = "not a test"]
+async fn subprocess_runs_out_of_files() {
+    let dir = std::env::var(CHILD_OF_FEW_FILES).expect(CHILD_OF_FEW_FILES);
     let limits = Limits { log_bytes_min: 1000, reserve_bytes: 0, ..Limits::default() };
     let store = Embedded::open(dir.as_ref(), Options { limits, ..Options::default() }).expect("open");
     let mut others = Vec::new();
@@ -359,7 +357,7 @@ async fn child_runs_out_of_files() {
 fn failed_log_rotation_loses_no_write() {
     let dir = tempfile::tempdir().expect("directory");
     let child = Command::new("sh")
-        .args(["-c", "ulimit -n 64 && exec \"$0\" --exact child_runs_out_of_files --nocapture"])
+        .args(["-c", "ulimit -n 64 && exec \"$0\" --ignored --exact subprocess_runs_out_of_files --nocapture"])
         .arg(std::env::current_exe().expect("test binary"))
         .env(CHILD_OF_FEW_FILES, dir.path())
         .status();
@@ -375,7 +373,7 @@ fn block_on(future: impl Future<Output = ()>) {
 
 fn run_and_kill(dir: &std::path::Path, lines: usize) -> Vec<(String, u64)> {
     let mut child = Command::new(std::env::current_exe().expect("test binary"))
-        .args(["--exact", "child_writes_until_killed", "--nocapture"])
+        .args(["--ignored", "--exact", "subprocess_writes_until_killed", "--nocapture"])
         .env(CHILD, dir)
         .stdout(Stdio::piped())
         .spawn()

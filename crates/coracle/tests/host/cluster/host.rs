@@ -1,14 +1,13 @@
 //! A machine that runs Coracle.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use coracle_testkit::{ImageSpec, Lab, Machine, Process, busybox_files, write_layout};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use coracle_testkit::{ImageSpec, Lab, Machine, Process, busybox_files, wait_for_output, write_layout};
 
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 pub const IMAGE: &str = "images.test/busybox:1.0";
 const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_LINES: usize = 12;
 
 pub struct Host {
@@ -59,14 +58,7 @@ impl Host {
 
     /// Repeats a script until it succeeds and prints `expected`.
     pub fn prints(&self, script: &str, expected: &str) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            match self.sh(script) {
-                Ok(output) if output == expected => return Ok(()),
-                result if Instant::now() > deadline => bail!("`{script}` did not print {expected:?}: {result:?}"),
-                _ => std::thread::sleep(POLL_INTERVAL),
-            }
-        }
+        wait_for_output(script, expected, TIMEOUT, || self.sh(script))
     }
 
     /// Runs a script that must fail with `message`.

@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use coracle_testkit::{Lab, Machine, Process, busybox_files, write_layout};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use coracle_testkit::{Lab, Machine, Process, busybox_files, try_wait_for, write_layout};
 
 pub const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
 pub const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const IMAGE: &str = "localhost/busybox:1.0";
 const TIMEOUT: Duration = Duration::from_secs(180);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The same for upstream's API server and ours.
 const API_SERVER_FLAGS: &str = "--advertise-address=192.0.2.11 --bind-address=0.0.0.0 --allow-privileged=true \
@@ -117,19 +116,17 @@ impl Deployment {
 
     /// Repeats a script until it succeeds and its output contains `expected`. Fails early if a process exits.
     pub fn wait(&mut self, machine: &str, script: &str, expected: &str) -> Result<String> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let outcome = match self.sh(machine, script) {
-                Ok(output) if output.contains(expected) => return Ok(output),
-                Ok(output) => output,
-                Err(error) => format!("{error:#}"),
-            };
+        let outcome = try_wait_for(&format!("{expected:?} from `{script}`"), TIMEOUT, || {
             for (name, process) in &mut self.processes {
-                ensure!(process.is_running(), "{name} exited:\n{}", process.log_tail());
+                if !process.is_running() {
+                    return Ok(Err(anyhow!("{name} exited:\n{}", process.log_tail())));
+                }
             }
-            ensure!(Instant::now() < deadline, "no {expected:?} from `{script}`: {outcome}\n{}", self.diagnosis());
-            std::thread::sleep(POLL_INTERVAL);
-        }
+            let output = self.sh(machine, script)?;
+            ensure!(output.contains(expected), "{output}");
+            Ok(Ok(output))
+        });
+        outcome.map_err(|error| anyhow!("{error}\n{}", self.diagnosis()))?
     }
 
     fn diagnosis(&self) -> String {

@@ -15,11 +15,11 @@ const PLUGIN_VARIABLE: &str = "CORACLE_TEST_PLUGIN";
 
 #[test]
 #[ignore = "not a test: the other tests run it as a plugin"]
-fn plugin_process() -> Result<()> {
+fn subprocess_plugin() -> Result<()> {
     match std::env::var(PLUGIN_VARIABLE).as_deref() {
         Ok("device") => coracle_test_plugins::device::run(),
         Ok("dra") => coracle_test_plugins::dra::run(),
-        _ => Ok(()),
+        other => anyhow::bail!("{PLUGIN_VARIABLE} is {other:?}"),
     }
 }
 
@@ -34,7 +34,7 @@ fn with_cluster(arguments: &str, scenario: impl FnOnce(&mut Host) -> Result<()>)
 
 fn start_plugin(host: &Host, name: &str) -> Result<Process> {
     let mut command = host.machine.command(std::env::current_exe()?);
-    command.args(["--exact", "devices::plugin_process", "--ignored", "--nocapture"]).env(PLUGIN_VARIABLE, name);
+    command.args(["--exact", "devices::subprocess_plugin", "--ignored", "--nocapture"]).env(PLUGIN_VARIABLE, name);
     host.machine.spawn(name, &mut command)
 }
 

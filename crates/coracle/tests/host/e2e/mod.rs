@@ -41,10 +41,7 @@ fn a_cluster_from_start_to_reset() {
     // Selects scenarios, for use during development.
     let only = std::env::var("CORACLE_TEST_ONLY").ok();
     let failures = failed_scenarios(&world, only.as_deref());
-    if !failures.is_empty() {
-        eprintln!("log of the cluster:\n{}", tail(&world.cluster.log()));
-        panic!("failed: {failures:?}");
-    }
+    assert!(failures.is_empty(), "failed: {failures:?}");
     scenarios::faults::flapping_links(&world);
     if only.is_none() {
         scenarios::rbac::components_are_never_forbidden(&world);
@@ -74,11 +71,6 @@ fn failed_scenarios(world: &World, only: Option<&str>) -> Vec<&'static str> {
         let workers: Vec<_> = (0..cores * SCENARIOS_PER_CORE).map(|_| scope.spawn(work)).collect();
         workers.into_iter().flat_map(|worker| worker.join().expect("panics are caught")).collect()
     })
-}
-
-fn tail(log: &str) -> String {
-    let lines: Vec<&str> = log.lines().collect();
-    lines[lines.len().saturating_sub(200)..].join("\n")
 }
 
 #[test]

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_json::{Value, json};
-use coracle_testkit::Process;
+use coracle_testkit::{Process, try_wait_for};
 
 use crate::ha::host::{Host, IMAGE, TIMEOUT};
 
@@ -49,12 +48,8 @@ impl Load {
 
     /// Waits until writes that began after the call are acknowledged.
     pub fn wait_for_writes(&self) -> Result<()> {
-        let (before, deadline) = (self.names("acknowledged").len(), Instant::now() + TIMEOUT);
-        while self.names("acknowledged").len() < before + 2 {
-            ensure!(Instant::now() < deadline, "no write is acknowledged");
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        Ok(())
+        let before = self.names("acknowledged").len();
+        try_wait_for("acknowledged writes", TIMEOUT, || self.names("acknowledged").len() >= before + 2)
     }
 
     /// Returns the writes that failed twice.

@@ -10,6 +10,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::{Node, NodeAddress};
 use coracle_client::{Api, Client, Kubeconfig, Patch, PatchParams};
 use coracle_cloud::{Config, Error, Instance, InstanceState, Instances, Provider, Result, Route, Routes};
 use coracle_json::json;
+use coracle_testkit::wait_for_async;
 
 use crate::load_balancer::host::TIMEOUT;
 use crate::no_node::TestDir;
@@ -60,11 +61,11 @@ impl Routes for Cloud {
 }
 
 async fn wait_for(expected: &str, state: impl Fn() -> String) {
-    let deadline = std::time::Instant::now() + TIMEOUT;
-    while state() != expected {
-        assert!(std::time::Instant::now() < deadline, "{:?} is not {expected:?}", state());
-        tokio::time::sleep(PERIOD).await;
-    }
+    wait_for_async(expected, TIMEOUT, async || {
+        let state = state();
+        if state == expected { Ok(()) } else { Err(state) }
+    })
+    .await;
 }
 
 #[tokio::test]

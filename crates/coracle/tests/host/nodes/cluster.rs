@@ -1,16 +1,15 @@
 //! A cluster of `coracle up` on a machine.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use coracle_json::{Value, json};
-use coracle_testkit::{Machine, Process};
+use coracle_testkit::{Machine, Process, wait_for_output};
 
 pub const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
 pub const IMAGE: &str = "images.test/busybox:1.0";
 const TIMEOUT: Duration = Duration::from_secs(180);
-const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 pub struct Cluster<'a> {
     machine: &'a Machine,
@@ -50,14 +49,7 @@ impl<'a> Cluster<'a> {
 
     /// Repeats a script until it succeeds and prints `expected`.
     pub fn prints(&self, script: &str, expected: &str) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            match self.sh(script) {
-                Ok(output) if output == expected => return Ok(()),
-                result if Instant::now() > deadline => bail!("`{script}` did not print {expected:?}: {result:?}"),
-                _ => std::thread::sleep(POLL_INTERVAL),
-            }
-        }
+        wait_for_output(script, expected, TIMEOUT, || self.sh(script))
     }
 
     /// Runs a script that must fail with `message`.

@@ -42,11 +42,11 @@ fn nothing_leaks_after_a_thousand_pods() -> Result<()> {
     })
 }
 
-/// The driver's process. As a test it does nothing.
+/// The driver's process.
 #[test]
 #[ignore = "not a test: the CSI driver of the others"]
-fn driver() -> Result<()> {
-    let Ok(node) = std::env::var("CSI_NODE") else { return Ok(()) };
+fn subprocess_driver() -> Result<()> {
+    let node = std::env::var("CSI_NODE")?;
     Ok(coracle_test_plugins::csi::run(coracle_test_plugins::csi::Options {
         name: objects::DRIVER.to_owned(),
         node,

@@ -47,7 +47,7 @@ pub fn driver(data: &Path) -> Result<Vec<Value>> {
     let container = json!({
         "name": "driver",
         "image": IMAGE,
-        "command": ["/driver", "--exact", "storage::driver", "--ignored", "--nocapture"],
+        "command": ["/driver", "--exact", "storage::subprocess_driver", "--ignored", "--nocapture"],
         "env": [{"name": "CSI_NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}],
         "securityContext": {"privileged": true},
         "volumeMounts": mounts,

@@ -3,17 +3,15 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_guest::{File, Guest, HOST_ADDRESS, Options, System};
-use coracle_testkit::Kubectl;
+use coracle_testkit::{Kubectl, wait_for};
 
 use crate::systemd::images::{REGISTRY_HOST, Registry, run, write_image};
 
 /// The guest is emulated and may share its CPUs with a compiler.
 pub const TIMEOUT: Duration = Duration::from_secs(600);
-/// Each poll costs the guest a TLS handshake.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(20);
 const API_PORT: u16 = 6443;
 pub const NODE_PORT: u16 = 30080;
@@ -90,12 +88,8 @@ impl Host {
         self.kubectl.value(object, path)
     }
 
-    pub fn wait_until(&self, what: &str, mut condition: impl FnMut() -> bool) {
-        let deadline = Instant::now() + TIMEOUT;
-        while !condition() {
-            assert!(Instant::now() < deadline, "timed out waiting for {what}");
-            std::thread::sleep(POLL_INTERVAL);
-        }
+    pub fn wait_until(&self, what: &str, condition: impl FnMut() -> bool) {
+        wait_for(what, TIMEOUT, condition);
     }
 
     /// Returns the body of a file served on the node port.

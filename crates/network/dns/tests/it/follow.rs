@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_dns::{Config, DnsService, Feed, FeedReader, Server, Sockets, Upstreams, ensure_service};
 use coracle_fake_api::FakeApi;
 use coracle_json::json;
+use coracle_testkit::wait_for_async;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use tokio::net::UdpSocket;
@@ -20,24 +21,18 @@ async fn wait_for_result(server: SocketAddr, name: &str, expected: &str) {
     let mut query = Message::new(1, MessageType::Query, OpCode::Query);
     query.add_query(Query::query(Name::from_ascii(name).expect("a name"), RecordType::A));
     let query = query.to_vec().expect("a query");
-    let poll = async {
-        loop {
-            let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
-            socket.connect(server).await.expect("connected");
-            let mut buffer = [0; 1500];
-            if socket.send(&query).await.is_err() {
-                continue;
-            }
-            let Ok(size) = socket.recv(&mut buffer).await else { continue };
-            let response = Message::from_vec(&buffer[..size]).expect("a response");
-            let code = response.metadata.response_code;
-            let answer = response.answers.first().map_or(format!("{code:?}"), |record| record.data.to_string());
-            if answer == expected {
-                return;
-            }
-        }
+    let probe = async || {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        socket.connect(server).await?;
+        socket.send(&query).await?;
+        let mut buffer = [0; 1500];
+        let size = socket.recv(&mut buffer).await?;
+        let response = Message::from_vec(&buffer[..size]).expect("a response");
+        let code = response.metadata.response_code;
+        let answer = response.answers.first().map_or(format!("{code:?}"), |record| record.data.to_string());
+        if answer == expected { Ok(()) } else { Err(std::io::Error::other(answer)) }
     };
-    tokio::time::timeout(TIMEOUT, poll).await.expect("expected response");
+    wait_for_async(expected, TIMEOUT, async || tokio::time::timeout(TIMEOUT, probe()).await?).await;
 }
 
 #[tokio::test]

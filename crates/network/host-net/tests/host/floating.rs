@@ -1,24 +1,19 @@
 //! Addresses that move between hosts.
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_host_net::FloatingAddresses;
 use coracle_host_net::lab::Namespace;
+use coracle_testkit::wait_for;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn sh(namespace: &Namespace, script: String) -> String {
     let output = namespace.run(move || std::process::Command::new("sh").args(["-ec", &script]).output());
     let output = output.expect("sh");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
-}
-
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 #[test]
@@ -37,7 +32,7 @@ fn finds_addresses_that_are_taken_or_reserved() {
             Some(addresses.is_taken(&interface, ip).await.expect("neighbors"))
         })
     };
-    wait_until("the neighbor is found", || is_taken(2) == Some(true));
+    wait_for("the neighbor is found", TIMEOUT, || is_taken(2) == Some(true));
     assert_eq!([0, 3, 255].map(is_taken), [None, Some(false), None]);
 }
 
@@ -60,7 +55,7 @@ fn holds_announces_and_releases_addresses() {
             });
         };
         sh(&neighbor, format!("ip neighbor add {ip} dev veth1 lladdr 02:00:00:00:00:99 nud stale"));
-        wait_until("the neighbor has the new holder", || {
+        wait_for("the neighbor has the new holder", TIMEOUT, || {
             hold(None);
             sh(&neighbor, format!("ip neighbor show {ip}")).contains(MAC)
         });
@@ -68,6 +63,6 @@ fn holds_announces_and_releases_addresses() {
         holder.block_on(async move || FloatingAddresses::new()?.release(ip).await).expect("release");
         assert!(!is_held());
         hold(Some(Duration::from_secs(1)));
-        wait_until("the address has expired", || !is_held());
+        wait_for("the address has expired", TIMEOUT, || !is_held());
     }
 }

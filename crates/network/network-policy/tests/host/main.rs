@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_cri::{PodNetwork, PodNetworkRequest};
 use coracle_fake_api::FakeApi;
@@ -13,6 +13,7 @@ use coracle_json::{Value, json};
 use coracle_network::Network;
 use coracle_network_policy::{Config, Gate};
 use coracle_nft::Family;
+use coracle_testkit::wait_for_async;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 const POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies";
@@ -116,15 +117,14 @@ fn sh(script: &str) -> String {
 
 #[track_caller]
 fn eventually(mut condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
-    let (caller, deadline) = (std::panic::Location::caller(), Instant::now() + TIMEOUT);
+    let what = format!("the condition at {}", std::panic::Location::caller());
     async move {
-        loop {
+        let probe = async || {
+            // The condition blocks, so the tasks under test get their turn first.
             tokio::time::sleep(Duration::from_millis(20)).await;
-            if condition() {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{}\ntimed out at {caller}", sh("nft list ruleset"));
-        }
+            if condition() { Ok(()) } else { Err(sh("nft list ruleset")) }
+        };
+        wait_for_async(&what, TIMEOUT, probe).await;
     }
 }
 

@@ -3,12 +3,13 @@
 use std::io::Write as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_cri::{PodNetwork, PodNetworkRequest, PortMapping, Protocol};
 use coracle_host_net::lab::Namespace;
 use coracle_host_net::{FirewallFinding, HostNet, Kernel, Opening};
 use coracle_network::{Config, Network, reset};
+use coracle_testkit::wait_for;
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -124,7 +125,7 @@ impl Lab {
             (&self.outside, "192.0.2.1:8080", "pod"),
         ];
         for (from, to, server) in paths {
-            wait(&format!("{to} under {case}"), || from.call_tcp(to).starts_with(server));
+            wait_for(&format!("{to} under {case}"), TIMEOUT, || from.call_tcp(to).starts_with(server));
         }
     }
 
@@ -150,14 +151,6 @@ impl Drop for Lab {
             let _ = daemon.kill();
             let _ = daemon.wait();
         }
-    }
-}
-
-fn wait(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(100));
     }
 }
 
@@ -241,7 +234,7 @@ fn owned_table_is_reported_and_does_not_stop_the_start() {
     let mut lab = Lab::new();
     let table = "add table inet firewalld { flags owner; chain f { type filter hook forward priority 10; reject; }; }";
     writeln!(lab.daemon("nft -i").stdin.as_mut().expect("piped"), "{table}").expect("write");
-    wait("the owned table", || lab.sh("nft list ruleset").contains("flags owner"));
+    wait_for("the owned table", TIMEOUT, || lab.sh("nft list ruleset").contains("flags owner"));
     lab.sh("iptables-nft -P INPUT DROP");
     lab.start();
     let admitted = lab.with_kernel(async |kernel| kernel.admit("coracle0").await.expect("admit"));
@@ -261,9 +254,9 @@ fn firewalld_trusts_the_bridge_across_reloads_and_restarts() {
     std::fs::write(&bus, config).expect("write");
     lab.sh("mkdir /run/dbus; cp -a /etc/firewalld /run/config; mount --bind /run/config /etc/firewalld");
     lab.daemon(&format!("dbus-daemon --nofork --config-file {}", bus.display()));
-    wait("D-Bus", || lab.try_sh("test -S /run/dbus/system_bus_socket").is_ok());
+    wait_for("D-Bus", TIMEOUT, || lab.try_sh("test -S /run/dbus/system_bus_socket").is_ok());
     lab.daemon(FIREWALLD);
-    wait("firewalld", || lab.try_sh("firewall-cmd --state").is_ok());
+    wait_for("firewalld", TIMEOUT, || lab.try_sh("firewall-cmd --state").is_ok());
     let trusted =
         |lab: &Lab| lab.try_sh("firewall-cmd --zone=trusted --list-interfaces").map(|text| text.trim().to_owned());
     assert!(lab.findings().iter().any(|finding| finding.handled && finding.remedy.contains("trusted zone")));
@@ -276,7 +269,7 @@ fn firewalld_trusts_the_bridge_across_reloads_and_restarts() {
     lab.sh(&format!("kill {}", daemon.id()));
     daemon.wait().expect("firewalld exits");
     lab.daemon(FIREWALLD);
-    wait("the bridge in the trusted zone", || trusted(&lab).as_deref() == Ok("coracle0"));
+    wait_for("the bridge in the trusted zone", TIMEOUT, || trusted(&lab).as_deref() == Ok("coracle0"));
     lab.assert_connected("firewalld after a restart");
     let openings = [Opening::Udp(8472), Opening::Protocol(4), Opening::Network("10.244.1.0/24".parse().expect("CIDR"))];
     let opened = "echo $(for list in ports protocols; do firewall-cmd --zone=public --list-$list; done

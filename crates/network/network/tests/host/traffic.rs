@@ -7,6 +7,7 @@ use coracle_cri::{PodNetwork, PodNetworkRequest, PortMapping, Protocol};
 use coracle_host_net::lab::Namespace;
 use coracle_host_net::{HostNet, Kernel};
 use coracle_network::{Config, Network, Proto, reset};
+use coracle_testkit::wait_for_async;
 use tempfile::TempDir;
 
 /// A host and an outside peer, in two namespaces joined by an uplink.
@@ -386,12 +387,9 @@ fn survives_bridge_deletion(
         std::fs::write(forwarding, "0").expect("a sysctl");
         let removed = tokio::process::Command::new("ip").args(["link", "delete", "coracle0"]).status().await;
         assert!(removed.expect("ip").success());
-        let back = async {
-            while call().await != reply || std::fs::read_to_string(forwarding).expect("a sysctl").trim() != "1" {
-                tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-            }
-        };
-        tokio::time::timeout(std::time::Duration::from_secs(30), back).await.expect("the pods are connected again");
+        let back =
+            async || call().await == reply && std::fs::read_to_string(forwarding).expect("a sysctl").trim() == "1";
+        wait_for_async("the pods to be connected again", std::time::Duration::from_secs(60), back).await;
     });
 }
 

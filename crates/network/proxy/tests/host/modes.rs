@@ -169,12 +169,15 @@ fn two_scenarios_pass_in_ipvs_mode() {
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
 fn ipvs_mode_in_a_guest() {
-    if std::env::var_os(IN_GUEST).is_some() {
-        schedulers_can_be_changed();
-        removed_endpoints_keep_their_connections();
-        return only_our_virtual_servers_are_removed();
-    }
-    run_in_guest("--include-ignored --skip iptables_ --skip two_scenarios_pass");
+    run_in_guest("--include-ignored --skip iptables_ --skip two_scenarios_pass --skip in_a_guest");
+}
+
+#[test]
+#[ignore = "runs in the guest"]
+fn subprocess_ipvs_mode() {
+    schedulers_can_be_changed();
+    removed_endpoints_keep_their_connections();
+    only_our_virtual_servers_are_removed();
 }
 
 /// Runs this test program in a guest, whose kernel has IPVS.

@@ -10,6 +10,7 @@ use coracle_host_net::{Recorder, UdpFlow};
 use coracle_json::{Value, json};
 use coracle_nft::{Change, Family};
 use coracle_proxy::{Config, run_on};
+use coracle_testkit::wait_for_async;
 use tokio_util::sync::CancellationToken;
 
 const SERVICES: &str = "/api/v1/services";
@@ -139,13 +140,9 @@ async fn wait_for_status(port: u16, status: &str) -> String {
         stream.read_to_string(&mut text)?;
         Ok(text)
     };
-    let poll = async {
-        loop {
-            let text = tokio::task::spawn_blocking(request).await.expect("no panic").unwrap_or_default();
-            if text.starts_with(&format!("HTTP/1.1 {status}\r\n")) {
-                return text;
-            }
-        }
+    let probe = async || {
+        let text = tokio::task::spawn_blocking(request).await.expect("no panic").unwrap_or_default();
+        if text.starts_with(&format!("HTTP/1.1 {status}\r\n")) { Ok(text) } else { Err(text) }
     };
-    tokio::time::timeout(TIMEOUT, poll).await.expect("expected response")
+    wait_for_async(status, TIMEOUT, probe).await
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_image::{
     Config, Credentials, ImageStore, NewContent, NewFile, ProcessConfig, Progress, Proxies, PullOptions, Reference,
 };
+use coracle_testkit::{free_port, wait_for};
 
 const UNREACHABLE: &str = "127.0.0.1:1";
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -21,34 +22,21 @@ struct Registry {
 
 impl Registry {
     fn start(dir: &Path, password_file: Option<&Path>) -> Self {
-        // Another process may take the free port before the registry binds it, so retry.
-        for _ in 0..20 {
-            let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-            let address = free.local_addr().unwrap().to_string();
-            drop(free);
-            let mut text = format!(
-                "version: 0.1\nlog: {{level: error}}\nstorage: {{filesystem: {{rootdirectory: {}}}}}\nhttp: {{addr: '{address}'}}\n",
-                dir.join("registry").display()
-            );
-            if let Some(file) = password_file {
-                text += &format!("auth: {{htpasswd: {{realm: test, path: {}}}}}\n", file.display());
-            }
-            let config = dir.join("registry.yml");
-            std::fs::write(&config, text).unwrap();
-            let mut command = Command::new("docker-registry");
-            command.arg("serve").arg(&config).stdout(Stdio::null()).stderr(Stdio::null());
-            let mut child = command.spawn().unwrap();
-            let end = Instant::now() + WAIT_MAX;
-            while Instant::now() < end && child.try_wait().unwrap().is_none() {
-                if std::net::TcpStream::connect(&address).is_ok() {
-                    return Self { child, address };
-                }
-                std::thread::sleep(Duration::from_millis(5));
-            }
-            child.kill().ok();
-            child.wait().ok();
+        let address = format!("127.0.0.1:{}", free_port().unwrap());
+        let mut text = format!(
+            "version: 0.1\nlog: {{level: error}}\nstorage: {{filesystem: {{rootdirectory: {}}}}}\nhttp: {{addr: '{address}'}}\n",
+            dir.join("registry").display()
+        );
+        if let Some(file) = password_file {
+            text += &format!("auth: {{htpasswd: {{realm: test, path: {}}}}}\n", file.display());
         }
-        panic!("failed to start docker-registry");
+        let config = dir.join("registry.yml");
+        std::fs::write(&config, text).unwrap();
+        let mut command = Command::new("docker-registry");
+        command.arg("serve").arg(&config).stdout(Stdio::null()).stderr(Stdio::null());
+        let registry = Self { child: command.spawn().unwrap(), address };
+        wait_for("the registry", WAIT_MAX, || std::net::TcpStream::connect(&registry.address));
+        registry
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use coracle_cri::{AttachRequest, Error, ExecRequest, RuntimeService, TerminalSize};
+use coracle_testkit::wait_for_async;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::{Fixture, WAIT_MAX};
@@ -194,15 +195,8 @@ async fn forwards_ports() {
     fixture.wait_for("the server", || !fixture.log(&pod, "main").is_empty()).await;
     let error = fixture.runtime.port_forward(&pod.id, 81).await.err().unwrap().to_string();
     assert!(error.contains("localhost:81 inside sandbox") && error.contains("connection refused"), "{error}");
-    let connect = async {
-        loop {
-            if let Ok(stream) = fixture.runtime.port_forward(&pod.id, 80).await {
-                return stream;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    let mut stream = tokio::time::timeout(WAIT_MAX, connect).await.unwrap();
+    let mut stream =
+        wait_for_async("a connection", WAIT_MAX, async || fixture.runtime.port_forward(&pod.id, 80).await).await;
     let mut text = [0; 7];
     stream.read_exact(&mut text).await.unwrap();
     assert_eq!(&text, b"served\n");

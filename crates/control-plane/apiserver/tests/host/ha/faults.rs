@@ -5,12 +5,12 @@ use std::ops::RangeInclusive;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use coracle_apiserver::Server;
 use coracle_client::{Client, ClientConfig};
 use coracle_store::{Etcd, EtcdOptions};
-use coracle_testkit::{Lab, Machine, Process, etcd_program};
+use coracle_testkit::{Lab, Machine, Process, etcd_program, try_wait_for, wait_for, wait_for_async};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -65,21 +65,17 @@ fn history_is_sound_under_many_faults() {
 
 /// The API server of [`Cluster::start_server`].
 #[tokio::test(flavor = "multi_thread")]
-async fn child_process() {
-    let Ok(variable) = std::env::var(SERVER_VARIABLE) else { return };
+#[ignore = "not a test"]
+async fn subprocess_server() {
+    let variable = std::env::var(SERVER_VARIABLE).expect(SERVER_VARIABLE);
     let (address, urls) = variable.split_once(' ').expect("address and URLs");
     let options =
         EtcdOptions { open_timeout: WAIT_MAX, ..EtcdOptions::new(urls.split(',').map(str::to_owned).collect()) };
     let store = Arc::new(Etcd::open(options).await.expect("store"));
     let config = config(address.parse().expect("address"));
-    // On a busy machine, the bootstrap writes can time out.
-    let server = loop {
-        match Server::new(config.clone(), store.clone()).await {
-            Ok(server) => break server,
-            Err(error) => println!("{error}"),
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    };
+    // The start writes to etcd, which may be electing a leader after a fault. A supervisor would start the server again.
+    let start = async || Server::new(config.clone(), store.clone()).await;
+    let server = wait_for_async("the server to start", WAIT_MAX, start).await;
     let listener = tokio::net::TcpListener::bind(address).await.expect("listen");
     println!("serving");
     server.serve(listener).await;
@@ -203,7 +199,7 @@ impl Cluster {
     fn start_server(&mut self, server: usize) {
         let (urls, host) = (self.member_urls(), &mut self.servers[server]);
         let mut command = host.machine.command(std::env::current_exe().expect("test binary"));
-        command.args(["--exact", "ha::faults::child_process", "--nocapture"]);
+        command.args(["--exact", "ha::faults::subprocess_server", "--ignored", "--nocapture"]);
         command.env(SERVER_VARIABLE, format!("{}:6443 {urls}", host.machine.address()));
         host.process = Some(host.machine.spawn("server", &mut command).expect("server"));
     }
@@ -212,14 +208,7 @@ impl Cluster {
     fn script(&self, script: &str) -> String {
         let program = etcd_program("etcdctl");
         let define = format!("etcdctl() {{ '{}' --endpoints={} \"$@\"; }}", program.display(), self.member_urls());
-        let deadline = Instant::now() + WAIT_MAX;
-        loop {
-            match self.client.sh(&format!("{define}; {script}")) {
-                Ok(output) => return output,
-                Err(error) => assert!(Instant::now() < deadline, "{error:#}"),
-            }
-            std::thread::sleep(Duration::from_millis(200));
-        }
+        wait_for("the script to succeed", WAIT_MAX, || self.client.sh(&format!("{define}; {script}")))
     }
 
     /// Returns the leader, once all members are up.
@@ -268,10 +257,15 @@ impl Cluster {
     fn wait_for_writes(&self, servers: &[usize]) {
         let commits = |server: usize| self.workload.commits[server].load(Ordering::SeqCst);
         let (before, started) = ([0, 1].map(commits), Instant::now());
-        while let Some(&server) = servers.iter().find(|server| commits(**server) < before[**server] + PROGRESS_WRITES) {
-            let log = || self.servers[server].process.as_ref().map(Process::log_tail).unwrap_or_default();
-            assert!(started.elapsed() < WAIT_MAX, "server {server} acknowledges no writes:\n{}", log());
-            std::thread::sleep(Duration::from_millis(20));
+        for &server in servers {
+            if let Err(error) =
+                try_wait_for("acknowledged writes", WAIT_MAX, || commits(server) >= before[server] + PROGRESS_WRITES)
+            {
+                panic!(
+                    "server {server}: {error}\n{}",
+                    self.servers[server].process.as_ref().map(Process::log_tail).unwrap_or_default()
+                );
+            }
         }
         println!("  servers {servers:?} write after {:.1?}", started.elapsed());
     }

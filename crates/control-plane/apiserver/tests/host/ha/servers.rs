@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::{
@@ -13,7 +13,7 @@ use coracle_client::Client;
 use coracle_json::Value;
 use coracle_pki::{TokenKey, TokenKeys};
 use coracle_store::{Etcd, EtcdOptions, Store};
-use coracle_testkit::EtcdServer;
+use coracle_testkit::{EtcdServer, wait_for_async};
 use http::Method;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -144,11 +144,7 @@ pub async fn delete(client: &Client, path: &str) -> Result<Value, Failure> {
 }
 
 pub async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + WAIT_MAX;
-    while !holds().await {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    wait_for_async(what, WAIT_MAX, holds).await;
 }
 
 pub fn items(list: &Value) -> &[Value] {

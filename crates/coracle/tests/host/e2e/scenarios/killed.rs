@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use coracle_json::Value;
-use coracle_testkit::{Cluster, ImageSpec, Kubectl, Registry, busybox_files, write_layout};
+use coracle_testkit::{Cluster, ImageSpec, Kubectl, Registry, busybox_files, wait_for, write_layout};
 
 use super::SOON;
 
@@ -292,13 +292,10 @@ spec:
         self.kubectl.wait("deployment/web", ".status.updatedReplicas", "2", SOON);
         let _ = self.kubectl.ok(&["delete", "deployment/web", "--wait=false"]);
         let _ = self.kubectl.ok(&["delete", "pods", "--all", "--timeout=60s"]);
-        let end = Instant::now() + SOON;
-        let mut leftovers = self.pod_leftovers();
-        while !leftovers.is_empty() {
-            assert!(Instant::now() < end, "pod leftovers: {leftovers:#?}\n{}", self.cluster.log());
-            std::thread::sleep(Duration::from_millis(200));
-            leftovers = self.pod_leftovers();
-        }
+        wait_for("the pods to be cleaned up", SOON, || {
+            let leftovers = self.pod_leftovers();
+            if leftovers.is_empty() { Ok(()) } else { Err(format!("{leftovers:#?}")) }
+        });
     }
 
     fn pod_leftovers(&self) -> Vec<String> {

@@ -236,11 +236,10 @@ spec:
         }
     });
     let until = |expected: &str| {
-        let end = std::time::Instant::now() + SOON;
-        while !seen.lock().expect("not poisoned").contains(expected) {
-            assert!(std::time::Instant::now() < end, "timed out waiting for {expected:?}: {:?}", seen.lock());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        wait_for(expected, SOON, || {
+            let seen = seen.lock().expect("not poisoned");
+            if seen.contains(expected) { Ok(()) } else { Err(seen.clone()) }
+        });
     };
     // Poll in the container, because the terminal size is set shortly after the start and changes later.
     stdin.write_all(b"until stty size | grep -q 41.97; do sleep 0.1; done; echo fir''st\n").expect("written");

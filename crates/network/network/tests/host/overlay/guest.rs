@@ -14,11 +14,8 @@ use crate::overlay::{NFT_FIREWALL, lifecycle_behind};
 pub const IN_GUEST: &str = "CORACLE_IN_GUEST";
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// Runs the test again inside a guest. Returns `false` when this is that run.
-fn ran_in_guest(test: &str) -> bool {
-    if std::env::var_os(IN_GUEST).is_some() {
-        return false;
-    }
+/// Runs a test of this file inside a guest.
+fn run_in_guest(test: &str) {
     let suite = File { source: std::env::current_exe().expect("this binary"), target: "/root/suite".to_owned() };
     let guest = Guest::start(&Options { files: [vec![suite], programs()].concat(), ..Options::default() });
     let script = format!(
@@ -26,7 +23,6 @@ fn ran_in_guest(test: &str) -> bool {
     );
     let output = guest.expect("a guest").ok(&script, TIMEOUT).expect("the test passes in the guest");
     assert!(output.contains("1 passed"), "{output}");
-    true
 }
 
 /// The host's programs that the tests run, with their libraries. busybox has no `nft`, and its `ip` is incomplete.
@@ -58,17 +54,25 @@ fn preflight_agrees_with_the_kernel() {
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
 fn ipip_lifecycle() {
-    if !ran_in_guest("ipip_lifecycle") {
-        preflight_agrees_with_the_kernel();
-        lifecycle_behind(&Cluster::new(Backend::Ipip), 1480, [NFT_FIREWALL; 3]);
-    }
+    run_in_guest("subprocess_ipip_lifecycle");
+}
+
+#[test]
+#[ignore = "runs in the guest"]
+fn subprocess_ipip_lifecycle() {
+    preflight_agrees_with_the_kernel();
+    lifecycle_behind(&Cluster::new(Backend::Ipip), 1480, [NFT_FIREWALL; 3]);
 }
 
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
 fn mesh_lifecycle_and_relay() {
-    if !ran_in_guest("mesh_lifecycle_and_relay") {
-        lifecycle_behind(&Cluster::new(Backend::Mesh), 1420, [NFT_FIREWALL; 3]);
-        crate::overlay::mesh_relays_around_a_broken_link();
-    }
+    run_in_guest("subprocess_mesh_lifecycle_and_relay");
+}
+
+#[test]
+#[ignore = "runs in the guest"]
+fn subprocess_mesh_lifecycle_and_relay() {
+    lifecycle_behind(&Cluster::new(Backend::Mesh), 1420, [NFT_FIREWALL; 3]);
+    crate::overlay::mesh_relays_around_a_broken_link();
 }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_cri::{PodNetwork, PodNetworkRequest};
 use coracle_host_net::Kernel;
@@ -10,6 +10,7 @@ use coracle_host_net::lab::Namespace;
 use coracle_json::json;
 use coracle_network::overlay::{self, Backend};
 use coracle_network::{Config, Network};
+use coracle_testkit::wait_for;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
@@ -225,13 +226,9 @@ pub fn wait_connected(nodes: &[&Node]) {
     }
 }
 
-pub fn wait(what: &str, mut condition: impl FnMut() -> Result<(), String>) {
-    let start = Instant::now();
-    let timeout = if std::env::var_os(crate::overlay::guest::IN_GUEST).is_some() { GUEST_TIMEOUT } else { TIMEOUT };
-    while let Err(state) = condition() {
-        assert!(start.elapsed() < timeout, "timed out waiting for {what}: {state}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+pub fn wait(what: &str, condition: impl FnMut() -> Result<(), String>) {
+    let timeout = if std::env::var_os(super::guest::IN_GUEST).is_some() { GUEST_TIMEOUT } else { TIMEOUT };
+    wait_for(what, timeout, condition);
 }
 
 pub fn check(holds: bool, state: String) -> Result<(), String> {

@@ -5,9 +5,10 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_image::Digest;
+use coracle_testkit::wait_for;
 
 const START_TIME_MAX: Duration = Duration::from_secs(120);
 /// Later times come from the clock, not from an archive.
@@ -36,11 +37,7 @@ impl Containerd {
         let mut command = Command::new(program("containerd"));
         command.arg("--config").arg(dir.path().join("config.toml")).stdout(Stdio::null()).stderr(Stdio::null());
         let containerd = Self { process: command.spawn().expect("containerd: run scripts/setup"), dir };
-        let start = Instant::now();
-        while !containerd.dir.path().join("socket").exists() {
-            assert!(start.elapsed() < START_TIME_MAX, "containerd did not start");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_for("containerd", START_TIME_MAX, || containerd.dir.path().join("socket").exists());
         containerd
     }
 

@@ -1,11 +1,12 @@
 //! Private CAs and client certificates, against Debian's docker-registry.
 
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_image::{Config, Credentials, ImageStore};
+use coracle_testkit::{free_port, wait_for};
 
 use crate::compat::{open_store, shell, write};
 
@@ -30,16 +31,13 @@ struct Registry {
 impl Registry {
     fn start(dir: &Path, tls: &str) -> Self {
         shell(dir, MAKE_CERTIFICATES);
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        let address = format!("127.0.0.1:{}", free_port().unwrap());
         let config = format!("version: 0.1\nstorage: {{inmemory: {{}}}}\nhttp: {{addr: '{address}', tls: {{{tls}}}}}");
         write(&dir.join("registry.yml"), config);
         let mut command = Command::new("docker-registry");
         command.args(["serve", "registry.yml"]).current_dir(dir).stdout(Stdio::null()).stderr(Stdio::null());
-        let (registry, start) = (Self { process: command.spawn().unwrap(), address }, Instant::now());
-        while TcpStream::connect(&registry.address).is_err() {
-            assert!(start.elapsed() < START_TIME_MAX, "the registry did not start");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let registry = Self { process: command.spawn().unwrap(), address };
+        wait_for("the registry", START_TIME_MAX, || TcpStream::connect(&registry.address));
         registry
     }
 }

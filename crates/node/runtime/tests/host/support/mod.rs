@@ -12,6 +12,7 @@ use coracle_cri::{
 };
 use coracle_image::{ImageStore, NewContent, NewFile, ProcessConfig};
 use coracle_runtime::{Config, Runtime};
+use coracle_testkit::wait_for_async;
 
 /// Timeout for conditions that must become true.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -215,12 +216,7 @@ impl Fixture {
     }
 
     pub async fn wait_for(&self, operation: &str, mut condition: impl FnMut() -> bool) {
-        let wait = async {
-            while !condition() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        tokio::time::timeout(WAIT_MAX, wait).await.unwrap_or_else(|_| panic!("timed out waiting for {operation}"));
+        wait_for_async(operation, WAIT_MAX, async || condition()).await;
     }
 
     pub async fn end(self) {
