@@ -8,4 +8,4 @@ pub mod catalogue;
 mod object;
 
 pub use k8s_openapi;
-pub use object::{Object, ObjectList, UndecodedItem};
+pub use object::{AnyObject, EncodedList, Object, ObjectList, UndecodedItem};

@@ -1,5 +1,8 @@
 //! Typed kinds with non-generic codecs.
 
+use std::any::Any;
+use std::sync::Arc;
+
 use coracle_json::Value;
 use coracle_json::value::RawValue;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -12,52 +15,96 @@ const TIME_BYTES_MIN: usize = 20;
 
 /// A built-in kind that components use as a typed struct. The codecs are not generic, so they are compiled only once.
 pub trait Object: Clone + std::fmt::Debug + PartialEq + Send + Sync + 'static {
+    /// The API group; empty for the core group.
     const GROUP: &'static str;
+    /// The version within the group.
     const VERSION: &'static str;
     /// `apps/v1` or `v1`.
     const API_VERSION: &'static str;
+    /// The kind, such as `Pod`.
     const KIND: &'static str;
+    /// The resource's name in paths, such as `pods`.
     const PLURAL: &'static str;
+    /// Whether objects are in namespaces.
     const NAMESPACED: bool;
 
+    /// Returns the object's metadata.
     fn metadata(&self) -> &ObjectMeta;
+    /// Returns the object's metadata for changing.
     fn metadata_mut(&mut self) -> &mut ObjectMeta;
+    /// Decodes JSON, in which `apiVersion` and `kind` may be absent. Fails if a field has the wrong type.
     fn from_slice(bytes: &[u8]) -> coracle_json::Result<Self>;
+    /// Decodes JSON for a cache: without `managedFields`, and without spare capacity in lists and strings.
+    fn decode_for_cache(bytes: &[u8]) -> coracle_json::Result<Arc<dyn AnyObject>>;
+    /// Decodes a tree. Fails if a field has the wrong type.
     fn from_value(value: &coracle_json::Value) -> coracle_json::Result<Self>;
     /// Serializes the object, including `apiVersion` and `kind`.
     fn to_vec(&self) -> Vec<u8>;
     /// Converts the object to a tree, including `apiVersion` and `kind`.
     fn to_value(&self) -> coracle_json::Value;
 
+    /// Returns the name; empty if there is none yet.
     fn name(&self) -> &str {
         self.metadata().name.as_deref().unwrap_or_default()
     }
+    /// Returns the namespace; empty for cluster-scoped objects.
     fn namespace(&self) -> &str {
         self.metadata().namespace.as_deref().unwrap_or_default()
     }
+    /// Returns the UID; empty before the object is stored.
     fn uid(&self) -> &str {
         self.metadata().uid.as_deref().unwrap_or_default()
     }
+    /// Returns the resource version; empty before the object is stored.
     fn resource_version(&self) -> &str {
         self.metadata().resource_version.as_deref().unwrap_or_default()
     }
+    /// Returns the value of a label.
     fn label(&self, key: &str) -> Option<&str> {
         self.metadata().labels.as_ref()?.get(key).map(String::as_str)
     }
+    /// Returns the value of an annotation.
     fn annotation(&self, key: &str) -> Option<&str> {
         self.metadata().annotations.as_ref()?.get(key).map(String::as_str)
     }
+    /// Returns whether the object has a deletion timestamp.
     fn is_deleting(&self) -> bool {
         self.metadata().deletion_timestamp.is_some()
+    }
+}
+
+/// An [`Object`] of any kind. Code that stores objects this way is compiled once instead of once per kind.
+pub trait AnyObject: Any + Send + Sync {
+    /// Returns the object's metadata.
+    fn any_metadata(&self) -> &ObjectMeta;
+}
+
+impl dyn AnyObject {
+    /// Returns the namespace and the name.
+    pub fn key(&self) -> (&str, &str) {
+        let ObjectMeta { namespace, name, .. } = self.any_metadata();
+        (namespace.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default())
+    }
+
+    /// Returns the UID; empty before the object is stored.
+    pub fn uid(&self) -> &str {
+        self.any_metadata().uid.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the resource version; empty before the object is stored.
+    pub fn resource_version(&self) -> &str {
+        self.any_metadata().resource_version.as_deref().unwrap_or_default()
     }
 }
 
 /// A list response. Items may omit `apiVersion` and `kind`.
 #[derive(Debug, Clone)]
 pub struct ObjectList<K> {
+    /// The version from which a watch continues this list.
     pub resource_version: String,
     /// The token for the next page; empty on the last page.
     pub continue_token: String,
+    /// The objects, in the server's order.
     pub items: Vec<K>,
     /// Items that failed to decode as `K`.
     pub undecoded: Vec<UndecodedItem>,
@@ -66,8 +113,21 @@ pub struct ObjectList<K> {
 /// The raw bytes of a list item that failed to decode, and the error.
 #[derive(Debug, Clone)]
 pub struct UndecodedItem {
+    /// The item as JSON.
     pub bytes: Vec<u8>,
+    /// The decoder's message.
     pub error: String,
+}
+
+/// A list response whose items are still JSON.
+#[derive(Debug, Clone)]
+pub struct EncodedList<'a> {
+    /// The version from which a watch continues this list.
+    pub resource_version: String,
+    /// The token for the next page; empty on the last page.
+    pub continue_token: String,
+    /// The objects, in the server's order.
+    pub items: Vec<&'a [u8]>,
 }
 
 #[derive(Deserialize)]
@@ -86,13 +146,21 @@ struct ListMeta {
     continue_token: String,
 }
 
-impl<K: Object> ObjectList<K> {
-    pub fn from_slice(bytes: &[u8]) -> coracle_json::Result<Self> {
+impl<'a> EncodedList<'a> {
+    /// Splits a list response into its items. Fails if it is not a JSON list.
+    pub fn from_slice(bytes: &'a [u8]) -> coracle_json::Result<Self> {
         let RawList { metadata, items } = coracle_json::from_slice(bytes)?;
-        let ListMeta { resource_version, continue_token } = metadata;
+        let items = items.unwrap_or_default().into_iter().map(|item| item.get().as_bytes()).collect();
+        Ok(Self { resource_version: metadata.resource_version, continue_token: metadata.continue_token, items })
+    }
+}
+
+impl<K: Object> ObjectList<K> {
+    /// Decodes a list response. Fails if it is not a JSON list, but not for an item that is not a `K`.
+    pub fn from_slice(bytes: &[u8]) -> coracle_json::Result<Self> {
+        let EncodedList { resource_version, continue_token, items } = EncodedList::from_slice(bytes)?;
         let mut list = Self { resource_version, continue_token, items: Vec::new(), undecoded: Vec::new() };
-        for item in items.unwrap_or_default() {
-            let bytes = item.get().as_bytes();
+        for bytes in items {
             match K::from_slice(bytes) {
                 Ok(object) => list.items.push(object),
                 Err(error) => list.undecoded.push(UndecodedItem { bytes: bytes.to_vec(), error: error.to_string() }),
@@ -104,6 +172,12 @@ impl<K: Object> ObjectList<K> {
 
 macro_rules! objects {
     ($($path:path => $namespaced:literal;)*) => {$(
+        impl AnyObject for $path {
+            fn any_metadata(&self) -> &ObjectMeta {
+                &self.metadata
+            }
+        }
+
         impl Object for $path {
             const GROUP: &'static str = <$path as k8s_openapi::Resource>::GROUP;
             const VERSION: &'static str = <$path as k8s_openapi::Resource>::VERSION;
@@ -120,6 +194,12 @@ macro_rules! objects {
             }
             fn from_slice(bytes: &[u8]) -> coracle_json::Result<Self> {
                 from_slice_lenient(bytes, Self::API_VERSION, Self::KIND)
+            }
+            fn decode_for_cache(bytes: &[u8]) -> coracle_json::Result<Arc<dyn AnyObject>> {
+                let mut object = Self::from_slice(bytes)?;
+                object.metadata.managed_fields = None;
+                // A decoded list has room for at least four elements, and a Container takes kilobytes. A copy has none to spare.
+                Ok(Arc::new(Self::clone(&object)))
             }
             fn from_value(value: &coracle_json::Value) -> coracle_json::Result<Self> {
                 from_value_lenient(value)
@@ -251,6 +331,15 @@ mod tests {
         let bytes = br#"{"items":[{"metadata":{"name":"a"},"spec":7},{"metadata":{"name":"b"}}]}"#;
         let list = ObjectList::<Pod>::from_slice(bytes).expect("list");
         assert_eq!((list.undecoded.len(), list.items[0].name()), (1, "b"));
+    }
+
+    #[test]
+    fn cached_objects_have_no_managed_fields_and_no_spare_capacity() {
+        let bytes = br#"{"metadata":{"managedFields":[{"manager":"m"}]},"spec":{"containers":[{"name":"a"}]}}"#;
+        let pod: Arc<dyn Any + Send + Sync> = Pod::decode_for_cache(bytes).expect("a pod");
+        let pod = pod.downcast::<Pod>().expect("a pod");
+        assert_eq!(pod.metadata.managed_fields, None);
+        assert_eq!(pod.spec.as_ref().map(|spec| spec.containers.capacity()), Some(1));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::{Client, DeleteParams, Error, ListParams, Patch, PatchParams, Result,
 
 const JSON: &str = "application/json";
 /// Page size used when listing all objects.
-const CHUNK_OBJECTS: u32 = 500;
+pub(crate) const CHUNK_OBJECTS: u32 = 500;
 
 /// Untyped access to any resource, as JSON values.
 #[derive(Clone)]
@@ -224,32 +224,20 @@ impl<K: Object> Api<K> {
     /// Lists all objects page by page; the resource version is that of the first page. Fails if any object cannot be
     /// decoded.
     pub async fn list(&self, params: &ListParams) -> Result<ObjectList<K>> {
-        let (mut items, mut undecoded) = (Vec::new(), Vec::new());
-        let take = |page: ObjectList<K>| {
-            items.extend(page.items);
-            undecoded.extend(page.undecoded);
-        };
-        let resource_version = self.list_pages(params, take).await?;
-        match undecoded.first() {
-            Some(undecodable) => Err(coracle_json::Error::custom(&undecodable.error).into()),
-            None => Ok(ObjectList { resource_version, continue_token: String::new(), items, undecoded }),
-        }
-    }
-
-    /// Passes each page to `take`, and returns the resource version of the first.
-    pub(crate) async fn list_pages(&self, params: &ListParams, mut take: impl FnMut(ObjectList<K>)) -> Result<String> {
         let mut params = ListParams { limit: CHUNK_OBJECTS, ..params.clone() };
-        let mut page = self.list_page(&params).await?;
-        let version = page.resource_version.clone();
+        let mut list = self.list_page(&params).await?;
         params.resource_version.clear();
         params.resource_version_match.clear();
-        loop {
-            params.continue_token = std::mem::take(&mut page.continue_token);
-            take(page);
-            if params.continue_token.is_empty() {
-                return Ok(version);
-            }
-            page = self.list_page(&params).await?;
+        while !list.continue_token.is_empty() {
+            params.continue_token = std::mem::take(&mut list.continue_token);
+            let mut page = self.list_page(&params).await?;
+            list.items.append(&mut page.items);
+            list.undecoded.append(&mut page.undecoded);
+            list.continue_token = page.continue_token;
+        }
+        match list.undecoded.first() {
+            Some(undecodable) => Err(coracle_json::Error::custom(&undecodable.error).into()),
+            None => Ok(list),
         }
     }
 

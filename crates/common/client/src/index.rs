@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use coracle_api_types::Object;
+use coracle_api_types::AnyObject;
 
 /// Declares an index. An informer builds it on the first lookup and maintains it from then on.
 pub struct Index<K> {
@@ -14,22 +14,25 @@ pub struct Index<K> {
     pub values: fn(&K) -> Vec<String>,
 }
 
+/// [`Index::values`] for an object whose type is not known.
+pub(crate) type Values = Box<dyn Fn(&dyn AnyObject) -> Vec<String> + Send>;
+
 /// The objects of a cache by the values of one index.
-pub(crate) struct Buckets<K> {
+pub(crate) struct Buckets {
     pub(crate) name: &'static str,
-    values: fn(&K) -> Vec<String>,
-    buckets: HashMap<String, BTreeSet<ByKey<K>>>,
+    values: Values,
+    buckets: HashMap<String, BTreeSet<ByKey>>,
 }
 
-impl<K: Object> Buckets<K> {
-    pub(crate) fn new(index: &Index<K>) -> Self {
-        Self { name: index.name, values: index.values, buckets: HashMap::new() }
+impl Buckets {
+    pub(crate) fn new(name: &'static str, values: Values) -> Self {
+        Self { name, values, buckets: HashMap::new() }
     }
 
-    pub(crate) fn replace(&mut self, old: Option<&Arc<K>>, new: Option<&Arc<K>>) {
-        let values = new.map(|new| (self.values)(new)).unwrap_or_default();
+    pub(crate) fn replace(&mut self, old: Option<&Arc<dyn AnyObject>>, new: Option<&Arc<dyn AnyObject>>) {
+        let values = new.map(|new| (self.values)(&**new)).unwrap_or_default();
         if let Some(old) = old {
-            for value in (self.values)(old).into_iter().filter(|value| !values.contains(value)) {
+            for value in (self.values)(&**old).into_iter().filter(|value| !values.contains(value)) {
                 let Some(bucket) = self.buckets.get_mut(&value) else { continue };
                 bucket.remove(&ByKey(old.clone()));
                 if bucket.is_empty() {
@@ -44,7 +47,7 @@ impl<K: Object> Buckets<K> {
     }
 
     /// Sorted by namespace and name.
-    pub(crate) fn list(&self, value: &str) -> Vec<Arc<K>> {
+    pub(crate) fn list(&self, value: &str) -> Vec<Arc<dyn AnyObject>> {
         self.buckets.get(value).into_iter().flatten().map(|object| object.0.clone()).collect()
     }
 
@@ -54,30 +57,31 @@ impl<K: Object> Buckets<K> {
 }
 
 /// Orders objects by namespace and name, without a copy of either.
-struct ByKey<K>(Arc<K>);
+struct ByKey(Arc<dyn AnyObject>);
 
-impl<K: Object> Ord for ByKey<K> {
+impl Ord for ByKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        (self.0.namespace(), self.0.name()).cmp(&(other.0.namespace(), other.0.name()))
+        self.0.key().cmp(&other.0.key())
     }
 }
 
-impl<K: Object> PartialOrd for ByKey<K> {
+impl PartialOrd for ByKey {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<K: Object> PartialEq for ByKey<K> {
+impl PartialEq for ByKey {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl<K: Object> Eq for ByKey<K> {}
+impl Eq for ByKey {}
 
 #[cfg(test)]
 mod tests {
+    use coracle_api_types::Object;
     use coracle_json::json;
     use k8s_openapi::api::core::v1::Pod;
 
@@ -87,14 +91,13 @@ mod tests {
     fn follows_updates_and_deletions() {
         let pod = |name: &str, version: &str, app: &str| {
             let metadata = json!({"name": name, "resourceVersion": version, "labels": {"app": app}});
-            Arc::new(Pod::from_value(&json!({"metadata": metadata})).expect("a pod"))
+            Pod::decode_for_cache(json!({"metadata": metadata}).to_string().as_bytes()).expect("a pod")
         };
-        let mut buckets = Buckets::new(&Index {
-            name: "app",
-            values: |pod: &Pod| pod.label("app").into_iter().map(Into::into).collect(),
-        });
-        let listed = |buckets: &Buckets<Pod>, app| -> Vec<String> {
-            buckets.list(app).iter().map(|pod| format!("{}{}", pod.name(), pod.resource_version())).collect()
+        let labels =
+            |pod: &dyn AnyObject| pod.any_metadata().labels.iter().flat_map(|all| all.values().cloned()).collect();
+        let mut buckets = Buckets::new("app", Box::new(labels));
+        let listed = |buckets: &Buckets, app| -> Vec<String> {
+            buckets.list(app).iter().map(|pod| format!("{}{}", pod.key().1, pod.resource_version())).collect()
         };
         let (b1, a2, b3, a4) = (pod("b", "1", "x"), pod("a", "2", "x"), pod("b", "3", "x"), pod("a", "4", "y"));
         buckets.replace(None, Some(&b1));

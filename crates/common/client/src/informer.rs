@@ -1,46 +1,42 @@
 //! Informers: object caches kept up to date by list and watch.
+//!
+//! This file is the typed surface. The [`cache`] and the [`reflector`] behind it hold objects of any kind, so that they
+//! are compiled once instead of for each kind in each crate.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::convert::Infallible;
-use std::fmt::Display;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+mod cache;
+mod reflector;
+
+use std::any::{Any, TypeId};
+use std::marker::PhantomData;
+use std::sync::Arc;
 
 use coracle_api_meta::ObjectKey;
-use coracle_api_types::{Object, ObjectList};
-use tokio::sync::{Notify, watch};
+use coracle_api_types::{AnyObject, Object};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::backoff::{Backoff, DELAY_FIRST, jitter};
-use crate::index::{Buckets, Index};
-use crate::peek::{Peek, without_managed_fields};
-use crate::{Api, Error, ListParams, Result, WatchEvent};
+use self::cache::{Cache, Mailbox};
+use self::reflector::{Kind, Progress};
+use crate::index::{Index, Values};
+use crate::{Api, ListParams};
 
 /// Lists, then watches, until its token is cancelled. Clones share the cache. `managedFields` is stripped from objects.
 pub struct Informer<K> {
-    shared: Arc<Shared<K>>,
-    synced: watch::Receiver<bool>,
-    version: watch::Receiver<u64>,
+    cache: Arc<Cache>,
+    progress: Progress,
+    kind: PhantomData<fn() -> K>,
 }
 
 impl<K> Clone for Informer<K> {
     fn clone(&self) -> Self {
-        Self { shared: self.shared.clone(), synced: self.synced.clone(), version: self.version.clone() }
+        Self { cache: self.cache.clone(), progress: self.progress.clone(), kind: PhantomData }
     }
-}
-
-struct Shared<K> {
-    state: Mutex<State<K>>,
-}
-
-struct State<K> {
-    objects: BTreeMap<ObjectKey, Arc<K>>,
-    indexes: Vec<Buckets<K>>,
-    subscribers: Vec<Weak<Mailbox<K>>>,
 }
 
 /// The changes to one object since the subscriber last read, coalesced into one.
 #[derive(Debug, Clone)]
 pub struct Change<K> {
+    /// The object's namespace and name.
     pub key: ObjectKey,
     /// The version that the subscriber last saw; `None` if it has not seen the object.
     pub old: Option<Arc<K>>,
@@ -50,325 +46,117 @@ pub struct Change<K> {
 
 /// A subscription. It holds at most one change per object, so a slow reader costs no more than the cache itself.
 pub struct Changes<K> {
-    mailbox: Arc<Mailbox<K>>,
-}
-
-struct Mailbox<K> {
-    pending: Mutex<Pending<K>>,
-    wake: Notify,
-}
-
-struct Pending<K> {
-    order: Vec<ObjectKey>,
-    changes: HashMap<ObjectKey, (Option<Arc<K>>, Option<Arc<K>>)>,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mailbox: Arc<Mailbox>,
+    typed: fn(Arc<dyn AnyObject>) -> Arc<K>,
 }
 
 impl<K: Object> Informer<K> {
     /// Starts the informer. The selectors in `params` apply to every request.
     #[must_use]
     pub fn start(api: Api<K>, params: ListParams, stop: CancellationToken) -> Self {
-        let state = Mutex::new(State { objects: BTreeMap::new(), indexes: Vec::new(), subscribers: Vec::new() });
-        let shared = Arc::new(Shared { state });
-        let (sender, synced) = watch::channel(false);
-        let (current, version) = watch::channel(0);
-        let reflector = Reflector { api, params, shared: shared.clone(), synced: sender, version: current };
-        tokio::spawn(stop.run_until_cancelled_owned(reflector.run()));
-        Self { shared, synced, version }
+        let kind =
+            Kind { name: K::KIND, id: TypeId::of::<K>(), namespaced: K::NAMESPACED, decode: K::decode_for_cache };
+        let cache = Arc::<Cache>::default();
+        let progress = reflector::start(kind, api.dynamic().clone(), params, cache.clone(), &stop);
+        Self { cache, progress, kind: PhantomData }
     }
 
-    /// Waits until the first list is in the cache.
+    /// Waits until the first list is in the cache, or the informer has stopped.
     pub async fn wait_synced(&self) {
-        // An error means that the informer was stopped, so there is nothing to wait for.
-        let _ = self.synced.clone().wait_for(|synced| *synced).await;
+        self.progress.wait_synced().await;
     }
 
+    /// Returns whether the first list is in the cache.
     #[must_use]
     pub fn is_synced(&self) -> bool {
-        *self.synced.borrow()
+        *self.progress.synced.borrow()
     }
 
     /// The resource version that the cache has reached, updated after each event. Lets a writer wait until it can read
     /// its own writes. Closed when the informer stops.
     #[must_use]
     pub fn version(&self) -> watch::Receiver<u64> {
-        self.version.clone()
+        self.progress.version.clone()
     }
 
+    /// Returns a cached object. The namespace of a cluster-scoped one is empty.
     #[must_use]
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
         self.get_key(&ObjectKey::new(namespace, name))
     }
 
+    /// Returns the cached object with this key.
     #[must_use]
     pub fn get_key(&self, key: &ObjectKey) -> Option<Arc<K>> {
-        locked(&self.shared.state).objects.get(key).cloned()
+        self.cache.get(key).map(typed)
     }
 
-    /// Sorted by namespace and name.
+    /// Returns all objects, sorted by namespace and name.
     #[must_use]
     pub fn list(&self) -> Vec<Arc<K>> {
-        locked(&self.shared.state).objects.values().cloned().collect()
+        all_typed(self.cache.list())
     }
 
-    /// Sorted by name.
+    /// Returns the objects of a namespace, sorted by name.
     #[must_use]
     pub fn list_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
-        let state = locked(&self.shared.state);
-        let objects = state.objects.range(ObjectKey::new(namespace, "")..);
-        objects.take_while(|(key, _)| key.namespace == namespace).map(|(_, object)| object.clone()).collect()
+        all_typed(self.cache.list_namespace(namespace))
     }
 
     /// Returns the objects that have `value` in the index, sorted by namespace and name.
     #[must_use]
     pub fn list_indexed(&self, index: &Index<K>, value: &str) -> Vec<Arc<K>> {
-        locked(&self.shared.state).buckets(index).list(value)
+        all_typed(self.cache.list_indexed(index.name, &|| values_of(index), value))
     }
 
+    /// Counts the objects that have `value` in the index.
     #[must_use]
     pub fn count_indexed(&self, index: &Index<K>, value: &str) -> usize {
-        locked(&self.shared.state).buckets(index).count(value)
+        self.cache.count_indexed(index.name, &|| values_of(index), value)
     }
 
     /// Subscribes to changes, starting with every object already in the cache.
     #[must_use]
     pub fn subscribe(&self) -> Changes<K> {
-        let mut state = locked(&self.shared.state);
-        let order: Vec<ObjectKey> = state.objects.keys().cloned().collect();
-        let changes = state.objects.iter().map(|(key, object)| (key.clone(), (None, Some(object.clone())))).collect();
-        let mailbox = Arc::new(Mailbox { pending: Mutex::new(Pending { order, changes }), wake: Notify::new() });
-        mailbox.wake.notify_one();
-        state.subscribers.push(Arc::downgrade(&mailbox));
-        Changes { mailbox }
-    }
-}
-
-impl<K: Object> State<K> {
-    fn buckets(&mut self, index: &Index<K>) -> &Buckets<K> {
-        let position = self.indexes.iter().position(|buckets| buckets.name == index.name).unwrap_or_else(|| {
-            let mut buckets = Buckets::new(index);
-            self.objects.values().for_each(|object| buckets.replace(None, Some(object)));
-            self.indexes.push(buckets);
-            self.indexes.len() - 1
-        });
-        &self.indexes[position]
+        Changes { mailbox: self.cache.subscribe(), typed }
     }
 }
 
 impl<K> Changes<K> {
     /// Waits for changes and returns all pending ones, oldest first. Cancel safe.
     pub async fn next(&mut self) -> Vec<Change<K>> {
-        loop {
-            let taken = self.take();
-            if !taken.is_empty() {
-                return taken;
-            }
-            self.mailbox.wake.notified().await;
-        }
+        self.mailbox.wait().await;
+        self.take()
     }
 
     /// Returns the pending changes without waiting.
     #[must_use]
     pub fn take(&self) -> Vec<Change<K>> {
-        let mut pending = locked(&self.mailbox.pending);
-        let order = std::mem::take(&mut pending.order);
-        let mut changes = std::mem::take(&mut pending.changes);
-        drop(pending);
-        let take = |key: ObjectKey| changes.remove(&key).map(|(old, new)| Change { key, old, new });
-        order.into_iter().filter_map(take).collect()
+        let taken = self.mailbox.take();
+        let mut changes = Vec::with_capacity(taken.len());
+        for (key, (old, new)) in taken {
+            changes.push(Change { key, old: old.map(self.typed), new: new.map(self.typed) });
+        }
+        changes
     }
 }
 
-impl<K> Mailbox<K> {
-    fn post(&self, key: &ObjectKey, old: Option<Arc<K>>, new: Option<Arc<K>>) {
-        let mut pending = locked(&self.pending);
-        if let Some((_, latest)) = pending.changes.get_mut(key) {
-            *latest = new;
-        } else {
-            pending.order.push(key.clone());
-            pending.changes.insert(key.clone(), (old, new));
-        }
-        drop(pending);
-        self.wake.notify_one();
-    }
+fn typed<K: Object>(object: Arc<dyn AnyObject>) -> Arc<K> {
+    let object: Arc<dyn Any + Send + Sync> = object;
+    object.downcast().unwrap_or_else(|_| unreachable!("a cache holds one kind"))
 }
 
-impl<K: Object> Shared<K> {
-    fn set(&self, key: ObjectKey, new: Option<Arc<K>>) {
-        let mut state = locked(&self.state);
-        let old = match &new {
-            Some(object) => state.objects.insert(key.clone(), object.clone()),
-            None => state.objects.remove(&key),
-        };
-        if old.is_none() && new.is_none() {
-            return;
-        }
-        state.indexes.iter_mut().for_each(|index| index.replace(old.as_ref(), new.as_ref()));
-        state.subscribers.retain(|subscriber| match subscriber.upgrade() {
-            Some(mailbox) => {
-                mailbox.post(&key, old.clone(), new.clone());
-                true
-            }
-            None => false,
-        });
+fn all_typed<K: Object>(objects: Vec<Arc<dyn AnyObject>>) -> Vec<Arc<K>> {
+    let mut list = Vec::with_capacity(objects.len());
+    for object in objects {
+        list.push(typed(object));
     }
-
-    /// Replaces the cache contents with a list. Keeps the cached version of undecodable objects, identified by UID.
-    fn replace(&self, items: Vec<Arc<K>>, undecodable: &HashSet<String>) {
-        let fresh: BTreeMap<ObjectKey, Arc<K>> = items.into_iter().map(|object| (key_of(&*object), object)).collect();
-        let removed: Vec<ObjectKey> = {
-            let state = locked(&self.state);
-            let removed = state.objects.iter().filter(|(key, _)| !fresh.contains_key(*key));
-            removed.filter(|(_, old)| !undecodable.contains(old.uid())).map(|(key, _)| key.clone()).collect()
-        };
-        for key in removed {
-            self.set(key, None);
-        }
-        for (key, object) in fresh {
-            let cached = locked(&self.state).objects.get(&key).cloned();
-            if cached.is_none_or(|cached| cached.resource_version() != object.resource_version()) {
-                self.set(key, Some(object));
-            }
-        }
-    }
+    list
 }
 
-fn key_of<K: Object>(object: &K) -> ObjectKey {
-    ObjectKey::new(object.namespace(), object.name())
-}
-
-/// Logs and skips an undecodable object so that it does not block the others. Returns its identity, if readable.
-fn skip_undecodable<'a>(kind: &str, bytes: &'a [u8], error: &dyn Display) -> Option<Peek<'a>> {
-    let peek = Peek::read(bytes);
-    let Peek { namespace, name, .. } = peek.unwrap_or_default();
-    tracing::warn!(kind, namespace, name, %error, "skipping an object that cannot be decoded");
-    peek
-}
-
-struct Reflector<K> {
-    api: Api<K>,
-    params: ListParams,
-    shared: Arc<Shared<K>>,
-    synced: watch::Sender<bool>,
-    /// The resource version that the cache has reached.
-    version: watch::Sender<u64>,
-}
-
-impl<K: Object> Reflector<K> {
-    async fn run(self) {
-        let mut backoff = Backoff::default();
-        loop {
-            let Err(error) = self.list_and_watch(&mut backoff).await;
-            tokio::time::sleep(backoff.failed(K::KIND, &error)).await;
-        }
-    }
-
-    fn advance(&self, version: &str) {
-        let version: u64 = version.parse().unwrap_or_default();
-        self.version.send_modify(|current| *current = version.max(*current));
-    }
-
-    /// Replaces the cache with a list, and returns its resource version. Each page goes into the pool at once, so that
-    /// informers that list together hold one copy.
-    async fn list(&self) -> Result<String> {
-        let (mut items, mut undecodable) = (Vec::new(), HashSet::new());
-        let pool = self.api.dynamic().client().pool();
-        let take = |page: ObjectList<K>| {
-            for mut object in page.items {
-                object.metadata_mut().managed_fields = None;
-                items.push(pool.share(object));
-            }
-            let skipped = page.undecoded.iter().filter_map(|item| skip_undecodable(K::KIND, &item.bytes, &item.error));
-            undecodable.extend(skipped.map(|peek| peek.uid.to_owned()));
-        };
-        let version = self.api.list_pages(&self.params, take).await?;
-        self.shared.replace(items, &undecodable);
-        self.advance(&version);
-        self.synced.send_replace(true);
-        Ok(version)
-    }
-
-    async fn list_and_watch(&self, backoff: &mut Backoff) -> Result<Infallible> {
-        let mut version = self.list().await?;
-        loop {
-            let params = ListParams { resource_version: version.clone(), ..self.params.clone() };
-            let mut stream = self.api.dynamic().watch(&params).await?;
-            let mut seen = false;
-            loop {
-                match stream.next().await {
-                    Ok(Some(event)) => {
-                        version = self.handle(&event)?;
-                        seen = true;
-                        backoff.succeeded(K::KIND);
-                    }
-                    Ok(None) => break,
-                    Err(error @ Error::Transport(_)) => {
-                        tracing::debug!(kind = K::KIND, %error, "watch was interrupted");
-                        break;
-                    }
-                    // A failure before the first event does not reset the backoff.
-                    Err(error) => return Err(error),
-                }
-            }
-            backoff.succeeded(K::KIND);
-            if !seen {
-                tokio::time::sleep(jitter(DELAY_FIRST, 1.0)).await;
-            }
-        }
-    }
-
-    /// Applies an event and returns its resource version.
-    fn handle(&self, event: &WatchEvent) -> Result<String> {
-        let (WatchEvent::Added(bytes)
-        | WatchEvent::Modified(bytes)
-        | WatchEvent::Deleted(bytes)
-        | WatchEvent::Bookmark(bytes)) = event;
-        if let Some(peek) = Peek::read(bytes)
-            && self.handle_without_decoding(event, peek)
-        {
-            self.advance(peek.resource_version);
-            return Ok(peek.resource_version.to_owned());
-        }
-        let object = match K::from_slice(&without_managed_fields(bytes)) {
-            Ok(object) => object,
-            Err(error) => {
-                let Some(peek) = skip_undecodable(K::KIND, bytes, &error) else { return Err(error.into()) };
-                self.advance(peek.resource_version);
-                return Ok(peek.resource_version.to_owned());
-            }
-        };
-        let version = object.resource_version().to_owned();
-        match event {
-            WatchEvent::Added(_) | WatchEvent::Modified(_) => {
-                let pool = self.api.dynamic().client().pool();
-                self.shared.set(key_of(&object), Some(pool.share(object)));
-            }
-            WatchEvent::Deleted(_) => self.shared.set(key_of(&object), None),
-            WatchEvent::Bookmark(_) => {}
-        }
-        self.advance(&version);
-        Ok(version)
-    }
-
-    /// Handles an event without decoding it, if the object was deleted or another informer has already decoded it.
-    fn handle_without_decoding(&self, event: &WatchEvent, peek: Peek<'_>) -> bool {
-        match event {
-            WatchEvent::Added(_) | WatchEvent::Modified(_) => {
-                let pool = self.api.dynamic().client().pool();
-                let Some(object) = pool.find::<K>(peek.uid, peek.resource_version) else { return false };
-                self.shared.set(key_of(&*object), Some(object));
-                true
-            }
-            WatchEvent::Deleted(_) if peek.namespace.is_empty() != K::NAMESPACED => {
-                self.shared.set(ObjectKey::new(peek.namespace, peek.name), None);
-                true
-            }
-            WatchEvent::Deleted(_) | WatchEvent::Bookmark(_) => false,
-        }
-    }
+fn values_of<K: Object>(index: &Index<K>) -> Values {
+    let values = index.values;
+    Box::new(move |object| (object as &dyn Any).downcast_ref().map(values).unwrap_or_default())
 }
 
 #[cfg(test)]
