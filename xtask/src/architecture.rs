@@ -7,7 +7,10 @@ use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 
 /// External crates for IO, tasks and randomness, which pure crates must not use.
-const IMPURE: [&str; 7] = ["tokio", "hyper", "rand", "nlink", "rustix", "nix", "libc"];
+const IMPURE: [&str; 8] = ["tokio", "hyper", "rand", "nlink", "rustix", "nix", "libc", "coracle-tasks"];
+
+/// Crates that depend on no other of ours, and that every crate may use without declaring it.
+const UNDECLARED: [&str; 3] = ["json", "backoff", "tasks"];
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -56,9 +59,8 @@ fn compare(architecture: &Architecture, found: &BTreeMap<String, Found>) -> Resu
     for (name, Found { group, dependencies }) in found {
         let Declared { layer, uses } = declared(name)?;
         let allowed = architecture.groups.get(group).with_context(|| format!("group {group} is not declared"))?;
-        // Every crate may use the JSON tree without declaring it.
-        let ours = dependencies.iter().filter_map(|name| name.strip_prefix("coracle-")).filter(|name| *name != "json");
-        let ours: BTreeSet<String> = ours.map(str::to_owned).collect();
+        let ours = dependencies.iter().filter_map(|name| name.strip_prefix("coracle-"));
+        let ours: BTreeSet<String> = ours.filter(|name| !UNDECLARED.contains(name)).map(str::to_owned).collect();
         ensure!(ours == *uses, "{name} uses {ours:?}, but architecture.toml declares {uses:?}");
         for used in uses {
             let (used_layer, used_group) = (declared(used)?.layer, &on_disk(used)?.group);

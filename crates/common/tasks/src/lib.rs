@@ -1,0 +1,30 @@
+//! Starts every task and thread, so that none fails unnoticed. Clippy forbids the functions of tokio and `std` that
+//! this crate wraps.
+//!
+//! ```text
+//! Task::until("node lease", &stop, renew(ctx)).spawn();        // a panic or a return ends the process
+//! Task::request("kubelet connection", serve(stream)).spawn();  // a panic ends only this task
+//! ```
+//!
+//! The process ends at once, as after `kill -9`, which every component is built to survive: containers keep running,
+//! and the service manager starts it again. A loop that hangs instead is reported by [`stuck_loops`], and one that
+//! keeps failing logs through a [`Warning`]. [`Clock`] separates wall-clock deadlines from timers.
+
+#![allow(clippy::disallowed_methods)]
+
+mod clock;
+mod failure;
+mod inject;
+mod task;
+mod thread;
+mod warning;
+mod watchdog;
+
+pub use clock::Clock;
+pub use failure::{FAILURE_EXIT_CODE, stop_supervising, supervise};
+pub use task::Task;
+pub use thread::{spawn_request_thread, spawn_thread};
+#[doc(hidden)]
+pub use tracing;
+pub use warning::Warning;
+pub use watchdog::{Busy, Watchdog, stuck_loops};
