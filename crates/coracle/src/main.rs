@@ -23,7 +23,7 @@ use std::process::ExitCode;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::commands::{
-    backup, certs, components, demo, dns, doctor, etcd, init, join, join_control_plane, net, node, reset, service,
+    backup, certs, components, demo, dns, doctor, etcd, history, init, join, join_control_plane, net, node, reset, service,
     status, token, up,
 };
 
@@ -87,7 +87,13 @@ enum Command {
     #[command(flatten)]
     Engine(coracle_engine_cli::Command),
     #[command(flatten)]
-    Cli(coracle_cli::Command),
+    Images(coracle_engine_cli::images::Command),
+    /// Runs the most common kubectl commands, for machines without kubectl.
+    Kubectl(coracle_kubectl::Arguments),
+    #[command(flatten)]
+    Insight(coracle_insight::Command),
+    /// Shows who changed an object, when and how, even if it was deleted; or the steps that made an image.
+    History(history::Options),
     /// Prints the completion script for a shell.
     Completion { shell: clap_complete::Shell },
     /// The web application of `up --demo`.
@@ -123,7 +129,13 @@ fn main() -> ExitCode {
         Ok(parsed) => parsed,
         Err(error) => return report_usage_error(&arguments, &error),
     };
-    if let Command::Cli(_) | Command::Bench(_) | Command::Completion { .. } = arguments.command {
+    if let Command::Images(_)
+    | Command::Kubectl(_)
+    | Command::Insight(_)
+    | Command::History(_)
+    | Command::Bench(_)
+    | Command::Completion { .. } = arguments.command
+    {
         // Exit quietly when the output is piped into a program such as `head`.
         coracle_host::process::restore_sigpipe();
     }
@@ -164,7 +176,7 @@ fn strip_upstream_flags(mut arguments: Vec<String>) -> Result<Vec<String>, Strin
 
 /// Prints a parse error. For an unknown flag of `coracle kubectl`, the message and exit code are kubectl's.
 fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode {
-    if let Some(message) = coracle_cli::unsupported_flag_message(arguments, error) {
+    if let Some(message) = coracle_engine_cli::unsupported_flag_message(arguments, error) {
         eprintln!("coracle: {message}");
         return ExitCode::from(2);
     }
@@ -172,8 +184,7 @@ fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode {
     let flag = error.get(clap::error::ContextKind::InvalidArg).map(ToString::to_string);
     match flag {
         Some(flag) if kubectl && error.kind() == clap::error::ErrorKind::UnknownArgument && flag.starts_with('-') => {
-            let commands = <coracle_cli::Command as clap::Subcommand>::augment_subcommands(clap::Command::new(""));
-            let verbs = commands.find_subcommand("kubectl").cloned().unwrap_or_default();
+            let verbs = <coracle_kubectl::Arguments as clap::Args>::augment_args(clap::Command::new("kubectl"));
             let verb = arguments.iter().skip(2).find(|argument| verbs.find_subcommand(argument).is_some());
             let verb = verb.map(|verb| format!("{verb} ")).unwrap_or_default();
             let message = match flag.strip_prefix('-').filter(|rest| !rest.starts_with('-')) {
@@ -233,7 +244,10 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::Dashboard(options) => coracle_dashboard::run(options).await,
             Command::Bench(bench) => coracle_bench::run(bench).await.map(|()| ExitCode::SUCCESS),
             Command::Engine(command) => Ok(coracle_engine_cli::run(command)),
-            Command::Cli(command) => coracle_cli::run(command).await,
+            Command::Images(command) => coracle_engine_cli::images::run(command).await,
+            Command::Kubectl(arguments) => coracle_kubectl::run(arguments).await,
+            Command::Insight(command) => coracle_insight::run(command).await,
+            Command::History(options) => history::run(options).await.map(|()| ExitCode::SUCCESS),
             Command::DemoWeb(options) => demo::serve(options).await.map(|()| ExitCode::SUCCESS),
         }
     })

@@ -4,9 +4,10 @@ use std::collections::HashMap;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
-use coracle_cli::insight::{Change, Connection, Discovery, changes, explain, to_yaml};
 use coracle_client::{Body, full_body};
+use coracle_insight::{Change, changes, explain};
 use coracle_json::{Value, json};
+use coracle_kubectl::{Connection, Discovery, to_yaml};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use coracle_cli::ClusterLocation;
 use coracle_engine::Streams;
+use coracle_location::ClusterLocation;
 
 use crate::flags::{EnvironmentFlags, values};
 use crate::session::{self, DetachFlags, Session, Signal};

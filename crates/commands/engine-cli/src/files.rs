@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{ArgAction, Args};
-use coracle_cli::ClusterLocation;
 use coracle_engine::CopyOptions;
 use coracle_image::{History, Reference};
+use coracle_location::ClusterLocation;
 
 use crate::flags::values;
 use crate::{open, print};

@@ -5,12 +5,12 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
-use coracle_cli::ClusterLocation;
 use coracle_engine::{
     Config, Container, Engine, Error, IoLimitKind, Mount, MountSource, NetworkMode, Phase, PortBinding, Resources,
     RestartPolicy, Seccomp, Security, Status,
 };
 use coracle_json::{Value, json};
+use coracle_location::ClusterLocation;
 
 use crate::{for_each, open, print};
 
@@ -54,7 +54,7 @@ impl Inspect {
         if allows(Kind::Image) {
             let images = engine.images()?;
             if images.resolve(name).is_ok() {
-                return coracle_cli::images::inspect(&images, name);
+                return crate::images::inspect(&images, name);
             }
         }
         match allows(Kind::Volume).then(|| engine.volume(name)) {

@@ -1,10 +1,11 @@
-//! Docker's container and volume commands, with its flags, output columns and exit codes.
+//! Docker's container, image and volume commands, with its flags, output columns and exit codes.
 //!
-//! The commands run on the calling thread without an async runtime: they start faster, and some of them fork.
+//! Those for containers and volumes run on the calling thread without an async runtime: they start faster, and some of them fork.
 
 mod exec;
 mod files;
 mod flags;
+pub mod images;
 mod inspect;
 mod lifecycle;
 mod logs;
@@ -13,6 +14,7 @@ mod run;
 mod session;
 mod stats;
 mod top;
+mod unsupported;
 mod volume;
 
 use std::io::Write as _;
@@ -21,8 +23,10 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::error::ErrorKind;
 use clap::{Args, Parser, Subcommand};
-use coracle_cli::ClusterLocation;
 use coracle_engine::{Container, Engine};
+use coracle_location::ClusterLocation;
+
+pub use unsupported::unsupported_flag_message;
 
 /// The exit code when the engine, rather than the container's program, has failed.
 const ENGINE_ERROR_CODE: u8 = 125;
@@ -127,7 +131,7 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
     Some(match parse(arguments.to_vec()) {
         Ok(command) => run(command),
         Err(error) => {
-            match coracle_cli::unsupported_flag_message(arguments, &error) {
+            match unsupported_flag_message(arguments, &error) {
                 Some(message) => report(&anyhow::anyhow!(message)),
                 None => drop(error.print()),
             }

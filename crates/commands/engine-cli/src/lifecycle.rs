@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use coracle_cli::ClusterLocation;
 use coracle_engine::{Container, Engine, Error};
+use coracle_location::ClusterLocation;
 use nix::sys::signal::Signal;
 
 use crate::flags::values;

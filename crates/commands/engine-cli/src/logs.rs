@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use coracle_cli::ClusterLocation;
 use coracle_engine::LogReader;
+use coracle_location::ClusterLocation;
 use jiff::{SignedDuration, Timestamp, civil, tz::TimeZone};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use coracle_cli::ClusterLocation;
 use coracle_engine::{Container, Engine, MountSource, Phase, Status};
 use coracle_format::{human_duration, human_size};
 use coracle_host::fs::disk_usage;
 use coracle_json::{Value, json};
+use coracle_location::ClusterLocation;
 
 use crate::flags::values;
 use crate::{open, print, short_id, timestamp};

@@ -7,9 +7,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{ArgAction, Args, ValueEnum};
-use coracle_cli::ClusterLocation;
 use coracle_engine::{Config, Container, Engine, Mount, MountSource, Started, Streams, Waiter};
 use coracle_image::{ImageRecord, ImageStore};
+use coracle_location::ClusterLocation;
 
 use crate::flags::{ContainerFlags, values};
 use crate::session::{self, DetachFlags, Session, Signal};
@@ -178,8 +178,8 @@ fn find_image(
         }
         (found, _) => return Ok(found?),
     }
-    let store = coracle_cli::images::open_store(&location.data_dir(true)?)?;
-    tokio::runtime::Runtime::new()?.block_on(coracle_cli::images::pull(&store, name, is_quiet))
+    let store = crate::images::open_store(&location.data_dir(true)?)?;
+    tokio::runtime::Runtime::new()?.block_on(crate::images::pull(&store, name, is_quiet))
 }
 
 pub(crate) fn start(options: &Start) -> Result<ExitCode> {

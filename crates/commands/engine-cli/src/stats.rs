@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
-use coracle_cli::ClusterLocation;
 use coracle_engine::{Container, Engine, Usage};
 use coracle_format::{binary_size, human_size};
 use coracle_json::{Value, json};
+use coracle_location::ClusterLocation;
 
 use crate::{open, print, short_id};
 

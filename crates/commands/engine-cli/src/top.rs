@@ -5,7 +5,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use coracle_cli::ClusterLocation;
+use coracle_location::ClusterLocation;
 use jiff::{SignedDuration, Zoned};
 
 use crate::{open, print};

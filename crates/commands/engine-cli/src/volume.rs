@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
-use coracle_cli::ClusterLocation;
 use coracle_engine::{Engine, Error, Volume};
 use coracle_json::{Value, json};
+use coracle_location::ClusterLocation;
 
 use crate::flags::values;
 use crate::lifecycle::{Prune, remove_all};

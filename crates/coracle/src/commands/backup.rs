@@ -9,7 +9,7 @@ use clap::Args;
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
-    location: coracle_cli::ClusterLocation,
+    location: coracle_location::ClusterLocation,
     /// New directory for the copy. It will hold the cluster's private keys.
     #[arg(value_name = "DIR")]
     target: PathBuf,

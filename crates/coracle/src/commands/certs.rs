@@ -10,14 +10,14 @@ use jiff::Timestamp;
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Shows when each certificate of this machine expires. Fails if one has expired or is damaged.
-    CheckExpiration(coracle_cli::ClusterLocation),
+    CheckExpiration(coracle_location::ClusterLocation),
     /// Replaces this machine's certificates, except the CAs. Coracle also does so by itself before they expire.
     Renew {
         /// Optional, as in `kubeadm certs renew all`. Certificates cannot be renewed one by one.
         #[arg(value_name = "all", value_parser = ["all"], hide_possible_values = true)]
         _all: Option<String>,
         #[command(flatten)]
-        location: coracle_cli::ClusterLocation,
+        location: coracle_location::ClusterLocation,
     },
 }
 

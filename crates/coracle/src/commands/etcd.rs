@@ -52,7 +52,7 @@ fn server(url: &str) -> Result<String, String> {
 #[derive(Debug, Args)]
 pub struct ImportOptions {
     #[command(flatten)]
-    location: coracle_cli::ClusterLocation,
+    location: coracle_location::ClusterLocation,
     #[command(flatten)]
     etcd: EtcdFlags,
     /// The cluster's configuration of encryption at rest, if it has one.

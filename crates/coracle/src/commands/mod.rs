@@ -7,6 +7,7 @@ pub mod demo;
 pub mod dns;
 pub mod doctor;
 pub mod etcd;
+pub mod history;
 pub mod init;
 pub mod join;
 pub mod join_control_plane;

@@ -11,7 +11,7 @@ use coracle_supervisor::network_trace::{self, Name, Proto, Request, Target};
 pub enum Command {
     /// Shows this node's network backend, MTU and routes, and tests whether each other node is reachable. Fails if one
     /// is not, or if the node reports a problem.
-    Status(coracle_cli::ClusterLocation),
+    Status(coracle_location::ClusterLocation),
     /// Shows which Service rule, NetworkPolicies and route decide a connection from a pod, without sending a packet.
     /// Fails if the connection is dropped or rejected. Run it on a control plane.
     Trace(TraceOptions),
@@ -32,7 +32,7 @@ pub struct TraceOptions {
     #[arg(long, value_name = "PROTOCOL", default_value = "TCP", ignore_case = true, value_parser = ["TCP", "UDP", "SCTP"])]
     protocol: String,
     #[command(flatten)]
-    location: coracle_cli::ClusterLocation,
+    location: coracle_location::ClusterLocation,
 }
 
 pub async fn run(command: Command) -> Result<ExitCode> {
@@ -43,7 +43,7 @@ pub async fn run(command: Command) -> Result<ExitCode> {
     Ok(if is_fine { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn status(location: &coracle_cli::ClusterLocation) -> Result<bool> {
+async fn status(location: &coracle_location::ClusterLocation) -> Result<bool> {
     let settings = coracle_bootstrap::load_settings(&location.data_dir(coracle_supervisor::is_root())?)?;
     if settings.network.backend.as_deref() == Some(coracle_supervisor::Backend::Cni.name()) {
         say!("CNI plugins connect this node's pods: use their own tools.");

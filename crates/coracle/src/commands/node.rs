@@ -66,28 +66,28 @@ pub enum Command {
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
-        location: coracle_cli::ClusterLocation,
+        location: coracle_location::ClusterLocation,
     },
     /// Adds a node and waits until it is Ready.
     Add {
         /// Name of the node [default: node-2, or the next free number].
         name: Option<String>,
         #[command(flatten)]
-        location: coracle_cli::ClusterLocation,
+        location: coracle_location::ClusterLocation,
     },
     /// Stops a node as a power cut would: its agent and pods are killed, and its files stay.
     Stop {
         /// Name of the node.
         name: String,
         #[command(flatten)]
-        location: coracle_cli::ClusterLocation,
+        location: coracle_location::ClusterLocation,
     },
     /// Starts a stopped node and waits until it is Ready.
     Start {
         /// Name of the node.
         name: String,
         #[command(flatten)]
-        location: coracle_cli::ClusterLocation,
+        location: coracle_location::ClusterLocation,
     },
     /// Stops a node, and deletes its Node and its files.
     #[command(visible_alias = "remove")]
@@ -98,7 +98,7 @@ pub enum Command {
         #[arg(long, short)]
         force: bool,
         #[command(flatten)]
-        location: coracle_cli::ClusterLocation,
+        location: coracle_location::ClusterLocation,
     },
 }
 

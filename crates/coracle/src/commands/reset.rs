@@ -11,7 +11,7 @@ use coracle_supervisor::HostCluster;
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
-    location: coracle_cli::ClusterLocation,
+    location: coracle_location::ClusterLocation,
     /// Removes every stopped cluster on this host, including those whose data directory was deleted.
     #[arg(long, conflicts_with_all = ["data_dir", "kubeconfig", "context"])]
     all: bool,

@@ -9,7 +9,7 @@ use coracle_supervisor::ha::status::Status;
 #[derive(Debug, Args)]
 pub struct Options {
     #[command(flatten)]
-    location: coracle_cli::ClusterLocation,
+    location: coracle_location::ClusterLocation,
     /// Output format [default: tables].
     #[arg(long, short, value_name = "FORMAT", value_parser = ["json"])]
     output: Option<String>,

@@ -31,12 +31,12 @@ pub enum Command {
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
         #[command(flatten)]
-        location: coracle_cli::ClusterLocation,
+        location: coracle_location::ClusterLocation,
     },
     /// Lists the tokens.
     List {
         #[command(flatten)]
-        location: coracle_cli::ClusterLocation,
+        location: coracle_location::ClusterLocation,
     },
     /// Deletes tokens. Nodes that have joined with them stay in the cluster.
     Delete {
@@ -44,7 +44,7 @@ pub enum Command {
         #[arg(value_name = "TOKEN", required = true)]
         tokens: Vec<String>,
         #[command(flatten)]
-        location: coracle_cli::ClusterLocation,
+        location: coracle_location::ClusterLocation,
     },
 }
 

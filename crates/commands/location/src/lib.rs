@@ -13,22 +13,16 @@ pub struct ClusterLocation {
     /// Data directory of the cluster [default: that of the kubeconfig's context, else /var/lib/coracle, or
     /// ~/.local/share/coracle for users other than root].
     #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
     /// Kubeconfig that contains the cluster's context [default: $KUBECONFIG or ~/.kube/config].
     #[arg(long, value_name = "FILE", conflicts_with = "data_dir")]
-    kubeconfig: Option<PathBuf>,
+    pub kubeconfig: Option<PathBuf>,
     /// Kubeconfig context to use [default: the current context].
     #[arg(long, value_name = "NAME", conflicts_with = "data_dir")]
-    context: Option<String>,
+    pub context: Option<String>,
 }
 
 impl ClusterLocation {
-    /// Returns the flags that reach this cluster's API server.
-    pub(crate) fn flags(&self, namespace: Option<String>) -> crate::insight::Flags {
-        let Self { data_dir, kubeconfig, context } = self.clone();
-        crate::insight::Flags { kubeconfig, context, data_dir, namespace }
-    }
-
     /// Returns the data directory. A missing kubeconfig or context is an error only if it was specified explicitly.
     pub fn data_dir(&self, is_root: bool) -> Result<DataDir> {
         if let Some(data_dir) = &self.data_dir {

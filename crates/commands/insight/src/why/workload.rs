@@ -6,8 +6,8 @@ use coracle_client::ListParams;
 
 use super::pod::is_well;
 use super::{Finding, Reader, arguments, condition, message};
-use crate::kubectl::pod::selector;
-use crate::kubectl::write::items;
+use coracle_kubectl::items;
+use coracle_kubectl::selector;
 
 fn count(object: &Value, field: &str) -> i64 {
     object["status"][field].as_i64().unwrap_or_default()

@@ -11,14 +11,12 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use coracle_api_meta::Value;
+use coracle_kubectl::{Connection, Discovery, Flags, Resource, select, to_yaml};
 
-pub use crate::kubectl::connection::{Connection, Flags};
-pub use crate::kubectl::discovery::{Discovery, Resource};
-use crate::kubectl::selection::select;
-pub use crate::kubectl::yaml::to_yaml;
 pub use history::{Change, changes};
 pub use why::{Finding, Report, explain};
 
+/// The subcommands of this crate, flattened into those of the binary. It adds `history`, which Docker has too.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Explains why an object is not working, and what would help.
@@ -31,8 +29,6 @@ pub enum Command {
     },
     /// Shows where pods would go after applying a manifest or draining a node. Changes nothing.
     WhatIf(what_if::Options),
-    /// Shows who changed an object, when and how, even if it was deleted; or the steps that made an image.
-    History(HistoryOptions),
     /// Reverts the last change to an object, or restores it if it was deleted.
     Undo {
         #[command(flatten)]
@@ -46,81 +42,59 @@ pub enum Command {
     },
 }
 
+/// An object as the user names it.
 #[derive(Debug, Args)]
 pub struct ObjectArguments {
     /// The object, such as `deployment/web` or `pod web-1`.
     #[arg(required = true, num_args = 1..=2, value_name = "KIND/NAME")]
-    what: Vec<String>,
+    pub what: Vec<String>,
+    /// The cluster and namespace.
     #[command(flatten)]
-    connection: Flags,
+    pub connection: Flags,
+}
+
+/// An object whose kind the cluster serves. It need not exist.
+pub struct Object {
+    connection: Connection,
+    discovery: Discovery,
+    resource: Resource,
+    name: String,
 }
 
 impl ObjectArguments {
-    async fn resolve(&self) -> Result<(Connection, Discovery, Resource, String)> {
+    /// Connects to the cluster and looks up the object's kind.
+    pub async fn resolve(&self) -> Result<Object> {
         let connection = Connection::open(&self.connection)?;
         let discovery = Discovery::load(&connection.client).await?;
         let selected = select(&discovery, &self.what, false)?;
         let [one] = selected.as_slice() else { bail!("name one object, such as deployment/web") };
         let [name] = one.names.as_slice() else { bail!("name one object, such as {}/web", one.resource.singular) };
         let (resource, name) = (one.resource.clone(), name.clone());
-        Ok((connection, discovery, resource, name))
+        Ok(Object { connection, discovery, resource, name })
     }
 }
 
-/// Docker has a `history` too, so the argument decides which is meant.
-#[derive(Debug, Args)]
-#[command(mut_arg("image", |arg| arg.index(1).value_name("KIND/NAME|IMAGE").help("An object such as `deployment/web`, or an image. An image of that name on this machine wins, unless -n is given")))]
-#[group(id = "object_history")]
-pub struct HistoryOptions {
-    #[command(flatten)]
-    image: crate::images::HistoryOptions,
-    /// Name of the object, after its kind.
-    #[arg(index = 2)]
-    name: Option<String>,
-    /// Namespace of the object [default: the context's, or `default`].
-    #[arg(long, short, value_name = "NAME")]
-    namespace: Option<String>,
-    /// Output format for an object.
-    #[arg(long, short, value_name = "FORMAT", value_parser = ["json"])]
-    output: Option<String>,
-}
-
-impl HistoryOptions {
-    async fn run(self) -> Result<()> {
-        let is_object = self.name.is_some() || self.namespace.is_some() || self.output.is_some();
-        let first = &self.image.image;
-        if !is_object && (!first.contains('/') || self.image.has_table_flags() || self.image.is_stored()) {
-            return crate::images::history(&self.image);
-        }
-        anyhow::ensure!(
-            !self.image.has_table_flags(),
-            "--format, --human, --no-trunc and --quiet apply to images only"
-        );
-        let what = std::iter::once(first.clone()).chain(self.name).collect();
-        let object = ObjectArguments { what, connection: self.image.location().flags(self.namespace) };
-        let (connection, _, resource, name) = match object.resolve().await {
-            Err(error) if !is_object => {
-                return Err(error.context(format!("no such image: {first}, and no such object")));
-            }
-            resolved => resolved?,
-        };
-        let changes = changes(&connection.client, &resource, &connection.namespace, &name).await?;
+impl Object {
+    /// Prints the changes to the object, as text or as JSON.
+    pub async fn print_history(&self, as_json: bool) -> Result<()> {
+        let Self { connection, resource, name, .. } = self;
+        let changes = changes(&connection.client, resource, &connection.namespace, name).await?;
         let shown: Vec<Value> = changes.iter().map(Change::summary).collect();
-        print(self.output.is_some(), &shown, &changes.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+        print(as_json, &shown, &changes.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
     }
 }
 
-pub(crate) async fn run(command: Command) -> Result<ExitCode> {
+/// Runs one command.
+pub async fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Why { object, output } => {
-            let (connection, discovery, resource, name) = object.resolve().await?;
+            let Object { connection, discovery, resource, name } = object.resolve().await?;
             let report = explain(&connection.client, &discovery, &resource, &connection.namespace, &name).await?;
             print(output.is_some(), &report, &report.to_string())?;
         }
         Command::WhatIf(options) => what_if::run(&options).await?,
-        Command::History(options) => options.run().await?,
         Command::Undo { object, revision, dry_run } => {
-            let (connection, _, resource, name) = object.resolve().await?;
+            let Object { connection, resource, name, .. } = object.resolve().await?;
             print(false, &(), &undo::run(&connection, &resource, &name, revision, dry_run).await?)?;
         }
     }

@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 use coracle_bootstrap::control::{self, ImageRow, Request};
 use coracle_bootstrap::{DataDir, Error};
+use coracle_location::ClusterLocation;
 
-use crate::ClusterLocation;
 use crate::images::{self, ImageCommand, Login};
 
 #[derive(Debug, Subcommand)]

@@ -9,7 +9,7 @@ use coracle_json::json;
 use serde::Deserialize;
 
 use super::{Resource, to_yaml};
-use crate::kubectl::connection::kubectl_error;
+use coracle_kubectl::kubectl_error;
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// The metadata that the server maintains.

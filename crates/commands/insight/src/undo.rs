@@ -6,7 +6,7 @@ use coracle_client::WriteParams;
 
 use super::history::{Change, changes, content, diff};
 use super::{Connection, Resource};
-use crate::kubectl::connection::kubectl_error;
+use coracle_kubectl::kubectl_error;
 
 /// The labels by which a Job selects the pods of one UID.
 const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];

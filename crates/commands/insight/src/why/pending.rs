@@ -12,8 +12,8 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::super::{counted, snapshot};
 use super::{Finding, Reader, condition, message};
-use crate::kubectl::connection::kubectl_error;
-use crate::kubectl::write::items;
+use coracle_kubectl::items;
+use coracle_kubectl::kubectl_error;
 
 const GROUPS_MAX: usize = 8;
 const NAMES_MAX: usize = 3;

@@ -5,12 +5,12 @@ use std::io::IsTerminal as _;
 use anyhow::{Result, ensure};
 use clap::Args;
 use coracle_keyring::Credentials;
+use coracle_location::ClusterLocation;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use super::docker_config::{DockerConfig, registry_of};
 use super::store::RegistryOptions;
 use super::transfer::read_password;
-use crate::ClusterLocation;
 
 #[derive(Debug, Args)]
 pub struct LoginOptions {

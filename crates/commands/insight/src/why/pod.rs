@@ -4,7 +4,7 @@ use anyhow::Result;
 use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::{Finding, Reader, arguments, condition, pending};
-use crate::kubectl::write::items;
+use coracle_kubectl::items;
 
 const LOG_LINES: usize = 10;
 const LOG_BYTES_MAX: usize = 8192;

@@ -6,12 +6,12 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_image::{Error, ImageRecord, ImageStore, Reference};
 use coracle_keyring::Credentials;
+use coracle_location::ClusterLocation;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::progress::{Output, PULL, PUSH};
 use super::store::{RegistryOptions, Store};
 use super::{docker_config, has_tag};
-use crate::ClusterLocation;
 
 const PASSWORD_BYTES_MAX: u64 = 1 << 20;
 

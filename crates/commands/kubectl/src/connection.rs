@@ -11,13 +11,13 @@ use coracle_client::{Client, ClientConfig, Error, Kubeconfig};
 pub struct Flags {
     /// Kubeconfig file [default: $KUBECONFIG, ~/.kube/config, or that of --data-dir].
     #[arg(long, global = true, value_name = "FILE")]
-    pub(crate) kubeconfig: Option<PathBuf>,
+    pub kubeconfig: Option<PathBuf>,
     /// Kubeconfig context to use.
     #[arg(long, global = true, value_name = "NAME")]
     pub context: Option<String>,
     /// Data directory of a local cluster, instead of a kubeconfig.
     #[arg(long, global = true, value_name = "DIR", conflicts_with = "kubeconfig")]
-    pub(crate) data_dir: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
     /// Namespace [default: the context's, or `default`].
     #[arg(long, short, global = true, value_name = "NAME")]
     pub namespace: Option<String>,

@@ -8,10 +8,10 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_bootstrap::DataDir;
 use coracle_image::{Config, Digest, ImageRecord, ImageStore, Proxies, Reference};
+use coracle_location::ClusterLocation;
 use coracle_runtime::pod_containers;
 
 use super::docker_config;
-use crate::ClusterLocation;
 
 /// Where the store is, and how registries are reached.
 #[derive(Debug, Args)]

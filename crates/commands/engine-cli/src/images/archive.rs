@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_image::{Digest, ImageRecord, Reference};
+use coracle_location::ClusterLocation;
 
 use super::store::Store;
 use super::{familiar, has_tag};
-use crate::ClusterLocation;
 
 #[derive(Debug, Args)]
 pub struct SaveOptions {

@@ -7,12 +7,12 @@ use clap::{ArgAction, Args};
 use coracle_format::{human_duration, human_size};
 use coracle_image::{Digest, History, ImageRecord, ImageStore};
 use coracle_json::{Value, json};
+use coracle_location::ClusterLocation;
 use jiff::Timestamp;
 
 use super::filter::{Filter, created};
 use super::store::Store;
 use super::{familiar, for_each, short_id};
-use crate::ClusterLocation;
 
 const NONE: &str = "<none>";
 const CREATED_BY_CHARS_MAX: usize = 45;
@@ -61,6 +61,7 @@ pub struct ListOptions {
     pattern: Option<String>,
 }
 
+/// The flags of `history` for an image.
 #[derive(Debug, Args)]
 pub struct HistoryOptions {
     #[command(flatten)]
@@ -69,23 +70,24 @@ pub struct HistoryOptions {
     #[arg(long, short = 'H', default_value_t = true, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     human: bool,
     /// Name or ID of an image.
-    pub(crate) image: String,
+    pub image: String,
 }
 
 impl HistoryOptions {
-    pub(crate) fn location(&self) -> &ClusterLocation {
+    /// Returns the flags that select the cluster.
+    pub fn location(&self) -> &ClusterLocation {
         &self.table.location
     }
 
     /// Returns whether the image is on this machine, without creating a store.
-    pub(crate) fn is_stored(&self) -> bool {
+    pub fn is_stored(&self) -> bool {
         let has_dir =
             self.location().data_dir(rustix::process::geteuid().is_root()).is_ok_and(|dir| dir.node().exists());
         has_dir && Store::open(self.location()).is_ok_and(|store| store.images.resolve(&self.image).is_ok())
     }
 
     /// Returns whether a flag was given that only applies to images.
-    pub(crate) fn has_table_flags(&self) -> bool {
+    pub fn has_table_flags(&self) -> bool {
         !self.human || self.table.no_trunc || self.table.quiet || self.table.format != "table"
     }
 }
@@ -169,7 +171,8 @@ fn names(image: &ImageRecord) -> Vec<[String; 3]> {
     rows
 }
 
-pub(crate) fn history(options: &HistoryOptions) -> Result<()> {
+/// Prints the steps that made an image.
+pub fn history(options: &HistoryOptions) -> Result<()> {
     let Store { images: store, .. } = Store::open(&options.table.location)?;
     let image = store.resolve(&options.image)?;
     let (config, mut sizes) = (store.image_config(&image.id)?, store.layer_sizes(&image).into_iter());

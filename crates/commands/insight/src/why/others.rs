@@ -6,8 +6,8 @@ use coracle_client::ListParams;
 
 use super::super::counted;
 use super::{Finding, Reader, arguments, condition, message, typed};
-use crate::kubectl::pod::selector;
-use crate::kubectl::write::items;
+use coracle_kubectl::items;
+use coracle_kubectl::selector;
 
 pub(super) async fn service(reader: &Reader<'_>, service: &Value) -> Result<Finding> {
     let (spec, namespace) = (&service["spec"], service.namespace());

@@ -16,8 +16,8 @@ use coracle_client::{Client, ListParams};
 use serde::Serialize;
 
 use super::{Discovery, Resource};
-use crate::kubectl::connection::kubectl_error;
-use crate::kubectl::write::items;
+use coracle_kubectl::items;
+use coracle_kubectl::kubectl_error;
 
 const CHAIN_LENGTH_MAX: usize = 8;
 

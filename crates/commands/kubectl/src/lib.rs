@@ -2,11 +2,11 @@
 
 mod apply;
 mod config;
-pub(crate) mod connection;
+mod connection;
 mod create;
 mod delete;
 mod describe;
-pub(crate) mod discovery;
+mod discovery;
 mod drain;
 mod exec;
 mod explain;
@@ -18,27 +18,32 @@ mod info;
 mod jsonpath;
 mod label;
 mod logs;
-pub(crate) mod manifest;
+pub mod manifest;
 mod output;
 mod patch;
-pub(crate) mod pod;
+mod pod;
 mod port_forward;
 mod rollout;
 mod run;
 mod scale;
-pub(crate) mod selection;
+mod selection;
 mod taint;
 mod top;
 mod wait;
 mod warnings;
-pub(crate) mod write;
-pub(crate) mod yaml;
+mod write;
+mod yaml;
 
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 
-pub use connection::Connection;
+pub use connection::{Connection, Flags, kubectl_error};
+pub use discovery::{Discovery, Resource};
+pub use pod::selector;
+pub use selection::{Selected, select};
+pub use write::items;
+pub use yaml::to_yaml;
 
 /// kubectl's verbs.
 #[derive(Debug, Args)]
@@ -117,6 +122,7 @@ enum Verb {
     Other(Vec<String>),
 }
 
+/// Runs one verb.
 pub async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let flags = &arguments.connection;
     let open = || {

@@ -13,9 +13,10 @@ mod backend;
 mod build;
 mod docker_config;
 mod filter;
+mod image;
 mod list;
 mod login;
-pub(crate) mod offline;
+mod offline;
 mod progress;
 mod remove;
 mod store;
@@ -25,10 +26,11 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Subcommand;
-pub use list::inspect;
-pub(crate) use list::{HistoryOptions, history};
-pub use store::open_store;
-pub use transfer::{Login, pull};
+pub(crate) use list::inspect;
+pub use list::{HistoryOptions, history};
+pub(crate) use store::open_store;
+use transfer::Login;
+pub(crate) use transfer::pull;
 
 /// The top-level commands.
 #[derive(Debug, Subcommand)]
@@ -52,6 +54,9 @@ pub enum Command {
     /// Manages the build cache.
     #[command(subcommand)]
     Builder(BuilderCommand),
+    /// Manages the images of this node.
+    #[command(subcommand)]
+    Image(image::Command),
 }
 
 /// The commands that exist both at the top level and below `image`.
@@ -84,8 +89,10 @@ pub enum BuilderCommand {
     Prune(remove::PruneCacheOptions),
 }
 
-pub(crate) async fn run(command: Command) -> Result<ExitCode> {
+/// Runs one command.
+pub async fn run(command: Command) -> Result<ExitCode> {
     match command {
+        Command::Image(command) => return image::run(command).await,
         Command::Shared(command) => return run_shared(command).await,
         Command::Rmi(options) => return remove::remove(&options),
         Command::Images(options) => list::list(&options),

@@ -19,8 +19,8 @@ use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 
 use super::{Connection, Discovery, Flags, counted, snapshot};
-use crate::kubectl::connection::kubectl_error;
-use crate::kubectl::manifest;
+use coracle_kubectl::kubectl_error;
+use coracle_kubectl::manifest;
 
 const PODS_MAX: u64 = 100_000;
 const NODES_SHOWN_MAX: usize = 10;

@@ -7,11 +7,11 @@ use anyhow::{Result, bail};
 use clap::Args;
 use coracle_format::human_size;
 use coracle_image::{ImageRecord, Reference};
+use coracle_location::ClusterLocation;
 
 use super::filter::Filter;
 use super::store::Store;
 use super::{familiar, for_each, short_id};
-use crate::ClusterLocation;
 
 #[derive(Debug, Args)]
 pub struct RemoveOptions {
