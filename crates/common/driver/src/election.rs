@@ -1,5 +1,42 @@
-//! Leader election through a Lease. Candidates may be mixed with those of client-go.
-//! Source: `k8s.io/client-go/tools/leaderelection`.
+//! Leader election through a Lease. Candidates may be mixed with those of client-go. Source:
+//! `k8s.io/client-go/tools/leaderelection`.
+//!
+//! The Lease names its holder. Every write to it is a creation or carries the resource version last seen, so of two
+//! candidates that race, the API server lets only one win. [`state`] decides what to write, and this module makes the
+//! calls and keeps the time.
+//!
+//! # States
+//!
+//! | State | What it does | Ends |
+//! | --- | --- | --- |
+//! | Candidate | Reads the Lease every `retry_period`, with jitter. Takes it if it is missing, has no holder, names this identity, or has been seen unchanged for its duration | When that write succeeds |
+//! | Leader | Renews the Lease after each `retry_period` | When another holder is seen, the term runs out, or it is released |
+//!
+//! When leadership ends, the token of the [`Leadership`] is cancelled. A caller that wants to lead again calls
+//! [`LeaderElection::acquire`] again.
+//!
+//! # Why terms do not overlap
+//!
+//! A term is measured on the leader's monotonic clock from when its last successful renewal *began*, and is shorter
+//! than `lease_duration`: 12 and 15 seconds by default. Another candidate measures `lease_duration` on its own
+//! monotonic clock from when it *saw* that renewal, which is later. So the leader gives up before anyone may take over.
+//! The timestamps in the Lease are never compared with a clock, so only the rates of the clocks must agree, not their
+//! times.
+//!
+//! This is not fencing. The API server does not check who the leader is, so a request that was sent during a term may
+//! be applied after it, and a process that was paused learns only on waking that its term is over. Work must stop with
+//! the token, and its writes should carry preconditions.
+//!
+//! # Failures
+//!
+//! | What happens | What follows |
+//! | --- | --- |
+//! | The leader crashes | Another takes over `lease_duration` after it saw the last renewal. The same identity may resume at once, which is why identities must be unique |
+//! | A write's response is lost | The next attempt conflicts or reads, finds this identity as the holder, and renews |
+//! | An API server hangs | The attempt times out after half of `renew_deadline`, and the next uses another connection or server |
+//! | No API server answers | The term runs out, and nobody leads until one does |
+//! | The leader shuts down | [`Leadership::release`] clears the holder, so the next attempt of any candidate succeeds. If that write fails, the Lease expires |
+//! | Someone deletes the Lease | The first to notice creates it again. If that is not the leader, both lead until the leader's next renewal |
 
 mod state;
 

@@ -1,5 +1,7 @@
 //! The etcd v3 API. Source of the names and field numbers: `etcdserverpb/rpc.proto` and `mvccpb/kv.proto`.
 
+#![allow(missing_docs, reason = "the fields mirror the protocol's messages, whose definition documents them")]
+
 use std::pin::Pin;
 
 use bytes::Bytes;

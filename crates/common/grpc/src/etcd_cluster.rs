@@ -1,5 +1,7 @@
 //! The membership and maintenance calls of etcd. Source of the names and field numbers: `etcdserverpb/rpc.proto`.
 
+#![allow(missing_docs, reason = "the fields mirror the protocol's messages, whose definition documents them")]
+
 use prost::Message;
 
 use crate::{Connection, Status};

@@ -1,6 +1,8 @@
 //! The KMS v2 plugin API, and the format of the values that it protects.
 //! Source: `k8s.io/kms/apis/v2/api.proto`, `k8s.io/apiserver/.../kmsv2/v2/api.proto`.
 
+#![allow(missing_docs, reason = "the fields mirror the protocol's messages, whose definition documents them")]
+
 use std::collections::BTreeMap;
 
 use prost::Message;

@@ -1,4 +1,73 @@
 //! The embedded, single-machine storage engine.
+//!
+//! All reads are served from memory. The files exist only to rebuild that memory, and keep one promise: the store
+//! either opens with every synced write that it acknowledged, or refuses to open.
+//!
+//! # Files
+//!
+//! | File | Content | Module |
+//! | --- | --- | --- |
+//! | `log-N` | The write-ahead log (WAL) of generation N: a header, and one frame per commit | [`crate::log`] |
+//! | `snapshot-N` | The whole state at the start of `log-N`. Generation 1 has none | [`crate::snapshot`] |
+//! | `mark` | The last revision that reached the log | [`crate::mark`] |
+//! | `reserve` | Zeros, which are given up on a full disk so that deletions still work | [`crate::reserve`] |
+//!
+//! Each frame ([`crate::frame`]) carries its own checksum and that of the frame before it, and each log's header says
+//! where the previous log ends. Logs and snapshots are created as `NAME.new`, synced and renamed, so a file under its
+//! real name always has a whole header, and a snapshot is complete.
+//!
+//! # A commit
+//!
+//! One writer at a time ([`crate::writer`]) takes all queued transactions through these steps:
+//!
+//! 1. It checks each one's expectations against memory and the batch so far, and gives it the next revision. A crash
+//!    here leaves no trace.
+//! 2. It appends the batch to the log as one frame, and waits until that is durable. A crash leaves the whole frame or
+//!    a torn one. A torn frame at the end is cut off at the next start; a whole one is replayed, although no client was
+//!    told. If the append fails, the frame is invalidated and the whole batch fails.
+//! 3. It writes the revision to the mark, without a sync. The mark may therefore lag behind the log, but is never ahead
+//!    of it.
+//! 4. It applies the batch to memory, where reads and watches see it, and then acknowledges it. So nobody sees a synced
+//!    write that a crash could undo.
+//!
+//! [`Durability::Relaxed`](crate::Durability::Relaxed) writes skip steps 2 and 3. They go out with the next frame,
+//! after `relaxed_age_max` at the latest, and a crash before that loses them. Two rules keep such a loss from
+//! misleading clients. Each frame reserves a range of revisions ahead of it, and a start after a crash skips that
+//! range, so no revision is issued twice. And a collection is recorded as relaxed before its first such write is
+//! acknowledged; after a crash its history is discarded, so that its watchers list again.
+//!
+//! # A snapshot
+//!
+//! A snapshot is due when the logs since the last one exceed both `log_bytes_min` and the size of the data, or when the
+//! encryption keys have changed ([`crate::disk`]).
+//!
+//! 1. The writer flushes relaxed writes and starts `log-N+1`. After a crash here, replay runs through both logs.
+//! 2. A thread writes `snapshot-N+1` from the entries of that moment, while commits continue. A crash leaves a `.new`
+//!    file, which the next start deletes.
+//! 3. The older generations stay for `history_disk_age_min`, within `history_disk_bytes_max`, and are then deleted, the
+//!    oldest first. Until then they provide history for watches, and a second copy. A change of keys or a full disk
+//!    removes them at once.
+//!
+//! # A start
+//!
+//! [`crate::opening`] changes nothing while it reads. It replays from the oldest snapshot that has all of its later
+//! logs, which gives the most history, and falls back to newer ones if a file is damaged. Where the frames end, it must
+//! tell a torn, unacknowledged write from a loss:
+//!
+//! | Finding | Meaning | Result |
+//! | --- | --- | --- |
+//! | The last frame records a clean shutdown | Nothing is missing, even if the mark is | Opens |
+//! | The log reaches the mark's revision | Any rest is a torn write | Opens, after the reserved revisions |
+//! | The log ends before the mark's revision | It was truncated or replaced | [`StoreError::Damaged`] |
+//! | A valid frame follows an invalid one | Corruption: a frame is durable before the next begins | [`StoreError::Damaged`] |
+//! | No clean shutdown, and no readable mark | Completeness cannot be proved | [`StoreError::Damaged`] |
+//!
+//! One loss goes unnoticed: after a power failure, damage to the last frames of the log, if the mark's updates for them
+//! had not reached the disk either.
+//!
+//! With [`Options::accept_data_loss`], a damaged store is rebuilt as a new snapshot of what is readable. Such a store,
+//! like a backup ([`crate::backup`]), may hold less than clients have seen. It therefore continues at a far higher
+//! revision and without history, so that every older watch fails as compacted and its client lists again.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};

@@ -1,5 +1,7 @@
 //! The node service of the Container Storage Interface. Source: `csi.proto` of CSI 1.9.
 
+#![allow(missing_docs, reason = "the fields mirror the protocol's messages, whose definition documents them")]
+
 use std::collections::BTreeMap;
 
 use prost::Message;

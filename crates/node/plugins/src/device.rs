@@ -2,6 +2,8 @@
 //!
 //! The messages that derive `Serialize` are part of a checkpoint's format.
 
+#![allow(missing_docs, reason = "the fields mirror the protocol's messages, whose definition documents them")]
+
 use std::collections::BTreeMap;
 
 use prost::Message;

@@ -1,5 +1,7 @@
 //! The pod-resources API, which the kubelet serves. Source: `k8s.io/kubelet/pkg/apis/podresources/v1/api.proto`.
 
+#![allow(missing_docs, reason = "the fields mirror the protocol's messages, whose definition documents them")]
+
 use prost::Message;
 
 use crate::device::{CdiDevice, Topology};

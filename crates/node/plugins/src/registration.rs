@@ -1,6 +1,8 @@
 //! The service that a plugin offers on its socket in `plugins_registry`.
 //! Source: `k8s.io/kubelet/pkg/apis/pluginregistration/v1/api.proto`.
 
+#![allow(missing_docs, reason = "the fields mirror the protocol's messages, whose definition documents them")]
+
 use std::path::Path;
 
 use prost::Message;

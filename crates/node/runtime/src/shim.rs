@@ -4,6 +4,47 @@
 //! statuses until the runtime has collected them. It is single-threaded and has no async runtime, so it can fork at any
 //! time and uses little memory. It leaves the session and cgroup of its parent, and survives when the runtime is
 //! killed.
+//!
+//! # Protocol
+//!
+//! The shim listens on a `SOCK_SEQPACKET` socket in the sandbox's run directory. Each packet is one JSON message of
+//! [`crate::spec`], and may carry descriptors, such as the streams of an exec. The runtime ([`crate::client`]) sends
+//! numbered requests. The shim answers each under its number, possibly after later ones, and announces a container's
+//! exit to all connections.
+//!
+//! - The shim's memory is the truth about its containers. Announcements may be missed, so after each connect the
+//!   runtime asks for all states with `List`. An exited container stays listed until `Forget`.
+//! - The shim never waits for the runtime. It closes a connection that does not take a message.
+//! - Before it announces an exit, the shim kills the rest of the container's cgroup, drains its output into the log,
+//!   and writes the state to the container's directory. That file matters only once the shim is gone, so it is not
+//!   synced and a failure to write it is ignored.
+//! - A shim may be older than the runtime, after an upgrade. Messages may only gain fields that have defaults.
+//!
+//! # Life of a sandbox
+//!
+//! 1. The runtime writes the sandbox's record in the phase `Creating`, before any mount, namespace or cgroup.
+//! 2. It has a shim started, usually by the [`fork_server`]. The shim enters the pod's namespaces, listens, and reports
+//!    that it is ready. The pod's network is set up meanwhile, or afterwards if the pod has a user namespace.
+//! 3. It records the phase `Ready`. Containers start, and exit, as children of the shim.
+//! 4. To stop the sandbox it sends `Shutdown`. The shim kills all containers, answers once they are reaped, and exits.
+//!    The runtime releases the network and the mounts, and only then records `NotReady`.
+//!
+//! # Crashes
+//!
+//! A runtime that starts finds out from the records and the sockets what its predecessor left ([`crate::adopt`]).
+//!
+//! | What ends | What follows |
+//! | --- | --- |
+//! | The runtime, in `Creating` | The next one removes the sandbox. It first renames the run directory, so that a shim which is still starting either finds its socket's path gone and exits, or can be reached at the new path |
+//! | The runtime, in `Ready` | Containers run on and their logs are written. The next one reconnects and lists |
+//! | The runtime, in step 4 | The record still says `Ready`. If the shim is gone, the next one repeats the teardown |
+//! | The connection | The runtime reconnects and lists |
+//! | The shim | The runtime stops the sandbox, and the kubelet makes a new one. A container without a recorded exit is killed through its cgroup and gets the exit code 255 |
+//! | The host, in order | The shim gets SIGTERM, and gives each container its stop signal and grace period ([`termination`]) |
+//! | The host, abruptly | No shim answers at the next start, as if each had died |
+//!
+//! The shim of a container outside of pods differs: it belongs to one owner process, shuts down when that exits, and
+//! writes no state.
 
 mod children;
 mod events;

@@ -1,9 +1,58 @@
 //! The storage engine on etcd, which several API servers share.
 //!
-//! A thread mirrors all keys into the memory index with one paged range and one watch ([`mirror`]), and reads and
-//! watches are served from there. A consistent read first waits until the mirror has reached etcd's current revision,
-//! and a commit until the mirror has the write. All calls go through one [`session::Session`], which is replaced when
-//! its member fails.
+//! etcd decides every write. Each server keeps a *mirror* of all keys under its prefix in the memory index, loaded with
+//! one paged range and kept current by one watch ([`mirror`]), and serves reads and watches from there. The engine has
+//! no files, so a server that crashes has nothing to recover: it loads the data again.
+//!
+//! # Invariants
+//!
+//! - The mirror is etcd's state at one revision, `applied`. A watch response is applied whole or not at all.
+//! - Our revision is etcd's plus an offset, which is stored in a header key ([`layout`]). It never goes back for a
+//!   running server, even if etcd's does.
+//! - Every commit is conditional on the version of the header that its server knows. So a server that has missed an
+//!   import or a change of the offset cannot write.
+//!
+//! # Sessions
+//!
+//! All calls go through one [`session::Session`]: a connection to one member, with its watch. It is never reconnected
+//! in place, because the member on the other end might have been restored from a backup meanwhile. The link is in one
+//! of three states ([`handle`]):
+//!
+//! | State | Operations | Ends |
+//! | --- | --- | --- |
+//! | Down | Wait for a session; fail at once when the outage is older than `request_timeout` | With a new session |
+//! | Up | Run | When a read of the header fails or finds it changed, or the watch ends or stalls |
+//! | Closed | Fail with [`StoreError::Closed`] | Never |
+//!
+//! A new session connects to the first member that answers a linearizable read, and compares it with the mirror:
+//!
+//! 1. If the header is missing, it is created, but only by a new store in an empty prefix.
+//! 2. If etcd is behind the mirror, or its history lacks the last write that was mirrored, etcd has lost writes. The
+//!    server raises the offset above all revisions that it has seen, which makes every server reload and their clients
+//!    list again. Only a server that stayed up can notice this.
+//! 3. If the header has changed, or etcd was compacted past the watch, all data is loaded again.
+//! 4. The watch resumes at `applied`, and the link is up once the mirror has caught up with the member.
+//!
+//! # A read
+//!
+//! A consistent read asks etcd for its current revision, waits until `applied` has reached it, and reads from memory.
+//! It therefore sees every write that any server acknowledged before it began. Readers that are waiting share one
+//! request, but never one that was sent before they arrived. The `local_*` methods skip all this.
+//!
+//! # A commit
+//!
+//! [`commit`] sends the expectations and writes as one etcd transaction, and waits until the mirror has reached the
+//! revision of the response, so that the caller finds its own write in memory.
+//!
+//! | What happens | Result |
+//! | --- | --- |
+//! | etcd certainly did not apply it, as without a leader | It is sent again until the deadline, then [`StoreError::Unavailable`] |
+//! | A comparison fails | [`Outcome::Refused`] if the mirror shows a failed expectation; otherwise it is sent again |
+//! | No response, or the mirror does not catch up | [`StoreError::Unconfirmed`]. It is never sent again, since it could apply twice |
+//! | The server crashes after sending | etcd applies all of it or none, and the other servers' watches deliver it |
+//!
+//! An import ([`import`]) clears the prefix, writes the data, and writes the header last. If it is interrupted, the
+//! prefix has data without a header, which no server opens, and the import can be repeated.
 
 mod commit;
 mod endpoint;
