@@ -20,12 +20,19 @@ use coracle_api_meta::{UserInfo, go_quote};
 /// The attributes of a request to authorize. Source: `k8s.io/apiserver/pkg/authorization/authorizer.Attributes`.
 #[derive(Debug, Clone, Copy)]
 pub struct Attributes<'a> {
+    /// Who makes the request, after any impersonation.
     pub user: &'a UserInfo,
+    /// An API verb such as `list`, or the HTTP method in lower case for a non-resource request.
     pub verb: &'a str,
+    /// The API group; empty for the core group.
     pub group: &'a str,
+    /// The plural name, such as `pods`.
     pub resource: &'a str,
+    /// Empty for the main resource.
     pub subresource: &'a str,
+    /// Empty for cluster-scoped resources, and for requests across all namespaces.
     pub namespace: &'a str,
+    /// Empty if the request is not about one object.
     pub name: &'a str,
     /// The API version of the resource, if known.
     pub version: &'a str,
@@ -38,16 +45,20 @@ pub struct Attributes<'a> {
 /// The selectors of a request, as far as they could be parsed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Selectors {
+    /// The requirements of `fieldSelector`.
     pub field: Vec<Requirement>,
+    /// The requirements of `labelSelector`.
     pub label: Vec<Requirement>,
 }
 
 /// One requirement of a selector. Source: `metav1.FieldSelectorRequirement`, `metav1.LabelSelectorRequirement`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Requirement {
+    /// A label key or a field path.
     pub key: String,
     /// `In`, `NotIn`, `Exists` or `DoesNotExist`.
     pub operator: &'static str,
+    /// Empty for `Exists` and `DoesNotExist`.
     pub values: Vec<String>,
 }
 

@@ -13,7 +13,9 @@ pub type Rules = Arc<Vec<PolicyRule>>;
 
 /// Lookup of Roles and RoleBindings by namespace.
 pub trait NamespacedRbac {
+    /// Returns the rules of a Role, or `None` if it does not exist.
     fn role(&self, namespace: &str, name: &str) -> Option<Rules>;
+    /// Returns all RoleBindings of the namespace.
     fn bindings(&self, namespace: &str) -> Vec<Arc<Binding>>;
 }
 
@@ -78,6 +80,7 @@ pub struct ClusterRbac {
 }
 
 impl ClusterRbac {
+    /// Indexes ClusterRoleBindings by subject. A binding whose ClusterRole does not exist grants nothing.
     #[must_use]
     pub fn new(roles: &[Value], bindings: &[Value]) -> Self {
         let roles = roles.iter().map(|role| (role.name().to_owned(), Arc::new(rules_of(role)))).collect();
@@ -102,6 +105,7 @@ pub struct Rbac<N> {
 }
 
 impl<N: NamespacedRbac> Rbac<N> {
+    /// Combines the shared index of cluster-wide grants with a lookup of namespaced ones.
     #[must_use]
     pub fn new(cluster: Arc<ClusterRbac>, namespaces: N) -> Self {
         Self { cluster, namespaces }

@@ -16,10 +16,15 @@ const COMPARED_MAX: usize = 20_000_000;
 /// One rule of a Role or ClusterRole.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PolicyRule {
+    /// The allowed verbs; `*` matches any.
     pub verbs: Vec<String>,
+    /// The empty string is the core group; `*` matches any.
     pub api_groups: Vec<String>,
+    /// Plural names, with a subresource as in `pods/log` or `*/scale`; `*` matches any.
     pub resources: Vec<String>,
+    /// Restricts the rule to these objects. Empty means all.
     pub resource_names: Vec<String>,
+    /// Paths such as `/healthz`. A trailing `*` matches any suffix.
     pub non_resource_urls: Vec<String>,
 }
 
@@ -34,6 +39,7 @@ fn has(list: &[String], value: &str) -> bool {
 }
 
 impl PolicyRule {
+    /// Reads a rule of `rules`. Missing lists are empty, and items that are not strings are skipped.
     #[must_use]
     pub fn from_value(value: &Value) -> Self {
         let list = |field: &str| {

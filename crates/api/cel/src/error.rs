@@ -9,6 +9,7 @@ const LINE_BYTES_MAX: usize = 16_384;
 pub struct Issue {
     /// Byte offset in the source.
     pub at: usize,
+    /// The message, without the position.
     pub text: String,
 }
 
@@ -16,7 +17,9 @@ pub struct Issue {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.render())]
 pub struct CompileError {
+    /// The expression, which the message quotes.
     pub source_text: String,
+    /// What is wrong, and where.
     pub issues: Vec<Issue>,
 }
 
@@ -50,20 +53,28 @@ pub enum EvalError {
     /// The cost limit was exceeded. Unlike other errors, this is never absorbed by `&&`, `||` or macros.
     #[error("operation cancelled: actual cost limit exceeded")]
     Cost,
+    /// No variant of the function or operator takes arguments of these types.
     #[error("no such overload")]
     Overload,
+    /// A map or object does not have this key.
     #[error("no such key: {0}")]
     NoKey(String),
+    /// This variable has no value.
     #[error("no such attribute(s): {0}")]
     NoAttribute(String),
+    /// This index is outside the list.
     #[error("index out of bounds: {0}")]
     Index(i64),
+    /// An integer was divided by zero.
     #[error("division by zero")]
     DivideByZero,
+    /// The right operand of `%` was zero.
     #[error("modulus by zero")]
     ModulusByZero,
+    /// The result does not fit its type.
     #[error("integer overflow")]
     Overflow,
+    /// An error of a library function, with its whole message.
     #[error("{0}")]
     Other(String),
 }

@@ -31,11 +31,13 @@ pub struct Meter {
 }
 
 impl Meter {
+    /// Creates a meter that fails the evaluation once more than `max` cost units are spent.
     #[must_use]
     pub fn new(max: u64) -> Self {
         Self { left: max, spent: 0, depth: 0, deepest: 0 }
     }
 
+    /// Returns the cost units used so far.
     #[must_use]
     pub fn spent(&self) -> u64 {
         self.spent

@@ -53,7 +53,9 @@ pub type Objects = Arc<dyn Fn(&str) -> Option<Arc<dyn ObjectType>> + Send + Sync
 /// The declarations available to an expression.
 #[derive(Clone, Default)]
 pub struct Env {
+    /// The names that an expression may use, with their types.
     pub variables: Vec<(String, Ty)>,
+    /// Enables `Name{...}` literals. With `None` no type can be constructed.
     pub objects: Option<Objects>,
     /// Enables `cel.bind(name, value, expression)`.
     pub allow_bind: bool,
@@ -62,6 +64,7 @@ pub struct Env {
 }
 
 impl Env {
+    /// Declares one more variable.
     #[must_use]
     pub fn with(mut self, name: &str, ty: Ty) -> Self {
         self.variables.push((name.to_owned(), ty));

@@ -2,9 +2,12 @@
 
 use std::{fmt, ops::Deref, sync::Arc};
 
+/// A string that is cheap to clone.
 #[derive(Clone)]
 pub enum Text<'a> {
+    /// Part of the input.
     Borrowed(&'a str),
+    /// Computed by the expression.
     Owned(Arc<str>),
 }
 

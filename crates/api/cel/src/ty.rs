@@ -13,24 +13,40 @@ pub trait ObjectType: fmt::Debug + Send + Sync {
     fn field(&self, name: &str) -> Option<Ty>;
 }
 
+/// The static type of an expression. A `Size` in it bounds the value, for the cost estimate.
 #[derive(Debug, Clone)]
 pub enum Ty {
+    /// Any type, checked only at run time.
     Dyn,
     /// Like `Dyn`, with a maximum length for strings.
     IntOrString(Size),
+    /// `null_type`.
     Null,
+    /// `bool`.
     Bool,
+    /// `int`, of 64 bits.
     Int,
+    /// `uint`, of 64 bits.
     Uint,
+    /// `double`.
     Double,
+    /// `string`, with its maximum length.
     String(Size),
+    /// `bytes`, with its maximum length.
     Bytes(Size),
+    /// `google.protobuf.Duration`.
     Duration,
+    /// `google.protobuf.Timestamp`.
     Timestamp,
+    /// The type of the items, their maximum number, and whether their order matters.
     List(Arc<Ty>, Size, Order),
+    /// The types of keys and values, and the maximum number of entries.
     Map(Arc<Ty>, Arc<Ty>, Size),
+    /// An object with declared fields.
     Object(Arc<dyn ObjectType>),
+    /// `optional_type(T)`.
     Optional(Arc<Ty>),
+    /// The type of types, which `type(x)` returns.
     Type,
     /// A library type, by name: `kubernetes.Quantity`.
     Opaque(&'static str),
@@ -48,16 +64,19 @@ const TYPE_NODES_MAX: usize = 250;
 pub const REQUEST_BYTES_MAX: Size = 3 << 20;
 
 impl Ty {
+    /// A string of unknown length, which only the size of a request bounds.
     #[must_use]
     pub fn text() -> Self {
         Self::String(REQUEST_BYTES_MAX)
     }
 
+    /// An ordered list of at most `max` items.
     #[must_use]
     pub fn list(item: Self, max: Size) -> Self {
         Self::List(Arc::new(item), max, None)
     }
 
+    /// A map of at most `max` entries.
     #[must_use]
     pub fn map(key: Self, value: Self, max: Size) -> Self {
         Self::Map(Arc::new(key), Arc::new(value), max)

@@ -27,23 +27,36 @@ const TEXT_STEP_BYTES: u64 = 100;
 
 /// A value whose fields and methods the caller implements, such as `variables` and `authorizer`.
 pub trait Host<'a>: fmt::Debug + Send + Sync {
+    /// Evaluates `self.name`, charging any work to `meter`.
     fn field(&self, name: &str, meter: &mut Meter) -> std::result::Result<Val<'a>, EvalError>;
+    /// Evaluates `self.name(args)`, charging any work to `meter`.
     fn call(&self, name: &str, args: &[Val<'a>], meter: &mut Meter) -> std::result::Result<Val<'a>, EvalError>;
 }
 
+/// The value of an expression. It may borrow from the JSON input.
 #[derive(Debug, Clone)]
 pub enum Val<'a> {
+    /// `null`.
     Null,
+    /// `bool`.
     Bool(bool),
+    /// `int`.
     Int(i64),
+    /// `uint`.
     Uint(u64),
+    /// `double`.
     Double(f64),
+    /// `string`.
     Str(Text<'a>),
+    /// `bytes`.
     Bytes(Arc<[u8]>),
     /// Nanoseconds.
     Duration(i64),
+    /// `google.protobuf.Timestamp`.
     Timestamp(Timestamp),
+    /// A list that the expression or the caller built. Lists of the input are [`Self::Json`].
     List(Arc<Vec<Val<'a>>>),
+    /// The keys and values of a map that the expression or the caller built.
     Map(Arc<Vec<(Val<'a>, Val<'a>)>>),
     /// A map in which a missing key selects an empty map, such as the attributes of a device by domain.
     MapOfMaps(Arc<Vec<(Val<'a>, Val<'a>)>>),
@@ -51,14 +64,23 @@ pub enum Val<'a> {
     Json(&'a Value, Ty),
     /// `Object.spec{...}`: name and fields.
     Object(Arc<(String, Vec<(String, Val<'a>)>)>),
+    /// `optional.of(x)`, or `optional.none()`.
     Optional(Option<Box<Val<'a>>>),
+    /// The result of `type(x)`, by name.
     Type(String),
+    /// The result of `quantity(text)`.
     Quantity(Quantity),
+    /// The result of `ip(text)`.
     Ip(IpAddr),
+    /// The result of `cidr(text)`: an address and a prefix length.
     Cidr(IpAddr, u8),
+    /// The result of `url(text)`: the validated text, which is split on each access.
     Url(Arc<str>),
+    /// The result of `semver(text)`.
     Semver(Arc<crate::semver::Semver>),
+    /// A named format of the `format` library, such as `dns1123Label`.
     Format(&'static str),
+    /// A value that the caller implements.
     Host(Arc<dyn Host<'a> + 'a>),
 }
 

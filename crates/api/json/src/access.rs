@@ -12,6 +12,7 @@ impl Value {
         index.index_into(self)
     }
 
+    /// Returns a field or an item for modification, or `None` if it is missing or the value has another type.
     pub fn get_mut(&mut self, index: impl Index) -> Option<&mut Self> {
         index.index_into_mut(self)
     }
@@ -27,94 +28,113 @@ impl Value {
         }
     }
 
+    /// Returns the fields if this is an object.
     #[must_use]
     pub fn as_object(&self) -> Option<&Map> {
         if let Self::Object(fields) = self { Some(fields) } else { None }
     }
 
+    /// Returns the fields for modification if this is an object.
     pub fn as_object_mut(&mut self) -> Option<&mut Map> {
         if let Self::Object(fields) = self { Some(fields) } else { None }
     }
 
+    /// Returns the items if this is an array.
     #[must_use]
     pub fn as_array(&self) -> Option<&Vec<Self>> {
         if let Self::Array(items) = self { Some(items) } else { None }
     }
 
+    /// Returns the items for modification if this is an array.
     pub fn as_array_mut(&mut self) -> Option<&mut Vec<Self>> {
         if let Self::Array(items) = self { Some(items) } else { None }
     }
 
+    /// Returns the text if this is a string. Other types are not converted.
     #[must_use]
     pub fn as_str(&self) -> Option<&str> {
         if let Self::String(text) = self { Some(text) } else { None }
     }
 
+    /// Returns the number, in its own representation, if this is one.
     #[must_use]
     pub fn as_number(&self) -> Option<&Number> {
         if let Self::Number(number) = self { Some(number) } else { None }
     }
 
+    /// Returns the value if this is a boolean.
     #[must_use]
     pub fn as_bool(&self) -> Option<bool> {
         if let Self::Bool(value) = self { Some(*value) } else { None }
     }
 
+    /// Returns the value if this is an integer that fits `i64`. `1.0` is not an integer.
     #[must_use]
     pub fn as_i64(&self) -> Option<i64> {
         self.as_number()?.as_i64()
     }
 
+    /// Returns the value if this is a non-negative integer. `1.0` is not an integer.
     #[must_use]
     pub fn as_u64(&self) -> Option<u64> {
         self.as_number()?.as_u64()
     }
 
+    /// Returns any number as a float, which rounds large integers.
     #[must_use]
     pub fn as_f64(&self) -> Option<f64> {
         self.as_number()?.as_f64()
     }
 
+    /// Returns whether this is `null`, which indexing also yields for a missing field.
     #[must_use]
     pub fn is_null(&self) -> bool {
         matches!(self, Self::Null)
     }
 
+    /// Returns whether [`Self::as_object`] succeeds.
     #[must_use]
     pub fn is_object(&self) -> bool {
         matches!(self, Self::Object(_))
     }
 
+    /// Returns whether [`Self::as_array`] succeeds.
     #[must_use]
     pub fn is_array(&self) -> bool {
         matches!(self, Self::Array(_))
     }
 
+    /// Returns whether [`Self::as_str`] succeeds.
     #[must_use]
     pub fn is_string(&self) -> bool {
         matches!(self, Self::String(_))
     }
 
+    /// Returns whether this is an integer or a float.
     #[must_use]
     pub fn is_number(&self) -> bool {
         matches!(self, Self::Number(_))
     }
 
+    /// Returns whether this is `true` or `false`.
     #[must_use]
     pub fn is_boolean(&self) -> bool {
         matches!(self, Self::Bool(_))
     }
 
+    /// Returns whether this is an integer that fits `i64`.
     #[must_use]
     pub fn is_i64(&self) -> bool {
         self.as_number().is_some_and(Number::is_i64)
     }
 
+    /// Returns whether this is a non-negative integer.
     #[must_use]
     pub fn is_u64(&self) -> bool {
         self.as_number().is_some_and(Number::is_u64)
     }
 
+    /// Returns whether this is a number that is stored as a float, such as `1.0`.
     #[must_use]
     pub fn is_f64(&self) -> bool {
         self.as_number().is_some_and(Number::is_f64)
@@ -130,6 +150,7 @@ impl Value {
         })
     }
 
+    /// Looks up a JSON Pointer (RFC 6901) for modification. Returns `None` if it is malformed or leads nowhere.
     pub fn pointer_mut(&mut self, pointer: &str) -> Option<&mut Self> {
         pointer_tokens(pointer)?.try_fold(self, |value, token| match value {
             Self::Object(fields) => fields.get_mut(&token),
@@ -154,7 +175,9 @@ fn parse_index(token: &str) -> Option<usize> {
 
 /// An index into a [`Value`]: a field name or an array position.
 pub trait Index {
+    /// Returns the field or item, or `None` if it is missing or `value` has another type.
     fn index_into<'v>(&self, value: &'v Value) -> Option<&'v Value>;
+    /// Like [`Self::index_into`], for modification.
     fn index_into_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value>;
     /// Inserts the field if it is missing. Panics if the value has the wrong type or the position is out of bounds.
     fn index_or_insert<'v>(&self, value: &'v mut Value) -> &'v mut Value;

@@ -72,6 +72,7 @@ impl Clone for Iter<'_> {
 }
 
 impl Map {
+    /// Iterates over the names and values, in insertion order.
     pub fn iter(&self) -> Iter<'_> {
         Iter(match self.parsed() {
             Fields::Small(fields) => Inner::Small(fields.iter()),
@@ -79,6 +80,7 @@ impl Map {
         })
     }
 
+    /// Like [`Self::iter`], with mutable values.
     pub fn iter_mut(&mut self) -> IterMut<'_> {
         IterMut(match self.parsed_mut() {
             Fields::Small(fields) => Inner::Small(fields.iter_mut()),
@@ -86,14 +88,17 @@ impl Map {
         })
     }
 
+    /// Iterates over the names, in insertion order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &String> + ExactSizeIterator + Clone {
         self.iter().map(|(name, _)| name)
     }
 
+    /// Iterates over the values, in insertion order.
     pub fn values(&self) -> impl DoubleEndedIterator<Item = &Value> + ExactSizeIterator + Clone {
         self.iter().map(|(_, value)| value)
     }
 
+    /// Like [`Self::values`], with mutable values.
     pub fn values_mut(&mut self) -> impl DoubleEndedIterator<Item = &mut Value> + ExactSizeIterator {
         self.iter_mut().map(|(_, value)| value)
     }

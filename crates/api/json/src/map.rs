@@ -33,11 +33,13 @@ pub(crate) enum Fields<K, V> {
 }
 
 impl Map<String, Value> {
+    /// Creates an empty map, without allocating.
     #[must_use]
     pub const fn new() -> Self {
         Self(Repr::Parsed(Fields::Small(Vec::new())))
     }
 
+    /// Creates an empty map with room for `capacity` fields.
     #[must_use]
     pub fn with_capacity(capacity: usize) -> Self {
         Self(Repr::Parsed(if capacity <= SMALL_MAX {
@@ -101,6 +103,7 @@ impl Map<String, Value> {
         matches!((&self.0, &other.0), (Repr::LazyObject(left), Repr::LazyObject(other)) if left.is_same(other))
     }
 
+    /// Returns the number of fields. This parses a lazy map.
     #[must_use]
     pub fn len(&self) -> usize {
         match self.parsed() {
@@ -109,11 +112,13 @@ impl Map<String, Value> {
         }
     }
 
+    /// Returns whether there are no fields. This parses a lazy map.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
+    /// Removes all fields and frees their memory.
     pub fn clear(&mut self) {
         *self = Self::new();
     }
@@ -125,11 +130,13 @@ impl Map<String, Value> {
         }
     }
 
+    /// Returns the value of a field, or `None` if it is missing.
     #[must_use]
     pub fn get<Q: AsRef<str> + ?Sized>(&self, name: &Q) -> Option<&Value> {
         self.find(name.as_ref())
     }
 
+    /// Like [`Self::get`], for modification.
     pub fn get_mut<Q: AsRef<str> + ?Sized>(&mut self, name: &Q) -> Option<&mut Value> {
         self.find_mut(name.as_ref())
     }
@@ -149,6 +156,7 @@ impl Map<String, Value> {
         }
     }
 
+    /// Returns whether the field exists, even if it is `null`.
     #[must_use]
     pub fn contains_key<Q: AsRef<str> + ?Sized>(&self, name: &Q) -> bool {
         self.get(name).is_some()
@@ -241,10 +249,12 @@ pub struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
+    /// Returns the field's value, after appending the field with `value` if it is missing.
     pub fn or_insert(self, value: Value) -> &'a mut Value {
         self.or_insert_with(|| value)
     }
 
+    /// Like [`Self::or_insert`], but calls `make` only if the field is missing.
     pub fn or_insert_with(self, make: impl FnOnce() -> Value) -> &'a mut Value {
         let index = self.map.position(&self.name).unwrap_or_else(|| {
             self.map.insert(self.name, make());

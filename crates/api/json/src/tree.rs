@@ -10,12 +10,18 @@ use crate::{Error, Map, Number};
 /// A JSON value.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub enum Value {
+    /// `null`.
     #[default]
     Null,
+    /// `true` or `false`.
     Bool(bool),
+    /// An integer or a finite float.
     Number(Number),
+    /// A string, with its escapes decoded.
     String(String),
+    /// An array.
     Array(Vec<Value>),
+    /// An object, whose fields keep their order.
     Object(Map),
 }
 

@@ -7,12 +7,20 @@ use jiff::SignedDuration;
 /// Text that is not a duration. The messages are Go's, without its `time: ` prefix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
+    /// The text is malformed, or the duration is too long to represent.
     #[error("invalid duration {0:?}")]
     Invalid(String),
+    /// A number other than 0 has no unit.
     #[error("missing unit in duration {0:?}")]
     MissingUnit(String),
+    /// A unit is not one of Go's.
     #[error("unknown unit {unit:?} in duration {text:?}")]
-    UnknownUnit { unit: String, text: String },
+    UnknownUnit {
+        /// The unknown unit.
+        unit: String,
+        /// The whole input.
+        text: String,
+    },
 }
 
 /// Digits of a fraction beyond these are below a nanosecond in every unit.

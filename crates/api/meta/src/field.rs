@@ -13,21 +13,25 @@ const PATH_BYTES_MAX: usize = 4096;
 pub struct FieldPath(String);
 
 impl FieldPath {
+    /// Starts a path at a top-level field, such as `spec`.
     #[must_use]
     pub fn new(root: &str) -> Self {
         Self(root.to_owned())
     }
 
+    /// Returns `path.name`.
     #[must_use]
     pub fn child(&self, name: &str) -> Self {
         self.join_segment(if self.0.is_empty() { "" } else { "." }, name, "")
     }
 
+    /// Returns `path[index]`, for an item of a list.
     #[must_use]
     pub fn index(&self, index: usize) -> Self {
         self.join_segment("[", &index.to_string(), "]")
     }
 
+    /// Returns `path[key]`, for an entry of a map.
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
         self.join_segment("[", key, "]")
@@ -46,6 +50,7 @@ impl FieldPath {
         Self([self.0.as_str(), before, &name[..end], "...", after].concat())
     }
 
+    /// Returns the path as messages show it, such as `spec.containers[0].name`.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -61,17 +66,27 @@ impl fmt::Display for FieldPath {
 /// The type of a field error. See [`FieldErrorKind::reason`] for the wire names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FieldErrorKind {
+    /// The value refers to something that does not exist.
     NotFound,
+    /// The field is missing or empty.
     Required,
+    /// The value must be unique, and is not.
     Duplicate,
+    /// The value is malformed or out of range.
     Invalid,
     /// Like `Invalid`, but the message omits the value.
     InvalidWithoutValue,
+    /// The value is not one of an enumeration.
     NotSupported,
+    /// The value is well formed, but not allowed here.
     Forbidden,
+    /// A string exceeds its maximum length.
     TooLong,
+    /// A list or map has too many items.
     TooMany,
+    /// Validation itself failed, whatever the input.
     Internal,
+    /// The value has the wrong JSON type.
     TypeInvalid,
 }
 
@@ -115,13 +130,18 @@ impl FieldErrorKind {
 /// A validation error for one field.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FieldError {
+    /// The field at fault.
     pub path: FieldPath,
+    /// Determines the reason and the wording of the message.
     pub kind: FieldErrorKind,
+    /// The offending value, which only some kinds show.
     pub value: Value,
+    /// Ends the message; may be empty.
     pub detail: String,
 }
 
 impl FieldError {
+    /// Reports a malformed value, which the message quotes.
     pub fn invalid(path: &FieldPath, value: impl Into<Value>, detail: impl Into<String>) -> Self {
         Self::with(FieldErrorKind::Invalid, path, value.into(), detail.into())
     }
@@ -131,22 +151,27 @@ impl FieldError {
         Self::with(FieldErrorKind::InvalidWithoutValue, path, Value::Null, detail.into())
     }
 
+    /// Reports a value of the wrong JSON type.
     pub fn type_invalid(path: &FieldPath, value: impl Into<Value>, detail: impl Into<String>) -> Self {
         Self::with(FieldErrorKind::TypeInvalid, path, value.into(), detail.into())
     }
 
+    /// Reports a missing field. `detail` may be empty.
     pub fn required(path: &FieldPath, detail: impl Into<String>) -> Self {
         Self::with(FieldErrorKind::Required, path, Value::from(""), detail.into())
     }
 
+    /// Reports the repetition of a value that must be unique.
     pub fn duplicate(path: &FieldPath, value: impl Into<Value>) -> Self {
         Self::with(FieldErrorKind::Duplicate, path, value.into(), String::new())
     }
 
+    /// Reports a field that may not be set here. The message omits the value.
     pub fn forbidden(path: &FieldPath, detail: impl Into<String>) -> Self {
         Self::with(FieldErrorKind::Forbidden, path, Value::from(""), detail.into())
     }
 
+    /// Reports a reference to something that does not exist.
     pub fn not_found(path: &FieldPath, value: impl Into<Value>) -> Self {
         Self::with(FieldErrorKind::NotFound, path, value.into(), String::new())
     }
@@ -159,16 +184,19 @@ impl FieldError {
         Self::with(FieldErrorKind::NotSupported, path, value.into(), detail)
     }
 
+    /// Reports a string of more than `max` bytes.
     pub fn too_long(path: &FieldPath, max: usize) -> Self {
         let detail = format!("may not be more than {max} {}", if max == 1 { "byte" } else { "bytes" });
         Self::with(FieldErrorKind::TooLong, path, Value::from(""), detail)
     }
 
+    /// Reports `actual` items where `max` are allowed.
     pub fn too_many(path: &FieldPath, actual: usize, max: usize) -> Self {
         let detail = format!("must have at most {max} {}", if max == 1 { "item" } else { "items" });
         Self::with(FieldErrorKind::TooMany, path, Value::from(actual), detail)
     }
 
+    /// Reports a failure of validation itself.
     pub fn internal(path: &FieldPath, detail: impl Into<String>) -> Self {
         Self::with(FieldErrorKind::Internal, path, Value::Null, detail.into())
     }
@@ -192,6 +220,7 @@ impl FieldError {
         text
     }
 
+    /// Converts the error to an entry of a Status's `details.causes`.
     #[must_use]
     pub fn cause(&self) -> Cause {
         Cause { reason: self.kind.reason().to_owned(), message: self.body(), field: self.path.to_string() }

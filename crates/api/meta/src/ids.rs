@@ -7,11 +7,14 @@ use serde::{Deserialize, Serialize};
 /// API group and version. The core group is the empty string.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct GroupVersion {
+    /// Such as `apps`; empty for the core group.
     pub group: String,
+    /// Such as `v1` or `v1beta1`.
     pub version: String,
 }
 
 impl GroupVersion {
+    /// Takes the parts as they are, without validation.
     #[must_use]
     pub fn new(group: impl Into<String>, version: impl Into<String>) -> Self {
         Self { group: group.into(), version: version.into() }
@@ -36,12 +39,16 @@ impl fmt::Display for GroupVersion {
 /// Group, version and kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Gvk {
+    /// Such as `apps`; empty for the core group.
     pub group: String,
+    /// Such as `v1` or `v1beta1`.
     pub version: String,
+    /// In upper camel case, such as `Deployment`.
     pub kind: String,
 }
 
 impl Gvk {
+    /// Takes the parts as they are, without validation.
     #[must_use]
     pub fn new(group: impl Into<String>, version: impl Into<String>, kind: impl Into<String>) -> Self {
         Self { group: group.into(), version: version.into(), kind: kind.into() }
@@ -53,6 +60,7 @@ impl Gvk {
         if self.group.is_empty() { self.version.clone() } else { [&self.group, "/", &self.version].concat() }
     }
 
+    /// Drops the kind.
     #[must_use]
     pub fn group_version(&self) -> GroupVersion {
         GroupVersion::new(&self.group, &self.version)
@@ -75,17 +83,22 @@ impl fmt::Display for Gvk {
 /// Group, version and resource (plural).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Gvr {
+    /// Such as `apps`; empty for the core group.
     pub group: String,
+    /// Such as `v1` or `v1beta1`.
     pub version: String,
+    /// The plural name in URL paths, such as `deployments`.
     pub resource: String,
 }
 
 impl Gvr {
+    /// Takes the parts as they are, without validation.
     #[must_use]
     pub fn new(group: impl Into<String>, version: impl Into<String>, resource: impl Into<String>) -> Self {
         Self { group: group.into(), version: version.into(), resource: resource.into() }
     }
 
+    /// Drops the resource.
     #[must_use]
     pub fn group_version(&self) -> GroupVersion {
         GroupVersion::new(&self.group, &self.version)
@@ -111,11 +124,14 @@ impl Gvr {
 /// Namespace (empty for cluster scope) and name of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ObjectKey {
+    /// Empty for a cluster-scoped object.
     pub namespace: String,
+    /// Unique among the objects of one resource in the namespace.
     pub name: String,
 }
 
 impl ObjectKey {
+    /// Creates a key. Pass an empty namespace for a cluster-scoped object.
     #[must_use]
     pub fn new(namespace: impl Into<String>, name: impl Into<String>) -> Self {
         Self { namespace: namespace.into(), name: name.into() }

@@ -1,9 +1,13 @@
 //! Validation of names, labels and annotations. Each check returns upstream's error messages
 //! (`k8s.io/apimachinery/pkg/util/validation`), or an empty list if the value is valid.
 
+/// The limit of one DNS label, such as the name of a namespace or a Service.
 pub const DNS1123_LABEL_BYTES_MAX: usize = 63;
+/// The limit of a dotted DNS name, which most object names are.
 pub const DNS1123_SUBDOMAIN_BYTES_MAX: usize = 253;
+/// The limit of the value of a label.
 pub const LABEL_VALUE_BYTES_MAX: usize = 63;
+/// The limit of a label or annotation key, not counting its prefix.
 pub const QUALIFIED_NAME_BYTES_MAX: usize = 63;
 
 /// CEL keywords, which cannot be used as field or variable names.
@@ -70,6 +74,7 @@ fn matches_name_part(text: &str) -> bool {
         && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'))
 }
 
+/// Checks for at most 63 lower-case letters, digits and inner dashes. Returns no messages if the text is valid.
 #[must_use]
 pub fn is_dns1123_label(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
@@ -83,6 +88,7 @@ pub fn is_dns1123_label(text: &str) -> Vec<String> {
     errors
 }
 
+/// Checks for dot-separated DNS labels of at most 253 bytes in all. Returns no messages if the text is valid.
 #[must_use]
 pub fn is_dns1123_subdomain(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
@@ -95,6 +101,7 @@ pub fn is_dns1123_subdomain(text: &str) -> Vec<String> {
     errors
 }
 
+/// Like [`is_dns1123_label`], but the first character must be a letter.
 #[must_use]
 pub fn is_dns1035_label(text: &str) -> Vec<String> {
     let mut errors = Vec::new();
@@ -144,6 +151,7 @@ pub fn is_qualified_name(text: &str) -> Vec<String> {
     errors
 }
 
+/// Checks for an empty text, or at most 63 letters, digits and inner `-_.`. Returns no messages if it is valid.
 #[must_use]
 pub fn is_label_value(text: &str) -> Vec<String> {
     let mut errors = Vec::new();

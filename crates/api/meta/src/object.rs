@@ -4,32 +4,45 @@ use crate::{GroupVersion, Gvk, Map, ObjectKey, Value};
 
 /// Accessors for the fields common to all objects. Getters return an empty value if a field is missing or mistyped.
 pub trait ObjectExt {
+    /// Returns `apiVersion`, such as `apps/v1`.
     fn api_version(&self) -> &str;
+    /// Returns `kind`, such as `Deployment`.
     fn kind(&self) -> &str;
+    /// Returns `None` if `kind` is missing or `apiVersion` is malformed.
     fn gvk(&self) -> Option<Gvk>;
+    /// Returns `metadata`, if it is an object.
     fn meta(&self) -> Option<&Map>;
     /// Returns `metadata`, creating it if missing, or `None` if the value is not an object.
     fn meta_mut(&mut self) -> Option<&mut Map>;
     /// Returns a string field of `metadata`.
     fn meta_str(&self, field: &str) -> &str;
+    /// Sets a field of `metadata`, which is created if it is missing.
     fn set_meta(&mut self, field: &str, value: impl Into<Value>);
+    /// Removes a field of `metadata`, if it is there.
     fn remove_meta(&mut self, field: &str);
+    /// Returns `metadata.name`, which is empty until a name has been generated.
     fn name(&self) -> &str {
         self.meta_str("name")
     }
+    /// Returns `metadata.namespace`, which is empty for a cluster-scoped object.
     fn namespace(&self) -> &str {
         self.meta_str("namespace")
     }
+    /// Returns `metadata.uid`, which is empty until the server has created the object.
     fn uid(&self) -> &str {
         self.meta_str("uid")
     }
+    /// Returns `metadata.resourceVersion`, which is empty until the object has been stored.
     fn resource_version(&self) -> &str {
         self.meta_str("resourceVersion")
     }
+    /// Returns the namespace and the name.
     fn object_key(&self) -> ObjectKey {
         ObjectKey::new(self.namespace(), self.name())
     }
+    /// Returns `metadata.labels`, if it is an object.
     fn labels(&self) -> Option<&Map>;
+    /// Returns `metadata.annotations`, if it is an object.
     fn annotations(&self) -> Option<&Map>;
     /// Returns the value at a path of field names.
     fn at(&self, path: &[&str]) -> Option<&Value>;

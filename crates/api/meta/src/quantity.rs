@@ -32,13 +32,16 @@ const DECIMAL: [(&str, i32); 10] =
 /// An invalid quantity. The messages are upstream's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
+    /// The text is not a number with an optional suffix.
     #[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
     Format,
+    /// The suffix is neither a unit nor an exponent.
     #[error("unable to parse quantity's suffix")]
     Suffix,
 }
 
 impl Quantity {
+    /// Zero, in the decimal format.
     pub const ZERO: Self = Self { nanos: 0, format: Format::DecimalSi };
 
     /// Parses a quantity. A suffix without digits, as left by a template with a missing value, is zero.
@@ -55,11 +58,13 @@ impl Quantity {
         Ok((quantity, if parts.keeps_original_text() { text.into() } else { quantity.to_string().into() }))
     }
 
+    /// Creates a quantity of whole units, such as bytes or cores, that prints in `format`.
     #[must_use]
     pub fn from_units(units: i64, format: Format) -> Self {
         Self { nanos: i128::from(units) * NANO, format }
     }
 
+    /// Creates a quantity of thousandths, such as millicores, in the decimal format.
     #[must_use]
     pub fn from_millis(millis: i64) -> Self {
         Self { nanos: i128::from(millis) * 1_000_000, format: Format::DecimalSi }
@@ -77,16 +82,19 @@ impl Quantity {
         saturate(div_up(self.nanos, 1_000_000))
     }
 
+    /// Returns whether the amount is exactly zero, in any format.
     #[must_use]
     pub fn is_zero(&self) -> bool {
         self.nanos == 0
     }
 
+    /// Returns whether the amount is below zero.
     #[must_use]
     pub fn is_negative(&self) -> bool {
         self.nanos < 0
     }
 
+    /// Returns the family of suffixes that the quantity prints with.
     #[must_use]
     pub fn format(&self) -> Format {
         self.format
@@ -99,6 +107,7 @@ impl Quantity {
         Self { nanos: self.nanos.saturating_add(other.nanos), format }
     }
 
+    /// Returns the difference, which may be negative, in the format that [`Self::plus`] would choose.
     #[must_use]
     pub fn minus(&self, other: &Self) -> Self {
         self.plus(&Self { nanos: -other.nanos, format: other.format })

@@ -64,6 +64,7 @@ impl Default for SizeBudget {
 }
 
 impl SizeBudget {
+    /// Creates a budget of `bytes_max` bytes, of which none is taken.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, taken: AtomicUsize::new(0) }

@@ -17,32 +17,41 @@ pub struct ParseError(pub String);
 /// One term of a label selector.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Requirement {
+    /// `key=value`.
     Equals(String, String),
     /// Also matches if the label is absent.
     NotEquals(String, String),
+    /// `key in (a,b)`.
     In(String, BTreeSet<String>),
     /// Also matches if the label is absent.
     NotIn(String, BTreeSet<String>),
+    /// `key`: the label is present, with any value.
     Exists(String),
+    /// `!key`: the label is absent.
     NotExists(String),
+    /// `key>n`: the label is present and is a greater integer.
     GreaterThan(String, i64),
+    /// `key<n`: the label is present and is a smaller integer.
     LessThan(String, i64),
 }
 
 /// A conjunction of requirements. An empty selector matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LabelSelector {
+    /// All must hold.
     pub requirements: Vec<Requirement>,
     /// Matches nothing, like a nil `LabelSelector` field.
     nothing: bool,
 }
 
 impl LabelSelector {
+    /// The selector without requirements, like an empty `LabelSelector` field.
     #[must_use]
     pub fn everything() -> Self {
         Self::default()
     }
 
+    /// The selector that no labels match, like a nil `LabelSelector` field.
     #[must_use]
     pub fn nothing() -> Self {
         Self { requirements: Vec::new(), nothing: true }
@@ -74,6 +83,7 @@ impl LabelSelector {
         Ok(Self { requirements, nothing: false })
     }
 
+    /// Returns whether there is nothing to check, so that every object matches.
     #[must_use]
     pub fn is_everything(&self) -> bool {
         !self.nothing && self.requirements.is_empty()
@@ -84,6 +94,7 @@ impl LabelSelector {
         !self.nothing && self.requirements.iter().all(|requirement| requirement.holds(&get))
     }
 
+    /// Tests an object's `metadata.labels`. `None` counts as no labels.
     #[must_use]
     pub fn matches(&self, labels: Option<&Map>) -> bool {
         self.matches_with(|key| labels?.get(key)?.as_str())
@@ -107,6 +118,7 @@ fn expression_requirement(expression: &Value) -> Result<Requirement, ParseError>
 }
 
 impl Requirement {
+    /// Returns the label that the requirement is about.
     #[must_use]
     pub fn key(&self) -> &str {
         match self {
@@ -362,12 +374,16 @@ fn new_requirement(key: &str, operator: &str, values: BTreeSet<String>) -> Resul
 /// Conjunction of `field=value` and `field!=value`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FieldSelector {
+    /// All must hold.
     pub terms: Vec<FieldTerm>,
 }
 
+/// One comparison of a [`FieldSelector`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FieldTerm {
+    /// A dotted path, such as `spec.nodeName`.
     pub field: String,
+    /// The text to compare the field with.
     pub value: String,
     /// False for `!=`.
     pub equal: bool,
@@ -394,6 +410,7 @@ impl FieldSelector {
         Ok(Self { terms })
     }
 
+    /// Returns whether there are no terms, so that every object matches.
     #[must_use]
     pub fn is_everything(&self) -> bool {
         self.terms.is_empty()

@@ -12,23 +12,41 @@ const CAUSES_MAX: usize = 1000;
 
 /// Values of `Status.reason`.
 pub mod reason {
+    /// 401: the credentials are missing or invalid.
     pub const UNAUTHORIZED: &str = "Unauthorized";
+    /// 403: authorization or admission denied the request.
     pub const FORBIDDEN: &str = "Forbidden";
+    /// 404: the object or the path does not exist.
     pub const NOT_FOUND: &str = "NotFound";
+    /// 409: the name is taken.
     pub const ALREADY_EXISTS: &str = "AlreadyExists";
+    /// 409: the object has changed since it was read, or a precondition failed.
     pub const CONFLICT: &str = "Conflict";
+    /// 410: the resource is no longer available.
     pub const GONE: &str = "Gone";
+    /// 422: the object failed validation; the causes name the fields.
     pub const INVALID: &str = "Invalid";
+    /// 500: the server could not finish in time, and the request may be repeated.
     pub const SERVER_TIMEOUT: &str = "ServerTimeout";
+    /// 504: the request timed out, and may still take effect.
     pub const TIMEOUT: &str = "Timeout";
+    /// 429: the client should wait and retry.
     pub const TOO_MANY_REQUESTS: &str = "TooManyRequests";
+    /// 400: the request is malformed.
     pub const BAD_REQUEST: &str = "BadRequest";
+    /// 405: the resource does not support the verb.
     pub const METHOD_NOT_ALLOWED: &str = "MethodNotAllowed";
+    /// 406: none of the types in `Accept` is available.
     pub const NOT_ACCEPTABLE: &str = "NotAcceptable";
+    /// 413: the body exceeds a limit.
     pub const REQUEST_ENTITY_TOO_LARGE: &str = "RequestEntityTooLarge";
+    /// 415: the body's `Content-Type` is not supported.
     pub const UNSUPPORTED_MEDIA_TYPE: &str = "UnsupportedMediaType";
+    /// 500: the server failed unexpectedly.
     pub const INTERNAL_ERROR: &str = "InternalError";
+    /// 410: the resource version or continue token is too old, so the client must list again.
     pub const EXPIRED: &str = "Expired";
+    /// 503: the server or a backend cannot serve the request now.
     pub const SERVICE_UNAVAILABLE: &str = "ServiceUnavailable";
 }
 
@@ -36,18 +54,25 @@ pub mod reason {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Status {
+    /// Always `Status`.
     pub kind: StatusKind,
+    /// Always `v1`.
     pub api_version: StatusApiVersion,
+    /// Has the token with which an expired list can continue.
     pub metadata: StatusListMeta,
     /// `Failure` or `Success`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub status: String,
+    /// For people; programs should use `reason`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
+    /// One of the constants in [`reason`]; may be empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
+    /// The object concerned, the causes and the retry delay, where they apply.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub details: Option<StatusDetails>,
+    /// The HTTP status code.
     pub code: u16,
 }
 
@@ -73,37 +98,49 @@ impl Default for StatusApiVersion {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StatusListMeta {
+    /// Part of the wire format, and empty in practice.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub resource_version: String,
+    /// Continues an expired list at the current resource version, so the result is no longer consistent.
     #[serde(rename = "continue", skip_serializing_if = "String::is_empty")]
     pub continue_: String,
 }
 
+/// What a [`Status`] is about. Any field may be empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StatusDetails {
+    /// The name of the object.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
+    /// The API group of `kind`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub group: String,
     /// The kind for invalid objects, the resource elsewhere.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub kind: String,
+    /// The UID of the object, in the response to a deletion.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub uid: String,
+    /// The separate problems, such as one per invalid field.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub causes: Vec<Cause>,
+    /// How long the client should wait before a retry; 0 for no advice.
     #[serde(skip_serializing_if = "is_zero")]
     pub retry_after_seconds: i32,
 }
 
+/// One of the problems behind a [`Status`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Cause {
+    /// Such as `FieldValueInvalid`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
+    /// The problem in words, without the field's path.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
+    /// The path of the field at fault, if there is one.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub field: String,
 }
@@ -135,6 +172,7 @@ impl Status {
         self
     }
 
+    /// 404, for an object that does not exist.
     #[must_use]
     pub fn not_found(gvr: &Gvr, name: &str) -> Self {
         let message = format!("{} {} not found", gvr.group_resource(), go_quote(name));
@@ -149,6 +187,7 @@ impl Status {
         status
     }
 
+    /// 409, for the creation of an object whose name is taken.
     #[must_use]
     pub fn already_exists(gvr: &Gvr, name: &str) -> Self {
         let message = format!("{} {} already exists", gvr.group_resource(), go_quote(name));
@@ -192,10 +231,12 @@ impl Status {
         status
     }
 
+    /// 400, for a malformed request.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::failure(400, reason::BAD_REQUEST, message)
     }
 
+    /// 401, which does not say what was wrong with the credentials.
     #[must_use]
     pub fn unauthorized() -> Self {
         Self::failure(401, reason::UNAUTHORIZED, "Unauthorized")
@@ -212,6 +253,7 @@ impl Status {
         Self::failure(403, reason::FORBIDDEN, message).with_details(gvr, name)
     }
 
+    /// 405, for a verb that the resource does not support.
     #[must_use]
     pub fn method_not_allowed(gvr: &Gvr, verb: &str) -> Self {
         let message = format!("{verb} is not supported on resources of kind {:?}", gvr.group_resource());
@@ -232,6 +274,7 @@ impl Status {
         Self::failure(410, reason::EXPIRED, message)
     }
 
+    /// 406, listing the media types that the server can produce.
     #[must_use]
     pub fn not_acceptable(accepted: &[&str]) -> Self {
         let message = format!("only the following media types are accepted: {}", accepted.join(", "));
@@ -247,6 +290,7 @@ impl Status {
         status
     }
 
+    /// 415, listing the media types that the server can read.
     #[must_use]
     pub fn unsupported_media_type(accepted: &[&str]) -> Self {
         let message = format!(
@@ -256,16 +300,19 @@ impl Status {
         Self::failure(415, reason::UNSUPPORTED_MEDIA_TYPE, message)
     }
 
+    /// 413, for a body that exceeds a limit.
     pub fn too_large(message: impl Into<String>) -> Self {
         Self::failure(413, reason::REQUEST_ENTITY_TOO_LARGE, message)
     }
 
+    /// 429, with the time that the client should wait.
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: i32) -> Self {
         let mut status = Self::failure(429, reason::TOO_MANY_REQUESTS, message);
         status.details = Some(StatusDetails { retry_after_seconds, ..StatusDetails::default() });
         status
     }
 
+    /// 500, whose message gets upstream's prefix and is repeated as the only cause.
     pub fn internal(message: impl fmt::Display) -> Self {
         let mut status = Self::failure(500, reason::INTERNAL_ERROR, format!("Internal error occurred: {message}"));
         let cause = Cause { message: message.to_string(), ..Cause::default() };
@@ -273,10 +320,12 @@ impl Status {
         status
     }
 
+    /// 503, for a server or backend that cannot serve now.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::failure(503, reason::SERVICE_UNAVAILABLE, message)
     }
 
+    /// 504, for a request that timed out.
     pub fn timeout(message: impl Into<String>) -> Self {
         Self::failure(504, reason::TIMEOUT, message)
     }
@@ -295,11 +344,13 @@ impl Status {
         status
     }
 
+    /// Returns whether the status has this one of the [`reason`] constants.
     #[must_use]
     pub fn is(&self, reason: &str) -> bool {
         self.reason == reason
     }
 
+    /// Serializes the status as JSON.
     #[must_use]
     pub fn to_vec(&self) -> Vec<u8> {
         coracle_json::to_vec(self).expect("a Status has string keys only")

@@ -3,8 +3,13 @@
 /// A file that is not text in a supported encoding.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
+    /// The file has bytes that are not UTF-8.
     #[error("line {line} is not valid UTF-8: save the file as UTF-8")]
-    Utf8 { line: usize },
+    Utf8 {
+        /// The line of the first such byte, counted from 1.
+        line: usize,
+    },
+    /// What follows a UTF-16 byte order mark is not UTF-16.
     #[error("the file starts with a UTF-16 byte order mark but is not valid UTF-16: save it as UTF-8")]
     Utf16,
 }

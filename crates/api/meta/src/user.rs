@@ -8,11 +8,15 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UserInfo {
+    /// The name that RBAC subjects and audit events refer to.
     pub username: String,
+    /// Tells apart users who had the same name at different times; may be empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub uid: String,
+    /// The groups that RBAC subjects can refer to.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
+    /// Further attributes from the authenticator, such as the pod that a token is bound to.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub extra: BTreeMap<String, Vec<String>>,
 }
@@ -26,6 +30,7 @@ impl UserInfo {
         Self { username: username.to_owned(), groups: all, ..Self::default() }
     }
 
+    /// The user of requests without credentials.
     #[must_use]
     pub fn anonymous() -> Self {
         Self {
@@ -44,6 +49,7 @@ impl UserInfo {
         user
     }
 
+    /// Returns whether `groups` has exactly this name.
     #[must_use]
     pub fn in_group(&self, group: &str) -> bool {
         self.groups.iter().any(|member_of| member_of == group)

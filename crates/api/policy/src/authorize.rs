@@ -13,25 +13,36 @@ pub struct AuthorizerQuery {
     pub service_account: Option<(String, String)>,
     /// The path of a non-resource URL.
     pub path: String,
+    /// The API group; empty for the core group.
     pub group: String,
+    /// The plural name, such as `pods`.
     pub resource: String,
+    /// Empty for the main resource.
     pub subresource: String,
+    /// Empty for cluster-scoped resources, and for requests across all namespaces.
     pub namespace: String,
+    /// Empty if the request is not about one object.
     pub name: String,
+    /// In query string syntax; empty for none.
     pub field_selector: String,
+    /// In query string syntax; empty for none.
     pub label_selector: String,
+    /// The argument of `check()`, such as `create`.
     pub verb: String,
 }
 
 /// The result of an authorization check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AuthorizerDecision {
+    /// The result of `allowed()`.
     pub allowed: bool,
+    /// The authorizer's explanation; may be empty.
     pub reason: String,
     /// An error from the authorizer.
     pub error: Option<String>,
 }
 
+/// Answers the checks of an expression. It is called synchronously, during evaluation.
 pub type AuthorizeFn<'a> = &'a (dyn Fn(&AuthorizerQuery) -> AuthorizerDecision + Sync);
 
 /// Cost of one authorization check.

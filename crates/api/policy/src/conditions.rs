@@ -17,7 +17,9 @@ pub struct Conditions {
 /// The result of evaluating match conditions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MatchResult {
+    /// All conditions are true.
     Match,
+    /// A condition is false, so the webhook or policy does not apply.
     Skip,
     /// Evaluation failed; the failure policy applies.
     Failed(String),

@@ -19,21 +19,29 @@ use crate::{
 pub struct Request<'a> {
     /// `CREATE`, `UPDATE`, `DELETE`, `CONNECT`.
     pub operation: &'a str,
+    /// The kind in which the policy sees the objects.
     pub kind: &'a Gvk,
+    /// The resource as the policy sees it.
     pub resource: &'a Gvr,
     /// The kind and resource of the original request, if the policy sees it converted to an equivalent one.
     pub original: Option<(&'a Gvk, &'a Gvr)>,
     /// Empty for the main resource.
     pub subresource: &'a str,
+    /// Empty for a cluster-scoped object.
     pub namespace: &'a str,
+    /// Empty if the name is yet to be generated.
     pub name: &'a str,
+    /// The variable `object`; `None` for a deletion.
     pub object: Option<&'a Value>,
+    /// The variable `oldObject`; `None` for a creation.
     pub old_object: Option<&'a Value>,
     /// The Namespace object, for a namespaced resource.
     pub namespace_object: Option<&'a Value>,
     /// Options of the request (`CreateOptions` and so on).
     pub options: Option<&'a Value>,
+    /// Whether the request will not be persisted.
     pub dry_run: bool,
+    /// Who makes the request, after any impersonation.
     pub user: &'a UserInfo,
     /// Performs the checks of `authorizer`.
     pub authorize: Option<AuthorizeFn<'a>>,

@@ -29,13 +29,21 @@ pub const CONDITIONS_COST_MAX: u64 = 2_500_000;
 /// An error in compiling or evaluating a policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
+    /// An expression is malformed or has the wrong type.
     #[error("compilation failed: {0}")]
     Compile(String),
+    /// An expression failed at run time.
     #[error("expression '{expression}' resulted in error: {error}")]
-    Evaluate { expression: String, error: String },
+    Evaluate {
+        /// The source text.
+        expression: String,
+        /// CEL's message.
+        error: String,
+    },
     /// The expressions of a policy, or its match conditions, exceeded their total cost budget.
     #[error("validation failed due to running out of cost budget, no further validation rules will be run")]
     Budget,
+    /// A mutation could not be computed or applied.
     #[error("{0}")]
     Patch(String),
 }

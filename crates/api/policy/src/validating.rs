@@ -41,6 +41,7 @@ struct Validation {
 pub struct Decision {
     /// Index of the validation.
     pub index: usize,
+    /// What the client or the audit log is told.
     pub message: String,
     /// `Invalid`, `Forbidden`, ...; empty for errors, which count as `Invalid`.
     pub reason: String,
@@ -49,14 +50,18 @@ pub struct Decision {
 /// A binding's action for failed validations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
+    /// Rejects the request.
     Deny,
+    /// Returns a warning to the client.
     Warn,
+    /// Records the failure in the audit event.
     Audit,
 }
 
 /// The result of evaluating a policy for a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outcome {
+    /// The validations that failed. The binding's actions say what follows from them.
     pub decisions: Vec<Decision>,
     /// Errors in audit annotations, which deny the request regardless of the binding's actions.
     pub failures: Vec<Decision>,

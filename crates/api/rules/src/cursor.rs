@@ -116,6 +116,7 @@ impl<'v> Cursor<'v> {
         self.child(self.value.get(index).unwrap_or(&NULL), Segment::Index(index))
     }
 
+    /// Returns the value at the cursor.
     #[must_use]
     pub fn value(&self) -> &'v Value {
         self.value
@@ -226,6 +227,7 @@ impl<'v> Cursor<'v> {
         self.value.as_array().into_iter().flatten().filter_map(Value::as_str).collect()
     }
 
+    /// Builds the path from the root to the cursor, for an error.
     #[must_use]
     pub fn path(&self) -> FieldPath {
         self.node().path()
@@ -370,7 +372,9 @@ fn exceeds_size(value: &Value, budget: &mut usize) -> bool {
     }
 }
 
+/// Upstream's detail for a negative number.
 pub const NON_NEGATIVE: &str = "must be greater than or equal to 0";
+/// Upstream's detail for a field that an update may not change.
 pub const IMMUTABLE: &str = "field is immutable";
 
 impl PathNode<'_> {

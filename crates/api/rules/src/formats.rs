@@ -29,6 +29,7 @@ pub fn in_range(value: i64, low: i64, high: i64) -> Vec<String> {
     }
 }
 
+/// Checks for 1 to 65535. Returns no messages if the port is valid.
 #[must_use]
 pub fn port_number(port: i64) -> Vec<String> {
     in_range(port, 1, 65535)
@@ -66,6 +67,7 @@ pub fn percent(text: &str) -> Vec<String> {
     )
 }
 
+/// Checks for one or more letters, digits and dashes. Returns no messages if the name is valid.
 #[must_use]
 pub fn http_header_name(name: &str) -> Vec<String> {
     let valid = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
@@ -105,6 +107,7 @@ pub fn config_key(key: &str) -> Vec<String> {
     messages
 }
 
+/// Checks for letters, digits and underscores, with no leading digit. Returns no messages if the text is valid.
 #[must_use]
 pub fn c_identifier(text: &str) -> Vec<String> {
     let first = text.bytes().next().is_some_and(|byte| byte.is_ascii_alphabetic() || byte == b'_');

@@ -21,6 +21,7 @@ use crate::{
 /// Limits on decoded input.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
+    /// Maximum size of the body, before it is parsed.
     pub body_bytes_max: usize,
     /// Maximum nesting of objects and arrays.
     pub depth_max: usize,
@@ -37,6 +38,7 @@ impl Default for Limits {
 /// A decoded object and its strict decoding errors.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decoded {
+    /// The object, without unknown fields.
     pub value: Value,
     /// `unknown field "spec.foo"`, `duplicate field "spec.bar"`, in input order; at most 100.
     pub strict_errors: Vec<String>,
@@ -64,14 +66,21 @@ pub(crate) fn strict_problem(kind: &str, path: &str) -> String {
 /// A body that failed to decode. `Display` gives the text after upstream's `cannot be handled as a Pod: `.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
+    /// The body exceeds the limit.
     #[error("request body too large: {size} bytes, at most {max}")]
-    TooLarge { size: usize, max: usize },
+    TooLarge {
+        /// The size of the body in bytes.
+        size: usize,
+        /// The limit in bytes.
+        max: usize,
+    },
     /// Invalid JSON.
     #[error("couldn't get version/kind; json parse error: {0}")]
     Syntax(String),
     /// Valid JSON that does not match the type.
     #[error("{0}")]
     Type(String),
+    /// The body is invalid YAML.
     #[error("{0}")]
     Yaml(String),
 }

@@ -7,12 +7,19 @@ use coracle_api_meta::go_escape;
 /// The type of the next value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Token {
+    /// Starts with `{`.
     Object,
+    /// Starts with `[`.
     Array,
+    /// Starts with a quote.
     String,
+    /// Starts with a digit or a minus sign.
     Number,
+    /// The literal `true`.
     True,
+    /// The literal `false`.
     False,
+    /// The literal `null`.
     Null,
 }
 
@@ -25,10 +32,12 @@ pub struct Scanner<'a> {
 }
 
 impl<'a> Scanner<'a> {
+    /// Starts at the first byte.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { bytes, text: std::str::from_utf8(bytes).unwrap_or_default(), position: 0 }
     }
 
+    /// Skips whitespace and returns the next byte without consuming it, or `None` at the end.
     pub fn peek(&mut self) -> Option<u8> {
         while let Some(b' ' | b'\t' | b'\r' | b'\n') = self.bytes.get(self.position) {
             self.position += 1;
@@ -36,6 +45,7 @@ impl<'a> Scanner<'a> {
         self.bytes.get(self.position).copied()
     }
 
+    /// Consumes the byte that [`Self::peek`] returned.
     pub fn bump(&mut self) {
         self.position += 1;
     }
@@ -47,6 +57,7 @@ impl<'a> Scanner<'a> {
         found
     }
 
+    /// Consumes `expected`, or fails with Go's message, in which `context` says where the byte was found.
     pub fn expect(&mut self, expected: u8, context: &str) -> Result<(), String> {
         if self.accept(expected) { Ok(()) } else { Err(self.invalid(context)) }
     }
@@ -114,6 +125,7 @@ impl<'a> Scanner<'a> {
         Ok(key)
     }
 
+    /// Fails unless only whitespace remains.
     pub fn end(&mut self) -> Result<(), String> {
         if self.peek().is_none() { Ok(()) } else { Err(self.invalid("after top-level value")) }
     }
@@ -129,6 +141,7 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
+    /// Consumes a number and returns its text, so that the caller chooses the precision.
     pub fn number(&mut self) -> Result<&'a str, String> {
         let start = self.position;
         self.position += usize::from(self.bytes.get(self.position) == Some(&b'-'));

@@ -6,15 +6,23 @@
 pub struct Resource {
     /// Empty for the core group.
     pub group: &'static str,
+    /// Such as `v1` or `v1beta1`.
     pub version: &'static str,
     /// The plural name used in URL paths.
     pub plural: &'static str,
+    /// The kind of one object, such as `Pod`.
     pub kind: &'static str,
+    /// The lower-case name that kubectl accepts for one object.
     pub singular: &'static str,
+    /// Abbreviations that kubectl accepts, such as `po`.
     pub short_names: &'static [&'static str],
+    /// Groups such as `all`, which `kubectl get` expands.
     pub categories: &'static [&'static str],
+    /// Whether objects live in namespaces.
     pub namespaced: bool,
+    /// The supported verbs, as discovery lists them.
     pub verbs: &'static [&'static str],
+    /// The paths below an object, such as `status` and `scale`.
     pub subresources: &'static [Subresource],
     /// False for alpha and beta versions, which must be enabled explicitly.
     pub served_by_default: bool,
@@ -23,10 +31,13 @@ pub struct Resource {
 /// A subresource, such as `status`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subresource {
+    /// The last segment of the path, such as `status`.
     pub name: &'static str,
+    /// The kind that is read and written, which may differ from the resource's.
     pub kind: &'static str,
     /// The kind's group and version (`autoscaling/v1`) if they differ from the resource's; otherwise empty.
     pub kind_group_version: &'static str,
+    /// The supported verbs, as discovery lists them.
     pub verbs: &'static [&'static str],
 }
 
@@ -43,22 +54,26 @@ pub fn find_kind(group: &str, version: &str, kind: &str) -> Option<&'static Reso
 }
 
 impl Resource {
+    /// Returns the group, version and plural name.
     #[must_use]
     pub fn gvr(&self) -> coracle_api_meta::Gvr {
         coracle_api_meta::Gvr::new(self.group, self.version, self.plural)
     }
 
+    /// Returns the group, version and kind.
     #[must_use]
     pub fn gvk(&self) -> coracle_api_meta::Gvk {
         coracle_api_meta::Gvk::new(self.group, self.version, self.kind)
     }
 
+    /// Looks up a subresource, or returns `None` if the resource has none of that name.
     #[must_use]
     pub fn subresource(&self, name: &str) -> Option<&'static Subresource> {
         self.subresources.iter().find(|sub| sub.name == name)
     }
 }
 
+/// Every built-in resource, with one row per version.
 #[rustfmt::skip]
 pub static CATALOGUE: &[Resource] = &[
     Resource { group: "", version: "v1", plural: "bindings", kind: "Binding", singular: "binding", short_names: &[], categories: &[], namespaced: true,

@@ -54,6 +54,7 @@ impl DataDirLock {
 }
 
 impl DataDir {
+    /// Names a data directory. It is neither created nor locked.
     #[must_use]
     pub fn new(root: &Path) -> Self {
         Self(root.to_owned())
@@ -69,21 +70,25 @@ impl DataDir {
         home.join(".local/share/coracle")
     }
 
+    /// Returns the directory itself.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.0
     }
 
+    /// Returns the path of `cluster.json`.
     #[must_use]
     pub fn settings(&self) -> PathBuf {
         self.0.join(SETTINGS)
     }
 
+    /// Returns the path of a key or certificate in `pki`.
     #[must_use]
     pub fn pki(&self, file: &str) -> PathBuf {
         self.0.join("pki").join(file)
     }
 
+    /// Returns the directory of the store.
     #[must_use]
     pub fn store(&self) -> PathBuf {
         self.0.join("store")
@@ -131,6 +136,7 @@ impl DataDir {
         self.0.join("manifests")
     }
 
+    /// Returns the default path of the audit log.
     #[must_use]
     pub fn audit_log(&self) -> PathBuf {
         self.0.join("audit/audit.log")
@@ -142,11 +148,13 @@ impl DataDir {
         self.0.join("history")
     }
 
+    /// Returns the path of the administrator's kubeconfig.
     #[must_use]
     pub fn admin_kubeconfig(&self) -> PathBuf {
         self.0.join("admin.kubeconfig")
     }
 
+    /// Returns whether a cluster or a worker was created here, judging by its settings file.
     #[must_use]
     pub fn exists(&self) -> bool {
         self.settings().exists()

@@ -15,11 +15,17 @@ const MOVED: &str = "moved-to-etcd";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EtcdLocation {
+    /// The client URLs of the members.
     pub servers: Vec<String>,
+    /// The start of the cluster's keys.
     pub prefix: String,
+    /// The CAs of the members' certificates.
     pub ca_file: Option<PathBuf>,
+    /// The client certificate.
     pub cert_file: Option<PathBuf>,
+    /// The key of `cert_file`.
     pub key_file: Option<PathBuf>,
+    /// The configuration with the keys that values are encrypted with.
     pub encryption_provider_config: Option<PathBuf>,
 }
 

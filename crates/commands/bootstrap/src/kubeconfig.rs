@@ -18,10 +18,13 @@ pub struct KubeconfigContext<'a> {
     pub name: &'a str,
     /// `https://127.0.0.1:6443`
     pub server: &'a str,
+    /// The cluster's CA, which clients trust.
     pub ca_cert_pem: &'a str,
     /// TLS server name, if it differs from the address.
     pub server_name: Option<&'a str>,
+    /// The user's certificate.
     pub client_cert_pem: &'a str,
+    /// The private key of the user's certificate.
     pub client_key_pem: &'a str,
     /// The data directory, for commands that need more than the API.
     pub data_dir: &'a Path,
@@ -30,6 +33,7 @@ pub struct KubeconfigContext<'a> {
 /// A kubeconfig file that gets the cluster's context.
 #[derive(Debug, Clone, Default)]
 pub struct KubeconfigTarget {
+    /// The file, which need not exist yet.
     pub path: PathBuf,
     /// The user whose permissions the file is read and written with; `None` for this process's.
     pub owner: Option<Owner>,
@@ -44,6 +48,7 @@ const EXTENSION: &str = "coracle";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredRecord")]
 pub struct KubeconfigRecord {
+    /// The file that was changed.
     pub path: PathBuf,
     /// The previous current context; empty if there was none.
     pub former_context: String,

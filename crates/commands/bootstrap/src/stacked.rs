@@ -14,6 +14,7 @@ const FILE: &str = "member.json";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StackedMember {
+    /// The member's name in the etcd cluster.
     pub name: String,
     /// The address of both ports, which the other members have on record.
     pub address: IpAddr,
@@ -24,7 +25,9 @@ pub struct StackedMember {
 }
 
 impl StackedMember {
+    /// The port on which the member serves API servers.
     pub const CLIENT_PORT: u16 = 2379;
+    /// The port on which members talk to each other.
     pub const PEER_PORT: u16 = 2380;
 
     /// Returns `None` unless the cluster keeps its data in a stacked etcd.
@@ -41,6 +44,7 @@ impl StackedMember {
         read(&path)?.map(|text| coracle_json::from_str(&text).map_err(damaged)).transpose()
     }
 
+    /// Writes the record, unless the file already has this content.
     pub fn save(&self, data_dir: &DataDir) -> Result<()> {
         let path = data_dir.etcd().join(FILE);
         let text = coracle_json::to_string_pretty(self)
@@ -48,11 +52,13 @@ impl StackedMember {
         if read(&path)?.as_ref() == Some(&text) { Ok(()) } else { crate::write_private(&path, text.as_bytes()) }
     }
 
+    /// Returns the URL that API servers connect to.
     #[must_use]
     pub fn client_url(&self) -> String {
         format!("https://{}", SocketAddr::new(self.address, Self::CLIENT_PORT))
     }
 
+    /// Returns the URL that the other members connect to.
     #[must_use]
     pub fn peer_url(&self) -> String {
         format!("https://{}", SocketAddr::new(self.address, Self::PEER_PORT))

@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 /// The user and group that own a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
+    /// The numeric user ID.
     pub uid: u32,
+    /// The numeric group ID.
     pub gid: u32,
 }
 
@@ -39,8 +41,11 @@ impl Owner {
 /// An entry of the user database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
+    /// The login name.
     pub name: String,
+    /// The user's ID and primary group.
     pub owner: Owner,
+    /// The home directory.
     pub home: PathBuf,
 }
 

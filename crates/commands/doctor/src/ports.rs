@@ -15,7 +15,9 @@ const TABLES: [(&str, Protocol, &str); 4] = [
 /// A transport protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
+    /// Looked up among the listening TCP sockets.
     Tcp,
+    /// Looked up among the bound UDP sockets.
     Udp,
 }
 
@@ -24,15 +26,20 @@ pub enum Protocol {
 pub struct PortUse {
     /// "the API server".
     pub component: &'static str,
+    /// How much it matters if the port is taken.
     pub severity: Severity,
+    /// What the user can do in that case.
     pub remedy: &'static str,
 }
 
 /// An address that the cluster listens on.
 #[derive(Debug, Clone, Copy)]
 pub struct Port {
+    /// The table in which a conflict is looked for.
     pub protocol: Protocol,
+    /// The address and port that the cluster will bind.
     pub address: SocketAddr,
+    /// What the port is for.
     pub usage: PortUse,
 }
 

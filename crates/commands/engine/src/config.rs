@@ -16,6 +16,7 @@ const STOP_SECONDS_DEFAULT: i64 = 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum HostAddress {
+    /// A fixed address.
     Ip(IpAddr),
     /// The address at which the container reaches the host, which is known only when it starts.
     HostGateway,
@@ -56,41 +57,63 @@ impl From<HostAddress> for String {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
+    /// Unique among the engine's containers. If it is empty, one is generated.
     pub name: String,
     /// The image as the user named it.
     pub image: String,
     /// `Some` replaces the image's entrypoint and drops its command.
     pub entrypoint: Option<Vec<String>>,
+    /// Follows the entrypoint, or is the whole command line if there is none.
     pub command: Vec<String>,
     /// `NAME=value` entries.
     pub environment: Vec<String>,
     /// `user[:group]`.
     pub user: String,
+    /// Supplementary groups, as names or numbers.
     pub groups: Vec<String>,
+    /// The directory in the container in which the command starts.
     pub working_dir: String,
+    /// If it is empty, the start of the container's ID, or the name that goes with a shared network.
     pub hostname: String,
+    /// Added to the image's labels.
     pub labels: BTreeMap<String, String>,
+    /// Gives the process a terminal.
     pub tty: bool,
+    /// Keeps stdin open, so that clients can attach to it.
     pub open_stdin: bool,
     /// Closes stdin when the first attached client does.
     pub stdin_once: bool,
+    /// Removes the container and its anonymous volumes when it exits. It excludes a restart policy.
     pub auto_remove: bool,
+    /// What happens when the container exits by itself.
     pub restart: RestartPolicy,
+    /// A signal's name or number; empty for `SIGTERM`.
     pub stop_signal: String,
     /// Seconds; negative to wait forever.
     pub stop_timeout: Option<i64>,
+    /// Each must have a target of its own.
     pub mounts: Vec<Mount>,
+    /// Device files of the host that the container may use.
     pub devices: Vec<Device>,
+    /// The network namespace to run in.
     pub network: NetworkMode,
     /// `port/protocol` entries.
     pub exposed_ports: BTreeSet<String>,
+    /// The published ports, which need [`NetworkMode::Bridge`].
     pub ports: Vec<PortBinding>,
+    /// Also publishes each other exposed port, on any free port of the host.
     pub publish_all: bool,
+    /// Changes to the container's `resolv.conf`.
     pub dns: Dns,
+    /// Names and addresses to add to `/etc/hosts`.
     pub extra_hosts: Vec<(String, HostAddress)>,
+    /// By dotted name. Only those of the container's own namespaces are allowed.
     pub sysctls: BTreeMap<String, String>,
+    /// The size of `/dev/shm` in bytes; `None` for the default.
     pub shm_size: Option<u64>,
+    /// The limits of its cgroup.
     pub resources: Resources,
+    /// Its privileges and isolation.
     pub security: Security,
 }
 
@@ -121,9 +144,12 @@ impl Config {
 /// When a container is started again after it exits by itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestartPolicy {
+    /// Never.
     #[default]
     No,
+    /// Whatever the exit code.
     Always,
+    /// Behaves like [`Self::Always`]. Docker's two differ only when its daemon starts, and the engine has none.
     UnlessStopped,
     /// After a non-zero exit code, at most this often; 0 is unlimited.
     OnFailure(u32),
@@ -145,8 +171,11 @@ impl RestartPolicy {
 /// A mount in a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
+    /// What is mounted.
     pub source: MountSource,
+    /// The mount point in the container: an absolute path without `..`, and not `/`.
     pub target: PathBuf,
+    /// Forbids writes through the mount.
     pub read_only: bool,
 }
 
@@ -158,12 +187,18 @@ pub enum MountSource {
     /// A volume, which is created if it is missing. An empty name requests an anonymous one. With `populate`, an empty
     /// volume is filled with the image's files.
     Volume {
+        /// The volume's name, which is generated at creation if it is empty.
         name: String,
+        /// Copies the image's files at the target into the volume, if that is empty.
         populate: bool,
     },
+    /// A new tmpfs for each run.
     Tmpfs {
+        /// The limit in bytes; `None` for the default.
         size: Option<u64>,
+        /// The permission bits of its root; `None` for the default.
         mode: Option<u32>,
+        /// Allows executing files on it.
         exec: bool,
     },
 }
@@ -171,7 +206,9 @@ pub enum MountSource {
 /// A device of the host that the container may use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
+    /// The device file on the host.
     pub source: String,
+    /// Where it appears in the container.
     pub target: String,
     /// A subset of `rwm`.
     pub permissions: String,
@@ -183,6 +220,7 @@ pub enum NetworkMode {
     /// Its own, with an address on the engine's bridge.
     #[default]
     Bridge,
+    /// The host's own.
     Host,
     /// Its own, with only a loopback interface.
     None,
@@ -204,7 +242,9 @@ impl fmt::Display for NetworkMode {
 /// The protocol of a published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Protocol {
+    /// Published by default.
     Tcp,
+    /// Published with the suffix `/udp`.
     Udp,
 }
 
@@ -217,7 +257,9 @@ impl fmt::Display for Protocol {
 /// A port of the host that is forwarded to the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PortBinding {
+    /// The port that the container listens on.
     pub container_port: u16,
+    /// The protocol of both ports.
     pub protocol: Protocol,
     /// Unspecified for every address of the host.
     pub host_ip: Ipv4Addr,
@@ -237,8 +279,11 @@ impl PortBinding {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Dns {
+    /// If there are any, they replace the name servers.
     pub servers: Vec<IpAddr>,
+    /// If there are any, they replace the search domains. `.` alone means none.
     pub searches: Vec<String>,
+    /// If there are any, they replace the options.
     pub options: Vec<String>,
 }
 
@@ -246,28 +291,42 @@ pub struct Dns {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Resources {
+    /// The hard limit in bytes, at least 6 MiB.
     pub memory: u64,
     /// Memory plus swap; -1 for unlimited swap.
     pub memory_swap: i64,
+    /// The soft limit in bytes, which matters when the host is short of memory.
     pub memory_reservation: u64,
     /// Billionths of a CPU, as an alternative to a period and quota.
     pub nano_cpus: u64,
+    /// The period of `cpu_quota`, in microseconds.
     pub cpu_period: u64,
+    /// Microseconds of CPU in each period; -1 for no limit.
     pub cpu_quota: i64,
+    /// The weight among other cgroups, from 2 to 262144.
     pub cpu_shares: u64,
+    /// The allowed CPUs, such as `0-3,6`.
     pub cpuset_cpus: String,
+    /// The allowed NUMA nodes, such as `0-1`.
     pub cpuset_mems: String,
+    /// Maximum number of processes and threads.
     pub pids: i64,
+    /// The weight for block IO, from 10 to 1000.
     pub io_weight: u16,
+    /// Limits on single block devices.
     pub io_rates: Vec<IoRate>,
+    /// From -1000 to 1000. The kernel's OOM killer prefers higher values.
     pub oom_score_adj: i32,
 }
 
 /// A rate limit on a block device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IoRate {
+    /// What is counted.
     pub kind: IoLimitKind,
+    /// The block device's file on the host.
     pub device: PathBuf,
+    /// The maximum per second, in bytes or operations.
     pub rate: u64,
 }
 
@@ -275,24 +334,35 @@ pub struct IoRate {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Security {
+    /// Gives all capabilities and the host's devices, and masks no paths.
     pub privileged: bool,
+    /// Mounts the root file system read-only.
     pub read_only: bool,
+    /// Added to the default set, by name such as `NET_ADMIN`, or `ALL`.
     pub cap_add: Vec<String>,
+    /// Removed from the default set, by name or `ALL`.
     pub cap_drop: Vec<String>,
+    /// Keeps setuid programs and file capabilities from raising privileges.
     pub no_new_privileges: bool,
+    /// The system call filter.
     pub seccomp: Seccomp,
     /// The name of a loaded profile, or `unconfined`.
     pub apparmor: Option<String>,
+    /// Maps the container's users to 65536 host IDs that no other container has.
     pub user_namespace: bool,
+    /// Shares the host's PID namespace.
     pub host_pid: bool,
+    /// Shares the host's IPC namespace.
     pub host_ipc: bool,
 }
 
 /// The system call filter of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Seccomp {
+    /// The profile that comes with the runtime.
     #[default]
     Default,
+    /// No filter.
     Unconfined,
     /// The absolute path of a profile.
     File(String),

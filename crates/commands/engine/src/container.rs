@@ -14,8 +14,11 @@ pub(crate) const USER_NAMESPACE_IDS: u32 = 65_536;
 /// A container as it was when it was loaded.
 #[derive(Debug, Clone)]
 pub struct Container {
+    /// Its identity and settings.
     pub record: Record,
+    /// Its current or last run.
     pub status: Status,
+    /// The directory that holds its files.
     pub dir: PathBuf,
 }
 
@@ -23,10 +26,13 @@ pub struct Container {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
+    /// 64 random hexadecimal digits.
     pub id: String,
     /// Nanoseconds since the epoch.
     pub created_at: i64,
+    /// The ID of its image in the store; empty for a build step.
     pub image_id: String,
+    /// The settings, merged with the image's.
     pub config: Config,
     /// The host ID of the container's root, if it has a user namespace.
     pub first_host_id: Option<u32>,
@@ -44,13 +50,16 @@ pub(crate) struct StepDirs {
 /// Where a container is in its life.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
+    /// It has never been started.
     #[default]
     Created,
+    /// Its first process is alive.
     Running,
     /// Never stored: the cgroup knows it.
     Paused,
     /// Waiting to be started again.
     Restarting,
+    /// It has run, and stays stopped until it is started again.
     Exited,
 }
 
@@ -84,15 +93,24 @@ impl Phase {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
+    /// Whether it runs.
     pub phase: Phase,
+    /// The host's ID of its first process while it has one, otherwise 0.
     pub pid: i32,
     pub(crate) shim_pid: i32,
+    /// Of the last run: 128 + signal for a killed process, and 255 if the exit was not observed.
     pub exit_code: i32,
+    /// Whether the kernel killed a process of the last run for lack of memory.
     pub oom_killed: bool,
+    /// Why it could not start or its exit is unknown; otherwise empty.
     pub error: String,
+    /// When the current or last run began.
     pub started_at: i64,
+    /// When the last run ended.
     pub finished_at: i64,
+    /// How often the restart policy has started it again.
     pub restart_count: u32,
+    /// Set while it runs on the engine's bridge.
     pub address: Option<Address>,
     /// The published ports, with the host ports that were chosen.
     pub ports: Vec<PortBinding>,
@@ -110,8 +128,11 @@ impl Status {
 /// A container's address on the engine's bridge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Address {
+    /// The container's own address.
     pub ip: Ipv4Addr,
+    /// The bridge's address, at which the container reaches the host.
     pub gateway: Ipv4Addr,
+    /// The prefix length of the bridge's network.
     pub prefix_len: u8,
 }
 

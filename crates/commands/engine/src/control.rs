@@ -15,6 +15,7 @@ use crate::{Container, Engine, Error, Phase, Result, Shim, Streams, monitor};
 pub struct Started {
     /// The caller's ends of the attached streams.
     pub streams: Streams,
+    /// Waits for this run to end.
     pub waiter: Waiter,
 }
 

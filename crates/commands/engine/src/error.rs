@@ -6,8 +6,10 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// A failed engine call.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// No container has this ID, name or prefix.
     #[error("No such container: {0}")]
     NoSuchContainer(String),
+    /// No volume has this name.
     #[error("No such volume: {0}")]
     NoSuchVolume(String),
     /// The request cannot be met as given.
@@ -19,10 +21,13 @@ pub enum Error {
     /// A failure in another process or in the network, as text.
     #[error("{0}")]
     Failed(String),
+    /// A file operation or another system call failed.
     #[error(transparent)]
     Host(#[from] coracle_host::Error),
+    /// The runtime or the container's shim failed.
     #[error(transparent)]
     Runtime(#[from] coracle_cri::Error),
+    /// An operation of the image store failed.
     #[error(transparent)]
     Image(#[from] coracle_image::Error),
 }

@@ -18,14 +18,19 @@ pub struct Step {
     pub upper: PathBuf,
     /// On the same file system as `upper`.
     pub work: PathBuf,
+    /// The program and its arguments. No shell is involved.
     pub arguments: Vec<String>,
     /// `NAME=value` entries.
     pub environment: Vec<String>,
     /// `user[:group]`; empty for root.
     pub user: String,
+    /// The directory in the container in which the command starts.
     pub working_dir: String,
+    /// Mounted for this command only.
     pub mounts: Vec<Mount>,
+    /// The network namespace to run in.
     pub network: NetworkMode,
+    /// Names and addresses to add to `/etc/hosts`.
     pub extra_hosts: Vec<(String, HostAddress)>,
 }
 

@@ -10,15 +10,21 @@ use crate::{Container, Engine, NetworkMode, Result};
 /// The counters of a container's current run. All are zero if it has no processes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Usage {
+    /// CPU time in user and kernel mode.
     pub cpu: Duration,
     /// The working set, in bytes.
     pub memory: u64,
     /// The host's memory if the container has no limit.
     pub memory_limit: u64,
+    /// Bytes that came in from the network.
     pub received_bytes: u64,
+    /// Bytes that went out to the network.
     pub sent_bytes: u64,
+    /// Bytes read from block devices.
     pub read_bytes: u64,
+    /// Bytes written to block devices.
     pub written_bytes: u64,
+    /// The number of processes and threads.
     pub threads: u64,
 }
 

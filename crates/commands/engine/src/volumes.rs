@@ -19,9 +19,11 @@ const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Volume {
+    /// Chosen by the user, or a random ID for an anonymous volume.
     pub name: String,
     /// Nanoseconds since the epoch.
     pub created_at: i64,
+    /// Given at creation. One of them marks an anonymous volume.
     pub labels: BTreeMap<String, String>,
 }
 

@@ -19,13 +19,21 @@ const SERVER_FIELDS: [&str; 5] = ["managedFields", "resourceVersion", "generatio
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub struct Change {
+    /// The store's revision of the write, which `undo --revision` takes.
     pub revision: u64,
+    /// When the write was committed.
     pub time: jiff::Timestamp,
+    /// The user whose rights were used.
     pub user: String,
+    /// The user who really made the request, if it was impersonated.
     pub impersonator: Option<String>,
+    /// The client's user agent.
     pub agent: String,
+    /// Such as `create` or `patch`.
     pub verb: String,
+    /// The object before the write; `None` for a creation.
     pub before: Option<Value>,
+    /// The object after the write; `None` for a deletion.
     pub after: Option<Value>,
     /// Why the objects could not be read.
     pub error: Option<String>,

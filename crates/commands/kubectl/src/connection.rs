@@ -25,8 +25,11 @@ pub struct Flags {
 
 /// A cluster and the namespace to work in.
 pub struct Connection {
+    /// Sends requests with the selected credentials.
     pub client: Client,
+    /// What `client` was made from.
     pub config: ClientConfig,
+    /// From the flag, or else the context, or else `default`.
     pub namespace: String,
     /// Whether the user specified the namespace, in which case no other may be used.
     pub explicit_namespace: bool,

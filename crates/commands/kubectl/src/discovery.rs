@@ -15,15 +15,22 @@ const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGrou
 pub struct Resource {
     pub gvr: Gvr,
     pub kind: String,
+    /// The lower-case name of one object.
     pub singular: String,
+    /// Abbreviations, such as `po`.
     pub short_names: Vec<String>,
+    /// Groups such as `all`.
     pub categories: Vec<String>,
+    /// Whether objects live in namespaces.
     pub namespaced: bool,
+    /// The names of its subresources, such as `scale`.
     pub subresources: Vec<String>,
+    /// The verbs that it supports.
     pub verbs: Vec<String>,
 }
 
 impl Resource {
+    /// Returns the API of the resource. `namespace` is ignored if it is cluster-scoped.
     pub fn api(&self, client: &Client, namespace: &str) -> DynamicApi {
         if self.namespaced {
             DynamicApi::namespaced(client, &self.gvr, namespace)
@@ -32,6 +39,7 @@ impl Resource {
         }
     }
 
+    /// Returns the `apiVersion` of its objects, such as `apps/v1`.
     pub fn api_version(&self) -> String {
         Gvk::new(&self.gvr.group, &self.gvr.version, &self.kind).api_version()
     }
@@ -59,6 +67,7 @@ pub struct Discovery {
 }
 
 impl Discovery {
+    /// Fetches the server's resources through aggregated discovery.
     pub async fn load(client: &Client) -> Result<Self> {
         let mut resources = Vec::new();
         for path in ["/api", "/apis"] {
@@ -90,6 +99,7 @@ impl Discovery {
         found.ok_or_else(|| anyhow::anyhow!("error: the server doesn't have a resource type {name:?}"))
     }
 
+    /// Returns the resource of exactly this group, version and kind.
     pub fn find_kind(&self, gvk: &Gvk) -> Option<&Resource> {
         self.resources.iter().find(|resource| {
             resource.kind == gvk.kind && resource.gvr.group == gvk.group && resource.gvr.version == gvk.version

@@ -40,11 +40,13 @@ impl DynamicApi {
         Self { client: client.clone(), gvr: gvr.clone(), namespace }
     }
 
+    /// Returns the resource that requests go to.
     #[must_use]
     pub fn gvr(&self) -> &Gvr {
         &self.gvr
     }
 
+    /// Returns the client that sends the requests.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
@@ -94,10 +96,12 @@ impl DynamicApi {
         self.client.call(method, &format!("{path}{}", query.as_str()), content_type, body).await
     }
 
+    /// Reads an object as JSON. A missing one is an error for which [`crate::Error::is_not_found`] holds.
     pub async fn get(&self, name: &str) -> Result<Bytes> {
         self.get_subresource(name, "").await
     }
 
+    /// Reads a subresource, such as `scale`. An empty `subresource` reads the object.
     pub async fn get_subresource(&self, name: &str, subresource: &str) -> Result<Bytes> {
         self.call(Method::GET, &self.object_path(name, subresource)?, &Query::default(), "", Vec::new()).await
     }
@@ -125,27 +129,33 @@ impl DynamicApi {
         }
     }
 
+    /// Posts an object in JSON, and returns it as the server stored it.
     pub async fn create(&self, object: Vec<u8>, params: &WriteParams) -> Result<Bytes> {
         self.call(Method::POST, &self.path("", ""), &params.query(), JSON, object).await
     }
 
+    /// Posts JSON to a subresource, such as `binding` or `token`, and returns the response.
     pub async fn create_subresource(&self, name: &str, subresource: &str, object: Vec<u8>) -> Result<Bytes> {
         self.call(Method::POST, &self.object_path(name, subresource)?, &Query::default(), JSON, object).await
     }
 
+    /// Replaces an object, or its `subresource` unless that is empty. Returns the result as JSON.
     pub async fn update(&self, name: &str, subresource: &str, object: Vec<u8>, params: &WriteParams) -> Result<Bytes> {
         self.call(Method::PUT, &self.object_path(name, subresource)?, &params.query(), JSON, object).await
     }
 
+    /// Patches an object, or its `subresource` unless that is empty. Returns the result as JSON.
     pub async fn patch(&self, name: &str, subresource: &str, patch: &Patch, params: &PatchParams) -> Result<Bytes> {
         let path = self.object_path(name, subresource)?;
         self.call(Method::PATCH, &path, &params.query(), patch.content_type(), patch.body()).await
     }
 
+    /// Requests a deletion. The response is the object or a `Status`, and finalizers may keep the object for longer.
     pub async fn delete(&self, name: &str, params: &DeleteParams) -> Result<Bytes> {
         self.call(Method::DELETE, &self.object_path(name, "")?, &Query::default(), JSON, params.body()).await
     }
 
+    /// Requests the deletion of all objects that `list` selects.
     pub async fn delete_collection(&self, params: &DeleteParams, list: &ListParams) -> Result<Bytes> {
         self.call(Method::DELETE, &self.path("", ""), &list.query(), JSON, params.body()).await
     }
@@ -203,6 +213,7 @@ impl<K: Object> Api<K> {
         &self.dynamic
     }
 
+    /// Reads an object from the server. A missing one is an error for which [`crate::Error::is_not_found`] holds.
     pub async fn get(&self, name: &str) -> Result<K> {
         Ok(K::from_slice(&self.dynamic.get(name).await?)?)
     }
@@ -241,18 +252,22 @@ impl<K: Object> Api<K> {
         }
     }
 
+    /// Creates an object and returns it as stored, with its defaults, UID and resource version.
     pub async fn create(&self, object: &K) -> Result<K> {
         self.create_with(object, &WriteParams::default()).await
     }
 
+    /// Like [`Self::create`], with options such as a dry run.
     pub async fn create_with(&self, object: &K, params: &WriteParams) -> Result<K> {
         Ok(K::from_slice(&self.dynamic.create(object.to_vec(), params).await?)?)
     }
 
+    /// Replaces an object. Fails with a conflict if its resource version is set and outdated.
     pub async fn update(&self, object: &K) -> Result<K> {
         self.put(object, "").await
     }
 
+    /// Like [`Self::update`], through the `status` subresource.
     pub async fn update_status(&self, object: &K) -> Result<K> {
         self.put(object, "status").await
     }
@@ -262,10 +277,12 @@ impl<K: Object> Api<K> {
         Ok(K::from_slice(&self.dynamic.update(object.name(), subresource, object.to_vec(), &params).await?)?)
     }
 
+    /// Patches an object and returns the result.
     pub async fn patch(&self, name: &str, patch: &Patch, params: &PatchParams) -> Result<K> {
         Ok(K::from_slice(&self.dynamic.patch(name, "", patch, params).await?)?)
     }
 
+    /// Like [`Self::patch`], through the `status` subresource.
     pub async fn patch_status(&self, name: &str, patch: &Patch, params: &PatchParams) -> Result<K> {
         Ok(K::from_slice(&self.dynamic.patch(name, "status", patch, params).await?)?)
     }
@@ -275,6 +292,7 @@ impl<K: Object> Api<K> {
         self.dynamic.delete(name, params).await.map(drop)
     }
 
+    /// Requests the deletion of all objects that `list` selects. Finalizers may keep them for longer.
     pub async fn delete_collection(&self, params: &DeleteParams, list: &ListParams) -> Result<()> {
         self.dynamic.delete_collection(params, list).await.map(drop)
     }

@@ -18,15 +18,21 @@ pub struct ClientConfig {
     pub fallback_servers: Servers,
     /// PEM. `None` uses the system root certificates.
     pub ca_pem: Option<Vec<u8>>,
+    /// The certificate that the client authenticates with.
     pub client_cert_pem: Option<Vec<u8>>,
+    /// The private key of `client_cert_pem`.
     pub client_key_pem: Option<Vec<u8>>,
     /// With `client_key_file`, replaces the two fields above in a transport, which reloads the files when they change.
     pub client_cert_file: Option<PathBuf>,
+    /// The private key of `client_cert_file`, which may be the same file.
     pub client_key_file: Option<PathBuf>,
+    /// A bearer token.
     pub token: Option<String>,
     /// Re-read for each request, because projected tokens rotate.
     pub token_file: Option<PathBuf>,
+    /// The name to verify the server's certificate against, instead of the URL's host.
     pub tls_server_name: Option<String>,
+    /// Accepts any server certificate.
     pub insecure_skip_tls_verify: bool,
     /// Namespace of the kubeconfig context.
     pub namespace: Option<String>,
@@ -169,14 +175,21 @@ impl rustls::client::danger::ServerCertVerifier for AcceptAll {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Kubeconfig {
+    /// `v1`.
     #[serde(rename = "apiVersion")]
     pub api_version: String,
+    /// `Config`.
     pub kind: String,
+    /// Server addresses and their CAs.
     pub clusters: Vec<Named>,
+    /// Pairs of a cluster and a user, each with a default namespace.
     pub contexts: Vec<Named>,
+    /// The context that is used unless another is chosen; may be empty.
     #[serde(rename = "current-context", skip_serializing_if = "String::is_empty")]
     pub current_context: String,
+    /// Credentials.
     pub users: Vec<Named>,
+    /// All other top-level fields.
     #[serde(flatten)]
     pub extra: coracle_json::Map<String, coracle_json::Value>,
 }
@@ -184,12 +197,15 @@ pub struct Kubeconfig {
 /// An entry of `clusters` (with `cluster`), `contexts` (`context`) or `users` (`user`).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Named {
+    /// What contexts and `current-context` refer to the entry by.
     pub name: String,
+    /// The entry's other fields, uninterpreted.
     #[serde(flatten)]
     pub body: coracle_json::Map<String, coracle_json::Value>,
 }
 
 impl Kubeconfig {
+    /// Reads one file in YAML or JSON. Errors name the path.
     pub fn load(path: &Path) -> Result<Self> {
         let text = read(path)?;
         let text = String::from_utf8(text)
@@ -262,6 +278,7 @@ impl Kubeconfig {
         Self::default_paths().swap_remove(0)
     }
 
+    /// Serializes the file, unknown fields included.
     pub fn to_yaml(&self) -> Result<String> {
         let mut options = serde_saphyr::SerializerOptions::default();
         options.prefer_block_scalars = false;

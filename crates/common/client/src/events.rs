@@ -60,10 +60,12 @@ impl EventRecorder {
         }
     }
 
+    /// Records an Event of type `Normal` in the background.
     pub fn normal(&self, object: &ObjectReference, reason: &str, message: &str) {
         self.event(object, "Normal", reason, message);
     }
 
+    /// Records an Event of type `Warning` in the background.
     pub fn warning(&self, object: &ObjectReference, reason: &str, message: &str) {
         self.event(object, "Warning", reason, message);
     }

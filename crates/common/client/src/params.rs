@@ -13,7 +13,9 @@ pub struct ListParams {
     pub field_selector: String,
     /// Page size; 0 means no limit.
     pub limit: u32,
+    /// From the previous page; empty for the first.
     pub continue_token: String,
+    /// Empty for the latest state. A watch delivers the changes after it.
     pub resource_version: String,
     /// `Exact` or `NotOlderThan`.
     pub resource_version_match: String,
@@ -22,12 +24,14 @@ pub struct ListParams {
 }
 
 impl ListParams {
+    /// Replaces the label selector.
     #[must_use]
     pub fn labels(mut self, selector: &str) -> Self {
         selector.clone_into(&mut self.label_selector);
         self
     }
 
+    /// Replaces the field selector.
     #[must_use]
     pub fn fields(mut self, selector: &str) -> Self {
         selector.clone_into(&mut self.field_selector);
@@ -52,7 +56,9 @@ impl ListParams {
 /// Options of create and update.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteParams {
+    /// Validates and admits the write without persisting it.
     pub dry_run: bool,
+    /// The owner that `managedFields` records. If it is empty, the server derives one from the user agent.
     pub field_manager: String,
     /// `Strict`, `Warn`, `Ignore` or empty.
     pub field_validation: String,
@@ -71,9 +77,13 @@ impl WriteParams {
 /// The body of a patch.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Patch {
+    /// A list of operations (RFC 6902).
     Json(coracle_json::Value),
+    /// A JSON merge patch (RFC 7386), which replaces lists whole.
     Merge(coracle_json::Value),
+    /// A strategic merge patch, which merges lists by key. Only built-in kinds support it.
     Strategic(coracle_json::Value),
+    /// Server-side apply, which needs a field manager.
     Apply(coracle_json::Value),
 }
 
@@ -96,6 +106,7 @@ impl Patch {
 /// Options of patch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PatchParams {
+    /// The options that all writes have.
     pub write: WriteParams,
     /// Takes ownership of fields from other managers; for apply only.
     pub force: bool,
@@ -126,17 +137,22 @@ pub struct DeleteParams {
     /// `Background`, `Foreground` or `Orphan`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub propagation_policy: Option<String>,
+    /// The deletion fails with a conflict unless these hold.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preconditions: Option<Preconditions>,
+    /// `["All"]` for a dry run, otherwise empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dry_run: Vec<String>,
 }
 
+/// What must be true of an object for it to be deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Preconditions {
+    /// Protects a newer object of the same name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uid: Option<String>,
+    /// Protects an object that has changed since it was read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resource_version: Option<String>,
 }
@@ -149,12 +165,14 @@ impl DeleteParams {
         Self { preconditions, ..Self::default() }
     }
 
+    /// Sets the grace period. With 0 a pod is removed without waiting for its kubelet.
     #[must_use]
     pub fn grace(mut self, seconds: i64) -> Self {
         self.grace_period_seconds = Some(seconds);
         self
     }
 
+    /// Sets what happens to dependents: `Background`, `Foreground` or `Orphan`.
     #[must_use]
     pub fn propagation(mut self, policy: &str) -> Self {
         self.propagation_policy = Some(policy.to_owned());

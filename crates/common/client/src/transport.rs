@@ -8,6 +8,7 @@ use http::{Request, Response};
 use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
 use tokio_util::sync::CancellationToken;
 
+/// The cause of a transport failure, of any type.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// A response body, buffered or streamed.
 pub type Body = UnsyncBoxBody<Bytes, BoxError>;
@@ -21,16 +22,20 @@ pub fn full_body(bytes: impl Into<Bytes>) -> Body {
 #[derive(Debug, thiserror::Error)]
 #[error("{context}")]
 pub struct TransportError {
+    /// What was being attempted.
     pub context: String,
+    /// The underlying error, if there is one.
     #[source]
     pub source: Option<BoxError>,
 }
 
 impl TransportError {
+    /// Wraps `source` with what was being attempted.
     pub fn new(context: impl Into<String>, source: impl Into<BoxError>) -> Self {
         Self { context: context.into(), source: Some(source.into()) }
     }
 
+    /// Creates an error that has no underlying cause.
     pub fn plain(context: impl Into<String>) -> Self {
         Self { context: context.into(), source: None }
     }
@@ -39,6 +44,7 @@ impl TransportError {
 /// Carries one request to the API server. The URI of a request is path and query only.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
+    /// Returns once the response's head has arrived. An HTTP error status is a response, not an error.
     async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError>;
 
     /// The server's host label in metrics.

@@ -16,8 +16,11 @@ pub const EVENT_BYTES_MAX: usize = 64 << 20;
 /// One change; the object is undecoded JSON.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchEvent {
+    /// The object was created, began to match the selectors, or is part of the initial state.
     Added(Bytes),
+    /// The new state of the object.
     Modified(Bytes),
+    /// The last state of an object that was deleted or no longer matches the selectors.
     Deleted(Bytes),
     /// No changes up to the resource version of this otherwise empty object.
     Bookmark(Bytes),

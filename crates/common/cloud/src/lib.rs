@@ -36,6 +36,7 @@ pub struct Config {
     pub node_monitor_period: Duration,
     /// How often the addresses of all nodes are refreshed.
     pub node_status_update_frequency: Duration,
+    /// How often the provider's routes are compared with the Nodes.
     pub route_reconciliation_period: Duration,
 }
 

@@ -7,6 +7,7 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
+/// The type of the condition that marks a Service as served by this controller.
 pub const CONDITION: &str = "coracle.local/LoadBalancerReady";
 
 /// What to do with a Service.
@@ -22,6 +23,7 @@ pub(crate) enum Action {
     Ignore,
 }
 
+/// Returns the Service's [`CONDITION`], if this controller has set it.
 #[must_use]
 pub fn condition(service: &Service) -> Option<&Condition> {
     conditions(service).iter().find(|condition| condition.type_ == CONDITION)
@@ -33,6 +35,7 @@ pub fn ingress(service: &Service) -> &[LoadBalancerIngress] {
     service.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_deref()).unwrap_or_default()
 }
 
+/// Returns whether the status has addresses that this controller did not write.
 #[must_use]
 pub fn has_foreign_address(service: &Service) -> bool {
     let ingress = ingress(service);

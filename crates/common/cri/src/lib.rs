@@ -32,7 +32,9 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn stop_pod_sandbox(&self, sandbox_id: &str) -> Result<()>;
     /// Removes the sandbox and its containers. Idempotent.
     async fn remove_pod_sandbox(&self, sandbox_id: &str) -> Result<()>;
+    /// Returns the state of one sandbox, or [`Error::NotFound`].
     async fn pod_sandbox_status(&self, sandbox_id: &str) -> Result<PodSandboxStatus>;
+    /// Returns all sandboxes, including stopped ones that are not yet removed.
     async fn list_pod_sandboxes(&self) -> Result<Vec<PodSandboxStatus>>;
 
     /// Prepares a container inside a sandbox without starting it. Returns the container id.
@@ -42,12 +44,15 @@ pub trait RuntimeService: Send + Sync + 'static {
         config: &ContainerConfig,
         sandbox: &PodSandboxConfig,
     ) -> Result<String>;
+    /// Starts a created container. A container runs only once; a restart is a new container.
     async fn start_container(&self, container_id: &str) -> Result<()>;
     /// Sends the stop signal, waits up to `timeout`, then kills. Returns when the container has exited. Idempotent.
     async fn stop_container(&self, container_id: &str, timeout: Duration) -> Result<()>;
     /// Removes a container, killing it first if it runs. Its log file stays. Idempotent.
     async fn remove_container(&self, container_id: &str) -> Result<()>;
+    /// Returns the state of one container, or [`Error::NotFound`].
     async fn container_status(&self, container_id: &str) -> Result<ContainerStatus>;
+    /// Returns all containers, including exited ones that are not yet removed.
     async fn list_containers(&self) -> Result<Vec<ContainerStatus>>;
     /// Changes the limits of a running container (in-place resize, KEP-1287).
     async fn update_container_resources(&self, container_id: &str, resources: &LinuxContainerResources) -> Result<()>;
@@ -69,8 +74,11 @@ pub trait RuntimeService: Send + Sync + 'static {
     /// Opens a TCP connection to `127.0.0.1:port` (then `[::1]:port`) inside the sandbox's network namespace.
     async fn port_forward(&self, sandbox_id: &str, port: u16) -> Result<BoxStream>;
 
+    /// Measures the resource usage of one container.
     async fn container_stats(&self, container_id: &str) -> Result<ContainerStats>;
+    /// Measures the resource usage of the running containers.
     async fn list_container_stats(&self) -> Result<Vec<ContainerStats>>;
+    /// Measures the resource usage of the ready sandboxes, each with its containers.
     async fn list_pod_sandbox_stats(&self) -> Result<Vec<PodSandboxStats>>;
 
     /// Subscribes to lifecycle events (KEP-3386, evented PLEG). A receiver that falls behind gets
@@ -83,6 +91,7 @@ pub trait RuntimeService: Send + Sync + 'static {
 /// Images. Source: `service ImageService` of CRI v1.
 #[async_trait]
 pub trait ImageService: Send + Sync + 'static {
+    /// Returns all images on the node.
     async fn list_images(&self) -> Result<Vec<Image>>;
     /// Returns `None` if the image is not on the node.
     async fn image_status(&self, image: &str) -> Result<Option<Image>>;

@@ -15,6 +15,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// The informer cache of one resource.
 pub trait Cache: Send + Sync + 'static {
+    /// Returns a receiver of the resource version that the cache has reached.
     fn version(&self) -> watch::Receiver<u64>;
     /// Whether the object exists and is not being deleted.
     fn is_alive(&self, key: &ObjectKey, uid: &str) -> bool;

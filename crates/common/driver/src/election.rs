@@ -69,7 +69,9 @@ static STATUS: LazyLock<Family<[(&str, String); 1], Gauge>> = LazyLock::new(|| {
 /// The settings of one candidate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaderElection {
+    /// The namespace of the Lease.
     pub namespace: String,
+    /// The name of the Lease, which all candidates share.
     pub name: String,
     /// Must differ between all candidates that can run at the same time.
     pub identity: String,

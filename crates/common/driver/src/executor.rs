@@ -45,6 +45,7 @@ impl fmt::Display for Failure {
 impl std::error::Error for Failure {}
 
 impl Failure {
+    /// Describes a failed call, keeping the reason of the server's `Status` if there is one.
     #[must_use]
     pub fn new(verb: &'static str, resource: &str, error: &Error) -> Self {
         let reason = error.status().map(|status| status.reason.clone()).unwrap_or_default();
@@ -94,6 +95,7 @@ impl PlanExecutor {
         Self { client: client.clone(), recorder: EventRecorder::new(client, component, ""), caches }
     }
 
+    /// Returns the client that sends the requests.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client

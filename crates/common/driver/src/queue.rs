@@ -108,6 +108,7 @@ impl<K: Send + Eq + Hash> CountedQueue for Shared<K> {
 }
 
 impl<K: Clone + Eq + Hash> Queue<K> {
+    /// Creates an empty queue.
     #[must_use]
     pub fn new() -> Self {
         let state = State {

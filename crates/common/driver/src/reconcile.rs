@@ -17,7 +17,9 @@ use crate::{Failure, PlanExecutor, Queue};
 /// Input of one reconcile.
 #[derive(Debug, Clone)]
 pub struct Request<K> {
+    /// Identifies what to reconcile. The object may no longer exist.
     pub key: K,
+    /// The time to plan with, so that planners read no clock.
     pub now: Timestamp,
     /// Why the previous reconcile of this key failed.
     pub failure: Option<Failure>,
@@ -26,8 +28,10 @@ pub struct Request<K> {
 /// Reconciles one key. Level-triggered: it receives the key, never the event.
 #[async_trait]
 pub trait Reconcile: Send + Sync + 'static {
+    /// Identifies a unit of work. No two workers have the same key at once.
     type Key: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static;
 
+    /// Names the controller in logs and metrics.
     fn name(&self) -> &str;
 
     /// Returns the delay after which to requeue the key even if nothing changes.
@@ -43,6 +47,7 @@ pub struct Planned<K, F> {
 }
 
 impl<K, F: Fn(&Request<K>) -> Plan> Planned<K, F> {
+    /// Creates a reconciler that calls `plan` for each key and executes the result.
     pub fn new(name: &'static str, executor: PlanExecutor, plan: F) -> Self {
         Self { name, executor, plan, key: std::marker::PhantomData }
     }

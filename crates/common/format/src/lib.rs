@@ -21,10 +21,13 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// Invalid input of the user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
+    /// A template is malformed.
     #[error("template parsing error: {0}")]
     Syntax(String),
+    /// A template does not suit the data that it is applied to.
     #[error("template execution error: {0}")]
     Execution(String),
+    /// This text is not a size.
     #[error("invalid size {0:?}: use a number with an optional unit, such as 512m or 2g")]
     Size(String),
 }

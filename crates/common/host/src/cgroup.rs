@@ -157,6 +157,7 @@ impl Cgroup<'_> {
         Ok(())
     }
 
+    /// Returns whether the cgroup's directory exists in at least one hierarchy.
     #[must_use]
     pub fn exists(&self) -> bool {
         self.dirs().iter().any(|dir| dir.exists())

@@ -16,6 +16,7 @@ pub struct Error {
 }
 
 impl Error {
+    /// Creates the error of an operation, worded like `mount /proc`, that failed with `errno`.
     #[must_use]
     pub fn new(operation: impl Into<String>, errno: i32) -> Self {
         Self { operation: operation.into(), errno }
@@ -27,6 +28,7 @@ impl Error {
         self.errno
     }
 
+    /// Returns whether the cause is `ENOENT`.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         self.errno == libc::ENOENT
@@ -63,6 +65,7 @@ impl ErrorNumber for io::Error {
 
 /// Adds a description of the failed operation to an error.
 pub trait Context<T> {
+    /// Converts the error. `operation` is called only on failure.
     fn context(self, operation: impl FnOnce() -> String) -> Result<T>;
 }
 

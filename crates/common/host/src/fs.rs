@@ -167,11 +167,17 @@ pub fn mknod(dir: impl AsFd, name: &Path, character: bool, device: (u32, u32), m
 /// Type, numbers, mode and owner of a device node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeviceNode {
+    /// A character device; otherwise a block device.
     pub character: bool,
+    /// The driver's number.
     pub major: u32,
+    /// The device's number within its driver.
     pub minor: u32,
+    /// The permission bits, such as `0o644`.
     pub mode: u32,
+    /// The owning user.
     pub uid: u32,
+    /// The owning group.
     pub gid: u32,
 }
 

@@ -7,30 +7,40 @@ use crate::{Context, Result};
 /// The machine information that a node reports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Machine {
+    /// The kernel's host name.
     pub hostname: String,
     /// CPUs this process may run on.
     pub cpus: usize,
     /// Bytes.
     pub memory: u64,
+    /// Total swap space in bytes.
     pub swap: u64,
+    /// As `uname -r` prints it.
     pub kernel_version: String,
     /// `Debian GNU/Linux 12 (bookworm)`.
     pub os_image: String,
     /// The `GOARCH` name: `amd64`.
     pub architecture: String,
+    /// From `/etc/machine-id`, or D-Bus's copy.
     pub machine_id: String,
+    /// The DMI product UUID, or the machine ID where that cannot be read.
     pub system_uuid: String,
+    /// Changes with every boot.
     pub boot_id: String,
 }
 
 /// Capacity and usage of a file system, in bytes and inodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FsStat {
+    /// Total bytes.
     pub capacity: u64,
     /// Free bytes, excluding those reserved for root.
     pub available: u64,
+    /// Bytes in use.
     pub used: u64,
+    /// Total inodes; 0 on file systems that have no fixed number.
     pub inodes: u64,
+    /// Inodes that are not in use.
     pub inodes_free: u64,
 }
 

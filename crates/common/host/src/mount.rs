@@ -22,15 +22,18 @@ pub use rustix::mount::MountFlags as Flags;
 /// The propagation type of a mount. See mount_namespaces(7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Propagation {
+    /// Neither receives nor sends mount events.
     Private,
     /// Receives mount events but does not send them.
     Slave,
+    /// Receives and sends mount events.
     Shared,
 }
 
 /// Options of a bind mount.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BindOptions {
+    /// Forbids writes through the mount.
     pub readonly: bool,
     /// Also makes submounts read-only.
     pub recursive_readonly: bool,
@@ -41,8 +44,11 @@ pub struct BindOptions {
 /// Attributes that [`set_attributes`] adds to a mount.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Attributes {
+    /// Forbids writes through the mount.
     pub readonly: bool,
+    /// Also changes the submounts.
     pub recursive: bool,
+    /// `None` leaves the propagation unchanged.
     pub propagation: Option<Propagation>,
 }
 
@@ -53,13 +59,17 @@ pub struct MountInfo {
     pub device: String,
     /// The directory of the file system that is the root of this mount.
     pub root: PathBuf,
+    /// The mount point.
     pub target: PathBuf,
+    /// Such as `ext4` or `overlay`.
     pub fs_type: String,
+    /// Such as `/dev/sda1`; arbitrary for virtual file systems.
     pub source: String,
     /// Options of the mount: `ro,nosuid`.
     pub options: String,
     /// Options of the file system: `rw,cpu`.
     pub fs_options: String,
+    /// Whether the mount propagates events to a peer group.
     pub shared: bool,
 }
 
@@ -231,9 +241,13 @@ pub fn filesystem(fs_type: &str, options: &[(&str, &str)], attributes: NewAttrib
 /// Attributes of a new mount.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NewAttributes {
+    /// Forbids writes through the mount.
     pub readonly: bool,
+    /// Ignores setuid and setgid bits.
     pub nosuid: bool,
+    /// Forbids opening device files.
     pub nodev: bool,
+    /// Forbids executing files.
     pub noexec: bool,
 }
 

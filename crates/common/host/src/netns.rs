@@ -12,6 +12,7 @@ use crate::{Context, Error, Result};
 /// The directory of named network namespaces, shared with iproute2.
 pub const NETNS_DIR: &str = "/run/netns";
 
+/// Returns the path at which a namespace of this name is bound, whether or not it exists.
 #[must_use]
 pub fn path_of(name: &str) -> PathBuf {
     Path::new(NETNS_DIR).join(name)
@@ -54,6 +55,7 @@ pub fn remove_at(path: &Path) -> Result<()> {
     }
 }
 
+/// Like [`remove_at`], by name.
 pub fn remove(name: &str) -> Result<()> {
     remove_at(&path_of(name))
 }

@@ -16,12 +16,19 @@ const OPEN_FILES_DEFAULT: u64 = 1 << 20;
 /// Kinds of namespaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Namespace {
+    /// The view of the cgroup hierarchy.
     Cgroup,
+    /// System V IPC and POSIX message queues.
     Ipc,
+    /// The mount table.
     Mount,
+    /// Interfaces, routes, firewall rules and ports.
     Network,
+    /// Process IDs. Entering it affects only later children.
     Pid,
+    /// User and group IDs, and capabilities.
     User,
+    /// The host and domain name.
     Uts,
 }
 
@@ -70,6 +77,7 @@ impl Namespace {
 pub enum Cloned {
     /// Holds the PID of the child.
     Parent(i32),
+    /// This is the new process.
     Child,
 }
 
@@ -293,9 +301,11 @@ pub fn pidfd_kill(pidfd: impl AsFd, signal: i32) -> Result<()> {
 /// The exit status of a child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Exit {
+    /// The child that exited.
     pub pid: i32,
     /// 128 + signal for a killed process.
     pub code: i32,
+    /// The signal that killed it, or 0.
     pub signal: i32,
 }
 

@@ -9,6 +9,7 @@ use crate::{Context, Result};
 /// Both ends of a pseudo-terminal.
 #[derive(Debug)]
 pub struct Pty {
+    /// The end that reads the program's output and writes its input.
     pub controller: OwnedFd,
     /// The end that the program uses.
     pub terminal: OwnedFd,

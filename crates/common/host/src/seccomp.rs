@@ -8,9 +8,13 @@ use crate::{Context, Error, Result};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[repr(C)]
 pub struct Instruction {
+    /// The opcode.
     pub code: u16,
+    /// How many instructions to skip if the condition holds.
     pub jump_true: u8,
+    /// How many instructions to skip otherwise.
     pub jump_false: u8,
+    /// The operand.
     pub k: u32,
 }
 

@@ -22,7 +22,9 @@ const BACKLOG: i32 = 64;
 /// A received message.
 #[derive(Debug, Default)]
 pub struct Message {
+    /// The content of one packet.
     pub bytes: Vec<u8>,
+    /// The descriptors that came with it, in the sender's order.
     pub descriptors: Vec<OwnedFd>,
 }
 

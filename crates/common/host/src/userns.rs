@@ -11,15 +11,20 @@ use crate::{Context, Error, Result};
 /// Maps `length` IDs starting at `inside` to host IDs starting at `outside`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct IdRange {
+    /// The first ID in the namespace.
     pub inside: u32,
+    /// The first ID on the host.
     pub outside: u32,
+    /// The number of consecutive IDs.
     pub length: u32,
 }
 
 /// The UID and GID mappings of a user namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct IdMap {
+    /// The ranges of user IDs.
     pub uids: Vec<IdRange>,
+    /// The ranges of group IDs.
     pub gids: Vec<IdRange>,
 }
 
@@ -30,6 +35,7 @@ impl IdMap {
         outside(&self.uids, inside)
     }
 
+    /// Returns the host's ID of a group in the namespace, or that of `nobody` if it is not mapped.
     #[must_use]
     pub fn gid(&self, inside: u32) -> u32 {
         outside(&self.gids, inside)
@@ -54,7 +60,9 @@ fn format_ranges(ranges: &[IdRange]) -> String {
 /// A user namespace and the namespaces it owns, kept alive by their descriptors.
 #[derive(Debug)]
 pub struct Owned {
+    /// The user namespace.
     pub user: OwnedFd,
+    /// The namespaces that were created in it.
     pub others: Vec<(Namespace, OwnedFd)>,
 }
 

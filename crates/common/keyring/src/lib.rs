@@ -17,6 +17,7 @@ pub use matching::{lookup, repository};
 pub use provider::{Provider, ServiceAccount};
 pub use provider_config::{ProviderConfig, TokenAttributes, TokenCacheType};
 
+/// The result of looking up credentials.
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// Why credentials could not be obtained. Messages never contain secrets.
@@ -27,14 +28,21 @@ pub enum Error {
     Config(String),
     /// A credential helper or provider failed.
     #[error("{program}: {reason}")]
-    Plugin { program: String, reason: String },
+    Plugin {
+        /// The helper or provider.
+        program: String,
+        /// How it failed.
+        reason: String,
+    },
 }
 
 /// Credentials for one registry. The default value means anonymous access.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Credentials {
+    /// For basic authentication, at the registry or its token service.
     pub username: String,
+    /// The password of `username`.
     pub password: String,
     /// OAuth2 refresh token, exchanged for a bearer token at the registry's token service.
     pub identity_token: String,
@@ -49,6 +57,7 @@ impl Credentials {
         Self { username: username.to_owned(), password: password.to_owned(), ..Self::default() }
     }
 
+    /// Returns whether all fields are empty.
     #[must_use]
     pub fn is_anonymous(&self) -> bool {
         *self == Self::default()

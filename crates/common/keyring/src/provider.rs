@@ -18,7 +18,9 @@ const CACHE_ENTRIES_MAX: usize = 1024;
 /// The identity of a pod, for a provider with `tokenAttributes`.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceAccount {
+    /// The UID of the ServiceAccount.
     pub uid: String,
+    /// A token with the audience that the provider's configuration names.
     pub token: String,
     /// The annotations that the provider's configuration selects.
     pub annotations: BTreeMap<String, String>,
@@ -58,11 +60,13 @@ enum CacheKeyType {
 }
 
 impl Provider {
+    /// Creates a provider with an empty cache. Its program runs only when credentials are needed.
     #[must_use]
     pub fn new(config: ProviderConfig) -> Self {
         Self { config, cache: Mutex::default() }
     }
 
+    /// Returns the entry of the configuration file that defines the provider.
     #[must_use]
     pub fn config(&self) -> &ProviderConfig {
         &self.config

@@ -25,12 +25,14 @@ struct ConfigFile {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ProviderConfig {
+    /// The file name of the provider's program.
     pub name: String,
     pub(crate) api_version: String,
     pub(crate) match_images: Vec<String>,
     pub(crate) default_cache_duration: SignedDuration,
     pub(crate) args: Option<Vec<String>>,
     pub(crate) env: Option<Vec<EnvVar>>,
+    /// With `None`, the provider gets no service account token.
     pub token_attributes: Option<TokenAttributes>,
     #[serde(skip)]
     pub(crate) executable: PathBuf,
@@ -48,11 +50,16 @@ pub(crate) struct EnvVar {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct TokenAttributes {
+    /// The audience that the token is requested for.
     pub service_account_token_audience: String,
+    /// Skips the provider for pods without a service account.
     pub require_service_account: bool,
+    /// Which pods share cached credentials.
     pub cache_type: TokenCacheType,
+    /// Annotations that are passed to the provider, and that the ServiceAccount must have.
     #[serde(default)]
     pub required_service_account_annotation_keys: Vec<String>,
+    /// Annotations that are passed to the provider if the ServiceAccount has them.
     #[serde(default)]
     pub optional_service_account_annotation_keys: Vec<String>,
 }
@@ -60,7 +67,9 @@ pub struct TokenAttributes {
 /// Whether cached credentials are shared by all pods of a service account or tied to one token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub enum TokenCacheType {
+    /// Credentials are reused only with the same token.
     Token,
+    /// Credentials are reused for all pods of the service account.
     ServiceAccount,
 }
 

@@ -15,7 +15,9 @@ const CONNECTIONS_MAX: usize = 64;
 
 /// An HTTP response. `head` has the status line and headers, without `Content-Length` and the final blank line.
 pub struct Response {
+    /// The status line and the headers, each ending in CRLF.
     pub head: String,
+    /// The content, whose length the server adds to the headers.
     pub body: String,
 }
 
@@ -26,22 +28,26 @@ impl Response {
         self.head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(500)
     }
 
+    /// A JSON response. `status` is the code and its phrase, such as `200 OK`.
     pub fn json(status: &str, body: &str) -> Self {
         let head =
             format!("HTTP/1.1 {status}\r\nContent-Type: application/json\r\nX-Content-Type-Options: nosniff\r\n");
         Self { head, body: body.to_owned() }
     }
 
+    /// 200, with plain text.
     pub fn text(body: &str) -> Self {
         let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain; charset=utf-8\r\nX-Content-Type-Options: nosniff\r\n";
         Self { head: head.to_owned(), body: body.to_owned() }
     }
 
+    /// 503, with the reason in plain text.
     pub fn unavailable(body: &str) -> Self {
         let head = "HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\n";
         Self { head: head.to_owned(), body: body.to_owned() }
     }
 
+    /// 404, with the text of Go's server.
     pub fn not_found() -> Self {
         Self {
             head: "HTTP/1.1 404 Not Found\r\nContent-Type: text/plain; charset=utf-8\r\n".to_owned(),

@@ -21,7 +21,9 @@ pub struct Authority {
 /// A certificate and its key, in PEM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Issued {
+    /// The certificate.
     pub cert_pem: String,
+    /// The private key, unencrypted.
     pub key_pem: String,
 }
 
@@ -34,8 +36,11 @@ pub struct LeafParams<'a> {
     pub organizations: &'a [&'a str],
     /// DNS names and IP addresses, in server certificates.
     pub alt_names: &'a [String],
+    /// Allows the certificate to authenticate a TLS client.
     pub client: bool,
+    /// Allows the certificate to authenticate a TLS server.
     pub server: bool,
+    /// The time from issuance to expiry.
     pub valid_for: SignedDuration,
 }
 
@@ -61,6 +66,7 @@ impl Authority {
         Ok(Self { cert_pem: cert_pem.to_owned(), issuer: Issuer::from_ca_cert_pem(cert_pem, key)? })
     }
 
+    /// Returns the CA's certificate, which peers need to verify what it issued.
     #[must_use]
     pub fn cert_pem(&self) -> &str {
         &self.cert_pem

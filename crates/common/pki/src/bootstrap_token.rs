@@ -5,11 +5,14 @@ use crate::{Error, Result};
 /// `id.secret`, 6 and 16 characters of `[a-z0-9]`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct BootstrapToken {
+    /// The public part, which names the token's Secret.
     pub id: String,
+    /// The part that proves possession.
     pub secret: String,
 }
 
 impl BootstrapToken {
+    /// Parses `id.secret`. The error does not repeat the text, which may be secret.
     pub fn parse(text: &str) -> Result<Self> {
         let (id, secret) = text.split_once('.').ok_or(Error::BootstrapToken)?;
         let is_valid = |part: &str, len| {

@@ -21,13 +21,21 @@ pub struct CertificateInfo {
     pub common_name: String,
     /// User UIDs from the Kubernetes UID attribute. A non-string value is empty.
     pub uids: Vec<String>,
+    /// The subject's organizations, which are the groups of a client.
     pub organizations: Vec<String>,
+    /// The DNS names among the subject alternative names.
     pub dns_names: Vec<String>,
+    /// The IP addresses among the subject alternative names.
     pub ip_addresses: Vec<std::net::IpAddr>,
+    /// The serial number, as hexadecimal bytes separated by colons.
     pub serial: String,
+    /// The start of the validity period.
     pub not_before: Timestamp,
+    /// The end of the validity period.
     pub not_after: Timestamp,
+    /// Whether it may authenticate a client. True if there is no extended key usage.
     pub client_auth: bool,
+    /// Whether it may authenticate a server.
     pub server_auth: bool,
 }
 

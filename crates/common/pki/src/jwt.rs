@@ -16,12 +16,16 @@ const KEYS_MAX: usize = 256;
 /// Why a token is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JwtError {
+    /// It is not three parts of base64url, with a header and claims in JSON.
     #[error("malformed token")]
     Malformed,
+    /// Its header names this algorithm, which is not accepted.
     #[error("unexpected signature algorithm {0:?}")]
     Algorithm(String),
+    /// No key suits its key ID and algorithm.
     #[error("no key of the issuer fits")]
     NoKey,
+    /// Its signature matches none of the suitable keys.
     #[error("failed to verify signature")]
     Signature,
 }
@@ -60,6 +64,7 @@ impl<'a> Jwt<'a> {
         })
     }
 
+    /// Returns the header's `alg`, such as `RS256`.
     #[must_use]
     pub fn algorithm(&self) -> &str {
         &self.algorithm
@@ -71,6 +76,7 @@ impl<'a> Jwt<'a> {
         &self.claims
     }
 
+    /// Returns the claim `iss`, or the empty string. It must not be trusted before the token is verified.
     #[must_use]
     pub fn issuer(&self) -> &str {
         self.claims.get("iss").and_then(Value::as_str).unwrap_or_default()

@@ -35,10 +35,15 @@ pub(crate) fn subject(common_name: &str, organizations: &[&str]) -> Result<Disti
 pub struct RequestInfo {
     /// The last common name, as in Go.
     pub common_name: String,
+    /// The subject's organizations, which are the groups of a client.
     pub organizations: Vec<String>,
+    /// The DNS names among the subject alternative names.
     pub dns_names: Vec<String>,
+    /// The IP addresses among the subject alternative names.
     pub ip_addresses: Vec<std::net::IpAddr>,
+    /// Whether there are email addresses among the subject alternative names.
     pub email_addresses: bool,
+    /// Whether there are URIs among the subject alternative names.
     pub uris: bool,
 }
 

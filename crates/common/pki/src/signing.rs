@@ -70,6 +70,7 @@ const EXTENDED_KEY_USAGE_OIDS: [(&str, &[u8]); 13] = [
 pub struct SigningOptions<'a> {
     /// As in `spec.usages` of a CertificateSigningRequest.
     pub usages: &'a [String],
+    /// The time of issuance, from which `valid_for` counts.
     pub now: Timestamp,
     /// Capped at the CA's expiry.
     pub valid_for: SignedDuration,

@@ -35,14 +35,21 @@ pub struct TokenKeys {
 /// Claims of a service-account token; times are seconds since the epoch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
+    /// The audiences that may accept the token.
     pub aud: Vec<String>,
+    /// When the token expires.
     pub exp: i64,
+    /// When it was issued.
     pub iat: i64,
+    /// The issuer's URL.
     pub iss: String,
+    /// The token's unique ID.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub jti: String,
+    /// The service account, and the objects that the token is bound to.
     #[serde(rename = "kubernetes.io", default)]
     pub kubernetes: KubernetesClaims,
+    /// The token is invalid before this time.
     #[serde(default)]
     pub nbf: i64,
     /// `system:serviceaccount:<namespace>:<name>`
@@ -53,34 +60,46 @@ pub struct Claims {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KubernetesClaims {
+    /// The namespace of the service account, and of the pod or Secret.
     pub namespace: String,
+    /// The Node that the token is bound to. Beside `pod`, it only says where the pod runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<ObjectRef>,
+    /// The Pod that the token is bound to, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pod: Option<ObjectRef>,
+    /// The Secret that the token is bound to, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<ObjectRef>,
+    /// The ServiceAccount that the token authenticates.
     pub serviceaccount: ObjectRef,
     /// Seconds since the epoch after which using the token causes a warning.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warnafter: Option<i64>,
 }
 
+/// An object that a token names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ObjectRef {
+    /// The object's `metadata.name`.
     pub name: String,
+    /// Tells the object from another of the same name.
     pub uid: String,
 }
 
 /// The service account and lifetime of a token to issue.
 #[derive(Debug, Clone)]
 pub struct TokenRef<'a> {
+    /// The claim `iss`.
     pub issuer: &'a str,
+    /// The audiences that may accept the token.
     pub audiences: Vec<String>,
+    /// The service account, and the objects that the token is bound to.
     pub claims: KubernetesClaims,
     /// Unique id of the token.
     pub jti: String,
+    /// The time of issuance, from which the token is valid.
     pub now: Timestamp,
     /// Seconds.
     pub valid_for_seconds: i64,
@@ -98,11 +117,13 @@ impl TokenKey {
         Ok(Self { public: signer.public()?, signer })
     }
 
+    /// Returns the key ID that tokens carry in their header.
     #[must_use]
     pub fn kid(&self) -> &str {
         &self.public.id
     }
 
+    /// Issues a token and returns it as a compact JWT.
     pub fn sign(&self, token: &TokenRef<'_>) -> Result<String> {
         let now = token.now.as_second();
         let account = &token.claims;
@@ -171,6 +192,7 @@ impl TokenKeys {
         Self { signing, jwks, set }
     }
 
+    /// Issues a token with the signing key. The other keys only verify.
     pub fn sign(&self, token: &TokenRef<'_>) -> Result<String> {
         self.signing.sign(token)
     }

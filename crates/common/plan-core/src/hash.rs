@@ -11,12 +11,14 @@ impl Default for Fnv32a {
 }
 
 impl Fnv32a {
+    /// Adds bytes to the hash.
     pub fn write(&mut self, bytes: &[u8]) {
         for &byte in bytes {
             self.0 = (self.0 ^ u32::from(byte)).wrapping_mul(0x0100_0193);
         }
     }
 
+    /// Returns the hash of all bytes written.
     #[must_use]
     pub fn finish(self) -> u32 {
         self.0

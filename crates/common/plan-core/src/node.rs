@@ -88,11 +88,13 @@ pub fn tolerates_one(toleration: &Toleration, taint: &Taint) -> bool {
     }
 }
 
+/// Returns whether any of the tolerations matches the taint.
 #[must_use]
 pub fn tolerates(tolerations: &[Toleration], taint: &Taint) -> bool {
     tolerations.iter().any(|toleration| tolerates_one(toleration, taint))
 }
 
+/// Returns `spec.taints`, which is empty if unset.
 #[must_use]
 pub fn taints(node: &Node) -> &[Taint] {
     node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default()

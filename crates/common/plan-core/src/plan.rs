@@ -10,22 +10,29 @@ use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerRefe
 /// Actions to execute in order, and when to requeue even if nothing changes.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
+    /// The API calls and Events, in order.
     pub actions: Vec<Action>,
+    /// With `None`, only a change causes the next reconcile.
     pub requeue_after: Option<Duration>,
+    /// The reasons for the actions, or for having none.
     pub why: Vec<Explanation>,
 }
 
 /// A decision and its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
+    /// What was decided, such as `delete the token`.
     pub choice: String,
+    /// The fact that led to it, such as `it has expired`.
     pub because: String,
 }
 
 /// Identifies an object by resource and key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Target {
+    /// The resource that the object belongs to.
     pub gvr: Gvr,
+    /// The object's namespace and name.
     pub key: ObjectKey,
 }
 
@@ -33,22 +40,33 @@ pub struct Target {
 /// everything else runs in order. The first failure ends the plan.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
+    /// Creates an object.
     Create {
+        /// The resource that the object belongs to.
         gvr: Gvr,
+        /// The whole object, whose metadata has its namespace.
         object: Value,
+        /// The Events that report the outcome, if any.
         report: Option<Report>,
         /// Treats `AlreadyExists` as success.
         exists_is_fine: bool,
     },
     /// Replaces the object; its resource version guards against lost updates.
     Update {
+        /// The resource that the object belongs to.
         gvr: Gvr,
+        /// Such as `status`; empty for the object itself.
         subresource: &'static str,
+        /// The whole new object.
         object: Value,
     },
+    /// Changes part of an object.
     Patch {
+        /// The object to patch.
         target: Target,
+        /// Such as `status`; empty for the object itself.
         subresource: &'static str,
+        /// The change, and its format.
         patch: PlannedPatch,
         /// The controller that the patch references. Checked against the server to exist and not be terminating, since
         /// the cache may be stale.
@@ -56,38 +74,56 @@ pub enum Action {
     },
     /// Deletes the object; `NotFound` counts as success.
     Delete {
+        /// The object to delete.
         target: Target,
+        /// UID precondition, which protects a newer object of the same name.
         uid: String,
         /// Resource version precondition.
         version: Option<String>,
+        /// `None` uses the object's own grace period.
         grace_seconds: Option<i64>,
+        /// `None` uses the resource's default.
         propagation: Option<Propagation>,
+        /// The Events that report the outcome, if any.
         report: Option<Report>,
     },
     /// A call such as `pods/binding` or `pods/eviction`.
     Post {
+        /// The object whose subresource is called.
         target: Target,
+        /// Such as `binding`.
         subresource: &'static str,
+        /// The body of the request.
         object: Value,
     },
+    /// Records an Event.
     Event(EventPlan),
 }
 
+/// The body of a patch, by format.
 #[derive(Debug, Clone, PartialEq)]
 pub enum PlannedPatch {
+    /// A list of operations (RFC 6902).
     Json(Value),
+    /// A JSON merge patch (RFC 7386), which replaces lists whole.
     Merge(Value),
+    /// A strategic merge patch, which merges lists by key. Only built-in kinds support it.
     Strategic(Value),
 }
 
+/// What happens to the dependents of a deleted object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Propagation {
+    /// They are deleted after the owner is gone.
     Background,
+    /// The owner stays until the dependents that block it are deleted.
     Foreground,
+    /// They stay, and lose their owner reference.
     Orphan,
 }
 
 impl Propagation {
+    /// Returns the value for `propagationPolicy`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -98,13 +134,17 @@ impl Propagation {
     }
 }
 
+/// The `type` of the Event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventKind {
+    /// Things work as intended.
     Normal,
+    /// Something may need the user's attention.
     Warning,
 }
 
 impl EventKind {
+    /// Returns the value for the Event's `type`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -117,15 +157,22 @@ impl EventKind {
 /// The object that an event refers to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObjectRef {
+    /// Such as `apps/v1`.
     pub api_version: String,
+    /// Such as `ReplicaSet`.
     pub kind: String,
+    /// Empty for a cluster-scoped object.
     pub namespace: String,
+    /// The object's `metadata.name`.
     pub name: String,
+    /// Tells the object from another of the same name.
     pub uid: String,
+    /// The version that was observed.
     pub resource_version: String,
 }
 
 impl ObjectRef {
+    /// Refers to this version of the object.
     pub fn of<K: Object>(object: &K) -> Self {
         Self {
             api_version: K::API_VERSION.to_owned(),
@@ -141,9 +188,13 @@ impl ObjectRef {
 /// An event to record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventPlan {
+    /// The object that `kubectl describe` shows the Event for.
     pub about: ObjectRef,
+    /// The `type` of the Event.
     pub kind: EventKind,
+    /// In upper camel case, such as `ScalingReplicaSet`.
     pub reason: String,
+    /// What happened, for people.
     pub message: String,
     /// Upstream's `action` of `events.k8s.io`; empty for core events.
     pub action: String,
@@ -152,7 +203,9 @@ pub struct EventPlan {
 /// Events for the outcome of a create or delete. Messages may hold `{name}` and `{error}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
+    /// The object that `kubectl describe` shows the Event for.
     pub about: ObjectRef,
+    /// The reason and message of the Event after a success.
     pub success: (String, String),
     /// One event per entry, for failures that affect more than one operation.
     pub failures: Vec<(String, String)>,
@@ -165,11 +218,13 @@ impl Report {
         Self::new(about, ("SuccessfulCreate", "Created pod: {name}"), ("FailedCreate", "Error creating: {error}"))
     }
 
+    /// The Events that upstream's controllers record for deleting a pod.
     #[must_use]
     pub fn pod_delete(about: ObjectRef) -> Self {
         Self::new(about, ("SuccessfulDelete", "Deleted pod: {name}"), ("FailedDelete", "Error deleting: {error}"))
     }
 
+    /// Creates a report from the reason and message for each outcome.
     #[must_use]
     pub fn new(about: ObjectRef, success: (&str, &str), failure: (&str, &str)) -> Self {
         let to_owned = |(reason, message): (&str, &str)| (reason.to_owned(), message.to_owned());
@@ -205,15 +260,18 @@ fn gvr_of<K: Object>() -> Gvr {
 }
 
 impl Target {
+    /// Identifies a typed object.
     pub fn of<K: Object>(object: &K) -> Self {
         Self { gvr: gvr_of::<K>(), key: ObjectKey::new(object.namespace(), object.name()) }
     }
 
+    /// Identifies an object of a resource that is known only at run time.
     #[must_use]
     pub fn new(gvr: Gvr, key: ObjectKey) -> Self {
         Self { gvr, key }
     }
 
+    /// Identifies an object of kind `K`, which need not exist.
     pub fn named<K: Object>(namespace: &str, name: &str) -> Self {
         Self { gvr: gvr_of::<K>(), key: ObjectKey::new(namespace, name) }
     }
@@ -226,6 +284,7 @@ impl fmt::Display for Target {
 }
 
 impl Action {
+    /// Creates the object, without Events. It is a failure if the name is taken.
     pub fn create<K: Object>(object: &K) -> Self {
         Self::Create { gvr: gvr_of::<K>(), object: object.to_value(), report: None, exists_is_fine: false }
     }
@@ -235,14 +294,17 @@ impl Action {
         Self::Create { gvr: gvr_of::<K>(), object: object.to_value(), report: None, exists_is_fine: true }
     }
 
+    /// Replaces the object, unless it has changed since this version.
     pub fn update<K: Object>(object: &K) -> Self {
         Self::Update { gvr: gvr_of::<K>(), subresource: "", object: object.to_value() }
     }
 
+    /// Replaces the object's status, unless the object has changed since this version.
     pub fn update_status<K: Object>(object: &K) -> Self {
         Self::Update { gvr: gvr_of::<K>(), subresource: "status", object: object.to_value() }
     }
 
+    /// Deletes the object with this UID, with the default grace period and propagation.
     pub fn delete<K: Object>(object: &K) -> Self {
         Self::Delete {
             target: Target::of(object),
@@ -254,10 +316,12 @@ impl Action {
         }
     }
 
+    /// Applies a JSON merge patch to the object, or to its `subresource` unless that is empty.
     pub fn merge<K: Object>(object: &K, subresource: &'static str, patch: Value) -> Self {
         Self::Patch { target: Target::of(object), subresource, patch: PlannedPatch::Merge(patch), owner: None }
     }
 
+    /// Applies a strategic merge patch to the object, or to its `subresource` unless that is empty.
     pub fn strategic<K: Object>(object: &K, subresource: &'static str, patch: Value) -> Self {
         Self::Patch { target: Target::of(object), subresource, patch: PlannedPatch::Strategic(patch), owner: None }
     }
@@ -272,6 +336,7 @@ impl Action {
         self
     }
 
+    /// Records a core Event about the object.
     pub fn event<K: Object>(about: &K, kind: EventKind, reason: &str, message: impl Into<String>) -> Self {
         Self::Event(EventPlan {
             about: ObjectRef::of(about),
@@ -291,6 +356,7 @@ impl Action {
         self
     }
 
+    /// Sets the grace period of a deletion. Other actions are returned unchanged.
     #[must_use]
     pub fn with_grace(mut self, seconds: i64) -> Self {
         if let Self::Delete { grace_seconds, .. } = &mut self {
@@ -308,6 +374,7 @@ impl Action {
         self
     }
 
+    /// Sets the propagation policy of a deletion. Other actions are returned unchanged.
     #[must_use]
     pub fn propagated(mut self, policy: Propagation) -> Self {
         if let Self::Delete { propagation, .. } = &mut self {
@@ -318,15 +385,18 @@ impl Action {
 }
 
 impl Plan {
+    /// The plan without actions or a requeue.
     #[must_use]
     pub fn nothing() -> Self {
         Self::default()
     }
 
+    /// Appends an action, which runs after the earlier ones.
     pub fn push(&mut self, action: Action) {
         self.actions.push(action);
     }
 
+    /// Records a decision and its reason. It adds no action.
     pub fn because(&mut self, choice: impl Into<String>, because: impl Into<String>) {
         self.why.push(Explanation { choice: choice.into(), because: because.into() });
     }
@@ -336,6 +406,7 @@ impl Plan {
         self.requeue_after = Some(self.requeue_after.map_or(after, |before| before.min(after)));
     }
 
+    /// Returns whether there are no actions. There may still be a requeue.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.actions.is_empty()

@@ -34,11 +34,13 @@ pub fn compile_opt(selector: Option<&TypedSelector>) -> LabelSelector {
     selector.map_or_else(LabelSelector::nothing, compile)
 }
 
+/// Converts a selector in map form, as Services have. An empty map matches everything.
 #[must_use]
 pub fn from_map(labels: &BTreeMap<String, String>) -> LabelSelector {
     LabelSelector::from_pairs(labels.iter().map(|(key, value)| (key.as_str(), value.as_str())))
 }
 
+/// Tests the labels of a typed object. `None` counts as no labels.
 #[must_use]
 pub fn matches(selector: &LabelSelector, labels: Option<&BTreeMap<String, String>>) -> bool {
     selector.matches_with(|key| labels?.get(key).map(String::as_str))

@@ -24,6 +24,7 @@ pub fn left(earlier: Timestamp, span: Duration, now: Timestamp) -> Option<Durati
     (!left.is_zero()).then_some(left)
 }
 
+/// Converts a count of seconds from an API field. A negative one becomes zero.
 #[must_use]
 pub fn from_seconds(count: i64) -> Duration {
     Duration::from_secs(u64::try_from(count).unwrap_or_default())

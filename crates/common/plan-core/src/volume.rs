@@ -12,6 +12,7 @@ pub fn class_of_claim(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.annotation(CLASS).or_else(|| claim.spec.as_ref()?.storage_class_name.as_deref())
 }
 
+/// Returns the PV's StorageClass, for which the legacy annotation takes precedence; empty if it has none.
 #[must_use]
 pub fn class_of_volume(volume: &PersistentVolume) -> &str {
     let named = volume.annotation(CLASS).or_else(|| volume.spec.as_ref()?.storage_class_name.as_deref());

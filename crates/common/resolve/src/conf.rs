@@ -29,6 +29,7 @@ pub struct ResolvConf {
 /// The address of a DNS server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Nameserver {
+    /// Where queries are sent.
     pub address: SocketAddr,
     /// The interface of a link-local address, by name or index: `wlan0` of `fe80::1%wlan0`.
     pub zone: Option<String>,

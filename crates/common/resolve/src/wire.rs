@@ -76,6 +76,7 @@ impl Query {
 pub struct Response(Vec<u8>);
 
 impl Response {
+    /// Returns the whole message, in wire format.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }

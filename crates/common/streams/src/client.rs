@@ -21,6 +21,7 @@ const PORT_FORWARD: &str = "SPDY/3.1+portforward.k8s.io";
 /// The streams to request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RemoteClientOptions {
+    /// Whether the client sends input.
     pub stdin: bool,
 }
 
@@ -28,7 +29,9 @@ pub struct RemoteClientOptions {
 pub struct RemoteClient {
     /// The command's stdin; dropping it sends EOF.
     pub stdin: Option<tokio::io::DuplexStream>,
+    /// The command's output.
     pub stdout: BoxRead,
+    /// The command's error output, which stays empty with a terminal.
     pub stderr: BoxRead,
     /// Width and height of the terminal.
     pub resize: mpsc::Sender<(u16, u16)>,
@@ -162,12 +165,14 @@ pub struct PortForwardClient {
 
 /// One forwarded connection.
 pub struct Forwarded {
+    /// Carries the bytes to and from the pod's port.
     pub data: Stream,
     /// Yields the error message, if any, when the connection ends.
     pub error: BoxRead,
 }
 
 impl PortForwardClient {
+    /// Returns the headers that ask a server to upgrade to port-forward.
     #[must_use]
     pub fn request_headers() -> HeaderMap {
         upgrade_headers(PORT_FORWARD)

@@ -27,4 +27,5 @@ const READER_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(4 * 
 /// A bidirectional byte stream.
 pub trait Io: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static {}
 impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static> Io for T {}
+/// A connection in both directions, of any type.
 pub type BoxIo = Box<dyn Io>;

@@ -44,6 +44,7 @@ pub type Connection = Pin<Box<dyn Duplex>>;
 pub trait Duplex: AsyncRead + AsyncWrite + Send {}
 impl<T: AsyncRead + AsyncWrite + Send> Duplex for T {}
 
+/// A connection attempt to a pod's port. The error is the message for the client.
 pub type Dialing = Pin<Box<dyn Future<Output = std::result::Result<Connection, String>> + Send>>;
 /// Opens a connection to a port; the error is shown to the client.
 pub type Dial = Arc<dyn Fn(u16) -> Dialing + Send + Sync>;

@@ -26,9 +26,13 @@ pub(crate) const STREAMS_WAIT_MAX: std::time::Duration = std::time::Duration::fr
 /// The streams that a client requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RemoteOptions {
+    /// Whether the client sends input.
     pub stdin: bool,
+    /// Whether the client receives stdout.
     pub stdout: bool,
+    /// Whether the client receives stderr.
     pub stderr: bool,
+    /// Whether the command has a terminal, which merges stderr into stdout.
     pub tty: bool,
 }
 
@@ -67,19 +71,24 @@ impl Protocol {
     }
 }
 
+/// The reading end of a stream, of any type.
 pub type BoxRead = Pin<Box<dyn AsyncRead + Send>>;
+/// The writing end of a stream, of any type.
 pub type BoxWrite = Pin<Box<dyn AsyncWrite + Send>>;
 
 /// The streams of one client.
 pub struct RemoteStreams {
     /// Client input; reaches EOF when the client closes the stream.
     pub stdin: Option<BoxRead>,
+    /// Output for the client, if it requested stdout.
     pub stdout: Option<BoxWrite>,
+    /// Error output for the client, if it requested stderr.
     pub stderr: Option<BoxWrite>,
     /// Width and height of the client's terminal.
     pub resize: mpsc::Receiver<(u16, u16)>,
     /// Cancelled when the client disconnects.
     pub gone: tokio_util::sync::CancellationToken,
+    /// Sends the final status.
     pub outcome: Outcome,
 }
 

@@ -16,6 +16,7 @@ const PIPE_BYTES: usize = 64 << 10;
 pub enum Translation {
     /// exec or attach.
     Remote(RemoteOptions),
+    /// Connections to ports of a pod.
     PortForward,
 }
 

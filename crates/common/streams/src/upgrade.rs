@@ -12,9 +12,12 @@ pub(crate) const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream
 /// Source: RFC 6455, section 1.3.
 const WEBSOCKET_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
+/// The protocol that an HTTP connection switches to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UpgradeKind {
+    /// `Upgrade: websocket`.
     WebSocket,
+    /// `Upgrade: SPDY/3.1`.
     Spdy,
 }
 

@@ -12,16 +12,24 @@ const READ_BYTES: usize = 32 << 10;
 /// The local role; clients mask their frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
+    /// The side that requested the upgrade.
     Client,
+    /// The side that accepted the upgrade.
     Server,
 }
 
+/// A whole message, reassembled from its fragments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
+    /// A message that is marked as text.
     Text(Bytes),
+    /// A message of arbitrary bytes.
     Binary(Bytes),
+    /// Asks for a pong with the same payload.
     Ping(Bytes),
+    /// Answers a ping.
     Pong(Bytes),
+    /// The peer is closing the connection.
     Close,
 }
 
@@ -85,6 +93,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
+    /// Buffers received bytes, which may end anywhere within a frame.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
@@ -191,6 +200,7 @@ pub struct Reader<R> {
 }
 
 impl<R: AsyncRead + Unpin> Reader<R> {
+    /// Reads messages from a connection whose handshake is complete.
     pub fn new(inner: R) -> Self {
         Self { inner, decoder: Decoder::default() }
     }
@@ -222,22 +232,27 @@ pub struct Writer<W> {
 }
 
 impl<W: AsyncWrite + Unpin> Writer<W> {
+    /// Writes messages to a connection whose handshake is complete.
     pub fn new(inner: W, role: Role) -> Self {
         Self { inner, role, buffer: BytesMut::new() }
     }
 
+    /// Sends the concatenation of `parts` as one binary message.
     pub async fn binary(&mut self, parts: &[&[u8]]) -> Result<()> {
         self.write(&Message::Binary(Bytes::new()), parts).await
     }
 
+    /// Sends the concatenation of `parts`, which must be UTF-8, as one text message.
     pub async fn text(&mut self, parts: &[&[u8]]) -> Result<()> {
         self.write(&Message::Text(Bytes::new()), parts).await
     }
 
+    /// Sends an empty ping. It does not wait for the pong.
     pub async fn ping(&mut self) -> Result<()> {
         self.write(&Message::Ping(Bytes::new()), &[]).await
     }
 
+    /// Answers a ping that had this payload.
     pub async fn pong(&mut self, payload: &[u8]) -> Result<()> {
         self.write(&Message::Pong(Bytes::new()), &[payload]).await
     }

@@ -21,7 +21,9 @@ use crate::access::{Admission, AuditPolicy, Authentication, Authorization};
 /// A certificate chain and its private key, in PEM.
 #[derive(Clone)]
 pub struct ServingCertificate {
+    /// The server's certificate, followed by any intermediates.
     pub certificate_pem: String,
+    /// The private key of the first certificate.
     pub key_pem: String,
 }
 
@@ -55,7 +57,9 @@ pub const FRONT_PROXY_NAME: &str = "front-proxy-client";
 pub struct AuditConfig {
     /// `-` is standard output.
     pub path: PathBuf,
+    /// The size at which the file is rotated.
     pub file_bytes_max: u64,
+    /// How many rotated files are kept.
     pub rotated_files_max: usize,
     /// Age at which rotated files are removed.
     pub age_max: Option<Duration>,
@@ -79,12 +83,17 @@ pub enum AuditMode {
 /// Audit webhook backend configuration. Source: `--audit-webhook-*`.
 #[derive(Clone)]
 pub struct AuditWebhook {
+    /// The webhook's URL, its CA and the credentials to call it with.
     pub server: ClientConfig,
+    /// Whether requests wait for the delivery of their events.
     pub mode: AuditMode,
+    /// Delay before the first retry of a failed delivery.
     pub initial_backoff: Duration,
     /// Queue capacity. Further events are dropped.
     pub buffer_events_max: usize,
+    /// Maximum number of events in one call.
     pub batch_events_max: usize,
+    /// How long an incomplete batch waits for more events.
     pub batch_wait_max: Duration,
     /// Batches per second and burst size. `None` disables throttling.
     pub throttle: Option<(f64, u32)>,
@@ -117,9 +126,11 @@ impl AuditConfig {
 /// Token authentication webhook (`TokenReview`) configuration.
 #[derive(Clone)]
 pub struct TokenWebhook {
+    /// The webhook's URL, its CA and the credentials to call it with.
     pub server: ClientConfig,
     /// `v1` or `v1beta1`.
     pub version: String,
+    /// How long the webhook's responses are cached.
     pub cache_ttl: Duration,
 }
 
@@ -130,9 +141,13 @@ pub struct RequestHeader {
     pub client_ca_pem: String,
     /// Allowed common names. Empty allows any.
     pub allowed_names: Vec<String>,
+    /// Headers that hold the user's name. The first with a value counts.
     pub username_headers: Vec<String>,
+    /// Headers that hold the user's UID. The first with a value counts.
     pub uid_headers: Vec<String>,
+    /// Headers that hold the user's groups.
     pub group_headers: Vec<String>,
+    /// A header with one of these prefixes is an extra attribute, named by the rest.
     pub extra_header_prefixes: Vec<String>,
 }
 
@@ -177,12 +192,17 @@ impl TokenConfig {
 /// authorizer and RBAC.
 #[derive(Clone, Default)]
 pub struct AccessConfig {
+    /// JWT issuers and anonymous access.
     pub authentication: Authentication,
+    /// The authorizers, in order.
     pub authorization: Authorization,
+    /// Is asked about bearer tokens that no other authenticator accepts.
     pub token_webhook: Option<TokenWebhook>,
+    /// Trusts a front proxy to name the user in headers.
     pub request_header: Option<RequestHeader>,
     /// Audiences of this API server. Empty defaults to the service account issuers.
     pub api_audiences: Vec<String>,
+    /// The admission plugins and their settings.
     pub admission: Admission,
 }
 
@@ -193,9 +213,11 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 /// The kubelet to connect to.
 #[derive(Debug, Clone)]
 pub struct NodeTarget {
+    /// The name of the Node object.
     pub name: String,
     /// `InternalIP` first.
     pub addresses: Vec<IpAddr>,
+    /// From the Node's `status.daemonEndpoints`.
     pub kubelet_port: u16,
     /// Skips verification of the kubelet's certificate. Source: `insecureSkipTLSVerifyBackend` of `PodLogOptions`.
     pub insecure_skip_tls_verify: bool,
@@ -204,12 +226,14 @@ pub struct NodeTarget {
 /// Opens connections to kubelets. The stream carries HTTP/1.1, already authenticated as the API server.
 #[async_trait]
 pub trait NodeConnector: Send + Sync + 'static {
+    /// Opens a new connection to the node's kubelet.
     async fn connect(&self, node: &NodeTarget) -> std::io::Result<Box<dyn ByteStream>>;
 }
 
 /// Opens connections to pods, for the `proxy` subresources and webhooks.
 #[async_trait]
 pub trait PodDialer: Send + Sync + 'static {
+    /// Opens a new TCP connection to `address`.
     async fn dial(&self, address: SocketAddr) -> std::io::Result<Box<dyn ByteStream>>;
 }
 
@@ -243,6 +267,7 @@ impl PodDialer for DirectDialer {
 /// Everything that [`Server::new`](crate::Server::new) needs besides the store.
 #[derive(Clone)]
 pub struct Config {
+    /// The cluster's own serving certificate.
     pub serving: ServingCertificate,
     /// CAs of client certificates, in PEM.
     pub client_ca_pem: String,
@@ -252,26 +277,37 @@ pub struct Config {
     pub front_proxy: Option<FrontProxy>,
     /// Keys that sign and verify service account tokens.
     pub token_keys: Arc<TokenKeys>,
+    /// The issuer and lifetimes of service account tokens.
     pub tokens: TokenConfig,
     /// The address at which pods reach this server (the endpoint of the `kubernetes` Service).
     pub advertise: SocketAddr,
     /// The address at which other machines reach this server, published in `cluster-info` for joining nodes.
     pub external_address: SocketAddr,
+    /// The range of ClusterIPs, in the primary IP family.
     pub service_cidr: IpNet,
     /// The range of the other IP family, in a dual-stack cluster.
     pub secondary_service_cidr: Option<IpNet>,
+    /// The ports that Services may take on the nodes.
     pub node_ports: RangeInclusive<u16>,
     /// Users by static bearer token.
     pub static_tokens: HashMap<String, UserInfo>,
+    /// Serves requests without credentials as `system:anonymous`, unless `access` configures anonymous access itself.
     pub anonymous: bool,
+    /// Further authenticators, the authorizers and admission.
     pub access: AccessConfig,
+    /// `None` turns auditing off.
     pub audit: Option<AuditConfig>,
+    /// How long after its last write an Event is deleted.
     pub event_ttl: Duration,
+    /// Reaches kubelets, for logs, exec and the like.
     pub nodes: Arc<dyn NodeConnector>,
+    /// Reaches pods.
     pub pods: Arc<dyn PodDialer>,
+    /// The state of encryption at rest, if it is configured.
     pub encryption: Option<Arc<dyn StorageEncryption>>,
     /// The backend of `metrics.k8s.io`. With `None` the group is not served locally.
     pub metrics: Option<Arc<dyn ResourceMetrics>>,
+    /// Limits, timeouts and TLS settings.
     pub options: ServingOptions,
 }
 
@@ -298,14 +334,24 @@ impl Config {
 /// An error that prevents the server from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
+    /// A certificate or key is unusable.
     #[error("failed to load the serving certificate or client CAs: {0}")]
     Certificate(String),
+    /// An [`AccessConfig`] is unusable.
     #[error("invalid authentication, authorization or admission configuration: {0}")]
     Access(String),
+    /// The audit log cannot be written.
     #[error("failed to open the audit log {path}")]
-    Audit { path: PathBuf, source: std::io::Error },
+    Audit {
+        /// The log file.
+        path: PathBuf,
+        /// The operating system's error.
+        source: std::io::Error,
+    },
+    /// A read or write of the store failed.
     #[error("failed to access the store")]
     Store(#[from] StoreError),
+    /// An object that every cluster has could not be created.
     #[error("failed to create bootstrap objects: {0}")]
     Bootstrap(String),
 }

@@ -91,15 +91,18 @@ impl CaBundle {
 pub struct TlsOptions {
     /// Replaces the cluster's certificate, except for clients that use the in-cluster `kubernetes*` names.
     pub certificate: Option<ServingCertificate>,
+    /// Served to clients that ask for one of their names.
     pub sni_certificates: Vec<NamedCertificate>,
     /// Addresses that pods connect to, which always get the cluster's own certificate.
     pub in_cluster_addresses: Vec<IpAddr>,
+    /// The suites that clients may negotiate.
     pub cipher_suites: CipherSuites,
 }
 
 /// A serving certificate selected by SNI.
 #[derive(Debug, Clone)]
 pub struct NamedCertificate {
+    /// What is served for `names`.
     pub certificate: ServingCertificate,
     /// Host names, `*.` wildcards for one label, and IP addresses. Empty last_used the names in the certificate.
     pub names: Vec<String>,

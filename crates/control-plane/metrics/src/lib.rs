@@ -38,6 +38,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
+    /// Creates a backend without samples. `client` is used to reach the Nodes and their kubelets.
     #[must_use]
     pub fn new(client: Client) -> Arc<Self> {
         Arc::new(Self { client, windows: Mutex::default() })

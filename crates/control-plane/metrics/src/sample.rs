@@ -6,7 +6,9 @@ use serde::Deserialize;
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Summary {
+    /// The usage of the whole node.
     pub node: Usage,
+    /// The usage of its pods.
     pub pods: Vec<Pod>,
 }
 

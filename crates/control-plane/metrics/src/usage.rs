@@ -19,6 +19,7 @@ pub struct Window {
 }
 
 impl Window {
+    /// Adds the newest summary. Only it and the previous one are kept.
     pub fn push(&mut self, summary: Summary) {
         self.before = self.last.replace(summary);
     }

@@ -24,7 +24,9 @@ const MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 /// Identifies a volume, for which there may be several PVs. It is displayed as in the status of a Node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VolumeId {
+    /// The name of the CSI driver.
     pub driver: String,
+    /// The driver's ID of the volume (`volumeHandle`).
     pub handle: String,
 }
 
@@ -66,16 +68,21 @@ impl std::fmt::Display for VolumeId {
 
 /// A pod whose PVC is bound to `volume`.
 pub struct User {
+    /// Its node needs the volume attached.
     pub pod: Arc<Pod>,
+    /// The PV through which the pod uses the volume.
     pub volume: Arc<PersistentVolume>,
 }
 
 /// The state relevant to one volume.
 pub struct View<'a> {
+    /// The volume to plan for.
     pub id: &'a VolumeId,
     /// Empty if the driver needs no attachment.
     pub users: &'a [User],
+    /// The VolumeAttachments of this volume.
     pub attachments: &'a [Arc<VolumeAttachment>],
+    /// The Nodes, whose status says where the volume is attached and in use.
     pub nodes: &'a [Arc<Node>],
 }
 

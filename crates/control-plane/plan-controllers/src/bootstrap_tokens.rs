@@ -29,6 +29,7 @@ fn expiration(secret: &Secret) -> Option<Option<Timestamp>> {
     Some(data(secret, "expiration").and_then(|text| text.trim().parse().ok()))
 }
 
+/// Deletes a bootstrap token's Secret once it has expired, and requeues until then. Other Secrets are left alone.
 #[must_use]
 pub fn plan(secret: &Secret, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();

@@ -24,11 +24,17 @@ const LEGACY: &str = "kubernetes.io/legacy-unknown";
 /// The subject and SAN types of a parsed CSR.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CsrInfo {
+    /// The subject's common name, which is the user name of a client.
     pub common_name: String,
+    /// The subject's organizations, which are the groups of a client.
     pub organizations: Vec<String>,
+    /// Whether there are DNS names among the subject alternative names.
     pub dns_names: bool,
+    /// Whether there are IP addresses among the subject alternative names.
     pub ip_addresses: bool,
+    /// Whether there are email addresses among the subject alternative names.
     pub email_addresses: bool,
+    /// Whether there are URIs among the subject alternative names.
     pub uris: bool,
 }
 
@@ -37,6 +43,7 @@ pub struct CsrInfo {
 pub struct Approval {
     /// The `certificatesigningrequests` subresource that the requester must be allowed to create.
     pub subresource: &'static str,
+    /// The message of the `Approved` condition.
     pub message: &'static str,
 }
 
@@ -57,6 +64,7 @@ fn has(request: &CertificateSigningRequest, kind: &str) -> bool {
     conditions(request).iter().any(|condition| condition.type_ == kind)
 }
 
+/// Returns whether `status.certificate` has been filled in.
 #[must_use]
 pub fn is_signed(request: &CertificateSigningRequest) -> bool {
     request.status.as_ref().and_then(|status| status.certificate.as_ref()).is_some_and(|pem| !pem.0.is_empty())

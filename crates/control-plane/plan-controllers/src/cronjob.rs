@@ -25,11 +25,13 @@ const MISSED_MAX: i64 = 100;
 /// The state relevant to one CronJob.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
+    /// The CronJob to plan for.
     pub cron_job: &'a CronJob,
     /// Jobs of the namespace.
     pub jobs: &'a [Arc<Job>],
 }
 
+/// Starts the Job that is due, as the concurrency policy allows, deletes old Jobs and updates the status.
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();

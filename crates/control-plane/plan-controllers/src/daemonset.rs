@@ -27,7 +27,9 @@ const BURST_PODS: usize = 250;
 
 /// The state relevant to one DaemonSet.
 pub struct View<'a> {
+    /// The DaemonSet to plan for.
     pub set: &'a DaemonSet,
+    /// All nodes, eligible or not.
     pub nodes: &'a [Arc<Node>],
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
@@ -50,6 +52,7 @@ struct Reconciler<'a> {
     failed_wait: &'a dyn Fn(&str, &str) -> Option<Duration>,
 }
 
+/// Keeps one pod on each eligible node and none elsewhere, rolls out the template and updates the status.
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();

@@ -23,6 +23,7 @@ const DISRUPTED_MAX: Duration = Duration::from_secs(120);
 
 /// The state relevant to one PodDisruptionBudget.
 pub struct View<'a> {
+    /// The budget to plan for.
     pub budget: &'a PodDisruptionBudget,
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
@@ -30,6 +31,7 @@ pub struct View<'a> {
     pub scale: &'a dyn Fn(&OwnerReference) -> Option<(String, i32)>,
 }
 
+/// Counts the budget's healthy pods and updates how many disruptions it allows.
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();

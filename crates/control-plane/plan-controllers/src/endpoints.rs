@@ -21,14 +21,17 @@ const ADDRESSES_MAX: usize = 1000;
 /// The state relevant to one Service.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
+    /// `None` if the Service does not exist.
     pub service: Option<&'a Service>,
     /// The Service existed at the previous reconcile.
     pub had_service: bool,
+    /// The Endpoints of the same name, if they exist.
     pub endpoints: Option<&'a Endpoints>,
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
 }
 
+/// Makes the Endpoints list the Service's pods, or deletes them after their Service.
 #[must_use]
 pub fn plan(view: &View<'_>) -> Plan {
     let Some(service) = view.service else {

@@ -16,9 +16,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use crate::service::{self, HEADLESS};
 use crate::topology::{self, Shares};
 
+/// The label that names the Service of a slice.
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
+/// The label that names the controller of a slice. Controllers leave each other's slices alone.
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+/// The value of [`MANAGED_BY`] on slices that are made from a Service's selector.
 pub const CONTROLLER: &str = "endpointslice-controller.k8s.io";
+/// The value of [`MANAGED_BY`] on slices that mirror an Endpoints object.
 pub const MIRRORING: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
@@ -29,11 +33,13 @@ const MIRRORED_MAX: usize = 1000;
 
 /// The state relevant to one Service.
 pub struct View<'a> {
+    /// The Service to plan for.
     pub service: &'a Service,
     /// Slices of the service, of any manager.
     pub slices: &'a [Arc<EndpointSlice>],
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
+    /// Looks up a Node by name, for the zone of an endpoint.
     pub node: &'a dyn Fn(&str) -> Option<Arc<Node>>,
     /// The zones' CPU shares, if the Service uses topology-aware routing.
     pub shares: Option<Shares>,

@@ -10,19 +10,29 @@ use coracle_json::json;
 use coracle_plan_core::{Action, EventKind, EventPlan, ObjectRef, Plan, PlannedPatch, Propagation, Target};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
+/// The finalizer that keeps an owner until its blocking dependents are deleted.
 pub const FOREGROUND: &str = "foregroundDeletion";
+/// The finalizer that keeps an owner until its dependents no longer refer to it.
 pub const ORPHAN: &str = "orphan";
 
 /// The metadata of an object that garbage collection needs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Item {
+    /// The resource that the object belongs to.
     pub gvr: Gvr,
+    /// Such as `ReplicaSet`.
     pub kind: String,
+    /// The object's namespace and name.
     pub key: ObjectKey,
+    /// Tells the object from another of the same name.
     pub uid: String,
+    /// The version that was observed.
     pub resource_version: String,
+    /// Whether it has a `deletionTimestamp`.
     pub deleting: bool,
+    /// They include [`FOREGROUND`] or [`ORPHAN`] while such a deletion is in progress.
     pub finalizers: Vec<String>,
+    /// The object is garbage once none of them exists.
     pub owners: Vec<OwnerReference>,
 }
 
@@ -84,7 +94,9 @@ impl std::fmt::Display for Work {
 /// The state of an owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OwnerState {
+    /// It exists, and keeps its dependents alive.
     Present,
+    /// No object has its name and UID.
     Absent,
     /// It is being deleted in the foreground.
     Waiting,
@@ -98,16 +110,19 @@ pub struct Graph {
 }
 
 impl Graph {
+    /// Looks up an object by UID. `None` does not prove that it is gone, since the graph may lag.
     #[must_use]
     pub fn get(&self, uid: &str) -> Option<&Item> {
         self.items.get(uid)
     }
 
+    /// Returns the number of objects.
     #[must_use]
     pub fn len(&self) -> usize {
         self.items.len()
     }
 
+    /// Returns whether no object is known.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()

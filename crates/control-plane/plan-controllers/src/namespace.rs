@@ -21,15 +21,20 @@ const SOON: Duration = Duration::from_secs(30);
 /// The remaining objects of one resource.
 #[derive(Debug, Clone)]
 pub struct Remaining {
+    /// The resource.
     pub gvr: Gvr,
+    /// How many of its objects remain.
     pub count: usize,
+    /// How many of them have each finalizer.
     pub finalizers: BTreeMap<String, usize>,
 }
 
 /// What remains of a namespace after its content was deleted.
 #[derive(Debug, Clone, Default)]
 pub struct Content {
+    /// The resources that still have objects.
     pub remaining: Vec<Remaining>,
+    /// Why the list of resources is incomplete, in which case more content may exist.
     pub discovery_error: Option<String>,
     /// Failed calls, and content that remains without a finalizer.
     pub errors: Vec<String>,

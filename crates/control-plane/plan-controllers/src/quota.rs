@@ -21,6 +21,7 @@ pub const CLASSES: (&str, &str) = ("resource.k8s.io", "deviceclasses");
 
 /// The state relevant to one ResourceQuota.
 pub struct View<'a> {
+    /// The quota to plan for.
     pub quota: &'a ResourceQuota,
     /// Lists the objects of a resource (group and plural) that [`needed`] returns.
     pub objects: &'a dyn Fn(&str, &str) -> Vec<Value>,
@@ -28,6 +29,7 @@ pub struct View<'a> {
     pub count: &'a dyn Fn(&str) -> Option<usize>,
 }
 
+/// Recomputes `status.used` from the namespace's objects, and updates the status if it differs.
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();

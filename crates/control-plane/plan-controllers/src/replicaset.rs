@@ -23,9 +23,11 @@ const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// The state relevant to one ReplicaSet.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
+    /// The ReplicaSet to plan for.
     pub set: &'a ReplicaSet,
     /// The subject of events: the ReplicaSet, or the ReplicationController that it was converted from.
     pub about: ObjectRef,
+    /// The controller reference that its pods get.
     pub owner: OwnerReference,
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
@@ -36,6 +38,7 @@ pub struct View<'a> {
 }
 
 impl<'a> View<'a> {
+    /// The view of a real ReplicaSet, without siblings.
     #[must_use]
     pub fn of(set: &'a ReplicaSet, pods: &'a [Arc<Pod>], failure: Option<String>) -> Self {
         let (about, owner) = (ObjectRef::of(set), owner::controller_ref(set));

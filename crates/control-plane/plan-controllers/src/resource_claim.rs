@@ -23,8 +23,11 @@ const PREFIX_BYTES_MAX: usize = 57;
 
 /// A pod, and the claims and templates of its namespace.
 pub struct PodView<'a> {
+    /// The pod to plan for.
     pub pod: &'a Pod,
+    /// They include the claims that were already generated for the pod.
     pub claims: &'a [Arc<ResourceClaim>],
+    /// What the pod's `resourceClaimTemplateName`s refer to.
     pub templates: &'a [Arc<ResourceClaimTemplate>],
 }
 

@@ -8,11 +8,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 /// Which fields of the policy are `Delete`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Policy {
+    /// PVCs are deleted with the StatefulSet.
     pub when_deleted: bool,
+    /// A PVC is deleted when a scale-down removes its pod.
     pub when_scaled: bool,
 }
 
 impl Policy {
+    /// Reads the policy. Unset fields mean `Retain`.
     #[must_use]
     pub fn of(set: &StatefulSet) -> Self {
         let policy = set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());

@@ -8,10 +8,12 @@ use coracle_plan_core::{Action, Plan};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+/// The name of the ConfigMap.
 pub const NAME: &str = "kube-root-ca.crt";
 const DESCRIPTION: &str = "kubernetes.io/description";
 const DESCRIPTION_TEXT: &str = "Contains a CA bundle that can be used to verify the kube-apiserver when using internal endpoints such as the internal service IP or kubernetes.default.svc. No other usage is guaranteed across distributions of Kubernetes clusters.";
 
+/// Creates or repairs the ConfigMap, unless the namespace is being deleted.
 #[must_use]
 pub fn plan(namespace: &Namespace, existing: Option<&ConfigMap>, ca_pem: &str) -> Plan {
     if namespace.is_deleting() {

@@ -5,6 +5,7 @@ use coracle_api_types::Object;
 use k8s_openapi::api::core::v1::{Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+/// The label on the endpoints of Services without a ClusterIP, which lets proxies skip them.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
 
 /// Returns whether the Service has managed endpoints: it has a selector and is not `ExternalName`.
@@ -21,16 +22,19 @@ pub fn is_headless(service: &Service) -> bool {
     address.is_empty() || address == "None"
 }
 
+/// Returns whether the Service's endpoints count as ready whatever their pods' state.
 #[must_use]
 pub fn publishes_not_ready(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses) == Some(true)
 }
 
+/// Returns `spec.ports`, which is empty if unset.
 #[must_use]
 pub fn ports(service: &Service) -> &[ServicePort] {
     service.spec.as_ref().and_then(|spec| spec.ports.as_deref()).unwrap_or_default()
 }
 
+/// Returns whether the pod's labels match. A Service without a selector selects nothing. Namespaces are not compared.
 #[must_use]
 pub fn selects(service: &Service, pod: &Pod) -> bool {
     let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
@@ -54,6 +58,7 @@ pub fn addresses(pod: &Pod) -> Vec<&str> {
     if listed.is_empty() { status.pod_ip.as_deref().filter(|ip| !ip.is_empty()).into_iter().collect() } else { listed }
 }
 
+/// Tells the family of a valid IP address. It does not validate.
 #[must_use]
 pub fn is_ipv6(address: &str) -> bool {
     address.contains(':')

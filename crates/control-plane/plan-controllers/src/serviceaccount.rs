@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 const NAMES: [&str; 1] = ["default"];
 
+/// Creates the account unless `exists` says that it is there or the namespace is terminating.
 #[must_use]
 pub fn plan(namespace: &Namespace, exists: impl Fn(&str) -> bool) -> Plan {
     let phase = namespace.status.as_ref().and_then(|status| status.phase.as_deref());

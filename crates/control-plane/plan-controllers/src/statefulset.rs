@@ -31,6 +31,7 @@ const BURST_PODS: usize = 500;
 /// The state relevant to one StatefulSet.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
+    /// The StatefulSet to plan for.
     pub set: &'a StatefulSet,
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
@@ -47,6 +48,7 @@ fn ordinal(set: &StatefulSet, pod: &Pod) -> Option<i32> {
     pod.name().strip_prefix(set.name())?.strip_prefix('-')?.parse().ok()
 }
 
+/// Creates, replaces and deletes pods and their PVCs by ordinal, as the set's policies allow, and updates the status.
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();

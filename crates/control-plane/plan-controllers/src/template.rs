@@ -34,6 +34,7 @@ pub fn pod(template: &PodTemplateSpec, namespace: &str, owner: &OwnerReference) 
     }
 }
 
+/// Returns the labels that the template gives its pods.
 #[must_use]
 pub fn labels(template: &PodTemplateSpec) -> Option<&BTreeMap<String, String>> {
     template.metadata.as_ref()?.labels.as_ref()
@@ -65,6 +66,7 @@ pub fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
     template
 }
 
+/// Returns a copy of the selector that also requires `key=value`.
 #[must_use]
 pub fn selector_with_label(selector: &LabelSelector, key: &str, value: &str) -> LabelSelector {
     let mut selector = selector.clone();

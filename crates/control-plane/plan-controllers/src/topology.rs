@@ -16,6 +16,7 @@ const NOT_COUNTED: [&str; 2] = ["node-role.kubernetes.io/control-plane", "node-r
 /// Each zone's fraction of the total CPU.
 pub type Shares = BTreeMap<String, f64>;
 
+/// Returns whether the Service's annotations ask for topology-aware routing.
 #[must_use]
 pub fn is_enabled(service: &Service) -> bool {
     let mode = MODE.iter().find_map(|annotation| service.annotation(annotation));

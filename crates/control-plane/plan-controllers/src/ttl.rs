@@ -7,6 +7,7 @@ use k8s_openapi::api::batch::v1::Job;
 
 use crate::job::finished_condition;
 
+/// Deletes a finished Job once `ttlSecondsAfterFinished` has passed, and requeues until then.
 #[must_use]
 pub fn plan(job: &Job, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();

@@ -30,8 +30,11 @@ const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 /// The state relevant to one PVC.
 pub struct ClaimView<'a> {
+    /// The PVC to plan for.
     pub claim: &'a PersistentVolumeClaim,
+    /// The PVs that it may be bound to.
     pub volumes: &'a [Arc<PersistentVolume>],
+    /// The PVC's StorageClass, if that exists.
     pub class: Option<&'a StorageClass>,
     /// For claims that name no class.
     pub default_class: Option<&'a str>,
@@ -105,6 +108,7 @@ pub fn default_class(classes: &[Arc<StorageClass>]) -> Option<&str> {
     newest.map(|class| class.name())
 }
 
+/// Takes the PVC's next step: protecting it with a finalizer, binding or provisioning, or releasing it for deletion.
 #[must_use]
 pub fn plan_claim(view: &ClaimView<'_>) -> Plan {
     let claim = view.claim;

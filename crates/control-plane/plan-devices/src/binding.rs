@@ -7,8 +7,11 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 /// Whether the devices of an allocated claim are ready for binding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Readiness {
+    /// All binding conditions are true, or there are none.
     Ready,
+    /// A binding condition is not true yet.
     Waiting,
+    /// The devices will not become ready, for this reason.
     Failed(String),
 }
 

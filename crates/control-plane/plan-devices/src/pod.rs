@@ -33,6 +33,7 @@ pub struct PodClaims<'a> {
 /// The claims of a pod on one node.
 #[derive(Debug, Clone, Default)]
 pub struct Assignment {
+    /// What to reserve when the pod is bound.
     pub claims: Vec<ClaimUse>,
     /// Higher if more preferred subrequests were satisfied.
     pub score: usize,
@@ -41,6 +42,7 @@ pub struct Assignment {
 /// A claim to reserve for a pod.
 #[derive(Debug, Clone)]
 pub struct ClaimUse {
+    /// The claim as the scheduler last saw it.
     pub claim: Arc<ResourceClaim>,
     /// The allocation to write, unless the claim has one.
     pub allocation: Option<AllocationResult>,

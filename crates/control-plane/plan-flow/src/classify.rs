@@ -9,20 +9,28 @@ use crate::config::{CATCH_ALL, Config, Distinguisher, PathRule, ResourceRule, Ru
 /// The request attributes that FlowSchemas match on.
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
+    /// Who makes the request, after any impersonation.
     pub user: &'a UserInfo,
+    /// An API verb such as `list`, or the HTTP method in lower case for a non-resource request.
     pub verb: &'a str,
     /// False for paths such as `/healthz`.
     pub is_resource: bool,
+    /// The URL's path, which rules for non-resource requests match.
     pub path: &'a str,
+    /// The API group; empty for the core group.
     pub group: &'a str,
+    /// The plural name, such as `pods`.
     pub resource: &'a str,
+    /// Empty for the main resource.
     pub subresource: &'a str,
+    /// Empty for cluster-scoped resources, and for requests across all namespaces.
     pub namespace: &'a str,
 }
 
 /// The classification of a request.
 #[derive(Debug, Clone)]
 pub struct Classified {
+    /// The first schema that matches, which names the priority level.
     pub schema: Arc<Schema>,
     /// Hash of the schema name and the flow distinguisher.
     pub hash: u64,

@@ -10,8 +10,11 @@ use coracle_json::json;
 /// How a schema's requests are divided into flows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Distinguisher {
+    /// All requests are one flow.
     None,
+    /// Each user name is a flow.
     User,
+    /// Each namespace is a flow.
     Namespace,
 }
 
@@ -80,11 +83,17 @@ pub(crate) struct Rule {
 /// A FlowSchema whose priority level exists.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Schema {
+    /// The name of the FlowSchema.
     pub name: Arc<str>,
+    /// The UID of the FlowSchema, which responses carry in a header.
     pub uid: String,
+    /// The name of the priority level.
     pub level: Arc<str>,
+    /// The UID of the PriorityLevelConfiguration, which responses carry in a header.
     pub level_uid: String,
+    /// Schemas with lower values are tried first.
     pub precedence: i64,
+    /// Divides the matching requests into flows, which share the level fairly.
     pub distinguisher: Distinguisher,
     pub(crate) rules: Vec<Rule>,
 }
@@ -94,10 +103,15 @@ pub struct Schema {
 pub enum Response {
     /// Requests are never limited.
     Exempt,
+    /// Requests are rejected at once.
     Reject,
+    /// Requests wait, and are dispatched by fair queuing.
     Queue {
+        /// The number of queues.
         queues: u32,
+        /// How many queues a flow may choose from (shuffle sharding).
         hand: u32,
+        /// Requests that one queue may hold. Further ones are rejected.
         length_max: u32,
     },
 }
@@ -105,12 +119,17 @@ pub enum Response {
 /// A parsed PriorityLevelConfiguration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LevelSpec {
+    /// The name of the priority level.
     pub name: Arc<str>,
+    /// The UID of the PriorityLevelConfiguration, which responses carry in a header.
     pub uid: String,
+    /// The level's weight when the server's seats are divided.
     pub shares: u32,
+    /// How much of its nominal seats other levels may borrow.
     pub lendable_percent: u32,
     /// `None` means no limit.
     pub borrowing_percent: Option<u32>,
+    /// What happens when no seat is free.
     pub response: Response,
 }
 
@@ -119,6 +138,7 @@ pub struct LevelSpec {
 pub struct Config {
     /// In matching order.
     pub schemas: Vec<Arc<Schema>>,
+    /// The priority levels, by name.
     pub levels: BTreeMap<Arc<str>, LevelSpec>,
 }
 

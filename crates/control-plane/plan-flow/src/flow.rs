@@ -19,8 +19,11 @@ const REQUEST_SHARE_MAX: f64 = 0.15;
 /// Why a request was rejected. Displays as the `reason` label of the metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rejected {
+    /// No seat was free, and the level does not queue.
     ConcurrencyLimit,
+    /// The request's queue was at its length limit.
     QueueFull,
+    /// The request waited too long in its queue.
     TimeOut,
 }
 
@@ -40,54 +43,83 @@ pub struct Flow {
     seats: u32,
     next_id: u64,
     adjusted: Duration,
+    /// The factor by which the last redistribution scaled the levels' targets.
     pub fair_fraction: f64,
 }
 
 /// The limits and statistics of a level.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LevelReport {
+    /// The name of the priority level.
     pub name: Arc<str>,
+    /// The seats that the level's shares entitle it to.
     pub nominal: u32,
+    /// The seats that remain if it lends all it may.
     pub lower: u32,
+    /// The seats that it has if it borrows all it may.
     pub upper: u32,
+    /// The seats that it has now.
     pub limit: u32,
+    /// The level was deleted, and goes away once it is idle.
     pub quiescing: bool,
+    /// What it is serving now, and has served.
     pub counts: Counts,
+    /// The seats that requests want now.
     pub demand: f64,
+    /// The peak demand for seats in the last period.
     pub demand_high: u32,
+    /// The demand over several periods, which borrowing aims to meet.
     pub demand_smoothed: f64,
+    /// The number of queues with waiting or executing requests.
     pub active_queues: usize,
 }
 
 /// Request and seat counters of a level.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
+    /// Requests that are being served.
     pub executing: u32,
+    /// Requests that are queued.
     pub waiting: u32,
+    /// Seats that are occupied.
     pub seats: u32,
+    /// Seats that the queued requests need.
     pub seats_waiting: u32,
+    /// Requests that got their seats, in total.
     pub dispatched: u64,
+    /// Requests that were rejected, in total, including those that timed out.
     pub rejected: u64,
+    /// Requests that waited too long, in total.
     pub timed_out: u64,
+    /// Requests that left their queue without being served, in total, including those that timed out.
     pub cancelled: u64,
 }
 
 /// The state of a non-empty queue.
 #[derive(Debug, Clone, PartialEq)]
 pub struct QueueReport {
+    /// The name of the priority level.
     pub level: Arc<str>,
+    /// The queue's number within its level.
     pub index: u32,
+    /// Requests that are queued.
     pub waiting: usize,
+    /// Requests from this queue that are being served.
     pub executing: u32,
+    /// Seats that are occupied.
     pub seats: u32,
+    /// The virtual start time of the next request.
     pub next: f64,
+    /// The total work of the queued requests, in seat-seconds.
     pub work: f64,
 }
 
 /// A queued request.
 #[derive(Debug, Clone)]
 pub struct WaitingReport {
+    /// Its place in its queue, where 0 is next.
     pub position: usize,
+    /// The request.
     pub ticket: Ticket,
 }
 
@@ -246,6 +278,7 @@ impl Flow {
         self.levels.values().filter(|level| level.waiting > 0).filter_map(Level::due).min()
     }
 
+    /// Reports every level, in the order of their names.
     #[must_use]
     pub fn levels(&self) -> Vec<LevelReport> {
         let report = |(name, level): (&Arc<str>, &Level)| LevelReport {
@@ -273,6 +306,7 @@ impl Flow {
         self.levels.iter().map(report).collect()
     }
 
+    /// Reports the queues that are in use, by level.
     #[must_use]
     pub fn queues(&self) -> Vec<QueueReport> {
         let levels = self.levels.iter();
@@ -290,6 +324,7 @@ impl Flow {
         queues.map(report).collect()
     }
 
+    /// Reports every queued request, by level and queue.
     #[must_use]
     pub fn waiting(&self) -> Vec<WaitingReport> {
         let queues = self.levels.values().flat_map(|level| level.queues.values());

@@ -12,11 +12,17 @@ use crate::work::{SERVICE_TIME, Work};
 /// A dispatched request. Pass it to [`crate::Flow::finish`] when it is done.
 #[derive(Debug, Clone)]
 pub struct Ticket {
+    /// Unique among the requests of one [`crate::Flow`].
     pub id: u64,
+    /// The name of the priority level.
     pub level: Arc<str>,
+    /// The name of the FlowSchema that matched.
     pub schema: Arc<str>,
+    /// The seats that the request takes.
     pub work: Work,
+    /// When the request arrived, on the caller's monotonic clock.
     pub arrived: Duration,
+    /// When it was dispatched, on the same clock.
     pub started: Duration,
     queue: Option<u32>,
     /// The level's virtual time at arrival.
@@ -339,6 +345,7 @@ impl Level {
 }
 
 impl Ticket {
+    /// Returns the number of the request's queue, or `None` if its level does not queue.
     #[must_use]
     pub fn queue(&self) -> Option<u32> {
         self.queue

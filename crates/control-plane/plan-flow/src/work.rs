@@ -20,7 +20,9 @@ pub(crate) const SERVICE_TIME: Duration = Duration::from_millis(3);
 /// Statistics of the collection that a request targets, and the request's list options.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Load {
+    /// The number of stored objects.
     pub objects: usize,
+    /// Their total size.
     pub bytes: usize,
     /// Number of watches that a change to one object may notify.
     pub watches: usize,
@@ -35,13 +37,16 @@ pub struct Load {
 /// The estimated cost of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Work {
+    /// The seats occupied while the request runs.
     pub initial_seats: u32,
+    /// The seats occupied afterwards, while its watch events are sent.
     pub final_seats: u32,
     /// How long the final seats stay occupied (upstream's additional latency).
     pub linger: Duration,
 }
 
 impl Work {
+    /// The least that a request costs: one seat, while it runs.
     pub const ONE: Self = Self { initial_seats: 1, final_seats: 0, linger: Duration::ZERO };
 
     /// Estimates the cost of a request. `seats_max` is the level's limit per request, or 0 for none.

@@ -19,11 +19,14 @@ pub const HOST_SOCKETS_ANNOTATION: &str = "coracle.local/host-sockets";
 pub struct HostPort {
     /// `0.0.0.0` for all addresses.
     pub address: String,
+    /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
+    /// The `hostPort`.
     pub port: i32,
 }
 
 impl HostPort {
+    /// Returns whether both cannot be on one node: the port and protocol are equal, and the addresses overlap.
     #[must_use]
     pub fn conflicts(&self, other: &Self) -> bool {
         let any = |address: &str| matches!(address, "" | "0.0.0.0" | "::");
@@ -36,10 +39,15 @@ impl HostPort {
 /// A pod with its precomputed requests, ports and affinity terms.
 #[derive(Debug, Clone)]
 pub struct PodInfo {
+    /// The object that the other fields are derived from.
     pub pod: Arc<Pod>,
+    /// What the pod needs of a node, for filters.
     pub requests: Resources,
+    /// The requests with defaults for missing CPU and memory, for scores.
     pub nonzero: Resources,
+    /// The host ports of its containers.
     pub ports: Vec<HostPort>,
+    /// Its inter-pod affinity and anti-affinity terms.
     pub terms: Vec<Arc<AffinityTerm>>,
     /// The PVCs that the pod mounts, including those of its ephemeral volumes.
     pub claims: Vec<PodClaim>,
@@ -53,11 +61,14 @@ pub struct PodInfo {
 /// A PVC that a pod mounts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodClaim {
+    /// The PVC's namespace and name.
     pub key: ObjectKey,
+    /// The PVC is generated for an ephemeral volume, so the pod must own it.
     pub is_ephemeral: bool,
 }
 
 impl PodInfo {
+    /// Derives everything that plugins need from one version of a pod.
     #[must_use]
     pub fn new(pod: Arc<Pod>) -> Self {
         let terms = query::terms_of(&pod);
@@ -75,26 +86,31 @@ impl PodInfo {
         }
     }
 
+    /// Returns the UID, by which the cache and the queue know the pod.
     #[must_use]
     pub fn uid(&self) -> &str {
         self.pod.uid()
     }
 
+    /// Returns `spec.priority`. Higher ones are scheduled first and may preempt lower ones.
     #[must_use]
     pub fn priority(&self) -> i32 {
         self.priority
     }
 
+    /// Returns the pod's spec, which a valid pod always has.
     #[must_use]
     pub fn spec(&self) -> Option<&PodSpec> {
         self.pod.spec.as_ref()
     }
 
+    /// Returns the name of the pod's profile, which is the default one if the pod names none.
     #[must_use]
     pub fn scheduler_name(&self) -> &str {
         self.spec().and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or(crate::config::DEFAULT_SCHEDULER)
     }
 
+    /// Returns whether the pod has scheduling gates.
     #[must_use]
     pub fn is_gated(&self) -> bool {
         self.spec().and_then(|spec| spec.scheduling_gates.as_ref()).is_some_and(|gates| !gates.is_empty())
@@ -110,21 +126,25 @@ impl PodInfo {
         })
     }
 
+    /// Returns `spec.tolerations`, which is empty if unset.
     #[must_use]
     pub fn tolerations(&self) -> &[Toleration] {
         self.spec().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default()
     }
 
+    /// Returns `spec.volumes`, which is empty if unset.
     #[must_use]
     pub fn volumes(&self) -> &[Volume] {
         self.spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default()
     }
 
+    /// Returns the pod's node affinity, which does not include its `nodeSelector`.
     #[must_use]
     pub fn node_affinity(&self) -> Option<&NodeAffinity> {
         self.spec()?.affinity.as_ref()?.node_affinity.as_ref()
     }
 
+    /// Returns the pod's affinity terms of one kind.
     pub fn terms_of(&self, kind: TermKind) -> impl Iterator<Item = &Arc<AffinityTerm>> {
         self.terms.iter().filter(move |term| term.kind == kind)
     }
@@ -174,9 +194,13 @@ fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
 /// A node with the pods on it.
 #[derive(Debug, Clone, Default)]
 pub struct NodeInfo {
+    /// The object that the other fields are derived from.
     pub node: Arc<Node>,
+    /// `status.allocatable`: what all pods together may request.
     pub allocatable: Resources,
+    /// The sum of [`PodInfo::requests`] over `pods`.
     pub requested: Resources,
+    /// The sum of [`PodInfo::nonzero`] over `pods`.
     pub nonzero: Resources,
     /// In insertion order.
     pub pods: Vec<Arc<PodInfo>>,
@@ -194,11 +218,13 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
+    /// Returns the name of the Node.
     #[must_use]
     pub fn name(&self) -> &str {
         self.node.name()
     }
 
+    /// Returns the value of one of the Node's labels.
     #[must_use]
     pub fn label(&self, key: &str) -> Option<&str> {
         self.node.label(key)

@@ -24,6 +24,7 @@ pub enum Source {
 }
 
 impl Source {
+    /// Every source.
     pub const ALL: [Self; 3] = [Self::Workloads, Self::Storage, Self::Devices];
 }
 

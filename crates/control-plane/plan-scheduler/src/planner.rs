@@ -61,11 +61,13 @@ impl Planner {
         }
     }
 
+    /// Returns the cache, including the pods that are only assumed on their nodes.
     #[must_use]
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 
+    /// Returns the pods that wait to be scheduled.
     #[must_use]
     pub fn queue(&self) -> &Queue {
         &self.queue

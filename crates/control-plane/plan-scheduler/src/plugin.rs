@@ -77,6 +77,7 @@ pub trait Plugin: std::fmt::Debug + Send + Sync {
 
 /// Decides whether one pod fits a node.
 pub trait Filter {
+    /// Accepts the node, or says why the pod does not fit there.
     fn check(&self, node: &NodeView<'_>) -> FilterResult;
 
     /// `false` if, for this pod, a node-local plugin depends on more than the node.
@@ -104,7 +105,9 @@ pub fn filter<'a>(check: impl Fn(&NodeView<'_>) -> FilterResult + 'a) -> Option<
 /// An API write that a plugin asks for.
 #[derive(Debug, Clone)]
 pub enum Write {
+    /// Binds or provisions a PVC.
     Volume(VolumeAction),
+    /// Changes a ResourceClaim.
     Devices(DeviceWrite),
 }
 
@@ -120,9 +123,13 @@ pub struct PostFilter {
 /// A node as a filter sees it: possibly with nominated pods added and preemption victims removed.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeView<'a> {
+    /// The node's index in the cache and its counters.
     pub id: NodeId,
+    /// The node as it is cached, without `added` and `removed`.
     pub info: &'a NodeInfo,
+    /// Pods that count as if they were on the node.
     pub added: &'a [Arc<PodInfo>],
+    /// Pods of `info` that count as gone.
     pub removed: &'a [Arc<PodInfo>],
     /// The sum of the requests of [`Self::pods`].
     pub requested: &'a Resources,
@@ -136,12 +143,14 @@ impl<'a> NodeView<'a> {
         Self { id, info, added: &[], removed: &[], requested: &info.requested }
     }
 
+    /// Iterates over the node's pods, without the removed ones and with the added ones.
     pub fn pods(&self) -> impl Iterator<Item = &'a Arc<PodInfo>> + use<'a> {
         let removed = self.removed;
         let kept = self.info.pods.iter().filter(move |pod| !removed.iter().any(|other| Arc::ptr_eq(pod, other)));
         kept.chain(self.added)
     }
 
+    /// Returns the number of [`Self::pods`], without iterating.
     #[must_use]
     pub fn pod_count(&self) -> usize {
         self.info.pods.len() + self.added.len() - self.removed.len()

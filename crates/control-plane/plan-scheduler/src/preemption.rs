@@ -26,14 +26,18 @@ pub enum Nomination {
     /// Leave it unchanged.
     #[default]
     Keep,
+    /// Remove it, so that the node's resources are no longer held for the pod.
     Clear,
+    /// Nominate a node, and evict the victims there.
     Preempt(Preemption),
 }
 
 /// The selected node and its victims, most important first.
 #[derive(Debug, Clone)]
 pub struct Preemption {
+    /// The name of the node to nominate.
     pub node: String,
+    /// The pods to evict.
     pub victims: Vec<Arc<PodInfo>>,
     /// Lower-priority pods that lose their nomination for the node.
     pub displaced: Vec<Arc<PodInfo>>,

@@ -14,9 +14,13 @@ const DEFAULT_MEMORY_BYTES: i64 = 200 << 20;
 /// Resource amounts: CPU in millicores, the rest in whole units.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resources {
+    /// Thousandths of a core.
     pub milli_cpu: i64,
+    /// Bytes.
     pub memory: i64,
+    /// Bytes.
     pub ephemeral_storage: i64,
+    /// The number of pods.
     pub pods: i64,
     /// Huge pages and extended resources.
     pub scalars: BTreeMap<String, i64>,
@@ -25,6 +29,7 @@ pub struct Resources {
 type Amounts = BTreeMap<String, TypedQuantity>;
 
 impl Resources {
+    /// Parses a resource list. Quantities that do not parse are skipped.
     #[must_use]
     pub fn of(amounts: Option<&Amounts>) -> Self {
         let mut resources = Self::default();
@@ -52,14 +57,17 @@ impl Resources {
         }
     }
 
+    /// Adds each of `other`'s amounts, saturating.
     pub fn add(&mut self, other: &Self) {
         self.combine(other, |a, b| a.saturating_add(b));
     }
 
+    /// Subtracts each of `other`'s amounts. Results may be negative.
     pub fn subtract(&mut self, other: &Self) {
         self.combine(other, |a, b| a.saturating_sub(b));
     }
 
+    /// Takes the maximum of each amount.
     pub fn raise_to(&mut self, other: &Self) {
         self.combine(other, i64::max);
     }

@@ -36,9 +36,17 @@ pub fn simulate(config: &Config, objects: impl IntoIterator<Item = ApiObject>, p
 #[derive(Debug, Clone)]
 pub enum Placement {
     /// `victims` were preempted and are gone from the simulation.
-    Bound { node: String, victims: Vec<Arc<Pod>> },
+    Bound {
+        /// The name of the node.
+        node: String,
+        /// Empty if the pod fitted without preemption.
+        victims: Vec<Arc<Pod>>,
+    },
     /// [`Simulation::explain`] has the details.
-    Unschedulable { message: String },
+    Unschedulable {
+        /// The message that the pod's `FailedScheduling` Event would have.
+        message: String,
+    },
 }
 
 /// What the plugins say about a pod.
@@ -57,6 +65,7 @@ pub struct Explanation {
 /// What the plugins say about a pod on one node.
 #[derive(Debug, Clone)]
 pub struct NodeReport {
+    /// The name of the node.
     pub name: String,
     /// One per plugin that objects; the scheduler reports the first. Empty if the node is feasible.
     pub rejections: Vec<Rejection>,
@@ -65,6 +74,7 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
+    /// Returns the sum by which feasible nodes are ranked; 0 for a rejected node.
     #[must_use]
     pub fn total_score(&self) -> i64 {
         self.scores.iter().map(|(_, score)| score).sum()
@@ -97,6 +107,7 @@ impl Simulation {
         simulation
     }
 
+    /// Returns the cache, including the pods that are only assumed on their nodes.
     #[must_use]
     pub fn cluster(&self) -> &Cluster {
         self.planner.cluster()

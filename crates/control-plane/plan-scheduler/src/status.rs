@@ -5,33 +5,44 @@ use std::borrow::Cow;
 /// Whether preemption could resolve a rejection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Code {
+    /// Evicting pods from the node might help.
     Unschedulable,
+    /// No eviction would help, so preemption skips the node.
     UnschedulableAndUnresolvable,
 }
 
 /// A plugin's rejection of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
+    /// Whether preemption could help.
     pub code: Code,
+    /// The plugin's name, which determines the events that requeue the pod.
     pub plugin: &'static str,
+    /// What the user is told.
     pub reason: Reason,
 }
 
 /// Why a plugin rejects a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reason {
+    /// One message.
     Text(Cow<'static, str>),
+    /// Several messages, each counted separately in the summary.
     Several(Vec<&'static str>),
+    /// The resources that the node lacks.
     Insufficient(Vec<Shortage>),
 }
 
 /// A resource of which a node has too little: `cpu` in millicores, others in whole units.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shortage {
+    /// The resource's name.
     pub resource: Cow<'static, str>,
+    /// What the pod requests.
     pub requested: i64,
     /// Requested by the other pods of the node, including those nominated for it.
     pub used: i64,
+    /// What the node has for all pods together.
     pub allocatable: i64,
 }
 
@@ -44,11 +55,13 @@ impl Shortage {
 }
 
 impl Rejection {
+    /// A rejection that preemption might resolve.
     #[must_use]
     pub fn unschedulable(plugin: &'static str, reason: impl Into<Cow<'static, str>>) -> Self {
         Self { code: Code::Unschedulable, plugin, reason: Reason::Text(reason.into()) }
     }
 
+    /// A rejection that preemption cannot resolve.
     #[must_use]
     pub fn unresolvable(plugin: &'static str, reason: impl Into<Cow<'static, str>>) -> Self {
         Self { code: Code::UnschedulableAndUnresolvable, plugin, reason: Reason::Text(reason.into()) }

@@ -14,7 +14,9 @@ use crate::status::Rejection;
 /// The outcome of one scheduling cycle.
 #[derive(Debug, Clone)]
 pub enum Step {
+    /// A node was chosen.
     Bind(Binding),
+    /// No node fits, or a plugin failed.
     Fail(Failure),
     /// Ask the extenders, and pass their verdict to [`crate::Planner::resume`] before any other call.
     Extend(Shortlist),
@@ -23,14 +25,18 @@ pub enum Step {
 /// A pod that is assumed on a node. Make the writes, bind it, and call [`crate::Planner::binding_failed`] on an error.
 #[derive(Debug, Clone)]
 pub struct Binding {
+    /// The pod of this cycle.
     pub pod: Arc<PodInfo>,
+    /// The name of the node.
     pub node: String,
+    /// The changes to volumes and claims that must precede the binding.
     pub writes: Vec<Write>,
 }
 
 /// A pod that went back to the queue. Record the message, make the writes and evict the victims.
 #[derive(Debug, Clone)]
 pub struct Failure {
+    /// The pod of this cycle.
     pub pod: Arc<PodInfo>,
     /// Of the `PodScheduled` condition: `Unschedulable` or `SchedulerError`.
     pub reason: &'static str,
@@ -38,7 +44,9 @@ pub struct Failure {
     pub message: String,
     /// The plugins that rejected the pod, which determine the events that requeue it.
     pub plugins: BTreeSet<&'static str>,
+    /// The change to `status.nominatedNodeName`, with any victims.
     pub nomination: Nomination,
+    /// Changes that may let a later attempt succeed, such as deallocating a claim.
     pub writes: Vec<Write>,
 }
 
@@ -52,7 +60,9 @@ impl Failure {
 /// The nodes that passed the plugins' filters.
 #[derive(Debug, Clone)]
 pub struct Shortlist {
+    /// The pod of this cycle.
     pub pod: Arc<PodInfo>,
+    /// The candidates, which the extenders may narrow down and score.
     pub nodes: Vec<Arc<Node>>,
     pub(crate) diagnosis: Diagnosis,
 }

@@ -84,6 +84,7 @@ use crate::{Encryptor, Entry, Export, Key, Outcome, Page, Range, Revision, Store
 /// Options for [`Embedded::open`].
 #[derive(Clone, Default)]
 pub struct Options {
+    /// The bounds on history, queued writes and files.
     pub limits: Limits,
     /// Encrypts values on disk. `None` stores them in plaintext.
     pub seal: Option<Arc<dyn Encryptor>>,

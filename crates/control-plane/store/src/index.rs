@@ -24,6 +24,7 @@ pub struct Indexed {
 }
 
 impl Indexed {
+    /// Selects the entries for which `extract` yields `value`. Hashes are compared, so callers must check the results.
     #[must_use]
     pub fn new(extract: Extract, value: &str) -> Self {
         Self { extract, hash: hash(value) }

@@ -23,11 +23,14 @@ impl fmt::Display for Revision {
 /// Identifies an entry. A collection is the unit of listing and watching, and is ordered by name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Key {
+    /// The group of entries that are listed and watched together, such as all pods.
     pub collection: Arc<str>,
+    /// Unique within the collection.
     pub name: Arc<str>,
 }
 
 impl Key {
+    /// Creates a key. Passing an `Arc<str>` shares it instead of copying.
     #[must_use]
     pub fn new(collection: impl Into<Arc<str>>, name: impl Into<Arc<str>>) -> Self {
         Self { collection: collection.into(), name: name.into() }
@@ -37,11 +40,14 @@ impl Key {
 /// A value to write. The store inserts the write's revision, in decimal, at offset `revision_at`.
 #[derive(Debug, Clone, Default)]
 pub struct Content {
+    /// The value, without its revision.
     pub bytes: Bytes,
+    /// A byte offset into `bytes`. With `None` the value is stored as it is.
     pub revision_at: Option<usize>,
 }
 
 impl Content {
+    /// A value that does not contain its revision.
     #[must_use]
     pub fn plain(bytes: impl Into<Bytes>) -> Self {
         Self { bytes: bytes.into(), revision_at: None }
@@ -70,14 +76,19 @@ pub type CacheSlot = OnceLock<Arc<dyn Any + Send + Sync>>;
 /// One version of one key, shared by the index, the history and all readers.
 #[derive(Default)]
 pub struct Entry {
+    /// The content, in plaintext and with its revision inserted.
     pub value: Bytes,
+    /// The revision that created the key. It changes if the key is deleted and written again.
     pub created: Revision,
+    /// The revision that wrote this version.
     pub modified: Revision,
     /// Number of writes to the key since its creation, starting at 1.
     pub version: u64,
     /// Seconds since the Unix epoch.
     pub expires_at: Option<u64>,
+    /// The byte offset at which `value` contains `modified`, if it does.
     pub revision_at: Option<usize>,
+    /// Caches what a reader derives from the value, for all readers. It is not persisted.
     pub note: CacheSlot,
     /// A bitset that a reader derives from the value, so that ranges can skip entries without parsing them. See
     /// [`Range::tags`].
@@ -90,6 +101,7 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Returns the entry's name within its collection.
     #[must_use]
     pub fn name(&self) -> &str {
         self.name.as_deref().unwrap_or_default()
@@ -130,11 +142,15 @@ impl fmt::Debug for Entry {
 
 /// A change to one key.
 pub struct Event {
+    /// The revision of the transaction, which all of its events share.
     pub revision: Revision,
+    /// The key's name within the watched collection.
     pub name: Arc<str>,
     /// `None` when the key was deleted.
     pub entry: Option<Arc<Entry>>,
+    /// The version before the change; `None` when the key was created.
     pub prev: Option<Arc<Entry>>,
+    /// When the event entered the history in memory, from which its age is measured.
     pub at: Instant,
     /// Caches encodings of the event that all watchers share.
     pub note: CacheSlot,
@@ -164,7 +180,9 @@ impl fmt::Debug for Event {
 /// A precondition of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
+    /// The key does not exist.
     Absent,
+    /// The key exists, in any version.
     Present,
     /// Last written at this revision.
     Modified(Revision),
@@ -189,18 +207,33 @@ impl Condition {
 /// A condition on one key.
 #[derive(Debug, Clone)]
 pub struct Expectation {
+    /// The key to check, which the transaction need not write.
     pub key: Key,
+    /// What must be true of it.
     pub condition: Condition,
 }
 
 /// A write in a transaction.
 #[derive(Debug, Clone)]
 pub enum Write {
-    Put { key: Key, content: Content, ttl: Option<Duration> },
-    Delete { key: Key },
+    /// Creates or replaces a key.
+    Put {
+        /// The key to write.
+        key: Key,
+        /// Its new value.
+        content: Content,
+        /// The key is deleted after this time, in whole seconds. With `None` it stays, even if it had a TTL before.
+        ttl: Option<Duration>,
+    },
+    /// Removes a key. If it does not exist, there is no event.
+    Delete {
+        /// The key to remove.
+        key: Key,
+    },
 }
 
 impl Write {
+    /// Returns the key that is written or deleted.
     #[must_use]
     pub fn key(&self) -> &Key {
         match self {
@@ -225,8 +258,11 @@ pub type Guard = Arc<dyn Any + Send + Sync>;
 /// Writes that are applied atomically, at one revision, if all expectations hold.
 #[derive(Debug, Clone, Default)]
 pub struct Transaction {
+    /// Checked in order, against the state before the writes.
     pub expect: Vec<Expectation>,
+    /// Applied in order.
     pub writes: Vec<Write>,
+    /// Whether the writes must be on disk before they are acknowledged.
     pub durability: Durability,
     /// The caller's thread may block on the disk, which is cheaper than handing the write to the writer thread.
     pub may_block: bool,
@@ -238,14 +274,25 @@ pub struct Transaction {
 #[derive(Debug, Clone)]
 pub enum Outcome {
     /// `entries` has one item for each write, `None` for deletions.
-    Committed { revision: Revision, entries: Vec<Option<Arc<Entry>>> },
+    Committed {
+        /// The revision of all the writes.
+        revision: Revision,
+        /// The entries as stored, in the order of the writes.
+        entries: Vec<Option<Arc<Entry>>>,
+    },
     /// `index` is the expectation that failed and `current` the entry of its key.
-    Refused { index: usize, current: Option<Arc<Entry>> },
+    Refused {
+        /// A position in [`Transaction::expect`].
+        index: usize,
+        /// `None` if the key does not exist.
+        current: Option<Arc<Entry>>,
+    },
 }
 
 /// Which entries of a collection to read.
 #[derive(Debug, Clone, Default)]
 pub struct Range {
+    /// The collection to read, in the order of its names.
     pub collection: Arc<str>,
     /// Only names that start with this.
     pub prefix: String,
@@ -264,6 +311,7 @@ pub struct Range {
 /// The result of a range.
 #[derive(Debug, Clone)]
 pub struct Page {
+    /// In the order of their names.
     pub entries: Vec<Arc<Entry>>,
     /// The revision that the page was read at.
     pub revision: Revision,
@@ -277,8 +325,13 @@ pub struct Page {
 /// never behind writes acknowledged by this handle. The other methods are consistent.
 #[async_trait]
 pub trait Store: Send + Sync + 'static {
+    /// Applies a transaction atomically. An expectation that fails is an [`Outcome::Refused`], not an error. Dropping
+    /// the future does not undo a transaction that is under way.
     async fn commit(&self, transaction: Transaction) -> Result<Outcome, StoreError>;
+    /// Returns the key's current entry. It reflects every write acknowledged before the call, by any server.
     async fn get(&self, key: &Key) -> Result<Option<Arc<Entry>>, StoreError>;
+    /// Reads a page, as current as [`Store::get`] unless [`Range::at`] is set. Fails if that revision is compacted or
+    /// in the future.
     async fn range(&self, range: Range) -> Result<Page, StoreError>;
     /// Returns the latest revision. The `local_*` methods reflect it from then on.
     async fn revision(&self) -> Result<Revision, StoreError>;
@@ -286,15 +339,19 @@ pub trait Store: Send + Sync + 'static {
     fn watch(&self, collection: &str, prefix: &str, after: Revision) -> Result<Watch, StoreError>;
     /// Compacts the history, so that ranges at older revisions fail.
     async fn compact(&self, revision: Revision) -> Result<(), StoreError>;
+    /// Like [`Store::get`], from memory.
     fn local_get(&self, key: &Key) -> Option<Arc<Entry>>;
+    /// Returns all entries whose names start with `prefix`, in order, from memory.
     fn local_range(&self, collection: &str, prefix: &str) -> Vec<Arc<Entry>>;
     /// Like [`Store::range`], from memory.
     fn local_page(&self, range: &Range) -> Result<Page, StoreError>;
+    /// Returns the number of entries in a collection, from memory.
     fn local_count(&self, collection: &str) -> usize {
         self.local_size(collection).0
     }
     /// Returns the number of entries in a collection and the total size of their values.
     fn local_size(&self, collection: &str) -> (usize, usize);
+    /// Returns the revision that memory has reached.
     fn local_revision(&self) -> Revision;
     /// Returns the error that writes currently fail with, until one succeeds again.
     fn write_error(&self) -> Option<StoreError>;

@@ -11,6 +11,7 @@ pub struct SealId(pub u32);
 pub struct Sealed {
     /// The ciphertext, or `None` to store the value unchanged.
     pub value: Option<Vec<u8>>,
+    /// Identifies the key that the stored value is encrypted with.
     pub id: SealId,
 }
 
@@ -19,6 +20,7 @@ pub struct Sealed {
 pub struct Opened {
     /// The plaintext, or `None` if the stored value was not encrypted.
     pub value: Option<Vec<u8>>,
+    /// Identifies the key that the stored value is encrypted with.
     pub id: SealId,
 }
 

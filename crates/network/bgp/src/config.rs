@@ -5,8 +5,10 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 
+/// What a speaker announces and accepts, and whom it talks to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
+    /// The speaker's autonomous system.
     pub as_number: u32,
     /// Also the cluster ID of a route reflector.
     pub router_id: Ipv4Addr,
@@ -21,12 +23,16 @@ pub struct Config {
     pub accepted: BTreeSet<IpNet>,
     /// Routes to exactly these networks are used. One to a part of them would win over it, and is not.
     pub whole: BTreeSet<IpNet>,
+    /// The speakers to keep sessions with, by address.
     pub peers: BTreeMap<IpAddr, PeerConfig>,
 }
 
+/// The settings of one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerConfig {
+    /// The peer's autonomous system. It is an internal peer if that is the speaker's own.
     pub as_number: u32,
+    /// The TCP port to connect to, normally 179.
     pub port: u16,
 }
 

@@ -30,13 +30,16 @@ pub struct ConnectionId {
 pub enum Action {
     /// Connect, then call [`Speaker::connected`], or [`Speaker::lost`] after a failure or a timeout.
     Connect(ConnectionId, SocketAddr),
+    /// Write these bytes to the connection.
     Send(ConnectionId, Vec<u8>),
     /// Close the connection once its bytes are sent.
     Close(ConnectionId),
 }
 
+/// The state of the session with one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerStatus {
+    /// Whether the session is up, so that routes are exchanged.
     pub established: bool,
     /// When the session last came up or went down.
     pub since: Instant,
@@ -105,6 +108,7 @@ impl Speaker {
         }
     }
 
+    /// Processes bytes from a connection, which may end within a message. Those of an unknown peer are ignored.
     pub fn received(&mut self, id: ConnectionId, bytes: &[u8], now: Instant) {
         if let Some(peer) = self.peers.get_mut(&id.peer) {
             peer.received(id, bytes, &mut self.context, now);
@@ -152,6 +156,7 @@ impl Speaker {
         self.restarting_until.is_none()
     }
 
+    /// Reports every configured peer, in the order of their addresses.
     pub fn peers(&self) -> impl Iterator<Item = (IpAddr, PeerStatus)> {
         self.peers.iter().map(|(address, peer)| (*address, peer.status()))
     }

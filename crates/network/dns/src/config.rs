@@ -5,12 +5,14 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+/// Where the server listens, and which names it answers itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Config {
     /// The server's own addresses.
     pub listen: Vec<SocketAddr>,
     /// `cluster.local`
     pub cluster_domain: String,
+    /// Where queries for other names are forwarded.
     pub upstreams: Upstreams,
     /// TTL of cluster records and of negative responses.
     pub ttl_seconds: u32,
@@ -21,6 +23,7 @@ pub struct Config {
 pub enum Upstreams {
     /// The `nameserver` lines of a file, reloaded when it changes. The server's own addresses are skipped.
     ResolvConf(PathBuf),
+    /// These addresses, which never change.
     Fixed(Vec<SocketAddr>),
 }
 

@@ -2,12 +2,30 @@
 
 use std::net::SocketAddr;
 
+/// Why the DNS server or its Service could not be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// The cluster domain is not a DNS name.
     #[error("invalid cluster domain {domain:?}: {reason}")]
-    ClusterDomain { domain: String, reason: String },
+    ClusterDomain {
+        /// The configured value.
+        domain: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// A socket could not be bound.
     #[error("listen on {address}")]
-    Listen { address: SocketAddr, source: std::io::Error },
+    Listen {
+        /// The socket's address.
+        address: SocketAddr,
+        /// The operating system's error.
+        source: std::io::Error,
+    },
+    /// The API server did not accept the DNS Service or its endpoints.
     #[error("write the Service {name}")]
-    Service { name: String, source: coracle_client::Error },
+    Service {
+        /// The name of the Service.
+        name: String,
+        source: coracle_client::Error,
+    },
 }

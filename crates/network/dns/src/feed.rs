@@ -141,6 +141,7 @@ fn apply(server: &Server, message: Message) {
 pub struct FeedReader<R>(BufReader<R>);
 
 impl<R: AsyncRead + Unpin> FeedReader<R> {
+    /// Reads a feed from its start, with a buffer.
     pub fn new(reader: R) -> FeedReader<R> {
         FeedReader(BufReader::new(reader))
     }

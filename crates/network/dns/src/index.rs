@@ -112,6 +112,7 @@ impl Update {
 }
 
 impl Index {
+    /// Creates an index without objects.
     pub fn new() -> Index {
         Index::default()
     }

@@ -63,6 +63,7 @@ enum Step {
 }
 
 impl Server {
+    /// Creates a server without cluster records. It binds no socket, and fails if the cluster domain is invalid.
     pub fn new(config: &Config) -> Result<Arc<Server>, Error> {
         let upstream = UpstreamConfig::new(config.upstreams.clone(), config.listen.clone());
         Ok(Arc::new(Server {

@@ -2,15 +2,29 @@
 
 use std::io;
 
+/// The result of an operation on the host's network.
 pub type Result<T> = std::result::Result<T, Error>;
 
+/// Why an operation on the host's network failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The kernel or the netlink library rejected a request.
     #[error("{what}")]
-    Netlink { what: String, source: nlink::Error },
+    Netlink {
+        /// The operation that was attempted.
+        what: String,
+        /// The netlink error, which has the kernel's errno if there is one.
+        source: nlink::Error,
+    },
+    /// A file, a socket or another program failed.
     #[error("{what}")]
-    Io { what: String, source: io::Error },
+    Io {
+        /// The operation that was attempted.
+        what: String,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// The request cannot be carried out as it stands, for this reason.
     #[error("{0}")]
     Invalid(String),
 }

@@ -25,6 +25,7 @@ pub struct FloatingAddresses {
 /// An interface that can hold addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Interface {
+    /// The link's name, such as `eth0`.
     pub name: String,
     index: u32,
     /// `None` if the link is not Ethernet.

@@ -42,6 +42,7 @@ pub trait HostNet: Send + Sync + 'static {
     async fn routes(&self) -> Result<Vec<DeviceRoute>>;
     /// Routes `net` to the device, with `source` as the source address of the host's own packets.
     async fn replace_route(&self, net: IpNet, device: &str, source: IpAddr) -> Result<()>;
+    /// Undoes [`Self::replace_route`].
     async fn delete_route(&self, net: IpNet, device: &str) -> Result<()>;
     /// The main table, with the routes that the bridge's cluster has to other nodes set apart.
     async fn route_table(&self, bridge: &str) -> Result<RouteTable>;
@@ -86,6 +87,7 @@ pub struct Admitted {
 /// A firewall on the host that affects pod traffic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirewallFinding {
+    /// Describes the firewall, for the user.
     pub found: String,
     /// Whether Coracle lets pods through by itself.
     pub handled: bool,
@@ -99,60 +101,80 @@ impl std::fmt::Display for FirewallFinding {
     }
 }
 
+/// The desired state of a bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BridgeSpec {
+    /// The link's name, of at most 15 bytes.
     pub name: String,
+    /// The gateway addresses, with their prefix lengths.
     pub addresses: Vec<IpNet>,
+    /// In bytes.
     pub mtu: u32,
 }
 
+/// A veth pair that connects a namespace to a bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VethSpec {
     /// Name of the host's end.
     pub name: String,
+    /// The bridge that the host's end is attached to.
     pub bridge: String,
+    /// In bytes, for both ends.
     pub mtu: u32,
     /// The namespace of the other end, and its name there.
     pub netns: PathBuf,
+    /// The name of the end in `netns`.
     pub peer_name: String,
+    /// The MAC address of the end in `netns`.
     pub peer_mac: [u8; 6],
 }
 
 /// The location and addresses of a pod on the bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodAttachment {
+    /// The name of the bridge.
     pub bridge: String,
     /// The host's end of the pod's veth.
     pub port: String,
+    /// The MAC address of the pod's interface.
     pub mac: [u8; 6],
+    /// The pod's addresses, which resolve to `mac`.
     pub addresses: Vec<IpAddr>,
 }
 
 /// The interface inside a pod's namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodInterface {
+    /// The name inside the pod, such as `eth0`.
     pub name: String,
     /// The host's bridge, which has the gateways' addresses.
     pub bridge: String,
     /// Each is set as a single address (/32, /128): everything else is reached through the gateway.
     pub addresses: Vec<IpAddr>,
+    /// The next hops of the default routes, one per IP family.
     pub gateways: Vec<IpAddr>,
 }
 
+/// A route, reduced to where it leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceRoute {
+    /// The destination.
     pub net: IpNet,
+    /// The name of the output link.
     pub device: String,
 }
 
+/// A link that is attached to a bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Port {
+    /// The link's name on the host.
     pub name: String,
 }
 
 /// One UDP flow.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UdpFlow {
+    /// The client's address, before any SNAT.
     pub source: SocketAddr,
     /// The original destination.
     pub destination: SocketAddr,

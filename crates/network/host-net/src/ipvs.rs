@@ -58,7 +58,9 @@ pub type Frontend = (Proto, SocketAddr);
 /// The settings of a virtual server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
+    /// The algorithm that picks a real server, such as `rr`.
     pub scheduler: String,
+    /// How long a client sticks to its real server; `None` without session affinity.
     pub persistence_seconds: Option<u32>,
     /// Tells a program's virtual servers from those of others, which have 0. IPVS has no field for this, so it is the
     /// upper half of the flags, which the kernel stores and does not interpret.
@@ -68,7 +70,9 @@ pub struct Options {
 /// A real server, reached by NAT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RealServer {
+    /// The endpoint's address and port.
     pub address: SocketAddr,
+    /// Its share of new connections. With 0 it gets none, and keeps the existing ones.
     pub weight: u32,
     /// Active and inactive.
     pub connections: u32,
@@ -122,11 +126,13 @@ impl Ipvs {
         }
     }
 
+    /// Removes a virtual server with all of its real servers.
     pub fn delete_virtual_server(&mut self, frontend: Frontend) -> Result<()> {
         let result = self.request(DEL_SERVICE, NLM_F_ACK, Attrs::new().nest(ATTR_SERVICE, identify(frontend)));
         result.map(drop).context(|| format!("delete IPVS virtual server {}", frontend.1))
     }
 
+    /// Lists the real servers of a virtual server, as the kernel has them.
     pub fn real_servers(&mut self, frontend: Frontend) -> Result<Vec<RealServer>> {
         let listed = self.request(GET_DEST, NLM_F_DUMP, Attrs::new().nest(ATTR_SERVICE, identify(frontend)));
         let listed = listed.context(|| format!("list the real servers of {}", frontend.1))?;
@@ -152,6 +158,7 @@ impl Ipvs {
         self.change_real_server(if exists { SET_DEST } else { NEW_DEST }, frontend, address, &numbers)
     }
 
+    /// Removes one real server from a virtual server.
     pub fn delete_real_server(&mut self, frontend: Frontend, address: SocketAddr) -> Result<()> {
         self.change_real_server(DEL_DEST, frontend, address, &[])
     }

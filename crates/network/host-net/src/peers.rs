@@ -18,7 +18,9 @@ pub type PublicKey = [u8; 32];
 /// A route of the main table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteEntry {
+    /// The destination.
     pub net: IpNet,
+    /// The next hop; `None` if the destination is on the link.
     pub gateway: Option<IpAddr>,
     /// Empty for a route that has none or several.
     pub device: String,
@@ -48,24 +50,36 @@ pub struct RouteTable {
 /// The settings of a tunnel device that can only change by replacing it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TunnelKind {
+    /// Ethernet in UDP.
     Vxlan {
+        /// The VXLAN network identifier, which all nodes share.
         vni: u32,
+        /// The UDP port of all nodes.
         port: u16,
+        /// The source address of the outer packets.
         local: IpAddr,
+        /// The device's MAC address, to which peers send their frames.
         mac: Mac,
     },
+    /// IPv4 in IPv4.
     Ipip {
+        /// The source address of the outer packets.
         local: Ipv4Addr,
     },
+    /// The kernel's WireGuard, whose keys and peers are set separately.
     Wireguard,
     /// Created by [`crate::Tun::open`].
     Tun,
 }
 
+/// The desired state of a tunnel device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TunnelSpec {
+    /// The link's name, of at most 15 bytes.
     pub name: String,
+    /// The encapsulation.
     pub kind: TunnelKind,
+    /// In bytes.
     pub mtu: u32,
     /// Each is set as a single address (/32, /128).
     pub addresses: Vec<IpAddr>,
@@ -80,15 +94,19 @@ pub struct VxlanPeers {
     pub fdb: BTreeMap<Mac, SocketAddr>,
 }
 
+/// How to reach one peer of a WireGuard device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WireguardPeer {
+    /// The peer's UDP address.
     pub endpoint: SocketAddr,
     /// The networks that are sent to the peer, and accepted from it.
     pub allowed: BTreeSet<IpNet>,
 }
 
+/// What a WireGuard device reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WireguardState {
+    /// The device's own key, by which peers know it.
     pub public_key: PublicKey,
     /// By peer, including handshakes and keepalives.
     pub received_bytes: BTreeMap<PublicKey, u64>,
@@ -97,7 +115,9 @@ pub struct WireguardState {
 /// Traffic between nodes that the firewalls of other programs must accept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Opening {
+    /// A UDP destination port.
     Udp(u16),
+    /// A TCP destination port.
     Tcp(u16),
     /// An IP protocol, by number.
     Protocol(u8),

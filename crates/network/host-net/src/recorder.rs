@@ -32,6 +32,7 @@ struct State {
 }
 
 impl Recorder {
+    /// Creates a host that has recorded no calls.
     pub fn new() -> Recorder {
         Recorder::default()
     }

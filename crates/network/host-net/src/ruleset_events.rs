@@ -39,6 +39,7 @@ impl RulesetEvents {
         Self(None)
     }
 
+    /// Creates a subscription, and the sender that feeds it. The channel is bounded.
     #[must_use]
     pub fn channel() -> (mpsc::Sender<RulesetEvent>, Self) {
         let (sender, receiver) = mpsc::channel(EVENTS_MAX);

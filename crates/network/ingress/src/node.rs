@@ -28,6 +28,7 @@ const TICK: Duration = Duration::from_secs(2);
 /// Configuration of a node's proxy.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// The name of this node's Node object.
     pub node_name: String,
     /// The address on which ports 80 and 443 are bound.
     pub listen: IpAddr,

@@ -36,20 +36,30 @@ pub type Advertise = Box<dyn Fn(BTreeSet<IpAddr>) + Send + Sync>;
 
 /// Configuration of a node's half.
 pub struct Config {
+    /// The name of this node's Node object.
     pub node_name: String,
     /// The TCP sockets of the node's components, which the service proxy never redirects.
     pub host_sockets: Vec<SocketAddr>,
+    /// The names of the table and the file that are left on the host.
     pub state: HostState,
     /// Set if the pod network speaks BGP.
     pub advertise: Option<Advertise>,
 }
 
+/// Why the load balancer's state on a node could not be changed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// An operation on the host's network failed.
     #[error(transparent)]
     Host(#[from] coracle_host_net::Error),
+    /// The state file could not be read or written.
     #[error("{}: {cause}", path.display())]
-    File { path: PathBuf, cause: std::io::Error },
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The operating system's error.
+        cause: std::io::Error,
+    },
 }
 
 /// Runs until the future is dropped. Failures are logged and retried.

@@ -13,19 +13,25 @@ pub struct Range {
     last: IpAddr,
 }
 
+/// Why a text is not a usable range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RangeError {
+    /// It is neither a CIDR nor two addresses with a dash.
     #[error("not a CIDR such as 192.0.2.240/28, or a range such as 192.0.2.240-192.0.2.250")]
     Syntax,
+    /// The CIDR does not start at its network address. Holds the one that does.
     #[error("has bits set beyond its prefix: did you mean {0}?")]
     HostBits(IpNet),
+    /// The ends are reversed, or of different families.
     #[error("must end in the IP family of its start, and not before it")]
     Order,
+    /// It has addresses that cannot be given to a Service.
     #[error("must not contain unspecified, loopback, link-local or multicast addresses")]
     Special,
 }
 
 impl Range {
+    /// Returns whether any address is in both the range and the network.
     #[must_use]
     pub fn overlaps(&self, net: &IpNet) -> bool {
         self.first <= net.broadcast() && net.network() <= self.last

@@ -24,8 +24,10 @@ pub use enforcer::Enforcer;
 pub use gate::Gate;
 pub use tables::reset;
 
+/// How to find this node's pods, and where to put their rules.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// The name of this node's Node object.
     pub node_name: String,
     /// Name of the nftables tables.
     pub table: String,

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use coracle_nft::Proto;
 use ipnet::IpNet;
 
+/// The names and networks of one node's pod network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// Name of the bridge; at most 15 bytes. Two clusters on one host need two names.

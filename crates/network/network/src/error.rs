@@ -2,33 +2,85 @@
 
 use std::path::PathBuf;
 
+/// Why the pod network, or a pod's part of it, could not be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// An operation on the host's network failed.
     #[error("{}", .0.chain())]
     Host(coracle_host_net::Error),
+    /// The node has no range to take an address from yet.
     #[error("no pod CIDR has been assigned to this node")]
     NoPodCidr,
+    /// A pod CIDR is malformed or unusable.
     #[error("invalid pod CIDR {cidr:?}: {reason}")]
-    InvalidPodCidr { cidr: String, reason: String },
+    InvalidPodCidr {
+        /// The value as it was given.
+        cidr: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// The node got another pod CIDR while pods have addresses from the current one.
     #[error("the pod CIDR cannot change from {old} to {new} while {pods} pods use it")]
-    PodCidrInUse { old: String, new: String, pods: usize },
+    PodCidrInUse {
+        /// The current pod CIDR.
+        old: String,
+        /// The requested one.
+        new: String,
+        /// How many pods use the current one.
+        pods: usize,
+    },
+    /// A network of the cluster overlaps one that the host already routes.
     #[error(
         "the {what} {cidr} cannot be used: {conflict} is routed to {device} on this host: choose another network with --{} for a new cluster; one that is stopped frees its networks with `coracle reset --keep-data --data-dir FOLDER`",
         what.to_lowercase().replace(' ', "-")
     )]
-    CidrInUse { what: &'static str, cidr: ipnet::IpNet, conflict: ipnet::IpNet, device: String },
+    CidrInUse {
+        /// Which network, in words that match its flag.
+        what: &'static str,
+        /// The cluster's network.
+        cidr: ipnet::IpNet,
+        /// The destination of the existing route.
+        conflict: ipnet::IpNet,
+        /// The link of the existing route.
+        device: String,
+    },
+    /// Every address of this pod CIDR is allocated.
     #[error("no address is left in pod CIDR {0}")]
     Exhausted(ipnet::IpNet),
+    /// A pod has more host ports than can be mapped.
     #[error("host port {host_port}/{protocol} of pod {pod}: only {max} ports of one sandbox are mapped")]
-    TooManyHostPorts { pod: String, host_port: u16, protocol: &'static str, max: usize },
+    TooManyHostPorts {
+        /// The pod that asks for them.
+        pod: String,
+        /// A port beyond the limit.
+        host_port: u16,
+        /// The protocol of that port.
+        protocol: &'static str,
+        /// The limit.
+        max: usize,
+    },
+    /// A pod's bandwidth annotation is malformed or out of range.
     #[error("annotation {key}: {value:?} is not a rate from 1k to 1P bits per second, such as 10M")]
-    InvalidBandwidth { key: &'static str, value: String },
+    InvalidBandwidth {
+        /// The annotation's key.
+        key: &'static str,
+        /// The annotation's value.
+        value: String,
+    },
+    /// The network between nodes could not be set up.
     #[error("{0}")]
     Overlay(String),
+    /// A CNI plugin failed, or its configuration is unusable.
     #[error("{0}")]
     Cni(String),
+    /// The file that records changes to the host, for undoing them, could not be written.
     #[error("write the network journal {}: {source}", path.display())]
-    Journal { path: PathBuf, source: std::io::Error },
+    Journal {
+        /// The file.
+        path: PathBuf,
+        /// The operating system's error.
+        source: std::io::Error,
+    },
 }
 
 impl From<coracle_host_net::Error> for Error {

@@ -12,6 +12,7 @@ use crate::{Config, overlay};
 pub struct Leftover {
     /// `link coracle0`, `nftables table ip coracle-network`, `sysctl net/ipv4/ip_forward`.
     pub what: String,
+    /// The error of the attempt.
     pub reason: String,
 }
 

@@ -9,28 +9,46 @@ pub enum Change {
     ReplaceTable,
     /// Deletes the table if it exists.
     DeleteTable,
+    /// Declares an empty set or map.
     AddSet {
+        /// Its name within the table.
         name: String,
+        /// Its types and flags.
         set: Set,
     },
+    /// Declares an empty chain.
     AddChain {
+        /// Its name within the table.
         name: String,
+        /// `None` for a regular chain.
         hook: Option<ChainHook>,
     },
+    /// Removes all rules of the named chain.
     FlushChain(String),
+    /// Appends a rule.
     AddRule {
+        /// The chain to append to.
         chain: String,
+        /// The rule, whose sets and target chains must exist by now.
         rule: Rule,
     },
+    /// Removes elements from a set or map.
     DeleteElements {
+        /// The name of the set or map.
         set: String,
+        /// The keys of the elements.
         keys: Vec<Key>,
     },
+    /// Adds elements to a set or map.
     AddElements {
+        /// The name of the set or map.
         set: String,
+        /// The keys, each with its data if this is a map.
         elements: Vec<(Key, Option<Data>)>,
     },
+    /// Deletes the named chain, to which nothing may refer any more.
     DeleteChain(String),
+    /// Deletes the named set, to which no rule may refer any more.
     DeleteSet(String),
 }
 

@@ -12,9 +12,12 @@ use crate::base::{CLUSTER_IPS, NO_ENDPOINT_SERVICES, SERVICE_IPS};
 pub enum Translation {
     /// The chain sends it to one of the endpoints.
     To {
+        /// The name of the chain that picks the endpoint.
         chain: String,
+        /// The endpoints that it picks from.
         endpoints: BTreeSet<SocketAddr>,
     },
+    /// The Service has no usable endpoint on any node.
     NoEndpoints,
     /// The traffic policy is Local, and all endpoints are on other nodes.
     NoLocalEndpoints,

@@ -63,6 +63,7 @@ pub struct Listing {
 }
 
 impl Listing {
+    /// Reads the output of `iptables-save`. `owner` identifies the cluster whose chains are looked for.
     pub fn parse(saved: &str, owner: &str) -> Listing {
         let (mut listing, mut current, (_, owner_chain)) = (Listing::default(), None, owner_chain(owner));
         for line in saved.lines() {
@@ -124,6 +125,7 @@ impl Listing {
 }
 
 impl Ruleset {
+    /// Returns the number of chains in all tables.
     pub fn chain_count(&self) -> usize {
         self.0.len()
     }

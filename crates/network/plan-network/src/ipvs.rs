@@ -30,9 +30,12 @@ const DRAINING: &str = "to-ipvs-if-established";
 /// The protocol and address that clients connect to.
 pub type Frontend = (Proto, SocketAddr);
 
+/// The desired state of IPVS for one address and port of a Service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VirtualServer {
+    /// How long a client sticks to its real server; `None` without session affinity.
     pub persistence_seconds: Option<u32>,
+    /// The endpoints that get new connections.
     pub real_servers: BTreeSet<SocketAddr>,
 }
 

@@ -42,13 +42,17 @@ use ipnet::IpNet;
 /// The part of the kernel that translates Service addresses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mode {
+    /// One nftables table, with maps from Service addresses to chains.
     #[default]
     Nftables,
+    /// Chains with kube-proxy's names.
     Iptables,
+    /// IPVS virtual servers.
     Ipvs,
 }
 
 impl Mode {
+    /// Every mode.
     pub const ALL: [Mode; 3] = [Mode::Nftables, Mode::Iptables, Mode::Ipvs];
 
     /// The value of kube-proxy's `--proxy-mode`.
@@ -64,8 +68,11 @@ impl Mode {
 /// The inputs of the rules that do not come from Services.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
+    /// The part of the kernel that translates Service addresses.
     pub mode: Mode,
+    /// The IP family to plan for. A dual-stack node has a planner for each.
     pub family: Family,
+    /// The node that the rules are for.
     pub node: Node,
     /// Packets to an unallocated address in these networks are dropped.
     pub service_cidrs: Vec<IpNet>,
@@ -76,6 +83,7 @@ pub struct Settings {
 /// The properties of the node that the rules depend on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Node {
+    /// The name of this node's Node object.
     pub name: String,
     /// Label `topology.kubernetes.io/zone`.
     pub zone: Option<String>,

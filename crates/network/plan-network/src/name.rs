@@ -7,11 +7,14 @@ use coracle_nft::Proto;
 /// The namespace and name of a Service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceName {
+    /// The namespace of the Service and of its EndpointSlices.
     pub namespace: String,
+    /// The name of the Service.
     pub name: String,
 }
 
 impl ServiceName {
+    /// Takes the parts as they are, without validation.
     pub fn new(namespace: impl Into<String>, name: impl Into<String>) -> ServiceName {
         ServiceName { namespace: namespace.into(), name: name.into() }
     }

@@ -18,6 +18,7 @@ use crate::{ServiceName, Settings};
 /// The response on a Service's health check node port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthCheck {
+    /// The Service, which the response's body names.
     pub service: ServiceName,
     /// Ready endpoints on this node.
     pub local_endpoints: usize,
@@ -39,11 +40,13 @@ pub struct Planner {
 }
 
 impl Planner {
+    /// Creates a planner that knows no Services.
     pub fn new(settings: Settings) -> Planner {
         let (by_service, claims, udp) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         Planner { settings, by_service, claims, udp, udp_generation: 0 }
     }
 
+    /// Returns the settings that the rules are planned with.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }

@@ -20,6 +20,7 @@ pub struct Workload {
 pub(crate) type NamedPorts = BTreeSet<(String, Proto, u16)>;
 
 impl Workload {
+    /// Extracts what policies match. Named ports are those of the containers and sidecars.
     pub fn of(pod: &Pod) -> Workload {
         let mut ports = NamedPorts::new();
         if let Some(spec) = &pod.spec {
@@ -43,6 +44,7 @@ impl Workload {
 /// A sandbox on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalPod {
+    /// The namespace of its pod, whose policies may select it.
     pub namespace: String,
     /// `None` if its Pod object is unknown. It is then isolated as far as any policy of its namespace could isolate it.
     pub workload: Option<Arc<Workload>>,

@@ -15,8 +15,11 @@ use crate::{LocalPod, Planner, Settings, Workload, base};
 
 /// The objects that policies depend on.
 pub struct Cluster<'a> {
+    /// The policies of all namespaces.
     pub policies: &'a [NetworkPolicy],
+    /// The Namespaces, whose labels namespace selectors match.
     pub namespaces: &'a [Namespace],
+    /// The addresses of the cluster's DNS servers.
     pub dns_servers: &'a [IpAddr],
 }
 
@@ -24,8 +27,11 @@ pub struct Cluster<'a> {
 pub struct Connection<'a> {
     /// Each address comes with its pod, if it is in the pod network.
     pub source: (IpAddr, Option<&'a Pod>),
+    /// The endpoint's address, with its pod if it has one.
     pub destination: (IpAddr, Option<&'a Pod>),
+    /// The transport protocol.
     pub protocol: Proto,
+    /// The destination port on the endpoint, not that of a Service.
     pub port: u16,
 }
 
@@ -39,6 +45,7 @@ pub struct Decision {
 }
 
 impl Decision {
+    /// Returns whether no policy selects the pod, or at least one allows the connection.
     pub fn is_allowed(&self) -> bool {
         self.selecting.is_empty() || !self.allowing.is_empty()
     }

@@ -31,7 +31,9 @@ use coracle_nft::Family;
 /// The inputs of the rules that do not come from API objects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
+    /// The IP family to plan for. A dual-stack node has a planner for each.
     pub family: Family,
+    /// The name of this node's Node object.
     pub node_name: String,
     /// The interface behind which the node's pods are.
     pub bridge: String,

@@ -18,8 +18,11 @@ use crate::policy::Policy;
 /// A policy that allows less than it says.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Warning {
+    /// The NetworkPolicy to report the Event for.
     pub policy: ObjectKey,
+    /// The Event's reason, in upper camel case.
     pub reason: &'static str,
+    /// The Event's message.
     pub message: String,
 }
 
@@ -52,6 +55,7 @@ pub struct Planner {
 }
 
 impl Planner {
+    /// Creates a planner that knows no policies or pods.
     pub fn new(settings: Settings) -> Planner {
         Planner {
             settings,
@@ -69,6 +73,7 @@ impl Planner {
         }
     }
 
+    /// Returns the IP family that the rules are for.
     pub fn family(&self) -> Family {
         self.settings.family
     }

@@ -18,9 +18,12 @@ use ipnet::IpNet;
 use crate::endpoint::{Endpoint, Labels};
 use crate::ranges::{self, Range};
 
+/// The side of a connection that a policy's pod is on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Direction {
+    /// Connections to the pod.
     Ingress,
+    /// Connections from the pod.
     Egress,
 }
 

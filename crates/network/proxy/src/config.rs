@@ -9,9 +9,12 @@ use ipnet::IpNet;
 /// The IPVS schedulers that can be chosen; the first is the default.
 pub const IPVS_SCHEDULERS: [&str; 11] = ["rr", "wrr", "lc", "wlc", "lblc", "lblcr", "sh", "dh", "sed", "nq", "mh"];
 
+/// The settings of one node's proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
+    /// The name of this node's Node object.
     pub node_name: String,
+    /// The part of the kernel that translates Service addresses.
     pub mode: Mode,
     /// One of [`IPVS_SCHEDULERS`].
     pub ipvs_scheduler: String,

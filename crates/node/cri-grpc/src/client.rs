@@ -27,6 +27,7 @@ const HEALTH_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Where a runtime is.
 #[derive(Debug, Clone)]
 pub struct RemoteConfig {
+    /// The Unix socket of the runtime service.
     pub socket: PathBuf,
     /// The socket of the image service, which is usually the same.
     pub image_socket: PathBuf,

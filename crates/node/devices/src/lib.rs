@@ -33,10 +33,23 @@ pub use crate::plugins::ResourceCount;
 /// Why the managers cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// A file that records allocations is unusable, so that a device or CPU could be given out twice.
     #[error("{}: {reason}; restore the file, or drain the node and delete it", path.display())]
-    Checkpoint { path: PathBuf, reason: String },
+    Checkpoint {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// A socket could not be bound.
     #[error("listen on {}: {reason}", path.display())]
-    Listen { path: PathBuf, reason: std::io::Error },
+    Listen {
+        /// The socket's path.
+        path: PathBuf,
+        /// The operating system's error.
+        reason: std::io::Error,
+    },
+    /// The CPU topology cannot be read, or the policy's settings do not suit it.
     #[error("CPU manager: {0}")]
     CpuPolicy(String),
 }
@@ -44,7 +57,9 @@ pub enum Error {
 /// Why a pod has to wait, as the reason and message of an event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
+    /// The Event's reason, in upper camel case.
     pub reason: &'static str,
+    /// The Event's message.
     pub message: String,
 }
 
@@ -53,12 +68,15 @@ pub type Warn = Arc<dyn Fn(&str, &str) + Send + Sync>;
 
 /// What the managers need of the kubelet.
 pub struct Config {
+    /// The name of this node's Node object.
     pub node_name: String,
     /// The kubelet's root directory, which gets the sockets and checkpoints.
     pub root_dir: PathBuf,
+    /// Whether containers can get exclusive CPUs.
     pub cpu: CpuPolicy,
     /// Authenticates as the node.
     pub client: Client,
+    /// Reports problems as Events of the Node.
     pub warn: Warn,
     /// Ends all tasks.
     pub stop: CancellationToken,

@@ -1,7 +1,9 @@
 //! Build errors.
 
+/// The result of parsing, planning or building.
 pub type Result<T> = std::result::Result<T, Error>;
 
+/// Why a build failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An instruction or its input is invalid or not supported.
@@ -9,17 +11,31 @@ pub enum Error {
     Invalid(String),
     /// A `RUN` instruction failed.
     #[error("process {command:?} did not complete successfully: exit code: {code}")]
-    Command { command: String, code: i32 },
+    Command {
+        /// The command line.
+        command: String,
+        /// Its exit code, which is not 0.
+        code: i32,
+    },
     /// The [`crate::Backend`] failed.
     #[error("{0}")]
     Backend(Box<dyn std::error::Error + Send + Sync>),
+    /// An operation of the image store failed.
     #[error(transparent)]
     Image(#[from] coracle_image::Error),
+    /// A file operation or another system call failed.
     #[error(transparent)]
     Host(#[from] coracle_host::Error),
     /// Another error, with the place that caused it.
     #[error("{file}:{line}: {error}")]
-    At { file: String, line: usize, error: Box<Error> },
+    At {
+        /// The name of the Dockerfile.
+        file: String,
+        /// The line of the instruction, counted from 1.
+        line: usize,
+        /// What went wrong there.
+        error: Box<Error>,
+    },
 }
 
 impl Error {

@@ -22,33 +22,49 @@ pub(crate) const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 /// The type of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
+    /// A regular file.
     File,
+    /// A directory, whose content comes in entries of its own.
     Directory,
+    /// A symbolic link, whose target need not exist.
     Symlink,
+    /// Another name for an earlier entry.
     HardLink,
+    /// A character device file.
     CharDevice,
+    /// A block device file.
     BlockDevice,
+    /// A named pipe.
     Fifo,
 }
 
 /// The attributes of an inode.
 #[derive(Debug, Clone, Default)]
 pub struct Metadata {
+    /// The owning user.
     pub uid: u32,
+    /// The owning group.
     pub gid: u32,
+    /// The permission bits, with setuid, setgid and sticky but without the file type.
     pub mode: u32,
+    /// The time of the last modification.
     pub mtime: Timespec,
+    /// The names and values of extended attributes.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 /// An entry of an archive, with its PAX and GNU extension headers applied.
 #[derive(Debug, Clone)]
 pub struct Entry {
+    /// The type of file.
     pub kind: Kind,
+    /// The name as the archive has it. It is untrusted, and need not be UTF-8.
     pub path: Vec<u8>,
+    /// What a symbolic or hard link points to.
     pub link_target: Vec<u8>,
     /// Major and minor number.
     pub device: (u32, u32),
+    /// The owner, mode, time and extended attributes.
     pub metadata: Metadata,
 }
 

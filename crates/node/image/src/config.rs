@@ -19,6 +19,7 @@ const SAVED_FILE: &str = "registries.json";
 /// The store's location and registry settings.
 #[derive(Debug, Clone, Default)]
 pub struct Config {
+    /// The store's directory, which the node and the image commands share.
     pub dir: PathBuf,
     /// Registries (`host:port`) that are accessed without TLS. Those on this machine need no entry.
     pub insecure_registries: Vec<String>,

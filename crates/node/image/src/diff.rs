@@ -12,8 +12,11 @@ const DEPTH_MAX: usize = 200;
 /// How a file differs from the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeKind {
+    /// The image does not have it.
     Added,
+    /// The image has another version of it.
     Changed,
+    /// Only the image has it.
     Deleted,
 }
 
@@ -31,6 +34,7 @@ impl std::fmt::Display for ChangeKind {
 /// A file that differs from the image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
+    /// What happened to the file.
     pub kind: ChangeKind,
     /// Absolute.
     pub path: PathBuf,

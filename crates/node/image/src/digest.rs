@@ -45,6 +45,7 @@ impl Digest {
         self.0.split_once(':').unwrap_or_default().1
     }
 
+    /// Returns the whole digest, with its algorithm.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

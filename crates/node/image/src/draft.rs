@@ -39,6 +39,7 @@ pub struct Draft {
 
 /// The changes of a container that become an image.
 pub struct Commit<'a> {
+    /// The image that the container was created from.
     pub parent: &'a ImageRecord,
     /// The upper directory of an overlay without `redirect_dir` and `metacopy`.
     pub upper: &'a Path,
@@ -46,7 +47,9 @@ pub struct Commit<'a> {
     pub exclude: &'a [PathBuf],
     /// The parent's configuration with any changes.
     pub config: ImageConfig,
+    /// The entry to append to the parent's history.
     pub history: History,
+    /// The names to give the new image.
     pub names: &'a [Reference],
 }
 

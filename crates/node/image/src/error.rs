@@ -3,6 +3,7 @@
 /// Result of an image operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
+/// Why an operation on images failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The image reference is malformed.
@@ -20,6 +21,7 @@ pub enum Error {
     /// The content is malformed or does not match its digest.
     #[error("{0}")]
     Corrupt(String),
+    /// A file operation or another system call failed.
     #[error(transparent)]
     Host(#[from] coracle_host::Error),
     /// A `hosts.toml`, a certificate file or a proxy setting is invalid.

@@ -15,18 +15,22 @@ use crate::{Digest, ImageRecord, ImageStore, ProcessConfig, Reference, Result};
 pub struct NewFile {
     /// Relative to the root, such as `bin/app`.
     pub path: String,
+    /// The permission bits, such as `0o644`.
     pub mode: u32,
+    /// The type of the file, and what it holds.
     pub content: NewContent,
 }
 
 /// The content of a file in a new image.
 #[derive(Debug, Clone)]
 pub enum NewContent {
+    /// A regular file with these bytes.
     Bytes(Vec<u8>),
     /// A copy of a local file.
     CopyOf(PathBuf),
     /// A symlink to this target.
     Link(String),
+    /// A directory.
     Folder,
 }
 

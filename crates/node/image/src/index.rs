@@ -23,6 +23,7 @@ const INDEX_FILE: &str = "index.json";
 pub struct ImageRecord {
     /// Digest of the configuration.
     pub id: Digest,
+    /// The digest of the manifest, for this platform and not of an index.
     pub manifest: Digest,
     /// Total transfer size of the manifest, configuration and layers, in bytes.
     pub size: u64,

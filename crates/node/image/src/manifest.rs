@@ -174,13 +174,19 @@ pub struct ImageConfig {
     /// An RFC 3339 time.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub created: String,
+    /// Who made it; may be empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub author: String,
+    /// The `GOARCH` name, such as `amd64`.
     pub architecture: String,
+    /// The variant of the CPU, such as `v7`; may be empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub variant: String,
+    /// The `GOOS` name, such as `linux`.
     pub os: String,
+    /// How containers of the image run by default.
     pub config: ProcessConfig,
+    /// The digests of the uncompressed layers.
     pub rootfs: RootFs,
     /// The steps that made the image, the oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -191,12 +197,16 @@ pub struct ImageConfig {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct History {
+    /// An RFC 3339 time.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub created: String,
+    /// The instruction or command.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub created_by: String,
+    /// Who made it; may be empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub author: String,
+    /// Free text, such as the message of a commit.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub comment: String,
     /// Whether the step changed only the configuration.
@@ -210,14 +220,19 @@ pub struct History {
 pub struct Healthcheck {
     /// `["NONE"]`, `["CMD", program, ...]` or `["CMD-SHELL", command]`.
     pub test: Vec<String>,
+    /// The time between checks.
     #[serde(skip_serializing_if = "is_default")]
     pub interval: i64,
+    /// A check that takes longer has failed.
     #[serde(skip_serializing_if = "is_default")]
     pub timeout: i64,
+    /// How long after the start failures do not count.
     #[serde(skip_serializing_if = "is_default")]
     pub start_period: i64,
+    /// The time between checks during `start_period`.
     #[serde(skip_serializing_if = "is_default")]
     pub start_interval: i64,
+    /// The number of consecutive failures that make the container unhealthy.
     #[serde(skip_serializing_if = "is_default")]
     pub retries: i64,
 }
@@ -240,21 +255,31 @@ pub struct RootFs {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ProcessConfig {
+    /// `user[:group]`, as names or numbers; empty for root.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub user: String,
+    /// `NAME=value` entries.
     pub env: Vec<String>,
+    /// The program and its first arguments.
     pub entrypoint: Vec<String>,
+    /// Appended to `entrypoint`, or the whole command if that is empty.
     pub cmd: Vec<String>,
+    /// Empty for `/`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub working_dir: String,
+    /// A signal's name or number; empty for `SIGTERM`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stop_signal: String,
+    /// Metadata from `LABEL` instructions.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
+    /// The paths of `VOLUME` instructions. Only the keys matter.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<String, coracle_json::Value>,
+    /// Ports such as `80/tcp`. Only the keys matter.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed_ports: BTreeMap<String, coracle_json::Value>,
+    /// For containers outside of pods; pods have probes instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub healthcheck: Option<Healthcheck>,
     /// Runs the shell form of Dockerfile instructions.

@@ -9,11 +9,16 @@ use crate::Digest;
 pub enum Transfer {
     /// The destination has the layer already.
     Exists,
+    /// The layer is being transferred.
     Bytes {
+        /// Bytes transferred so far.
         done: u64,
+        /// The size of the layer's archive.
         total: u64,
     },
+    /// The layer is being unpacked.
     Extracting,
+    /// The destination has the layer now.
     Done,
 }
 
@@ -22,6 +27,7 @@ pub enum Transfer {
 pub struct Progress(Option<Arc<dyn Fn(&Digest, Transfer) + Send + Sync>>);
 
 impl Progress {
+    /// Calls `report` with a layer's digest whenever its state changes, possibly from several threads.
     pub fn new(report: impl Fn(&Digest, Transfer) + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(report)))
     }

@@ -13,7 +13,9 @@ const RESPONSE_BYTES_MAX: usize = 16 << 10;
 /// The values of `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`. An empty URL means no proxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Proxies {
+    /// The URL of the proxy for plain HTTP.
     pub http: String,
+    /// The URL of the proxy for HTTPS.
     pub https: String,
     /// Hosts, domains and networks that are reached directly.
     pub except: Vec<String>,

@@ -24,12 +24,14 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct PullOptions {
     /// Pins the image, and downloads even the archives of layers that are unpacked, so that it can be pushed.
     pub keep: bool,
+    /// Receives the state of each layer.
     pub progress: Progress,
 }
 
 /// The result of a pull.
 #[derive(Debug, Clone)]
 pub struct Pulled {
+    /// The image as it is now in the store.
     pub image: ImageRecord,
     /// The digest of the manifest or index that the name resolved to.
     pub digest: Digest,

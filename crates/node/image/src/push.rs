@@ -17,7 +17,9 @@ const CONCURRENT_UPLOADS_MAX: usize = 3;
 /// The manifest that a push has stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pushed {
+    /// The digest by which the image can be pulled from the registry.
     pub digest: Digest,
+    /// The size of the manifest itself in bytes, without the layers.
     pub size: u64,
 }
 

@@ -12,9 +12,13 @@ const DEFAULT_REGISTRY: &str = "docker.io";
 /// `registry/repository[:tag][@digest]`. Source: distribution specification and the grammar of distribution/reference.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Reference {
+    /// The host, with its port if it has one. It is `docker.io` if the text names none.
     pub registry: String,
+    /// The path within the registry, such as `library/nginx`.
     pub repository: String,
+    /// A name that the registry may move to another image.
     pub tag: Option<String>,
+    /// Pins the content, and takes precedence over the tag.
     pub digest: Option<Digest>,
 }
 

@@ -56,6 +56,7 @@ pub(crate) struct LayerChain {
 pub struct Temporary(PathBuf);
 
 impl Temporary {
+    /// Returns the path, which is valid until this is dropped.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0
@@ -111,11 +112,13 @@ impl ImageStore {
         Ok(store)
     }
 
+    /// Returns the settings that the store was opened with.
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.inner.config
     }
 
+    /// Returns the store's root directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.inner.config.dir

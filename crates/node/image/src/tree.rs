@@ -106,6 +106,7 @@ impl TreeNode {
         }
     }
 
+    /// Returns whether this is a directory itself, and not a link to one.
     #[must_use]
     pub fn is_dir(&self) -> bool {
         self.kind() == Some(Kind::Directory)

@@ -17,6 +17,7 @@ pub struct CgroupTree {
 }
 
 impl CgroupTree {
+    /// Describes the tree below `root`. It creates nothing.
     #[must_use]
     pub fn new(root: &str, driver: CgroupDriver) -> Self {
         Self { root: root.to_owned(), driver }

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Taint;
 pub struct Cloud {
     /// Whether the Node registers with a taint, and its addresses are reported only while it has none.
     pub is_external: bool,
+    /// The `spec.providerID` that the Node registers with.
     pub provider_id: Option<String>,
     /// The addresses that the user chose, which the controller then prefers.
     pub provided_ips: Vec<IpAddr>,

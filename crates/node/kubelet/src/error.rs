@@ -6,16 +6,22 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// An error of the kubelet.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// A file or socket operation failed.
     #[error("{context}")]
     Io {
+        /// The operation that was attempted.
         context: String,
+        /// The operating system's error.
         #[source]
         source: std::io::Error,
     },
+    /// A file operation or another system call failed.
     #[error("host: {0}")]
     Host(#[from] coracle_host::Error),
+    /// A call to the container runtime failed.
     #[error("{0}")]
     Runtime(#[from] coracle_cri::Error),
+    /// A call to the API server failed.
     #[error("{0}")]
     Client(#[from] coracle_client::Error),
     /// A volume is being set up in the background, which reports its own failures.

@@ -24,11 +24,17 @@ const GRACE_SECONDS: i64 = 1;
 /// An eviction signal, ordered from most to least urgent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
+    /// `memory.available`, in bytes.
     MemoryAvailable,
+    /// `nodefs.available`: bytes on the kubelet's file system.
     NodeFsAvailable,
+    /// `nodefs.inodesFree`: inodes on the kubelet's file system.
     NodeFsInodesFree,
+    /// `imagefs.available`: bytes on the file system of the images.
     ImageFsAvailable,
+    /// `imagefs.inodesFree`: inodes on the file system of the images.
     ImageFsInodesFree,
+    /// `pid.available`: unused process IDs.
     PidAvailable,
 }
 
@@ -72,15 +78,20 @@ impl Signal {
 /// The amount that must stay available: a percentage of capacity, capped at `max`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Threshold {
+    /// What is measured.
     pub signal: Signal,
+    /// From 0 to 100.
     pub percent: u64,
+    /// In the signal's unit.
     pub max: u64,
 }
 
 /// The measured value of a signal, in bytes, inodes or PIDs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Observation {
+    /// What is left.
     pub available: u64,
+    /// What there is in all.
     pub capacity: u64,
 }
 
@@ -90,19 +101,26 @@ pub type Observations = BTreeMap<Signal, Observation>;
 /// An eviction threshold that has been crossed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shortage {
+    /// What has run short.
     pub signal: Signal,
+    /// The amount that must stay available, in the signal's unit.
     pub threshold: u64,
+    /// The amount that is available.
     pub available: u64,
 }
 
 /// The resource usage of one pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PodUsage {
+    /// The working set, in bytes.
     pub memory: u64,
     /// Bytes and inodes of writable layers, logs and volumes on the node's disk.
     pub disk: u64,
+    /// The inodes of what `disk` counts.
     pub inodes: u64,
+    /// The number of processes and threads.
     pub processes: u64,
+    /// The share of each container.
     pub containers: Vec<ContainerUsage>,
     /// Bytes by volume.
     pub volumes: BTreeMap<String, u64>,
@@ -111,7 +129,9 @@ pub struct PodUsage {
 /// The resource usage of one container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerUsage {
+    /// The container's name in the pod's spec.
     pub name: String,
+    /// The working set, in bytes.
     pub memory: u64,
     /// Writable layer and logs.
     pub disk: u64,
@@ -120,7 +140,9 @@ pub struct ContainerUsage {
 /// An active pod with its usage.
 #[derive(Debug, Clone, Copy)]
 pub struct Candidate<'a> {
+    /// Its priority and requests affect its rank for eviction.
     pub pod: &'a Pod,
+    /// What evicting it would free.
     pub usage: &'a PodUsage,
 }
 

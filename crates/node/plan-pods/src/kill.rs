@@ -10,9 +10,12 @@ pub const MINIMUM_GRACE_SECONDS: i64 = 2;
 /// Why a single container is killed. A failed probe may have its own grace period.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum KillReason {
+    /// Any reason for which the pod's own grace period applies.
     #[default]
     Other,
+    /// Its startup probe has failed.
     StartupProbe,
+    /// Its liveness probe has failed.
     LivenessProbe,
     /// A `RestartAllContainers` rule, which allows no grace period and no preStop hook.
     RestartAll,

@@ -9,8 +9,11 @@ use crate::{KillReason, ProbeKind, View, names::pod_text, resources, restart::sh
 /// Which list of the pod's spec a container is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ContainerKind {
+    /// `ephemeralContainers`.
     Ephemeral,
+    /// `initContainers`, which include sidecars.
     Init,
+    /// `containers`.
     Regular,
 }
 
@@ -19,6 +22,7 @@ pub enum ContainerKind {
 pub struct Plan {
     /// Stop all containers and sandboxes.
     pub kill_pod: bool,
+    /// Single containers to stop.
     pub kill: Vec<Kill>,
     /// IDs of containers to remove, in order. Their logs are kept.
     pub remove: Vec<String>,
@@ -28,6 +32,7 @@ pub struct Plan {
     pub sandbox_changed: bool,
     /// Apply the allocated resources to the pod's cgroup: increases before `update`, decreases after it.
     pub resize_pod: bool,
+    /// Running containers whose limits change in place.
     pub update: Vec<Update>,
     /// Started in order. If an init container that is not a sidecar fails to start, the rest are skipped.
     pub start: Vec<Start>,
@@ -36,22 +41,28 @@ pub struct Plan {
 /// A container to stop.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Kill {
+    /// The ID of the container.
     pub id: String,
+    /// The container's name in the pod's spec.
     pub name: String,
     /// The message of the `Killing` event.
     pub message: String,
+    /// Selects the grace period.
     pub reason: KillReason,
 }
 
 /// A container to start.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Start {
+    /// The list of the spec in which `name` is found.
     pub kind: ContainerKind,
+    /// The container's name in the pod's spec.
     pub name: String,
     /// The restart count.
     pub attempt: u32,
     /// The back-off key. Together with the last termination time, it determines the next back-off.
     pub backoff_key: String,
+    /// When the previous instance exited, if this is a restart that is subject to back-off.
     pub ended: Option<Timestamp>,
     /// Set during a back-off: when it ends, and the message for the container's status.
     pub hold: Option<(Timestamp, String)>,
@@ -60,8 +71,11 @@ pub struct Start {
 /// New resources for a running container.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Update {
+    /// The ID of the container.
     pub id: String,
+    /// The container's name in the pod's spec.
     pub name: String,
+    /// The limits to set on its cgroup.
     pub resources: LinuxContainerResources,
 }
 

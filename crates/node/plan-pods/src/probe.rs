@@ -5,12 +5,16 @@ use k8s_openapi::api::core::v1::Probe;
 /// The type of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ProbeKind {
+    /// Holds back the other probes until it succeeds. The container is killed if it fails.
     Startup,
+    /// The container is killed if it fails.
     Liveness,
+    /// Decides whether the container is ready.
     Readiness,
 }
 
 impl ProbeKind {
+    /// Every kind.
     pub const ALL: [Self; 3] = [Self::Startup, Self::Liveness, Self::Readiness];
 
     /// Returns the name used in events, as in `Liveness probe failed: ...`.
@@ -40,7 +44,12 @@ pub enum ProbeVerdict {
     /// The threshold has not been reached.
     Unchanged,
     /// The result becomes `success`. If `hold` is set, this probe stops for the container.
-    Set { success: bool, hold: bool },
+    Set {
+        /// The probe's new result.
+        success: bool,
+        /// Whether the probe is finished with this container.
+        hold: bool,
+    },
 }
 
 /// Counts consecutive equal results.

@@ -10,8 +10,11 @@ type List = std::collections::BTreeMap<String, k8s_openapi::apimachinery::pkg::a
 /// The quality of service class of a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QosClass {
+    /// CPU and memory have limits that equal the requests throughout.
     Guaranteed,
+    /// There are requests or limits of CPU or memory, but the pod is not guaranteed.
     Burstable,
+    /// There are no requests or limits of CPU or memory.
     BestEffort,
 }
 

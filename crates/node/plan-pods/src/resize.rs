@@ -21,7 +21,9 @@ const ERROR: &str = "Error";
 /// The resize state of a pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resize {
+    /// Reported as the condition `PodResizePending`.
     pub pending: Option<Pending>,
+    /// Reported as the condition `PodResizeInProgress`.
     pub in_progress: Option<InProgress>,
     /// The pod's cgroup may not have the allocated resources. A pod-level resize can change it without changing any
     /// container, so the runtime's statuses do not reveal this.
@@ -33,15 +35,20 @@ pub struct Resize {
 pub struct Pending {
     /// Whether it never will, instead of being deferred.
     pub is_infeasible: bool,
+    /// What the node lacks.
     pub message: String,
+    /// The generation of the pod that asked for the resize.
     pub generation: Option<i64>,
+    /// The condition's `lastTransitionTime`.
     pub since: Timestamp,
 }
 
 /// A resize that is allocated but not yet actuated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InProgress {
+    /// The generation of the pod that asked for the resize.
     pub generation: Option<i64>,
+    /// The condition's `lastTransitionTime`.
     pub since: Timestamp,
     /// Why the last attempt failed.
     pub error: Option<String>,

@@ -13,7 +13,9 @@ pub const SHUTDOWN_REASON: &str = "Terminated";
 /// Why the kubelet terminated a pod: eviction, an exceeded deadline or rejection at admission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ended {
+    /// The pod's `status.reason`, such as `Evicted`.
     pub reason: String,
+    /// The pod's `status.message`.
     pub message: String,
     /// Overrides the pod's termination grace period.
     pub grace_seconds: Option<i64>,

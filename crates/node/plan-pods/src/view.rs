@@ -13,20 +13,28 @@ use crate::{Backoff, ProbeKind, Resize};
 pub struct View<'a> {
     /// The pod from the API or a static manifest, with the resources that the node has allocated.
     pub pod: &'a Pod,
+    /// What the runtime has for the pod.
     pub runtime: &'a RuntimePod,
+    /// The current results of its probes.
     pub probes: &'a Probes,
     /// Why the last attempt to start a container failed, by container name.
     pub waiting: &'a BTreeMap<String, Waiting>,
+    /// The delays of containers that keep exiting.
     pub backoff: &'a Backoff,
+    /// Any resize that is pending or in progress.
     pub resize: &'a Resize,
+    /// The properties of the node.
     pub node: &'a NodeInfo,
+    /// The time to plan with, so that the planner reads no clock.
     pub now: Timestamp,
 }
 
 /// A pod's sandboxes and containers in the runtime, both sorted newest first.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RuntimePod {
+    /// The current sandbox, and earlier ones that are not yet removed.
     pub sandboxes: Vec<PodSandboxStatus>,
+    /// All instances of all containers, including exited ones.
     pub containers: Vec<ContainerStatus>,
 }
 
@@ -44,7 +52,9 @@ pub struct NodeInfo {
 /// Why a container is not running: `CrashLoopBackOff`, `ErrImagePull`, ...
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Waiting {
+    /// The container's `state.waiting.reason`.
     pub reason: String,
+    /// The container's `state.waiting.message`.
     pub message: String,
 }
 

@@ -31,9 +31,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// One running instance of a plugin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plugin {
+    /// The name that the plugin registered with, such as that of a CSI driver.
     pub name: String,
     /// The socket of the plugin's own service.
     pub endpoint: PathBuf,
+    /// The versions of its service that the plugin supports.
     pub versions: Vec<String>,
     /// The registration socket. During a rolling update, two instances of one name differ in it.
     pub socket: PathBuf,

@@ -13,6 +13,7 @@ use crate::records::{ContainerRecord, Directories, RECORD_FILE, SandboxRecord, l
 pub struct PodContainer {
     /// `namespace/name`.
     pub pod: String,
+    /// The ID of its image in the store.
     pub image_id: String,
     /// Those of its image and of its image volumes.
     pub layers: Vec<Digest>,

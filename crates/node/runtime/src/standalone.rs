@@ -30,6 +30,7 @@ use crate::spec::{ContainerSpec, PidMode, SHIM_FILE, SPEC_FILE, ShimSpec, Standa
 pub enum Network {
     /// A new namespace with only a loopback interface. It is the network namespace of [`Shim::pid`].
     New,
+    /// The host's own network namespace.
     Host,
     /// The namespace at this path.
     Existing(PathBuf),
@@ -38,6 +39,7 @@ pub enum Network {
 /// Everything needed to run a container once.
 #[derive(Debug, Clone)]
 pub struct Container {
+    /// Its file system.
     pub root: Root,
     /// The process, its streams, devices and security context. Mounts, resources and the image are not read from it.
     pub config: ContainerConfig,
@@ -45,8 +47,11 @@ pub struct Container {
     pub user: String,
     /// Supplementary groups, as names or numbers.
     pub groups: Vec<String>,
+    /// Set in its own UTS namespace.
     pub hostname: String,
+    /// The network namespace that it runs in.
     pub network: Network,
+    /// Dotted names and values, set in its namespaces.
     pub sysctls: Vec<(String, String)>,
     /// An existing cgroup.
     pub cgroup: String,

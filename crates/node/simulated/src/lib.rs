@@ -25,9 +25,11 @@ const FIELD_MANAGER: &str = "coracle-simulated";
 /// The simulated nodes of a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Config {
+    /// The number of nodes.
     pub count: u32,
     /// Quantities by resource name, beside or instead of the defaults.
     pub capacity: BTreeMap<String, String>,
+    /// Labels that every node gets.
     pub labels: BTreeMap<String, String>,
     /// Nodes are dealt out to this many zones. With 0 they have no zone label.
     pub zones: u32,

@@ -92,6 +92,7 @@ fn frames() -> Vec<Vec<u8>> {
 pub struct Rng(u64);
 
 impl Rng {
+    /// Creates a generator. Equal seeds give equal sequences.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed | 1)

@@ -17,6 +17,7 @@ use coracle_streams::{spdy, ws};
 /// The name and function of a fuzz target.
 pub type Target = (&'static str, fn(&[u8]));
 
+/// Each target with its name.
 pub const TARGETS: [Target; 10] = [
     ("json", json),
     ("yaml", yaml),

@@ -16,13 +16,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Where the driver runs.
 pub struct Options {
+    /// The driver's name, as PVs refer to it.
     pub name: String,
+    /// The node ID that the driver reports.
     pub node: String,
     /// Holds `volumes`, `faults` and `calls`.
     pub data: PathBuf,
     /// The driver's socket, as it sees it and as the kubelet does.
     pub socket: PathBuf,
+    /// The same socket, at the path where the kubelet finds it.
     pub endpoint: PathBuf,
+    /// The kubelet's `plugins_registry`, in which the registrar listens.
     pub registration_dir: PathBuf,
 }
 

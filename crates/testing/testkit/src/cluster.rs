@@ -58,10 +58,12 @@ fn remove(binary: &Path, data: &Path) -> bool {
 /// How to start a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
+    /// The `coracle` program to run.
     pub binary: PathBuf,
     /// For example `10.200.0.0/24`. Must not overlap with that of another cluster on this host. If empty, `up`
     /// chooses its CIDRs and ports as it does for a user, which is for tests on a private host.
     pub pod_cidr: String,
+    /// For example `10.201.0.0/24`.
     pub service_cidr: String,
     /// Extra arguments for `up`.
     pub arguments: Vec<String>,
@@ -79,6 +81,7 @@ pub struct Cluster {
     /// `ADDRESS:PORT` of the service proxy's health and metrics endpoints. They differ per cluster, because clusters
     /// run in parallel.
     pub proxy_health: String,
+    /// The metrics endpoint that goes with `proxy_health`.
     pub proxy_metrics: String,
 }
 
@@ -166,6 +169,7 @@ impl Cluster {
         std::fs::read_to_string(self.dir.path().join("stderr.log")).unwrap_or_default()
     }
 
+    /// Returns the data directory.
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
@@ -182,16 +186,19 @@ impl Cluster {
         dir.expect("`up` prints the log directories").0.into()
     }
 
+    /// Returns the path of the administrator's kubeconfig.
     #[must_use]
     pub fn kubeconfig(&self) -> PathBuf {
         self.dir.path().join("kubeconfig")
     }
 
+    /// Returns a directory for the test's own files, which is removed with the cluster.
     #[must_use]
     pub fn scratch(&self) -> &Path {
         self.dir.path()
     }
 
+    /// Returns the ID of the `up` process, or 0 while it is stopped.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.process.as_ref().map_or(0, Child::id)
@@ -268,7 +275,9 @@ impl Drop for Cluster {
 /// Runs kubectl, always with an explicit namespace.
 #[derive(Debug, Clone)]
 pub struct Kubectl {
+    /// Selects the cluster and the user.
     pub kubeconfig: PathBuf,
+    /// Passed with every command.
     pub namespace: String,
 }
 

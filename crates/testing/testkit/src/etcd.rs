@@ -52,6 +52,7 @@ impl EtcdServer {
         Ok(server)
     }
 
+    /// Returns the member's client URL.
     #[must_use]
     pub fn url(&self) -> String {
         format!("{}://{}", self.scheme, self.address)
@@ -63,6 +64,7 @@ impl EtcdServer {
         self.dir.path()
     }
 
+    /// Kills the member with SIGKILL, and keeps its data.
     pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             let _ = process.kill();

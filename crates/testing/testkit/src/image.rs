@@ -17,8 +17,11 @@ pub struct ImageSpec {
     pub files: Vec<(String, Vec<u8>, u32)>,
     /// Symlinks: path in the image, target.
     pub links: Vec<(String, String)>,
+    /// The image's `Entrypoint`.
     pub entrypoint: Vec<String>,
+    /// The image's `Cmd`.
     pub cmd: Vec<String>,
+    /// `NAME=value` entries.
     pub env: Vec<String>,
 }
 

@@ -41,6 +41,7 @@ pub struct Lab {
 }
 
 impl Lab {
+    /// Creates the switch, in namespaces of its own. Needs root.
     pub fn new() -> Result<Self> {
         let setup = format!("ip link add switch up type bridge; ip address add {GATEWAY}/24 dev switch");
         let switch = Arc::new(Namespaces::create(&setup, Path::new("/"))?);
@@ -77,11 +78,13 @@ pub struct Machine {
 }
 
 impl Machine {
+    /// Returns the machine's host name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
+    /// Returns the machine's address on the switch.
     #[must_use]
     pub fn address(&self) -> Ipv4Addr {
         Ipv4Addr::new(192, 0, 2, self.host)
@@ -93,6 +96,7 @@ impl Machine {
         self.dir.path()
     }
 
+    /// Returns the data directory.
     #[must_use]
     pub fn data_dir(&self) -> PathBuf {
         self.dir().join("data")
@@ -122,6 +126,7 @@ impl Machine {
         self.on_switch(&format!("ip link set port{} nomaster", self.host))
     }
 
+    /// Plugs the machine into the switch.
     pub fn connect(&self) -> Result<()> {
         self.on_switch(&format!("ip link set port{} master switch", self.host))
     }
@@ -136,6 +141,7 @@ impl Machine {
         unplugged
     }
 
+    /// Creates the machine's namespaces, as after a boot. Fails if it is on already.
     pub fn power_on(&self) -> Result<()> {
         let mut slot = self.namespaces();
         ensure!(slot.is_none(), "{} is on already", self.name);

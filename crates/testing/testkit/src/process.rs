@@ -49,6 +49,7 @@ impl Process {
         Ok(log)
     }
 
+    /// Returns whether the process has not exited, without waiting.
     pub fn is_running(&mut self) -> bool {
         matches!(self.parent.try_wait(), Ok(None))
     }

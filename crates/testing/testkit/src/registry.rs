@@ -26,6 +26,7 @@ const CERTIFICATE: &str = "certificate.pem";
 const KEY: &str = "key.pem";
 
 impl Registry {
+    /// Starts a registry with the default configuration.
     pub fn start() -> Result<Self> {
         Self::start_with(|_| Ok(String::new()))
     }

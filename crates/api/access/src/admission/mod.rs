@@ -58,9 +58,13 @@ pub(crate) const MIRROR_POD: &str = "kubernetes.io/config.mirror";
 /// The operation of a request under admission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
+    /// A POST, or a PUT or apply that creates the object.
     Create,
+    /// A PUT or PATCH of an existing object.
     Update,
+    /// The deletion of one object.
     Delete,
+    /// A connection through a subresource such as `exec`, `attach`, `portforward` or `proxy`.
     Connect,
 }
 
@@ -80,10 +84,15 @@ impl Operation {
 /// A request under admission. Source: `k8s.io/apiserver/pkg/admission.Attributes`.
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
+    /// Who makes the request, after any impersonation.
     pub user: &'a UserInfo,
+    /// What the request does to the object.
     pub operation: Operation,
+    /// The resource in the request's path.
     pub gvr: &'a Gvr,
+    /// The kind of the request's object.
     pub kind: &'a str,
+    /// Empty for the main resource.
     pub subresource: &'a str,
     /// Empty for cluster-scoped objects.
     pub namespace: &'a str,
@@ -143,6 +152,7 @@ pub trait Lookup {
 /// Warnings for the client and annotations for the audit log, collected during admission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdmissionOutput {
+    /// Sent to the client as `Warning` headers.
     pub warnings: Vec<String>,
     /// Annotations of the audit event.
     pub audit: Vec<(String, String)>,

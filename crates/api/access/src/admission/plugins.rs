@@ -79,13 +79,16 @@ impl Plugin {
 /// Default `tolerationSeconds` for the not-ready and unreachable taints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TolerationSeconds {
+    /// For the taint `node.kubernetes.io/not-ready`.
     pub not_ready: i64,
+    /// For the taint `node.kubernetes.io/unreachable`.
     pub unreachable: i64,
 }
 
 /// PodTolerationRestriction: the default and allowed tolerations for namespaces without annotations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Tolerations {
+    /// Tolerations that are added to pods.
     pub default: Vec<Value>,
     /// Empty allows all.
     pub allowed: Vec<Value>,
@@ -95,11 +98,14 @@ pub struct Tolerations {
 #[derive(Debug, Clone)]
 pub struct Settings {
     enabled: Vec<Plugin>,
+    /// The configuration of DefaultTolerationSeconds.
     pub toleration_seconds: TolerationSeconds,
+    /// The configuration of PodSecurity.
     pub pod_security: pod_security::Settings,
     /// PodNodeSelector: selectors by namespace. The key `clusterDefaultNodeSelector` applies to namespaces without an
     /// annotation.
     pub node_selectors: BTreeMap<String, String>,
+    /// The configuration of PodTolerationRestriction.
     pub tolerations: Tolerations,
     /// ResourceQuota: resources that may be consumed only under a quota.
     pub limited: Vec<LimitedResourceRule>,
@@ -140,6 +146,7 @@ impl Settings {
         Ok(())
     }
 
+    /// Returns whether the plugin runs.
     #[must_use]
     pub fn is_enabled(&self, plugin: Plugin) -> bool {
         self.enabled.contains(&plugin)

@@ -21,6 +21,7 @@ pub enum PathElement {
 }
 
 impl PathElement {
+    /// The element that selects a field of an object or a key of a map.
     #[must_use]
     pub fn field(name: &str) -> Self {
         Self::Field(name.to_owned())

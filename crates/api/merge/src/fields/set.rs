@@ -17,6 +17,7 @@ pub struct FieldSet {
 }
 
 impl FieldSet {
+    /// Creates a set without members.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -33,6 +34,7 @@ impl FieldSet {
         set
     }
 
+    /// Returns whether there is no member at any depth.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.members.is_empty() && self.children.iter().all(|(_, set)| set.is_empty())
@@ -54,6 +56,7 @@ impl FieldSet {
         set.insert_member(last.clone());
     }
 
+    /// Returns whether exactly this path is a member. Members below it do not count, and the empty path is never one.
     #[must_use]
     pub fn has(&self, path: &[PathElement]) -> bool {
         let Some((last, parents)) = path.split_last() else { return false };

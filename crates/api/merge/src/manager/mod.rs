@@ -32,6 +32,7 @@ use crate::typed::{Shape, Types};
 /// Tracks field ownership for one request to one version of a resource.
 #[derive(Clone, Copy)]
 pub struct FieldManager<'a> {
+    /// The arena that `ty` refers to.
     pub schemas: &'a Schemas,
     /// `None` for custom resources without a schema.
     pub ty: Option<TypeId>,
@@ -41,6 +42,7 @@ pub struct FieldManager<'a> {
     pub subresource: &'a str,
     /// The fields that the strategy resets for this request.
     pub filter: &'a FieldFilter,
+    /// Converts the object for managers that wrote through another API version.
     pub versions: &'a dyn VersionConverter,
     /// RFC 3339 in UTC with seconds: `2026-01-31T12:00:00Z`.
     pub time: &'a str,

@@ -11,14 +11,19 @@ pub trait VersionConverter {
 
 /// A converted object, with the types of its version.
 pub struct Converted<'s> {
+    /// The object in the requested version.
     pub object: Value,
+    /// The arena that `ty` refers to.
     pub schemas: &'s Schemas,
+    /// The type of the object; `None` for a custom resource without a schema.
     pub ty: Option<TypeId>,
 }
 
 /// A converter for versions that differ only in `apiVersion`.
 pub struct SameSchemaVersions<'s> {
+    /// The arena that `ty` refers to.
     pub schemas: &'s Schemas,
+    /// The type of all versions; `None` for a custom resource without a schema.
     pub ty: Option<TypeId>,
 }
 

@@ -17,11 +17,13 @@ use jiff::Timestamp;
 /// A column of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Column {
+    /// The heading, which kubectl prints in upper case.
     pub name: &'static str,
     /// `string`, `integer` or `boolean`.
     pub kind: &'static str,
     /// `name` for the object's name column, otherwise empty.
     pub format: &'static str,
+    /// Explains the column to API clients; kubectl does not print it.
     pub description: &'static str,
     /// 0 if always shown, 1 if shown only with `-o wide`.
     pub priority: i32,

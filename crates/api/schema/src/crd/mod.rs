@@ -29,6 +29,7 @@ use node::Node;
 pub struct CompiledSchema {
     /// Types for patch and server-side apply; `root` is the type of the object.
     pub schemas: Arc<Schemas>,
+    /// The type of the whole object, in `schemas`.
     pub root: TypeId,
     node: Node,
     /// Whether the schema declares embedded resources.

@@ -22,12 +22,17 @@ use crate::model::Schemas;
 /// A served resource in one group and version.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Served {
+    /// The name in URL paths.
     pub plural: String,
+    /// The kind of one object, such as `Pod`.
     pub kind: String,
     /// `PodList`.
     pub list_kind: String,
+    /// Whether objects live in namespaces.
     pub namespaced: bool,
+    /// The supported verbs, which determine the documented operations.
     pub verbs: Vec<String>,
+    /// Each gets paths of its own.
     pub subresources: Vec<ServedSubresource>,
     /// The `openAPIV3Schema` of a custom resource. `None` for built-in kinds.
     pub custom: Option<Value>,
@@ -35,10 +40,14 @@ pub struct Served {
     pub fingerprint: String,
 }
 
+/// A subresource of a [`Served`] resource.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ServedSubresource {
+    /// The last segment of the path, such as `status`.
     pub name: String,
+    /// The kind that is read and written, which may differ from the resource's.
     pub gvk: Gvk,
+    /// The supported verbs, as discovery lists them.
     pub verbs: Vec<String>,
 }
 

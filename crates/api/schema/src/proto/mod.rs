@@ -19,19 +19,35 @@ pub use wire::WireError;
 /// The prefix of every protobuf object.
 pub const MAGIC: [u8; 4] = *b"k8s\0";
 
+/// Why an object cannot be converted from or to protobuf.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProtoError {
+    /// The body exceeds the limit.
     #[error("request body too large: {size} bytes, at most {max}")]
-    TooLarge { size: usize, max: usize },
+    TooLarge {
+        /// The size of the body in bytes.
+        size: usize,
+        /// The limit in bytes.
+        max: usize,
+    },
+    /// The body does not start with `k8s\0`.
     #[error("provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]")]
     Magic,
+    /// The bytes are not a well-formed message.
     #[error("the body of the object is not protobuf: {0}")]
     Wire(#[from] WireError),
+    /// The envelope names no kind.
     #[error("Object 'Kind' is missing")]
     NoKind,
     /// The kind has no protobuf encoding, as for custom resources and tables.
     #[error("no protobuf form of kind {kind:?} in version {api_version:?}")]
-    Unsupported { api_version: String, kind: String },
+    Unsupported {
+        /// The object's `apiVersion`.
+        api_version: String,
+        /// The object's `kind`.
+        kind: String,
+    },
+    /// The JSON value at this path does not have its field's type.
     #[error("field {0} does not hold what its type says")]
     Mismatch(String),
     /// JSON or a quantity inside the message is malformed.

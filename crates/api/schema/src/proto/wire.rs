@@ -1,17 +1,24 @@
 //! The wire format of protobuf: tags, varints and length-delimited fields.
 
+/// Bytes that are not a well-formed protobuf message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
+    /// The input ends within a field.
     #[error("unexpected EOF")]
     Truncated,
+    /// A varint does not fit 64 bits.
     #[error("integer overflow")]
     Overflow,
+    /// A tag has this unsupported wire type.
     #[error("wiretype {0} is not known")]
     Kind(u8),
+    /// A tag has the field number 0.
     #[error("illegal tag 0")]
     Tag,
+    /// A field's wire type does not suit its declared type.
     #[error("wrong wiretype for a field")]
     WrongKind,
+    /// The nesting limit was exceeded.
     #[error("messages are nested too deeply")]
     Depth,
 }

@@ -24,7 +24,9 @@ const CHAIN_LENGTH_MAX: usize = 8;
 /// The chain from an object to the cause, which is last.
 #[derive(Debug, Serialize)]
 pub struct Report {
+    /// Whether nothing is wrong with the object.
     pub healthy: bool,
+    /// Starts with the object that was asked about.
     pub chain: Vec<Finding>,
 }
 
@@ -33,7 +35,9 @@ pub struct Report {
 pub struct Finding {
     /// Such as `pod/web-1`.
     pub object: String,
+    /// Its state, in one line.
     pub summary: String,
+    /// The evidence, one line each.
     pub details: Vec<String>,
     /// The smallest changes that would help.
     pub remedies: Vec<String>,

@@ -8,18 +8,24 @@ use crate::Result;
 /// What an [`IoLimit`] limits, per second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IoLimitKind {
+    /// Bytes read.
     ReadBytes,
+    /// Bytes written.
     WriteBytes,
+    /// Read operations.
     Reads,
+    /// Write operations.
     Writes,
 }
 
 /// A rate limit on one block device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IoLimit {
+    /// What is counted.
     pub kind: IoLimitKind,
     /// The major and minor number of a whole disk.
     pub device: (u32, u32),
+    /// The maximum per second, in bytes or operations.
     pub rate: u64,
 }
 

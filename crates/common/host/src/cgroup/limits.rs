@@ -14,12 +14,15 @@ pub struct Limits {
     pub cpu_shares: u64,
     /// Microseconds in each period; -1: no limit.
     pub cpu_quota: i64,
+    /// The period of `cpu_quota`, in microseconds.
     pub cpu_period: u64,
     /// Bytes, including swap; -1: no limit.
     pub memory: i64,
     /// -1: no limit.
     pub pids: i64,
+    /// The allowed CPUs, such as `0-3,6`.
     pub cpuset_cpus: String,
+    /// The allowed NUMA nodes, such as `0-1`.
     pub cpuset_mems: String,
     /// Page size (`2MB`) and bytes.
     pub hugepages: Vec<(String, u64)>,
@@ -32,7 +35,9 @@ pub struct Limits {
 pub struct DeviceRule {
     /// `a`ll, `b`lock or `c`haracter.
     pub kind: char,
+    /// The driver's number.
     pub major: Option<u32>,
+    /// The device's number within its driver.
     pub minor: Option<u32>,
     /// A subset of `rwm`.
     pub access: String,

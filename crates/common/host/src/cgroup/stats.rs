@@ -14,42 +14,65 @@ const TICK_MILLIS: u64 = 10;
 /// The counters of a cgroup, including its descendants.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stats {
+    /// CPU time and throttling.
     pub cpu: CpuStats,
+    /// Memory usage and events.
     pub memory: MemoryStats,
     /// By the major and minor number of the block device.
     pub io: BTreeMap<(u32, u32), IoStats>,
+    /// The number of processes and threads.
     pub threads: Option<u64>,
+    /// Time that tasks waited for a CPU (PSI).
     pub cpu_pressure: Pressure,
+    /// Time that tasks stalled on memory (PSI).
     pub memory_pressure: Pressure,
+    /// Time that tasks stalled on IO (PSI).
     pub io_pressure: Pressure,
 }
 
 /// CPU time and CFS bandwidth control.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CpuStats {
+    /// CPU time since the cgroup was created.
     pub total: Option<Duration>,
+    /// CPU time in user mode.
     pub user: Option<Duration>,
+    /// CPU time in the kernel.
     pub system: Option<Duration>,
+    /// Enforcement periods of the quota that have elapsed.
     pub periods: Option<u64>,
+    /// Periods in which the quota ran out.
     pub throttled_periods: Option<u64>,
+    /// Total time without CPU because the quota had run out.
     pub throttled: Option<Duration>,
 }
 
 /// Memory in bytes, and counts of memory events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MemoryStats {
+    /// Everything that is charged, including the page cache.
     pub usage: Option<u64>,
+    /// The peak of `usage`.
     pub max_usage: Option<u64>,
+    /// Anonymous memory.
     pub rss: Option<u64>,
+    /// The page cache.
     pub cache: Option<u64>,
+    /// Swap space in use.
     pub swap: Option<u64>,
+    /// Page cache that is mapped into processes.
     pub mapped_file: Option<u64>,
+    /// Page cache that was used recently.
     pub active_file: Option<u64>,
+    /// Page cache that the kernel reclaims first.
     pub inactive_file: Option<u64>,
+    /// All page faults.
     pub page_faults: Option<u64>,
+    /// Page faults that had to read from a disk.
     pub major_page_faults: Option<u64>,
     /// How often usage reached the limit.
     pub limit_hits: Option<u64>,
+    /// Processes that the OOM killer has killed.
     pub oom_kills: Option<u64>,
 }
 
@@ -64,9 +87,13 @@ impl MemoryStats {
 /// Completed IO on one block device.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct IoStats {
+    /// Bytes read since the cgroup was created.
     pub read_bytes: u64,
+    /// Bytes written since the cgroup was created.
     pub write_bytes: u64,
+    /// Read operations.
     pub reads: u64,
+    /// Write operations.
     pub writes: u64,
 }
 

@@ -13,6 +13,7 @@ pub struct Usage {
     pub memory_working_set: u64,
     /// Bytes of anonymous memory.
     pub memory_rss: u64,
+    /// The number of processes and threads.
     pub pids: u64,
 }
 

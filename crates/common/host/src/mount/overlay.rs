@@ -26,7 +26,9 @@ const MOUNT_DATA_BYTES_MAX: usize = 4095;
 /// The writable layer of an overlay.
 #[derive(Debug, Clone, Copy)]
 pub struct OverlayUpper<'a> {
+    /// The directory that receives all changes.
     pub upper: &'a Path,
+    /// The overlay's scratch directory, on the same file system as `upper`.
     pub work: &'a Path,
     /// Further mount options, as `name` or `name=value`.
     pub options: &'a [String],

@@ -14,17 +14,73 @@ const SETTINGS_MAX: usize = 64;
 /// Ids and values.
 pub type Settings = Vec<(u32, u32)>;
 
+/// A frame, with its header block decompressed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    SynStream { id: u32, fin: bool, headers: Headers },
-    SynReply { id: u32, fin: bool, headers: Headers },
-    RstStream { id: u32, status: u32 },
+    /// Opens a stream.
+    SynStream {
+        /// The stream's ID.
+        id: u32,
+        /// The sender will send no more on this stream.
+        fin: bool,
+        /// Describes the stream, for example by its `streamType`.
+        headers: Headers,
+    },
+    /// Accepts a stream that the peer opened.
+    SynReply {
+        /// The stream's ID.
+        id: u32,
+        /// The sender will send no more on this stream.
+        fin: bool,
+        /// The names and values that the frame carries.
+        headers: Headers,
+    },
+    /// Aborts a stream in both directions.
+    RstStream {
+        /// The stream's ID.
+        id: u32,
+        /// The reason, as a status code of SPDY/3.1.
+        status: u32,
+    },
+    /// Parameters of the connection, as pairs of ID and value.
     Settings(Settings),
-    Ping { id: u32 },
-    GoAway { last: u32, status: u32 },
-    Headers { id: u32, fin: bool, headers: Headers },
-    WindowUpdate { id: u32, delta: u32 },
-    Data { id: u32, fin: bool, bytes: Bytes },
+    /// Asks the peer to send the same frame back.
+    Ping {
+        /// Odd if the client sent it first, and even if the server did.
+        id: u32,
+    },
+    /// Announces the end of the connection.
+    GoAway {
+        /// The last stream that the sender accepted.
+        last: u32,
+        /// The reason, as a status code of SPDY/3.1.
+        status: u32,
+    },
+    /// Adds headers to an open stream.
+    Headers {
+        /// The stream's ID.
+        id: u32,
+        /// The sender will send no more on this stream.
+        fin: bool,
+        /// The names and values that the frame carries.
+        headers: Headers,
+    },
+    /// Grants credit for flow control.
+    WindowUpdate {
+        /// The stream's ID, or 0 for the whole connection.
+        id: u32,
+        /// The number of further bytes that may be sent.
+        delta: u32,
+    },
+    /// Carries the content of a stream.
+    Data {
+        /// The stream's ID.
+        id: u32,
+        /// The sender will send no more on this stream.
+        fin: bool,
+        /// The payload, which may be empty.
+        bytes: Bytes,
+    },
 }
 
 /// Decodes frames from a byte stream.
@@ -35,6 +91,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
+    /// Buffers received bytes, which may end anywhere within a frame.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }

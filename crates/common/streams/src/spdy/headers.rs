@@ -15,11 +15,13 @@ const PAIRS_MAX: usize = 256;
 pub struct Headers(Vec<(String, String)>);
 
 impl Headers {
+    /// Builds a block, with the names in lower case as SPDY requires.
     #[must_use]
     pub fn of(pairs: &[(&str, &str)]) -> Self {
         Self(pairs.iter().map(|(name, value)| (name.to_lowercase(), (*value).to_owned())).collect())
     }
 
+    /// Returns the first value of a header, ignoring the name's case, or the empty string.
     #[must_use]
     pub fn get(&self, name: &str) -> &str {
         let found = self.0.iter().find(|(other, _)| other.eq_ignore_ascii_case(name));
@@ -68,12 +70,14 @@ fn take_text(rest: &mut &[u8]) -> Result<String> {
 pub struct HeaderWriter(Compress);
 
 impl HeaderWriter {
+    /// Starts a zlib stream with SPDY's dictionary.
     pub fn new() -> Result<Self> {
         let mut compress = Compress::new(Compression::default(), true);
         compress.set_dictionary(&DICTIONARY).map_err(|error| Error::protocol(error.to_string()))?;
         Ok(Self(compress))
     }
 
+    /// Compresses one block. Blocks share state, so they must be sent in the order of these calls.
     pub fn write(&mut self, headers: &Headers) -> Result<Vec<u8>> {
         let block = headers.to_bytes();
         let mut out = Vec::with_capacity(block.len() + 64);
@@ -107,6 +111,7 @@ impl Default for HeaderReader {
 }
 
 impl HeaderReader {
+    /// Decompresses one block. All blocks of a connection must be passed, in order.
     pub fn read(&mut self, compressed: &[u8]) -> Result<Headers> {
         let mut block = Vec::with_capacity(1024);
         let mut done = 0;

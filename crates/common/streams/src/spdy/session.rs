@@ -35,7 +35,9 @@ const CANCEL: u32 = 5;
 /// The local role; clients use odd stream IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
+    /// The side that requested the upgrade.
     Client,
+    /// The side that accepted the upgrade.
     Server,
 }
 
@@ -69,13 +71,18 @@ impl Shared {
 
 /// One stream: its headers and two halves.
 pub struct Stream {
+    /// Odd if the client opened the stream, and even if the server did.
     pub id: u32,
+    /// The headers that the stream was opened with.
     pub headers: Headers,
+    /// What the peer sends.
     pub reader: StreamReader,
+    /// Sends to the peer.
     pub writer: StreamWriter,
 }
 
 impl Session {
+    /// Takes over an upgraded connection, and spawns the tasks that read and write its frames.
     pub fn start(io: impl Io, role: Role) -> Result<Self> {
         let (frames, queue) = mpsc::channel(WRITE_QUEUE_MAX);
         let (opened, incoming) = mpsc::channel(STREAMS_MAX);

@@ -48,15 +48,21 @@ pub struct Admission {
 /// Admission flags. Empty lists keep the defaults.
 #[derive(Debug, Clone, Default)]
 pub struct AdmissionFlags {
+    /// `--enable-admission-plugins`: names of plugins to run besides the defaults.
     pub enable: Vec<String>,
+    /// `--disable-admission-plugins`: names of default plugins to leave out.
     pub disable: Vec<String>,
+    /// `--default-not-ready-toleration-seconds`.
     pub not_ready_seconds: Option<i64>,
+    /// `--default-unreachable-toleration-seconds`.
     pub unreachable_seconds: Option<i64>,
 }
 
 /// Readers for the files that a configuration refers to.
 pub struct AdmissionFiles<'a> {
+    /// Reads a text file, or returns why it cannot.
     pub text: &'a dyn Fn(&Path) -> Result<String, String>,
+    /// Loads a kubeconfig file, or returns why it cannot.
     pub kubeconfig: &'a dyn Fn(&Path) -> Result<Kubeconfig, String>,
 }
 

@@ -83,14 +83,23 @@ pub(crate) struct Claim {
 /// The legacy `--oidc-*` flags.
 #[derive(Debug, Clone, Default)]
 pub struct OidcFlags {
+    /// Must equal the `iss` claim. The issuer's keys are discovered below it.
     pub issuer_url: String,
+    /// The audience that tokens must have.
     pub client_id: String,
+    /// The CAs of the issuer's server. `None` selects the system's.
     pub ca_pem: Option<String>,
+    /// The claim that holds the user's name.
     pub username_claim: String,
+    /// Prepended to user names. `-` means none; empty means the issuer's URL and `#`, except for the claim `email`.
     pub username_prefix: String,
+    /// The claim that holds the groups; empty for none.
     pub groups_claim: String,
+    /// Prepended to group names.
     pub groups_prefix: String,
+    /// The accepted signature algorithms. Empty means `RS256`.
     pub signing_algs: Vec<String>,
+    /// Claims that a token must have, with exactly these values.
     pub required_claims: BTreeMap<String, String>,
 }
 

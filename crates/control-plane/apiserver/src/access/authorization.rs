@@ -50,8 +50,11 @@ pub(crate) struct WebhookMode {
 /// The timeout and cache TTLs of an authorization webhook.
 #[derive(Debug, Clone, Copy)]
 pub struct WebhookTimes {
+    /// Limit of one call.
     pub timeout: Duration,
+    /// How long a decision that allows is cached.
     pub authorized_ttl: Duration,
+    /// How long any other decision is cached.
     pub unauthorized_ttl: Duration,
 }
 

@@ -34,8 +34,11 @@ const DERIVED: [&str; 5] = ["pods", "replicasets", "controllerrevisions", "endpo
 /// Where and for how long history is kept.
 #[derive(Clone)]
 pub struct HistoryConfig {
+    /// Holds the segment files.
     pub dir: PathBuf,
+    /// Older history is deleted.
     pub age_max: Duration,
+    /// Beyond this total size, the oldest history is deleted.
     pub bytes_max: u64,
     /// Encrypts the same resources as in the store.
     pub seal: Arc<dyn Encryptor>,

@@ -31,8 +31,11 @@ pub const SYNC_PERIOD: Duration = Duration::from_secs(15);
 /// The scale subresource of the target.
 #[derive(Debug, Clone)]
 pub struct Scale {
+    /// The object whose scale this is.
     pub target: Target,
+    /// `spec.replicas`.
     pub desired: i32,
+    /// `status.replicas`.
     pub actual: i32,
     /// The label selector of the target's pods.
     pub selector: String,
@@ -41,8 +44,11 @@ pub struct Scale {
 /// The resource usage of a pod.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PodUsage {
+    /// The name of the pod.
     pub name: String,
+    /// The end of the measurement.
     pub timestamp: Timestamp,
+    /// The length of the measurement.
     pub window: Duration,
     /// Usage in milli-units, by container and resource.
     pub containers: BTreeMap<String, BTreeMap<String, i64>>,
@@ -59,6 +65,7 @@ pub enum Sample {
 
 /// The state relevant to one autoscaler.
 pub struct View<'a> {
+    /// The autoscaler to plan for.
     pub scaler: &'a HorizontalPodAutoscaler,
     /// The target's scale, or the error from reading it.
     pub scale: Result<Scale, String>,
@@ -70,6 +77,7 @@ pub struct View<'a> {
     pub samples: BTreeMap<usize, Result<Sample, String>>,
     /// `namespace/name` of all autoscalers for these pods, including this one.
     pub overlapping: Vec<String>,
+    /// What stabilization windows and rate limits look back on.
     pub history: ScaleHistory,
 }
 

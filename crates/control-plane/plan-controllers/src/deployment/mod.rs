@@ -17,11 +17,13 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::template::scaled;
 
+/// The annotation that numbers the ReplicaSets of a Deployment, in the order of their rollouts.
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
 
 /// The state relevant to one Deployment.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
+    /// The Deployment to plan for.
     pub deployment: &'a Deployment,
     /// Replica sets of the namespace.
     pub sets: &'a [Arc<ReplicaSet>],
@@ -34,7 +36,9 @@ pub struct View<'a> {
 /// A failed attempt to create a ReplicaSet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreateFailure {
+    /// The error, for the Deployment's condition and Event.
     pub message: String,
+    /// The name exists already, which may be a hash collision.
     pub name_taken: bool,
 }
 
@@ -51,6 +55,7 @@ struct Rollout<'a> {
     old: Vec<Arc<ReplicaSet>>,
 }
 
+/// Takes the next step of a rollout or of scaling, by creating and resizing ReplicaSets, and updates the status.
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let deployment = view.deployment;

@@ -24,6 +24,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use indexes::Indexes;
 
+/// The finalizer that keeps a pod until its Job's status has counted it.
 pub const TRACKING: &str = "batch.kubernetes.io/job-tracking";
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
@@ -33,6 +34,7 @@ const MANAGER: &str = "kubernetes.io/job-controller";
 /// The state relevant to one Job.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
+    /// The Job to plan for.
     pub job: &'a Job,
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
@@ -60,6 +62,7 @@ struct Reconciler<'a> {
     deferred: (i32, i32),
 }
 
+/// Returns whether the Job has completed or failed for good.
 #[must_use]
 pub fn is_finished(job: &Job) -> bool {
     finished_condition(job).is_some()
@@ -102,6 +105,8 @@ pub fn plan_orphans(pods: &[Arc<Pod>], job_name: &str, job_exists: impl Fn(&str)
     Plan::from(pods.iter().filter(orphaned).map(|pod| untrack(pod)).collect::<Vec<_>>())
 }
 
+/// Creates and deletes the Job's pods, counts finished ones and decides the Job's outcome. A Job that names another
+/// manager in `managedBy` is left alone.
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();

@@ -69,9 +69,13 @@ impl Subject {
 /// A topology key, and the conditions under which the pods of a node count for its domain.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Topology {
+    /// The node label whose values are the domains.
     pub key: String,
+    /// Nodes that lack one of these labels do not count.
     pub required_keys: Vec<String>,
+    /// If set, nodes that do not match it do not count.
     pub node_selector: Option<BTreeMap<String, String>>,
+    /// If set, nodes that do not match it do not count.
     pub node_affinity: Option<NodeSelector>,
     /// If set, nodes with other `NoSchedule` or `NoExecute` taints do not count.
     pub tolerations: Option<Vec<Toleration>>,
@@ -143,6 +147,7 @@ impl Counter {
         (domain != NO_DOMAIN).then_some(domain as usize)
     }
 
+    /// Returns the number of domains that the counting nodes form.
     #[must_use]
     pub fn domains(&self) -> usize {
         self.partition.domains
@@ -155,6 +160,7 @@ impl Counter {
         self.domain(node).map(|domain| self.by_domain[domain].into())
     }
 
+    /// Returns the count on one node, not on its whole domain.
     #[must_use]
     pub fn on_node(&self, node: NodeId) -> i64 {
         self.by_node[node.index()].into()

@@ -29,6 +29,7 @@ use query::{AffinityTerm, NamespaceLabels};
 pub struct NodeId(u32);
 
 impl NodeId {
+    /// Returns the node's position in tables that are indexed by node.
     #[must_use]
     pub fn index(self) -> usize {
         self.0 as usize
@@ -77,8 +78,11 @@ pub struct Cluster {
     /// By namespace and name.
     budgets: HashMap<String, BTreeMap<String, Budget>>,
     budgets_generation: u64,
+    /// The selectors for default spreading.
     pub workloads: workloads::Workloads,
+    /// What the volume plugins read.
     pub storage: storage::Storage,
+    /// What the DRA allocator reads.
     pub devices: Devices,
 }
 
@@ -90,6 +94,7 @@ impl std::ops::Index<NodeId> for Cluster {
     }
 }
 
+/// Returns the namespace and name of a typed object.
 #[must_use]
 pub fn key_of(object: &impl Object) -> ObjectKey {
     ObjectKey::new(object.namespace(), object.name())
@@ -110,6 +115,7 @@ fn is_repelling(pod: &PodInfo) -> bool {
 
 /// Queries.
 impl Cluster {
+    /// Returns the ID of a cached node. IDs are reused after a node is deleted.
     #[must_use]
     pub fn node_id(&self, name: &str) -> Option<NodeId> {
         self.ids.get(name).copied()
@@ -120,6 +126,7 @@ impl Cluster {
         self.ids.values().copied()
     }
 
+    /// Returns the number of cached nodes, schedulable or not.
     #[must_use]
     pub fn node_count(&self) -> usize {
         self.ids.len()
@@ -157,16 +164,19 @@ impl Cluster {
         self.pods.get(uid).map(|placed| (&placed.pod, placed.node))
     }
 
+    /// Returns whether the pod was placed by this scheduler, and the API does not show its binding yet.
     #[must_use]
     pub fn is_assumed(&self, uid: &str) -> bool {
         self.pods.get(uid).is_some_and(|placed| placed.is_assumed)
     }
 
+    /// Returns the node on which pods were preempted for this pending pod.
     #[must_use]
     pub fn nominated_node(&self, uid: &str) -> Option<NodeId> {
         self.nominations.get(uid).copied()
     }
 
+    /// Returns whether any nominated pod has required anti-affinity. If none has, that check can be skipped.
     #[must_use]
     pub fn has_nominated_anti_affinity(&self) -> bool {
         self.repelling_nominations > 0
@@ -178,11 +188,13 @@ impl Cluster {
         self.priorities.keys().next().copied()
     }
 
+    /// Returns the labels of the namespaces, for namespace selectors.
     #[must_use]
     pub fn namespaces(&self) -> &NamespaceLabels {
         &self.namespaces
     }
 
+    /// Returns what the nodes report about an image, or `None` if none has it.
     #[must_use]
     pub fn image(&self, name: &str) -> Option<&Image> {
         self.images.get(name)

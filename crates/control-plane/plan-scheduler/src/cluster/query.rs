@@ -16,13 +16,16 @@ pub type NamespaceLabels = BTreeMap<String, BTreeMap<String, String>>;
 /// Selects pods by namespace and labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodQuery {
+    /// Must match the pod's labels.
     pub selector: LabelSelector,
+    /// The namespaces that are selected by name.
     pub namespaces: Vec<String>,
     /// Selects further namespaces.
     pub namespace_selector: Option<LabelSelector>,
 }
 
 impl PodQuery {
+    /// Returns whether the pod has matching labels and is in a listed or selected namespace.
     #[must_use]
     pub fn matches(&self, pod: &Pod, namespaces: &NamespaceLabels) -> bool {
         let namespace = pod.namespace();
@@ -65,9 +68,13 @@ impl PodQuery {
 /// The list of a pod's spec that a term is from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TermKind {
+    /// Required `podAffinity`.
     Affinity,
+    /// Required `podAntiAffinity`.
     AntiAffinity,
+    /// Preferred `podAffinity`.
     PreferredAffinity,
+    /// Preferred `podAntiAffinity`.
     PreferredAntiAffinity,
 }
 
@@ -76,8 +83,11 @@ pub enum TermKind {
 pub struct AffinityTerm {
     /// Of the other fields.
     pub(crate) hash: u64,
+    /// Whether the term attracts or repels, and whether it is required.
     pub kind: TermKind,
+    /// The other pods that the term is about.
     pub query: PodQuery,
+    /// The node label whose equal values count as the same location.
     pub topology_key: String,
     /// 1 to 100; 0 for required terms.
     pub weight: i32,

@@ -61,10 +61,13 @@ impl<T: Ord> ByLocation<T> {
 /// What a pod's binding has taken before the API shows it.
 #[derive(Debug, Clone)]
 pub struct Reservation {
+    /// The pod that is being bound.
     pub pod_uid: String,
+    /// What its PVC will get.
     pub target: Target,
 }
 
+/// How a reserved PVC is satisfied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
     /// The PVC is bound to this PV.
@@ -73,11 +76,16 @@ pub enum Target {
     Node(String),
 }
 
+/// The cached storage objects, indexed for the volume plugins.
 #[derive(Debug, Clone, Default)]
 pub struct Storage {
+    /// The PVCs, by namespace and name.
     pub claims: HashMap<ObjectKey, Arc<PersistentVolumeClaim>>,
+    /// The StorageClasses, by name.
     pub classes: HashMap<String, Arc<StorageClass>>,
+    /// The CSIDrivers, by name.
     pub drivers: HashMap<String, Arc<CSIDriver>>,
+    /// The CSINodes, by the name of their node.
     pub nodes: HashMap<String, Arc<CSINode>>,
     /// By node and name.
     pub attachments: HashMap<String, BTreeMap<String, Arc<VolumeAttachment>>>,
@@ -111,6 +119,7 @@ fn put<K: std::hash::Hash + Eq, V>(map: &mut HashMap<K, Arc<V>>, key: K, object:
     };
 }
 
+/// Returns the PV's size in bytes, or 0 if it states none.
 #[must_use]
 pub fn capacity_of(volume: &PersistentVolume) -> i64 {
     volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get("storage")).map_or(0, units)
@@ -216,6 +225,7 @@ impl Storage {
             .insert(key, Arc::new(Capacity { class, location, nodes: select::compile(topology), bytes_max }));
     }
 
+    /// Looks up a PV by name, whether it is bound or not.
     #[must_use]
     pub fn volume(&self, name: &str) -> Option<&Arc<PersistentVolume>> {
         self.volumes.get(name)

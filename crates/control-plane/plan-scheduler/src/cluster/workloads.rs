@@ -14,6 +14,7 @@ use super::query::{label_hash, label_hashes, namespace_hash};
 use crate::HashMap;
 use crate::object::ApiObject;
 
+/// Finds the selectors of the Services and the controller that a pod belongs to.
 #[derive(Debug, Clone, Default)]
 pub struct Workloads {
     /// By API version, kind and key.

@@ -16,16 +16,24 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct Extender {
+    /// A call goes to this URL, followed by its verb.
     pub url_prefix: String,
+    /// The path of the call that removes nodes from the candidates.
     pub filter_verb: String,
+    /// The path of the call that scores nodes.
     pub prioritize_verb: String,
+    /// The path of the call that binds a pod in place of the scheduler.
     pub bind_verb: String,
     preempt_verb: String,
+    /// Multiplies the extender's scores.
     pub weight: u32,
+    /// Requires `tls_config` to have CAs or to be insecure. It is the scheme of `url_prefix` that selects TLS.
     #[serde(rename = "enableHTTPS")]
     pub enable_https: bool,
+    /// The CAs to trust and the client certificate to present.
     pub tls_config: Option<ExtenderTls>,
     http_timeout: Option<String>,
+    /// Limit of one call: `httpTimeout`, or a default if that is zero or unset.
     #[serde(skip)]
     pub timeout: Duration,
     /// The extender takes node names instead of Node objects.
@@ -36,10 +44,13 @@ pub struct Extender {
     pub ignorable: bool,
 }
 
+/// An extended resource that an extender is responsible for.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct ManagedResource {
+    /// Such as `example.com/gpu`.
     pub name: String,
+    /// NodeResourcesFit does not check the resource.
     pub ignored_by_scheduler: bool,
 }
 
@@ -47,13 +58,21 @@ pub struct ManagedResource {
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct ExtenderTls {
+    /// Accepts any server certificate.
     pub insecure: bool,
+    /// The name to verify the server's certificate against, instead of the URL's host.
     pub server_name: Option<String>,
+    /// The path of the client certificate.
     pub cert_file: Option<String>,
+    /// The path of the client certificate's key.
     pub key_file: Option<String>,
+    /// The path of the CAs of the extender's certificate.
     pub ca_file: Option<String>,
+    /// The client certificate, in PEM.
     pub cert_data: Option<ByteString>,
+    /// The client certificate's key, in PEM.
     pub key_data: Option<ByteString>,
+    /// The CAs of the extender's certificate, in PEM.
     pub ca_data: Option<ByteString>,
 }
 

@@ -19,8 +19,11 @@ use crate::plugin::Plugin;
 use crate::queue::{Backoff, ClusterEvent};
 pub use extender::{Extender, ExtenderTls, ManagedResource};
 
+/// The `apiVersion` that a configuration file must have.
 pub const API_VERSION: &str = "kubescheduler.config.k8s.io/v1";
+/// The `kind` that a configuration file must have.
 pub const KIND: &str = "KubeSchedulerConfiguration";
+/// The name of the default profile, and the `schedulerName` of pods that set none.
 pub const DEFAULT_SCHEDULER: &str = "default-scheduler";
 
 /// The top-level fields that [`Config::parse`] reads. The others concern the process.
@@ -34,7 +37,9 @@ const OTHER_FIELDS: &str = "apiVersion kind clientConnection delayCacheUntilActi
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {problem}")]
 pub struct ConfigError {
+    /// The path of the field in the file.
     pub field: String,
+    /// What is wrong with it.
     pub problem: String,
 }
 
@@ -58,13 +63,16 @@ fn decode<T: DeserializeOwned + Default>(value: &Value, field: &str) -> Result<T
 pub struct Config {
     /// At least one, with distinct names.
     pub profiles: Vec<Profile>,
+    /// Consulted after the plugins, for all profiles.
     pub extenders: Vec<Extender>,
+    /// From `podInitialBackoffSeconds` and `podMaxBackoffSeconds`.
     pub backoff: Backoff,
 }
 
 /// The plugins for the pods of one `spec.schedulerName`.
 #[derive(Debug, Clone)]
 pub struct Profile {
+    /// The `schedulerName` that selects the profile.
     pub name: String,
     /// `None` adapts to the size of the cluster.
     pub percentage_of_nodes_to_score: Option<usize>,

@@ -6,8 +6,10 @@ use super::fit::is_scalar;
 use crate::info::{NodeInfo, PodInfo};
 use crate::plugin::{Plugin, SCORE_MAX};
 
+/// The plugin NodeResourcesBalancedAllocation, with its arguments.
 #[derive(Debug)]
 pub struct BalancedAllocation {
+    /// The resources whose utilization should be even.
     pub resources: Vec<String>,
 }
 

@@ -26,6 +26,7 @@ pub type WrittenVersion = Arc<OnceLock<u64>>;
 pub enum DeviceWrite {
     /// Reserves the claim for the pod, and allocates it unless it is already.
     Reserve(Box<ClaimUse>, WrittenVersion),
+    /// Gives up the claim's allocation, so that it can be allocated for another node.
     Deallocate(Arc<ResourceClaim>),
     /// Deletes the claim for extended resources that a failed binding left behind.
     Delete(Arc<ResourceClaim>),
@@ -78,6 +79,7 @@ impl Devices {
     }
 }
 
+/// The plugin that filters nodes by whether the pod's ResourceClaims can be allocated there.
 #[derive(Debug)]
 pub struct DynamicResources;
 

@@ -13,19 +13,24 @@ use crate::status::{Code, FilterResult, Reason, Rejection, Shortage};
 /// How the utilization of a resource maps to a score.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Strategy {
+    /// Emptier nodes score higher, which spreads pods.
     LeastAllocated,
+    /// Fuller nodes score higher, which packs pods.
     MostAllocated,
     /// Points of utilization and score, both from 0 to 100, in ascending order of utilization.
     RequestedToCapacityRatio(Vec<(i64, i64)>),
 }
 
+/// The plugin NodeResourcesFit, with its arguments.
 #[derive(Debug)]
 pub struct Fit {
+    /// How nodes are scored. It does not affect the filter.
     pub strategy: Strategy,
     /// The resources to score, with their weights.
     pub resources: Vec<(String, i64)>,
     /// Extended resources that the filter does not check, by name and by the part before the slash.
     pub ignored_resources: Vec<String>,
+    /// The domains, such as `example.com`, whose extended resources the filter does not check.
     pub ignored_groups: Vec<String>,
 }
 

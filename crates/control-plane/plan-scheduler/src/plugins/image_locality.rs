@@ -9,6 +9,7 @@ use crate::plugin::{Plugin, SCORE_MAX};
 const BYTES_MIN: i64 = 23 << 20;
 const BYTES_PER_CONTAINER_MAX: i64 = 1000 << 20;
 
+/// The plugin that scores nodes by the size of the pod's images that they have.
 #[derive(Debug)]
 pub struct ImageLocality;
 

@@ -12,6 +12,7 @@ use crate::plugin::{Filter, NodeView, Plugin, PreFilter, SCORE_MAX};
 use crate::queue::ClusterEvent;
 use crate::status::{FilterResult, Rejection};
 
+/// The plugin that filters and scores nodes by the pods in their topology domains, with its arguments.
 #[derive(Debug)]
 pub struct InterPodAffinity {
     /// The weight with which the required affinity of an existing pod attracts the pods that it selects.

@@ -12,6 +12,7 @@ use crate::info::{NodeInfo, PodInfo};
 use crate::plugin::{Plugin, PreFilter, filter, normalize};
 use crate::status::Rejection;
 
+/// The plugin that filters and scores nodes by their labels, with its arguments.
 #[derive(Debug, Default)]
 pub struct NodeAffinity {
     /// Applies to every pod of the profile, in addition to its own.

@@ -9,6 +9,7 @@ use crate::status::Rejection;
 
 const RESTART_ALL: &str = "RestartAllContainersOnContainerExits";
 
+/// The plugin that compares the pod's needs with a node's `status.declaredFeatures`.
 #[derive(Debug)]
 pub struct NodeDeclaredFeatures;
 

@@ -6,6 +6,7 @@ use crate::info::PodInfo;
 use crate::plugin::{Plugin, PreFilter, filter};
 use crate::status::Rejection;
 
+/// The plugin that compares `spec.nodeName` with the node's name.
 #[derive(Debug)]
 pub struct NodeName;
 

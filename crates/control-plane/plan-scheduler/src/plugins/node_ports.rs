@@ -9,6 +9,7 @@ use crate::plugin::{Plugin, PreFilter, filter};
 use crate::queue::ClusterEvent;
 use crate::status::Rejection;
 
+/// The plugin that rejects nodes with a conflicting host port.
 #[derive(Debug)]
 pub struct NodePorts;
 

@@ -9,6 +9,7 @@ use crate::info::PodInfo;
 use crate::plugin::{Plugin, PreFilter, filter};
 use crate::status::Rejection;
 
+/// The plugin that checks a node's `spec.unschedulable`.
 #[derive(Debug)]
 pub struct NodeUnschedulable;
 

@@ -15,6 +15,7 @@ use crate::plugin::{NodeView, Plugin, PreFilter, filter};
 use crate::queue::ClusterEvent;
 use crate::status::Rejection;
 
+/// The plugin that counts a node's attached volumes per CSI driver.
 #[derive(Debug)]
 pub struct NodeVolumeLimits;
 

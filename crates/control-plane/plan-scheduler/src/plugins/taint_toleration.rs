@@ -9,6 +9,7 @@ use crate::info::{NodeInfo, PodInfo};
 use crate::plugin::{Plugin, PreFilter, filter, normalize};
 use crate::status::Rejection;
 
+/// The plugin that filters by `NoSchedule` and `NoExecute` taints, and scores by `PreferNoSchedule`.
 #[derive(Debug)]
 pub struct TaintToleration;
 

@@ -19,9 +19,12 @@ use crate::queue::ClusterEvent;
 use crate::status::{FilterResult, Rejection};
 
 const HOST_NAME: &str = "kubernetes.io/hostname";
+/// The `whenUnsatisfiable` of constraints that filter.
 pub const HARD: &str = "DoNotSchedule";
+/// The `whenUnsatisfiable` of constraints that only score.
 pub const SOFT: &str = "ScheduleAnyway";
 
+/// The plugin PodTopologySpread, with its arguments.
 #[derive(Debug)]
 pub struct TopologySpread {
     /// For pods without constraints. They select the pods of the same Services and controller.

@@ -34,12 +34,21 @@ const NOT_ENOUGH_SPACE: &str = "node(s) did not have enough free storage";
 #[derive(Debug, Clone)]
 pub enum VolumeAction {
     /// Bind the PVC to this version of the volume.
-    Bind { claim: Arc<PersistentVolumeClaim>, volume: Arc<PersistentVolume> },
+    Bind {
+        /// The unbound PVC.
+        claim: Arc<PersistentVolumeClaim>,
+        /// The PV that was chosen for it.
+        volume: Arc<PersistentVolume>,
+    },
     /// Have the provisioner create a volume for the node.
-    Provision { claim: Arc<PersistentVolumeClaim> },
+    Provision {
+        /// The unbound PVC.
+        claim: Arc<PersistentVolumeClaim>,
+    },
 }
 
 impl VolumeAction {
+    /// Returns the PVC that the action satisfies.
     #[must_use]
     pub fn claim(&self) -> &Arc<PersistentVolumeClaim> {
         let (Self::Bind { claim, .. } | Self::Provision { claim }) = self;
@@ -47,6 +56,7 @@ impl VolumeAction {
     }
 }
 
+/// The plugin that matches the pod's PVCs with the volumes and storage capacity available to a node.
 #[derive(Debug)]
 pub struct VolumeBinding;
 

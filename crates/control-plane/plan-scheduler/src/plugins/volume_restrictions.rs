@@ -16,6 +16,7 @@ use crate::status::Rejection;
 const CLAIM_IN_USE: &str =
     "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod";
 
+/// The plugin that rejects nodes on which the pod would share an exclusive volume.
 #[derive(Debug)]
 pub struct VolumeRestrictions;
 

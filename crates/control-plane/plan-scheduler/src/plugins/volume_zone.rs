@@ -32,6 +32,7 @@ fn is_accessible(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     })
 }
 
+/// The plugin that compares the zone and region labels of PVs and nodes.
 #[derive(Debug)]
 pub struct VolumeZone;
 

@@ -94,6 +94,7 @@ pub struct EtcdOptions {
     pub must_exist: bool,
     /// Encrypts values in etcd. `None` stores them in plaintext.
     pub seal: Option<Arc<dyn Encryptor>>,
+    /// The bounds on the mirror's history and on queued reads.
     pub limits: Limits,
     /// How long an operation waits for etcd. Once etcd has been unavailable this long, operations fail immediately.
     pub request_timeout: Duration,
@@ -104,6 +105,7 @@ pub struct EtcdOptions {
 }
 
 impl EtcdOptions {
+    /// The prefix of a cluster that sets none.
     pub const DEFAULT_PREFIX: &str = "/coracle";
 
     /// Returns the defaults for these members.

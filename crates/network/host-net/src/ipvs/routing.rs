@@ -23,17 +23,22 @@ const LOOPBACK_INDEX: u32 = 1;
 /// `fwmark MARK/MARK lookup TABLE`, and `local default dev lo` in that table.
 #[derive(Debug, Clone, Copy)]
 pub struct LocalDelivery {
+    /// The family of the rule and the route.
     pub family: Family,
+    /// The bits of the packet mark that select the table.
     pub mark: u32,
+    /// The number of the routing table.
     pub table: u32,
 }
 
 impl LocalDelivery {
+    /// Installs the route, and then the rule.
     pub fn add(self) -> Result<()> {
         let result = self.send([RTM_NEWROUTE, RTM_NEWRULE], NLM_F_CREATE_EXCLUSIVE);
         result.context(|| format!("add routing table {} and its rule", self.table))
     }
 
+    /// Deletes the route and the rule.
     pub fn remove(self) -> Result<()> {
         let result = self.send([RTM_DELROUTE, RTM_DELRULE], 0);
         result.context(|| format!("remove routing table {} and its rule", self.table))

@@ -33,7 +33,9 @@ const BURST_BITS_MAX: u64 = 1 << 31;
 /// Where the plugins and their configuration are.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
+    /// Holds the network configurations, usually `/etc/cni/net.d`.
     pub conf_dir: PathBuf,
+    /// Searched in order for the plugins' programs.
     pub bin_dirs: Vec<PathBuf>,
 }
 

@@ -38,13 +38,16 @@ pub enum Backend {
 /// The settings of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Config {
+    /// The name of this node's Node object.
     pub node_name: String,
+    /// How pod traffic reaches other nodes.
     pub backend: Backend,
     /// Uses the tunnel only for nodes in other subnets, and plain routes for the rest.
     pub cross_subnet: bool,
 }
 
 impl Backend {
+    /// Every backend.
     pub const ALL: [Backend; 7] =
         [Backend::Vxlan, Backend::HostGw, Backend::Udp, Backend::Bgp, Backend::Ipip, Backend::Mesh, Backend::Cni];
 
@@ -61,6 +64,7 @@ impl Backend {
         }
     }
 
+    /// Returns whether nodes learn their routes to each other over BGP.
     #[must_use]
     pub fn uses_bgp(self) -> bool {
         matches!(self, Backend::Bgp | Backend::Ipip)

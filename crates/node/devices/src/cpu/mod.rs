@@ -26,6 +26,7 @@ pub enum CpuPolicy {
     /// All containers run on all CPUs.
     #[default]
     None,
+    /// Containers of Guaranteed pods that request whole CPUs get them exclusively.
     Static(StaticPolicy),
 }
 
@@ -34,6 +35,7 @@ pub enum CpuPolicy {
 pub struct StaticPolicy {
     /// `--reserved-cpus`. If `None`, enough CPUs for `reserved_millis` are chosen.
     pub reserved_cpus: Option<CpuSet>,
+    /// The CPU that is reserved for the system, in millicores.
     pub reserved_millis: u64,
     /// `full-pcpus-only`.
     pub full_cores: bool,

@@ -21,6 +21,7 @@ use crate::{Dockerfile, Error, Result, check_platform};
 
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
+/// The result of a [`Backend`]'s operation, whose errors the build only displays.
 pub type BackendResult<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// What a build needs from outside the image store.
@@ -33,6 +34,7 @@ pub trait Backend {
     fn run(&mut self, command: Command) -> BackendResult<i32>;
     /// Returns the paths that [`Self::run`] creates as mount points in every container.
     fn mount_points(&self) -> Vec<PathBuf>;
+    /// Shows progress to the user.
     fn report(&mut self, event: Event<'_>);
 }
 
@@ -41,13 +43,18 @@ pub trait Backend {
 pub enum Event<'a> {
     /// An instruction starts. `stage` is empty if the Dockerfile has only one.
     Started {
+        /// The name of the instruction's stage.
         stage: &'a str,
+        /// Its position in the stage, where `FROM` is 1.
         number: usize,
+        /// The number of instructions in the stage.
         total: usize,
+        /// The instruction, for display.
         text: &'a str,
     },
     /// The instruction's result was in the cache.
     Cached,
+    /// A problem that does not stop the build.
     Warning(&'a str),
 }
 
@@ -60,10 +67,13 @@ pub struct Options {
     pub ignore_file: Option<PathBuf>,
     /// The stage to build instead of the last.
     pub target: Option<String>,
+    /// Values for `ARG` instructions, which override their defaults.
     pub build_args: BTreeMap<String, String>,
+    /// Added to the image's labels.
     pub labels: BTreeMap<String, String>,
     /// The content of each secret, by ID.
     pub secrets: BTreeMap<String, Vec<u8>>,
+    /// The names to give the image.
     pub tags: Vec<Reference>,
     /// Executes every step, and replaces its result in the cache.
     pub no_cache: bool,

@@ -22,28 +22,41 @@ pub struct Command {
     pub layers: Vec<PathBuf>,
     /// The overlay's upper and work directory, which the backend creates.
     pub upper: PathBuf,
+    /// The overlay's scratch directory, on the same file system as `upper`.
     pub work: PathBuf,
+    /// The program and its arguments, with the shell already in front for the shell form.
     pub arguments: Vec<String>,
     /// `NAME=VALUE`.
     pub environment: Vec<String>,
+    /// `user[:group]`, as names or numbers; empty for root.
     pub user: String,
+    /// The directory in the container in which the command starts.
     pub working_dir: String,
+    /// From the instruction's `--mount` flags.
     pub mounts: Vec<Mount>,
+    /// From the instruction's `--network` flag.
     pub network: Network,
 }
 
+/// Something that is mounted for one `RUN`, and is not part of its layer.
 #[derive(Debug)]
 pub struct Mount {
+    /// What is mounted.
     pub source: MountSource,
+    /// The mount point in the container.
     pub target: PathBuf,
+    /// Forbids writes through the mount.
     pub read_only: bool,
 }
 
+/// What a [`Mount`] mounts.
 #[derive(Debug)]
 pub enum MountSource {
     /// A file or a directory of the host.
     Bind(PathBuf),
+    /// A new, empty tmpfs.
     Tmpfs {
+        /// The limit in bytes; `None` for the default.
         size: Option<u64>,
     },
 }

@@ -20,7 +20,9 @@ pub enum Network {
     /// That of containers.
     #[default]
     Default,
+    /// The host's own network namespace.
     Host,
+    /// Only a loopback interface.
     None,
 }
 

@@ -15,8 +15,11 @@ use crate::users::Tables;
 /// One end of each standard stream that is in use.
 #[derive(Debug, Default)]
 pub struct Streams {
+    /// Carries input to the process.
     pub stdin: Option<OwnedFd>,
+    /// Carries the process's output.
     pub stdout: Option<OwnedFd>,
+    /// Carries the process's error output.
     pub stderr: Option<OwnedFd>,
 }
 
@@ -56,13 +59,17 @@ impl Streams {
 /// A further process to run in a container.
 #[derive(Debug, Clone, Default)]
 pub struct Exec {
+    /// The program and its arguments. No shell is involved.
     pub arguments: Vec<String>,
     /// `NAME=value` entries that replace or extend the container's.
     pub environment: Vec<String>,
+    /// `None` for the container's working directory.
     pub working_dir: Option<String>,
     /// `user[:group]`; `None` for the container's user.
     pub user: Option<String>,
+    /// Gives the process a terminal.
     pub tty: bool,
+    /// The initial width and height of that terminal.
     pub terminal_size: Option<(u16, u16)>,
     /// Keeps the process running when the connection closes.
     pub detached: bool,
@@ -71,7 +78,9 @@ pub struct Exec {
 /// How a container exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Exit {
+    /// 128 + signal for a killed process.
     pub code: i32,
+    /// Whether the kernel killed a process of it for lack of memory.
     pub oom_killed: bool,
     /// Whether the shim stopped it on SIGTERM, as when the host shuts down.
     pub shim_terminated: bool,

@@ -23,11 +23,15 @@ pub struct Root {
     pub dir: PathBuf,
     /// The lowest first; may be empty.
     pub layers: Vec<PathBuf>,
+    /// The directory that receives all changes.
     pub upper: PathBuf,
+    /// The overlay's scratch directory, on the same file system as `upper`.
     pub work: PathBuf,
     /// Never syncs the upper directory, which need not survive a crash.
     pub volatile: bool,
+    /// Mounts the root file system read-only. Other mounts are not affected.
     pub read_only: bool,
+    /// Volumes and other mounts on top of the layers.
     pub mounts: Vec<Mount>,
     /// The ID mappings, if the container has a user namespace.
     pub users: Option<IdMap>,
@@ -36,8 +40,11 @@ pub struct Root {
 /// A mount in a container.
 #[derive(Debug, Clone)]
 pub struct Mount {
+    /// What is mounted.
     pub source: MountSource,
+    /// The mount point in the container.
     pub target: PathBuf,
+    /// Forbids writes through the mount.
     pub read_only: bool,
 }
 
@@ -47,7 +54,12 @@ pub enum MountSource {
     /// A file or directory of the host.
     Path(PathBuf),
     /// A new tmpfs with these options.
-    Tmpfs { options: Vec<(String, String)>, exec: bool },
+    Tmpfs {
+        /// Names and values, such as `size` and `64m`.
+        options: Vec<(String, String)>,
+        /// Allows executing files on it.
+        exec: bool,
+    },
 }
 
 impl Root {

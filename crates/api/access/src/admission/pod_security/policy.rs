@@ -11,8 +11,11 @@ pub(super) const PREFIX: &str = "pod-security.kubernetes.io/";
 /// A level of the Pod Security Standards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
+    /// Allows everything.
     Privileged,
+    /// Forbids known privilege escalations, such as host namespaces and privileged containers.
     Baseline,
+    /// The baseline plus hardening: no root user, no capabilities by default, and a seccomp profile.
     Restricted,
 }
 
@@ -20,6 +23,7 @@ impl Level {
     /// The error message for an invalid level. Source: `api.ParseLevel`.
     pub const UNKNOWN: &str = "must be one of privileged, baseline, restricted";
 
+    /// Parses the value of a label, such as `baseline`. Returns `None` for an unknown level.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         [Self::Privileged, Self::Baseline, Self::Restricted].into_iter().find(|level| level.as_str() == text)
@@ -37,6 +41,7 @@ impl Level {
 /// The Kubernetes version whose checks apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
+    /// The checks of the newest version that this server knows.
     Latest,
     /// `v1.x`.
     Minor(u32),
@@ -46,6 +51,7 @@ impl Version {
     /// The error message for an invalid version. Source: `api.ParseVersion`.
     pub const UNKNOWN: &str = "must be \"latest\" or \"v1.x\"";
 
+    /// Parses `latest` or `v1.N`, where `N` has no leading zeros.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         if text == "latest" {
@@ -69,11 +75,14 @@ impl Version {
 /// A level pinned to a version, such as `baseline:v1.30`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LevelVersion {
+    /// How strict the checks are.
     pub level: Level,
+    /// Which release's definition of the level applies.
     pub version: Version,
 }
 
 impl LevelVersion {
+    /// Allows every pod, in all versions.
     pub const PRIVILEGED: Self = Self { level: Level::Privileged, version: Version::Latest };
 
     fn is_equivalent(self, other: Self) -> bool {
@@ -93,8 +102,11 @@ impl fmt::Display for LevelVersion {
 /// The level of each PodSecurity mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Policy {
+    /// Pods that violate this level are rejected.
     pub enforce: LevelVersion,
+    /// Violations of this level are recorded as an audit annotation.
     pub audit: LevelVersion,
+    /// Violations of this level are returned to the client as warnings.
     pub warn: LevelVersion,
 }
 

@@ -8,9 +8,13 @@ use super::Policy;
 /// PodSecurity configuration. The default is the privileged level with no exemptions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Settings {
+    /// Applies to each mode for which a namespace has no label.
     pub defaults: Policy,
+    /// Requests of these users are not checked.
     pub exempt_users: Vec<String>,
+    /// Pods in these namespaces are not checked.
     pub exempt_namespaces: Vec<String>,
+    /// Pods with one of these `runtimeClassName`s are not checked.
     pub exempt_runtime_classes: Vec<String>,
 }
 

@@ -10,7 +10,9 @@ use super::{Selector, selector, selectors};
 /// One entry of `limitedResources`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LimitedResourceRule {
+    /// The API group of `resource`; empty for the core group.
     pub group: String,
+    /// The plural name of the limited resource, such as `pods`.
     pub resource: String,
     /// Substrings of quota resource names, such as `requests.cpu` or `.storageclass.storage.k8s.io/requests.storage`.
     pub match_contains: Vec<String>,

@@ -29,11 +29,13 @@ pub fn hooks(configuration: &Value) -> impl Iterator<Item = AdmissionWebhook<'_>
 }
 
 impl<'a> AdmissionWebhook<'a> {
+    /// Returns the name by which errors and audit annotations refer to the webhook.
     #[must_use]
     pub fn name(&self) -> &'a str {
         self.0.str_at(&["name"])
     }
 
+    /// Returns `clientConfig`, which has the URL or Service and the CA bundle; null if it is missing.
     #[must_use]
     pub fn client_config(&self) -> &'a Value {
         self.0.get("clientConfig").unwrap_or(&Value::Null)

@@ -16,12 +16,17 @@ pub struct ReviewParams<'a> {
     pub version: &'a str,
     /// The resource that the rule matched.
     pub gvr: &'a Gvr,
+    /// The kind in which the webhook gets the objects.
     pub gvk: &'a Gvk,
     /// The kind in the client's request.
     pub request_kind: &'a Gvk,
+    /// The new object; null for a deletion.
     pub object: &'a Value,
+    /// The stored object; null for a creation.
     pub old: &'a Value,
+    /// The request's `CreateOptions`, `UpdateOptions` or `DeleteOptions`.
     pub options: &'a Value,
+    /// Whether the request will not be persisted.
     pub dry_run: bool,
 }
 
@@ -62,10 +67,13 @@ pub fn review(request: &Request<'_>, params: &ReviewParams<'_>) -> Value {
 /// A webhook's response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ReviewResponse {
+    /// False denies the request, for the reason in `status`.
     pub allowed: bool,
+    /// Passed on to the client, whether or not the request is allowed.
     pub warnings: Vec<String>,
     /// A base64-encoded JSON patch. Only mutating webhooks return one.
     pub patch: Option<String>,
+    /// The webhook's `Status`, which explains a denial.
     pub status: Value,
     /// Audit annotations, with keys as the webhook sent them.
     pub annotations: Vec<(String, String)>,
