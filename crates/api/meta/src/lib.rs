@@ -3,9 +3,11 @@
 //! Objects are stored and served as dynamic JSON trees ([`Value`]); this crate covers what they all have in common. It
 //! does no HTTP or IO and never reads the clock.
 
+pub mod calendar;
 pub mod cron;
 pub mod duration;
 pub mod field;
+pub mod fnv;
 mod golang;
 pub mod ids;
 pub mod names;

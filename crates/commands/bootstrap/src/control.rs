@@ -5,6 +5,7 @@ use std::io::{BufRead as _, BufReader, ErrorKind, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use coracle_api_meta::fnv;
 use coracle_image::ImageRecord;
 use serde::{Deserialize, Serialize};
 
@@ -105,11 +106,7 @@ pub fn instance_name(root: &Path) -> String {
         return "coracle".to_owned();
     }
     // FNV-1a, because the name must be stable across releases.
-    let hash = root
-        .as_os_str()
-        .as_encoded_bytes()
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3));
+    let hash = fnv::hash64(&[root.as_os_str().as_encoded_bytes()]);
     format!("coracle-{:08x}", hash >> 32)
 }
 

@@ -1,9 +1,11 @@
 //! Atomic file writes and IO error context.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
+
+use coracle_files::{Durability, Replace};
 
 use crate::{Error, Result};
 
@@ -40,19 +42,7 @@ pub(crate) fn write(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     let dir = path.parent().unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let temporary = dir.join(format!(".{name}.{}.new", std::process::id()));
-    let written = (|| {
-        // Left by an interrupted write of an earlier process with the same PID.
-        let _ = fs::remove_file(&temporary);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-        file.write_all(contents)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        File::open(dir)?.sync_all()
-    })();
-    written.map_err(|error| {
-        let _ = fs::remove_file(&temporary);
-        failed("write", path)(error)
-    })
+    Replace::new(path, Durability::Synced).via(temporary).mode(mode).write(contents).map_err(failed("write", path))
 }
 
 /// Replaces a file that only its owner may read, atomically and durably. Creates its directory if needed.

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use coracle_api_meta::fnv;
+
 use crate::{Error, Result};
 
 const DEFAULT_DATA_DIR: &str = "/var/lib/coracle";
@@ -32,8 +34,7 @@ impl HostNames {
             return Self { instance: "coracle-engine".to_owned(), bridge: "ceng0".to_owned(), hash: 0 };
         }
         // FNV-1a, because the names must be stable across releases.
-        let bytes = data_dir.as_os_str().as_encoded_bytes().iter();
-        let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+        let hash = fnv::hash32(&[data_dir.as_os_str().as_encoded_bytes()]);
         Self { instance: format!("coracle-engine-{hash:08x}"), bridge: format!("ceng{hash:08x}"), hash }
     }
 

@@ -1,10 +1,11 @@
 //! Server address and credentials, from kubeconfig files or the service account mount.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use base64::Engine as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+use coracle_tls::{Trust, Verifier};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
 
 use crate::{Error, Result, Servers};
@@ -79,18 +80,12 @@ impl ClientConfig {
 
     /// Builds the TLS client configuration. Fails if a certificate or key cannot be parsed.
     pub fn tls(&self) -> Result<rustls::ClientConfig> {
-        let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-        // Prefer AES-128, as Go clients do: it is cheaper for both sides.
-        provider.cipher_suites.sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
-        let provider = Arc::new(provider);
-        let builder = rustls::ClientConfig::builder_with_provider(provider.clone())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| Error::Config(format!("TLS: {error}")))?;
-        let builder = if self.insecure_skip_tls_verify {
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAll(provider)))
+        let trust = if self.insecure_skip_tls_verify {
+            Trust::Verifier(Verifier::insecure())
         } else {
-            builder.with_root_certificates(self.roots()?)
+            Trust::Roots(self.roots()?)
         };
+        let builder = coracle_tls::client_preferring_aes128(trust);
         match (&self.client_cert_pem, &self.client_key_pem) {
             (Some(cert), Some(key)) => {
                 let chain = certificates(cert, "client certificate")?;
@@ -129,45 +124,6 @@ fn certificates(pem: &[u8], kind: &str) -> Result<Vec<CertificateDer<'static>>> 
 
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
     std::fs::read(path).map_err(|error| Error::Config(format!("read {}: {error}", path.display())))
-}
-
-/// For `insecure-skip-tls-verify`.
-#[derive(Debug)]
-struct AcceptAll(Arc<rustls::crypto::CryptoProvider>);
-
-impl rustls::client::danger::ServerCertVerifier for AcceptAll {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &rustls::pki_types::ServerName<'_>,
-        _: &[u8],
-        _: rustls::pki_types::UnixTime,
-    ) -> std::result::Result<rustls::client::danger::ServerCertVerified, rustls::Error> {
-        Ok(rustls::client::danger::ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &rustls::DigitallySignedStruct,
-    ) -> std::result::Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls12_signature(message, cert, dss, &self.0.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &rustls::DigitallySignedStruct,
-    ) -> std::result::Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls13_signature(message, cert, dss, &self.0.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
 }
 
 /// A kubeconfig file. Unknown fields are preserved in `extra` when it is written back.

@@ -7,6 +7,7 @@
 mod cgroup_driver;
 mod config;
 mod error;
+mod paths;
 mod state;
 
 use std::time::Duration;
@@ -16,6 +17,7 @@ use async_trait::async_trait;
 pub use cgroup_driver::{CgroupDriver, slice_path};
 pub use config::*;
 pub use error::{Error, Result};
+pub use paths::{MASKED_PATHS, READONLY_PATHS};
 pub use state::*;
 
 /// Sandboxes and containers. Source: `service RuntimeService` of CRI v1.

@@ -4,21 +4,19 @@ mod copy;
 
 use std::ffi::{CStr, OsStr, OsString};
 use std::fs::File;
-use std::io::Write;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-pub use copy::copy_tree;
-pub use rustix::fs::OFlags;
+use coracle_files::{Durability, Replace};
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, ResolveFlags, fchmod, fstat, mkdirat, mknodat, openat, openat2, readlinkat,
     renameat, statat, unlinkat,
 };
 use rustix::io::Errno;
 
-use crate::{Context, Error, Result};
+use crate::{Error, Result};
+pub use copy::copy_tree;
+pub use rustix::fs::OFlags;
 
 /// Maximum recursion depth of a removal. Containers can nest directories deeper than the stack or the limit of open
 /// files allows, so deeper ones are moved to the top first.
@@ -201,21 +199,8 @@ pub fn device_node(path: &Path) -> Option<DeviceNode> {
 
 /// Atomically replaces the content of a file. With `durable`, the change also survives a power failure.
 pub fn replace(path: &Path, content: &[u8], durable: bool) -> Result<()> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp");
-    let write = || -> std::io::Result<()> {
-        let mut file = File::create(&temporary)?;
-        file.write_all(content)?;
-        if durable {
-            file.sync_all()?;
-        }
-        std::fs::rename(&temporary, path)?;
-        if durable && let Some(parent) = path.parent() {
-            File::open(parent)?.sync_all()?;
-        }
-        Ok(())
-    };
-    write().inspect_err(|_| drop(std::fs::remove_file(&temporary))).context(|| format!("write {}", path.display()))
+    let durability = if durable { Durability::Synced } else { Durability::Cached };
+    Replace::new(path, durability).write(content).context(|| format!("write {}", path.display()))
 }
 
 /// Flushes the whole file system that holds `path` to disk.

@@ -41,7 +41,7 @@ impl WebhookClient {
         let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
         let mut transport = HttpTransport::new(config.clone()).map_err(|error| error.to_string())?;
         if !config.insecure_skip_tls_verify {
-            transport = transport.with_verifier(outgoing::verifier(config.ca_pem.as_deref())?);
+            transport = transport.with_verifier(outgoing::verifier(config.ca_pem.as_deref()));
         }
         Ok(Self { config: config.clone(), transport, path, user_agent, initial_backoff: INITIAL_BACKOFF })
     }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use coracle_api_meta::fnv;
 use coracle_api_types::Object;
 use coracle_json::{Map, Value, json};
-use coracle_plan_core::hash::{Fnv32a, safe_encode};
+use coracle_plan_core::hash::safe_encode;
 use coracle_plan_core::owner::controller_ref;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
@@ -61,12 +62,8 @@ pub fn restores(revision: &ControllerRevision, data: &Value) -> bool {
 /// Hashes the data of a revision.
 #[must_use]
 pub fn hash(data: &Value, collisions: Option<i32>) -> String {
-    let mut hash = Fnv32a::default();
-    hash.write(data.to_string().as_bytes());
-    if let Some(count) = collisions {
-        hash.write(count.to_string().as_bytes());
-    }
-    safe_encode(&hash.finish().to_string())
+    let count = collisions.map(|count| count.to_string()).unwrap_or_default();
+    safe_encode(&fnv::hash32(&[data.to_string().as_bytes(), count.as_bytes()]).to_string())
 }
 
 /// A new revision, named after its owner and its hash.

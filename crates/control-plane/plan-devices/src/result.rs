@@ -1,7 +1,6 @@
 //! Turns chosen devices into the `status.allocation` of a claim.
 
-use coracle_api_types::Object;
-use coracle_plan_core::hash::Fnv32a;
+use coracle_api_meta::fnv;
 use coracle_plan_core::rng::Rng;
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 use k8s_openapi::api::resource::v1::{
@@ -42,11 +41,7 @@ fn result(pick: &Pick<'_>, rng: &mut Rng) -> DeviceRequestAllocationResult {
 
 /// Share IDs are derived from the claim, whose version differs for each allocation.
 fn share_id_source(claim: &ResourceClaim) -> Rng {
-    let hash = |parts: [&str; 2]| {
-        let mut hash = Fnv32a::default();
-        parts.iter().for_each(|part| hash.write(part.as_bytes()));
-        u64::from(hash.finish())
-    };
+    let hash = |parts: [&str; 2]| u64::from(fnv::hash32(&parts.map(str::as_bytes)));
     Rng::new(hash([claim.uid(), claim.namespace()]) << 32 | hash([claim.name(), claim.resource_version()]))
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_api_meta::UserInfo;
+use coracle_api_meta::{UserInfo, fnv};
 
 use crate::config::{CATCH_ALL, Config, Distinguisher, PathRule, ResourceRule, Rule, Schema, Subject};
 
@@ -92,10 +92,7 @@ fn path_matches(rule: &PathRule, request: &Request<'_>) -> bool {
 
 /// FNV-1a with a final mixing step, because shuffle sharding uses all bits of the hash.
 fn hash(schema: &str, flow: &str) -> u64 {
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    for byte in schema.bytes().chain([0]).chain(flow.bytes()) {
-        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
-    }
+    let mut hash = fnv::hash64(&[schema.as_bytes(), &[0], flow.as_bytes()]);
     hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     hash ^ (hash >> 31)

@@ -2,10 +2,11 @@
 //! them.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+
+use coracle_files::{Durability, Replace};
 
 use crate::StoreError;
 
@@ -62,23 +63,7 @@ pub(crate) fn old_format(dir: &Path) -> Option<PathBuf> {
 pub(crate) fn create(path: &Path, write: impl FnOnce(&File) -> io::Result<()>) -> io::Result<File> {
     let mut unfinished = path.as_os_str().to_owned();
     unfinished.push(UNFINISHED);
-    let unfinished = PathBuf::from(unfinished);
-    let make = || {
-        let file =
-            OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-        write(&file)?;
-        file.sync_all()?;
-        // Open the directory before the rename, because opening may fail.
-        let dir = File::open(path.parent().unwrap_or(path))?;
-        std::fs::rename(&unfinished, path)?;
-        dir.sync_all()?;
-        Ok(file)
-    };
-    let result = make();
-    if result.is_err() {
-        let _ = std::fs::remove_file(&unfinished);
-    }
-    result
+    Replace::new(path, Durability::Synced).via(unfinished).mode(0o600).write_with(write)
 }
 
 /// Removes the files of a generation. A failure only wastes space, so it is logged and ignored.

@@ -5,6 +5,7 @@
 
 use std::net::IpAddr;
 
+use coracle_api_meta::fnv;
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 
 use crate::report::{PortState, Reach};
@@ -27,8 +28,6 @@ pub(crate) fn candidates<'a>(service: &Service, address: IpAddr, members: &[&'a 
 
 /// FNV-1a with a final mix. Nodes of different releases must agree on it.
 fn rank(text: &str) -> u64 {
-    let hash = text
-        .bytes()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
+    let hash = fnv::hash64(&[text.as_bytes()]);
     (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use coracle_files::{Durability, Replace};
 use coracle_host_net::HostNet;
 use serde::{Deserialize, Serialize};
 
@@ -40,9 +41,8 @@ impl Journal {
         let path = path(dir);
         let write = || -> std::io::Result<()> {
             std::fs::create_dir_all(dir)?;
-            let next = path.with_extension("json.new");
-            std::fs::write(&next, coracle_json::to_vec(self).map_err(std::io::Error::other)?)?;
-            std::fs::rename(&next, &path)
+
+            Replace::new(&path, Durability::Cached).write(&coracle_json::to_vec(self).map_err(std::io::Error::other)?)
         };
         write().map_err(|source| Error::Journal { path: path.clone(), source })
     }

@@ -13,7 +13,7 @@ pub fn veth_name(sandbox_id: &str) -> String {
 
 /// A hash that is stable across releases.
 pub(crate) fn fnv1a(text: &str) -> u64 {
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+    coracle_api_meta::fnv::hash64(&[text.as_bytes()])
 }
 
 /// Derived from the IP address, so that no neighbor entry goes stale when the address is reused.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use coracle_api_meta::fnv;
 use coracle_nft::Proto;
 
 /// The namespace and name of a Service.
@@ -48,8 +49,6 @@ pub(crate) fn chain_name(prefix: &str, what: &str) -> String {
 /// 64-bit FNV-1a in base 32. Kubernetes names are ASCII, so truncating at any byte is safe.
 pub(crate) fn hash(text: &str) -> String {
     const DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
-    let hash = text
-        .bytes()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
+    let hash = fnv::hash64(&[text.as_bytes()]);
     (0..HASH_DIGITS).map(|digit| char::from(DIGITS[(hash >> (5 * digit)) as usize & 31])).collect()
 }

@@ -1,11 +1,11 @@
 //! The build cache: the layer that each build step produced, and the directories of `RUN --mount=type=cache`.
 
 use std::fs::File;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use coracle_host::{Context, fs as host_fs};
+use coracle_files::{Durability, Replace};
+use coracle_host::fs as host_fs;
 use serde::{Deserialize, Serialize};
 
 use crate::draft::Layer;
@@ -75,10 +75,8 @@ impl ImageStore {
 
     pub(crate) fn put_cache_entry(&self, key: &Digest, entry: &CacheEntry) -> Result<()> {
         let (temporary, path) = (self.temporary("step"), self.cache_dir(STEPS_DIR)?.join(key.hex()));
-        let written = std::fs::write(temporary.path(), to_json(entry)?);
-        Ok(written
-            .and_then(|()| std::fs::rename(temporary.path(), &path))
-            .context(|| format!("write {}", path.display()))?)
+        let written = Replace::new(&path, Durability::Cached).via(temporary.path()).write(&to_json(entry)?);
+        Ok(written.context(|| format!("write {}", path.display()))?)
     }
 
     pub(crate) fn expire_cache(&self) -> Result<()> {

@@ -1,11 +1,10 @@
 //! The settings of a store. A node saves its registry flags, so that commands reach registries the same way.
 
 use std::collections::BTreeMap;
-use std::io::{ErrorKind, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
-use coracle_host::Context;
+use coracle_files::{Durability, Replace};
 use coracle_keyring::ConfigFiles;
 use serde::{Deserialize, Serialize};
 
@@ -68,14 +67,8 @@ impl ImageStore {
         if std::fs::read(&path).is_ok_and(|saved| saved == text) {
             return Ok(());
         }
-        let mut file = temporary.create_file()?;
-        let mut write = || {
-            // The URL of a mirror may hold a password.
-            file.set_permissions(PermissionsExt::from_mode(0o600))?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            std::fs::rename(temporary.path(), &path)
-        };
-        Ok(write().context(|| format!("write {}", path.display()))?)
+        // The URL of a mirror may hold a password.
+        let replace = Replace::new(&path, Durability::Whole).via(temporary.path()).mode(0o600);
+        Ok(replace.write(&text).context(|| format!("write {}", path.display()))?)
     }
 }

@@ -31,7 +31,7 @@ mod log_dirs;
 mod logs;
 mod metrics;
 mod node;
-mod notify;
+
 mod objects;
 mod plugins;
 mod probes;

@@ -4,31 +4,16 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use coracle_cri::{
-    ContainerSecurityContext, Image, NamespaceMode, NamespaceOptions, SandboxSecurityContext, SecurityProfile,
-    UserNamespace,
+    ContainerSecurityContext, Image, MASKED_PATHS, NamespaceMode, NamespaceOptions, READONLY_PATHS,
+    SandboxSecurityContext, SecurityProfile, UserNamespace,
 };
 use coracle_host::caps::Caps;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext};
 
 use crate::{Error, Result};
 
-/// Source: `DefaultProcMount` of upstream's securitycontext.
-const MASKED_PATHS: [&str; 10] = [
-    "/proc/asound",
-    "/proc/acpi",
-    "/proc/interrupts",
-    "/proc/kcore",
-    "/proc/keys",
-    "/proc/latency_stats",
-    "/proc/timer_list",
-    "/proc/timer_stats",
-    "/proc/sched_debug",
-    "/proc/scsi",
-];
-const MASKED_SYS_PATHS: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powercap"];
 /// CPU thermal counters are a side channel on the activity of other pods.
 static THERMAL_PATHS: LazyLock<Vec<String>> = LazyLock::new(|| thermal_paths(Path::new("/sys/devices/system/cpu")));
-const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 /// Returns the namespace modes of a pod.
 pub(crate) fn namespaces(spec: &PodSpec, users: Option<UserNamespace>) -> NamespaceOptions {
@@ -183,7 +168,7 @@ pub(crate) fn check_unsupported(
 }
 
 fn default_paths() -> (Vec<String>, Vec<String>) {
-    let masked = MASKED_PATHS.iter().chain(&MASKED_SYS_PATHS).map(ToString::to_string);
+    let masked = MASKED_PATHS.iter().map(ToString::to_string);
     let masked = masked.chain(THERMAL_PATHS.iter().cloned()).collect();
     (masked, READONLY_PATHS.iter().map(ToString::to_string).collect())
 }

@@ -1,10 +1,13 @@
 //! Plans the next actions for a pod that is not terminating.
 
+use coracle_api_meta::fnv;
 use coracle_cri::{ContainerState, ContainerStatus, LinuxContainerResources, SandboxState};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Container;
 
-use crate::{KillReason, ProbeKind, View, names::pod_text, resources, restart::should_restart};
+use crate::names::pod_text;
+use crate::restart::should_restart;
+use crate::{KillReason, ProbeKind, View, resources};
 
 /// Which list of the pod's spec a container is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -102,13 +105,8 @@ impl Plan {
 /// Hashes the fields of a container's spec whose change requires a restart: its name and image.
 #[must_use]
 pub fn spec_hash(container: &Container) -> String {
-    // FNV-1a, 32 bits.
-    let mut hash: u32 = 0x811c_9dc5;
-    let parts = [container.name.as_str(), "\0", container.image.as_deref().unwrap_or_default()];
-    for byte in parts.iter().flat_map(|part| part.bytes()) {
-        hash = (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    }
-    format!("{hash:x}")
+    let image = container.image.as_deref().unwrap_or_default();
+    format!("{:x}", fnv::hash32(&[container.name.as_bytes(), &[0], image.as_bytes()]))
 }
 
 /// The container annotation that holds [`spec_hash`].

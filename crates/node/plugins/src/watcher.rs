@@ -3,15 +3,12 @@
 //! Each socket has a task of its own, so a plugin that hangs delays no other.
 
 use std::collections::{BTreeMap, HashMap};
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
-use tokio::io::unix::AsyncFd;
+use coracle_files::WatchFlags;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -85,7 +82,7 @@ impl Watcher {
     /// Runs until the future is dropped, which deregisters nothing.
     pub async fn run(self) {
         let watcher = Arc::new(self);
-        let notifications = open_inotify();
+        let notifications = coracle_files::Watcher::new(&[]).ok();
         let mut sockets: HashMap<PathBuf, watch::Sender<Option<Identity>>> = HashMap::new();
         let mut tasks = JoinSet::new();
         loop {
@@ -160,22 +157,15 @@ impl Watcher {
     }
 }
 
-fn open_inotify() -> Option<AsyncFd<OwnedFd>> {
-    let fd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok()?;
-    // The suggested replacement is unsafe. This is sound because the descriptor is owned.
-    #[allow(deprecated)]
-    AsyncFd::new(fd).ok()
-}
-
 /// Collects the sockets below `dir`, except hidden ones. Returns whether inotify watches every directory.
 fn scan(
     dir: &Path,
     depth: usize,
-    notifications: Option<&AsyncFd<OwnedFd>>,
+    notifications: Option<&coracle_files::Watcher>,
     found: &mut BTreeMap<PathBuf, Identity>,
 ) -> bool {
     let flags = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::DELETE_SELF;
-    let mut is_watched = notifications.is_some_and(|fd| inotify::add_watch(fd.get_ref(), dir, flags).is_ok());
+    let mut is_watched = notifications.is_some_and(|watcher| watcher.add(dir, flags).is_ok());
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         let Ok(metadata) = path.metadata() else { continue };
@@ -188,12 +178,11 @@ fn scan(
     is_watched
 }
 
-async fn changed(notifications: Option<&AsyncFd<OwnedFd>>) {
-    let Some(fd) = notifications else { return tokio::time::sleep(POLL_INTERVAL).await };
-    let Ok(mut guard) = fd.readable().await else { return tokio::time::sleep(POLL_INTERVAL).await };
-    let mut buffer = [0; 4096];
-    while rustix::io::read(fd.get_ref(), &mut buffer).is_ok_and(|count| count > 0) {}
-    guard.clear_ready();
+async fn changed(notifications: Option<&coracle_files::Watcher>) {
+    match notifications {
+        Some(watcher) => watcher.changed().await,
+        None => tokio::time::sleep(POLL_INTERVAL).await,
+    }
 }
 
 #[cfg(test)]

@@ -2,28 +2,11 @@
 
 use std::path::Path;
 
-use coracle_cri::{self as cri, NamespaceMode, SecurityProfile};
+use coracle_cri::{self as cri, MASKED_PATHS, NamespaceMode, READONLY_PATHS, SecurityProfile};
 use coracle_runtime::standalone::{self, Mount, MountSource, Network};
 
 use super::etc;
 use crate::{Container, Engine, Result, Seccomp, Security};
-
-/// Source: Docker's `oci/defaults.go`.
-const MASKED_PATHS: [&str; 12] = [
-    "/proc/asound",
-    "/proc/acpi",
-    "/proc/interrupts",
-    "/proc/kcore",
-    "/proc/keys",
-    "/proc/latency_stats",
-    "/proc/timer_list",
-    "/proc/timer_stats",
-    "/proc/sched_debug",
-    "/proc/scsi",
-    "/sys/firmware",
-    "/sys/devices/virtual/powercap",
-];
-const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 pub(super) fn container(
     engine: &Engine,

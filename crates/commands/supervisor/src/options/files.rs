@@ -3,9 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use coracle_files::{WatchFlags, Watcher};
 use coracle_instance::Scope;
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
-use tokio::io::unix::AsyncFd;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
@@ -28,17 +27,13 @@ pub(crate) fn watch(
 ) -> Result<()> {
     // Watch the directory, because files and directory symlinks are replaced by renaming.
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).context("watch files")?;
+    let events = Watcher::new(&[]).context("watch files")?;
     let flags = WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::CLOSE_WRITE | WatchFlags::ONLYDIR;
-    inotify::add_watch(&events, dir, flags).with_context(|| format!("watch {}", dir.display()))?;
-    // `AsyncFd` owns the descriptor, so the unsafe `register` would guarantee nothing more.
-    #[allow(deprecated)]
-    let events = AsyncFd::new(events).context("watch files")?;
+    events.add(dir, flags).with_context(|| format!("watch {}", dir.display()))?;
+
     let watch = async move {
-        let mut buffer = [0; 4096];
-        while let Ok(mut ready) = events.readable().await {
-            while rustix::io::read(events.get_ref(), &mut buffer).is_ok() {}
-            ready.clear_ready();
+        loop {
+            events.changed().await;
             let text = match read(flag, &path) {
                 Ok(text) if text != current => text,
                 Ok(_) => continue,

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_files::{Durability, Replace};
 use coracle_json::{Value, json};
 use coracle_store::Key;
 use jiff::Timestamp;
@@ -185,12 +186,11 @@ impl Log {
                 put(&mut rewritten, [header, &before?, &after?]);
             }
             if is_stale {
-                let temporary = self.config.dir.join("rewriting");
-                let mut file = create(&temporary)?;
-                file.write_all(&rewritten)?;
-                file.set_modified(fs::metadata(&path)?.modified()?)?;
-                file.sync_all()?;
-                fs::rename(temporary, path)?;
+                let replace = Replace::new(&path, Durability::Whole).via(self.config.dir.join("rewriting")).mode(0o600);
+                replace.write_with(|mut file| {
+                    file.write_all(&rewritten)?;
+                    file.set_modified(fs::metadata(&path)?.modified()?)
+                })?;
             }
         }
         self.edition = Some(edition);

@@ -3,17 +3,13 @@
 use std::sync::{Arc, OnceLock};
 
 use coracle_pki::CertificateInfo;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject;
+use coracle_tls::Verifier;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
-
-use crate::lenient_x509::{self, Usage};
+use rustls::{CertificateError, ClientConfig};
 
 use super::{Destination, Dialers, Identity, Trust};
+use crate::lenient_x509::{self, Usage};
 
 /// Where distributions install the system roots.
 const CA_FILES: [&str; 4] = [
@@ -22,11 +18,6 @@ const CA_FILES: [&str; 4] = [
     "/etc/ssl/ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
-
-fn provider() -> Arc<CryptoProvider> {
-    static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
-    Arc::clone(PROVIDER.get_or_init(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider())))
-}
 
 /// Returns the system roots, which are read once.
 fn system_roots() -> Vec<CertificateDer<'static>> {
@@ -39,12 +30,19 @@ fn system_roots() -> Vec<CertificateDer<'static>> {
 }
 
 /// Returns a verifier that trusts the CAs in `pem`, or the system roots.
-pub(crate) fn verifier(pem: Option<&[u8]>) -> Result<Arc<dyn ServerCertVerifier>, String> {
+pub(crate) fn verifier(pem: Option<&[u8]>) -> Arc<dyn ServerCertVerifier> {
     let roots = match pem {
         Some(pem) => CertificateDer::pem_slice_iter(pem).flatten().collect(),
         None => system_roots(),
     };
-    Ok(Arc::new(Verifier::new(Some(roots))?))
+    Arc::new(trusting(roots))
+}
+
+fn trusting(roots: Vec<CertificateDer<'static>>) -> Verifier {
+    Verifier::new(roots).with_fallback(|leaf, roots, now| {
+        let algorithms = coracle_tls::provider().signature_verification_algorithms;
+        lenient_x509::is_trusted(leaf, Usage::Server, roots, now, &algorithms)
+    })
 }
 
 /// Returns an error if a `caBundle` has no usable certificate. An empty bundle is valid and means the system roots.
@@ -64,23 +62,18 @@ pub(crate) fn ca_bundle_error(pem: &[u8]) -> Option<String> {
 
 /// Builds the TLS configuration for a destination. `h2` offers HTTP/2 through ALPN.
 pub(super) fn client_config(to: &Destination, dialers: &Dialers, h2: bool) -> Result<Arc<ClientConfig>, String> {
-    let roots = match &to.trust {
+    let verifier = match &to.trust {
         Trust::Bundle(pem) => {
             let found: Vec<_> = CertificateDer::pem_slice_iter(pem).flatten().collect();
             if found.is_empty() {
                 return Err("unable to load root certificates: unable to parse bytes as PEM block".to_owned());
             }
-            Some(found)
+            trusting(found)
         }
-        Trust::System => Some(system_roots()),
-        Trust::Insecure => None,
+        Trust::System => trusting(system_roots()),
+        Trust::Insecure => Verifier::insecure(),
     };
-    let verifier = Arc::new(Verifier::new(roots)?);
-    let builder = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier);
+    let builder = coracle_tls::client(coracle_tls::Trust::Verifier(verifier));
     let front_proxy = dialers.front_proxy.as_ref().map(|current| current.borrow().clone());
     let identity = match (&to.identity, &front_proxy) {
         (Identity::Client(certificate), _) => Some((certificate.chain_pem.as_slice(), certificate.key_pem.as_slice())),
@@ -102,103 +95,6 @@ pub(super) fn client_config(to: &Destination, dialers: &Dialers, h2: bool) -> Re
     }
     config.alpn_protocols.push(b"http/1.1".to_vec());
     Ok(Arc::new(config))
-}
-
-/// Verifies as Go does: a certificate is trusted if it chains to a root or is itself a root.
-#[derive(Debug)]
-struct Verifier {
-    /// `None` skips verification.
-    roots: Option<Vec<CertificateDer<'static>>>,
-    chains: Option<Arc<WebPkiServerVerifier>>,
-}
-
-impl Verifier {
-    fn new(roots: Option<Vec<CertificateDer<'static>>>) -> Result<Self, String> {
-        let Some(roots) = roots else { return Ok(Self { roots: None, chains: None }) };
-        let mut store = RootCertStore::empty();
-        store.add_parsable_certificates(roots.iter().cloned());
-        // rustls cannot build a verifier without roots. In that case no chain is trusted.
-        let chains = if store.is_empty() {
-            None
-        } else {
-            let built = WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider()).build();
-            Some(built.map_err(|error| error.to_string())?)
-        };
-        Ok(Self { roots: Some(roots), chains })
-    }
-
-    /// Checks the name and validity period of a certificate that is itself a root.
-    fn verify_pinned(
-        leaf: &CertificateDer<'_>,
-        name: &ServerName<'_>,
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let info = CertificateInfo::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
-        let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        if now < info.not_before.as_second() {
-            return Err(CertificateError::NotValidYet.into());
-        }
-        if now > info.not_after.as_second() {
-            return Err(CertificateError::Expired.into());
-        }
-        verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
-        Ok(ServerCertVerified::assertion())
-    }
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
-        if roots.contains(leaf) {
-            return Self::verify_pinned(leaf, name, now);
-        }
-        let Some(chains) = &self.chains else { return Err(CertificateError::UnknownIssuer.into()) };
-        match chains.verify_server_cert(leaf, intermediates, name, ocsp, now) {
-            // It may be a CA certificate or have `anyExtendedKeyUsage`, both of which Go accepts.
-            Err(rustls::Error::InvalidCertificate(
-                error @ (CertificateError::Other(_)
-                | CertificateError::InvalidPurpose
-                | CertificateError::InvalidPurposeContext { .. }),
-            )) => {
-                let algorithms = provider().signature_verification_algorithms;
-                if lenient_x509::is_trusted(leaf, Usage::Server, roots, now, &algorithms) {
-                    return Self::verify_pinned(leaf, name, now);
-                }
-                let is_untrusted = matches!(error, CertificateError::Other(_));
-                Err(if is_untrusted { CertificateError::UnknownIssuer.into() } else { error.into() })
-            }
-            verdict => verdict,
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, leaf, signed, &provider().signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, leaf, signed, &provider().signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
-    }
 }
 
 /// Formats a handshake error as Go does. Source: Go's `crypto/tls` and `crypto/x509`.

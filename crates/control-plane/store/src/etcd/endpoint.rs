@@ -98,9 +98,7 @@ fn tls_config(options: &EtcdOptions) -> Result<rustls::ClientConfig, String> {
         Some(path) => certificates(path)?,
         None => rustls_native_certs::load_native_certs().certs,
     });
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(text)?.with_root_certificates(roots);
+    let builder = coracle_tls::client(coracle_tls::Trust::Roots(roots));
     let mut config = match &options.identity_files {
         Some((certificate, key)) => {
             let failed = |error: String| format!("failed to load the etcd client key {}: {error}", key.display());

@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::io::{ErrorKind, Read};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_bootstrap::DataDir;
+use coracle_files::{Durability, Replace};
 
 use super::systemd::{self, systemctl};
 use super::{UNIT, unit};
@@ -141,18 +142,15 @@ fn environment() -> Result<String> {
 
 /// Replaces a file atomically, which also works for a running binary.
 fn replace(path: &Path, mut contents: impl Read, mode: u32) -> Result<()> {
-    let temporary = path.with_added_extension("new");
     let mut write = || {
         fs::create_dir_all(path.parent().unwrap_or(path))?;
-        ignore_missing(fs::remove_file(&temporary))?;
-        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-        std::io::copy(&mut contents, &mut file)?;
-        // Regardless of the umask.
-        file.set_permissions(fs::Permissions::from_mode(mode))?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
+        Replace::new(path, Durability::Whole).mode(mode).write_with(|mut file| {
+            std::io::copy(&mut contents, &mut file)?;
+            // Regardless of the umask.
+            file.set_permissions(fs::Permissions::from_mode(mode))
+        })
     };
-    write().inspect_err(|_| _ = fs::remove_file(&temporary)).with_context(|| format!("write {}", path.display()))
+    write().map(drop).with_context(|| format!("write {}", path.display()))
 }
 
 fn ignore_missing<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use coracle_files::{Durability, Replace};
 use coracle_host_net::{FloatingAddresses, HostNet as _, Interface, Kernel};
 use coracle_nft::{ChainHook, Change, Expr, Family, Field, Hook, Parts, Proto, Rule, Set, Type, Value};
 
@@ -54,9 +55,8 @@ impl HostState {
     }
 
     fn write(&self, addresses: &BTreeSet<IpAddr>) -> Result<(), Error> {
-        let (text, new) = (Vec::from_iter(addresses.iter().map(IpAddr::to_string)), self.file.with_extension("new"));
-        let written = std::fs::write(&new, text.join("\n")).and_then(|()| std::fs::rename(&new, &self.file));
-        written.map_err(|cause| self.error(cause))
+        let text = Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join("\n");
+        Replace::new(&self.file, Durability::Cached).write(text.as_bytes()).map_err(|cause| self.error(cause))
     }
 
     fn error(&self, cause: std::io::Error) -> Error {

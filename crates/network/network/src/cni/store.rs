@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use coracle_files::{Durability, Replace};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -47,11 +48,10 @@ impl Store {
     }
 
     pub(super) fn put(&self, id: &str, record: &impl Serialize) -> Result<(), Error> {
-        let (path, next) = (self.path(id), self.0.join(format!("{id}.new")));
+        let path = self.path(id);
         let write = || {
             std::fs::create_dir_all(&self.0)?;
-            std::fs::write(&next, coracle_json::to_vec(record).map_err(io::Error::other)?)?;
-            std::fs::rename(&next, &path)
+            Replace::new(&path, Durability::Cached).write(&coracle_json::to_vec(record).map_err(io::Error::other)?)
         };
         write().map_err(|error| failed("write", &path, &error))
     }

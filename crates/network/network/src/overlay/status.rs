@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use coracle_files::{Durability, Replace};
 use coracle_host_net::{HostNet as _, Kernel, RouteEntry};
 use futures::StreamExt as _;
 use ipnet::IpNet;
@@ -174,10 +175,8 @@ async fn probe(address: IpAddr, payload_bytes: usize) -> io::Result<Duration> {
 pub(super) fn write_record(names: &Names, record: Option<&Record>) -> Result<(), Error> {
     let (Some(dir), Some(path)) = (&names.state_dir, record_path(names)) else { return Ok(()) };
     let write = |record| -> io::Result<()> {
-        let next = path.with_extension("status-new");
         std::fs::create_dir_all(dir)?;
-        std::fs::write(&next, coracle_json::to_vec(record).map_err(io::Error::other)?)?;
-        std::fs::rename(&next, &path)
+        Replace::new(&path, Durability::Cached).write(&coracle_json::to_vec(record).map_err(io::Error::other)?)
     };
     match record.map_or_else(|| std::fs::remove_file(&path), write) {
         Err(source) if source.kind() != ErrorKind::NotFound => Err(Error::Journal { path, source }),

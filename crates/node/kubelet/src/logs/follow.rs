@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_files::{WatchFlags, Watcher};
 use jiff::Timestamp;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::{mpsc, watch};
 
 use super::line;
-use crate::notify::{WatchFlags, Watcher};
 
 /// The size of the read buffer.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -83,7 +83,7 @@ pub(crate) async fn stream(
 
 /// Watches for writes to the log and for its rotation.
 fn watcher(path: &Path) -> Option<Watcher> {
-    Watcher::new(&[(path, WatchFlags::MODIFY), (path.parent()?, WatchFlags::CREATE | WatchFlags::MOVED_TO)])
+    Watcher::new(&[(path, WatchFlags::MODIFY), (path.parent()?, WatchFlags::CREATE | WatchFlags::MOVED_TO)]).ok()
 }
 
 async fn wait_for_change(watcher: Option<&Watcher>) {

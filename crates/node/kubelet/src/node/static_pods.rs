@@ -13,6 +13,7 @@ use coracle_api_meta::names::{is_dns1123_label, is_dns1123_subdomain};
 use coracle_api_meta::yaml;
 use coracle_api_types::Object;
 use coracle_client::{Api, DeleteParams, ListParams};
+use coracle_files::{WatchFlags, Watcher};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -21,7 +22,6 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Ctx;
-use crate::notify::{WatchFlags, Watcher};
 
 pub(super) const SOURCE: &str = "kubernetes.io/config.source";
 const HASH: &str = "kubernetes.io/config.hash";
@@ -75,7 +75,7 @@ pub(super) async fn watch(dir: PathBuf, node_name: String, sender: mpsc::Sender<
 fn watcher(dir: &Path) -> Option<Watcher> {
     let _ = std::fs::create_dir_all(dir);
     let flags = WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_FROM | WatchFlags::MOVED_TO | WatchFlags::DELETE;
-    Watcher::new(&[(dir, flags)])
+    Watcher::new(&[(dir, flags)]).ok()
 }
 
 /// Returns the pods of a directory, and the errors of skipped files. As upstream, the last file that defines a pod

@@ -1,0 +1,50 @@
+//! The TLS configuration of every client: which servers it trusts, and how it identifies itself.
+
+mod verifier;
+
+use std::sync::{Arc, LazyLock};
+
+use rustls::client::WantsClientCert;
+use rustls::crypto::CryptoProvider;
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
+pub use verifier::{Fallback, Verifier};
+
+/// Which servers a client accepts.
+#[derive(Debug)]
+pub enum Trust {
+    /// Those whose certificate chains to one of these roots by the rules of WebPKI.
+    Roots(RootCertStore),
+    /// Those that the verifier accepts.
+    Verifier(Verifier),
+}
+
+/// Returns the process's crypto provider.
+#[must_use]
+pub fn provider() -> Arc<CryptoProvider> {
+    static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+        LazyLock::new(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+    Arc::clone(&PROVIDER)
+}
+
+/// Begins a configuration for TLS 1.2 and 1.3. The caller adds its certificate, or none.
+#[must_use]
+pub fn client(trust: Trust) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    client_with(provider(), trust)
+}
+
+/// Like [`client`], but prefers AES-128 as Go's clients do, which is cheaper for both sides.
+#[must_use]
+pub fn client_preferring_aes128(trust: Trust) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    let mut provider = CryptoProvider::clone(&provider());
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
+    client_with(Arc::new(provider), trust)
+}
+
+fn client_with(provider: Arc<CryptoProvider>, trust: Trust) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder = builder.expect("the provider has the default versions");
+    match trust {
+        Trust::Roots(roots) => builder.with_root_certificates(roots),
+        Trust::Verifier(verifier) => builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)),
+    }
+}
