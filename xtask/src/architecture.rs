@@ -46,10 +46,12 @@ struct Found {
     dependencies: BTreeSet<String>,
 }
 
-/// Fails if the manifests under `root` differ from `architecture.toml` or break one of its rules.
+/// Fails if the manifests under `root` differ from `architecture.toml` or break one of its rules, or if a crate
+/// returns text as its errors.
 pub fn check(root: &Path) -> Result<()> {
     let architecture = toml::from_str(&std::fs::read_to_string(root.join("architecture.toml"))?)?;
-    compare(&architecture, &find_crates(root)?)
+    compare(&architecture, &find_crates(root)?)?;
+    crate::typed_errors::check(root)
 }
 
 fn compare(architecture: &Architecture, found: &BTreeMap<String, Found>) -> Result<()> {

@@ -3,6 +3,7 @@
 mod architecture;
 mod dist;
 mod gen_schema;
+mod typed_errors;
 
 use std::path::{Path, PathBuf};
 

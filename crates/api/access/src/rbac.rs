@@ -8,6 +8,11 @@ use coracle_api_meta::{UserInfo, Value};
 
 use crate::{Attributes, PolicyRule, rules_of};
 
+/// No rule allows a request. Holds the roles that are bound to the user but missing, or nothing.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct NotAllowed(pub String);
+
 /// The rules of one role.
 pub type Rules = Arc<Vec<PolicyRule>>;
 
@@ -155,7 +160,7 @@ impl<N: NamespacedRbac> Rbac<N> {
     }
 
     /// Authorizes a request. `Ok` has the reason why it is allowed; `Err` lists bound roles that do not exist, if any.
-    pub fn authorize(&self, attributes: &Attributes<'_>) -> Result<String, String> {
+    pub fn authorize(&self, attributes: &Attributes<'_>) -> Result<String, NotAllowed> {
         let (mut allowed, mut missing) = (None, Vec::<String>::new());
         self.visit(attributes.user, attributes.namespace, |rules, origin| {
             match rules {
@@ -168,10 +173,12 @@ impl<N: NamespacedRbac> Rbac<N> {
             }
             allowed.is_some()
         });
-        allowed.ok_or_else(|| match missing.as_slice() {
-            [] => String::new(),
-            [single] => format!("RBAC: {single}"),
-            all => format!("RBAC: [{}]", all.join(", ")),
+        allowed.ok_or_else(|| {
+            NotAllowed(match missing.as_slice() {
+                [] => String::new(),
+                [single] => format!("RBAC: {single}"),
+                all => format!("RBAC: [{}]", all.join(", ")),
+            })
         })
     }
 
@@ -278,7 +285,7 @@ mod tests {
         let attributes = Attributes::resource(&dangling, "get", "", "pods");
         assert_eq!(
             rbac.authorize(&attributes),
-            Err(r#"RBAC: clusterrole.rbac.authorization.k8s.io "gone" not found"#.to_owned())
+            Err(NotAllowed(r#"RBAC: clusterrole.rbac.authorization.k8s.io "gone" not found"#.to_owned()))
         );
     }
 

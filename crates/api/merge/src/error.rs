@@ -2,6 +2,16 @@
 
 use coracle_api_meta::{Status, reason};
 
+/// Why a value does not fit its schema, in upstream's words.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct TypeError(pub(crate) String);
+
+/// Why `managedFields` or one of its field sets cannot be read, in upstream's words.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ManagedFieldsError(pub(crate) String);
+
 /// A patch that could not be applied or created.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {

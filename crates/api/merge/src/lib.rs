@@ -21,7 +21,7 @@ mod strategic;
 mod typed;
 mod values;
 
-pub use error::PatchError;
+pub use error::{ManagedFieldsError, PatchError, TypeError};
 pub use fields::{FieldFilter, FieldSet, PathElement, PathPattern};
 pub use json_patch::{COPIED_BYTES_MAX, OPERATIONS_MAX, json_patch, json_patch_unknown_fields};
 pub use manager::{

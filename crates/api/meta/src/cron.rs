@@ -6,6 +6,17 @@ use jiff::{Timestamp, ToSpan};
 
 use crate::duration;
 
+/// Why a schedule is invalid, in upstream's words.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(String);
+
+impl From<Error> for String {
+    fn from(error: Error) -> Self {
+        error.0
+    }
+}
+
 /// How far to search for the next match: more than four years, to reach February 29.
 const DAYS_MAX: usize = 366 * 5;
 
@@ -62,18 +73,19 @@ pub fn is_time_zone(name: &str) -> bool {
 
 impl Schedule {
     /// Parses `minute hour day month weekday`, a descriptor such as `@daily`, or `@every 1h`.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, Error> {
         if text.is_empty() {
-            return Err("empty spec string".to_owned());
+            return Err(Error("empty spec string".to_owned()));
         }
         let Some(rest) = text.strip_prefix("TZ=").or_else(|| text.strip_prefix("CRON_TZ=")) else {
-            return Self::parse_without_zone(text);
+            return Self::parse_without_zone(text).map_err(Error);
         };
-        let (zone, rest) = rest.split_once(' ').ok_or("invalid schedule format: missing fields")?;
+        let (zone, rest) =
+            rest.split_once(' ').ok_or_else(|| Error("invalid schedule format: missing fields".to_owned()))?;
         if !is_time_zone(zone) {
-            return Err(format!("provided bad location {zone}: unknown time zone {zone}"));
+            return Err(Error(format!("provided bad location {zone}: unknown time zone {zone}")));
         }
-        Ok(Self { zone: TimeZone::get(zone).ok(), ..Self::parse_without_zone(rest.trim())? })
+        Ok(Self { zone: TimeZone::get(zone).ok(), ..Self::parse_without_zone(rest.trim()).map_err(Error)? })
     }
 
     fn parse_without_zone(text: &str) -> Result<Self, String> {
@@ -302,7 +314,7 @@ mod tests {
             ("CRON_TZ=Moon/Base 0 0 * * *", "provided bad location Moon/Base: unknown time zone Moon/Base"),
         ];
         for (schedule, text) in bad {
-            assert_eq!(Schedule::parse(schedule), Err(text.to_owned()), "{schedule}");
+            assert_eq!(Schedule::parse(schedule), Err(Error(text.to_owned())), "{schedule}");
         }
     }
 }

@@ -7,6 +7,17 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 
 use regex::{Regex, RegexBuilder};
 
+/// Why a pattern cannot be compiled, in Go's words.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(String);
+
+impl From<Error> for String {
+    fn from(error: Error) -> Self {
+        error.0
+    }
+}
+
 /// Limits of the cache of compiled patterns: entries and total size.
 const CACHE_ENTRIES_MAX: usize = 256;
 const CACHE_BYTES_MAX: usize = 256 << 20;
@@ -46,7 +57,7 @@ type SyntaxError<'a> = (&'static str, &'a str);
 ///
 /// # Errors
 /// Returns Go's error message, as upstream does.
-pub fn compile(pattern: &str) -> Result<Regex, String> {
+pub fn compile(pattern: &str) -> Result<Regex, Error> {
     SizeBudget::default().compile(pattern)
 }
 
@@ -80,7 +91,7 @@ impl SizeBudget {
     ///
     /// # Errors
     /// See [`compile`].
-    pub fn compile(&self, pattern: &str) -> Result<Regex, String> {
+    pub fn compile(&self, pattern: &str) -> Result<Regex, Error> {
         self.compile_within(pattern, BYTES_MAX).map(|(regex, _)| regex)
     }
 
@@ -89,7 +100,7 @@ impl SizeBudget {
     ///
     /// # Errors
     /// See [`compile`].
-    pub fn compile_cached(&self, pattern: &str) -> Result<Regex, String> {
+    pub fn compile_cached(&self, pattern: &str) -> Result<Regex, Error> {
         static CACHE: LazyLock<Mutex<HashMap<String, (Regex, usize)>>> = LazyLock::new(Mutex::default);
         let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((regex, _)) = cache().get(pattern) {
@@ -106,8 +117,9 @@ impl SizeBudget {
     }
 
     /// Returns the compiled pattern and an upper bound on its size.
-    fn compile_within(&self, pattern: &str, bytes_max: usize) -> Result<(Regex, usize), String> {
-        let format_error = |(message, part): SyntaxError<'_>| format!("error parsing regexp: {message}: `{part}`");
+    fn compile_within(&self, pattern: &str, bytes_max: usize) -> Result<(Regex, usize), Error> {
+        let format_error =
+            |(message, part): SyntaxError<'_>| Error(format!("error parsing regexp: {message}: `{part}`"));
         let too_large = ("expression too large", pattern);
         let classes = CLASS_BYTES * (pattern.matches("\\p").count() + pattern.matches("\\P").count());
         if classes > bytes_max || !self.try_reserve(classes) {
@@ -461,7 +473,7 @@ mod tests {
             ("(?P<n!>a)", "invalid named capture: `(?P<n!>`"),
         ] {
             let error = compile(pattern).expect_err(pattern);
-            assert_eq!(error, format!("error parsing regexp: {wrong}"));
+            assert_eq!(error.0, format!("error parsing regexp: {wrong}"));
         }
         let repeated = r"^[\p{L}\p{N} ]{1,256}$";
         assert!(compile(repeated).is_err() && SizeBudget::new(LARGE_BYTES_MAX * 2).compile_cached(repeated).is_ok());

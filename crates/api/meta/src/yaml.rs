@@ -13,6 +13,17 @@ use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, Span, StrI
 
 use crate::{Map, Value, go_quote};
 
+/// Why a text is not YAML, in the words of Go's parser.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(String);
+
+impl From<Error> for String {
+    fn from(error: Error) -> Self {
+        error.0
+    }
+}
+
 /// Maximum number of values in an untrusted document, counting every alias expansion.
 const VALUES_MAX: usize = 400_000;
 /// Maximum bytes produced by aliases: a long scalar could be referenced 100,000 times.
@@ -33,7 +44,7 @@ pub struct Document {
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark.
-pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
+pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
     let (units, number): (&[u8], fn([u8; 2]) -> u16) = match bytes {
         [0xff, 0xfe, units @ ..] => (units, u16::from_le_bytes),
         [0xfe, 0xff, units @ ..] => (units, u16::from_be_bytes),
@@ -62,13 +73,13 @@ fn utf8_error_message(bytes: &[u8], error: Utf8Error) -> &'static str {
 }
 
 /// Parses the first document, which may have at most 400,000 values, and ignores the rest of the text.
-pub fn first(text: &str) -> Result<Document, String> {
+pub fn first(text: &str) -> Result<Document, Error> {
     let read = read(text, repair::WORK_MAX, |text| Reader::new(text, VALUES_MAX)?.document())?;
     Ok(read.unwrap_or(Document { value: Value::Null, duplicates: Vec::new() }))
 }
 
 /// Parses all documents, without a size limit. Empty documents become `Null`.
-pub fn all(text: &str) -> Result<Vec<Value>, String> {
+pub fn all(text: &str) -> Result<Vec<Value>, Error> {
     // `kubectl` reads line by line, which terminates the last line too.
     let text = if text.ends_with('\n') { Cow::Borrowed(text) } else { Cow::Owned(format!("{text}\n")) };
     read(&text, repair::LOCAL_WORK_MAX, |text| {
@@ -79,18 +90,18 @@ pub fn all(text: &str) -> Result<Vec<Value>, String> {
 }
 
 /// Runs `read`, and retries on repaired text if the parser rejects syntax that upstream accepts.
-fn read<T>(text: &str, repair_work_max: usize, read: impl Fn(&str) -> Result<T, String>) -> Result<T, String> {
+fn read<T>(text: &str, repair_work_max: usize, read: impl Fn(&str) -> Result<T, String>) -> Result<T, Error> {
     let retry = |error| repair::repaired(text, repair_work_max).map_or(Err(error), |text| read(&text));
     read(text).or_else(retry).map_err(add_prefix)
 }
 
 /// Adds the `yaml: ` prefix, except to errors from the later conversion to JSON.
-fn add_prefix(error: String) -> String {
-    if error.starts_with("json: ") || error.starts_with("unsupported map key") {
+fn add_prefix(error: String) -> Error {
+    Error(if error.starts_with("json: ") || error.starts_with("unsupported map key") {
         error
     } else {
         format!("yaml: {error}")
-    }
+    })
 }
 
 /// The content of a YAML node.
@@ -701,8 +712,8 @@ mod tests {
             1
         ]);
         assert_eq!(value(text), read);
-        assert_eq!(first("a: .inf").expect_err("not JSON"), "json: unsupported value: +Inf");
-        assert_eq!(first("a: !!int x").expect_err("not a number"), "yaml: cannot decode !!str `x` as a !!int");
+        assert_eq!(first("a: .inf").expect_err("not JSON").0, "json: unsupported value: +Inf");
+        assert_eq!(first("a: !!int x").expect_err("not a number").0, "yaml: cannot decode !!str `x` as a !!int");
     }
 
     #[test]
@@ -712,9 +723,12 @@ mod tests {
             r#"{"true":1,"16":2,"420":3,"1.1":4,"1e+06":5,"0x10":6}"#
         );
         let error = first("image: {{ .Values.image }}").expect_err("invalid key");
-        assert_eq!(error, r#"yaml: invalid map key: map[interface {}]interface {}{".Values.image":interface {}(nil)}"#);
+        assert_eq!(
+            error.0,
+            r#"yaml: invalid map key: map[interface {}]interface {}{".Values.image":interface {}(nil)}"#
+        );
         let error = first("~: 1").expect_err("invalid key");
-        assert_eq!(error, "unsupported map key of type: %!s(<nil>), key: <nil>, value: 1");
+        assert_eq!(error.0, "unsupported map key of type: %!s(<nil>), key: <nil>, value: 1");
     }
 
     #[test]
@@ -731,19 +745,19 @@ mod tests {
         let text = "x: &x {a: 1, b: 2}\ny: &y {b: 3}\nz:\n  <<: [*x, *y]\n  c: 4\nl: [*x]";
         assert_eq!(value(text)["z"], json!({"b": 2, "a": 1, "c": 4}));
         assert_eq!(value(text)["l"], json!([{"a": 1, "b": 2}]));
-        assert_eq!(first("a: &a [*a]").expect_err("recursive alias"), "yaml: anchor 'a' value contains itself");
-        assert_eq!(first("a: *b").expect_err("unknown anchor"), "yaml: unknown anchor 'b' referenced");
-        assert_eq!(first("<<: 1").expect_err("not a map"), format!("yaml: {INVALID_MERGE}"));
+        assert_eq!(first("a: &a [*a]").expect_err("recursive alias").0, "yaml: anchor 'a' value contains itself");
+        assert_eq!(first("a: *b").expect_err("unknown anchor").0, "yaml: unknown anchor 'b' referenced");
+        assert_eq!(first("<<: 1").expect_err("not a map").0, format!("yaml: {INVALID_MERGE}"));
         let mut bomb = "a0: &a0 [x,x,x,x,x,x,x,x,x]\n".to_owned();
         for level in 1..30 {
             let before = format!("*a{}", level - 1);
             bomb.push_str(&format!("a{level}: &a{level} [{}]\n", vec![before; 9].join(",")));
         }
-        assert_eq!(first(&bomb).expect_err("too large"), "yaml: document contains excessive aliasing");
+        assert_eq!(first(&bomb).expect_err("too large").0, "yaml: document contains excessive aliasing");
         let long = format!("a: &a {}\nb: [{}]\n", "x".repeat(1 << 20), ["*a"; 10].join(","));
-        assert_eq!(first(&long).expect_err("too long"), "yaml: document contains excessive aliasing");
+        assert_eq!(first(&long).expect_err("too long").0, "yaml: document contains excessive aliasing");
         let wide = format!("a: &a [{}]\nb: [{}]\n", vec!["0"; 20_000].join(","), vec!["*a"; 24].join(","));
-        assert_eq!(first(&wide).expect_err("too many"), format!("yaml: {TOO_MANY}"));
+        assert_eq!(first(&wide).expect_err("too many").0, format!("yaml: {TOO_MANY}"));
         let mut chain = "a0: &a0 [x]\n".to_owned();
         (1..20_000).for_each(|level| chain.push_str(&format!("a{level}: &a{level} [*a{}]\n", level - 1)));
         first(&chain).expect_err("too deep");
@@ -770,7 +784,7 @@ mod tests {
             ("a: [1, 2}\n", "yaml: did not find expected ',' or ']'"),
             ("a\u{1}", "yaml: control characters are not allowed"),
         ] {
-            assert_eq!(first(text).expect_err("invalid"), error, "{text:?}");
+            assert_eq!(first(text).expect_err("invalid").0, error, "{text:?}");
         }
     }
 
@@ -796,7 +810,7 @@ e: 1
         assert_eq!(all("a: 'x\ny'\n---\nb: 'x\n\ny'\n").expect("valid"), [json!({"a": "x y"}), json!({"b": "x\ny"})]);
         // Repair preserves line numbers.
         let error = first("a: 'x\ny'\nb: c: 2\n").expect_err("invalid");
-        assert_eq!(error, "yaml: line 3: mapping values are not allowed in this context");
+        assert_eq!(error.0, "yaml: line 3: mapping values are not allowed in this context");
     }
 
     #[test]
@@ -838,7 +852,7 @@ e: 1
             (b"a\xe9", "yaml: incomplete UTF-8 octet sequence"),
         ];
         for (bytes, error) in invalid {
-            assert_eq!(text(bytes).expect_err("invalid"), error);
+            assert_eq!(text(bytes).expect_err("invalid").0, error);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     builtin::go_type,
     model::{Field, ScalarKind, Schemas, Special, StructType, Type, TypeId},
     scalar,
-    text::{Scanner, Token},
+    text::{Scanner, SyntaxError, Token},
     zero,
 };
 
@@ -118,8 +118,10 @@ fn decode(bytes: &[u8], limits: Limits, schemas: &Schemas, ty: Option<TypeId>) -
         return Err(DecodeError::TooLarge { size: bytes.len(), max: limits.body_bytes_max });
     }
     let mut decoder = Decoder::new(bytes, limits, schemas, ty.is_none());
-    let value =
-        decoder.value(ty).and_then(|value| decoder.scanner.end().map(|()| value)).map_err(DecodeError::Syntax)?;
+    let value = decoder
+        .value(ty)
+        .and_then(|value| decoder.scanner.end().map(|()| value))
+        .map_err(|error| DecodeError::Syntax(error.into()))?;
     if let Some(error) = decoder.fatal.or(decoder.saved) {
         return Err(DecodeError::Type(error));
     }
@@ -136,7 +138,8 @@ pub fn decode_yaml(
     if bytes.len() > limits.body_bytes_max {
         return Err(DecodeError::TooLarge { size: bytes.len(), max: limits.body_bytes_max });
     }
-    let document = yaml::text(bytes).and_then(|text| yaml::first(&text)).map_err(DecodeError::Yaml)?;
+    let document =
+        yaml::text(bytes).and_then(|text| yaml::first(&text)).map_err(|error| DecodeError::Yaml(error.into()))?;
     let mut decoded = decode_value(&document.value, limits, schemas, ty)?;
     if !document.duplicates.is_empty() {
         decoded.strict_errors.insert(0, format!("yaml: unmarshal errors:\n  {}", document.duplicates.join("\n  ")));
@@ -163,7 +166,7 @@ pub(crate) fn decode_part(value: &Value, schemas: &Schemas, ty: TypeId, path: &s
     decoder.path.push(Step::Key(path.into()));
     let name = schemas.as_struct(ty).map(|struct_type| struct_type.name.as_str()).unwrap_or_default();
     decoder.root = name.rmatch_indices('.').nth(1).map_or(name, |(dot, _)| &name[dot + 1..]);
-    let value = decoder.value(Some(ty)).map_err(DecodeError::Syntax)?;
+    let value = decoder.value(Some(ty)).map_err(|error| DecodeError::Syntax(error.0))?;
     match decoder.fatal.or(decoder.saved) {
         Some(error) => Err(DecodeError::Type(error)),
         None => Ok(Decoded { value, strict_errors: decoder.strict }),
@@ -255,7 +258,7 @@ pub fn normalise(value: &Value, schemas: &Schemas, ty: TypeId) -> Result<Value, 
     decode_value(value, Limits::default(), schemas, Some(ty)).map(|decoded| decoded.value)
 }
 
-type SyntaxResult<T> = Result<T, String>;
+type SyntaxResult<T> = Result<T, SyntaxError>;
 
 /// The field being decoded, for Go's type errors.
 #[derive(Clone, Copy)]
@@ -318,7 +321,7 @@ impl<'a> Decoder<'a> {
 
     /// Decodes a value of type `ty`. `Null` means unset.
     fn value(&mut self, ty: Option<TypeId>) -> SyntaxResult<Value> {
-        self.values_left = self.values_left.checked_sub(1).ok_or_else(|| TOO_MANY_VALUES.to_owned())?;
+        self.values_left = self.values_left.checked_sub(1).ok_or_else(|| SyntaxError(TOO_MANY_VALUES.to_owned()))?;
         let Some(id) = ty else { return self.any() };
         match self.schemas.get(id) {
             Type::Any => match self.schemas.special.get(&id) {

@@ -29,5 +29,5 @@ pub use decode::{
     normalize_changed, strict_error,
 };
 pub use model::{Field, ListKind, MapKind, PatchStrategy, ScalarKind, Schemas, Special, Type, TypeId};
-pub use text::{Scanner, Token};
+pub use text::{Scanner, SyntaxError, Token};
 pub use zero::{blank, drop_empty_lists};

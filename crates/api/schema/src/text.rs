@@ -4,6 +4,17 @@ use std::borrow::Cow;
 
 use coracle_api_meta::go_escape;
 
+/// Why a text is not JSON, in the words of Go's decoder.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SyntaxError(pub(crate) String);
+
+impl From<SyntaxError> for String {
+    fn from(error: SyntaxError) -> Self {
+        error.0
+    }
+}
+
 /// The type of the next value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Token {
@@ -58,20 +69,22 @@ impl<'a> Scanner<'a> {
     }
 
     /// Consumes `expected`, or fails with Go's message, in which `context` says where the byte was found.
-    pub fn expect(&mut self, expected: u8, context: &str) -> Result<(), String> {
+    pub fn expect(&mut self, expected: u8, context: &str) -> Result<(), SyntaxError> {
         if self.accept(expected) { Ok(()) } else { Err(self.invalid(context)) }
     }
 
     /// Returns the error for the character at the current position.
-    pub fn invalid(&self, context: &str) -> String {
-        let Some(&byte) = self.bytes.get(self.position) else { return "unexpected end of JSON input".to_owned() };
+    pub fn invalid(&self, context: &str) -> SyntaxError {
+        let Some(&byte) = self.bytes.get(self.position) else {
+            return SyntaxError("unexpected end of JSON input".to_owned());
+        };
         let mut quoted = String::new();
         go_escape(char::from(byte), '\'', &mut quoted);
-        format!("invalid character '{quoted}' {context}")
+        SyntaxError(format!("invalid character '{quoted}' {context}"))
     }
 
     /// Returns the type of the next value without consuming it.
-    pub fn token(&mut self) -> Result<Token, String> {
+    pub fn token(&mut self) -> Result<Token, SyntaxError> {
         Ok(match self.peek() {
             Some(b'{') => Token::Object,
             Some(b'[') => Token::Array,
@@ -85,7 +98,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Skips a value of any type.
-    pub fn skip(&mut self) -> Result<(), String> {
+    pub fn skip(&mut self) -> Result<(), SyntaxError> {
         match self.token()? {
             Token::String => self.string().map(drop),
             Token::Number => self.number().map(drop),
@@ -101,7 +114,11 @@ impl<'a> Scanner<'a> {
     }
 
     /// Calls `read` for each member of the next array or object, which is closed by `end`.
-    pub fn each(&mut self, end: u8, mut read: impl FnMut(&mut Self) -> Result<(), String>) -> Result<(), String> {
+    pub fn each<E: From<SyntaxError>>(
+        &mut self,
+        end: u8,
+        mut read: impl FnMut(&mut Self) -> Result<(), E>,
+    ) -> Result<(), E> {
         self.bump();
         if self.accept(end) {
             return Ok(());
@@ -116,7 +133,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads an object key and its colon.
-    pub fn key(&mut self) -> Result<Cow<'a, str>, String> {
+    pub fn key(&mut self) -> Result<Cow<'a, str>, SyntaxError> {
         if self.peek() != Some(b'"') {
             return Err(self.invalid("looking for beginning of object key string"));
         }
@@ -126,12 +143,12 @@ impl<'a> Scanner<'a> {
     }
 
     /// Fails unless only whitespace remains.
-    pub fn end(&mut self) -> Result<(), String> {
+    pub fn end(&mut self) -> Result<(), SyntaxError> {
         if self.peek().is_none() { Ok(()) } else { Err(self.invalid("after top-level value")) }
     }
 
     /// Reads `true`, `false` or `null`.
-    pub fn word(&mut self, word: &str) -> Result<(), String> {
+    pub fn word(&mut self, word: &str) -> Result<(), SyntaxError> {
         for expected in word.bytes() {
             if self.bytes.get(self.position) != Some(&expected) {
                 return Err(self.invalid(&format!("in literal {word} (expecting '{}')", char::from(expected))));
@@ -142,7 +159,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Consumes a number and returns its text, so that the caller chooses the precision.
-    pub fn number(&mut self) -> Result<&'a str, String> {
+    pub fn number(&mut self) -> Result<&'a str, SyntaxError> {
         let start = self.position;
         self.position += usize::from(self.bytes.get(self.position) == Some(&b'-'));
         if self.bytes.get(self.position) == Some(&b'0') {
@@ -164,7 +181,7 @@ impl<'a> Scanner<'a> {
         Ok(std::str::from_utf8(&self.bytes[start..self.position]).unwrap_or_default())
     }
 
-    fn digits(&mut self, context: &str) -> Result<(), String> {
+    fn digits(&mut self, context: &str) -> Result<(), SyntaxError> {
         let start = self.position;
         while self.bytes.get(self.position).is_some_and(u8::is_ascii_digit) {
             self.position += 1;
@@ -173,7 +190,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads a string, starting at its opening quote.
-    pub fn string(&mut self) -> Result<Cow<'a, str>, String> {
+    pub fn string(&mut self) -> Result<Cow<'a, str>, SyntaxError> {
         self.position += 1;
         let start = self.position;
         self.position += self.bytes.get(start..).map_or(0, coracle_json::plain_len);
@@ -189,7 +206,7 @@ impl<'a> Scanner<'a> {
         Ok(text)
     }
 
-    fn escaped(&mut self, start: usize) -> Result<String, String> {
+    fn escaped(&mut self, start: usize) -> Result<String, SyntaxError> {
         let mut out = self.bytes[start..self.position].to_vec();
         loop {
             match self.bytes.get(self.position) {
@@ -212,7 +229,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn escape_code(&mut self) -> Result<char, String> {
+    fn escape_code(&mut self) -> Result<char, SyntaxError> {
         let simple = match self.bytes.get(self.position) {
             Some(b'"') => '"',
             Some(b'\\') => '\\',
@@ -229,7 +246,7 @@ impl<'a> Scanner<'a> {
         Ok(simple)
     }
 
-    fn unicode(&mut self) -> Result<char, String> {
+    fn unicode(&mut self) -> Result<char, SyntaxError> {
         let first = self.hex4()?;
         let high = (0xD800..0xDC00).contains(&first);
         if high && self.bytes.get(self.position) == Some(&b'\\') && self.bytes.get(self.position + 1) == Some(&b'u') {
@@ -246,7 +263,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads `uXXXX`.
-    fn hex4(&mut self) -> Result<u32, String> {
+    fn hex4(&mut self) -> Result<u32, SyntaxError> {
         self.position += 1;
         let mut code = 0;
         for _ in 0..4 {

@@ -6,6 +6,11 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 
 use crate::{Error, Result};
 
+/// A text is not a certificate key.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("expected {} hexadecimal digits", 2 * KEY_BYTES)]
+pub struct InvalidCertificateKey;
+
 const KEY_BYTES: usize = 32;
 
 /// An AES-256-GCM key, written as 64 hexadecimal digits.
@@ -20,10 +25,10 @@ impl CertificateKey {
         Ok(Self(key))
     }
 
-    pub fn parse(text: &str) -> std::result::Result<Self, String> {
+    pub fn parse(text: &str) -> std::result::Result<Self, InvalidCertificateKey> {
         let digits: Option<Vec<u32>> = text.chars().map(|digit| digit.to_digit(16)).collect();
         let digits = digits.filter(|digits| digits.len() == 2 * KEY_BYTES);
-        let digits = digits.ok_or_else(|| format!("expected {} hexadecimal digits", 2 * KEY_BYTES))?;
+        let digits = digits.ok_or(InvalidCertificateKey)?;
         Ok(Self(std::array::from_fn(|index| (digits[2 * index] * 16 + digits[2 * index + 1]) as u8)))
     }
 

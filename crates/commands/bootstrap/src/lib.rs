@@ -20,7 +20,7 @@ mod stacked;
 mod user;
 
 pub use backup::copy_settings;
-pub use certificate_key::CertificateKey;
+pub use certificate_key::{CertificateKey, InvalidCertificateKey};
 pub use credentials::{Credentials, is_renewal_due, prepare, prepare_admin, prepare_encryption_key, prepare_etcd};
 pub use data_dir::{DataDir, DataDirLock};
 pub use error::{Error, Result};

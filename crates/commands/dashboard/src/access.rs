@@ -24,7 +24,7 @@ impl Access {
     }
 
     /// Refuses other host names, which a site can point at 127.0.0.1, and requests from other origins.
-    pub fn check_origin(&self, headers: &HeaderMap) -> Result<(), &'static str> {
+    pub(crate) fn check_origin(&self, headers: &HeaderMap) -> Result<(), &'static str> {
         let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
         let host = text("host").unwrap_or_default();
         let (name, port) = host.split_once(':').unwrap_or((host, "80"));

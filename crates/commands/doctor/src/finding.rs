@@ -3,6 +3,11 @@
 use std::fmt;
 use std::str::FromStr;
 
+/// No check has a name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("expected one of {}", Check::ALL.map(Check::name).join(", "))]
+pub struct UnknownCheck;
+
 /// How much a finding matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
@@ -84,11 +89,11 @@ impl Check {
 }
 
 impl FromStr for Check {
-    type Err = String;
+    type Err = UnknownCheck;
 
-    fn from_str(name: &str) -> Result<Self, String> {
+    fn from_str(name: &str) -> Result<Self, UnknownCheck> {
         let check = Self::ALL.into_iter().find(|check| check.name() == name);
-        check.ok_or_else(|| format!("expected one of {}", Self::ALL.map(Self::name).join(", ")))
+        check.ok_or(UnknownCheck)
     }
 }
 

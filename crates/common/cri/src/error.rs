@@ -1,5 +1,10 @@
 //! Errors of runtime calls.
 
+/// Why the pod network cannot attach pods yet: the message of the condition `NetworkReady`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct NotReady(pub String);
+
 /// Result of a runtime call.
 pub type Result<T> = std::result::Result<T, Error>;
 

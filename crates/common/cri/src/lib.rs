@@ -16,7 +16,7 @@ use async_trait::async_trait;
 
 pub use cgroup_driver::{CgroupDriver, slice_path};
 pub use config::*;
-pub use error::{Error, Result};
+pub use error::{Error, NotReady, Result};
 pub use paths::{MASKED_PATHS, READONLY_PATHS};
 pub use state::*;
 
@@ -110,7 +110,7 @@ pub trait ImageService: Send + Sync + 'static {
 #[async_trait]
 pub trait PodNetwork: Send + Sync + 'static {
     /// Returns an error with the reason if pods cannot get addresses yet.
-    async fn ready(&self) -> std::result::Result<(), String>;
+    async fn ready(&self) -> std::result::Result<(), NotReady>;
     /// Gives the namespace at `netns_path` an interface `eth0`, addresses, routes and host ports.
     /// Idempotent for the same `sandbox_id`.
     async fn setup(&self, request: &PodNetworkRequest) -> Result<PodNetworkStatus>;

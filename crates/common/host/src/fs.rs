@@ -4,7 +4,10 @@ mod copy;
 
 use std::ffi::{CStr, OsStr, OsString};
 use std::fs::File;
+
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use coracle_files::{Durability, Replace};
@@ -14,7 +17,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use crate::{Error, Result};
+use crate::{Context, Error, Result};
 pub use copy::copy_tree;
 pub use rustix::fs::OFlags;
 

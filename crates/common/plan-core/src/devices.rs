@@ -9,6 +9,17 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::owner::controller_ref;
 
+/// The claim of a template has not been generated yet. Holds the pod's namespace and name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("pod \"{0}/{1}\": ResourceClaim not created yet")]
+pub struct ClaimNotCreated(String, String);
+
+impl From<ClaimNotCreated> for String {
+    fn from(error: ClaimNotCreated) -> Self {
+        error.to_string()
+    }
+}
+
 /// Protects a claim that the scheduler has allocated.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// With the name of a DeviceClass, an extended resource that the class provides.
@@ -20,13 +31,13 @@ pub const RESERVATIONS_MAX: usize = 256;
 ///
 /// # Errors
 /// If the claim has not been generated from its template yet.
-pub fn claim_name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'a str>, String> {
+pub fn claim_name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'a str>, ClaimNotCreated> {
     if let Some(name) = &entry.resource_claim_name {
         return Ok(Some(name));
     }
     let mut statuses = pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
     let found = statuses.find(|status| status.name == entry.name).map(|status| status.resource_claim_name.as_deref());
-    found.ok_or_else(|| format!("pod \"{}/{}\": ResourceClaim not created yet", pod.namespace(), pod.name()))
+    found.ok_or_else(|| ClaimNotCreated(pod.namespace().to_owned(), pod.name().to_owned()))
 }
 
 /// Returns the names of the pod's claims that are known, including the one for extended resources.

@@ -45,7 +45,7 @@ pub trait Duplex: AsyncRead + AsyncWrite + Send {}
 impl<T: AsyncRead + AsyncWrite + Send> Duplex for T {}
 
 /// A connection attempt to a pod's port. The error is the message for the client.
-pub type Dialing = Pin<Box<dyn Future<Output = std::result::Result<Connection, String>> + Send>>;
+pub type Dialing = Pin<Box<dyn Future<Output = std::io::Result<Connection>> + Send>>;
 /// Opens a connection to a port; the error is shown to the client.
 pub type Dial = Arc<dyn Fn(u16) -> Dialing + Send + Sync>;
 
@@ -124,7 +124,7 @@ pub async fn serve_spdy(io: impl Io, dial: Dial) -> Result<()> {
 /// Connects to the port and takes a permit from the process-wide limit.
 async fn connect(dial: &Dial, port: u16) -> std::result::Result<(Connection, SemaphorePermit<'static>), String> {
     let permit = CONNECTION_PERMITS.try_acquire().map_err(|_| "too many connections are forwarded".to_owned())?;
-    Ok((dial(port).await?, permit))
+    Ok((dial(port).await.map_err(|error| error.to_string())?, permit))
 }
 
 async fn forward(mut error: Stream, data: Stream, dial: Dial) {
@@ -287,7 +287,7 @@ mod tests {
         let connection = std::sync::Mutex::new(Some(connection));
         let dial: Dial = Arc::new(move |_| {
             let connection = connection.lock().expect("a lock").take().expect("one connection");
-            Box::pin(async move { Ok::<_, String>(Box::pin(connection) as Connection) })
+            Box::pin(async move { Ok(Box::pin(connection) as Connection) })
         });
         tokio::spawn(async move { serve_websocket(server, false, &[80], &dial).await });
         let mut client = Writer::new(client, ws::Role::Client);
@@ -301,7 +301,7 @@ mod tests {
     #[tokio::test]
     async fn limits_connections_after_their_streams_close() {
         let (mut local, remote) = tokio::io::duplex(1 << 20);
-        let dial: Dial = Arc::new(|_| Box::pin(std::future::pending::<std::result::Result<Connection, String>>()));
+        let dial: Dial = Arc::new(|_| Box::pin(std::future::pending::<std::io::Result<Connection>>()));
         tokio::spawn(serve_spdy(remote, dial));
         let mut writer = HeaderWriter::new().expect("writer");
         let mut frames = BytesMut::new();

@@ -28,3 +28,8 @@ pub use thread::{spawn_request_thread, spawn_thread};
 pub use tracing;
 pub use warning::Warning;
 pub use watchdog::{Busy, Watchdog, stuck_loops};
+
+/// Locks a mutex, even if a holder has panicked: such a panic has ended the process, or only one request.
+pub fn locked<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -1,12 +1,12 @@
 //! Finds loops that are alive but make no progress. Health endpoints ask; nothing wakes up for it.
 
 use std::borrow::Cow;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::inject;
+use crate::{inject, locked};
 
 static WATCHED: Mutex<Vec<Weak<State>>> = Mutex::new(Vec::new());
 
@@ -29,7 +29,7 @@ impl Watchdog {
     /// Watches the loop `name`, which is stuck if one round takes longer than `limit`.
     pub fn new(name: impl Into<Cow<'static, str>>, limit: Duration) -> Self {
         let state = Arc::new(State { name: name.into(), limit, since: Mutex::new(None) });
-        let mut watched = lock(&WATCHED);
+        let mut watched = locked(&WATCHED);
         if watched.len() == watched.capacity() {
             watched.retain(|state| state.strong_count() > 0);
         }
@@ -50,7 +50,7 @@ impl Watchdog {
 
     /// For loops with concurrent work: sets when the oldest unfinished work began, if there is any.
     pub fn set_busy_since(&self, since: Option<Instant>) {
-        *lock(&self.0.since) = since;
+        *locked(&self.0.since) = since;
     }
 }
 
@@ -64,16 +64,12 @@ impl Drop for Busy<'_> {
 #[must_use]
 pub fn stuck_loops() -> Option<String> {
     let describe = |state: Arc<State>| {
-        let busy = lock(&state.since).map_or(Duration::ZERO, |since| since.elapsed());
+        let busy = locked(&state.since).map_or(Duration::ZERO, |since| since.elapsed());
         (busy > state.limit || inject::is_requested("stall", &state.name))
             .then(|| format!("\"{}\" has made no progress for {}s", state.name, busy.as_secs()))
     };
-    let stuck: Vec<String> = lock(&WATCHED).iter().filter_map(Weak::upgrade).filter_map(describe).collect();
+    let stuck: Vec<String> = locked(&WATCHED).iter().filter_map(Weak::upgrade).filter_map(describe).collect();
     (!stuck.is_empty()).then(|| stuck.join(", "))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -18,6 +18,16 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::ServingOptions;
 use crate::access::{Admission, AuditPolicy, Authentication, Authorization};
 
+/// Why a KMS plugin fails its health check.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Unhealthy(pub String);
+
+/// Why the value of a flag is rejected, in upstream's words where it has the flag.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidFlag(pub(crate) String);
+
 /// A certificate chain and its private key, in PEM.
 #[derive(Clone)]
 pub struct ServingCertificate {
@@ -249,7 +259,7 @@ pub trait StorageEncryption: Send + Sync + 'static {
     /// Returns whether the `kms-providers` health check applies.
     fn has_health_check(&self) -> bool;
     /// Runs the health check. May block, so it is called on a blocking thread.
-    fn check(&self) -> Result<(), String>;
+    fn check(&self) -> Result<(), Unhealthy>;
     /// Returns metric families for `/metrics`.
     fn metrics(&self) -> String;
 }

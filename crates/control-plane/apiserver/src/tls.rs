@@ -21,6 +21,7 @@ use rustls::{
     SignatureScheme, SupportedCipherSuite, SupportedProtocolVersion,
 };
 
+use crate::InvalidFlag;
 use crate::config::{Config, ServingCertificate, StartError};
 use crate::http::authn::{Peer, certificate_user};
 use crate::lenient_x509::{self, Usage};
@@ -137,14 +138,16 @@ const INSECURE_SUITES: [&str; 15] = [
 
 impl CipherSuites {
     /// Parses `--tls-min-version` and `--tls-cipher-suites`, dropping insecure suites.
-    pub fn new(version_min: &str, names: &[String]) -> Result<Self, String> {
+    pub fn new(version_min: &str, names: &[String]) -> Result<Self, InvalidFlag> {
         let only_tls13 = match version_min {
             "" | "VersionTLS12" => false,
             "VersionTLS13" => true,
             "VersionTLS10" | "VersionTLS11" => {
-                return Err(format!("--tls-min-version {version_min} is not safe: use VersionTLS12 or VersionTLS13"));
+                return Err(InvalidFlag(format!(
+                    "--tls-min-version {version_min} is not safe: use VersionTLS12 or VersionTLS13"
+                )));
             }
-            other => return Err(format!("unknown tls version {other:?}")),
+            other => return Err(InvalidFlag(format!("unknown tls version {other:?}"))),
         };
         let supported = rustls::crypto::aws_lc_rs::default_provider().cipher_suites;
         let mut chosen = Vec::new();
@@ -156,12 +159,12 @@ impl CipherSuites {
             match supported.iter().find(find) {
                 Some(suite) => chosen.push(suite.suite()),
                 None if INSECURE_SUITES.contains(&name.as_str()) => {}
-                None => return Err(format!("Cipher suite {name} not supported or doesn't exist")),
+                None => return Err(InvalidFlag(format!("Cipher suite {name} not supported or doesn't exist"))),
             }
         }
         let is_tls13 = |suite: &CipherSuite| format!("{suite:?}").starts_with("TLS13_");
         if !names.is_empty() && !only_tls13 && chosen.iter().all(is_tls13) {
-            return Err("--tls-cipher-suites includes no secure TLS 1.2 suite".to_owned());
+            return Err(InvalidFlag("--tls-cipher-suites includes no secure TLS 1.2 suite".to_owned()));
         }
         Ok(Self { only_tls13, chosen })
     }
@@ -467,7 +470,7 @@ mod tests {
     fn selects_cipher_suites_by_go_name() {
         let new = |version: &str, names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-            CipherSuites::new(version, &names)
+            CipherSuites::new(version, &names).map_err(|error| error.0)
         };
         let chosen =
             new("", &["TLS_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"]).expect("valid");

@@ -88,7 +88,7 @@ impl Reconcile for Signer {
         }
         match certificates::to_sign(&csr, &csr_info) {
             None => Ok(None),
-            Some(Err(reason)) => {
+            Some(Err(certificates::InvalidRequest(reason))) => {
                 let failed = with_condition(&csr, ("Failed", "SignerValidationFailure", &reason), request.now);
                 self.update(&failed, "status").await
             }

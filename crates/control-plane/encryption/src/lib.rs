@@ -23,13 +23,18 @@ use std::sync::{Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 use aws_lc_rs::digest::{SHA256, digest};
-use coracle_store::{Encryptor, Key, Opened, SealId, Sealed};
-
-pub use cipher::ClusterKey;
 use cipher::Provider;
-pub use config::ConfigError;
+use coracle_store::{Encryptor, Key, Opened, SealError, SealId, Sealed};
 use reloads::ReloadMetrics;
 use rules::{ProviderFactory, Rules};
+
+pub use cipher::ClusterKey;
+pub use config::ConfigError;
+
+/// Which KMS plugins fail their health check, and why.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Unhealthy(String);
 
 /// The prefix of every encrypted value.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
@@ -79,8 +84,8 @@ impl Encryption {
     }
 
     /// Checks the health of all plugins. May block.
-    pub fn check(&self) -> Result<(), String> {
-        check(&self.rules.load_full())
+    pub fn check(&self) -> Result<(), Unhealthy> {
+        check(&self.rules.load_full()).map_err(Unhealthy)
     }
 
     /// Probes all plugins immediately, ignoring cached results.
@@ -109,22 +114,22 @@ fn check(rules: &Rules) -> Result<(), String> {
 }
 
 impl Encryptor for Encryption {
-    fn seal(&self, key: &Key, value: &[u8]) -> Result<Sealed, String> {
+    fn seal(&self, key: &Key, value: &[u8]) -> Result<Sealed, SealError> {
         let rules = self.rules.load();
         match rules.of(&key.collection).and_then(|providers| providers.first()) {
             Some(Provider::Key { cipher, prefix, id }) => {
-                let value = cipher.seal(prefix.as_bytes(), value, path(key).as_bytes())?;
+                let value = cipher.seal(prefix.as_bytes(), value, path(key).as_bytes()).map_err(SealError)?;
                 Ok(Sealed { value: Some(value), id: *id })
             }
             Some(Provider::Kms(kms)) => {
-                let (value, id) = kms.seal(value, path(key).as_bytes())?;
+                let (value, id) = kms.seal(value, path(key).as_bytes()).map_err(SealError)?;
                 Ok(Sealed { value: Some(value), id })
             }
             Some(Provider::Identity) | None => Ok(Sealed::default()),
         }
     }
 
-    fn open(&self, key: &Key, stored: &[u8]) -> Result<Opened, String> {
+    fn open(&self, key: &Key, stored: &[u8]) -> Result<Opened, SealError> {
         let rules = self.rules.load();
         let providers = rules.of(&key.collection);
         let encrypted = stored.starts_with(ENCRYPTED);
@@ -151,7 +156,7 @@ impl Encryptor for Encryption {
                 Err(error) => last_error = Some(format!("{error} ({})", prefix.trim_end_matches(':'))),
             }
         }
-        Err(last_error.unwrap_or_else(|| no_provider_error(stored, encrypted)))
+        Err(SealError(last_error.unwrap_or_else(|| no_provider_error(stored, encrypted))))
     }
 
     fn current(&self, collection: &str) -> SealId {

@@ -9,6 +9,11 @@ use coracle_plan_core::{Action, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
 
+/// Why a signer refuses an approved request: the message of its `Failed` condition.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidRequest(pub String);
+
 /// The default and maximum validity: one year.
 const VALID_SECONDS: i64 = 365 * 24 * 3600;
 /// The minimum validity. Source: `spec.expirationSeconds`.
@@ -148,7 +153,7 @@ pub fn approvals(request: &CertificateSigningRequest, csr: &CsrInfo) -> Vec<Appr
 /// Returns the validity in seconds to sign with, or why an approved request is invalid. `None` if there is nothing to
 /// sign.
 #[must_use]
-pub fn to_sign(request: &CertificateSigningRequest, csr: &CsrInfo) -> Option<Result<i64, String>> {
+pub fn to_sign(request: &CertificateSigningRequest, csr: &CsrInfo) -> Option<Result<i64, InvalidRequest>> {
     let ready = has(request, "Approved") && !has(request, "Denied") && !has(request, "Failed") && !is_signed(request);
     if !ready {
         return None;
@@ -161,7 +166,7 @@ pub fn to_sign(request: &CertificateSigningRequest, csr: &CsrInfo) -> Option<Res
         _ => return None,
     };
     let desired = request.spec.expiration_seconds.map_or(VALID_SECONDS, i64::from);
-    Some(checked.map(|()| desired.clamp(VALID_SECONDS_MIN, VALID_SECONDS)))
+    Some(checked.map(|()| desired.clamp(VALID_SECONDS_MIN, VALID_SECONDS)).map_err(InvalidRequest))
 }
 
 /// Plans the deletion of an old request. `expires` is the expiry of its certificate.
@@ -261,7 +266,7 @@ mod tests {
             (LEGACY, "server auth,code signing", ann, None),
         ] {
             let result = to_sign(&request(signer, usages, &["Approved"]), &csr).expect("a known signer");
-            assert_eq!(result.err().as_deref(), expected, "{signer} {usages}");
+            assert_eq!(result.err().map(|error| error.0).as_deref(), expected, "{signer} {usages}");
         }
         assert_eq!(to_sign(&request("example.com/own", CLIENT_USAGES, &["Approved"]), &node()), None);
         assert_eq!(to_sign(&request(LEGACY, CLIENT_USAGES, &["Approved", "Denied"]), &node()), None);

@@ -11,6 +11,11 @@ use coracle_plan_core::{Action, EventKind, Plan};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 
+/// Why cluster CIDRs cannot be divided among nodes, with a remedy.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidCidrs(String);
+
 /// A cluster CIDR holds at most 2^16 node ranges. Source: `clusterSubnetMaxDiff`.
 const MASK_DIFFERENCE_MAX: u8 = 16;
 /// A range needs the network address, the gateway, a pod and the broadcast address.
@@ -45,17 +50,19 @@ impl Default for NodeIpam {
 
 impl NodeIpam {
     /// Fails with a message for the user if the cluster CIDRs cannot be divided among nodes.
-    pub fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), InvalidCidrs> {
         for (index, cidr) in self.cluster_cidrs.iter().enumerate() {
             if let Some(other) = self.cluster_cidrs[..index].iter().find(|other| same_family(other, cidr)) {
-                return Err(format!("the cluster CIDRs {other} and {cidr} have the same address family: keep one"));
+                return Err(InvalidCidrs(format!(
+                    "the cluster CIDRs {other} and {cidr} have the same address family: keep one"
+                )));
             }
             let longest = (cidr.prefix_len() + MASK_DIFFERENCE_MAX).min(cidr.max_prefix_len() - HOST_BITS_MIN);
             let (shortest, mask) = (cidr.prefix_len(), self.mask_size(cidr));
             if !(shortest..=longest).contains(&mask) {
-                return Err(format!(
+                return Err(InvalidCidrs(format!(
                     "the cluster CIDR {cidr} cannot be divided into /{mask} ranges for nodes: choose another CIDR, or a node mask size from {shortest} to {longest}"
-                ));
+                )));
             }
         }
         Ok(())

@@ -17,7 +17,7 @@ mod selector;
 
 pub use binding::{Readiness, readiness};
 pub use inventory::Inventory;
-pub use pod::{Assignment, ClaimUse, PodClaims, claims_to_release, reserved};
+pub use pod::{Assignment, ClaimChanged, ClaimUse, PodClaims, claims_to_release, reserved};
 
 /// Why a pod's claims cannot be used on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]

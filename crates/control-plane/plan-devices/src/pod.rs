@@ -17,6 +17,17 @@ use crate::request::PendingClaim;
 use crate::search::search;
 use crate::{Inventory, Readiness, Refusal, extended, readiness, result};
 
+/// How a claim has changed since the pod was scheduled. Holds its key.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ClaimChanged {
+    /// It is deleted or replaced.
+    #[error("claim {0} got deleted in the meantime")]
+    Deleted(String),
+    /// Its allocation differs.
+    #[error("claim {0} got allocated or deallocated elsewhere in the meantime")]
+    Reallocated(String),
+}
+
 /// Source: `FirstAvailableDeviceRequestMaxSize`.
 const SUBREQUESTS_MAX: usize = 8;
 
@@ -139,14 +150,14 @@ pub fn claims_to_release<'a>(
 ///
 /// # Errors
 /// If the claim has changed in a way that invalidates that choice.
-pub fn reserved(mut claim: ResourceClaim, planned: &ClaimUse, pod: &Pod) -> Result<ResourceClaim, String> {
+pub fn reserved(mut claim: ResourceClaim, planned: &ClaimUse, pod: &Pod) -> Result<ResourceClaim, ClaimChanged> {
     let key = key_of(&claim);
     if claim.is_deleting() || (planned.extended.is_none() && claim.uid() != planned.claim.uid()) {
-        return Err(format!("claim {key} got deleted in the meantime"));
+        return Err(ClaimChanged::Deleted(key.to_string()));
     }
     let devices = |claim| allocation_of(claim).map(|found| (&found.devices, &found.node_selector));
     if devices(&claim) != devices(&planned.claim) {
-        return Err(format!("claim {key} got allocated or deallocated elsewhere in the meantime"));
+        return Err(ClaimChanged::Reallocated(key.to_string()));
     }
     let is_reserved = is_reserved_for(&claim, pod);
     let status = claim.status.get_or_insert_default();

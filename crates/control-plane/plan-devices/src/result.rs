@@ -1,6 +1,7 @@
 //! Turns chosen devices into the `status.allocation` of a claim.
 
 use coracle_api_meta::fnv;
+use coracle_api_types::Object;
 use coracle_plan_core::rng::Rng;
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 use k8s_openapi::api::resource::v1::{

@@ -21,7 +21,7 @@ const CONFLICT_PAUSE: Duration = Duration::from_millis(10);
 const BINDING_WAIT_MAX: Duration = Duration::from_secs(600);
 const BINDING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub async fn write(client: &Client, pod: &Pod, write: &DeviceWrite) -> Result<(), String> {
+pub(crate) async fn write(client: &Client, pod: &Pod, write: &DeviceWrite) -> Result<(), String> {
     let api = Api::<ResourceClaim>::namespaced(client, pod.namespace());
     match write {
         DeviceWrite::Reserve(planned, written) => {
@@ -52,7 +52,7 @@ pub fn has_binding_conditions(write: &DeviceWrite) -> bool {
 }
 
 /// Waits until the drivers report the devices of a reserved claim as ready. One that takes too long is deallocated.
-pub async fn wait_ready(client: &Client, pod: &Pod, write: &DeviceWrite) -> Result<(), String> {
+pub(crate) async fn wait_ready(client: &Client, pod: &Pod, write: &DeviceWrite) -> Result<(), String> {
     let DeviceWrite::Reserve(planned, _) = write else { return Ok(()) };
     let (api, deadline) =
         (Api::<ResourceClaim>::namespaced(client, pod.namespace()), Instant::now() + BINDING_WAIT_MAX);
@@ -84,7 +84,13 @@ async fn reserve(api: &Api<ResourceClaim>, pod: &Pod, planned: &ClaimUse) -> Res
     }
     let mut attempt = 0;
     loop {
-        match store(api, reserved(claim, planned, pod)?, planned.allocation.is_some()).await {
+        match store(
+            api,
+            reserved(claim, planned, pod).map_err(|error| error.to_string())?,
+            planned.allocation.is_some(),
+        )
+        .await
+        {
             Err(error) if error.is_conflict() && attempt < ATTEMPTS_MAX => attempt += 1,
             result => return result.map_err(failed),
         }

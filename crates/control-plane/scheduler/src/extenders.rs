@@ -45,7 +45,7 @@ fn pem(data: Option<ByteString>, file: Option<String>) -> Result<Option<Vec<u8>>
 
 /// Asks the interested extenders, each about the nodes that the previous ones left. Fails if one that is not ignorable
 /// cannot filter.
-pub async fn judge(extenders: &[Extender], shortlist: &Shortlist) -> Result<ExtenderVerdict, String> {
+pub(crate) async fn judge(extenders: &[Extender], shortlist: &Shortlist) -> Result<ExtenderVerdict, String> {
     let interested: Vec<&Extender> = extenders.iter().filter(|own| own.config.is_interested(&shortlist.pod)).collect();
     let (pod, mut nodes, mut verdict) = (&*shortlist.pod.pod, shortlist.nodes.clone(), ExtenderVerdict::default());
     for extender in &interested {
@@ -71,7 +71,7 @@ pub async fn judge(extenders: &[Extender], shortlist: &Shortlist) -> Result<Exte
 
 impl Extender {
     /// Reads the certificates. Connects at the first call.
-    pub fn new(config: config::Extender) -> Result<Self, String> {
+    pub(crate) fn new(config: config::Extender) -> Result<Self, String> {
         let uri: http::Uri = config.url_prefix.parse().map_err(|error| format!("urlPrefix: {error}"))?;
         let tls = config.tls_config.clone().unwrap_or_default();
         let connection = ClientConfig {
@@ -98,7 +98,7 @@ impl Extender {
         !self.config.bind_verb.is_empty()
     }
 
-    pub async fn bind(&self, pod: &Pod, node: &str) -> Result<(), String> {
+    pub(crate) async fn bind(&self, pod: &Pod, node: &str) -> Result<(), String> {
         let body = json!({"PodName": pod.name(), "PodNamespace": pod.namespace(), "PodUID": pod.uid(), "Node": node});
         self.call(&self.config.bind_verb, &body).await.map(drop)
     }

@@ -81,7 +81,7 @@ async fn claim_volume(client: &Client, claim: &PersistentVolumeClaim, volume: &P
 }
 
 /// Waits until the PVC is bound, so that the kubelet is not given a pod whose volume does not exist.
-pub async fn wait_bound(
+pub(crate) async fn wait_bound(
     action: &VolumeAction,
     node: &str,
     selected_since: u64,

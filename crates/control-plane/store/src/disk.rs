@@ -422,12 +422,12 @@ mod tests {
     struct UnavailableKeys;
 
     impl Encryptor for UnavailableKeys {
-        fn seal(&self, _: &Key, _: &[u8]) -> Result<Sealed, String> {
-            Err("keys unavailable".to_owned())
+        fn seal(&self, _: &Key, _: &[u8]) -> Result<Sealed, crate::SealError> {
+            Err(crate::SealError("keys unavailable".to_owned()))
         }
 
-        fn open(&self, _: &Key, _: &[u8]) -> Result<OpenedValue, String> {
-            Err("keys unavailable".to_owned())
+        fn open(&self, _: &Key, _: &[u8]) -> Result<OpenedValue, crate::SealError> {
+            Err(crate::SealError("keys unavailable".to_owned()))
         }
 
         fn current(&self, _: &str) -> SealId {

@@ -50,5 +50,5 @@ pub use model::{
     Condition, Content, Durability, Entry, Event, Expectation, Guard, Key, Outcome, Page, Range, Revision, Store,
     Transaction, Write,
 };
-pub use seal::{Encryptor, Opened, SealId, Sealed};
+pub use seal::{Encryptor, Opened, SealError, SealId, Sealed};
 pub use watch::{Batch, Watch};

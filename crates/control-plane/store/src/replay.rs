@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::record::{Checkpoint, EntryMeta, Payload, Record};
-use crate::{Encryptor, Entry, Key, Limits, Revision, StoreError};
+use crate::{Encryptor, Entry, Key, Limits, Revision, SealError, StoreError};
 
 /// A change replayed from disk.
 pub(crate) struct ReplayedEvent {
@@ -102,7 +102,7 @@ impl<'a> Replay<'a> {
         self.collections.insert(Arc::clone(&key.collection));
         let opened = match self.seal.map(|seal| seal.open(&key, stored)).transpose() {
             Ok(opened) => opened.unwrap_or_default(),
-            Err(error) => {
+            Err(SealError(error)) => {
                 self.entries.remove(&key);
                 self.undecryptable.insert(key, error);
                 return;

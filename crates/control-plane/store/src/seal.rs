@@ -2,6 +2,11 @@
 
 use crate::Key;
 
+/// Why a value cannot be encrypted or decrypted.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SealError(pub String);
+
 /// Identifies the key that a value was encrypted with. Zero means unencrypted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SealId(pub u32);
@@ -27,10 +32,10 @@ pub struct Opened {
 /// Encrypts and decrypts stored values. Called on the writer thread, so it may block only briefly.
 pub trait Encryptor: Send + Sync + 'static {
     /// Encrypts a value for storage under `key`.
-    fn seal(&self, key: &Key, value: &[u8]) -> Result<Sealed, String>;
+    fn seal(&self, key: &Key, value: &[u8]) -> Result<Sealed, SealError>;
 
     /// Decrypts a value stored under `key`.
-    fn open(&self, key: &Key, stored: &[u8]) -> Result<Opened, String>;
+    fn open(&self, key: &Key, stored: &[u8]) -> Result<Opened, SealError>;
 
     /// Returns the ID of the key that [`Encryptor::seal`] currently uses for this collection.
     fn current(&self, collection: &str) -> SealId;

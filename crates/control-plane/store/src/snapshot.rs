@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 
 use crate::frame::{End, Frame, Header, Kind};
 use crate::record::{self, Checkpoint, Row};
-use crate::{Encryptor, Entry, Key, Revision, StoreError, files};
+use crate::{Encryptor, Entry, Key, Revision, SealError, StoreError, files};
 
 /// A frame is finished once its payload reaches this size.
 const FRAME_BYTES: usize = 256 << 10;
@@ -116,7 +116,9 @@ impl SnapshotJob {
         let sealed = match &self.seal {
             Some(seal) => {
                 seal.seal(&key, &entry.value)
-                    .map_err(|detail| WriteError::Encryption(StoreError::Encryption { key: key.clone(), detail }))?
+                    .map_err(|SealError(detail)| {
+                        WriteError::Encryption(StoreError::Encryption { key: key.clone(), detail })
+                    })?
                     .value
             }
             None => None,

@@ -13,7 +13,7 @@ use crate::disk::{Disk, unix_now};
 use crate::memory::{Change, Memory};
 use crate::record::Row;
 use crate::seal::Sealed;
-use crate::{Durability, Encryptor, Entry, Guard, Key, Outcome, Revision, StoreError, Transaction, Write};
+use crate::{Durability, Encryptor, Entry, Guard, Key, Outcome, Revision, SealError, StoreError, Transaction, Write};
 
 const BATCH_TRANSACTIONS_MAX: usize = 1024;
 const PRUNE_INTERVAL: Duration = Duration::from_secs(30);
@@ -247,9 +247,9 @@ impl Writer {
         let revision_at = content.revision_at;
         let value = content.with_revision(revision);
         let sealed = match &self.seal {
-            Some(seal) => {
-                seal.seal(&key, &value).map_err(|detail| StoreError::Encryption { key: key.clone(), detail })?
-            }
+            Some(seal) => seal
+                .seal(&key, &value)
+                .map_err(|SealError(detail)| StoreError::Encryption { key: key.clone(), detail })?,
             None => Sealed::default(),
         };
         let expires_at = ttl.map(|ttl| unix_now() + ttl.as_secs().max(1));

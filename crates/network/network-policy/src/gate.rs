@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::networking::v1::NetworkPolicy;
 use coracle_client::{Api, Client, Informer, ListParams};
-use coracle_cri::{Error, PodNetwork, PodNetworkRequest, PodNetworkStatus, Result};
+use coracle_cri::{Error, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus, Result};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -95,7 +95,7 @@ fn not_enforced(cause: &str) -> Error {
 
 #[async_trait]
 impl PodNetwork for Gate {
-    async fn ready(&self) -> std::result::Result<(), String> {
+    async fn ready(&self) -> std::result::Result<(), NotReady> {
         self.network.ready().await
     }
 

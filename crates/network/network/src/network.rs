@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use coracle_cri::{PodNetwork, PodNetworkRequest, PodNetworkStatus};
+use coracle_cri::{NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus};
 use coracle_host_net::{
     Admitted, BridgeSpec, FirewallFinding, HostNet, PodAttachment, PodInterface, RulesetEvent, RulesetEvents, UdpFlow,
     VethSpec,
@@ -672,8 +672,8 @@ fn pools(cidrs: &[IpNet]) -> Result<Vec<Pool>, Error> {
 
 #[async_trait]
 impl PodNetwork for Network {
-    async fn ready(&self) -> Result<(), String> {
-        if self.state().pools.is_empty() { Err(Error::NoPodCidr.to_string()) } else { Ok(()) }
+    async fn ready(&self) -> Result<(), NotReady> {
+        if self.state().pools.is_empty() { Err(NotReady(Error::NoPodCidr.to_string())) } else { Ok(()) }
     }
 
     async fn setup(&self, request: &PodNetworkRequest) -> coracle_cri::Result<PodNetworkStatus> {

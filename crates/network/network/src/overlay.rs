@@ -25,6 +25,6 @@ mod watch;
 mod wireguard;
 
 pub use config::{Backend, Config, preflight};
-pub use explain::explain_route;
+pub use explain::{NoRoute, explain_route};
 pub use status::{Status, status};
 pub use watch::run;

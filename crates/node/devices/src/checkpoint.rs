@@ -41,7 +41,7 @@ impl<T: Default + Clone + PartialEq + Serialize + DeserializeOwned> Checkpoint<T
     }
 
     /// Applies a change durably, or not at all if it or the write fails. Returns whether the state differs.
-    pub fn update(&self, change: impl FnOnce(&mut T) -> Result<(), String>) -> Result<bool, String> {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut T) -> Result<(), String>) -> Result<bool, String> {
         let mut state = self.locked();
         let mut updated = state.clone();
         change(&mut updated)?;

@@ -1,11 +1,12 @@
 //! The build cache: the layer that each build step produced, and the directories of `RUN --mount=type=cache`.
 
 use std::fs::File;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use coracle_files::{Durability, Replace};
-use coracle_host::fs as host_fs;
+use coracle_host::{Context, fs as host_fs};
 use serde::{Deserialize, Serialize};
 
 use crate::draft::Layer;

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use coracle_files::{Durability, Replace};
+use coracle_host::Context;
 use coracle_keyring::ConfigFiles;
 use serde::{Deserialize, Serialize};
 

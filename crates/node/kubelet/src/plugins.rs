@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use coracle_plugins::{Handler, Plugin, Watcher, registration};
+use coracle_plugins::{Handler, Plugin, Refused, Watcher, registration};
 
 use crate::context::Ctx;
 
@@ -29,7 +29,7 @@ impl Local {
 
 #[async_trait]
 impl Handler for Local {
-    async fn register(&self, plugin: &Plugin) -> Result<(), String> {
+    async fn register(&self, plugin: &Plugin) -> Result<(), Refused> {
         self.1.register(&self.locate(plugin)).await
     }
 

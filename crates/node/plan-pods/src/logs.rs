@@ -2,6 +2,11 @@
 
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStatus, PodStatus};
 
+/// Why a container has no logs to show, in upstream's words.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct NoLogs(String);
+
 /// One run of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
@@ -16,28 +21,30 @@ pub struct Run {
 ///
 /// # Errors
 /// The message for the client if there is no such run.
-pub fn select_run(pod: &str, status: &PodStatus, container: &str, previous: bool) -> Result<Run, String> {
+pub fn select_run(pod: &str, status: &PodStatus, container: &str, previous: bool) -> Result<Run, NoLogs> {
     let subject = format!("container {container:?} in pod {pod:?}");
     let lists = [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
     let Some(status) = lists.into_iter().flatten().flatten().find(|status| status.name == container) else {
-        return Err(format!("{subject} is not available"));
+        return Err(NoLogs(format!("{subject} is not available")));
     };
     let state = status.state.clone().unwrap_or_default();
     let last_state = status.last_state.clone().unwrap_or_default();
     let id = if previous {
-        terminated_id(&last_state).ok_or_else(|| format!("previous terminated {subject} not found"))?
+        terminated_id(&last_state).ok_or_else(|| NoLogs(format!("previous terminated {subject} not found")))?
     } else if state.running.is_some() {
-        status.container_id.as_deref().ok_or_else(|| format!("{subject} is not available"))?
+        status.container_id.as_deref().ok_or_else(|| NoLogs(format!("{subject} is not available")))?
     } else if state.terminated.is_some() || last_state.terminated.is_some() {
         let id = terminated_id(&state).or_else(|| terminated_id(&last_state));
-        id.ok_or_else(|| format!("{subject} is terminated"))?
+        id.ok_or_else(|| NoLogs(format!("{subject} is terminated")))?
     } else {
-        return Err(match state.waiting.as_ref().map(|waiting| waiting.reason.as_deref().unwrap_or_default()) {
-            Some("ErrImagePull") => format!("{subject} is waiting to start: image can't be pulled"),
-            Some("ImagePullBackOff") => format!("{subject} is waiting to start: trying and failing to pull image"),
-            Some(reason) => format!("{subject} is waiting to start: {reason}"),
-            None => format!("{subject} is waiting to start - no logs yet"),
-        });
+        return Err(NoLogs(
+            match state.waiting.as_ref().map(|waiting| waiting.reason.as_deref().unwrap_or_default()) {
+                Some("ErrImagePull") => format!("{subject} is waiting to start: image can't be pulled"),
+                Some("ImagePullBackOff") => format!("{subject} is waiting to start: trying and failing to pull image"),
+                Some(reason) => format!("{subject} is waiting to start: {reason}"),
+                None => format!("{subject} is waiting to start - no logs yet"),
+            },
+        ));
     };
     Ok(run_of(status, id))
 }
@@ -70,7 +77,7 @@ mod tests {
         let status = coracle_json::from_value(status).expect("valid status");
         [false, true].map(|previous| match select_run("p", &status, "c", previous) {
             Ok(run) => format!("{} {}.log", run.container_id, run.attempt),
-            Err(message) => message,
+            Err(NoLogs(message)) => message,
         })
     }
 

@@ -3,6 +3,7 @@
 //! Each socket has a task of its own, so a plugin that hangs delays no other.
 
 use std::collections::{BTreeMap, HashMap};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,11 @@ use tokio::task::JoinSet;
 
 use crate::registration::{GET_INFO, NOTIFY_REGISTRATION_STATUS, PluginInfo, RegistrationStatus};
 use crate::{call, describe};
+
+/// Why a handler does not accept a plugin. The plugin is told.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Refused(pub String);
 
 const SOCKETS_MAX: usize = 256;
 const DEPTH_MAX: usize = 8;
@@ -43,7 +49,7 @@ pub struct Plugin {
 pub trait Handler: Send + Sync {
     /// Starts using a plugin, within a time limit of the handler's own. An error is passed to the plugin and reported,
     /// and the registration is retried.
-    async fn register(&self, plugin: &Plugin) -> Result<(), String>;
+    async fn register(&self, plugin: &Plugin) -> Result<(), Refused>;
 
     /// Stops using a registered plugin, because its socket was removed or replaced.
     async fn deregister(&self, plugin: &Plugin);
@@ -137,7 +143,7 @@ impl Watcher {
         };
         let plugin = Plugin { name: info.name, endpoint, versions: info.supported_versions, socket: socket.to_owned() };
         let result = match self.handlers.get(info.kind.as_str()) {
-            Some(handler) => handler.register(&plugin).await.map(|()| handler.clone()),
+            Some(handler) => handler.register(&plugin).await.map(|()| handler.clone()).map_err(|refused| refused.0),
             None => Err(format!("no handler registered for plugin type {:?}", info.kind)),
         };
         let error = result.as_ref().err().cloned().unwrap_or_default();
@@ -196,8 +202,8 @@ mod tests {
 
     #[async_trait]
     impl Handler for Log {
-        async fn register(&self, plugin: &Plugin) -> Result<(), String> {
-            self.0.send(format!("+{}", plugin.name)).map_err(|error| error.to_string())
+        async fn register(&self, plugin: &Plugin) -> Result<(), Refused> {
+            self.0.send(format!("+{}", plugin.name)).map_err(|error| Refused(error.to_string()))
         }
 
         async fn deregister(&self, plugin: &Plugin) {

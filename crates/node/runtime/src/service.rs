@@ -21,7 +21,7 @@ impl RuntimeService for Runtime {
     async fn status(&self) -> Result<RuntimeStatus> {
         Ok(RuntimeStatus {
             runtime_ready: Ok(()),
-            network_ready: self.network.ready().await,
+            network_ready: self.network.ready().await.map_err(|reason| reason.0),
             handlers: self.handlers().await,
             supplemental_groups_policy: true,
         })

@@ -47,7 +47,7 @@ impl Tables {
 
     /// Resolves the user and groups from the security context and the image's `User`. Source: CRI
     /// `LinuxContainerSecurityContext`, KEP-3619.
-    pub fn resolve(&self, context: &ContainerSecurityContext, image_user: &str) -> Result<User, String> {
+    pub(crate) fn resolve(&self, context: &ContainerSecurityContext, image_user: &str) -> Result<User, String> {
         let (image_name, image_group) = match image_user.split_once(':') {
             Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
             None => (image_user, None),
@@ -105,7 +105,7 @@ impl Tables {
         }
     }
 
-    pub fn group(&self, name: &str) -> Result<u32, String> {
+    pub(crate) fn group(&self, name: &str) -> Result<u32, String> {
         if let Some(gid) = parse_id(name) {
             return Ok(gid);
         }

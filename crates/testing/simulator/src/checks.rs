@@ -15,7 +15,7 @@ fn available<'a>(pods: &'a [Arc<Pod>], app: &'a str) -> impl Iterator<Item = &'a
 }
 
 /// No node is overcommitted, and the budget holds.
-pub fn always(api: &Api) -> Result<(), String> {
+pub(crate) fn always(api: &Api) -> Result<(), String> {
     let pods = list::<Pod>(&api.objects);
     for node in list::<Node>(&api.objects) {
         if pods.iter().filter(|pod| node_name(pod) == node.name()).count() > NODE_CPUS {
@@ -29,7 +29,7 @@ pub fn always(api: &Api) -> Result<(), String> {
 }
 
 /// Every workload has exactly its pods, ready and current, and no garbage is left.
-pub fn converged(api: &Api) -> Result<(), String> {
+pub(crate) fn converged(api: &Api) -> Result<(), String> {
     let pods = list::<Pod>(&api.objects);
     for object in api.objects.values().map(|stored| &*stored.value) {
         let described = || format!("{} {}", object.kind(), object.name());

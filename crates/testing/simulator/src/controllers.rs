@@ -83,7 +83,7 @@ impl Controllers {
     }
 
     /// Makes one write of a running plan, or plans for one key.
-    pub fn step(&mut self, api: &mut Api, rng: &mut Rng) -> Result<(), String> {
+    pub(crate) fn step(&mut self, api: &mut Api, rng: &mut Rng) -> Result<(), String> {
         let running: Vec<Key> =
             self.tasks.iter().filter(|(_, task)| !task.actions.is_empty()).map(|(key, _)| key.clone()).collect();
         if !running.is_empty() && rng.below(3) > 0 {
@@ -97,7 +97,7 @@ impl Controllers {
     }
 
     /// Finishes the running plans, and reconciles every key once with a current cache.
-    pub fn settle(&mut self, api: &mut Api) -> Result<(), String> {
+    pub(crate) fn settle(&mut self, api: &mut Api) -> Result<(), String> {
         self.catch_up(api);
         let running = self.tasks.iter().filter(|(_, task)| !task.actions.is_empty()).map(|(key, _)| key.clone());
         for key in running.chain(self.keys()).collect::<Vec<_>>() {

@@ -20,6 +20,11 @@ use api::Api;
 use controllers::Controllers;
 use scheduler::Scheduler;
 
+/// A broken invariant, after the log of all writes and faults up to it.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Violation(String);
+
 const FAULTY_STEPS: usize = 400;
 /// Rounds without faults, in each of which every component catches up and acts once.
 const ROUNDS_MAX: usize = 200;
@@ -35,11 +40,11 @@ pub enum Sabotage {
 ///
 /// # Errors
 /// The broken invariant, after the log up to it.
-pub fn run(seed: u64, sabotage: Option<Sabotage>) -> Result<String, String> {
+pub fn run(seed: u64, sabotage: Option<Sabotage>) -> Result<String, Violation> {
     let mut api = Api::default();
     match simulate(&mut api, &mut Rng::new(seed), sabotage) {
         Ok(()) => Ok(api.trace),
-        Err(violation) => Err(format!("{}seed {seed}: {violation}", api.trace)),
+        Err(violation) => Err(Violation(format!("{}seed {seed}: {violation}", api.trace))),
     }
 }
 

@@ -49,7 +49,7 @@ impl Scheduler {
         }
     }
 
-    pub fn step(&mut self, api: &mut Api, rng: &mut Rng) -> Result<(), String> {
+    pub(crate) fn step(&mut self, api: &mut Api, rng: &mut Rng) -> Result<(), String> {
         match self.in_flight.remove(rng.below(self.in_flight.len() + 1)) {
             Some(binding) => self.bind(api, &binding, rng.below(8) == 0),
             None => {
@@ -59,7 +59,7 @@ impl Scheduler {
         }
     }
 
-    pub fn settle(&mut self, api: &mut Api) -> Result<(), String> {
+    pub(crate) fn settle(&mut self, api: &mut Api) -> Result<(), String> {
         let changes = self.cache.catch_up(api);
         self.observe(api, changes);
         while self.decide(api) {}

@@ -39,7 +39,7 @@ pub mod webhook;
 
 pub use namespace_lifecycle::admit as check_namespace;
 pub use node_restriction::{api_reference, is_restricted_node_label};
-pub use plugins::{Plugin, Settings, TolerationSeconds, Tolerations};
+pub use plugins::{Plugin, SelectionError, Settings, TolerationSeconds, Tolerations};
 pub use toleration_restriction::is_toleration;
 
 use pod_resources::{TotalMode, pod_limits, pod_requests};

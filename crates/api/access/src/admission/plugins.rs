@@ -60,6 +60,17 @@ plugins! {
     AlwaysDeny: false,
 }
 
+/// Why `--enable-admission-plugins` and `--disable-admission-plugins` are rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SelectionError {
+    /// The flag, `enable` or `disable`, names a plugin that does not exist.
+    #[error("{0}-admission-plugins plugin {1:?} is unknown")]
+    Unknown(&'static str, String),
+    /// Both flags name these plugins.
+    #[error("[{0}] in enable-admission-plugins and disable-admission-plugins overlapped")]
+    Overlap(String),
+}
+
 /// Upstream plugins for features that are disabled here. Their names are accepted and have no effect.
 const NO_OP_PLUGINS: [&str; 4] =
     ["PodGroupProtection", "ClusterTrustBundleAttest", "PodGroupWorkloadExists", "JobValidation"];
@@ -126,17 +137,16 @@ impl Default for Settings {
 
 impl Settings {
     /// Enables and disables plugins by name. Errors use upstream's wording, without the program name.
-    pub fn select_plugins(&mut self, enable: &[String], disable: &[String]) -> Result<(), String> {
+    pub fn select_plugins(&mut self, enable: &[String], disable: &[String]) -> Result<(), SelectionError> {
         for (flag, names) in [("enable", enable), ("disable", disable)] {
             let known = |name: &&String| Plugin::find(name).is_some() || NO_OP_PLUGINS.contains(&name.as_str());
             if let Some(name) = names.iter().find(|name| !known(name)) {
-                return Err(format!("{flag}-admission-plugins plugin {name:?} is unknown"));
+                return Err(SelectionError::Unknown(flag, name.clone()));
             }
         }
         let both: Vec<&str> = enable.iter().filter(|name| disable.contains(name)).map(String::as_str).collect();
         if !both.is_empty() {
-            let both = both.join(" ");
-            return Err(format!("[{both}] in enable-admission-plugins and disable-admission-plugins overlapped"));
+            return Err(SelectionError::Overlap(both.join(" ")));
         }
         let has = |names: &[String], name: &str| names.iter().any(|item| item == name);
         let is_selected = |(plugin, name, _): &&(Plugin, &str, bool)| {
@@ -177,7 +187,7 @@ mod tests {
         let settings = choose("AlwaysPullImages JobValidation", "Priority").expect("known plugins");
         assert!(settings.is_enabled(Plugin::AlwaysPullImages) && !settings.is_enabled(Plugin::Priority));
         assert!(settings.plugins().is_sorted(), "plugins are in execution order");
-        let rejected = |enable, disable| choose(enable, disable).expect_err("rejected");
+        let rejected = |enable, disable| choose(enable, disable).expect_err("rejected").to_string();
         assert_eq!(rejected("X", ""), "enable-admission-plugins plugin \"X\" is unknown");
         assert_eq!(rejected("", "Y"), "disable-admission-plugins plugin \"Y\" is unknown");
         assert_eq!(

@@ -6,6 +6,7 @@ use coracle_api_meta::{Map, Value, go_quote};
 use coracle_api_schema::{Scanner, Token};
 
 use super::{FieldSet, PathElement};
+use crate::ManagedFieldsError;
 
 impl FieldSet {
     /// Returns the wire form, in upstream's order.
@@ -48,10 +49,10 @@ impl FieldSet {
     ///
     /// # Errors
     /// Returns upstream's message if an element is malformed.
-    pub fn from_value(value: &Value) -> Result<Self, String> {
+    pub fn from_value(value: &Value) -> Result<Self, ManagedFieldsError> {
         let lazy_text = value.as_object().and_then(Map::text);
         let text = lazy_text.map_or_else(|| Cow::Owned(value.to_string()), Cow::Borrowed);
-        Ok(read(&mut Scanner::new(text.as_bytes()))?.0)
+        Ok(read(&mut Scanner::new(text.as_bytes())).map_err(ManagedFieldsError)?.0)
     }
 }
 
@@ -59,7 +60,7 @@ impl FieldSet {
 fn read(scanner: &mut Scanner<'_>) -> Result<(FieldSet, bool), String> {
     match scanner.token()? {
         Token::Object => {}
-        Token::Null => return scanner.word("null").map(|()| (FieldSet::new(), true)),
+        Token::Null => return Ok(scanner.word("null").map(|()| (FieldSet::new(), true))?),
         _ => return Err("expect { or n".to_owned()),
     }
     let (mut set, mut out_of_order) = (FieldSet::new(), Vec::new());
@@ -67,7 +68,9 @@ fn read(scanner: &mut Scanner<'_>) -> Result<(FieldSet, bool), String> {
     scanner.each(b'}', |scanner| {
         let key = scanner.key()?;
         is_member |= key == ".";
-        let Some(element) = (if key == "." { None } else { read_element(&key)? }) else { return scanner.skip() };
+        let Some(element) = (if key == "." { None } else { read_element(&key)? }) else {
+            return scanner.skip().map_err(String::from);
+        };
         let (below, child_is_member) = read(scanner)?;
         if set.ends_before(&element) {
             set.add(element, below, child_is_member);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use coracle_api_meta::{Map, Value, go_quote};
 
 use crate::fields::{FieldSet, LazyFieldSet};
-use crate::golang;
+use crate::{ManagedFieldsError, golang};
 
 /// Identifies an entry. `api_version` is empty for Apply, so an applier has one entry whichever version it applies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,13 +45,14 @@ pub(crate) type Managed = BTreeMap<ManagerId, Entry>;
 ///
 /// # Errors
 /// Returns upstream's message.
-pub fn validate_managed_fields(entries: &Value) -> Result<(), String> {
+pub fn validate_managed_fields(entries: &Value) -> Result<(), ManagedFieldsError> {
     decode(Some(entries)).map(drop)
 }
 
 /// Decodes and validates untrusted entries.
-pub(crate) fn decode(entries: Option<&Value>) -> Result<Managed, String> {
-    decode_with(entries, |fields| FieldSet::from_value(fields).map(LazyFieldSet::from))
+pub(crate) fn decode(entries: Option<&Value>) -> Result<Managed, ManagedFieldsError> {
+    decode_with(entries, |fields| FieldSet::from_value(fields).map(LazyFieldSet::from).map_err(|error| error.0))
+        .map_err(ManagedFieldsError)
 }
 
 /// Decodes entries written by [`encode`]. Their field sets are parsed lazily.

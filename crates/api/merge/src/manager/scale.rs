@@ -3,6 +3,7 @@
 use coracle_api_meta::Value;
 
 use super::entries::{self, Entry, Managed, Operation};
+use crate::ManagedFieldsError;
 use crate::fields::{FieldSet, PathElement};
 
 const SCALE_API_VERSION: &str = "autoscaling/v1";
@@ -30,7 +31,10 @@ fn singleton(path: &[PathElement]) -> FieldSet {
 ///
 /// # Errors
 /// Returns upstream's message if the entries cannot be decoded.
-pub fn scale_to_subresource(parent: Option<&Value>, mappings: &[ScaleMapping<'_>]) -> Result<Option<Value>, String> {
+pub fn scale_to_subresource(
+    parent: Option<&Value>,
+    mappings: &[ScaleMapping<'_>],
+) -> Result<Option<Value>, ManagedFieldsError> {
     let replicas = path_of(&["spec", "replicas"]);
     let mut scale = Managed::new();
     for (id, entry) in entries::decode(parent)? {
@@ -53,7 +57,7 @@ pub fn scale_to_parent(
     scale: Option<&Value>,
     api_version: &str,
     mappings: &[ScaleMapping<'_>],
-) -> Result<Option<Value>, String> {
+) -> Result<Option<Value>, ManagedFieldsError> {
     let mut scale: Vec<_> = entries::decode(scale)?.into_iter().collect();
     let mut out = Managed::new();
     for (id, mut entry) in entries::decode(parent)? {

@@ -31,6 +31,6 @@ pub fn check_type(
     schemas: &coracle_api_schema::Schemas,
     ty: coracle_api_schema::TypeId,
     value: &coracle_api_meta::Value,
-) -> Result<(), String> {
-    validate(Types { schemas }, Shape::Typed(ty), value)
+) -> Result<(), crate::TypeError> {
+    validate(Types { schemas }, Shape::Typed(ty), value).map_err(crate::TypeError)
 }

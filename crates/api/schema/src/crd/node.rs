@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use coracle_api_meta::{Value, regexp::SizeBudget};
+use coracle_api_meta::{
+    Value,
+    regexp::{self, SizeBudget},
+};
 use coracle_json::json;
 use regex::Regex;
 
@@ -46,7 +49,7 @@ pub(crate) struct Checks {
     pub allowed: Vec<Value>,
     pub pattern: String,
     /// The compiled pattern, or its compile error.
-    pub regex: Option<Result<Regex, String>>,
+    pub regex: Option<Result<Regex, regexp::Error>>,
     pub maximum: Option<f64>,
     pub exclusive_maximum: bool,
     pub minimum: Option<f64>,

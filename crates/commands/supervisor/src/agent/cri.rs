@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
 use coracle_bootstrap::DataDir;
-use coracle_cri::{CgroupDriver, ImageService, PodNetwork, PodNetworkRequest, PodNetworkStatus, RuntimeService};
+use coracle_cri::{
+    CgroupDriver, ImageService, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus, RuntimeService,
+};
 use coracle_cri_grpc::{RemoteConfig, RemoteRuntime};
 use coracle_image::ImageStore;
 use coracle_instance::remote_runtime::Record;
@@ -162,8 +164,8 @@ struct NoNetwork;
 
 #[async_trait]
 impl PodNetwork for NoNetwork {
-    async fn ready(&self) -> std::result::Result<(), String> {
-        Err("pods run on another runtime".to_owned())
+    async fn ready(&self) -> std::result::Result<(), NotReady> {
+        Err(NotReady("pods run on another runtime".to_owned()))
     }
 
     async fn setup(&self, _: &PodNetworkRequest) -> coracle_cri::Result<PodNetworkStatus> {

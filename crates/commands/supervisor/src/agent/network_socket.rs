@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use async_trait::async_trait;
-use coracle_cri::{Error, PodNetwork, PodNetworkRequest, PodNetworkStatus, Result};
+use coracle_cri::{Error, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus, Result};
 use coracle_instance::HostNames;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -89,7 +89,7 @@ async fn handle(mut stream: UnixStream, network: &dyn PodNetwork, reconciled: &A
         }
         _ if !reconciled.load(Ordering::Acquire) => return send(&mut stream, &Response::NeedsReconcile).await,
         Request::Wait => return stream.read_u8().await.map(drop),
-        Request::Ready => network.ready().await.map(done).map_err(Error::Unavailable),
+        Request::Ready => network.ready().await.map(done).map_err(|reason| Error::Unavailable(reason.0)),
         Request::Setup(request) => network.setup(&request).await,
         Request::Teardown(request) => network.teardown(&request).await.map(done),
     };
@@ -196,8 +196,8 @@ impl RemoteNetwork {
 
 #[async_trait]
 impl PodNetwork for RemoteNetwork {
-    async fn ready(&self) -> std::result::Result<(), String> {
-        self.call(Request::Ready).await.map(drop).map_err(|error| error.to_string())
+    async fn ready(&self) -> std::result::Result<(), NotReady> {
+        self.call(Request::Ready).await.map(drop).map_err(|error| NotReady(error.to_string()))
     }
 
     async fn setup(&self, request: &PodNetworkRequest) -> Result<PodNetworkStatus> {
@@ -236,7 +236,7 @@ mod tests {
 
     #[async_trait]
     impl PodNetwork for Recorder {
-        async fn ready(&self) -> std::result::Result<(), String> {
+        async fn ready(&self) -> std::result::Result<(), NotReady> {
             Ok(())
         }
 
@@ -265,7 +265,7 @@ mod tests {
         let sandbox = |id: &str| PodNetworkRequest { sandbox_id: id.to_owned(), ..PodNetworkRequest::default() };
         let remote = RemoteNetwork::new(path.clone());
         remote.reconcile(&[sandbox("adopted"), sandbox("deleted")]).await?;
-        assert!(remote.ready().await.is_err_and(|message| message.contains("is not running")));
+        assert!(remote.ready().await.is_err_and(|reason| reason.0.contains("is not running")));
         remote.teardown(&sandbox("deleted")).await?;
 
         let first = tokio::spawn(serve(listen(&path)?, Arc::new(Recorder::default())));

@@ -138,8 +138,8 @@ impl StorageEncryption for EncryptionStatus {
         self.0.has_plugins()
     }
 
-    fn check(&self) -> std::result::Result<(), String> {
-        self.0.check()
+    fn check(&self) -> std::result::Result<(), coracle_apiserver::Unhealthy> {
+        self.0.check().map_err(|error| coracle_apiserver::Unhealthy(error.to_string()))
     }
 
     fn metrics(&self) -> String {

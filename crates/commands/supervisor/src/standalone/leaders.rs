@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use coracle_client::{Client, ServiceAccounts};
 use coracle_controllers::{Clients, NodeIpam};
 use coracle_driver::LeaderElection;
@@ -81,7 +81,7 @@ fn controller_settings(
     config: &ControllerManagerConfig,
     kubeconfig_ca: Option<&[u8]>,
 ) -> Result<coracle_controllers::Config> {
-    config.node_ipam.validate().map_err(|message| anyhow!(message))?;
+    config.node_ipam.validate()?;
     let mut settings = coracle_controllers::Config { node_ipam: config.node_ipam.clone(), ..Default::default() };
     settings.root_ca_pem = match &config.root_ca_file {
         Some(path) => super::certificates::read_ca_bundle("--root-ca-file", path)?,

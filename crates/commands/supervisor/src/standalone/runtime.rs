@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
 use coracle_bootstrap::{DataDir, DataDirLock};
-use coracle_cri::{Error, PodNetwork, PodNetworkRequest, PodNetworkStatus};
+use coracle_cri::{Error, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus};
 use coracle_host_net::Kernel;
 use coracle_instance::{HostNames, Registries, Scope, instance_name};
 use coracle_network::Network;
@@ -88,7 +88,7 @@ struct WithPodCidr {
 
 #[async_trait]
 impl PodNetwork for WithPodCidr {
-    async fn ready(&self) -> std::result::Result<(), String> {
+    async fn ready(&self) -> std::result::Result<(), NotReady> {
         self.network.ready().await
     }
 

@@ -35,7 +35,7 @@ fn serve(mut request: Request<Incoming>) -> Response<Body> {
         let dial: port_forward::Dial = Arc::new(|port| {
             Box::pin(async move {
                 if port != 80 {
-                    return Err("connection refused".to_owned());
+                    return Err(std::io::Error::other("connection refused"));
                 }
                 let (local_io, remote_io) = tokio::io::duplex(4096);
                 tokio::spawn(async move {
@@ -186,7 +186,7 @@ async fn port_forward_is_full_duplex() {
 #[tokio::test]
 async fn unpaired_streams_do_not_block_others() {
     let (local_io, remote_io) = tokio::io::duplex(4096);
-    let dial: port_forward::Dial = Arc::new(|_| Box::pin(async { Err("refused".to_owned()) }));
+    let dial: port_forward::Dial = Arc::new(|_| Box::pin(async { Err(std::io::Error::other("refused")) }));
     tokio::spawn(port_forward::serve_spdy(remote_io, dial));
     let session = Session::start(local_io, Role::Client).expect("session");
     let open = |headers: &[(&str, &str)]| session.open(Headers::of(headers));

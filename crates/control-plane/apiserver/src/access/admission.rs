@@ -270,7 +270,10 @@ impl Admission {
         files: &AdmissionFiles<'_>,
     ) -> Result<Self, AccessError> {
         let mut admission = Self::default();
-        admission.settings.select_plugins(&flags.enable, &flags.disable).map_err(AccessError::new)?;
+        admission
+            .settings
+            .select_plugins(&flags.enable, &flags.disable)
+            .map_err(|error| AccessError::new(error.to_string()))?;
         let defaults = admission.settings.toleration_seconds;
         admission.settings.toleration_seconds = TolerationSeconds {
             not_ready: flags.not_ready_seconds.unwrap_or(defaults.not_ready),

@@ -224,7 +224,7 @@ impl Log {
         let mut change = json!({"revision": revision, "time": time, "user": user, "impersonator": impersonator, "agent": agent, "verb": verb});
         for (field, stored) in ["before", "after"].into_iter().zip(objects).filter(|(_, stored)| !stored.is_empty()) {
             let opened = self.config.seal.open(&header.key(), stored);
-            match opened.and_then(|opened| {
+            match opened.map_err(|error| error.0).and_then(|opened| {
                 Value::read(opened.value.as_deref().unwrap_or(stored)).map_err(|error| error.to_string())
             }) {
                 Ok(object) => change[field] = object,
@@ -247,13 +247,13 @@ mod tests {
     struct Xor(AtomicU8);
 
     impl Encryptor for Xor {
-        fn seal(&self, _: &Key, value: &[u8]) -> Result<Sealed, String> {
+        fn seal(&self, _: &Key, value: &[u8]) -> Result<Sealed, coracle_store::SealError> {
             let key = self.0.load(Ordering::Relaxed);
             Ok(Sealed { value: Some([0].iter().chain(value).map(|byte| byte ^ key).collect()), id: SealId(key.into()) })
         }
 
-        fn open(&self, _: &Key, stored: &[u8]) -> Result<Opened, String> {
-            let (key, rest) = stored.split_first().ok_or("empty")?;
+        fn open(&self, _: &Key, stored: &[u8]) -> Result<Opened, coracle_store::SealError> {
+            let (key, rest) = stored.split_first().ok_or_else(|| coracle_store::SealError("empty".to_owned()))?;
             Ok(Opened { value: Some(rest.iter().map(|byte| byte ^ key).collect()), id: SealId((*key).into()) })
         }
 

@@ -6,6 +6,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use regex::Regex;
 
 use super::Reply;
+use crate::InvalidFlag;
 
 /// Response headers sent along with the allowed origin.
 const CORS_HEADERS: [(header::HeaderName, &str); 4] = [
@@ -24,7 +25,7 @@ pub struct AllowedOrigins(Vec<Regex>);
 
 impl AllowedOrigins {
     /// Compiles the patterns. As upstream, each must be pinned to the start and end of the host.
-    pub fn new(patterns: &[String]) -> Result<Self, String> {
+    pub fn new(patterns: &[String]) -> Result<Self, InvalidFlag> {
         let read = |pattern: &String| {
             let invalid =
                 |message: &str| format!("--cors-allowed-origins has an invalid regular expression: {message}");
@@ -37,9 +38,9 @@ impl AllowedOrigins {
                 let message = "regular expression does not pin to start/end of host in the origin header";
                 return Err(invalid(message));
             }
-            regexp::compile(pattern).map_err(|error| invalid(&error))
+            regexp::compile(pattern).map_err(|error| invalid(&error.to_string()))
         };
-        patterns.iter().map(read).collect::<Result<_, _>>().map(Self)
+        patterns.iter().map(read).collect::<Result<_, _>>().map(Self).map_err(InvalidFlag)
     }
 
     /// Returns the request's origin if it is allowed.

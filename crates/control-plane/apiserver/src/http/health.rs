@@ -66,7 +66,7 @@ fn failure(server: &Server, endpoint: &str, check: &str) -> Option<String> {
 async fn encryption_failure(server: &Server) -> Option<String> {
     let encryption = server.config.encryption.clone()?;
     let checked = tokio::task::spawn_blocking(move || encryption.check()).await;
-    checked.unwrap_or_else(|error| Err(error.to_string())).err()
+    checked.map_or_else(|error| Some(error.to_string()), |result| Some(result.err()?.0))
 }
 
 /// Serves a health endpoint. `check` holds the path segments after it.

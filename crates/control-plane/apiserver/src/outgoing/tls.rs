@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use coracle_pki::CertificateInfo;
 use coracle_tls::Verifier;
 use rustls::client::danger::ServerCertVerifier;
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig};
 

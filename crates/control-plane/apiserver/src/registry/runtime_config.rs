@@ -4,6 +4,7 @@
 use coracle_api_types::catalogue::{CATALOGUE, Resource};
 
 use super::resources::version_rank;
+use crate::InvalidFlag;
 
 /// Keys that select whole stability levels, by [`version_rank`]. Later entries override earlier ones.
 const STAGES: [(&str, &[u8]); 4] = [("api/all", &[1, 2, 3]), ("api/ga", &[3]), ("api/beta", &[2]), ("api/alpha", &[1])];
@@ -27,17 +28,17 @@ pub struct RuntimeConfig {
     resources: Vec<(String, String, String, bool)>,
 }
 
-fn parse_bool(key: &str, value: &str) -> Result<bool, String> {
+fn parse_bool(key: &str, value: &str) -> Result<bool, InvalidFlag> {
     match value {
         "" | "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        other => Err(format!("invalid value of {key}: {other}")),
+        other => Err(InvalidFlag(format!("invalid value of {key}: {other}"))),
     }
 }
 
 impl RuntimeConfig {
     /// Parses `--runtime-config` entries such as `group/version=true`.
-    pub fn parse(entries: &[String]) -> Result<Self, String> {
+    pub fn parse(entries: &[String]) -> Result<Self, InvalidFlag> {
         let mut config = Self::default();
         let split = |entry: &'_ String| match entry.split_once('=') {
             Some((key, value)) => (key.trim().to_owned(), value.trim().to_owned()),
@@ -48,7 +49,7 @@ impl RuntimeConfig {
             && key == "api/all"
             && !parse_bool(key, value)?
         {
-            return Err("invalid runtime-config with only api/all=false".to_owned());
+            return Err(InvalidFlag("invalid runtime-config with only api/all=false".to_owned()));
         }
         for (stage, ranks) in STAGES {
             for (key, value) in entries.iter().filter(|(key, _)| key == stage) {
@@ -60,14 +61,14 @@ impl RuntimeConfig {
             let (group, version, plural) = match parts.as_slice() {
                 [group, version] => (*group, *version, None),
                 [group, version, plural] => (*group, *version, Some(*plural)),
-                _ => return Err(format!("runtime-config invalid key {key}")),
+                _ => return Err(InvalidFlag(format!("runtime-config invalid key {key}"))),
             };
             let in_group = |resource: &&Resource| resource.group == group;
             if !CATALOGUE.iter().any(|resource| in_group(&resource)) {
-                return Err(format!("unknown api groups {group}"));
+                return Err(InvalidFlag(format!("unknown api groups {group}")));
             }
             if !CATALOGUE.iter().filter(in_group).any(|resource| resource.version == version) {
-                return Err(format!("group version {group}/{version} that has not been registered"));
+                return Err(InvalidFlag(format!("group version {group}/{version} that has not been registered")));
             }
             let (group, version, is_on) = (group.to_owned(), version.to_owned(), parse_bool(key, value)?);
             match plural {
@@ -103,7 +104,7 @@ mod tests {
 
     fn served(entries: &str) -> Result<Vec<String>, String> {
         let entries: Vec<String> = entries.split(',').filter(|entry| !entry.is_empty()).map(str::to_owned).collect();
-        let config = RuntimeConfig::parse(&entries)?;
+        let config = RuntimeConfig::parse(&entries).map_err(|error| error.0)?;
         let resources = CATALOGUE.iter().filter(|resource| config.serves(resource) != resource.served_by_default);
         Ok(resources.map(|resource| format!("{}/{}/{}", resource.group, resource.version, resource.plural)).collect())
     }

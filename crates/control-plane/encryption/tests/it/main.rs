@@ -219,7 +219,7 @@ async fn reports_unhealthy_plugin() {
     plugin.set(|state| state.healthz = "sealed".to_owned());
     let seal = encryption(Some(&config_with("secrets", &plugin.provider("vault"))));
     assert_eq!(
-        seal.check().expect_err("unhealthy"),
+        seal.check().expect_err("unhealthy").to_string(),
         "kms-provider-0: kmsv2 Provider vault is not healthy, error: got unexpected healthz status: sealed"
     );
     // An invalid key ID produces no new seed, so the previous one stays in use.
@@ -228,7 +228,7 @@ async fn reports_unhealthy_plugin() {
         state.key_id = String::new();
     });
     seal.probe();
-    let reason = seal.check().expect_err("unhealthy");
+    let reason = seal.check().expect_err("unhealthy").to_string();
     assert!(reason.ends_with("got invalid KMSv2 KeyID hash \"\": keyID is empty"), "{reason}");
     let store = open(dir.path(), Some(&seal)).expect("store");
     put(&store, "secrets", "ns/a").await;

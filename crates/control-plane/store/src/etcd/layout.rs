@@ -16,7 +16,7 @@ use coracle_grpc::etcd::KeyValue;
 use super::{EtcdOptions, fatal};
 use crate::disk::unix_now;
 use crate::opening::clock_revision;
-use crate::{Content, Encryptor, Entry, Key, Opened, Revision, Sealed, StoreError};
+use crate::{Content, Encryptor, Entry, Key, Opened, Revision, SealError, Sealed, StoreError};
 
 const FORMAT: u64 = 1;
 /// Margin above the highest known revision when the offset is raised, for revisions that only other servers saw.
@@ -108,7 +108,7 @@ impl Layout {
 
     pub(super) fn encode(&self, key: &Key, content: &Content, ttl: Option<Duration>) -> Result<Bytes, StoreError> {
         let sealed = self.seal.as_ref().map_or(Ok(Sealed::default()), |seal| seal.seal(key, &content.bytes));
-        let sealed = sealed.map_err(|detail| StoreError::Encryption { key: key.clone(), detail })?;
+        let sealed = sealed.map_err(|SealError(detail)| StoreError::Encryption { key: key.clone(), detail })?;
         let revision_at = content.revision_at.map(|at| at.to_string()).unwrap_or_default();
         let expires_at = ttl.map(|ttl| unix_now().saturating_add(ttl.as_secs()).to_string()).unwrap_or_default();
         let payload = sealed.value.as_deref().unwrap_or(&content.bytes);
@@ -121,7 +121,7 @@ impl Layout {
             return Err(fatal(format!("the value of {name} in etcd is not Coracle's; remove it with `etcdctl del`")));
         };
         let opened = self.seal.as_ref().map_or(Ok(Opened::default()), |seal| seal.open(key, payload));
-        let opened = opened.map_err(|detail| StoreError::Encryption { key: key.clone(), detail })?;
+        let opened = opened.map_err(|SealError(detail)| StoreError::Encryption { key: key.clone(), detail })?;
         let modified = header.revision(stored.mod_revision);
         let content = Content { bytes: opened.value.unwrap_or_else(|| payload.to_vec()).into(), revision_at };
         Ok(Arc::new(Entry {

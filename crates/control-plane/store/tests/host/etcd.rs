@@ -189,13 +189,14 @@ async fn full_etcd_allows_reads_and_deletions() {
 struct Shift(u8);
 
 impl Encryptor for Shift {
-    fn seal(&self, _: &Key, value: &[u8]) -> Result<Sealed, String> {
+    fn seal(&self, _: &Key, value: &[u8]) -> Result<Sealed, coracle_store::SealError> {
         let shifted = value.iter().map(|byte| byte.wrapping_add(self.0));
         Ok(Sealed { value: Some([self.0].into_iter().chain(shifted).collect()), id: SealId(1) })
     }
 
-    fn open(&self, _: &Key, stored: &[u8]) -> Result<Opened, String> {
-        let shifted = stored.strip_prefix(&[self.0]).ok_or("unknown key")?;
+    fn open(&self, _: &Key, stored: &[u8]) -> Result<Opened, coracle_store::SealError> {
+        let shifted =
+            stored.strip_prefix(&[self.0]).ok_or_else(|| coracle_store::SealError("unknown key".to_owned()))?;
         Ok(Opened { value: Some(shifted.iter().map(|byte| byte.wrapping_sub(self.0)).collect()), id: SealId(1) })
     }
 

@@ -57,12 +57,12 @@ async fn survives_close_and_refuses_a_second_opener() {
 struct BlockingSeal(Mutex<mpsc::Receiver<()>>);
 
 impl Encryptor for BlockingSeal {
-    fn seal(&self, _: &Key, _: &[u8]) -> Result<Sealed, String> {
+    fn seal(&self, _: &Key, _: &[u8]) -> Result<Sealed, coracle_store::SealError> {
         let _ = self.0.lock().expect("lock").recv();
         Ok(Sealed::default())
     }
 
-    fn open(&self, _: &Key, _: &[u8]) -> Result<Opened, String> {
+    fn open(&self, _: &Key, _: &[u8]) -> Result<Opened, coracle_store::SealError> {
         Ok(Opened::default())
     }
 
@@ -97,11 +97,11 @@ async fn guard_outlives_cancelled_caller() {
 struct RotatingSeal(AtomicU64);
 
 impl Encryptor for RotatingSeal {
-    fn seal(&self, _: &Key, _: &[u8]) -> Result<Sealed, String> {
+    fn seal(&self, _: &Key, _: &[u8]) -> Result<Sealed, coracle_store::SealError> {
         Ok(Sealed::default())
     }
 
-    fn open(&self, _: &Key, _: &[u8]) -> Result<Opened, String> {
+    fn open(&self, _: &Key, _: &[u8]) -> Result<Opened, coracle_store::SealError> {
         Ok(Opened::default())
     }
 

@@ -120,7 +120,7 @@ async fn operate(
     let gone: Vec<&PodNetworkRequest> = match command {
         "ADD" => return add(&*network, &store, sandbox, input).await.map(Some),
         "CHECK" => return check(&store, &sandbox).await.map(|()| None),
-        "STATUS" => return network.ready().await.map(|()| None).map_err(|reason| Failure(NOT_AVAILABLE, reason)),
+        "STATUS" => return network.ready().await.map(|()| None).map_err(|reason| Failure(NOT_AVAILABLE, reason.0)),
         "DEL" => vec![&sandbox],
         _ => {
             let valid = || input[VALID_ATTACHMENTS].as_array().into_iter().flatten();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use coracle_cri::{PodNetwork, PodNetworkRequest, PodNetworkStatus};
+use coracle_cri::{NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus};
 use coracle_host_net::Kernel;
 use coracle_json::{Value, json};
 use ipnet::IpNet;
@@ -50,7 +50,7 @@ pub struct Plugins {
     config: Config,
     pod_cidrs: Vec<IpNet>,
     store: Store,
-    status: tokio::sync::Mutex<Option<(Instant, Result<(), String>)>>,
+    status: tokio::sync::Mutex<Option<(Instant, Result<(), NotReady>)>>,
 }
 
 /// What a sandbox was attached with. It is detached with the same, even if the configuration has changed since.
@@ -191,12 +191,12 @@ fn addresses(result: &Value, primary: Option<&IpNet>) -> Vec<IpAddr> {
 
 #[async_trait]
 impl PodNetwork for Plugins {
-    async fn ready(&self) -> Result<(), String> {
+    async fn ready(&self) -> Result<(), NotReady> {
         let mut cached = self.status.lock().await;
         if let Some((_, status)) = cached.as_ref().filter(|(at, _)| at.elapsed() < STATUS_LIFETIME) {
             return status.clone();
         }
-        let status = self.check_status().await.map_err(|error| error.to_string());
+        let status = self.check_status().await.map_err(|error| NotReady(error.to_string()));
         *cached = Some((Instant::now(), status.clone()));
         status
     }

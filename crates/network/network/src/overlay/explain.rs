@@ -13,6 +13,11 @@ use super::nodes::NodeInfo;
 use super::plan::{Inputs, plan};
 use super::{Backend, Config, mesh};
 
+/// Why packets do not reach a pod on another node.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct NoRoute(String);
+
 /// Describes the route of the node `config.node_name` to a pod's address, or says why it has none. `installed` is that node's
 /// routing table, if it is this host. Without it, all nodes are taken to be on one link and to have learned all routes.
 pub fn explain_route(
@@ -21,13 +26,17 @@ pub fn explain_route(
     nodes: &[Node],
     address: IpAddr,
     installed: Option<&RouteTable>,
-) -> Result<String, String> {
+) -> Result<String, NoRoute> {
     let mut nodes: Vec<NodeInfo> = nodes.iter().map(NodeInfo::of).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
-    let local = nodes.iter().find(|node| node.name == config.node_name).ok_or("the Node does not exist")?;
+    let local = nodes
+        .iter()
+        .find(|node| node.name == config.node_name)
+        .ok_or_else(|| NoRoute("the Node does not exist".to_owned()))?;
     let peers: Vec<&NodeInfo> = nodes.iter().filter(|node| node.name != local.name).collect();
     let owns = |node: &&NodeInfo| node.pod_cidrs.iter().any(|cidr| cidr.contains(&address));
-    let peer = peers.iter().copied().find(owns).ok_or_else(|| format!("{address} is in no node's pod CIDR"))?;
+    let peer =
+        peers.iter().copied().find(owns).ok_or_else(|| NoRoute(format!("{address} is in no node's pod CIDR")))?;
     let on_link =
         |address: IpAddr| RouteEntry { net: address.into(), gateway: None, device: "uplink".to_owned(), onlink: false };
     let assumed = RouteTable { peers: Vec::new(), foreign: peer.sources().map(on_link).collect() };
@@ -40,15 +49,16 @@ pub fn explain_route(
     let is_wanted = |route: &&RouteEntry| route.net.contains(&address);
     let Some(route) = plan.routes.values().find(is_wanted) else {
         let problem = plan.problems.iter().find(|problem| problem.contains(&format!("node {} ", peer.name)));
-        return Err(problem
-            .cloned()
-            .unwrap_or_else(|| format!("node {} has not published a usable address", peer.name)));
+        return Err(NoRoute(
+            problem.cloned().unwrap_or_else(|| format!("node {} has not published a usable address", peer.name)),
+        ));
     };
     let tunneled = names.devices().contains(&route.device);
     let mut way =
         if tunneled { format!("through the {} tunnel", config.backend) } else { "without a tunnel".to_owned() };
     if config.backend == Backend::Mesh {
-        let hop = mesh::next_hop(local, peer, &peers).ok_or_else(|| format!("node {} does not respond", peer.name))?;
+        let hop = mesh::next_hop(local, peer, &peers)
+            .ok_or_else(|| NoRoute(format!("node {} does not respond", peer.name)))?;
         way.extend((hop.name != peer.name).then(|| format!(", relayed by node {}", hop.name)));
     }
     let planned = format!("{} to node {} {way}", route.net, peer.name);
@@ -58,6 +68,6 @@ pub fn explain_route(
         Some(None) if config.backend.uses_bgp() && !tunneled => {
             Ok(format!("BGP has not learned {}; a router must know it", route.net))
         }
-        Some(None) => Err(format!("this host lacks the route {route}: see `coracle net status`")),
+        Some(None) => Err(NoRoute(format!("this host lacks the route {route}: see `coracle net status`"))),
     }
 }

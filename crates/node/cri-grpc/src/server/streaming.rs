@@ -159,7 +159,7 @@ fn dial(runtime: Arc<dyn RuntimeService>, sandbox_id: String) -> port_forward::D
     Arc::new(move |port| {
         let (runtime, sandbox_id) = (runtime.clone(), sandbox_id.clone());
         Box::pin(async move {
-            let stream = runtime.port_forward(&sandbox_id, port).await.map_err(|error| error.to_string())?;
+            let stream = runtime.port_forward(&sandbox_id, port).await.map_err(std::io::Error::other)?;
             Ok(Box::pin(stream) as port_forward::Connection)
         })
     })

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 
 use self::policy::{Pools, exclusive_count};
-pub use self::set::CpuSet;
+pub use self::set::{CpuSet, InvalidCpuSet};
 use self::topology::Topology;
 use crate::checkpoint::Checkpoint;
 use crate::reuse::containers;

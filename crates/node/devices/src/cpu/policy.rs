@@ -20,7 +20,7 @@ pub(super) struct Pools {
 }
 
 impl Pools {
-    pub fn new(topology: Topology, policy: StaticPolicy) -> Result<Self, String> {
+    pub(crate) fn new(topology: Topology, policy: StaticPolicy) -> Result<Self, String> {
         let all = topology.cpus();
         let count = usize::try_from(policy.reserved_millis.div_ceil(1000)).unwrap_or(usize::MAX);
         let reserved = match &policy.reserved_cpus {
@@ -62,7 +62,7 @@ impl Pools {
     }
 
     /// Returns the CPUs of the pod's containers by name, given those that other pods hold.
-    pub fn assign(&self, pod: &Pod, assigned: &BTreeSet<u32>) -> Result<BTreeMap<String, CpuSet>, String> {
+    pub(crate) fn assign(&self, pod: &Pod, assigned: &BTreeSet<u32>) -> Result<BTreeMap<String, CpuSet>, String> {
         let mut free = &self.allocatable() - assigned;
         if self.policy.full_cores {
             free = self.topology.whole_cores(&free);

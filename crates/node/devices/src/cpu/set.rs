@@ -6,6 +6,11 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+/// An item of a list of CPUs is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is neither a CPU number nor a range such as 0-3")]
+pub struct InvalidCpuSet(String);
+
 /// The kernel's `NR_CPUS` at its largest.
 const CPUS_MAX: u32 = 8192;
 
@@ -14,15 +19,15 @@ const CPUS_MAX: u32 = 8192;
 pub struct CpuSet(pub BTreeSet<u32>);
 
 impl FromStr for CpuSet {
-    type Err = String;
+    type Err = InvalidCpuSet;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidCpuSet> {
         let mut cpus = BTreeSet::new();
         for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
             let (first, last) = item.split_once('-').unwrap_or((item, item));
             match (first.parse::<u32>(), last.parse::<u32>()) {
                 (Ok(first), Ok(last)) if first <= last && last < CPUS_MAX => cpus.extend(first..=last),
-                _ => return Err(format!("{item:?} is neither a CPU number nor a range such as 0-3")),
+                _ => return Err(InvalidCpuSet(item.to_owned())),
             }
         }
         Ok(Self(cpus))

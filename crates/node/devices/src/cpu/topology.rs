@@ -14,7 +14,7 @@ pub(crate) struct Topology {
 
 impl Topology {
     /// Reads the online CPUs that the root cgroup may use. `sys` is `/sys`.
-    pub fn read(sys: &Path) -> Result<Self, String> {
+    pub(crate) fn read(sys: &Path) -> Result<Self, String> {
         let text = |path: &str| std::fs::read_to_string(sys.join(path)).ok();
         let list = |path: &str| text(path)?.parse::<CpuSet>().ok().map(|set| set.0).filter(|set| !set.is_empty());
         let mut cpus = list("devices/system/cpu/online").ok_or("cannot read /sys/devices/system/cpu/online")?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_client::{Api, DeleteParams, ListParams};
 use coracle_plugins::dra::{Device, HealthList, VERSIONS, Version, WATCH_HEALTH};
-use coracle_plugins::{Connection, Handler, Plugin, Status, call_stream, connect};
+use coracle_plugins::{Connection, Handler, Plugin, Refused, Status, call_stream, connect};
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -60,14 +60,14 @@ impl Driver {
 
 #[async_trait]
 impl Handler for DraManager {
-    async fn register(&self, plugin: &Plugin) -> Result<(), String> {
+    async fn register(&self, plugin: &Plugin) -> Result<(), Refused> {
         let Some(version) =
             VERSIONS.into_iter().find(|version| plugin.versions.iter().any(|name| name == version.name))
         else {
             let (offered, known) = (&plugin.versions, VERSIONS.map(|version| version.name));
-            return Err(format!(
+            return Err(Refused(format!(
                 "none of services supported by the plugin ({offered:?}) are supported by the kubelet ({known:?})"
-            ));
+            )));
         };
         let (socket, id, removed) = (plugin.endpoint.clone(), plugin.socket.clone(), CancellationToken::new());
         let endpoint = Endpoint { socket, version, id, is_connected: false, removed: removed.clone() };

@@ -71,7 +71,7 @@ impl DraManager {
     }
 
     /// Prepares the pod's claims, after checking that it may use all of them.
-    pub async fn prepare(&self, pod: &Pod) -> Result<(), String> {
+    pub(crate) async fn prepare(&self, pod: &Pod) -> Result<(), String> {
         let mut generated = Vec::new();
         for entry in pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten()) {
             generated.extend(claim_name(pod, entry)?.filter(|_| entry.resource_claim_name.is_none()));
@@ -123,7 +123,7 @@ impl DraManager {
     }
 
     /// Drops a pod from its claims, and unprepares those of which it was the last user.
-    pub async fn unprepare(&self, pod_uid: &str) -> Result<(), String> {
+    pub(crate) async fn unprepare(&self, pod_uid: &str) -> Result<(), String> {
         let uids: Vec<String> = self.0.checkpoint.read(|state| {
             state.iter().filter(|(_, record)| record.pods.contains(pod_uid)).map(|(uid, _)| uid.clone()).collect()
         });

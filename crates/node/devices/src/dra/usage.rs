@@ -18,7 +18,7 @@ pub(crate) struct UsedClaim {
 
 impl DraManager {
     /// Fails if one of the claims is not prepared.
-    pub fn claims_of(&self, pod: &Pod, container: &Container) -> Result<Vec<UsedClaim>, String> {
+    pub(crate) fn claims_of(&self, pod: &Pod, container: &Container) -> Result<Vec<UsedClaim>, String> {
         let mut all = Vec::new();
         for used in container.resources.iter().flat_map(|resources| resources.claims.iter().flatten()) {
             let mut entries = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());

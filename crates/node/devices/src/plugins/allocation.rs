@@ -31,7 +31,7 @@ impl PluginManager {
         known.into_iter().filter(|name| is_requested(name) && !is_provided_by_claim(pod, name)).collect()
     }
 
-    pub async fn allocate(&self, pod: &Pod) -> Result<(), String> {
+    pub(crate) async fn allocate(&self, pod: &Pod) -> Result<(), String> {
         for resource in self.demands(pod) {
             let _guard = self.0.locks.lock(&resource).await;
             self.allocate_resource(pod, &resource)
@@ -42,7 +42,7 @@ impl PluginManager {
     }
 
     /// Calls the plugins that want to know of each start of a container.
-    pub async fn pre_start(&self, pod: &Pod, container: &Container) -> Result<(), String> {
+    pub(crate) async fn pre_start(&self, pod: &Pod, container: &Container) -> Result<(), String> {
         let mut allocations = self.allocations(pod, container);
         allocations.retain(|allocation| allocation.needs_pre_start);
         for Allocation { resource, ids, .. } in allocations {

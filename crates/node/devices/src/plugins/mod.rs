@@ -111,7 +111,7 @@ impl PluginManager {
         self.0.checkpoint.read(|state| state.pods.keys().cloned().collect())
     }
 
-    pub fn release(&self, uid: &str) -> Result<(), String> {
+    pub(crate) fn release(&self, uid: &str) -> Result<(), String> {
         let release = |state: &mut State| {
             state.pods.remove(uid);
             Ok(())

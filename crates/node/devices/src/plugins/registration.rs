@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_api_meta::names::is_qualified_name;
 use coracle_plugins::device::{DeviceList, GET_OPTIONS, LIST_AND_WATCH, Options, REGISTER, RegisterRequest, VERSION};
-use coracle_plugins::{Code, Handler, Plugin, Service, Status, call, call_stream, connect, describe};
+use coracle_plugins::{Code, Handler, Plugin, Refused, Service, Status, call, call_stream, connect, describe};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -142,8 +142,8 @@ impl PluginManager {
 
 #[async_trait]
 impl Handler for PluginManager {
-    async fn register(&self, plugin: &Plugin) -> Result<(), String> {
-        self.add(&plugin.name, &plugin.versions, plugin.endpoint.clone()).await
+    async fn register(&self, plugin: &Plugin) -> Result<(), Refused> {
+        self.add(&plugin.name, &plugin.versions, plugin.endpoint.clone()).await.map_err(Refused)
     }
 
     async fn deregister(&self, plugin: &Plugin) {

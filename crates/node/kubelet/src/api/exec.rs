@@ -313,7 +313,7 @@ pub(super) fn forward_ports(
         Box::pin(async move {
             match runtime.port_forward(&sandbox, port).await {
                 Ok(stream) => Ok(Box::pin(stream) as port_forward::Connection),
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(std::io::Error::other(error)),
             }
         })
     });

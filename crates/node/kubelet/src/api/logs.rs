@@ -94,7 +94,8 @@ fn find(ctx: &Ctx, namespace: &str, pod_name: &str, container: &str, previous: b
         return not_found(format!("container {container:?} not found in pod {:?}\n", pod.name()));
     }
     let status = snapshot.status.clone().unwrap_or_default();
-    let run = select_run(pod_name, &status, container, previous).map_err(|error| (StatusCode::BAD_REQUEST, error))?;
+    let run = select_run(pod_name, &status, container, previous)
+        .map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))?;
     let path = match snapshot.runtime.containers.iter().find(|status| status.id == run.container_id) {
         Some(status) => PathBuf::from(&status.log_path),
         // A new sandbox or RestartAllContainers removes containers and keeps their logs.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_tls::{Trust, Verifier};
-use http_body_util::Empty;
+use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction};
 use rustls::pki_types::{PrivateKeyDer, ServerName};

@@ -1,10 +1,11 @@
 //! Container logs: `<time> <stream> <F|P> <text>`. Source: KEP-1977 and kubelet `pkg/kubelet/kuberuntime/logs`.
 
 use std::fs::File;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use coracle_api_meta::calendar::civil;
-use coracle_host::Result;
+use coracle_host::{Context, Result};
 
 /// Maximum text length of a record. Longer lines are split into partial records.
 const LINE_BYTES_MAX: usize = 16 << 10;

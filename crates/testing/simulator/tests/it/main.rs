@@ -21,7 +21,8 @@ fn a_seed_replays() {
 
 #[test]
 fn a_planted_bug_is_found() {
-    let report = (0..50).find_map(|seed| run(seed, Some(Sabotage::ForgetBindings)).err()).expect("a seed fails");
+    let report =
+        (0..50).find_map(|seed| run(seed, Some(Sabotage::ForgetBindings)).err()).expect("a seed fails").to_string();
     let last = report.lines().last().unwrap_or_default();
     assert!(last.contains("bound again") || last.contains("overcommitted"), "{report}");
 }

@@ -8,7 +8,7 @@ mod review;
 mod tests;
 
 pub use matching::{Matched, matches};
-pub use review::{ReviewParams, ReviewResponse, denied, dry_run_unsupported, parse_response, review};
+pub use review::{ResponseError, ReviewParams, ReviewResponse, denied, dry_run_unsupported, parse_response, review};
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;

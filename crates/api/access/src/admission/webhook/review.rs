@@ -7,6 +7,11 @@ use coracle_json::json;
 
 use super::super::Request;
 
+/// Why a webhook's response is invalid, in upstream's words.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ResponseError(String);
+
 /// The parameters of an AdmissionReview that the admission request does not carry.
 #[derive(Debug, Clone, Copy)]
 pub struct ReviewParams<'a> {
@@ -80,35 +85,48 @@ pub struct ReviewResponse {
 }
 
 /// Parses and validates the response to the review with this `uid` and `version`.
-pub fn parse_response(review: &Value, uid: &str, version: &str, mutating: bool) -> Result<ReviewResponse, String> {
+pub fn parse_response(
+    review: &Value,
+    uid: &str,
+    version: &str,
+    mutating: bool,
+) -> Result<ReviewResponse, ResponseError> {
     let response = review.get("response").filter(|response| response.is_object());
-    let response = response.ok_or("webhook response was absent")?;
-    check_types(response)?;
+    let response = response.ok_or_else(|| ResponseError("webhook response was absent".to_owned()))?;
+    check_types(response).map_err(ResponseError)?;
     let patch = response.str_at(&["patch"]);
     let patch_type = response.get("patchType").and_then(Value::as_str);
     if version == "v1" {
         let response_uid = response.str_at(&["uid"]);
         if response_uid != uid {
-            return Err(format!("expected response.uid={uid:?}, got {response_uid:?}"));
+            return Err(ResponseError(format!("expected response.uid={uid:?}, got {response_uid:?}")));
         }
         if (review.api_version(), review.kind()) != ("admission.k8s.io/v1", "AdmissionReview") {
-            return Err(format!(
+            return Err(ResponseError(format!(
                 "expected webhook response of admission.k8s.io/v1, Kind=AdmissionReview, got {}, Kind={}",
                 review.api_version(),
                 review.kind()
-            ));
+            )));
         }
         match (mutating, patch.is_empty(), patch_type) {
-            (true, false, None) => return Err("webhook returned response.patch but not response.patchType".to_owned()),
+            (true, false, None) => {
+                return Err(ResponseError("webhook returned response.patch but not response.patchType".to_owned()));
+            }
             (true, true, Some(_)) => {
-                return Err("webhook returned response.patchType but not response.patch".to_owned());
+                return Err(ResponseError("webhook returned response.patchType but not response.patch".to_owned()));
             }
             (true, false, Some("")) => {
-                return Err("webhook returned invalid response.patchType of \"\"".to_owned());
+                return Err(ResponseError("webhook returned invalid response.patchType of \"\"".to_owned()));
             }
-            (true, false, Some(kind)) if kind != "JSONPatch" => return Err(format!("unsupported patch type {kind:?}")),
-            (false, false, _) => return Err("validating webhook may not return response.patch".to_owned()),
-            (false, _, Some(_)) => return Err("validating webhook may not return response.patchType".to_owned()),
+            (true, false, Some(kind)) if kind != "JSONPatch" => {
+                return Err(ResponseError(format!("unsupported patch type {kind:?}")));
+            }
+            (false, false, _) => {
+                return Err(ResponseError("validating webhook may not return response.patch".to_owned()));
+            }
+            (false, _, Some(_)) => {
+                return Err(ResponseError("validating webhook may not return response.patchType".to_owned()));
+            }
             _ => {}
         }
     }

@@ -87,8 +87,9 @@ fn builds_admission_review() {
 fn validates_responses() {
     let review_with =
         |response: Value| json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
-    let error_of =
-        |review: Value, mutating| parse_response(&review, "u", "v1", mutating).expect_err("invalid response");
+    let error_of = |review: Value, mutating| {
+        parse_response(&review, "u", "v1", mutating).expect_err("invalid response").to_string()
+    };
     assert_eq!(error_of(json!({}), false), "webhook response was absent");
     assert_eq!(error_of(review_with(json!({"uid": "x"})), false), "expected response.uid=\"u\", got \"x\"");
     assert_eq!(

@@ -176,7 +176,9 @@ impl Authorizer {
                 },
                 None => no_opinion(String::new()),
             },
-            Link::Rbac => self.rbac(store).authorize(attributes).map_or_else(no_opinion, Verdict::Allow),
+            Link::Rbac => {
+                self.rbac(store).authorize(attributes).map_or_else(|error| no_opinion(error.0), Verdict::Allow)
+            }
             Link::Webhook(_) => no_opinion(String::new()),
         }
     }

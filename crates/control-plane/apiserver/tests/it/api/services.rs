@@ -37,7 +37,7 @@ struct Slow {
 }
 
 impl Encryptor for Slow {
-    fn seal(&self, key: &Key, _: &[u8]) -> Result<Sealed, String> {
+    fn seal(&self, key: &Key, _: &[u8]) -> Result<Sealed, coracle_store::SealError> {
         if (&*key.collection, &*key.name) == ("services", "default/a") {
             self.reached.notify_one();
             let _ = self.waits.lock().expect("alone").recv();
@@ -45,7 +45,7 @@ impl Encryptor for Slow {
         Ok(Sealed::default())
     }
 
-    fn open(&self, _: &Key, _: &[u8]) -> Result<Opened, String> {
+    fn open(&self, _: &Key, _: &[u8]) -> Result<Opened, coracle_store::SealError> {
         Ok(Opened::default())
     }
 

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use coracle_client::{Api, Informer, ListParams};
 use coracle_grpc::Message;
 use coracle_plugins::csi::{self, Capabilities, NodeInfo};
-use coracle_plugins::{Code, Handler, Plugin, describe};
+use coracle_plugins::{Code, Handler, Plugin, Refused, describe};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -139,9 +139,9 @@ pub(crate) struct Registrar(pub(crate) Ctx);
 
 #[async_trait]
 impl Handler for Registrar {
-    async fn register(&self, plugin: &Plugin) -> std::result::Result<(), String> {
+    async fn register(&self, plugin: &Plugin) -> std::result::Result<(), Refused> {
         let ctx = &self.0;
-        check(plugin)?;
+        check(plugin).map_err(Refused)?;
         let mut driver = Driver {
             name: plugin.name.clone(),
             capabilities: Vec::new(),
@@ -150,9 +150,10 @@ impl Handler for Registrar {
             root: ctx.config.root_seen_from(&plugin.endpoint),
             deregistered: ctx.stop.child_token(),
         };
-        let found: Capabilities = driver.call(ctx, csi::GET_CAPABILITIES, ()).await.map_err(|error| error.message)?;
+        let found: Capabilities =
+            driver.call(ctx, csi::GET_CAPABILITIES, ()).await.map_err(|error| Refused(error.message))?;
         driver.capabilities = found.capabilities.iter().filter_map(|entry| Some(entry.rpc?.value)).collect();
-        driver.publish_node_info(ctx).await.map_err(|error| error.to_string())?;
+        driver.publish_node_info(ctx).await.map_err(|error| Refused(error.to_string()))?;
         let driver = Arc::new(driver);
         tokio::spawn(driver.deregistered.clone().run_until_cancelled_owned(refresh_limit(ctx.clone(), driver.clone())));
         ctx.csi.drivers.registered.send_modify(|drivers| drivers.push(driver));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use coracle_cri::{
-    ContainerConfig, ContainerMetadata, ContainerState, ContainerStatus, PodNetwork, PodNetworkRequest,
+    ContainerConfig, ContainerMetadata, ContainerState, ContainerStatus, NotReady, PodNetwork, PodNetworkRequest,
     PodNetworkStatus, PodSandboxConfig, PodSandboxMetadata, Result, RuntimeService,
 };
 use coracle_image::{ImageStore, NewContent, NewFile, ProcessConfig};
@@ -25,7 +25,7 @@ pub struct NoNetwork;
 
 #[async_trait]
 impl PodNetwork for NoNetwork {
-    async fn ready(&self) -> std::result::Result<(), String> {
+    async fn ready(&self) -> std::result::Result<(), NotReady> {
         Ok(())
     }
 
