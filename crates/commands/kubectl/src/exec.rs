@@ -6,9 +6,10 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use base64::Engine as _;
 use bytes::Bytes;
 use clap::Args;
-use coracle_api_meta::{Status, Value, object::ObjectExt as _};
+use coracle_api_meta::object::ObjectExt as _;
+use coracle_api_meta::{Status, Value};
 use coracle_client::{Error, HttpTransport, Transport as _};
-use fastwebsockets::{Frame, OpCode, Payload, Role, WebSocket, WebSocketRead, WebSocketWrite};
+use coracle_streams::ws::{self, Message, Role};
 use http::{Request, header};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
@@ -73,8 +74,8 @@ pub async fn attach(connection: &Connection, name: &str, tty: bool) -> Result<Ex
 }
 
 async fn stream(connection: &Connection, uri: &str, stdin: bool, tty: bool) -> Result<ExitCode> {
-    let socket = open(connection, uri).await?;
-    let (read, write) = socket.split(tokio::io::split);
+    let (read, write) = tokio::io::split(TokioIo::new(open(connection, uri).await?));
+    let (read, write) = (Reader::new(read), Writer::new(write, Role::Client));
     let raw = if tty { Some(RawTerminal::enter()?) } else { None };
     let input = tokio::spawn(send(write, stdin, tty));
     let status = receive(read).await;
@@ -98,7 +99,7 @@ fn uri(connection: &Connection, options: &Options, tty: bool, (pod, container): 
     uri
 }
 
-async fn open(connection: &Connection, uri: &str) -> Result<WebSocket<TokioIo<Upgraded>>> {
+async fn open(connection: &Connection, uri: &str) -> Result<Upgraded> {
     let key = base64::engine::general_purpose::STANDARD.encode(uuid::Uuid::new_v4().as_bytes());
     let request = Request::get(uri)
         .header(header::CONNECTION, "Upgrade")
@@ -107,10 +108,7 @@ async fn open(connection: &Connection, uri: &str) -> Result<WebSocket<TokioIo<Up
         .header(header::SEC_WEBSOCKET_KEY, key)
         .header(header::SEC_WEBSOCKET_PROTOCOL, "v5.channel.k8s.io, v4.channel.k8s.io")
         .body(Bytes::new())?;
-    let mut socket = WebSocket::after_handshake(TokioIo::new(upgrade(connection, request).await?), Role::Client);
-    socket.set_auto_close(true);
-    socket.set_auto_pong(true);
-    Ok(socket)
+    upgrade(connection, request).await
 }
 
 /// Sends an upgrade request and returns the connection.
@@ -129,21 +127,17 @@ pub async fn upgrade(connection: &Connection, request: Request<Bytes>) -> Result
     Ok(upgrade.await?)
 }
 
-type Reader = WebSocketRead<ReadHalf<TokioIo<Upgraded>>>;
-type Writer = WebSocketWrite<WriteHalf<TokioIo<Upgraded>>>;
+type Reader = ws::Reader<ReadHalf<TokioIo<Upgraded>>>;
+type Writer = ws::Writer<WriteHalf<TokioIo<Upgraded>>>;
 
 async fn receive(mut read: Reader) -> Result<Option<Value>> {
-    read.set_auto_pong(false);
-    let mut ignore_reply = |_: Frame<'_>| async { Ok::<(), std::convert::Infallible>(()) };
     loop {
-        let frame = match read.read_frame(&mut ignore_reply).await {
-            Ok(frame) => frame,
-            Err(_) => return Ok(None),
+        let payload = match read.next().await {
+            Ok(Some(Message::Binary(payload) | Message::Text(payload))) => payload,
+            Ok(Some(Message::Ping(_) | Message::Pong(_))) => continue,
+            Ok(Some(Message::Close) | None) | Err(_) => return Ok(None),
         };
-        if frame.opcode == OpCode::Close {
-            return Ok(None);
-        }
-        let Some((channel, data)) = frame.payload.split_first() else { continue };
+        let Some((channel, data)) = payload.split_first() else { continue };
         match *channel {
             STDOUT => write_all(std::io::stdout(), data)?,
             STDERR => write_all(std::io::stderr(), data)?,
@@ -188,10 +182,7 @@ async fn send_size(write: &mut Writer) -> Result<()> {
 }
 
 async fn message(write: &mut Writer, channel: u8, data: &[u8]) -> Result<()> {
-    let mut bytes = Vec::with_capacity(data.len() + 1);
-    bytes.push(channel);
-    bytes.extend_from_slice(data);
-    Ok(write.write_frame(Frame::binary(Payload::Owned(bytes))).await?)
+    Ok(write.binary(&[&[channel], data]).await?)
 }
 
 fn finish(status: Option<Value>) -> Result<ExitCode> {
