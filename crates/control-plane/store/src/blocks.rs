@@ -67,6 +67,11 @@ impl BlockWriter {
         result.map(|()| self.offset + total_bytes as u64)
     }
 
+    /// Allocates disk space for a range without changing the length of the file.
+    pub(crate) fn allocate(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        Ok(rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::KEEP_SIZE, offset, bytes)?)
+    }
+
     /// Moves the end past `bytes`, which must be the last data written.
     pub(crate) fn advance(&mut self, bytes: &[u8]) {
         let length = self.tail.len() + bytes.len();

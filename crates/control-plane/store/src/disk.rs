@@ -31,6 +31,7 @@ pub(crate) struct Disk {
     /// Whether the last update of the mark succeeded.
     mark_ok: bool,
     reserve: Reserve,
+    log_headroom_bytes: u64,
     seal: Option<Arc<dyn Encryptor>>,
     /// [`Encryptor::edition`] of the newest snapshot (`None` if the keys changed while the store was closed), and of the
     /// snapshot in progress.
@@ -118,6 +119,7 @@ impl Disk {
             mark,
             mark_ok: true,
             reserve: Reserve::new(dir, options.limits.reserve_bytes),
+            log_headroom_bytes: options.limits.log_headroom_bytes,
             seal: options.seal.clone(),
             edition: (!options.seal.as_deref().is_some_and(is_stale)).then_some(edition),
             pending_edition: edition,
@@ -134,6 +136,7 @@ impl Disk {
         if rebuild {
             disk.older.drain(..).for_each(|older| files::remove(dir, older.generation));
         }
+        disk.log.set_headroom(disk.log_headroom_bytes);
         let floors: Vec<_> = if clean { Vec::new() } else { disk.relaxed.clone().into_iter().collect() };
         disk.retry_with_reserve(|disk| {
             disk.write(Revision(revision), |out| {
@@ -214,7 +217,10 @@ impl Disk {
     fn rotate_log(&mut self) -> Result<(), StoreError> {
         let (end, generation) = (self.log.end(), self.generation + 1);
         match Log::create(&self.dir, generation, self.checkpoint.revision, end) {
-            Ok(log) => self.log = log,
+            Ok(log) => {
+                std::mem::replace(&mut self.log, log).set_headroom(0);
+                self.log.set_headroom(self.log_headroom_bytes);
+            }
             Err(error) => {
                 let path = files::log(&self.dir, generation);
                 // If the new log exists, its header tells readers that the current log ends here.

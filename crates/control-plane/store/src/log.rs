@@ -18,6 +18,8 @@ pub(crate) struct Log {
     end: End,
     /// Length of the file.
     bytes: u64,
+    /// How many bytes to keep allocated beyond that length.
+    headroom: u64,
     /// A write failed and left the file in an unknown state, so the next frame must go to a new log.
     corrupt: bool,
 }
@@ -39,7 +41,24 @@ impl Log {
     }
 
     fn open(path: PathBuf, salt: u64, end: End) -> io::Result<Self> {
-        Ok(Self { blocks: BlockWriter::open(&path, end.bytes)?, path, salt, end, bytes: end.bytes, corrupt: false })
+        Ok(Self { blocks: BlockWriter::open(&path, end.bytes)?, path, salt, end, bytes: end.bytes, headroom: 0, corrupt: false })
+    }
+
+    /// Keeps `bytes` allocated beyond the end of the file from now on. Unlike space that is released on demand, no other
+    /// writer can take them. With 0, what was allocated is freed.
+    pub(crate) fn set_headroom(&mut self, bytes: u64) {
+        if std::mem::replace(&mut self.headroom, bytes) > bytes && !self.corrupt {
+            // What stays is freed with the file.
+            let _ = std::fs::File::options().write(true).open(&self.path).and_then(|file| file.set_len(self.bytes));
+        }
+        self.allocate_headroom();
+    }
+
+    /// Leaves the last free space to snapshots and deletions. A file system that cannot allocate ahead has no headroom.
+    fn allocate_headroom(&self) {
+        if self.headroom > 0 && crate::snapshot::free_bytes(&self.path).is_some_and(|free| free > 2 * self.headroom) {
+            let _ = self.blocks.allocate(self.bytes, self.headroom);
+        }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -72,6 +91,9 @@ impl Log {
                 self.blocks.advance(bytes);
                 self.bytes = self.bytes.max(length);
                 self.end = end;
+                if padding > 0 {
+                    self.allocate_headroom();
+                }
                 Ok(())
             }
             Err(error) => {

@@ -38,6 +38,9 @@ pub struct Limits {
     pub relaxed_age_max: Duration,
     /// Disk space reserved so that objects can still be deleted when the disk is full.
     pub reserve_bytes: u64,
+    /// Disk space that is allocated ahead of the log's end, so that all writes succeed for a while after something else
+    /// has filled the disk.
+    pub log_headroom_bytes: u64,
     /// Maximum number of transactions queued for the writer.
     pub queue_max: usize,
 }
@@ -56,6 +59,7 @@ impl Default for Limits {
             range_age_max: Duration::from_secs(5 * 60),
             relaxed_age_max: Duration::from_secs(60),
             reserve_bytes: 8 * 1024 * 1024,
+            log_headroom_bytes: 8 * 1024 * 1024,
             queue_max: 16_384,
         }
     }

@@ -55,7 +55,7 @@ fn open(disk: &SmallDisk) -> Embedded {
 }
 
 fn open_with(disk: &SmallDisk, limits: Limits) -> Embedded {
-    let limits = Limits { reserve_bytes: RESERVE_BYTES, ..limits };
+    let limits = Limits { reserve_bytes: RESERVE_BYTES, log_headroom_bytes: 0, ..limits };
     Embedded::open(&disk.0, Options { limits, ..Options::default() }).expect("store")
 }
 
@@ -102,6 +102,22 @@ async fn deletes_succeed_on_full_disk() {
     wait_until("the store does not notice that space was freed", || store.write_error().is_none()).await;
     store.commit(put("again", 10)).await.expect("space available");
     store.close().await;
+}
+
+#[tokio::test]
+async fn writes_continue_while_another_process_keeps_the_disk_full() {
+    let dir = tempfile::tempdir().expect("directory");
+    let disk = SmallDisk::mount(&dir.path().join("disk"));
+    let limits = Limits { reserve_bytes: RESERVE_BYTES, log_headroom_bytes: RESERVE_BYTES, ..Limits::default() };
+    let open = || Embedded::open(&disk.0, Options { limits: limits.clone(), ..Options::default() }).expect("store");
+    let store = open();
+    for number in 0..12 {
+        fill(&disk.0.join(format!("filler{number}")));
+        store.commit(put(&format!("n{number}"), VALUE_BYTES)).await.expect("space in the log");
+    }
+    assert!(store.write_error().is_none());
+    store.close().await;
+    assert_eq!(open().local_count("things"), 12);
 }
 
 #[tokio::test]
