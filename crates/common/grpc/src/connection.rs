@@ -48,6 +48,17 @@ impl Connection {
         self
     }
 
+    /// Tells the server to give up on every call after `timeout`. The caller enforces its own limit.
+    #[must_use]
+    pub fn with_deadline(self, timeout: std::time::Duration) -> Self {
+        let mut request = Request::new(());
+        request.set_timeout(timeout.min(std::time::Duration::from_secs(u32::MAX.into())));
+        match request.into_parts().0.into_headers().remove("grpc-timeout") {
+            Some(value) => self.with_metadata("grpc-timeout", value),
+            None => self,
+        }
+    }
+
     /// Sets the size limit of a response message.
     #[must_use]
     pub fn with_response_bytes_max(self, response_bytes_max: usize) -> Self {

@@ -31,7 +31,7 @@ where
     Q: Message + 'static,
     R: Message + Default + 'static,
 {
-    let calling = async { connect(socket).await?.unary(method, request).await };
+    let calling = async { connect(socket).await?.with_deadline(timeout).unary(method, request).await };
     let timed_out = |_| Err(Status::deadline_exceeded("context deadline exceeded"));
     tokio::time::timeout(timeout, calling).await.unwrap_or_else(timed_out)
 }
