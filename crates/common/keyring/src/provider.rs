@@ -3,7 +3,7 @@
 //! Source: Kubernetes `pkg/credentialprovider/plugin/plugin.go`.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use jiff::SignedDuration;
 use serde::Deserialize;
@@ -38,8 +38,15 @@ type CacheKey = (String, Option<ServiceAccount>);
 
 struct CacheEntry {
     auths: Vec<(String, Credentials)>,
-    created: Instant,
+    created: (Instant, SystemTime),
     lifetime: Duration,
+}
+
+impl CacheEntry {
+    /// The monotonic clock misses a suspend, and the wall clock can be set back, so the larger age counts.
+    fn is_fresh(&self, now: SystemTime) -> bool {
+        self.created.0.elapsed().max(now.duration_since(self.created.1).unwrap_or_default()) < self.lifetime
+    }
 }
 
 #[derive(Deserialize)]
@@ -84,7 +91,7 @@ impl Provider {
         let repository = repository(image);
         let key = |key_type| self.cache_key(key_type, &repository, account);
         let mut cache = self.cache.lock().await;
-        cache.retain(|_, entry| entry.created.elapsed() < entry.lifetime);
+        cache.retain(|_, entry| entry.is_fresh(SystemTime::now()));
         let key_types = [CacheKeyType::Image, CacheKeyType::Registry, CacheKeyType::Global];
         if let Some(entry) = key_types.into_iter().find_map(|key_type| cache.get(&key(key_type))) {
             return Ok(lookup(entry.auths.clone(), image));
@@ -93,7 +100,7 @@ impl Provider {
         let auths: Vec<_> = response.auth.into_iter().flatten().collect();
         let lifetime = response.cache_duration.unwrap_or(self.config.default_cache_duration);
         if lifetime.is_positive() && cache.len() < CACHE_ENTRIES_MAX {
-            let entry = CacheEntry { auths: auths.clone(), created: Instant::now(), lifetime: lifetime.unsigned_abs() };
+            let entry = CacheEntry { auths: auths.clone(), created: (Instant::now(), SystemTime::now()), lifetime: lifetime.unsigned_abs() };
             cache.insert(key(response.cache_key_type), entry);
         }
         Ok(lookup(auths, image))
@@ -225,5 +232,12 @@ providers:
         let provider = provider(dir.path(), r#""cacheKeyType": "secret""#, "");
         let error = provider.lookup("a.test/x", None).await.unwrap_err().to_string();
         assert!(error.contains("cacheKeyType") && !error.contains("secret"), "{error}");
+    }
+
+    #[test]
+    fn cached_credentials_expire_during_a_suspend() {
+        let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
+        let entry = CacheEntry { auths: Vec::new(), created: (Instant::now(), now), lifetime: hour };
+        assert_eq!([now, now + hour].map(|now| entry.is_fresh(now)), [true, false]);
     }
 }

@@ -23,10 +23,11 @@ struct File<T> {
 }
 
 impl<T: Default + Clone + PartialEq + Serialize + DeserializeOwned> Checkpoint<T> {
-    /// Fails if the file is unreadable, because starting without it could give one device to two pods.
+    /// Sets a damaged file aside, because it must not keep the node and its API server from starting. Fails if the file
+    /// cannot be read or is of another version.
     pub fn open(path: PathBuf) -> Result<Self, Error> {
         let state = match std::fs::read(&path) {
-            Ok(bytes) => decode(&bytes),
+            Ok(bytes) => decode(&bytes).map(|state| state.unwrap_or_else(|| set_aside(&path))),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(T::default()),
             Err(error) => Err(error.to_string()),
         };
@@ -65,13 +66,23 @@ impl<T: Default + Clone + PartialEq + Serialize + DeserializeOwned> Checkpoint<T
     }
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    let damaged = |error| format!("damaged checkpoint: {error}");
-    let file: File<coracle_json::Value> = coracle_json::from_slice(bytes).map_err(damaged)?;
+/// Returns `None` if the bytes are damaged.
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>, String> {
+    let Ok(file) = coracle_json::from_slice::<File<coracle_json::Value>>(bytes) else { return Ok(None) };
     if file.version != VERSION {
         return Err(format!("checkpoint of version {}, but this release reads version {VERSION}", file.version));
     }
-    coracle_json::from_value(file.state).map_err(damaged)
+    Ok(coracle_json::from_value(file.state).ok())
+}
+
+fn set_aside<T: Default>(path: &std::path::Path) -> T {
+    tracing::warn!(
+        path = %path.display(),
+        "starting without a damaged checkpoint; recreate the pods that have devices or exclusive CPUs, which new pods may get too"
+    );
+    // If it stays, the next assignment replaces it.
+    let _ = std::fs::rename(path, path.with_extension("damaged"));
+    T::default()
 }
 
 #[cfg(test)]
@@ -93,19 +104,20 @@ mod tests {
         assert!(set(8, Err("no".to_owned())).is_err());
         assert_eq!(open().expect("open").read(|state| *state), 7);
         assert_eq!((set(0, Ok(())), path.exists()), (Ok(true), false));
-        for (content, message) in [("{\"vers", "damaged"), (r#"{"version":2,"state":{}}"#, "version 2")] {
-            std::fs::write(&path, content).expect("write");
-            let error = open().err().expect("an error").to_string();
-            assert!(error.contains("state.json") && error.contains(message), "{error}");
-        }
+        std::fs::write(&path, "{\"vers").expect("write");
+        assert_eq!(open().expect("open").read(|state| *state), 0);
+        assert!(!path.exists() && dir.path().join("state.damaged").exists());
+        std::fs::write(&path, r#"{"version":2,"state":{}}"#).expect("write");
+        let error = open().err().expect("an error").to_string();
+        assert!(error.contains("state.json") && error.contains("version 2"), "{error}");
     }
 
     #[test]
     fn reads_version_1() {
-        let cpus: crate::cpu::State = decode(include_bytes!("../tests/data/cpus.json")).expect("CPUs");
+        let cpus: crate::cpu::State = decode(include_bytes!("../tests/data/cpus.json")).expect("version").expect("CPUs");
         let plugins: crate::plugins::State =
-            decode(include_bytes!("../tests/data/device-plugins.json")).expect("devices");
-        let claims: crate::dra::State = decode(include_bytes!("../tests/data/claims.json")).expect("claims");
+            decode(include_bytes!("../tests/data/device-plugins.json")).expect("version").expect("devices");
+        let claims: crate::dra::State = decode(include_bytes!("../tests/data/claims.json")).expect("version").expect("claims");
         assert!(cpus != Default::default() && plugins != Default::default() && !claims.is_empty());
     }
 }

@@ -117,6 +117,7 @@ impl ImageStore {
             host_fs::remove_all(&path)?;
         }
         self.remove_stale_temporary_files()?;
+        self.repair_index();
         result.map(|()| freed)
     }
 

@@ -132,11 +132,11 @@ impl Client {
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
         // The task ends when the response is dropped.
-        tokio::spawn(async move {
+        coracle_tasks::Task::request("registry connection", async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "registry connection failed");
             }
-        });
+        }).spawn();
         let mut target = uri.path_and_query().map_or("/", http::uri::PathAndQuery::as_str).to_owned();
         let invalid = |error: &dyn std::fmt::Display| SendError::new(Stage::Fatal, error);
         // A proxy gets the absolute URL, unless it only tunnels a TLS connection.

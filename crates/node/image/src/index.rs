@@ -1,22 +1,16 @@
 //! The index of a store: which images it has, and their names. Every process reads it again when it has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{ErrorKind, Read};
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::sync::Arc;
 
-use coracle_host::{Context, fs as host_fs};
 use serde::{Deserialize, Serialize};
 
 use crate::locks::{Key, Locks};
-use crate::store::{lock, to_json};
+use crate::store::lock;
 use crate::{Digest, Error, ImageStore, Reference, Result};
 
 /// Version of the on-disk layout; newer versions are rejected.
-const LAYOUT_VERSION: u32 = 1;
-const INDEX_FILE: &str = "index.json";
+pub(crate) const LAYOUT_VERSION: u32 = 1;
 
 /// An image in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,36 +49,9 @@ pub(crate) struct Index {
     pub images: BTreeMap<Digest, ImageRecord>,
 }
 
-/// The index as it was last read.
-pub(crate) struct CachedIndex {
-    index: Arc<Index>,
-    /// The file and its inode number, which cannot be reused while the file is open.
-    file: Option<(File, u64)>,
-}
-
-impl CachedIndex {
-    pub fn read(dir: &Path) -> Result<Self> {
-        let path = dir.join(INDEX_FILE);
-        let action = || format!("read {}", path.display());
-        let mut file = match File::open(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                let index = Index { version: LAYOUT_VERSION, images: BTreeMap::new() };
-                return Ok(Self { index: Arc::new(index), file: None });
-            }
-            result => result.context(action)?,
-        };
-        let mut text = Vec::new();
-        file.read_to_end(&mut text).context(action)?;
-        let inode = file.metadata().context(action)?.ino();
-        Ok(Self { index: Arc::new(parse_index(&path, &text)?), file: Some((file, inode)) })
-    }
-
-    fn refresh(&mut self, dir: &Path) -> Result<()> {
-        let current = dir.join(INDEX_FILE).metadata().ok().map(|metadata| metadata.ino());
-        if current != self.file.as_ref().map(|(_, inode)| *inode) {
-            *self = Self::read(dir)?;
-        }
-        Ok(())
+impl Default for Index {
+    fn default() -> Self {
+        Self { version: LAYOUT_VERSION, images: BTreeMap::new() }
     }
 }
 
@@ -208,7 +175,7 @@ impl ImageStore {
         let mut next = Index::clone(&current);
         change(&mut next);
         if next != *current {
-            host_fs::replace(&self.dir().join(INDEX_FILE), &to_json(&next)?, true)?;
+            self.write_index(&next)?;
         }
         Ok(())
     }
@@ -239,18 +206,4 @@ fn add_tag(index: &mut Index, id: &Digest, name: &str) {
 
 pub(crate) fn not_found(image: &str) -> Error {
     Error::NotFound(format!("image {image:?}: not found"))
-}
-
-fn parse_index(path: &Path, text: &[u8]) -> Result<Index> {
-    #[derive(Deserialize)]
-    struct Version {
-        version: u32,
-    }
-    let corrupt = |error: coracle_json::Error| Error::Corrupt(format!("read {}: {error}", path.display()));
-    let Version { version } = coracle_json::from_slice(text).map_err(corrupt)?;
-    if version > LAYOUT_VERSION {
-        let path = path.display();
-        return Err(Error::Corrupt(format!("{path} is of version {version}, this program reads {LAYOUT_VERSION}")));
-    }
-    coracle_json::from_slice(text).map_err(corrupt)
 }

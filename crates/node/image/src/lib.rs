@@ -29,6 +29,7 @@ mod hosts;
 mod http;
 mod import;
 mod index;
+mod index_file;
 mod inode;
 mod layer;
 mod load;

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, SystemTime};
 
-use http::header::RETRY_AFTER;
+use http::header::{DATE, RETRY_AFTER};
 use http::{HeaderMap, StatusCode};
 
 const ATTEMPTS_MAX: u32 = 5;
-const FIRST_DELAY: Duration = Duration::from_millis(200);
+const DELAYS: coracle_backoff::Backoff = coracle_backoff::Backoff::new(Duration::from_millis(200), RETRY_AFTER_MAX);
 /// A longer `Retry-After` fails the pull, so that it is reported and the kubelet's back-off takes over.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
@@ -19,8 +19,8 @@ pub(crate) struct Backoff {
 impl Backoff {
     /// Records a failure and returns the delay before the next attempt, or `None` to give up.
     fn next_delay(&mut self, retry_after: Option<Duration>) -> Option<Duration> {
-        let delay = retry_after.unwrap_or(FIRST_DELAY * (1 << self.failures.min(ATTEMPTS_MAX)));
         self.failures += 1;
+        let delay = retry_after.unwrap_or(DELAYS.delay(self.failures));
         (self.failures < ATTEMPTS_MAX && delay <= RETRY_AFTER_MAX).then_some(delay)
     }
 
@@ -37,9 +37,11 @@ pub(crate) fn is_transient(status: StatusCode, is_last_endpoint: bool) -> bool {
     matches!(status.as_u16(), 408 | 429) || (is_last_endpoint && matches!(status.as_u16(), 500 | 502 | 503 | 504))
 }
 
-/// Parses `Retry-After`, which is a number of seconds or a date.
+/// Parses `Retry-After`, which is a number of seconds or a date. A date is by the server's clock, so `now` applies only
+/// to a response without `Date`.
 pub(crate) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let value = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    let now = headers.get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok()).unwrap_or(now);
     match value.parse() {
         Ok(seconds) => Some(Duration::from_secs(seconds)),
         Err(_) => Some(httpdate::parse_http_date(value).ok()?.duration_since(now).unwrap_or(Duration::ZERO)),
@@ -68,5 +70,7 @@ mod tests {
         };
         let values = ["3", "Thu, 01 Jan 1970 00:00:15 GMT", "Thu, 01 Jan 1970 00:00:05 GMT", "soon"];
         assert_eq!(values.map(parse), [Some(3), Some(5), Some(0), None]);
+        let dated = [(RETRY_AFTER, values[1]), (DATE, values[2])].map(|(name, value)| (name, value.parse().unwrap()));
+        assert_eq!(retry_after(&HeaderMap::from_iter(dated), SystemTime::now()), Some(Duration::from_secs(10)));
     }
 }

@@ -13,7 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use coracle_host::{Context, fs as host_fs};
 
 use crate::digest::{Hasher, Hashing};
-use crate::index::{CachedIndex, add_names, not_found};
+use crate::index::{add_names, not_found};
+use crate::index_file::CachedIndex;
 use crate::locks::{Key, Locks};
 use crate::manifest::Manifest;
 use crate::{Claim, Config, Digest, Error, ImageConfig, ImageRecord, Reference, Result, go_json, layer};
@@ -91,7 +92,7 @@ pub(crate) fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>> {
 }
 
 impl ImageStore {
-    /// Opens or creates the store and removes temporary files left by a crash.
+    /// Opens or creates the store, removes temporary files left by a crash, and restores a damaged index.
     pub fn open(config: Config) -> Result<Self> {
         for name in ["blobs/sha256", "layers", "leases", "tmp"] {
             let path = config.dir.join(name);
@@ -109,6 +110,7 @@ impl ImageStore {
         };
         let store = Self { inner: Arc::new(inner) };
         store.remove_stale_temporary_files()?;
+        store.repair_index();
         Ok(store)
     }
 

@@ -102,3 +102,37 @@ fn a_commit_reproduces_the_overlay() {
     assert!(image.pinned && !layers[1].join("etc").exists() && !layers[1].join("run").exists());
     assert_eq!(store.image_config(&image.id).unwrap().history.len(), 2);
 }
+
+#[test]
+fn a_damaged_index_is_restored_from_its_copy_or_set_aside() {
+    let dir = tempfile::tempdir().unwrap();
+    let record = import(&open(dir.path()), "app:1", &["file"]);
+    let file = |name: &str| dir.path().join("store").join(name);
+    for damage in ["", "{\"version\"", "{\"version\": 1, \"images\": 7}"] {
+        std::fs::write(file("index.json"), damage).unwrap();
+        assert_eq!(open(dir.path()).list(), std::slice::from_ref(&record), "{damage}");
+        assert_eq!(std::fs::read_to_string(file("index.damaged")).unwrap(), damage);
+    }
+    for name in ["index.json", "index.copy"] {
+        std::fs::write(file(name), "\0").unwrap();
+    }
+    let store = open(dir.path());
+    assert_eq!(store.list(), []);
+    assert_eq!(import(&store, "app:1", &["file"]).id, open(dir.path()).list()[0].id);
+}
+
+#[test]
+fn images_can_be_removed_from_a_full_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = ["-t", "tmpfs", "-o", "size=1m,nr_inodes=100", "coracle-test"];
+    assert!(Command::new("mount").args(options).arg(dir.path()).status().unwrap().success());
+    let store = open(dir.path());
+    let results = ["a:1", "b:1"].map(|name| (name, import(&store, name, &["file"]))).map(|(name, _)| {
+        std::fs::write(dir.path().join(name), vec![1; 2 << 20]).unwrap_err();
+        assert!((0..100).any(|number| std::fs::write(dir.path().join(format!("{name}{number}")), "").is_err()));
+        store.remove(name).and_then(|()| store.collect(BTreeSet::new))
+    });
+    let left = store.list();
+    coracle_host::mount::umount_detach(dir.path()).unwrap();
+    assert!(results.iter().all(Result::is_ok) && left.is_empty(), "{results:?}");
+}
