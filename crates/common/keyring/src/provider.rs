@@ -100,7 +100,11 @@ impl Provider {
         let auths: Vec<_> = response.auth.into_iter().flatten().collect();
         let lifetime = response.cache_duration.unwrap_or(self.config.default_cache_duration);
         if lifetime.is_positive() && cache.len() < CACHE_ENTRIES_MAX {
-            let entry = CacheEntry { auths: auths.clone(), created: (Instant::now(), SystemTime::now()), lifetime: lifetime.unsigned_abs() };
+            let entry = CacheEntry {
+                auths: auths.clone(),
+                created: (Instant::now(), SystemTime::now()),
+                lifetime: lifetime.unsigned_abs(),
+            };
             cache.insert(key(response.cache_key_type), entry);
         }
         Ok(lookup(auths, image))

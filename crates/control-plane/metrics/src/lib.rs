@@ -75,7 +75,7 @@ impl Metrics {
     }
 
     async fn scrape(&self, name: String) {
-        let path = format!("/api/v1/nodes/{name}/proxy/stats/summary");
+        let path = format!("/api/v1/nodes/{name}/proxy/stats/summary?only_cpu_and_memory=true");
         let summary = match tokio::time::timeout(SCRAPE_TIMEOUT, self.client.get(&path)).await {
             Ok(Ok(bytes)) => coracle_json::from_slice::<Summary>(&bytes).ok(),
             Ok(Err(error)) => {

@@ -41,7 +41,15 @@ impl Log {
     }
 
     fn open(path: PathBuf, salt: u64, end: End) -> io::Result<Self> {
-        Ok(Self { blocks: BlockWriter::open(&path, end.bytes)?, path, salt, end, bytes: end.bytes, headroom: 0, corrupt: false })
+        Ok(Self {
+            blocks: BlockWriter::open(&path, end.bytes)?,
+            path,
+            salt,
+            end,
+            bytes: end.bytes,
+            headroom: 0,
+            corrupt: false,
+        })
     }
 
     /// Keeps `bytes` allocated beyond the end of the file from now on. Unlike space that is released on demand, no other

@@ -133,8 +133,14 @@ impl Channel {
     ) -> Result<R> {
         // Later than our own, so that a call that runs out of time always counts as one whose outcome is unknown.
         let deadline = timeout.saturating_add(Duration::from_secs(1));
-        let call =
-            async { self.connect().await?.with_deadline(deadline).unary(path, request).await.map_err(|status| status_to_error(&status)) };
+        let call = async {
+            self.connect()
+                .await?
+                .with_deadline(deadline)
+                .unary(path, request)
+                .await
+                .map_err(|status| status_to_error(&status))
+        };
         let Ok(result) = tokio::time::timeout(timeout, call).await else {
             // A new process may serve the socket by now. Calls in progress keep their connection.
             lock(&self.connection).take();

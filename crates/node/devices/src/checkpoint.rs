@@ -114,10 +114,12 @@ mod tests {
 
     #[test]
     fn reads_version_1() {
-        let cpus: crate::cpu::State = decode(include_bytes!("../tests/data/cpus.json")).expect("version").expect("CPUs");
+        let cpus: crate::cpu::State =
+            decode(include_bytes!("../tests/data/cpus.json")).expect("version").expect("CPUs");
         let plugins: crate::plugins::State =
             decode(include_bytes!("../tests/data/device-plugins.json")).expect("version").expect("devices");
-        let claims: crate::dra::State = decode(include_bytes!("../tests/data/claims.json")).expect("version").expect("claims");
+        let claims: crate::dra::State =
+            decode(include_bytes!("../tests/data/claims.json")).expect("version").expect("claims");
         assert!(cpus != Default::default() && plugins != Default::default() && !claims.is_empty());
     }
 }

@@ -136,7 +136,8 @@ impl Client {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "registry connection failed");
             }
-        }).spawn();
+        })
+        .spawn();
         let mut target = uri.path_and_query().map_or("/", http::uri::PathAndQuery::as_str).to_owned();
         let invalid = |error: &dyn std::fmt::Display| SendError::new(Stage::Fatal, error);
         // A proxy gets the absolute URL, unless it only tunnels a TLS connection.

@@ -2,11 +2,13 @@
 
 mod access;
 mod exec;
+pub(crate) mod health;
 mod logs;
 mod metrics;
 mod node_logs;
 mod stats;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -27,7 +29,8 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::context::Ctx;
 use crate::error::IoContext;
-use crate::{Error, Result, ServingTls};
+use crate::{Amount, Error, Result, ServingTls, Signal};
+pub(crate) use stats::CpuSamples;
 
 /// The buffer size of an in-process connection.
 pub(crate) const PIPE_BYTES: usize = 256 << 10;
@@ -126,10 +129,11 @@ where
             continue;
         };
         let work = work(tcp);
-        tokio::spawn(async move {
+        coracle_tasks::Task::request("kubelet connection", async move {
             work.await;
             drop(permit);
-        });
+        })
+        .spawn();
     }
 }
 
@@ -199,14 +203,14 @@ async fn handle(ctx: &Ctx, request: Request<Incoming>, peer: &Peer) -> Response<
         }
         ["portForward", namespace, pod] => exec::forward_ports(ctx, [namespace, pod], "", request),
         ["portForward", namespace, pod, uid] => exec::forward_ports(ctx, [namespace, pod], uid, request),
-        ["healthz"] => text(StatusCode::OK, "ok"),
+        ["healthz", rest @ ..] => health::serve(rest, request.uri().query().unwrap_or_default()),
         ["pods"] if is_read => pods(ctx),
         ["containerLogs", namespace, pod, container] if is_read => {
             let query = request.uri().query().unwrap_or_default();
             let served = logs::serve(ctx, namespace, pod, container, query).await;
             served.unwrap_or_else(|(status, message)| text(status, message))
         }
-        ["stats", "summary"] if is_read => stats::summary(ctx).await,
+        ["stats", "summary"] if is_read => stats::summary(ctx, request.uri().query().unwrap_or_default()).await,
         ["configz"] if is_read => configz(ctx),
         ["metrics", rest @ ..] if is_read => metrics::serve(ctx, rest).await,
         ["logs", ..] if is_read => node_logs::serve(request.uri(), request.headers()).await,
@@ -228,6 +232,13 @@ fn pods(ctx: &Ctx) -> Response<Body> {
 fn configz(ctx: &Ctx) -> Response<Body> {
     let config = &ctx.config;
     let dns: Vec<String> = config.cluster_dns.iter().map(ToString::to_string).collect();
+    let (eviction, duration) = (&config.eviction, coracle_api_meta::duration::format);
+    let amounts = |all: &BTreeMap<Signal, Amount>| -> BTreeMap<String, String> {
+        all.iter().map(|(signal, amount)| (signal.to_string(), amount.to_string())).collect()
+    };
+    let grace: BTreeMap<String, String> =
+        eviction.soft_grace.iter().map(|(signal, grace)| (signal.to_string(), duration(*grace))).collect();
+    let enforced = [if config.enforce_node_allocatable { "pods" } else { "none" }];
     json(&coracle_json::json!({"kubeletconfig": {
         "clusterDNS": dns,
         "clusterDomain": config.cluster_domain,
@@ -236,8 +247,17 @@ fn configz(ctx: &Ctx) -> Response<Body> {
         "staticPodPath": config.static_pod_dir,
         "containerLogMaxSize": config.container_log_bytes_max.to_string(),
         "containerLogMaxFiles": config.container_log_files_max,
-        "imageGCHighThresholdPercent": config.image_gc_high_percent,
-        "imageGCLowThresholdPercent": config.image_gc_low_percent,
+        "imageGCHighThresholdPercent": config.image_gc.high_percent,
+        "imageGCLowThresholdPercent": config.image_gc.low_percent,
+        "imageMinimumGCAge": duration(config.image_gc.age_min),
+        "imageMaximumGCAge": duration(config.image_gc.age_max),
+        "evictionHard": amounts(&eviction.hard),
+        "evictionSoft": amounts(&eviction.soft),
+        "evictionSoftGracePeriod": grace,
+        "evictionMinimumReclaim": amounts(&eviction.minimum_reclaim),
+        "evictionMaxPodGracePeriod": eviction.pod_grace_seconds_max,
+        "evictionPressureTransitionPeriod": duration(eviction.pressure_transition),
+        "enforceNodeAllocatable": enforced.to_vec(),
         "maxParallelImagePulls": config.image_pulls_parallel_max,
         "nodeLeaseDurationSeconds": config.lease_duration.as_secs(),
         "resolvConf": config.resolv_conf,

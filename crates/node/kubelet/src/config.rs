@@ -10,7 +10,7 @@ use coracle_client::Client;
 use coracle_cri::{ImageService, RuntimeService};
 use k8s_openapi::api::core::v1::Taint;
 
-use crate::LogDirs;
+use crate::{ContainerGcPolicy, EvictionPolicy, ImageGcPolicy, LogDirs, PolicyError};
 
 /// The kubelet's root as the manifests of plugins know it.
 const STANDARD_ROOT: &str = "/var/lib/kubelet";
@@ -65,18 +65,20 @@ pub struct Config {
     pub credential_providers: Vec<coracle_keyring::ProviderConfig>,
     pub container_log_bytes_max: u64,
     pub container_log_files_max: usize,
-    pub image_gc_high_percent: u64,
-    pub image_gc_low_percent: u64,
-    /// No image is garbage collected while this many bytes are available, whatever the percentage. This suits large
-    /// disks.
-    pub image_gc_disk_available: u64,
-    /// Pods are evicted when fewer bytes of memory are available.
-    pub eviction_memory_available: u64,
-    pub eviction_disk_available_percent: u64,
-    /// There is no disk pressure while this many bytes are available, whatever the percentage.
-    pub eviction_disk_available: u64,
-    /// How long a pressure condition stays set after the pressure ends.
-    pub eviction_pressure_transition: Duration,
+    /// When unused images are removed.
+    pub image_gc: ImageGcPolicy,
+    /// How many dead containers are kept.
+    pub container_gc: ContainerGcPolicy,
+    /// When the node is under pressure and evicts pods.
+    pub eviction: EvictionPolicy,
+    /// Whether the cgroup of all pods is limited to what is not reserved, and pods are evicted before they reach that
+    /// limit. Source: `--enforce-node-allocatable=pods`.
+    pub enforce_node_allocatable: bool,
+    /// How often the eviction signals, the sizes of logs and the wall clock are checked. Garbage collection runs at
+    /// multiples of it.
+    pub monitor_interval: Duration,
+    /// The wall clock, which a test can make jump.
+    pub clock: coracle_tasks::Clock,
     pub lease_duration: Duration,
 }
 
@@ -112,19 +114,24 @@ impl Default for Config {
             credential_providers: Vec::new(),
             container_log_bytes_max: 10 << 20,
             container_log_files_max: 5,
-            image_gc_high_percent: 85,
-            image_gc_low_percent: 80,
-            image_gc_disk_available: 2 << 30,
-            eviction_memory_available: 100 << 20,
-            eviction_disk_available_percent: 5,
-            eviction_disk_available: 1 << 30,
-            eviction_pressure_transition: Duration::from_secs(300),
+            image_gc: ImageGcPolicy::default(),
+            container_gc: ContainerGcPolicy::default(),
+            eviction: EvictionPolicy::default(),
+            enforce_node_allocatable: true,
+            monitor_interval: Duration::from_secs(10),
+            clock: coracle_tasks::Clock::system(),
             lease_duration: Duration::from_secs(40),
         }
     }
 }
 
 impl Config {
+    /// Fails if the eviction or garbage collection settings contradict each other.
+    pub fn validate(&self) -> Result<(), PolicyError> {
+        self.eviction.validate()?;
+        self.image_gc.validate()
+    }
+
     /// Maps a path below `/var/lib/kubelet` to this kubelet's root. On a host with several nodes, a plugin's unchanged
     /// manifest would otherwise register it with the first.
     pub(crate) fn host_path(&self, path: &Path) -> PathBuf {

@@ -1,8 +1,10 @@
 //! Builds the CRI configuration of a container.
 
+mod mounts;
+
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use coracle_api_types::Object;
 use coracle_cri::{
@@ -12,14 +14,18 @@ use coracle_cri::{
 use coracle_plan_pods::{grace_seconds, resources, spec_hash};
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, VolumeMount};
 
-use crate::context::Context;
+use crate::context::{Context, blocking};
 use crate::env::{Environment, expand, expand_with};
 use crate::error::IoContext;
 use crate::fieldpath::DownwardApiValues;
 use crate::sandbox::{LABEL_CONTAINER_NAME, LABEL_POD_UID, labels, seccomp_dir};
-use crate::volumes::{PreparedVolume, Volumes, check_sub_path, prepare_sub_path};
+use crate::volumes::{PreparedVolume, Volumes, check_sub_path};
 use crate::{Error, Result, env, hosts, security};
+use mounts::{PlannedMount, SubPath};
 
+/// In the directory of a pod: the termination messages of its containers, and its `/etc/hosts`.
+pub(crate) const CONTAINERS_DIR: &str = "containers";
+pub(crate) const HOSTS_FILE: &str = "etc-hosts";
 const ANNOTATION_HASH: &str = "io.kubernetes.container.hash";
 const ANNOTATION_RESTARTS: &str = "io.kubernetes.container.restartCount";
 pub(crate) const ANNOTATION_MESSAGE_PATH: &str = "io.kubernetes.container.terminationMessagePath";
@@ -53,15 +59,11 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
         security_context.namespaces.pid = NamespaceMode::Target;
         security_context.namespaces.target_id = target;
     }
-    let mut mounts = volume_mounts(ctx, inputs, &environment)?;
-    mounts.extend(hosts_mount(ctx, inputs, &mounts)?);
-    mounts.push(termination_mount(ctx, inputs)?);
+    let mounts = prepare_files(ctx, inputs, &environment).await?;
     let expanded = |list: &Option<Vec<String>>| -> Vec<String> {
         list.iter().flatten().map(|argument| expand(argument, &[&environment])).collect()
     };
     let resources = resources::container_resources(pod, container, ctx.node.memory_capacity);
-    std::fs::create_dir_all(ctx.pod_log_dir(pod).join(&container.name))
-        .context(|| format!("create container log directory for container {}", container.name))?;
     let mut labels = labels(pod);
     labels.insert(LABEL_CONTAINER_NAME.to_owned(), container.name.clone());
     Ok(ContainerConfig {
@@ -104,60 +106,54 @@ fn message_path(container: &Container) -> &str {
     container.termination_message_path.as_deref().filter(|path| !path.is_empty()).unwrap_or(MESSAGE_PATH_DEFAULT)
 }
 
-/// Returns the directory of the kubelet's files for a container.
-fn container_dir(ctx: &Context, inputs: &ContainerInputs<'_>) -> PathBuf {
-    ctx.pod_dir(inputs.pod.uid()).join("containers").join(&inputs.container.name)
+/// Returns the termination message file of one run of a container.
+pub(crate) fn message_file(pod_dir: &Path, container: &str, attempt: u32) -> PathBuf {
+    pod_dir.join(CONTAINERS_DIR).join(container).join(format!("termination-{attempt}"))
 }
 
-/// Creates the termination message file, writable by any user.
-fn termination_mount(ctx: &Context, inputs: &ContainerInputs<'_>) -> Result<Mount> {
-    let dir = container_dir(ctx, inputs);
-    std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()))?;
-    let path = dir.join(format!("termination-{}", inputs.attempt));
-    std::fs::write(&path, b"").context(|| format!("create {}", path.display()))?;
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666))
-        .context(|| format!("set the mode of {}", path.display()))?;
-    Ok(Mount {
-        container_path: message_path(inputs.container).to_owned(),
-        host_path: path.to_string_lossy().into_owned(),
-        ..Mount::default()
+/// Creates the log directory and all that the container mounts, and returns the mounts.
+async fn prepare_files(ctx: &Context, inputs: &ContainerInputs<'_>, environment: &Environment) -> Result<Vec<Mount>> {
+    let (pod, name) = (inputs.pod, inputs.container.name.clone());
+    let volumes = inputs.container.volume_mounts.iter().flatten().enumerate();
+    let planned = volumes.map(|(index, mount)| volume_mount(ctx, inputs, environment, index, mount));
+    let mut planned = planned.collect::<Result<Vec<_>>>()?;
+    let has_hosts = planned.iter().any(|each| each.mount.container_path.trim_end_matches('/') == "/etc/hosts");
+    let hosts = if has_hosts { None } else { hosts_content(ctx, inputs).await? };
+    let (dir, logs, pod_name) = (ctx.pod_dir(pod.uid()), ctx.pod_log_dir(pod).join(&name), pod.name().to_owned());
+    let (message, message_target) =
+        (message_file(&dir, &name, inputs.attempt), message_path(inputs.container).to_owned());
+    blocking(move || {
+        std::fs::create_dir_all(logs).context(|| format!("create container log directory for container {name}"))?;
+        if let Some(content) = hosts {
+            planned.push(file_mount(&dir.join(HOSTS_FILE), &content, 0o644, "/etc/hosts".to_owned())?);
+        }
+        planned.push(file_mount(&message, "", 0o666, message_target)?);
+        mounts::prepare(&pod_name, &name, planned)
     })
+    .await
 }
 
-/// Writes `/etc/hosts` and returns its mount, unless the container mounts a volume there.
-fn hosts_mount(ctx: &Context, inputs: &ContainerInputs<'_>, mounts: &[Mount]) -> Result<Option<Mount>> {
-    let pod = inputs.pod;
-    let spec = pod.spec.clone().unwrap_or_default();
-    let host_network = spec.host_network == Some(true);
-    let already_mounted = mounts.iter().any(|mount| mount.container_path.trim_end_matches('/') == "/etc/hosts");
-    if already_mounted || (inputs.downward_values.pod_ips.is_empty() && !host_network) {
-        return Ok(None);
-    }
+/// Writes a file in place, because running containers may have it mounted, and returns its mount. Blocks.
+fn file_mount(path: &Path, content: &str, mode: u32, container_path: String) -> Result<PlannedMount> {
+    let written = (path.parent().map_or(Ok(()), std::fs::create_dir_all))
+        .and_then(|()| std::fs::write(path, content))
+        .and_then(|()| std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)));
+    written.context(|| format!("write {}", path.display()))?;
+    let mount = Mount { container_path, host_path: path.to_string_lossy().into_owned(), ..Mount::default() };
+    Ok(PlannedMount { mount, ..PlannedMount::default() })
+}
+
+/// Returns the pod's `/etc/hosts`, or `None` if it has no address.
+async fn hosts_content(ctx: &Context, inputs: &ContainerInputs<'_>) -> Result<Option<String>> {
+    let (pod, ips) = (inputs.pod, &inputs.downward_values.pod_ips);
+    let Some(spec) = &pod.spec else { return Ok(None) };
     let aliases = spec.host_aliases.as_deref().unwrap_or_default();
-    let content = if host_network {
-        let host_file = std::fs::read_to_string("/etc/hosts").context(|| "read /etc/hosts".to_owned())?;
-        hosts::for_host_network(&host_file, aliases)
-    } else {
-        let (name, domain) = hosts::name_and_domain(pod, &ctx.config.cluster_domain);
-        hosts::managed(&inputs.downward_values.pod_ips, &name, &domain, aliases)
-    };
-    let dir = ctx.pod_dir(pod.uid());
-    std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()))?;
-    let path = dir.join("etc-hosts");
-    // Write in place, because running containers have the file mounted.
-    std::fs::write(&path, content).context(|| format!("write {}", path.display()))?;
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644))
-        .context(|| format!("set the mode of {}", path.display()))?;
-    Ok(Some(Mount {
-        container_path: "/etc/hosts".to_owned(),
-        host_path: path.to_string_lossy().into_owned(),
-        ..Mount::default()
-    }))
-}
-
-fn volume_mounts(ctx: &Context, inputs: &ContainerInputs<'_>, environment: &Environment) -> Result<Vec<Mount>> {
-    let mounts = inputs.container.volume_mounts.iter().flatten().enumerate();
-    mounts.map(|(index, mount)| volume_mount(ctx, inputs, environment, index, mount)).collect()
+    if spec.host_network == Some(true) {
+        let host_file = tokio::fs::read_to_string("/etc/hosts").await.context(|| "read /etc/hosts".to_owned())?;
+        return Ok(Some(hosts::for_host_network(&host_file, aliases)));
+    }
+    let (name, domain) = hosts::name_and_domain(pod, &ctx.config.cluster_domain);
+    Ok((!ips.is_empty()).then(|| hosts::managed(ips, &name, &domain, aliases)))
 }
 
 fn volume_mount(
@@ -166,7 +162,7 @@ fn volume_mount(
     environment: &Environment,
     index: usize,
     mount: &VolumeMount,
-) -> Result<Mount> {
+) -> Result<PlannedMount> {
     let name = &inputs.container.name;
     let unknown = || Error::message(format!("cannot find volume {:?} to mount into container {name:?}", mount.name));
     let prepared = inputs.volumes.by_name.get(&mount.name).ok_or_else(unknown)?;
@@ -188,33 +184,24 @@ fn volume_mount(
         },
         ..Mount::default()
     };
-    match prepared {
+    let (path, readonly, holds_files) = match prepared {
         PreparedVolume::Device { .. } => return Err(unknown()),
         PreparedVolume::Image { .. } => {
-            cri_mount.image = inputs.image_volumes.get(&mount.name).cloned();
-            cri_mount.image_sub_path = sub_path;
-            cri_mount.readonly = true;
+            let image = inputs.image_volumes.get(&mount.name).cloned();
+            let mount = Mount { image, image_sub_path: sub_path, readonly: true, ..cri_mount };
+            return Ok(PlannedMount { mount, ..PlannedMount::default() });
         }
-        PreparedVolume::Directory { path, readonly } => {
-            cri_mount.readonly |= readonly;
-            let host_path = if sub_path.is_empty() {
-                path.clone()
-            } else {
-                let target = ctx.pod_dir(inputs.pod.uid()).join("volume-subpaths").join(&mount.name);
-                let target = target.join(name).join(index.to_string());
-                prepare_sub_path(path, &sub_path, &target).map_err(|error| {
-                    // The cause goes only to the log, because it reveals paths of the node.
-                    let volume = &mount.name;
-                    tracing::warn!(%error, pod = inputs.pod.name(), container = name, volume, "failed to prepare subPath");
-                    Error::message(format!(
-                        "failed to prepare subPath for volumeMount {volume:?} of container {name:?}"
-                    ))
-                })?
-            };
-            cri_mount.host_path = host_path.to_string_lossy().into_owned();
-        }
-    }
-    Ok(cri_mount)
+        PreparedVolume::Directory { path, readonly } => (path, *readonly, false),
+        PreparedVolume::Files { path } => (path, true, true),
+    };
+    cri_mount.readonly |= readonly;
+    cri_mount.host_path = path.to_string_lossy().into_owned();
+    let is_whole = sub_path.is_empty() || (holds_files && sub_path.split('/').all(|part| matches!(part, "" | ".")));
+    let sub_path = (!is_whole).then(|| {
+        let target = ctx.pod_dir(inputs.pod.uid()).join("volume-subpaths").join(&mount.name);
+        SubPath { volume: mount.name.clone(), path: sub_path, target: target.join(name).join(index.to_string()) }
+    });
+    Ok(PlannedMount { mount: cri_mount, holds_files, sub_path })
 }
 
 /// Returns the container's raw block devices. Source: kubelet `makeBlockVolumes`.

@@ -43,10 +43,23 @@ pub(crate) struct Context {
     pub(crate) devices: coracle_devices::Devices,
     pub(crate) applied_cpus: crate::devices::AppliedCpus,
     pub(crate) users: UserRanges,
+    pub(crate) cpu_samples: crate::api::CpuSamples,
+    /// [`crate::clock::offset`] before the first token was requested.
+    pub(crate) clock_offset: jiff::SignedDuration,
     pub(crate) stop: CancellationToken,
 }
 
 pub(crate) type Ctx = Arc<Context>;
+
+/// Runs file system calls on a thread of their own, so that a slow disk holds up no other task.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down, and drops the caller too.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
 
 impl Context {
     /// Returns the directory of a pod's files, other than its logs.

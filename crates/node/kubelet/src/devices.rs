@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
 use coracle_client::{Client, EventRecorder};
@@ -10,7 +10,6 @@ use coracle_cri::{ContainerState, LinuxContainerResources};
 use coracle_devices::cpu::CpuSet;
 use coracle_devices::{Devices, Failure};
 use coracle_plan_pods::Backoff;
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PodStatus};
 use tokio_util::sync::CancellationToken;
 
@@ -109,7 +108,11 @@ async fn release_orphans(ctx: &Context) {
             let is_orphan =
                 ctx.workers.is_gone(&uid) || ctx.workers.get(&uid).is_some_and(|inbox| is_rejected(inbox.snapshot()));
             if is_orphan && let Err(failure) = ctx.devices.release(&uid).await {
-                tracing::debug!(uid, error = failure.message, "failed to release the devices of a deleted pod");
+                coracle_tasks::warn_limited!(
+                    uid,
+                    error = failure.message,
+                    "failed to release the devices of a deleted pod"
+                );
             }
         }
     }
@@ -145,7 +148,7 @@ pub(crate) async fn apply_cpus(ctx: &Context) {
 
 impl Worker {
     /// Prepares devices and CPUs before the first sandbox. The inner error is the time to retry.
-    pub(crate) async fn ensure_devices(&mut self) -> Result<Result<(), Timestamp>, Interrupted> {
+    pub(crate) async fn ensure_devices(&mut self) -> Result<Result<(), Instant>, Interrupted> {
         let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
         if self.devices.is_prepared || self.runtime.ready_sandbox().is_some() || !ctx.devices.concern(&pod) {
             return Ok(Ok(()));
@@ -168,7 +171,7 @@ impl Worker {
             }
             tokio::select! {
                 () = self.inbox.woken() => self.drain_inbox(),
-                () = crate::worker::sleep_until(Some(retry)) => {}
+                () = crate::clock::sleep_until(Some(retry)) => {}
             }
         }
     }
@@ -179,9 +182,9 @@ impl Worker {
     }
 
     /// Emits the event, and returns the time of the next attempt.
-    fn devices_failed(&mut self, failure: &Failure) -> Timestamp {
+    fn devices_failed(&mut self, failure: &Failure) -> Instant {
         self.ctx.warning(&self.pod, None, failure.reason, &failure.message);
-        let now = Timestamp::now();
+        let now = Instant::now();
         self.devices.backoff.raise("", now, now);
         self.devices.backoff.hold_since_raised("", now).map_or(now, |(until, _)| until)
     }

@@ -65,7 +65,9 @@ pub(crate) async fn environment(
 /// Reads a `fileKeyRef`. Another container wrote the file, so its path is resolved inside the volume.
 fn file_key_value(volumes: &Volumes, selector: &FileKeySelector) -> Result<Option<String>> {
     let FileKeySelector { key, optional, path, volume_name } = selector;
-    let Some(PreparedVolume::Directory { path: volume_dir, .. }) = volumes.by_name.get(volume_name) else {
+    let Some(PreparedVolume::Directory { path: volume_dir, .. } | PreparedVolume::Files { path: volume_dir }) =
+        volumes.by_name.get(volume_name)
+    else {
         return Err(Error::message(format!("cannot find the volume {volume_name:?} referenced by FileKeyRef")));
     };
     let file = host_fs::read_in_root(host_fs::open_dir(volume_dir)?, Path::new(path), FILE_BYTES_MAX)?;

@@ -1,215 +1,179 @@
-//! Monitors node pressure and reclaims resources: unused images first, then one pod at a time.
+//! Monitors node pressure and reclaims resources: the files of terminated pods and unused images first, then one pod
+//! at a time.
 //!
 //! `plan-pods` makes the decisions. Pod usage is measured only under pressure, and for pods with ephemeral storage
 //! limits.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-use std::time::Duration;
+mod observe;
+mod open_files;
+mod usage;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
-use coracle_host::{fs as host_fs, info};
 use coracle_plan_pods::Ended;
 use coracle_plan_pods::eviction::{
-    Candidate, ContainerUsage, Observation, Observations, PodUsage, Pressure, Shortage, Signal, Threshold, choose,
-    has_storage_limits, over_limit, shortages,
+    Candidate, Monitor, PodUsage, Shortage, Signal, choose, has_storage_limits, over_limit,
 };
-use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use coracle_tasks::warn_limited;
+use k8s_openapi::api::core::v1::Pod;
+use tokio::sync::oneshot;
 
-use crate::context::{Context, Ctx};
+use crate::context::Ctx;
+use crate::gc;
 use crate::metrics::EVICTIONS;
-use crate::source::Snapshot;
-use crate::{Config, gc};
+pub(crate) use usage::{Files, measure_files};
 
-/// Source: kubelet `evictionMonitoringPeriod`.
-const MONITOR_INTERVAL: Duration = Duration::from_secs(10);
-/// The percentage of PIDs that must stay free.
-const PIDS_FREE_PERCENT_MIN: u64 = 5;
-const INODES_FREE_PERCENT_MIN: u64 = 5;
-/// How long to wait for an evicted pod before evicting another. Source: kubelet `podCleanupTimeout`.
-const TERMINATION_WAIT_MAX: Duration = Duration::from_secs(30);
+/// How long to wait for pods to free their resources. Source: kubelet `podCleanupTimeout`.
+const CLEANUP_WAIT_MAX: Duration = Duration::from_secs(30);
+/// The pause after an eviction. Some file systems free the space of deleted files in the background.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(ctx: Ctx) {
-    let mut pressure = Pressure::default();
-    // Pods that have been evicted and are still terminating.
-    let mut evicted: BTreeSet<String> = BTreeSet::new();
-    let thresholds = thresholds(&ctx.config);
-    let mut ticks = tokio::time::interval(MONITOR_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let monitor = Monitor::new(&ctx.config.eviction, ctx.config.enforce_node_allocatable);
+    let mut manager = Manager { ctx, monitor, evicted: BTreeSet::new() };
     loop {
-        ticks.tick().await;
-        let found = shortages(&thresholds, &observe(&ctx).await);
-        let transition = ctx.config.eviction_pressure_transition;
-        ctx.admission.set_pressure(pressure.conditions(&found, transition, Timestamp::now()));
-        evicted.retain(|uid| ctx.admission.holds(uid));
-        if enforce_limits(&ctx, &mut evicted).await {
-            continue;
+        let interval = manager.ctx.config.monitor_interval;
+        let has_evicted = manager.synchronize().await;
+        tokio::time::sleep(if has_evicted { SETTLE_TIME.min(interval) } else { interval }).await;
+    }
+}
+
+struct Manager {
+    ctx: Ctx,
+    monitor: Monitor,
+    /// The UIDs of evicted pods that are still terminating.
+    evicted: BTreeSet<String>,
+}
+
+/// A pod with its usage.
+struct Measured {
+    pod: Arc<Pod>,
+    usage: PodUsage,
+    is_active: bool,
+}
+
+impl Measured {
+    fn candidate(&self) -> Candidate<'_> {
+        Candidate { pod: &self.pod, usage: &self.usage, is_active: self.is_active }
+    }
+}
+
+impl Manager {
+    /// Checks the signals and limits once. Returns whether a pod was evicted.
+    async fn synchronize(&mut self) -> bool {
+        let shortages = self.shortages().await;
+        self.evicted.retain(|uid| self.ctx.admission.holds(uid));
+        // Before all pods are known, the wrong one would be chosen. Without the API server, only static pods are known,
+        // which are never evicted.
+        if !self.ctx.workers.is_complete() {
+            return false;
         }
-        if let Some(shortage) = found.first() {
-            reclaim(&ctx, shortage, &thresholds).await;
+        if self.enforce_limits().await {
+            return true;
+        }
+        match shortages.first() {
+            Some(shortage) => self.reclaim(shortage.signal).await,
+            None => false,
         }
     }
-}
 
-fn thresholds(config: &Config) -> Vec<Threshold> {
-    let disk = |signal| Threshold {
-        signal,
-        percent: config.eviction_disk_available_percent,
-        max: config.eviction_disk_available,
-    };
-    let share = |signal, percent| Threshold { signal, percent, max: u64::MAX };
-    vec![
-        Threshold { signal: Signal::MemoryAvailable, percent: 100, max: config.eviction_memory_available },
-        disk(Signal::NodeFsAvailable),
-        disk(Signal::ImageFsAvailable),
-        share(Signal::NodeFsInodesFree, INODES_FREE_PERCENT_MIN),
-        share(Signal::ImageFsInodesFree, INODES_FREE_PERCENT_MIN),
-        share(Signal::PidAvailable, PIDS_FREE_PERCENT_MIN),
-    ]
-}
-
-async fn observe(ctx: &Context) -> Observations {
-    let memory = Observation { available: info::memory_available(), capacity: ctx.machine.memory };
-    let mut found = Observations::from([(Signal::MemoryAvailable, memory)]);
-    let node = info::statfs(&ctx.config.root_dir).unwrap_or_default();
-    add_disk(&mut found, node, [Signal::NodeFsAvailable, Signal::NodeFsInodesFree]);
-    if let Some(path) = ctx.images.fs_path().await
-        && !host_fs::same_file_system(Path::new(&path), &ctx.config.root_dir)
-        && let Ok(stat) = info::statfs(Path::new(&path))
-    {
-        add_disk(&mut found, stat, [Signal::ImageFsAvailable, Signal::ImageFsInodesFree]);
+    /// Measures the signals and updates the node's conditions.
+    async fn shortages(&mut self) -> Vec<Shortage> {
+        let observations = observe::observe(&self.ctx).await;
+        let shortages = self.monitor.update(&observations, Instant::now());
+        self.ctx.admission.set_pressure(self.monitor.conditions());
+        shortages
     }
-    if let Some((used, max)) = info::pid_usage() {
-        let available = max.saturating_sub(used);
-        found.insert(Signal::PidAvailable, Observation { available, capacity: max });
-    }
-    found
-}
 
-/// File systems without an inode limit report zero inodes.
-fn add_disk(found: &mut Observations, stat: info::FsStat, [bytes, inodes]: [Signal; 2]) {
-    if stat.capacity > 0 {
-        found.insert(bytes, Observation { available: stat.available, capacity: stat.capacity });
-    }
-    if stat.inodes > 0 {
-        found.insert(inodes, Observation { available: stat.inodes_free, capacity: stat.inodes });
-    }
-}
-
-/// Returns the pods that hold resources, by UID.
-fn active(ctx: &Context) -> BTreeMap<String, Snapshot> {
-    let mut all = ctx.workers.snapshots();
-    all.retain(|uid, snapshot| snapshot.pod.is_some() && ctx.admission.holds(uid));
-    all
-}
-
-/// Evicts pods that exceed their ephemeral storage limits. Returns whether any pod does.
-async fn enforce_limits(ctx: &Ctx, evicted: &mut BTreeSet<String>) -> bool {
-    let mut any = false;
-    for (uid, snapshot) in active(ctx) {
-        let Some(pod) = snapshot.pod.clone().filter(|pod| has_storage_limits(pod)) else { continue };
-        let usage = measure(ctx, &pod, &snapshot).await;
-        if let Some(ended) = over_limit(&Candidate { pod: &pod, usage: &usage }) {
-            if evicted.insert(uid.clone()) {
-                evict(ctx, &uid, &pod, ended);
+    /// Evicts the pods that exceed their ephemeral storage limits. Returns whether there was one.
+    async fn enforce_limits(&mut self) -> bool {
+        let mut cleanups = Vec::new();
+        for (uid, snapshot) in self.ctx.workers.snapshots() {
+            let Some(pod) = snapshot.pod.filter(|pod| has_storage_limits(pod)) else { continue };
+            if !self.ctx.admission.holds(&uid) || self.evicted.contains(&uid) {
+                continue;
             }
-            any = true;
-        }
-    }
-    any
-}
-
-async fn reclaim(ctx: &Ctx, shortage: &Shortage, thresholds: &[Threshold]) {
-    let name = Some(ctx.config.node_name.clone());
-    let node =
-        ObjectReference { kind: Some("Node".to_owned()), name: name.clone(), uid: name, ..ObjectReference::default() };
-    let message = format!("Attempting to reclaim {}", shortage.signal.resource());
-    ctx.events.warning(&node, "EvictionThresholdMet", &message);
-    if shortage.signal.is_disk() {
-        gc::remove_unused_images(ctx).await;
-        let remaining = shortages(thresholds, &observe(ctx).await);
-        if !remaining.iter().any(|other| other.signal == shortage.signal) {
-            return;
-        }
-    }
-    let mut measured = Vec::new();
-    for (uid, snapshot) in active(ctx) {
-        let Some(pod) = snapshot.pod.clone() else { continue };
-        let usage = measure(ctx, &pod, &snapshot).await;
-        measured.push((uid, pod, usage));
-    }
-    let candidates: Vec<Candidate<'_>> = measured.iter().map(|(_, pod, usage)| Candidate { pod, usage }).collect();
-    let Some((uid, ended)) = choose(shortage, &candidates) else {
-        tracing::warn!(resource = shortage.signal.resource(), "node is under pressure but no pod can be evicted");
-        return;
-    };
-    if let Some((_, pod, _)) = measured.iter().find(|(other, ..)| *other == uid) {
-        evict(ctx, &uid, pod, ended);
-        ctx.metrics.increment(EVICTIONS, &[("eviction_signal", signal_name(shortage.signal))]);
-        let released = ctx.admission.wait_released(&uid);
-        if tokio::time::timeout(TERMINATION_WAIT_MAX, released).await.is_err() {
-            tracing::warn!(pod = pod.name(), "timed out waiting for evicted pod to terminate");
-        }
-    }
-}
-
-/// Returns the name that a kubelet configuration uses for the signal.
-fn signal_name(signal: Signal) -> &'static str {
-    match signal {
-        Signal::MemoryAvailable => "memory.available",
-        Signal::NodeFsAvailable => "nodefs.available",
-        Signal::NodeFsInodesFree => "nodefs.inodesFree",
-        Signal::ImageFsAvailable => "imagefs.available",
-        Signal::ImageFsInodesFree => "imagefs.inodesFree",
-        Signal::PidAvailable => "pid.available",
-    }
-}
-
-fn evict(ctx: &Ctx, uid: &str, pod: &Pod, ended: Ended) {
-    let Some(inbox) = ctx.workers.get(uid) else { return };
-    tracing::info!(pod = pod.name(), namespace = pod.namespace(), message = ended.message, "evicting pod");
-    inbox.post(|updates| updates.evict = Some(ended));
-}
-
-/// Measures a pod's usage of memory, processes and disk.
-async fn measure(ctx: &Ctx, pod: &Pod, snapshot: &Snapshot) -> PodUsage {
-    let mut usage = PodUsage::default();
-    let logs = ctx.pod_log_dir(pod);
-    for status in &snapshot.runtime.containers {
-        let Ok(stats) = ctx.runtime.container_stats(&status.id).await else { continue };
-        usage.memory += stats.memory_working_set;
-        usage.processes += stats.pids;
-        usage.disk += stats.writable_layer.used_bytes;
-        usage.inodes += stats.writable_layer.inodes_used;
-        let log = disk_usage(&logs.join(&stats.name)).await;
-        match usage.containers.iter_mut().find(|existing| existing.name == stats.name) {
-            // An earlier run of the same container: its logs are already counted.
-            Some(existing) => existing.disk += stats.writable_layer.used_bytes,
-            None => {
-                usage.disk += log.0;
-                usage.inodes += log.1;
-                let disk = stats.writable_layer.used_bytes + log.0;
-                let memory = stats.memory_working_set;
-                usage.containers.push(ContainerUsage { name: stats.name, memory, disk });
+            let usage = usage::measure(&self.ctx, &pod, &snapshot.runtime, None).await;
+            if let Some((kind, ended)) = over_limit(&Candidate { pod: &pod, usage: &usage, is_active: true }) {
+                cleanups.push(self.evict(&pod, kind, ended));
             }
         }
+        let has_evicted = !cleanups.is_empty();
+        wait_for(cleanups).await;
+        has_evicted
     }
-    let volumes = ctx.pod_dir(pod.uid()).join("volumes").join("kubernetes.io~empty-dir");
-    for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
-        if volume.empty_dir.as_ref().is_none_or(|empty_dir| !empty_dir.medium.as_deref().unwrap_or_default().is_empty())
-        {
-            continue;
+
+    /// Frees what no pod needs and, if that is not enough, evicts one pod. Returns whether it did.
+    async fn reclaim(&mut self, signal: Signal) -> bool {
+        let ctx = self.ctx.clone();
+        let message = format!("Attempting to reclaim {}", signal.resource());
+        ctx.events.warning(&ctx.node_reference(), "EvictionThresholdMet", &message);
+        // Measured first: a pod that terminates from here on either has its files freed below or is still a candidate.
+        let mut measured = Vec::new();
+        for (uid, snapshot) in ctx.workers.snapshots() {
+            let (Some(pod), is_active) = (snapshot.pod, ctx.admission.holds(&uid)) else { continue };
+            if is_active || (signal.is_disk() && !snapshot.runtime.containers.is_empty()) {
+                let usage = usage::measure(&ctx, &pod, &snapshot.runtime, Some(signal)).await;
+                measured.push(Measured { pod, usage, is_active });
+            }
         }
-        let (bytes, inodes) = disk_usage(&volumes.join(&volume.name)).await;
-        usage.disk += bytes;
-        usage.inodes += inodes;
-        usage.volumes.insert(volume.name.clone(), bytes);
+        if signal.is_disk() {
+            self.free_disk(signal).await;
+        }
+        let Some(shortage) = self.shortages().await.into_iter().find(|shortage| shortage.signal == signal) else {
+            return false;
+        };
+        let candidates: Vec<_> = measured.iter().map(Measured::candidate).collect();
+        let Some((uid, ended)) = choose(&shortage, &candidates) else {
+            warn_limited!(%signal, "the node is under pressure, but no pod can be evicted to relieve it");
+            return false;
+        };
+        let Some(chosen) = measured.iter().find(|each| each.pod.uid() == uid) else { return false };
+        wait_for(vec![self.evict(&chosen.pod, signal.name(), ended)]).await;
+        true
     }
-    usage
+
+    /// Removes the containers and logs of terminated pods, the files of deleted ones, and then unused images.
+    async fn free_disk(&self, signal: Signal) {
+        let ctx = &self.ctx;
+        let terminated = ctx.workers.snapshots().into_iter().filter(|(uid, snapshot)| {
+            let runtime = &snapshot.runtime;
+            !ctx.admission.holds(uid) && !runtime.has_running() && !runtime.sandboxes.is_empty()
+        });
+        wait_for(terminated.map(|(uid, _)| request_cleanup(ctx, &uid, None)).collect()).await;
+        gc::remove_orphaned_dirs(ctx).await;
+        if observe::holds_images(ctx, signal).await {
+            gc::remove_unused_images(ctx).await;
+        }
+    }
+
+    /// `kind` is the signal or the limit, as a metric label.
+    fn evict(&mut self, pod: &Pod, kind: &'static str, ended: Ended) -> oneshot::Receiver<()> {
+        if self.evicted.insert(pod.uid().to_owned()) {
+            tracing::info!(pod = pod.name(), namespace = pod.namespace(), message = ended.message, "evicting pod");
+            self.ctx.metrics.increment(EVICTIONS, &[("eviction_signal", kind)]);
+        }
+        request_cleanup(&self.ctx, pod.uid(), Some(ended))
+    }
 }
 
-async fn disk_usage(path: &Path) -> (u64, u64) {
-    let path = path.to_owned();
-    tokio::task::spawn_blocking(move || host_fs::disk_usage(&path)).await.unwrap_or_default()
+/// Asks a pod's worker to free the pod's files once it has terminated. The channel closes when that is done.
+fn request_cleanup(ctx: &Ctx, uid: &str, evict: Option<Ended>) -> oneshot::Receiver<()> {
+    let (sender, receiver) = oneshot::channel();
+    if let Some(inbox) = ctx.workers.get(uid) {
+        inbox.post(|updates| {
+            updates.free_disk = Some(sender);
+            updates.evict = evict.or(updates.evict.take());
+        });
+    }
+    receiver
+}
+
+async fn wait_for(cleanups: Vec<oneshot::Receiver<()>>) {
+    if tokio::time::timeout(CLEANUP_WAIT_MAX, futures::future::join_all(cleanups)).await.is_err() {
+        tracing::warn!("timed out waiting for terminated pods to free their resources");
+    }
 }

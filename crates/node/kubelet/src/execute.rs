@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use coracle_cri::{Image, RuntimeEvent};
+use coracle_cri::{Image, PodSandboxConfig, RuntimeEvent};
 use coracle_plan_pods::resources::pod_resources;
 use coracle_plan_pods::{ContainerKind, Plan, Start, Update, Waiting, is_sidecar};
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Container;
 
 use crate::container::{self, ContainerInputs, from_ephemeral};
+use crate::context::blocking;
 use crate::fieldpath::find_container;
 use crate::images::with_default_tag;
 use crate::metrics::CGROUP_MANAGER_DURATION;
@@ -157,24 +157,15 @@ impl Worker {
     }
 
     async fn create_sandbox(&mut self, attempt: u32) -> bool {
-        let prepared = match sandbox::config_for(&self.ctx, &self.pod, attempt) {
-            Ok(config) => {
-                let handler = match self.runtime_handler().await {
-                    Ok(handler) => handler,
-                    Err(error) => return self.sandbox_failed(&error.to_string()),
-                };
-                self.ctx
-                    .config
-                    .logs
-                    .create_pod_dir(&self.pod)
-                    .map_err(|error| error.to_string())
-                    .map(|()| (config, handler))
-            }
-            Err(error) => Err(error.to_string()),
+        let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
+        let prepared = async {
+            let (config, handler) = (self.sandbox_config(attempt).await?, self.runtime_handler().await?);
+            let created = blocking(move || ctx.config.logs.create_pod_dir(&pod)).await;
+            created.map(|()| (config, handler)).map_err(|error| crate::Error::message(error.to_string()))
         };
-        let (config, handler) = match prepared {
+        let (config, handler) = match prepared.await {
             Ok(prepared) => prepared,
-            Err(error) => return self.sandbox_failed(&error),
+            Err(error) => return self.sandbox_failed(&error.to_string()),
         };
         if let Err(error) = sandbox::create_cgroup(&self.ctx, &config).await {
             return self.sandbox_failed(&error);
@@ -189,6 +180,11 @@ impl Worker {
             }
             Err(error) => self.sandbox_failed(&error.to_string()),
         }
+    }
+
+    async fn sandbox_config(&self, attempt: u32) -> crate::Result<PodSandboxConfig> {
+        let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
+        blocking(move || sandbox::config_for(&ctx, &pod, attempt)).await
     }
 
     fn sandbox_failed(&self, error: &str) -> bool {
@@ -224,7 +220,7 @@ impl Worker {
             return Ok(true);
         }
         if let Some(ended) = start.ended {
-            self.backoff.raise(&start.backoff_key, ended, Timestamp::now());
+            self.backoff.raise(&start.backoff_key, ended, Instant::now());
         }
         let resolved = match self.ensure_image(container, Some(container)).await? {
             Ok(resolved) => resolved,
@@ -233,7 +229,7 @@ impl Worker {
         if let Err(waiting) = self.missing_image_volume(container, image_volumes) {
             return Ok(self.set_waiting(container, waiting, true));
         }
-        let attempt = self.attempt_of(start, container);
+        let attempt = self.attempt_of(start, container).await;
         let id = match self.create_and_start(container, attempt, resolved, image_volumes).await {
             Ok(id) => id,
             Err(waiting) => return Ok(self.set_waiting(container, waiting, false)),
@@ -250,18 +246,20 @@ impl Worker {
 
     /// Returns the restart count for a new container. If the runtime has no earlier run, as after a reboot, the log
     /// files give it.
-    fn attempt_of(&self, start: &Start, container: &Container) -> u32 {
+    async fn attempt_of(&self, start: &Start, container: &Container) -> u32 {
         if self.runtime.latest(&container.name).is_some() {
             return start.attempt;
         }
         let dir = self.ctx.pod_log_dir(&self.pod).join(&container.name);
-        let names = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
-        let number = |name: std::ffi::OsString| name.to_str()?.split('.').next()?.parse::<u32>().ok();
-        names.filter_map(number).max().map_or(start.attempt, |last| last.saturating_add(1))
+        let last = blocking(move || {
+            let names = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
+            names.filter_map(|name| name.to_str()?.split('.').next()?.parse::<u32>().ok()).max()
+        });
+        last.await.map_or(start.attempt, |last| last.saturating_add(1))
     }
 
     /// Marks a container as in CrashLoopBackOff, with one event per back-off.
-    fn hold(&mut self, container: &Container, until: Timestamp, message: &str) {
+    fn hold(&mut self, container: &Container, until: Instant, message: &str) {
         let waiting = Waiting { reason: "CrashLoopBackOff".to_owned(), message: message.to_owned() };
         self.waiting.insert(container.name.clone(), waiting);
         if self.reported_backoffs.insert(container.name.clone(), until) == Some(until) {
@@ -327,7 +325,7 @@ impl Worker {
         if let Err(failure) = self.ctx.devices.apply(&self.pod, container, &mut config).await {
             return failed(failure.reason, failure.message);
         }
-        let sandbox_config = match sandbox::config_for(&self.ctx, &self.pod, sandbox.metadata.attempt) {
+        let sandbox_config = match self.sandbox_config(sandbox.metadata.attempt).await {
             Ok(config) => config,
             Err(error) => return failed("CreateContainerConfigError", error.to_string()),
         };
@@ -393,6 +391,7 @@ impl Worker {
                 let message =
                     format!("Container image {requested:?} already present on machine and can be accessed by the pod");
                 self.ctx.normal(&self.pod, event_container, "Pulled", &message);
+                self.ctx.images.ages().touch(&found.id, Instant::now());
                 return Ok(Ok(ResolvedImage { id: found.id.clone(), image: found }));
             }
             if policy == "Never" {
@@ -416,7 +415,7 @@ impl Worker {
         event_container: Option<&Container>,
     ) -> Result<Result<ResolvedImage, Waiting>, Interrupted> {
         let failed = |reason: &str, message: String| Ok(Err(Waiting { reason: reason.to_owned(), message }));
-        if self.pull_backoff.hold_since_raised(image, Timestamp::now()).is_some() {
+        if self.pull_backoff.hold_since_raised(image, Instant::now()).is_some() {
             let mut message = format!("Back-off pulling image {requested:?}");
             self.ctx.normal(&self.pod, event_container, "BackOff", &message);
             if let Some(previous) = self.pull_errors.get(image) {
@@ -438,13 +437,14 @@ impl Worker {
             Err(error) => {
                 let message = format!("Failed to pull image {requested:?}: {error}");
                 self.ctx.warning(&self.pod, event_container, "Failed", &message);
-                let now = Timestamp::now();
+                let now = Instant::now();
                 self.pull_backoff.raise(image, now, now);
                 self.pull_errors.insert(image.to_owned(), format!("ErrImagePull: {error}"));
                 return failed("ErrImagePull", error.to_string());
             }
         };
         self.pull_errors.remove(image);
+        self.ctx.images.ages().touch(&pulled.id, Instant::now());
         let found = match self.ctx.images.status(&pulled.id).await {
             Ok(found) => found.unwrap_or_default(),
             Err(error) => return failed("ImageInspectError", error.to_string()),

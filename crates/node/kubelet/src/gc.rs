@@ -1,26 +1,30 @@
-//! Periodic log rotation, and garbage collection of images and orphaned pod directories.
+//! Periodic log rotation, and garbage collection of images, dead containers and orphaned pod directories.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
+use std::time::Instant;
 
-use coracle_cri::Image;
+use coracle_cri::ContainerState;
+use coracle_plan_pods::gc::UnusedImage;
+use coracle_tasks::warn_limited;
 
-use crate::context::{Context, Ctx};
-use crate::{logs, volumes};
+use crate::context::{Context, Ctx, blocking};
+use crate::metrics::IMAGES_COLLECTED;
+use crate::{cleanup, logs, volumes};
 
-/// Source: kubelet `containerLogMonitorInterval`.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// The number of log intervals per image garbage collection. Source: kubelet `ImageGCPeriod`, 5 minutes.
+/// The number of monitor intervals per image garbage collection. Source: kubelet `ImageGCPeriod`, 5 minutes.
 const ROUNDS_PER_IMAGE_GC: u64 = 30;
+/// Source: kubelet `ContainerGCPeriod`, 1 minute.
+const ROUNDS_PER_CONTAINER_GC: u64 = 6;
+
 pub(crate) async fn run(ctx: Ctx) {
-    let mut ticks = tokio::time::interval(LOG_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut round: u64 = 0;
-    loop {
-        ticks.tick().await;
-        round += 1;
+    let mut exits = BTreeMap::new();
+    for round in 1_u64.. {
+        tokio::time::sleep(ctx.config.monitor_interval).await;
         logs::rotate_all(&ctx).await;
+        if round.is_multiple_of(ROUNDS_PER_CONTAINER_GC) {
+            collect_containers(&ctx, &mut exits).await;
+        }
         if round.is_multiple_of(ROUNDS_PER_IMAGE_GC) {
             collect_images(&ctx).await;
             remove_orphaned_dirs(&ctx).await;
@@ -28,61 +32,95 @@ pub(crate) async fn run(ctx: Ctx) {
     }
 }
 
-/// If disk usage is above the high threshold, removes unused images until it is expected to reach the low threshold.
-async fn collect_images(ctx: &Context) {
-    let Ok(usage) = ctx.images.service().image_fs_info().await else { return };
-    let Ok(stat) = coracle_host::info::statfs(Path::new(&usage.mountpoint)) else { return };
-    let used_percent = (stat.capacity.saturating_sub(stat.available)) * 100 / stat.capacity.max(1);
-    if used_percent < ctx.config.image_gc_high_percent || stat.available >= ctx.config.image_gc_disk_available {
+/// Applies the node's limit of dead containers, and their minimum age. Each worker applies the limit per container at
+/// once. `exits` holds when each dead container was first seen.
+async fn collect_containers(ctx: &Context, exits: &mut BTreeMap<String, Instant>) {
+    let (policy, now) = (&ctx.config.container_gc, Instant::now());
+    if policy.total_max.is_none() && policy.age_min.is_zero() {
         return;
     }
-    let target = stat.capacity / 100 * (100 - ctx.config.image_gc_low_percent);
-    let mut to_free = target.saturating_sub(stat.available);
-    for image in unused_images(ctx).await {
-        if to_free == 0 {
-            return;
-        }
-        match ctx.images.service().remove_image(&image.id).await {
-            Ok(()) => to_free = to_free.saturating_sub(image.size),
-            Err(error) => tracing::warn!(%error, image = image.id, "failed to remove unused image"),
-        }
+    let snapshots = ctx.workers.snapshots();
+    let pods: Vec<_> = snapshots.values().map(|snapshot| &*snapshot.runtime).collect();
+    let dead = pods.iter().flat_map(|pod| &pod.containers).filter(|each| each.state == ContainerState::Exited);
+    *exits = dead.map(|each| (each.id.clone(), exits.get(&each.id).copied().unwrap_or(now))).collect();
+    let excess = policy.excess(&pods, &|id| exits.get(id).map(|exit| now - *exit).unwrap_or_default());
+    for container in excess {
+        cleanup::remove_dead_container(ctx, container).await;
     }
 }
 
-/// Removes all unused images regardless of thresholds, to relieve disk pressure.
+/// Removes images that have reached the maximum age, then others while the disk usage is too high.
+async fn collect_images(ctx: &Context) {
+    let (expired, others): (Vec<_>, Vec<_>) = unused_images(ctx).await.into_iter().partition(|image| image.is_expired);
+    for image in &expired {
+        remove_image(ctx, image, "age").await;
+    }
+    let Some(path) = ctx.images.fs_path().await else { return };
+    let Ok(stat) = blocking(move || coracle_host::info::statfs(Path::new(&path))).await else { return };
+    let (wanted, mut freed) = (ctx.config.image_gc.bytes_to_free(stat.capacity, stat.available), 0);
+    for image in &others {
+        if freed < wanted && remove_image(ctx, image, "space").await {
+            freed += image.size;
+        }
+    }
+    if freed < wanted {
+        let percent = 100 - stat.available.min(stat.capacity) * 100 / stat.capacity.max(1);
+        let message = format!(
+            "Insufficient free disk space on the node's image filesystem ({percent}% of {:.1} GiB used). Failed to free \
+             sufficient space by deleting unused images (freed {freed} bytes). Investigate disk usage, as it could be \
+             used by active images, logs, volumes, or other data.",
+            stat.capacity as f64 / f64::from(1 << 30)
+        );
+        ctx.events.warning(&ctx.node_reference(), "FreeDiskSpaceFailed", &message);
+    }
+}
+
+/// Removes all unused images that have reached the minimum age, to relieve disk pressure.
 pub(crate) async fn remove_unused_images(ctx: &Context) {
     for image in unused_images(ctx).await {
-        if let Err(error) = ctx.images.service().remove_image(&image.id).await {
-            tracing::warn!(%error, image = image.id, "failed to remove unused image");
-        }
+        remove_image(ctx, &image, "space").await;
     }
 }
 
-async fn unused_images(ctx: &Context) -> Vec<Image> {
-    let Ok(images) = ctx.images.service().list_images().await else { return Vec::new() };
-    let Ok(containers) = ctx.runtime.list_containers().await else { return Vec::new() };
-    let used: BTreeSet<String> = containers
-        .into_iter()
-        .flat_map(|container| {
-            let volumes = container.mounts.into_iter().filter_map(|mount| mount.image);
-            volumes.chain([container.image_id, container.image_ref, container.image]).collect::<Vec<_>>()
-        })
-        .collect();
-    let is_used = |image: &Image| {
-        let names = image.repo_digests.iter().chain(&image.repo_tags);
-        image.pinned || used.contains(&image.id) || names.into_iter().any(|name| used.contains(name))
-    };
-    images.into_iter().filter(|image| !is_used(image)).collect()
+/// Returns whether the image was removed.
+async fn remove_image(ctx: &Context, image: &UnusedImage, reason: &'static str) -> bool {
+    let result = ctx.images.service().remove_image(&image.id).await;
+    match &result {
+        Ok(()) => {
+            tracing::info!(image = image.id, reason, "removed unused image");
+            ctx.metrics.increment(IMAGES_COLLECTED, &[("reason", reason)]);
+        }
+        Err(error) => {
+            warn_limited!(%error, image = image.id, "failed to remove unused image");
+            ctx.events.warning(&ctx.node_reference(), "ImageGCFailed", &error.to_string());
+        }
+    }
+    result.is_ok()
+}
+
+async fn unused_images(ctx: &Context) -> Vec<UnusedImage> {
+    let now = Instant::now();
+    match tokio::try_join!(ctx.images.service().list_images(), ctx.runtime.list_containers()) {
+        Ok((images, containers)) => ctx.images.ages().unused(&ctx.config.image_gc, &images, &containers, now),
+        Err(error) => {
+            warn_limited!(%error, "failed to find unused images");
+            Vec::new()
+        }
+    }
 }
 
 /// Removes pod directories that a crash left behind.
-async fn remove_orphaned_dirs(ctx: &Context) {
-    for error in ctx.config.logs.remove_where(|uid| ctx.workers.is_gone(uid)) {
-        tracing::warn!(%error, "failed to remove the logs of a deleted pod");
-    }
-    let Ok(entries) = std::fs::read_dir(ctx.pods_dir()) else { return };
-    for entry in entries.flatten() {
-        let uid = entry.file_name().to_string_lossy().into_owned();
+pub(crate) async fn remove_orphaned_dirs(ctx: &Ctx) {
+    let shared = ctx.clone();
+    let uids: Vec<String> = blocking(move || {
+        for error in shared.config.logs.remove_where(|uid| shared.workers.is_gone(uid)) {
+            tracing::warn!(%error, "failed to remove the logs of a deleted pod");
+        }
+        let entries = std::fs::read_dir(shared.pods_dir()).into_iter().flatten().flatten();
+        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+    })
+    .await;
+    for uid in uids {
         // The volumes of a CSI driver are unpublished by their own tasks, which may wait for the driver.
         if ctx.workers.is_gone(&uid) && !ctx.csi.has_pod(&uid) {
             crate::sandbox::remove_cgroup(ctx, &uid).await;

@@ -1,10 +1,12 @@
 //! Pulls container images that are not present, with limited concurrency.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use coracle_cri::{Image, ImageService};
+use coracle_plan_pods::gc::ImageAges;
+use coracle_tasks::Task;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use tokio::sync::Semaphore;
@@ -18,6 +20,7 @@ pub(crate) struct ImagePuller {
     running: Arc<Mutex<HashMap<PullKey, Pull>>>,
     fs_path: tokio::sync::OnceCell<String>,
     records: Arc<PullRecords>,
+    ages: Mutex<ImageAges>,
 }
 
 /// An image, and the hash of the credentials.
@@ -33,10 +36,20 @@ pub(crate) struct Pulled {
 }
 
 impl ImagePuller {
-    pub(crate) fn new(service: Arc<dyn ImageService>, parallel_max: usize, records: PullRecords) -> Self {
+    pub(crate) fn new(
+        service: Arc<dyn ImageService>,
+        parallel_max: usize,
+        records: PullRecords,
+        ages: ImageAges,
+    ) -> Self {
         let permits = Arc::new(Semaphore::new(parallel_max.max(1)));
         let (fs_path, records) = (tokio::sync::OnceCell::new(), Arc::new(records));
-        Self { service, permits, running: Arc::default(), fs_path, records }
+        Self { service, permits, running: Arc::default(), fs_path, records, ages: Mutex::new(ages) }
+    }
+
+    /// Returns the record of when images were used.
+    pub(crate) fn ages(&self) -> MutexGuard<'_, ImageAges> {
+        self.ages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn service(&self) -> &Arc<dyn ImageService> {
@@ -88,7 +101,7 @@ impl ImagePuller {
     fn begin(&self, key: PullKey, credential: Option<Credential>) -> Pull {
         let (service, permits, running) = (self.service.clone(), self.permits.clone(), self.running.clone());
         let records = self.records.clone();
-        let task = tokio::spawn(async move {
+        let task = Task::finite("image pull", async move {
             let permit = permits.acquire_owned().await;
             let (pending_records, image) = (records.clone(), key.0.clone());
             let _ = tokio::task::spawn_blocking(move || pending_records.begin(&image)).await;
@@ -102,7 +115,7 @@ impl ImagePuller {
             running.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
             result.map(|id| Pulled { id, took })
         });
-        let joined = task.map(|joined| match joined {
+        let joined = task.spawn().map(|joined| match joined {
             Ok(result) => result,
             Err(error) => Err(coracle_cri::Error::Internal(format!("the pull was interrupted: {error}"))),
         });

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coracle_cri::ContainerState;
 use coracle_plan_pods::{KillReason, MINIMUM_GRACE_SECONDS, RuntimePod, grace_seconds, stop_order};
+use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -87,13 +88,15 @@ pub(crate) async fn kill_pod(
             let message = format!("Stopping container {name}");
             let target = KillTarget { id: container.id.clone(), container: container_of(pod, &name), name, message };
             let predecessor = before.clone();
-            members.spawn(stop(ctx.clone(), pod.clone(), target, pod_ip.to_owned(), deadline.clone(), predecessor));
+            let stopping = stop(ctx.clone(), pod.clone(), target, pod_ip.to_owned(), deadline.clone(), predecessor);
+            Task::request("container stop", stopping).spawn_in(&mut members);
         }
         let finished = done.clone();
-        tasks.spawn(async move {
+        Task::finite("container group stop", async move {
             while members.join_next().await.is_some() {}
             finished.cancel();
-        });
+        })
+        .spawn_in(&mut tasks);
         before = Some(done);
     }
     while tasks.join_next().await.is_some() {}
@@ -134,7 +137,8 @@ async fn stop(
         let stop_timeout = stop_timeout(*deadline.borrow_and_update());
         let (runtime, id) = (ctx.runtime.clone(), target.id.clone());
         // Spawned, so that the call completes even if the deadline changes.
-        let call = tokio::spawn(async move { runtime.stop_container(&id, stop_timeout).await });
+        let call =
+            Task::finite("StopContainer", async move { runtime.stop_container(&id, stop_timeout).await }).spawn();
         tokio::select! {
             result = call => {
                 let Ok(Err(error)) = result else { return true };

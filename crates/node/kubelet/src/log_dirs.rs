@@ -126,6 +126,12 @@ impl LogDirs {
 pub(crate) struct LogLinks(BTreeMap<String, PathBuf>);
 
 impl LogLinks {
+    /// Returns whether [`Self::sync`] has anything to do.
+    pub(crate) fn is_outdated(&self, containers: &[ContainerStatus]) -> bool {
+        let mut started = containers.iter().filter(|container| container.state != ContainerState::Created);
+        started.clone().count() != self.0.len() || started.any(|container| !self.0.contains_key(&container.id))
+    }
+
     /// Links the logs of containers that have started, and unlinks those of removed containers.
     pub(crate) fn sync(&mut self, dirs: &LogDirs, pod: &Pod, containers: &[ContainerStatus]) {
         self.0.retain(|id, link| {

@@ -17,7 +17,7 @@ use std::time::Duration;
 use coracle_api_types::Object;
 use coracle_client::metrics::{Histogram, Text, label};
 use coracle_plan_pods::ProbeKind;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 
 pub(crate) use instrumented::InstrumentedRuntime;
 
@@ -69,6 +69,9 @@ pub(crate) const STORAGE_OPERATION_DURATION: Family = histogram(
 pub(crate) const CSI_OPERATIONS: Family =
     histogram("csi_operations_seconds", "Duration of calls to CSI drivers.", STORAGE_OPERATION_DURATION.buckets);
 pub(crate) const EVICTIONS: Family = counter("kubelet_evictions", "Pods evicted, by eviction signal.");
+pub(crate) const IMAGES_COLLECTED: Family =
+    counter("kubelet_image_garbage_collected_total", "Images removed by garbage collection, by reason.");
+const TERMINATED_CONTAINERS: Family = counter("kubelet_terminated_containers_total", "Container terminations.");
 const RUNTIME_OPERATIONS: Family = counter("kubelet_runtime_operations_total", "Calls to the container runtime.");
 const RUNTIME_ERRORS: Family =
     counter("kubelet_runtime_operations_errors_total", "Calls to the container runtime that failed.");
@@ -167,6 +170,29 @@ impl Metrics {
         node.observe(RUNTIME_DURATION, &labels, duration);
     }
 
+    /// Counts the containers that are terminated in `new` and were not in `old`. Source: kubelet `updateStatusInternal`.
+    pub(crate) fn record_terminations(&self, old: &PodStatus, new: &PodStatus) {
+        fn ended(list: &Option<Vec<ContainerStatus>>) -> impl Iterator<Item = (&ContainerStatus, i32, &str)> {
+            list.iter().flatten().filter_map(|status| {
+                let end = status.state.as_ref()?.terminated.as_ref()?;
+                Some((status, end.exit_code, end.reason.as_deref().unwrap_or_default()))
+            })
+        }
+        for (kind, old, new) in [
+            ("container", &old.container_statuses, &new.container_statuses),
+            ("init_container", &old.init_container_statuses, &new.init_container_statuses),
+            ("ephemeral_container", &old.ephemeral_container_statuses, &new.ephemeral_container_statuses),
+        ] {
+            let is_new = |new: &ContainerStatus| {
+                ended(old).all(|(old, ..)| (&old.name, &old.container_id) != (&new.name, &new.container_id))
+            };
+            for (_, code, reason) in ended(new).filter(|(status, ..)| is_new(status)) {
+                let labels = [("container_type", kind), ("exit_code", &code.to_string()), ("reason", reason)];
+                self.increment(TERMINATED_CONTAINERS, &labels);
+            }
+        }
+    }
+
     /// Starts keeping series for a pod, until [`Self::remove_pod`].
     pub(crate) fn add_pod(&self, uid: &str) {
         self.lock().probes.entry(uid.to_owned()).or_default();
@@ -230,12 +256,14 @@ impl Metrics {
             CGROUP_MANAGER_DURATION,
             CSI_OPERATIONS,
             EVICTIONS,
+            IMAGES_COLLECTED,
             POD_START_DURATION,
             POD_WORKER_DURATION,
             RUNTIME_DURATION,
             RUNTIME_ERRORS,
             RUNTIME_OPERATIONS,
             STORAGE_OPERATION_DURATION,
+            TERMINATED_CONTAINERS,
         ] {
             out.family(family.name, family.kind, family.help);
             state.node.write_samples(out, family);
@@ -243,11 +271,13 @@ impl Metrics {
     }
 }
 
-/// Renders `/metrics/slis`. `/healthz` has one check, which passes whenever the server responds.
+/// Renders `/metrics/slis`.
 pub(crate) fn render_slis() -> String {
     let mut out = Text::default();
     let family = gauge("kubernetes_healthcheck", "Result of a health check: 1 if it passes.");
-    write_family(&mut out, family, [(labels(&[("name", "ping"), ("type", "healthz")]), 1)]);
+    let checks = crate::api::health::checks()
+        .map(|(name, failure)| (labels(&[("name", name), ("type", "healthz")]), u8::from(failure.is_none())));
+    write_family(&mut out, family, checks);
     process::write_start_time(&mut out);
     out.finish()
 }

@@ -8,3 +8,6 @@ pub(crate) mod resources;
 pub(crate) mod start;
 mod static_pods;
 mod status;
+
+/// Calls to the API server that fail for less than this are no warning.
+pub(crate) const QUIET_TIME: std::time::Duration = std::time::Duration::from_secs(5);

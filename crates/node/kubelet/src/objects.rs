@@ -66,14 +66,18 @@ impl<K: Object> ObjectCache<K> {
         let users: Arc<Mutex<BTreeSet<String>>> = Arc::default();
         let mut changes = informer.subscribe();
         let (subscribers, workers) = (users.clone(), self.workers.clone());
-        tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
-            loop {
-                changes.next().await;
-                for uid in locked(&subscribers).clone() {
-                    workers.wake(&uid);
+        coracle_tasks::Task::finite(
+            "watch of a pod's object",
+            stop.clone().run_until_cancelled_owned(async move {
+                loop {
+                    changes.next().await;
+                    for uid in locked(&subscribers).clone() {
+                        workers.wake(&uid);
+                    }
                 }
-            }
-        }));
+            }),
+        )
+        .spawn();
         Entry { informer, users, stop }
     }
 

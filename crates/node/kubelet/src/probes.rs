@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_plan_pods::{ProbeKind, ProbeRun, ProbeVerdict};
-use jiff::Timestamp;
+use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -34,8 +34,7 @@ pub(crate) struct ProbeSet {
 pub(crate) struct ProbeTarget<'a> {
     pub(crate) container: &'a Container,
     pub(crate) id: &'a str,
-    /// Nanoseconds since the epoch.
-    pub(crate) started_at: i64,
+    pub(crate) started_at: Instant,
     /// Its startup probe has succeeded, or it has none.
     pub(crate) started: bool,
 }
@@ -92,7 +91,8 @@ impl ProbeSet {
                     inbox: inbox.clone(),
                 };
                 let stop = CancellationToken::new();
-                tokio::spawn(stop.clone().run_until_cancelled_owned(prober.run(probed.started_at)));
+                // A pod controls what its probes read, so a panic must not end the process.
+                Task::request("probe", stop.clone().run_until_cancelled_owned(prober.run(probed.started_at))).spawn();
                 self.tasks.insert(key, stop.drop_guard());
             }
         }
@@ -115,11 +115,9 @@ struct Prober {
 }
 
 impl Prober {
-    async fn run(self, started_at: i64) {
-        let delay = i64::from(self.probe.initial_delay_seconds.unwrap_or(0).max(0));
-        let since = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX).saturating_sub(started_at);
-        let rest = delay.saturating_mul(1_000_000_000).saturating_sub(since);
-        tokio::time::sleep(Duration::from_nanos(u64::try_from(rest).unwrap_or(0))).await;
+    async fn run(self, started_at: Instant) {
+        let delay = Duration::from_secs(u64::try_from(self.probe.initial_delay_seconds.unwrap_or(0)).unwrap_or(0));
+        tokio::time::sleep_until((started_at + delay).into()).await;
         let period = u64::try_from(self.probe.period_seconds.unwrap_or(10).max(1)).unwrap_or(10);
         let mut ticks = tokio::time::interval(Duration::from_secs(period));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

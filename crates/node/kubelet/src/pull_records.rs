@@ -100,9 +100,14 @@ impl Access {
 impl PullRecords {
     /// Loads the records and drops those of images that are not in `present`.
     pub(crate) fn open(path: PathBuf, present: &[Image]) -> Self {
-        let mut state = State { records: read(&path), pulling: Vec::new() };
+        let stored: Option<Records> = read(&path);
+        let is_damaged = stored.is_none();
+        // Without records, any image that was not preloaded may be private, so its next user pulls it again.
+        let pulled = present.iter().filter(|image| !image.pinned && !image.repo_digests.is_empty());
+        let records = stored.unwrap_or_else(|| pulled.map(|image| (image.id.clone(), BTreeMap::new())).collect());
+        let mut state = State { records, pulling: Vec::new() };
         state.records.retain(|id, _| present.iter().any(|image| image.id == *id));
-        let interrupted = read::<Vec<String>>(&pulling_path(&path));
+        let interrupted = read::<Vec<String>>(&pulling_path(&path)).unwrap_or_default();
         for image in present {
             let mut names = image.repo_tags.iter().chain(&image.repo_digests);
             if names.any(|name| interrupted.iter().any(|other| is_same_image(name, other))) {
@@ -110,7 +115,7 @@ impl PullRecords {
             }
         }
         let records = Self { path, state: Mutex::new(state), writing: Mutex::default() };
-        if !interrupted.is_empty() {
+        if is_damaged || !interrupted.is_empty() {
             records.change(|_| true);
         }
         records
@@ -174,12 +179,12 @@ fn pulling_path(path: &Path) -> PathBuf {
     path.with_extension("pulling")
 }
 
-fn read<T: DeserializeOwned + Default>(path: &Path) -> T {
-    let Ok(text) = std::fs::read(path) else { return T::default() };
-    coracle_json::from_slice(&text).unwrap_or_else(|error| {
-        tracing::warn!(%error, path = %path.display(), "failed to parse image pull records");
-        T::default()
-    })
+/// Returns `None` if the file is damaged.
+fn read<T: DeserializeOwned + Default>(path: &Path) -> Option<T> {
+    let Ok(text) = std::fs::read(path) else { return Some(T::default()) };
+    coracle_json::from_slice(&text)
+        .inspect_err(|error| tracing::warn!(%error, path = %path.display(), "ignoring damaged image pull records"))
+        .ok()
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -257,6 +262,19 @@ mod tests {
         assert_eq!(open(&records), [true, false, true]);
         for _ in 0..2 {
             assert_eq!(open(&PullRecords::open(path.clone(), &present)), [true, false, true]);
+        }
+    }
+
+    #[test]
+    fn damaged_records_grant_no_access_to_pulled_images() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path().join("records");
+        std::fs::write(&path, "{").expect("write");
+        let image =
+            |id: &str, pinned| Image { id: id.into(), repo_digests: vec!["a@b".into()], pinned, ..Image::default() };
+        for _ in 0..2 {
+            let records = PullRecords::open(path.clone(), &[image("pulled", false), image("loaded", true)]);
+            assert_eq!(["pulled", "loaded"].map(|id| records.access(id, "a") == Access::Public), [false, true]);
         }
     }
 }

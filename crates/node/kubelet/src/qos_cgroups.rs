@@ -23,6 +23,8 @@ const DEBOUNCE: Duration = Duration::from_secs(1);
 pub(crate) async fn run(ctx: Ctx) {
     if let Err(error) = enforce_allocatable(&ctx).await {
         tracing::warn!(%error, "failed to limit the cgroup of pods to the node's allocatable resources");
+        let message = format!("Failed to update Node Allocatable Limits {:?}: {error}", ctx.config.cgroup_root);
+        ctx.events.warning(&ctx.node_reference(), "FailedNodeAllocatableEnforcement", &message);
     }
     let mut applied = None;
     loop {
@@ -35,8 +37,8 @@ pub(crate) async fn run(ctx: Ctx) {
             ctx.metrics.observe(CGROUP_MANAGER_DURATION, &[("operation_type", "update")], started.elapsed());
             match result {
                 Ok(Ok(())) => applied = Some(desired),
-                Ok(Err(error)) => tracing::warn!(%error, "failed to set CPU shares of QoS cgroups"),
-                Err(error) => tracing::warn!(%error, "failed to set CPU shares of QoS cgroups"),
+                Ok(Err(error)) => coracle_tasks::warn_limited!(%error, "failed to set CPU shares of QoS cgroups"),
+                Err(error) => coracle_tasks::warn_limited!(%error, "failed to set CPU shares of QoS cgroups"),
             }
         }
         ctx.workers.changed().await;
@@ -46,7 +48,8 @@ pub(crate) async fn run(ctx: Ctx) {
 
 async fn enforce_allocatable(ctx: &Context) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let tree = CgroupTree::of(&ctx.config);
-    let limits = Capacity::read(&ctx.config, &ctx.machine).pod_cgroup_limits(&ctx.config.reserved);
+    let reserved = if ctx.config.enforce_node_allocatable { ctx.config.reserved } else { crate::Reserved::default() };
+    let limits = Capacity::of(ctx).await.pod_cgroup_limits(&reserved);
     Ok(tokio::task::spawn_blocking(move || tree.apply(&tree.class_path(QosClass::Guaranteed), &limits)).await??)
 }
 

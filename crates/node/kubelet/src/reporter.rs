@@ -1,19 +1,18 @@
 //! Sends a pod's status to the API server, and deletes the pod once it has terminated.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_backoff::Backoff;
 use coracle_client::{Api, Client, DeleteParams, Patch, PatchParams};
 use coracle_json::{Map, Value};
+use coracle_tasks::{Warning, warn_failing};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::failures::Failures;
-
-const RETRY_FIRST: Duration = Duration::from_millis(100);
-const RETRY_MAX: Duration = Duration::from_secs(10);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
 /// The state to write to the API server.
 #[derive(Debug, Clone, Default)]
@@ -28,7 +27,7 @@ struct Desired {
 impl Desired {
     /// Returns whether to give up at this retry delay. A deletion is never abandoned, or the pod would stay forever.
     fn can_give_up(&self, retry: Duration) -> bool {
-        !self.delete && retry == RETRY_MAX
+        !self.delete && retry == RETRY.max
     }
 }
 
@@ -49,7 +48,7 @@ impl Reporter {
             version: 0,
             server_status: coracle_json::to_value(pod.status.clone().unwrap_or_default()).unwrap_or_default(),
         };
-        Self { desired, task: tokio::spawn(sender.run(receiver)) }
+        Self { desired, task: coracle_tasks::Task::finite("pod status", sender.run(receiver)).spawn() }
     }
 
     /// Creates a reporter for a static pod. Its mirror pod has a different UID and may be recreated.
@@ -63,7 +62,7 @@ impl Reporter {
             version: 0,
             server_status: Value::Null,
         };
-        Self { desired, task: tokio::spawn(sender.run(receiver)) }
+        Self { desired, task: coracle_tasks::Task::finite("pod status", sender.run(receiver)).spawn() }
     }
 
     pub(crate) fn report(&self, status: &PodStatus) {
@@ -104,15 +103,15 @@ struct Sender {
 
 impl Sender {
     async fn run(mut self, mut desired: watch::Receiver<Desired>) {
-        let mut retry = RETRY_FIRST;
-        let mut failures = Failures::default();
+        let mut retry = RETRY.first;
+        let warning = Warning::after(crate::node::QUIET_TIME);
         loop {
             let snapshot = desired.borrow_and_update().clone();
             match self.sync(&snapshot).await {
                 Ok(()) if snapshot.delete => return,
                 Ok(()) => {
-                    retry = RETRY_FIRST;
-                    failures.reset();
+                    retry = RETRY.first;
+                    warning.succeeded();
                     if desired.changed().await.is_err() {
                         return;
                     }
@@ -125,12 +124,10 @@ impl Sender {
                     }
                 }
                 Err(error) => {
-                    if failures.record(Instant::now()) {
-                        let (namespace, pod) = (&self.namespace, &self.name);
-                        tracing::warn!(namespace, pod, %error, "failed to update pod status; retrying");
-                    }
+                    let (namespace, pod) = (&self.namespace, &self.name);
+                    warn_failing!(warning, namespace, pod, %error, "failed to update pod status; retrying");
                     tokio::time::sleep(retry).await;
-                    retry = (retry * 2).min(RETRY_MAX);
+                    retry = RETRY.after(retry);
                     if desired.has_changed().is_err() && snapshot.can_give_up(retry) {
                         return;
                     }
@@ -304,7 +301,7 @@ mod tests {
     #[test]
     fn retries_deletion_indefinitely() {
         let waits = |delete, retry| !Desired { delete, ..Desired::default() }.can_give_up(retry);
-        assert!(waits(true, RETRY_MAX) && waits(false, RETRY_FIRST) && !waits(false, RETRY_MAX));
+        assert!(waits(true, RETRY.max) && waits(false, RETRY.first) && !waits(false, RETRY.max));
     }
 
     #[test]

@@ -58,6 +58,8 @@ pub(crate) struct PendingUpdates {
     /// Resources were freed, so a deferred resize may fit.
     pub(crate) resources_freed: bool,
     pub(crate) evict: Option<coracle_plan_pods::Ended>,
+    /// Once the pod has terminated, its containers and files are to be removed. Dropping the sender reports that.
+    pub(crate) free_disk: Option<tokio::sync::oneshot::Sender<()>>,
     /// A ConfigMap or Secret that the pod uses has changed.
     pub(crate) objects: bool,
 }

@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
 use coracle_host::info::FsStat;
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use crate::context::{Context, Ctx};
@@ -29,7 +28,11 @@ use crate::fieldpath::DownwardApiValues;
 use crate::metrics::STORAGE_OPERATION_DURATION;
 use crate::{Error, Result};
 
-pub(crate) use sub_path::{check as check_sub_path, prepare as prepare_sub_path};
+pub(crate) use atomic::{create_mount_point, sub_path as sub_path_of_files};
+pub(crate) use sub_path::{check as check_sub_path, detach as detach_sub_path, prepare as prepare_sub_path};
+
+/// The directory of `emptyDir` volumes in that of a pod.
+pub(crate) const EMPTY_DIRS: &str = "volumes/kubernetes.io~empty-dir";
 
 const HOST_PATH_PLUGIN: &str = "kubernetes.io/host-path";
 const SUB_PATH_RETRY: Duration = Duration::from_secs(10);
@@ -40,6 +43,10 @@ pub(crate) enum PreparedVolume {
     Directory {
         path: PathBuf,
         readonly: bool,
+    },
+    /// A directory that only the kubelet writes: a ConfigMap, Secret, projected or downward API volume.
+    Files {
+        path: PathBuf,
     },
     /// A raw block device.
     Device {
@@ -58,12 +65,12 @@ pub(crate) enum PreparedVolume {
 pub(crate) struct Volumes {
     pub(crate) by_name: BTreeMap<String, PreparedVolume>,
     /// When a projected token must next be refreshed.
-    pub(crate) refresh: Option<Timestamp>,
+    pub(crate) refresh: Option<Instant>,
 }
 
 impl Volumes {
     /// Merges the volumes that were refreshed. Those that failed are retried at `retry`, and no earlier.
-    pub(crate) fn renew_partly(&mut self, renewed: Self, retry: Timestamp) {
+    pub(crate) fn renew_partly(&mut self, renewed: Self, retry: Instant) {
         self.by_name.extend(renewed.by_name);
         self.refresh = Some(retry);
     }
@@ -198,11 +205,11 @@ async fn set_up_one(
     volume: &Volume,
     is_device: bool,
     downward_values: &DownwardApiValues,
-    refresh: &mut Option<Timestamp>,
+    refresh: &mut Option<Instant>,
     info: &mut VolumeInfo,
 ) -> Result<PreparedVolume> {
     if let Some(source) = &volume.empty_dir {
-        let path = volume_dir(ctx, pod, "kubernetes.io~empty-dir", &volume.name);
+        let path = ctx.pod_dir(pod.uid()).join(EMPTY_DIRS).join(&volume.name);
         let medium = empty_dir::Medium::of(source, pod, ctx.node.memory_capacity)?;
         let (target, group) = (path.clone(), fs_group(pod));
         blocking(move || empty_dir::set_up(&target, medium, group)).await?;
@@ -242,7 +249,7 @@ async fn set_up_one(
             atomic::write(&target, payload.files, set_ownership).map(drop)
         })
         .await?;
-        return Ok(PreparedVolume::Directory { path, readonly: true });
+        return Ok(PreparedVolume::Files { path });
     }
     Err(unsupported(volume, &[]))
 }
@@ -327,6 +334,12 @@ pub(crate) async fn tear_down_volumes(pod_dir: &Path) -> Result<()> {
         tear_down(pod_dir.join(dir)).await?;
     }
     Ok(())
+}
+
+/// Tears down the `emptyDir` volumes of a terminated pod, and the subPaths that would keep their files.
+pub(crate) async fn tear_down_empty_dirs(pod_dir: &Path) -> Result<()> {
+    tear_down(pod_dir.join("volume-subpaths")).await?;
+    tear_down(pod_dir.join(EMPTY_DIRS)).await
 }
 
 /// Unmounts everything below a pod's directory, then removes it. Nothing is removed if an unmount fails.
@@ -428,7 +441,8 @@ mod tests {
     /// Otherwise an overdue token would make the worker spin while another volume keeps failing.
     #[test]
     fn failed_refresh_is_retried_later() {
-        let at = |second| Timestamp::from_second(second).expect("time");
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
         let prepared = |name: &str| (name.to_owned(), PreparedVolume::Directory { path: name.into(), readonly: false });
         let mut volumes = Volumes { by_name: [prepared("a")].into(), refresh: Some(at(1)) };
         volumes.renew_partly(Volumes { by_name: [prepared("b")].into(), refresh: None }, at(9));

@@ -8,17 +8,19 @@ use std::time::{Duration, Instant};
 use coracle_api_types::Object;
 use coracle_cri::{ContainerState, ContainerStatus};
 use coracle_plan_pods::admission::Rejection;
+use coracle_plan_pods::eviction::EVICTED;
 use coracle_plan_pods::resize::{InProgress, Pending, is_in_progress, summary};
 use coracle_plan_pods::{
     Backoff, Ended, MINIMUM_GRACE_SECONDS, Probes, Resize, RuntimePod, View, Waiting, is_sidecar, plan, pod_status,
     rejected_status,
 };
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use crate::admission::Resized;
-use crate::context::Ctx;
+use crate::clock::{instant_of, sleep_until};
+use crate::context::{Ctx, blocking};
 use crate::execute::Interrupted;
 use crate::fieldpath::{DownwardApiValues, find_container};
 use crate::log_dirs::LogLinks;
@@ -32,9 +34,9 @@ use crate::{kill, termination};
 /// The initial and maximum delay between attempts to set up volumes. Source: upstream's `goroutinemap` backoff.
 const VOLUME_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(122));
 /// The delay after a sandbox or container fails to start. Source: kubelet `backOffPeriod`.
-const RETRY_SECONDS: i64 = 10;
+const RETRY_SECONDS: u64 = 10;
 /// The delay between attempts to reach a runtime that is down.
-const RUNTIME_RETRY_SECONDS: i64 = 2;
+const RUNTIME_RETRY_SECONDS: u64 = 2;
 /// The limit of plans executed in one sync.
 const CONSECUTIVE_PLANS_MAX: usize = 32;
 
@@ -47,7 +49,7 @@ enum Stage {
 
 /// The outcome of a sync: when to sync again at the latest, or that the pod is gone.
 enum Next {
-    At(Option<Timestamp>),
+    At(Option<Instant>),
     Done,
 }
 
@@ -85,12 +87,20 @@ pub(crate) struct Worker {
     volumes_stale: bool,
     volume_backoff: Backoff,
     terminated_statuses: BTreeMap<String, ContainerStatus>,
+    /// When each container started, and when each dead one was first seen to have exited, by ID.
+    starts: BTreeMap<String, Instant>,
+    pub(crate) exits: BTreeMap<String, Instant>,
+    /// The pod's `startTime` on the monotonic clock.
+    active_since: Option<Instant>,
+    /// The eviction manager waits for the pod's containers and files to be removed.
+    disk_request: Option<oneshot::Sender<()>>,
+    is_disk_freed: bool,
     /// After a failure, nothing is retried before this time unless something changes.
-    retry_at: Option<Timestamp>,
+    retry_at: Option<Instant>,
     /// When the worker got the pod, until the pod leaves the Pending phase.
     pending_since: Option<Instant>,
     /// The end of the last back-off that an event was emitted for, by container name.
-    pub(crate) reported_backoffs: BTreeMap<String, Timestamp>,
+    pub(crate) reported_backoffs: BTreeMap<String, Instant>,
 }
 
 impl Worker {
@@ -124,6 +134,11 @@ impl Worker {
             volumes_stale: true,
             volume_backoff: Backoff::new(VOLUME_BACKOFF.0, VOLUME_BACKOFF.1),
             terminated_statuses: BTreeMap::new(),
+            starts: BTreeMap::new(),
+            exits: BTreeMap::new(),
+            active_since: None,
+            disk_request: None,
+            is_disk_freed: false,
             retry_at: None,
             pending_since,
             reported_backoffs: BTreeMap::new(),
@@ -207,8 +222,18 @@ impl Worker {
     }
 
     pub(crate) fn drain_inbox(&mut self) {
-        let PendingUpdates { pod, mirror, gone, sandboxes, containers, verdicts, resources_freed, evict, objects } =
-            self.inbox.take();
+        let PendingUpdates {
+            pod,
+            mirror,
+            gone,
+            sandboxes,
+            containers,
+            verdicts,
+            resources_freed,
+            evict,
+            free_disk,
+            objects,
+        } = self.inbox.take();
         // A sandbox that fails to start can cause events itself, which must not cut the delay before the next attempt.
         let has_sandbox_event = !sandboxes.is_empty() && self.runtime.ready_sandbox().is_some();
         let mut needs_sync = objects || has_sandbox_event || !containers.is_empty() || !verdicts.is_empty();
@@ -235,7 +260,8 @@ impl Worker {
         add_new(&mut self.known_sandboxes, sandboxes);
         add_new(&mut self.known_containers, containers);
         self.take_verdicts(verdicts);
-        if let Some(ended) = evict {
+        self.disk_request = free_disk.or(self.disk_request.take());
+        if let Some(ended) = evict.filter(|_| self.stage == Stage::Active) {
             match &mut self.ended {
                 // It is already terminating, so only shorten the grace period.
                 Some(existing) => {
@@ -265,7 +291,7 @@ impl Worker {
         }
         let (allocated, resized) = self.ctx.admission.resize(&self.desired_pod);
         self.pod = allocated;
-        let (generation, since) = (self.desired_pod.metadata.generation, Timestamp::now());
+        let (generation, since) = (self.desired_pod.metadata.generation, self.ctx.config.clock.now());
         let is_infeasible = matches!(resized, Resized::Infeasible(_));
         match resized {
             Resized::Unchanged => self.resize.pending = None,
@@ -299,7 +325,7 @@ impl Worker {
 
     /// Records a resize error, and emits an event unless it is the same as the last one.
     pub(crate) fn resize_failed(&mut self, error: String) {
-        let (generation, since) = (self.pod.metadata.generation, Timestamp::now());
+        let (generation, since) = (self.pod.metadata.generation, self.ctx.config.clock.now());
         let progress = self.resize.in_progress.get_or_insert(InProgress { generation, since, error: None });
         if progress.error.as_ref() == Some(&error) {
             return;
@@ -322,6 +348,8 @@ impl Worker {
         if self.stage == Stage::Active {
             let deadline = self.check_deadline();
             self.publish();
+            // The first status sets the start time.
+            let deadline = deadline.or_else(|| self.check_deadline());
             let phase_ended = matches!(self.status.phase.as_deref(), Some("Succeeded" | "Failed"));
             if !self.should_terminate() && !phase_ended {
                 let wake = self.sync_running().await?;
@@ -334,16 +362,33 @@ impl Worker {
         if self.gone || self.pod.is_deleting() {
             return if self.clean_up().await { Ok(Next::Done) } else { retry() };
         }
-        Ok(Next::At(None))
+        if self.free_disk().await { Ok(Next::At(None)) } else { retry() }
+    }
+
+    /// Removes the containers and files of a terminated pod if it was evicted, or if the node needs the space. Its status
+    /// stays as it is. Returns `false` if the runtime is down.
+    async fn free_disk(&mut self) -> bool {
+        let is_evicted = self.status.reason.as_deref() == Some(EVICTED);
+        if self.disk_request.is_none() && (self.is_disk_freed || !is_evicted) {
+            return true;
+        }
+        if !self.remove_local_data().await {
+            return false;
+        }
+        self.refresh_runtime_status().await;
+        self.inbox.publish(&self.pod, &self.status, &self.runtime);
+        (self.disk_request, self.is_disk_freed) = (None, true);
+        true
     }
 
     /// Terminates the pod if its deadline has passed, and otherwise returns the deadline. Source:
     /// `PodSpec.activeDeadlineSeconds`.
-    fn check_deadline(&mut self) -> Option<Timestamp> {
-        let seconds = self.pod.spec.as_ref()?.active_deadline_seconds?;
+    fn check_deadline(&mut self) -> Option<Instant> {
         let start = self.status.start_time.as_ref()?.0;
-        let deadline = start.checked_add(SignedDuration::from_secs(seconds)).ok()?;
-        if Timestamp::now() < deadline {
+        let start = *self.active_since.get_or_insert_with(|| instant_of(&self.ctx.config.clock, start));
+        let seconds = self.pod.spec.as_ref()?.active_deadline_seconds?;
+        let deadline = start.checked_add(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))?;
+        if Instant::now() < deadline {
             return Some(deadline);
         }
         if self.ended.is_none() && !self.pod.is_deleting() {
@@ -356,14 +401,14 @@ impl Worker {
     }
 
     /// Syncs a pod that should be running. Returns when to sync again if no event arrives.
-    async fn sync_running(&mut self) -> Result<Option<Timestamp>, Interrupted> {
+    async fn sync_running(&mut self) -> Result<Option<Instant>, Interrupted> {
         if let Err(wake) = self.ensure_volumes().await? {
             return Ok(Some(wake));
         }
         if let Err(wake) = self.ensure_devices().await? {
             return Ok(earliest(Some(wake), self.volumes.refresh));
         }
-        if let Some(at) = self.retry_at.take_if(|at| *at > Timestamp::now()) {
+        if let Some(at) = self.retry_at.take_if(|at| *at > Instant::now()) {
             self.retry_at = Some(at);
             return Ok(earliest(Some(at), self.volumes.refresh));
         }
@@ -393,15 +438,15 @@ impl Worker {
             }
             if self.should_terminate() || matches!(self.status.phase.as_deref(), Some("Succeeded" | "Failed")) {
                 // The next sync terminates the pod.
-                return Ok(Some(Timestamp::now()));
+                return Ok(Some(Instant::now()));
             }
         }
         Ok(earliest(retry, self.volumes.refresh))
     }
 
     /// Sets up volumes, and refreshes them when their sources change. The inner error is the time to retry.
-    async fn ensure_volumes(&mut self) -> Result<Result<(), Timestamp>, Interrupted> {
-        let now = Timestamp::now();
+    async fn ensure_volumes(&mut self) -> Result<Result<(), Instant>, Interrupted> {
+        let now = Instant::now();
         let due = self.volumes.refresh.is_some_and(|refresh| refresh <= now);
         if !self.volumes_stale && !due {
             return Ok(Ok(()));
@@ -502,6 +547,8 @@ impl Worker {
         self.stage = Stage::Ended;
         self.publish();
         self.ctx.metrics.set_volumes(self.pod.uid(), Vec::new());
+        // Before the CSI drivers, which may take any time. If this fails, the caller tries again.
+        self.free_disk().await;
         volumes::unpublish(&self.ctx, self.pod.uid()).await;
         if let Err(error) = volumes::tear_down_volumes(&self.ctx.pod_dir(self.pod.uid())).await {
             tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
@@ -515,32 +562,6 @@ impl Worker {
         let is_static = self.pod.annotation("kubernetes.io/config.source").is_some_and(|source| source != "api");
         let forced = self.gone && !is_static;
         if forced { MINIMUM_GRACE_SECONDS } else { requested }
-    }
-
-    /// Removes the containers, sandboxes, volumes and logs of a deleted pod. Returns `false` if the runtime is down.
-    async fn clean_up(&mut self) -> bool {
-        for container in &self.runtime.containers {
-            if let Err(error) = self.ctx.runtime.remove_container(&container.id).await {
-                tracing::warn!(%error, id = container.id, "failed to remove container");
-            }
-        }
-        for sandbox in &self.runtime.sandboxes {
-            if let Err(error) = self.ctx.runtime.remove_pod_sandbox(&sandbox.id).await {
-                tracing::warn!(%error, id = sandbox.id, "failed to remove sandbox");
-                if is_down(&error) {
-                    return false;
-                }
-            }
-        }
-        volumes::unpublish(&self.ctx, self.pod.uid()).await;
-        crate::sandbox::remove_cgroup(&self.ctx, self.pod.uid()).await;
-        if let Err(error) = volumes::tear_down(self.ctx.pod_dir(self.pod.uid())).await {
-            tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
-        }
-        if let Err(error) = self.ctx.config.logs.remove_pod(&self.pod) {
-            tracing::warn!(%error, pod = self.pod.name(), "failed to remove pod logs");
-        }
-        true
     }
 
     /// Stops all containers and sandboxes without terminating the worker: before a new sandbox, or when nothing is left
@@ -596,9 +617,17 @@ impl Worker {
         self.known_containers = containers;
         found.sort();
         self.runtime = found;
-        self.prune_caches();
+        self.update_caches();
         self.remove_dead_containers().await;
-        self.log_links.sync(&self.ctx.config.logs, &self.pod, &self.runtime.containers);
+        if self.log_links.is_outdated(&self.runtime.containers) {
+            let (ctx, pod, containers) = (self.ctx.clone(), self.pod.clone(), self.runtime.containers.clone());
+            let mut links = std::mem::take(&mut self.log_links);
+            let sync = move || {
+                links.sync(&ctx.config.logs, &pod, &containers);
+                links
+            };
+            self.log_links = blocking(sync).await;
+        }
     }
 
     /// Returns a container's status. That of an exited container is cached, so its termination message is read only
@@ -618,32 +647,21 @@ impl Worker {
         Ok(status)
     }
 
-    fn prune_caches(&mut self) {
+    fn update_caches(&mut self) {
+        for container in &self.runtime.containers {
+            let id = container.id.clone();
+            if container.state == ContainerState::Exited {
+                self.exits.entry(id).or_insert_with(Instant::now);
+            } else if container.state == ContainerState::Running {
+                let started = Timestamp::from_nanosecond(container.started_at.into()).unwrap_or_default();
+                self.starts.entry(id).or_insert_with(|| instant_of(&self.ctx.config.clock, started));
+            }
+        }
         let known = &self.known_containers;
+        self.starts.retain(|id, _| known.contains(id));
+        self.exits.retain(|id, _| known.contains(id));
         self.terminated_statuses.retain(|id, _| known.contains(id));
         self.probes.retain(|id| known.iter().any(|other| other == id));
-    }
-
-    /// Removes exited containers, keeping the two newest of each name.
-    async fn remove_dead_containers(&mut self) {
-        let mut seen: BTreeMap<String, usize> = BTreeMap::new();
-        let mut excess = Vec::new();
-        for container in &self.runtime.containers {
-            let count = seen.entry(container.metadata.name.clone()).or_default();
-            *count += 1;
-            if *count > 2 && container.state == ContainerState::Exited {
-                excess.push((container.id.clone(), container.log_path.clone()));
-            }
-        }
-        for (id, log_path) in excess {
-            if let Err(error) = self.ctx.runtime.remove_container(&id).await {
-                tracing::warn!(%error, id, "failed to remove dead container");
-                continue;
-            }
-            crate::logs::remove(std::path::Path::new(&log_path));
-            self.known_containers.retain(|other| *other != id);
-            self.runtime.containers.retain(|other| other.id != id);
-        }
     }
 
     fn with_view<T>(&self, inspect: impl FnOnce(&View<'_>) -> T) -> T {
@@ -655,7 +673,9 @@ impl Worker {
             backoff: &self.backoff,
             resize: &self.resize,
             node: &self.ctx.node_info(),
-            now: Timestamp::now(),
+            now: self.ctx.config.clock.now(),
+            instant: Instant::now(),
+            exits: &self.exits,
         })
     }
 
@@ -664,7 +684,9 @@ impl Worker {
         let terminal = self.stage == Stage::Ended;
         self.check_resize();
         let mut status = match &self.ended {
-            Some(ended) if self.rejected => rejected_status(&self.desired_pod, &self.status, ended, Timestamp::now()),
+            Some(ended) if self.rejected => {
+                rejected_status(&self.desired_pod, &self.status, ended, self.ctx.config.clock.now())
+            }
             ended => self.with_view(|view| pod_status(view, &self.status, terminal, ended.as_ref())),
         };
         let has_devices = self.ctx.devices.concern(&self.pod);
@@ -683,6 +705,7 @@ impl Worker {
             {
                 reporter.report(&status);
             }
+            self.ctx.metrics.record_terminations(&self.status, &status);
             self.status = status;
         }
         self.inbox.publish(&self.pod, &self.status, &self.runtime);
@@ -703,7 +726,7 @@ impl Worker {
             targets.push(ProbeTarget {
                 container,
                 id: &latest.id,
-                started_at: latest.started_at,
+                started_at: self.starts.get(&latest.id).copied().unwrap_or_else(Instant::now),
                 started: status.started == Some(true),
             });
         }
@@ -757,7 +780,7 @@ impl Worker {
     }
 }
 
-fn is_down(error: &coracle_cri::Error) -> bool {
+pub(crate) fn is_down(error: &coracle_cri::Error) -> bool {
     matches!(error, coracle_cri::Error::Unavailable(_))
 }
 
@@ -769,16 +792,10 @@ fn add_new(list: &mut Vec<String>, more: Vec<String>) {
     }
 }
 
-fn earliest(a: Option<Timestamp>, b: Option<Timestamp>) -> Option<Timestamp> {
+fn earliest(a: Option<Instant>, b: Option<Instant>) -> Option<Instant> {
     [a, b].into_iter().flatten().min()
 }
 
-fn seconds_from_now(seconds: i64) -> Timestamp {
-    Timestamp::now().checked_add(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX)
-}
-
-pub(crate) async fn sleep_until(wake: Option<Timestamp>) {
-    let Some(wake) = wake else { return std::future::pending().await };
-    let left = wake.as_nanosecond() - Timestamp::now().as_nanosecond();
-    tokio::time::sleep(Duration::from_nanos(u64::try_from(left).unwrap_or(0))).await;
+fn seconds_from_now(seconds: u64) -> Instant {
+    Instant::now() + Duration::from_secs(seconds)
 }

@@ -2,112 +2,30 @@
 //!
 //! Reasons and messages match upstream's. Source: kubelet `eviction/eviction_manager.go`, `eviction/helpers.go`.
 
+mod monitor;
+mod policy;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use coracle_api_meta::Quantity;
-use coracle_api_meta::quantity::Format;
 use coracle_api_types::Object;
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::admission::is_critical;
 use crate::resources::{ResourceList, pod_requests, quantity};
 use crate::{Ended, is_sidecar};
 
-const EVICTED: &str = "Evicted";
-const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
+pub use monitor::{Monitor, Observation, Observations, Shortage};
+use policy::EPHEMERAL_STORAGE;
+pub use policy::{Amount, EvictionPolicy, PolicyError, Signal};
+
+/// The reason in the status of an evicted pod.
+pub const EVICTED: &str = "Evicted";
 /// The grace period of a hard eviction. Source: kubelet `immediateEvictionGracePeriodSeconds`.
 const GRACE_SECONDS: i64 = 1;
-
-/// An eviction signal, ordered from most to least urgent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Signal {
-    /// `memory.available`, in bytes.
-    MemoryAvailable,
-    /// `nodefs.available`: bytes on the kubelet's file system.
-    NodeFsAvailable,
-    /// `nodefs.inodesFree`: inodes on the kubelet's file system.
-    NodeFsInodesFree,
-    /// `imagefs.available`: bytes on the file system of the images.
-    ImageFsAvailable,
-    /// `imagefs.inodesFree`: inodes on the file system of the images.
-    ImageFsInodesFree,
-    /// `pid.available`: unused process IDs.
-    PidAvailable,
-}
-
-impl Signal {
-    /// Returns the name of the resource to reclaim.
-    #[must_use]
-    pub fn resource(self) -> &'static str {
-        match self {
-            Self::MemoryAvailable => "memory",
-            Self::NodeFsAvailable | Self::ImageFsAvailable => EPHEMERAL_STORAGE,
-            Self::NodeFsInodesFree | Self::ImageFsInodesFree => "inodes",
-            Self::PidAvailable => "pids",
-        }
-    }
-
-    /// Returns the node condition that the signal sets.
-    #[must_use]
-    pub fn condition(self) -> &'static str {
-        match self {
-            Self::MemoryAvailable => "MemoryPressure",
-            Self::PidAvailable => "PIDPressure",
-            _ => "DiskPressure",
-        }
-    }
-
-    /// Returns whether removing images can relieve the signal.
-    #[must_use]
-    pub fn is_disk(self) -> bool {
-        self.condition() == "DiskPressure"
-    }
-
-    fn text(self, amount: u64) -> String {
-        let format = match self.resource() {
-            "memory" | EPHEMERAL_STORAGE => Format::BinarySi,
-            _ => Format::DecimalSi,
-        };
-        Quantity::from_units(i64::try_from(amount).unwrap_or(i64::MAX), format).to_string()
-    }
-}
-
-/// The amount that must stay available: a percentage of capacity, capped at `max`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Threshold {
-    /// What is measured.
-    pub signal: Signal,
-    /// From 0 to 100.
-    pub percent: u64,
-    /// In the signal's unit.
-    pub max: u64,
-}
-
-/// The measured value of a signal, in bytes, inodes or PIDs.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Observation {
-    /// What is left.
-    pub available: u64,
-    /// What there is in all.
-    pub capacity: u64,
-}
-
-/// The measured values of all signals.
-pub type Observations = BTreeMap<Signal, Observation>;
-
-/// An eviction threshold that has been crossed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shortage {
-    /// What has run short.
-    pub signal: Signal,
-    /// The amount that must stay available, in the signal's unit.
-    pub threshold: u64,
-    /// The amount that is available.
-    pub available: u64,
-}
+/// A pod is not evicted for disk pressure while another one uses this many times as much.
+const NEGLIGIBLE_FACTOR: u64 = 100;
 
 /// The resource usage of one pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -137,71 +55,58 @@ pub struct ContainerUsage {
     pub disk: u64,
 }
 
-/// An active pod with its usage.
+/// A pod with its usage.
 #[derive(Debug, Clone, Copy)]
 pub struct Candidate<'a> {
     /// Its priority and requests affect its rank for eviction.
     pub pod: &'a Pod,
     /// What evicting it would free.
     pub usage: &'a PodUsage,
-}
-
-/// Keeps pressure conditions set for a transition period, so that they do not flap.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Pressure {
-    seen: BTreeMap<&'static str, Timestamp>,
-}
-
-impl Pressure {
-    /// Returns the node conditions that are true: those whose threshold is crossed now or was within `transition`.
-    pub fn conditions(&mut self, shortages: &[Shortage], transition: Duration, now: Timestamp) -> Vec<&'static str> {
-        self.seen.extend(shortages.iter().map(|shortage| (shortage.signal.condition(), now)));
-        self.seen.retain(|_, seen| seen.checked_add(transition).is_ok_and(|end| now < end));
-        self.seen.keys().copied().collect()
-    }
-}
-
-/// Returns the crossed thresholds, most urgent first.
-#[must_use]
-pub fn shortages(thresholds: &[Threshold], observations: &Observations) -> Vec<Shortage> {
-    let met = thresholds.iter().filter_map(|threshold| {
-        let Observation { available, capacity } = *observations.get(&threshold.signal)?;
-        let minimum = (capacity / 100 * threshold.percent).min(threshold.max);
-        (available < minimum).then_some(Shortage { signal: threshold.signal, threshold: minimum, available })
-    });
-    let mut met: Vec<Shortage> = met.collect();
-    met.sort_by_key(|shortage| shortage.signal);
-    met
+    /// False for a pod that has terminated, but whose files may still exist.
+    pub is_active: bool,
 }
 
 /// Returns the UID of the pod to evict, and its termination reason. Critical pods are never evicted.
+///
+/// Unlike upstream, this passes over pods whose disk usage is negligible beside that of another pod. Evicting them would
+/// free nothing, so one pod of high priority could otherwise get all others evicted before itself.
 #[must_use]
 pub fn choose(shortage: &Shortage, candidates: &[Candidate<'_>]) -> Option<(String, Ended)> {
-    let evictable = candidates.iter().filter(|candidate| !is_critical(candidate.pod));
-    let chosen = evictable.min_by_key(|candidate| rank(shortage.signal, candidate))?;
-    let ended = Ended {
-        reason: EVICTED.to_owned(),
-        message: message(shortage, chosen),
-        grace_seconds: Some(GRACE_SECONDS),
-        disrupted: true,
+    let signal = shortage.signal;
+    let largest = candidates.iter().map(|candidate| used(signal, candidate.usage)).max().unwrap_or(0);
+    let evictable = candidates.iter().filter(|candidate| {
+        let is_negligible = signal.is_disk() && used(signal, candidate.usage) < largest / NEGLIGIBLE_FACTOR;
+        candidate.is_active && !is_critical(candidate.pod) && !is_negligible
+    });
+    let chosen = evictable.min_by_key(|candidate| rank(signal, candidate))?;
+    let own_grace = chosen.pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
+    let grace_seconds = match shortage.pod_grace_seconds_max {
+        None => Some(GRACE_SECONDS),
+        Some(..0) => own_grace,
+        Some(max) => Some(own_grace.map_or(max, |own| own.min(max))),
     };
+    let ended =
+        Ended { reason: EVICTED.to_owned(), message: message(shortage, chosen), grace_seconds, disrupted: true };
     Some((chosen.pod.uid().to_owned(), ended))
+}
+
+fn used(signal: Signal, usage: &PodUsage) -> u64 {
+    match signal.resource() {
+        "memory" => usage.memory,
+        "pids" => usage.processes,
+        "inodes" => usage.inodes,
+        _ => usage.disk,
+    }
 }
 
 /// The lowest rank is evicted first. Pods are ordered by whether they exceed their requests, then by priority, then by
 /// how far they exceed them.
 fn rank(signal: Signal, candidate: &Candidate<'_>) -> (bool, i32, Reverse<i128>, String) {
-    let Candidate { pod, usage } = *candidate;
+    let Candidate { pod, usage, .. } = *candidate;
     let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or_default();
     let requests = pod_requests(pod);
-    let request = |name: &str| i128::from(quantity(Some(&requests), name).map_or(0, |quantity| quantity.value()));
-    let (used, requested) = match signal.resource() {
-        "memory" => (usage.memory, request("memory")),
-        "pids" => (usage.processes, 0),
-        "inodes" => (usage.inodes, 0),
-        _ => (usage.disk, request(EPHEMERAL_STORAGE)),
-    };
-    let above = i128::from(used) - requested;
+    let requested = quantity(Some(&requests), signal.resource()).map_or(0, |quantity| quantity.value());
+    let above = i128::from(used(signal, usage)) - i128::from(requested);
     let within = signal != Signal::PidAvailable && above <= 0;
     (within, priority, Reverse(above), pod.uid().to_owned())
 }
@@ -254,20 +159,17 @@ pub fn has_storage_limits(pod: &Pod) -> bool {
     sized.next().is_some() || containers(pod).any(|container| storage_limit(container).is_some())
 }
 
-/// Returns the termination reason for a pod that exceeds its own ephemeral storage limits.
+/// For a pod that exceeds its own ephemeral storage limits, returns the kind of limit as `kubelet_evictions` names it,
+/// and the termination reason.
 #[must_use]
-pub fn over_limit(candidate: &Candidate<'_>) -> Option<Ended> {
+pub fn over_limit(candidate: &Candidate<'_>) -> Option<(&'static str, Ended)> {
     if is_critical(candidate.pod) {
         return None;
     }
-    let description =
-        empty_dir_over(candidate).or_else(|| pod_over(candidate)).or_else(|| container_over(candidate))?;
-    Some(Ended {
-        reason: EVICTED.to_owned(),
-        message: description,
-        grace_seconds: Some(GRACE_SECONDS),
-        disrupted: false,
-    })
+    let (kind, message) = (empty_dir_over(candidate).map(|message| ("emptydirfs.limit", message)))
+        .or_else(|| pod_over(candidate).map(|message| ("ephemeralpodfs.limit", message)))
+        .or_else(|| container_over(candidate).map(|message| ("ephemeralcontainerfs.limit", message)))?;
+    Some((kind, Ended { reason: EVICTED.to_owned(), message, grace_seconds: Some(GRACE_SECONDS), disrupted: false }))
 }
 
 fn bytes(list: &ResourceList) -> u64 {
@@ -335,14 +237,9 @@ mod tests {
     }
 
     fn check(observation: (Signal, u64, u64), expected: Expect) {
-        let thresholds = [
-            Threshold { signal: Signal::PidAvailable, percent: 5, max: u64::MAX },
-            Threshold { signal: Signal::MemoryAvailable, percent: 100, max: 100 * MIB },
-            Threshold { signal: Signal::NodeFsAvailable, percent: 10, max: 1000 * MIB },
-            Threshold { signal: Signal::NodeFsInodesFree, percent: 5, max: u64::MAX },
-        ];
         let (signal, available, capacity) = observation;
-        let found = shortages(&thresholds, &[(signal, Observation { available, capacity })].into());
+        let observations = [(signal, Observation { available, capacity })].into();
+        let found = Monitor::new(&EvictionPolicy::default(), true).update(&observations, std::time::Instant::now());
         let pods = [
             (pod("within", 0, "500Mi", &json!({})), usage(400 * MIB, 400 * MIB, 90)),
             (pod("much", 0, "1Mi", &json!({})), usage(90 * MIB, 300 * MIB, 5)),
@@ -350,7 +247,8 @@ mod tests {
             (pod("important", 1000, "1Mi", &json!({})), usage(900 * MIB, 900 * MIB, 100)),
             (pod("critical", 2_000_000_000, "1Mi", &json!({})), usage(900 * MIB, 900 * MIB, 900)),
         ];
-        let candidates: Vec<Candidate<'_>> = pods.iter().map(|(pod, usage)| Candidate { pod, usage }).collect();
+        let candidates: Vec<Candidate<'_>> =
+            pods.iter().map(|(pod, usage)| Candidate { pod, usage, is_active: true }).collect();
         let text = match found.first().map(|shortage| choose(shortage, &candidates)) {
             None => "enough".to_owned(),
             Some(None) => "no candidate".to_owned(),
@@ -374,7 +272,7 @@ mod tests {
                 "much: The node was low on resource: ephemeral-storage. Threshold quantity: 400Mi, available: 10Mi. Container c was using 300Mi, request is 1Mi, has larger consumption of ephemeral-storage. "
             ],
         );
-        check((Signal::NodeFsAvailable, 1001 * MIB, 400_000 * MIB), expect!["enough"]);
+        check((Signal::NodeFsAvailable, 2048 * MIB, 400_000 * MIB), expect!["enough"]);
         check(
             (Signal::NodeFsInodesFree, 10, 1000),
             expect!["within: The node was low on resource: inodes. Threshold quantity: 50, available: 10. "],
@@ -386,15 +284,27 @@ mod tests {
     }
 
     #[test]
-    fn pressure_persists_for_the_transition_period() {
-        let at = |second| Timestamp::from_second(second).expect("time");
-        let transition = Duration::from_secs(300);
-        let shortage = Shortage { signal: Signal::ImageFsAvailable, threshold: 2, available: 1 };
-        let mut pressure = Pressure::default();
-        assert_eq!(pressure.conditions(&[], transition, at(0)), Vec::<&str>::new());
-        assert_eq!(pressure.conditions(&[shortage], transition, at(10)), ["DiskPressure"]);
-        assert_eq!(pressure.conditions(&[], transition, at(309)), ["DiskPressure"]);
-        assert_eq!(pressure.conditions(&[], transition, at(310)), Vec::<&str>::new());
+    fn spares_pods_that_hold_next_to_nothing_of_a_full_disk() {
+        let (small, filler) = (pod("small", 0, "0", &json!({})), pod("filler", 1000, "0", &json!({})));
+        let (little, much) = (usage(0, MIB, 0), usage(0, 900 * MIB, 0));
+        for signal in [Signal::NodeFsAvailable, Signal::ImageFsInodesFree] {
+            let shortage = Shortage { signal, threshold: 1, available: 0, pod_grace_seconds_max: None };
+            let chosen = |is_active| {
+                let small = Candidate { pod: &small, usage: &little, is_active: true };
+                choose(&shortage, &[small, Candidate { pod: &filler, usage: &much, is_active }]).map(|(uid, _)| uid)
+            };
+            assert_eq!([chosen(true), chosen(false)], [Some("filler".to_owned()), None]);
+        }
+    }
+
+    #[test]
+    fn only_soft_evictions_grant_a_grace_period() {
+        let (pod, usage) = (pod("p", 0, "0", &json!({"terminationGracePeriodSeconds": 30})), usage(1, 1, 1));
+        let grace = |pod_grace_seconds_max| {
+            let shortage = Shortage { signal: Signal::PidAvailable, threshold: 1, available: 0, pod_grace_seconds_max };
+            choose(&shortage, &[Candidate { pod: &pod, usage: &usage, is_active: true }])?.1.grace_seconds
+        };
+        assert_eq!([None, Some(10), Some(60), Some(-1)].map(grace), [1, 10, 30, 30].map(Some));
     }
 
     #[test]
@@ -402,8 +312,8 @@ mod tests {
         let check = |more: &Value, usage: &PodUsage, expected: Expect| {
             let pod = pod("p", 0, "1Mi", more);
             assert!(has_storage_limits(&pod));
-            let ended = over_limit(&Candidate { pod: &pod, usage });
-            expected.assert_eq(&ended.map_or_else(|| "fine".to_owned(), |ended| ended.message));
+            let ended = over_limit(&Candidate { pod: &pod, usage, is_active: true });
+            expected.assert_eq(&ended.map_or_else(|| "fine".to_owned(), |(_, ended)| ended.message));
         };
         let sized = json!({"volumes": [{"name": "v", "emptyDir": {"sizeLimit": "1Mi"}}]});
         let with = |used| PodUsage { volumes: [("v".to_owned(), used)].into(), ..usage(0, 0, 0) };

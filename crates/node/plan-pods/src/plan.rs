@@ -1,8 +1,9 @@
 //! Plans the next actions for a pod that is not terminating.
 
+use std::time::Instant;
+
 use coracle_api_meta::fnv;
 use coracle_cri::{ContainerState, ContainerStatus, LinuxContainerResources, SandboxState};
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Container;
 
 use crate::names::pod_text;
@@ -66,9 +67,9 @@ pub struct Start {
     /// The back-off key. Together with the last termination time, it determines the next back-off.
     pub backoff_key: String,
     /// When the previous instance exited, if this is a restart that is subject to back-off.
-    pub ended: Option<Timestamp>,
+    pub ended: Option<Instant>,
     /// Set during a back-off: when it ends, and the message for the container's status.
-    pub hold: Option<(Timestamp, String)>,
+    pub hold: Option<(Instant, String)>,
 }
 
 /// New resources for a running container.
@@ -97,7 +98,7 @@ impl Plan {
 
     /// Returns when the earliest back-off ends.
     #[must_use]
-    pub fn wake_at(&self) -> Option<Timestamp> {
+    pub fn wake_at(&self) -> Option<Instant> {
         self.start.iter().filter_map(|start| start.hold.as_ref().map(|(until, _)| *until)).min()
     }
 }
@@ -339,9 +340,9 @@ pub(crate) fn start_of(view: &View<'_>, kind: ContainerKind, container: &Contain
     }
     let Some(exited) = view.runtime.latest_exited(&container.name) else { return start };
     start.backoff_key = format!("{}_{}", container.name, spec_hash(container));
-    let ended = Timestamp::from_nanosecond(i128::from(exited.finished_at)).unwrap_or(view.now);
+    let ended = view.exits.get(&exited.id).copied().unwrap_or(view.instant);
     start.ended = Some(ended);
-    if let Some((until, delay)) = view.backoff.hold(&start.backoff_key, ended, view.now) {
+    if let Some((until, delay)) = view.backoff.hold(&start.backoff_key, ended, view.instant) {
         let message = format!(
             "back-off {} restarting failed container={} pod={}",
             coracle_api_meta::duration::format(delay),

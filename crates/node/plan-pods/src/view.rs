@@ -1,6 +1,7 @@
 //! The inputs of planning and status computation.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use coracle_cri::{ContainerState, ContainerStatus, PodSandboxStatus, SandboxState};
 use jiff::Timestamp;
@@ -25,8 +26,12 @@ pub struct View<'a> {
     pub resize: &'a Resize,
     /// The properties of the node.
     pub node: &'a NodeInfo,
-    /// The time to plan with, so that the planner reads no clock.
+    /// The wall clock, for the times in the status.
     pub now: Timestamp,
+    /// The monotonic clock, for back-offs.
+    pub instant: Instant,
+    /// When each dead container was first seen to have exited, by ID.
+    pub exits: &'a BTreeMap<String, Instant>,
 }
 
 /// A pod's sandboxes and containers in the runtime, both sorted newest first.
@@ -83,13 +88,16 @@ impl Probes {
 }
 
 impl RuntimePod {
-    /// Sorts sandboxes and containers newest first.
+    /// Sorts sandboxes, and the runs of each container, newest first. Creation times only break ties, because the wall
+    /// clock may have been set back.
     pub fn sort(&mut self) {
         self.sandboxes.sort_by_key(|sandbox| {
             (std::cmp::Reverse(sandbox.metadata.attempt), std::cmp::Reverse(sandbox.created_at))
         });
         self.containers.sort_by_key(|container| {
-            (std::cmp::Reverse(container.created_at), std::cmp::Reverse(container.metadata.attempt))
+            // A container that was never started shares its attempt with its replacement.
+            let has_started = container.state != ContainerState::Created;
+            std::cmp::Reverse((container.metadata.attempt, has_started, container.created_at))
         });
     }
 

@@ -70,8 +70,11 @@ impl Runtime {
         self.remove_stale_netns();
         self.drop_orphans().await;
         let runtime = self.clone();
-        crate::runtime::blocking(move || runtime.images.collect(|| runtime.layers_in_use()).map_err(internal).map(drop))
-            .await
+        let collect = move || runtime.images.collect(|| runtime.layers_in_use()).map_err(internal);
+        if let Err(error) = crate::runtime::blocking(collect).await {
+            tracing::warn!(%error, "failed to remove unreferenced image layers");
+        }
+        Ok(())
     }
 
     async fn adopt_sandbox(self: &Arc<Self>, record: SandboxRecord) {

@@ -56,7 +56,7 @@ impl ShimClient {
         let socket = Arc::new(socket);
         let shared = Arc::new(Shared::default());
         *lock(&shared.waiting) = Some(HashMap::new());
-        let reader = tokio::spawn(read(socket.clone(), shared.clone(), events));
+        let reader = coracle_tasks::Task::finite("shim reader", read(socket.clone(), shared.clone(), events)).spawn();
         Ok(Self { socket, shared, next: AtomicU64::new(1), reader })
     }
 

@@ -159,11 +159,11 @@ impl Runtime {
                 let reason = into_result(response)
                     .err()
                     .map_or_else(|| "unexpected response from the shim".to_owned(), |error| error.to_string());
-                self.container_failed_to_start(id, &reason);
+                self.container_failed_to_start(id, &reason).await;
                 Err(Error::Internal(reason))
             }
             Err(error) => {
-                self.container_failed_to_start(id, &error.to_string());
+                self.container_failed_to_start(id, &error.to_string()).await;
                 Err(error)
             }
         }
@@ -182,7 +182,7 @@ impl Runtime {
         self.emit(RuntimeEvent::ContainerStarted { container_id: id.to_owned(), sandbox_id, pod_uid });
     }
 
-    fn container_failed_to_start(&self, id: &str, reason: &str) {
+    async fn container_failed_to_start(&self, id: &str, reason: &str) {
         let now = info::now_nanos();
         let run = RunState {
             started_at: 0,
@@ -191,7 +191,13 @@ impl Runtime {
             error: Some(reason.to_owned()),
             ..RunState::default()
         };
-        if let Err(error) = self.dirs.save_run_state(id, &run) {
+        self.record_exit(id, run).await;
+    }
+
+    /// Saves and reports an exit that no shim has.
+    async fn record_exit(&self, id: &str, run: RunState) {
+        let (dirs, container, state) = (self.dirs.clone(), id.to_owned(), run.clone());
+        if let Err(error) = blocking(move || dirs.save_run_state(&container, &state).map_err(internal)).await {
             tracing::warn!(container = id, %error, "failed to save container state");
         }
         self.container_exited(id, run);
@@ -220,16 +226,14 @@ impl Runtime {
         };
         for container in running {
             let id = container.record.id.clone();
-            let on_disk = self.dirs.run_state(&id);
+            let (dirs, name) = (self.dirs.clone(), id.clone());
+            let on_disk = blocking(move || Ok(dirs.run_state(&name))).await.unwrap_or_default();
             if on_disk.finished_at != 0 {
                 self.container_exited(&id, on_disk);
             } else if on_disk.pid != 0 || container.is_running() {
                 self.kill_leftovers(&container.record.cgroup).await;
                 let run = RunState { finished_at: info::now_nanos(), exit_code: UNKNOWN_EXIT_CODE, ..on_disk };
-                if let Err(error) = self.dirs.save_run_state(&id, &run) {
-                    tracing::warn!(container = id, %error, "failed to save container state");
-                }
-                self.container_exited(&id, run);
+                self.record_exit(&id, run).await;
             }
         }
     }

@@ -15,7 +15,7 @@ use crate::records::create_public_dir;
 use crate::spec::{MountSource, MountSpec, Propagation};
 
 /// The subdirectory of a container's directory that holds its volumes.
-const VOLUMES_DIR: &str = "volumes";
+pub(crate) const VOLUMES_DIR: &str = "volumes";
 
 /// Creates the volumes below the directory `container` and returns their mounts.
 pub(crate) fn create(

@@ -85,8 +85,16 @@ impl Runtime {
         };
         let shim = shim?;
         record.phase = Phase::Ready;
-        self.dirs.save_sandbox(&record).map_err(internal)?;
+        if let Err(error) = self.save_sandbox(&record).await {
+            shim.call_unit(Call::Shutdown).await.ok();
+            return Err(error);
+        }
         Ok(Sandbox { record, shim: Some(shim), lifecycle_lock: Arc::default() })
+    }
+
+    async fn save_sandbox(&self, record: &SandboxRecord) -> Result<()> {
+        let (dirs, record) = (self.dirs.clone(), record.clone());
+        blocking(move || dirs.save_sandbox(&record).map_err(internal)).await
     }
 
     fn create_sandbox_files(&self, record: &SandboxRecord) -> Result<()> {
@@ -215,7 +223,7 @@ impl Runtime {
         let (sender, mut events) = mpsc::unbounded_channel();
         let shim = Arc::new(ShimClient::connect(&self.dirs.socket(sandbox_id), sender)?);
         let (runtime, id) = (Arc::downgrade(self), sandbox_id.to_owned());
-        tokio::spawn(async move {
+        coracle_tasks::Task::finite("shim events", async move {
             while let Some(events) = events.recv().await {
                 let Some(runtime) = runtime.upgrade() else { return };
                 match events {
@@ -223,7 +231,8 @@ impl Runtime {
                     ShimEvent::Lost => return runtime.shim_lost(&id).await,
                 }
             }
-        });
+        })
+        .spawn();
         Ok(shim)
     }
 
@@ -270,7 +279,10 @@ impl Runtime {
         self.tear_down_sandbox(&sandbox.record, sandbox.shim.as_deref()).await?;
         let mut record = sandbox.record.clone();
         record.phase = Phase::NotReady;
-        self.dirs.save_sandbox(&record).map_err(internal)?;
+        // A full disk must not keep the pod that filled it from being removed. The next start stops the sandbox again.
+        if let Err(error) = self.save_sandbox(&record).await {
+            tracing::warn!(sandbox = id, %error, "failed to record that the sandbox has stopped");
+        }
         if let Some(sandbox) = self.state().sandboxes.get_mut(id) {
             sandbox.shim = None;
             sandbox.record = record;
@@ -351,7 +363,8 @@ impl Runtime {
             tracing::warn!(sandbox = record.id, %error, "failed to tear down sandbox");
             return;
         }
-        if let Err(error) = self.remove_sandbox_files(record) {
+        let (runtime, files) = (self.clone(), record.clone());
+        if let Err(error) = blocking(move || runtime.remove_sandbox_files(&files)).await {
             tracing::warn!(sandbox = record.id, %error, "failed to remove sandbox files");
         }
     }

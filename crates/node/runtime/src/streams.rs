@@ -141,7 +141,7 @@ impl Runtime {
         let files = started.inspect_err(|_| shim.forget_exec(exec))?;
         let (resize, sizes) = mpsc::channel(RESIZES_MAX);
         let (exit_sender, exit) = oneshot::channel();
-        tokio::spawn(watch_exec(shim, exec, code, exit_sender));
+        coracle_tasks::Task::request("exec exit", watch_exec(shim, exec, code, exit_sender)).spawn();
         let terminal = files.into_iter().next();
         let Some(terminal) = terminal else {
             let (stdin, stdout, stderr) = (writer(stdin)?, reader(stdout)?, reader(stderr)?);
@@ -150,7 +150,7 @@ impl Runtime {
         let copy = |file: &OwnedFd| file.try_clone().map_err(internal);
         let stdin = if request.stdin { Some(copy(&terminal)?) } else { None };
         let stdout = if request.stdout { Some(copy(&terminal)?) } else { None };
-        tokio::spawn(resize_terminal(terminal, sizes));
+        coracle_tasks::Task::request("terminal resizes", resize_terminal(terminal, sizes)).spawn();
         Ok(ExecStreams { stdin: writer(stdin)?, stdout: reader(stdout)?, stderr: None, resize, exit })
     }
 
@@ -191,7 +191,7 @@ impl Runtime {
         let (runtime, id) = (self.clone(), id.to_owned());
         let mut exited = container.exited.subscribe();
         drop(container);
-        tokio::spawn(async move {
+        coracle_tasks::Task::request("attach", async move {
             let mut exit_sender = exit_sender;
             while !*exited.borrow_and_update() {
                 tokio::select! {
@@ -205,7 +205,8 @@ impl Runtime {
             }
             let code = runtime.container(&id).map(|container| container.run.exit_code);
             exit_sender.send(code).ok();
-        });
+        })
+        .spawn();
         Ok(ExecStreams { stdin: writer(stdin)?, stdout: reader(stdout)?, stderr: reader(stderr)?, resize, exit })
     }
 

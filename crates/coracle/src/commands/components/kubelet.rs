@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use coracle_api_meta::Quantity;
 use coracle_supervisor::standalone::{KubeletConfig, KubeletSettings};
@@ -178,45 +178,21 @@ impl LimitFlags {
             container_log_bytes_max: self.container_log_max_size.unwrap_or(base.container_log_bytes_max),
             container_log_files_max: self.container_log_max_files.map_or(base.container_log_files_max, usize::from),
             image_pulls_parallel_max: self.max_parallel_image_pulls.map_or(base.image_pulls_parallel_max, usize::from),
-            image_gc_high_percent: self.image_gc_high_threshold.unwrap_or(base.image_gc_high_percent),
-            image_gc_low_percent: self.image_gc_low_threshold.unwrap_or(base.image_gc_low_percent),
-            image_gc_disk_available: self.image_gc_high_threshold.map_or(base.image_gc_disk_available, |_| u64::MAX),
-            eviction_pressure_transition: self
-                .eviction_pressure_transition_period
-                .unwrap_or(base.eviction_pressure_transition),
             ..base
         };
-        ensure!(
-            settings.image_gc_low_percent < settings.image_gc_high_percent,
-            "--image-gc-low-threshold must be less than --image-gc-high-threshold"
-        );
-        for item in self.eviction_hard.iter().filter(|item| !item.is_empty()) {
-            set_threshold(item, &mut settings).with_context(|| format!("--eviction-hard {item:?}"))?;
+        if let Some(percent) = self.image_gc_high_threshold {
+            (settings.image_gc.high_percent, settings.image_gc.available_bytes_max) = (percent, u64::MAX);
         }
+        settings.image_gc.low_percent = self.image_gc_low_threshold.unwrap_or(settings.image_gc.low_percent);
+        let eviction = &mut settings.eviction;
+        eviction.pressure_transition = self.eviction_pressure_transition_period.unwrap_or(eviction.pressure_transition);
+        for item in self.eviction_hard.iter().filter(|item| !item.is_empty()) {
+            let (signal, amount) = item.split_once(['<', '=']).context("--eviction-hard: expected SIGNAL<VALUE")?;
+            eviction.hard.insert(signal.parse()?, amount.parse()?);
+        }
+        settings.validate()?;
         Ok(settings)
     }
-}
-
-/// Applies `SIGNAL<VALUE`, or `SIGNAL=VALUE` from the configuration file.
-fn set_threshold(item: &str, settings: &mut KubeletSettings) -> Result<()> {
-    let (signal, value) = item.split_once(['<', '=']).context("expected SIGNAL<VALUE")?;
-    let quantity = || bytes(value).map_err(anyhow::Error::msg);
-    match (signal, value.strip_suffix('%')) {
-        ("memory.available", None) => settings.eviction_memory_available = quantity()?,
-        ("memory.available", Some(_)) => bail!("give a quantity such as 100Mi instead of a percentage"),
-        // There is pressure only below both the percentage and the quantity.
-        ("nodefs.available", None) => {
-            (settings.eviction_disk_available_percent, settings.eviction_disk_available) = (100, quantity()?);
-        }
-        ("nodefs.available", Some(percent)) => {
-            let percent =
-                percent.parse::<u64>().ok().filter(|percent| *percent <= 100).context("not a whole percentage")?;
-            // As upstream, 100% disables the threshold.
-            (settings.eviction_disk_available_percent, settings.eviction_disk_available) = (percent % 100, u64::MAX);
-        }
-        _ => tracing::warn!("--eviction-hard {signal} has no effect: only memory.available and nodefs.available do"),
-    }
-    Ok(())
 }
 
 fn bytes(text: &str) -> Result<u64, String> {

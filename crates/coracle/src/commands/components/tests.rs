@@ -46,7 +46,7 @@ resolvConf: ''"
     let (Component::Kubelet(kubelet), warnings) = parsed.expect("valid") else { panic!("another component") };
     let settings = &kubelet.settings;
     assert_eq!((kubelet.listen.port(), settings.pods_max, settings.cluster_dns.len()), (4321, 16, 2));
-    assert_eq!((settings.eviction_memory_available, settings.eviction_disk_available_percent), (1 << 20, 7));
+    assert_eq!(settings.eviction.hard.values().take(2).map(ToString::to_string).collect::<Vec<_>>(), ["1Mi", "7%"]);
     assert_ne!(settings.cpu_policy, coracle_supervisor::CpuPolicy::None);
     assert_eq!(settings.shutdown_periods, [(-5, std::time::Duration::from_secs(9))].into());
     assert_eq!((settings.reserved.cpu_millis, settings.taints.len()), (100, 1));

@@ -4,6 +4,7 @@
 
 mod lifecycle;
 mod metrics;
+mod pressure;
 mod volumes;
 
 use std::time::Duration;
@@ -21,6 +22,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("restart-all", lifecycle::restart_all_sets_last_state),
     ("resize", lifecycle::pod_level_resize_updates_the_cgroup),
     ("sub-path", volumes::sub_path_inherits_the_mode),
+    ("nested", volumes::mounts_below_read_only_volumes_survive_updates),
     ("unsupported", volumes::unsupported_types_are_named),
     ("metrics", metrics::endpoints_report_measured_values),
     ("node-logs", metrics::node_logs_are_served),

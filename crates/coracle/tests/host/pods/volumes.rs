@@ -1,4 +1,4 @@
-//! emptyDir modes, unsupported volume types, and local PersistentVolumes on block devices.
+//! Nested mounts, emptyDir modes, unsupported volume types, and local PersistentVolumes on block devices.
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::process::Command;
@@ -20,6 +20,51 @@ pub fn sub_path_inherits_the_mode(kubectl: &Kubectl) {
     create_pod(kubectl, "sticky", spec);
     kubectl.wait("pod/sticky", ".status.phase", "Succeeded", TIMEOUT);
     assert_eq!(kubectl.ok(&["logs", "sticky"]), "3777 0 123\n");
+}
+
+/// Below each kind of volume: a directory, a file, a file over a key, and a directory in a directory of keys. One of
+/// the outer mounts is a subPath.
+pub fn mounts_below_read_only_volumes_survive_updates(kubectl: &Kubectl) {
+    let set = |kind: &str, name: &str, text: &str| {
+        let field = if kind == "Secret" { "stringData" } else { "data" };
+        kubectl.apply(
+            &json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, (field): {"k": text}}).to_string(),
+        );
+    };
+    let set_outer = |text: &str| ["ConfigMap", "Secret"].map(|kind| set(kind, "outer", text));
+    set("ConfigMap", "inner", "i");
+    set_outer("1");
+    let paths = ["a", "key", "d/a"];
+    let items = paths.map(|path| json!({"key": "k", "path": path})).to_vec();
+    let fields = paths.map(|path| json!({"path": path, "fieldRef": {"fieldPath": "metadata.labels['k']"}})).to_vec();
+    let volumes = json!([
+        {"name": "inner", "configMap": {"name": "inner"}},
+        {"name": "map", "configMap": {"name": "outer", "items": items}},
+        {"name": "secret", "secret": {"secretName": "outer", "items": items}},
+        {"name": "projected", "projected": {"sources": [{"configMap": {"name": "outer", "items": items}}]}},
+        {"name": "downward", "downwardAPI": {"items": fields}},
+    ]);
+    let mut mounts = vec![json!({"name": "map", "mountPath": "/sub", "subPath": "d"})];
+    for outer in ["map", "secret", "projected", "downward"] {
+        for (path, sub_path) in [("more/deep", ""), ("file", "k"), ("key", "k"), ("d/more", "")] {
+            mounts.push(json!({"name": "inner", "mountPath": format!("/{outer}/{path}"), "subPath": sub_path}));
+        }
+        mounts.push(json!({"name": outer, "mountPath": format!("/{outer}/")}));
+    }
+    mounts.push(json!({"name": "inner", "mountPath": "/sub/file", "subPath": "k"}));
+    let main = container("main", "sleep 999", &json!({"volumeMounts": mounts}));
+    create_pod(kubectl, "nested", json!({"containers": [main], "volumes": volumes}));
+    wait_ready(kubectl, "nested");
+    let script = "for v in map secret projected downward; do cd /$v; cat a d/a more/deep/k file key d/more/k; echo; done; cat /sub/*";
+    for text in ["1", "2"] {
+        set_outer(text);
+        let _ = kubectl.ok(&["label", "pod/nested", "--overwrite", &format!("k={text}")]);
+        let expected = format!("{text}{text}iiii\n").repeat(4) + "1i";
+        wait_for("the files", TIMEOUT, || {
+            let found = kubectl.ok(&["exec", "nested", "--", "sh", "-c", script]);
+            if found == expected { Ok(()) } else { Err(found) }
+        });
+    }
 }
 
 pub fn unsupported_types_are_named(kubectl: &Kubectl) {

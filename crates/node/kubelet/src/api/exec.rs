@@ -84,7 +84,7 @@ pub(super) fn remote_command(
     };
     let ctx = ctx.clone();
     let id = running.id.clone();
-    tokio::spawn(async move {
+    coracle_tasks::Task::request("remote command", async move {
         let streams = match upgrade.streams().await {
             Ok(streams) => streams,
             Err(error) => {
@@ -110,7 +110,8 @@ pub(super) fn remote_command(
                 outcome.failed(&verb.failure(error)).await;
             }
         }
-    });
+    })
+    .spawn();
     upgrade_response(response)
 }
 
@@ -184,12 +185,13 @@ async fn join(client: RemoteStreams, command: ExecStreams, attached: Option<Atta
     let ExecStreams { stdin: command_stdin, stdout: command_stdout, stderr: command_stderr, resize: sizes, mut exit } =
         command;
     let has_piped_stdin = stdin.is_some() && !tty;
-    let mut input = tokio::spawn(copy_stdin(stdin, command_stdin));
-    let resizing = tokio::spawn(forward_resizes(resize, sizes));
-    let mut output = tokio::spawn(async move {
+    let mut input = coracle_tasks::Task::request("remote command input", copy_stdin(stdin, command_stdin)).spawn();
+    let resizing = coracle_tasks::Task::request("terminal resizes", forward_resizes(resize, sizes)).spawn();
+    let mut output = coracle_tasks::Task::request("remote command output", async move {
         let (out, err) = tokio::join!(drain(command_stdout, stdout), drain(command_stderr, stderr));
         out + err
-    });
+    })
+    .spawn();
     let detach_on_stdin_eof = attached.as_ref().is_some_and(|attached| attached.detach_on_stdin_eof);
     let code = tokio::select! {
         code = &mut exit => code,
@@ -317,11 +319,12 @@ pub(super) fn forward_ports(
             }
         })
     });
-    tokio::spawn(async move {
+    coracle_tasks::Task::request("port forward", async move {
         if let Err(error) = upgrade.serve(dial).await {
             tracing::debug!(%error, "port forwarding failed");
         }
-    });
+    })
+    .spawn();
     upgrade_response(response)
 }
 

@@ -55,11 +55,12 @@ pub(super) async fn serve(
     let changes = changes.unwrap_or_else(|| tokio::sync::watch::channel(0).1);
     let work = stream(path, parsed, ended, changes, sender);
     let stop = ctx.stop.clone();
-    tokio::spawn(async move {
+    coracle_tasks::Task::request("container log", async move {
         if let Some(Err(error)) = stop.run_until_cancelled(work).await {
             tracing::debug!(%error, "failed to stream container log");
         }
-    });
+    })
+    .spawn();
     Ok(streamed(receiver))
 }
 

@@ -1,100 +1,223 @@
-//! `/stats/summary`: resource usage of the node and its pods.
+//! `/stats/summary`: resource usage of the node and its pods. Source: kubelet `stats/v1alpha1` Summary.
+
+mod node;
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use coracle_client::Body;
-use coracle_cri::InterfaceStats;
+use coracle_cri::{ContainerStats, InterfaceStats, PodSandboxStats};
+use coracle_host::cgroup::Cgroups;
+use coracle_host::cgroup::stats::MemoryStats;
+use coracle_host::info::{self, FsStat};
 use coracle_json::{Value, json};
+use coracle_plan_pods::resources::pod_resources;
 use http::Response;
 use jiff::Timestamp;
 
-use crate::context::Ctx;
+use crate::context::{Context, Ctx, blocking};
+use crate::eviction::{Files, measure_files};
+use crate::source::Snapshot;
 use crate::volumes::VolumeInfo;
+
+/// A CPU rate over a shorter time would be mostly rounding.
+const RATE_WINDOW_MIN: Duration = Duration::from_secs(1);
+
+/// The CPU counters of the last summary, from which the next one derives `usageNanoCores`.
+#[derive(Default)]
+pub(crate) struct CpuSamples(Mutex<BTreeMap<String, CpuSample>>);
+
+#[derive(Clone, Copy)]
+struct CpuSample {
+    at: Instant,
+    nanos: u64,
+    nano_cores: u64,
+}
+
+/// One response that is being built.
+struct Summary<'a> {
+    ctx: &'a Context,
+    /// False if only CPU and memory were requested.
+    is_full: bool,
+    /// Nanoseconds since the epoch.
+    now: i64,
+    disk: Option<FsStat>,
+    groups: Option<Cgroups>,
+    earlier: BTreeMap<String, CpuSample>,
+    samples: BTreeMap<String, CpuSample>,
+}
+
+pub(super) async fn summary(ctx: &Ctx, query: &str) -> Response<Body> {
+    let is_full = !super::query_flag(query, "only_cpu_and_memory");
+    let containers = ctx.runtime.list_container_stats().await.unwrap_or_default();
+    let sandboxes = ctx.runtime.list_pod_sandbox_stats().await.unwrap_or_default();
+    let images = if is_full { ctx.images.service().image_fs_info().await.ok() } else { None };
+    let ctx = ctx.clone();
+    let value = blocking(move || {
+        let stored = || ctx.cpu_samples.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let earlier = stored().clone();
+        let (now, disk, groups) =
+            (info::now_nanos(), info::statfs(&ctx.config.root_dir).ok(), Cgroups::discover().ok());
+        let mut summary = Summary { ctx: &ctx, is_full, now, disk, groups, earlier, samples: BTreeMap::new() };
+        let (snapshots, volumes) = (ctx.workers.snapshots(), ctx.metrics.volumes());
+        let layers = images.as_ref().and_then(|images| info::statfs(images.mountpoint.as_ref()).ok());
+        let pods = sandboxes.iter().map(|sandbox| {
+            let uid = &sandbox.metadata.uid;
+            let own: Vec<_> = containers.iter().filter(|container| container.sandbox_id == sandbox.id).collect();
+            summary.pod(sandbox, &own, snapshots.get(uid), volumes.get(uid).map_or(&[], Vec::as_slice), layers)
+        });
+        let pods = Value::Array(pods.collect());
+        let value = json!({"node": summary.node(images.as_ref()), "pods": pods});
+        *stored() = summary.samples;
+        value
+    });
+    super::json(&value.await)
+}
+
+impl Summary<'_> {
+    /// `layers` is the file system of writable layers.
+    fn pod(
+        &mut self,
+        sandbox: &PodSandboxStats,
+        containers: &[&ContainerStats],
+        snapshot: Option<&Snapshot>,
+        volumes: &[VolumeInfo],
+        layers: Option<FsStat>,
+    ) -> Value {
+        let (at, meta) = (time(sandbox.timestamp), &sandbox.metadata);
+        let (pod, runtime) = (snapshot.and_then(|each| each.pod.as_deref()), snapshot.map(|each| &*each.runtime));
+        let files = pod.filter(|_| self.is_full).map(|pod| measure_files(self.ctx, pod)).unwrap_or_default();
+        let each = containers.iter().map(|stats| {
+            let status = runtime.and_then(|runtime| runtime.containers.iter().find(|status| status.id == stats.id));
+            self.container(stats, status, &files, layers)
+        });
+        let each = Value::Array(each.collect());
+        let started = runtime.and_then(|runtime| runtime.ready_sandbox()).map_or(self.now, |ready| ready.created_at);
+        let limit = pod.and_then(|pod| u64::try_from(pod_resources(pod).memory_limit).ok());
+        let mut value = json!({
+            "podRef": {"name": meta.name, "namespace": meta.namespace, "uid": meta.uid},
+            "startTime": time(started),
+            "containers": each,
+            "cpu": self.cpu(&sandbox.id, started, sandbox.timestamp, sandbox.cpu_usage_core_nanos),
+            "memory": memory(&at, &self.cgroup_memory(&sandbox.cgroup), limit),
+        });
+        value["memory"]["workingSetBytes"] = json!(sandbox.memory_working_set);
+        if !self.is_full {
+            return value;
+        }
+        let empty_dirs = files.volumes.iter().map(|(name, used)| {
+            let mut volume = file_system(&at, self.disk, Some(*used));
+            volume["name"] = json!(name);
+            volume
+        });
+        value["volume"] = Value::Array(volumes.iter().filter_map(|each| claim(&at, each)).chain(empty_dirs).collect());
+        let written =
+            containers.iter().map(|stats| (stats.writable_layer.used_bytes, stats.writable_layer.inodes_used));
+        let all = written.chain(files.logs.values().chain(files.volumes.values()).copied());
+        let used = all.fold(files.other, |sum, each| (sum.0 + each.0, sum.1 + each.1));
+        value["ephemeral-storage"] = file_system(&at, self.disk, Some(used));
+        value["network"] = network(&at, "eth0", &sandbox.interfaces);
+        value["process_stats"] = json!({"process_count": sandbox.pids});
+        value
+    }
+
+    fn container(
+        &mut self,
+        stats: &ContainerStats,
+        status: Option<&coracle_cri::ContainerStatus>,
+        files: &Files,
+        layers: Option<FsStat>,
+    ) -> Value {
+        let (at, started) = (time(stats.timestamp), status.map_or(0, |status| status.started_at));
+        let limit = status.and_then(|status| u64::try_from(status.resources.memory_limit).ok());
+        let counters = MemoryStats {
+            usage: Some(stats.memory_usage.max(stats.memory_working_set)),
+            rss: Some(stats.memory_rss),
+            inactive_file: Some(stats.memory_usage.saturating_sub(stats.memory_working_set)),
+            ..self.cgroup_memory(&stats.cgroup)
+        };
+        let mut value = json!({
+            "name": stats.name,
+            "startTime": time(started),
+            "cpu": self.cpu(&stats.id, started, stats.timestamp, stats.cpu_usage_core_nanos),
+            "memory": memory(&at, &counters, limit),
+        });
+        if self.is_full {
+            let layer = &stats.writable_layer;
+            value["rootfs"] = file_system(&at, layers, Some((layer.used_bytes, layer.inodes_used)));
+            value["logs"] = file_system(&at, self.disk, Some(files.logs.get(&stats.name).copied().unwrap_or_default()));
+        }
+        value
+    }
+
+    /// Returns what the CRI does not report. That is left out of a short summary, which is requested often.
+    fn cgroup_memory(&self, path: &str) -> MemoryStats {
+        let groups = self.groups.as_ref().filter(|_| self.is_full && !path.is_empty());
+        groups.and_then(|groups| groups.group(path).ok()).map(|group| group.stats().memory).unwrap_or_default()
+    }
+
+    /// The rate is that since the last summary, or since `started` in the first one.
+    fn cpu(&mut self, key: &str, started: i64, timestamp: i64, nanos: u64) -> Value {
+        let at = Instant::now();
+        let rate = |nanos: u64, window: Duration| (nanos as f64 / window.max(RATE_WINDOW_MIN).as_secs_f64()) as u64;
+        let sample = match self.earlier.get(key) {
+            Some(last) if at - last.at < RATE_WINDOW_MIN => *last,
+            Some(last) => CpuSample { at, nanos, nano_cores: rate(nanos.saturating_sub(last.nanos), at - last.at) },
+            None => {
+                let age = Duration::from_nanos(u64::try_from(timestamp.saturating_sub(started)).unwrap_or(0));
+                CpuSample { at, nanos, nano_cores: rate(nanos, age) }
+            }
+        };
+        self.samples.insert(key.to_owned(), sample);
+        json!({"time": time(timestamp), "usageNanoCores": sample.nano_cores, "usageCoreNanoSeconds": nanos})
+    }
+}
 
 /// Formats a timestamp with nanoseconds, because clients derive rates from it.
 fn time(nanos: i64) -> String {
     Timestamp::from_nanosecond(i128::from(nanos)).unwrap_or_default().to_string()
 }
 
-/// Returns the start time of each container by ID.
-async fn start_times(ctx: &Ctx) -> BTreeMap<String, i64> {
-    let containers = ctx.runtime.list_containers().await.unwrap_or_default();
-    containers.into_iter().map(|container| (container.id, container.started_at)).collect()
-}
-
-/// Source: kubelet `stats/v1alpha1` Summary.
-pub(super) async fn summary(ctx: &Ctx) -> Response<Body> {
-    let containers = ctx.runtime.list_container_stats().await.unwrap_or_default();
-    let sandboxes = ctx.runtime.list_pod_sandbox_stats().await.unwrap_or_default();
-    let started = start_times(ctx).await;
-    let uid_of_sandbox: BTreeMap<&str, &str> =
-        sandboxes.iter().map(|sandbox| (sandbox.id.as_str(), sandbox.metadata.uid.as_str())).collect();
-    let mut by_pod: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    for stats in &containers {
-        let uid = uid_of_sandbox.get(stats.sandbox_id.as_str()).copied().unwrap_or_default();
-        by_pod.entry(uid.to_owned()).or_default().push(json!({
-            "name": stats.name,
-            "startTime": time(started.get(&stats.id).copied().unwrap_or_default()),
-            "cpu": {"time": time(stats.timestamp), "usageCoreNanoSeconds": stats.cpu_usage_core_nanos},
-            "memory": {
-                "time": time(stats.timestamp),
-                "usageBytes": stats.memory_usage,
-                "workingSetBytes": stats.memory_working_set,
-                "rssBytes": stats.memory_rss,
-            },
-            "rootfs": {
-                "time": time(stats.timestamp),
-                "usedBytes": stats.writable_layer.used_bytes,
-                "inodesUsed": stats.writable_layer.inodes_used,
-            },
-        }));
+/// Returns an object with a time and the numbers that are known.
+fn numbers(time: &str, numbers: &[(&str, Option<u64>)]) -> Value {
+    let mut value = json!({"time": time});
+    for (name, number) in numbers.iter().filter_map(|(name, number)| Some((*name, (*number)?))) {
+        value[name] = json!(number);
     }
-    let volumes = ctx.metrics.volumes();
-    let pods: Vec<Value> = sandboxes
-        .iter()
-        .map(|stats| {
-            let at = time(stats.timestamp);
-            let volumes = volumes.get(&stats.metadata.uid).into_iter().flatten();
-            let claims: Vec<Value> = volumes.filter_map(|volume| claim_usage(&at, volume)).collect();
-            json!({
-                "podRef": {"name": stats.metadata.name, "namespace": stats.metadata.namespace, "uid": stats.metadata.uid},
-                "containers": by_pod.remove(&stats.metadata.uid).unwrap_or_default(),
-                "cpu": {"time": at, "usageCoreNanoSeconds": stats.cpu_usage_core_nanos},
-                "memory": {"time": at, "workingSetBytes": stats.memory_working_set},
-                "network": network(&at, &stats.interfaces),
-                "volume": claims,
-                "process_stats": {"process_count": stats.pids},
-            })
-        })
-        .collect();
-    super::json(&json!({"node": node(ctx), "pods": pods}))
+    value
 }
 
-fn node(ctx: &Ctx) -> Value {
-    let now = time(coracle_host::info::now_nanos());
-    let disk = coracle_host::info::statfs(&ctx.config.root_dir).unwrap_or_default();
-    let available = coracle_host::info::memory_available();
-    json!({
-        "nodeName": ctx.config.node_name,
-        "cpu": {"time": now, "usageCoreNanoSeconds": coracle_host::info::cpu_usage_nanos()},
-        "memory": {
-            "time": now,
-            "availableBytes": available,
-            "workingSetBytes": ctx.machine.memory.saturating_sub(available),
-        },
-        "fs": {
-            "time": now,
-            "availableBytes": disk.available,
-            "capacityBytes": disk.capacity,
-            "usedBytes": disk.used,
-            "inodes": disk.inodes,
-            "inodesFree": disk.inodes_free,
-        },
-    })
+/// A limit of 0 is none.
+fn memory(time: &str, stats: &MemoryStats, limit: Option<u64>) -> Value {
+    let available = limit.filter(|limit| *limit > 0).zip(stats.working_set());
+    let known = [
+        ("availableBytes", available.map(|(limit, used)| limit.saturating_sub(used))),
+        ("usageBytes", stats.usage),
+        ("workingSetBytes", stats.working_set()),
+        ("rssBytes", stats.rss),
+        ("pageFaults", stats.page_faults),
+        ("majorPageFaults", stats.major_page_faults),
+    ];
+    numbers(time, &known)
 }
 
-/// Returns the `network` of a pod's summary: the default interface's counters, and those of all interfaces.
-fn network(time: &str, interfaces: &[InterfaceStats]) -> Value {
+/// `used` is the bytes and inodes of one user of the file system. Without it, those of all users are reported.
+fn file_system(time: &str, disk: Option<FsStat>, used: Option<(u64, u64)>) -> Value {
+    let used = used.or(disk.map(|disk| (disk.used, disk.inodes.saturating_sub(disk.inodes_free))));
+    let known = [
+        ("availableBytes", disk.map(|disk| disk.available)),
+        ("capacityBytes", disk.map(|disk| disk.capacity)),
+        ("usedBytes", used.map(|used| used.0)),
+        ("inodes", disk.map(|disk| disk.inodes)),
+        ("inodesFree", disk.map(|disk| disk.inodes_free)),
+        ("inodesUsed", used.map(|used| used.1)),
+    ];
+    numbers(time, &known)
+}
+
+/// Returns the counters of the interface named `default`, and those of all interfaces.
+fn network(time: &str, default: &str, interfaces: &[InterfaceStats]) -> Value {
     let counters = |interface: &InterfaceStats| {
         let InterfaceStats { name, receive, transmit } = interface;
         json!({
@@ -105,7 +228,7 @@ fn network(time: &str, interfaces: &[InterfaceStats]) -> Value {
             "txErrors": transmit.errors,
         })
     };
-    let default = InterfaceStats { name: "eth0".to_owned(), ..InterfaceStats::default() };
+    let default = InterfaceStats { name: default.to_owned(), ..InterfaceStats::default() };
     let mut network = counters(interfaces.iter().find(|interface| interface.name == default.name).unwrap_or(&default));
     network["time"] = json!(time);
     network["interfaces"] = Value::Array(interfaces.iter().map(counters).collect());
@@ -113,18 +236,10 @@ fn network(time: &str, interfaces: &[InterfaceStats]) -> Value {
 }
 
 /// Returns the usage of a volume's file system if the volume is a PVC.
-fn claim_usage(time: &str, volume: &VolumeInfo) -> Option<Value> {
+fn claim(time: &str, volume: &VolumeInfo) -> Option<Value> {
     let claim = volume.claim.as_ref()?;
-    let fs = claim.usage.read()?;
-    Some(json!({
-        "time": time,
-        "name": volume.name,
-        "pvcRef": {"name": claim.name, "namespace": claim.namespace},
-        "availableBytes": fs.available,
-        "capacityBytes": fs.capacity,
-        "usedBytes": fs.used,
-        "inodes": fs.inodes,
-        "inodesFree": fs.inodes_free,
-        "inodesUsed": fs.inodes.saturating_sub(fs.inodes_free),
-    }))
+    let mut value = file_system(time, Some(claim.usage.read()?), None);
+    value["name"] = json!(volume.name);
+    value["pvcRef"] = json!({"name": claim.name, "namespace": claim.namespace});
+    Some(value)
 }

@@ -6,7 +6,9 @@ use coracle_cri::ContainerState;
 use jiff::Timestamp;
 
 use super::rotated;
-use crate::context::Context;
+use crate::context::{Context, blocking};
+
+const STAMP_FORMAT: &str = "%Y%m%d-%H%M%S";
 
 /// Rotates the log of every running container that has reached the size limit.
 pub(crate) async fn rotate_all(ctx: &Context) {
@@ -20,7 +22,7 @@ pub(crate) async fn rotate_all(ctx: &Context) {
                 continue;
             }
             if let Err(error) = rotate(ctx, &container.id, &path).await {
-                tracing::warn!(%error, path = %path.display(), "failed to rotate container log");
+                coracle_tasks::warn_limited!(%error, path = %path.display(), "failed to rotate container log");
             }
         }
     }
@@ -28,19 +30,45 @@ pub(crate) async fn rotate_all(ctx: &Context) {
 
 async fn rotate(ctx: &Context, id: &str, path: &Path) -> crate::Result<()> {
     let keep = ctx.config.container_log_files_max.max(2) - 2;
-    let old = rotated(path);
-    let excess = old.len().saturating_sub(keep);
-    for file in old.iter().take(excess) {
-        let _ = std::fs::remove_file(file);
-    }
-    let stamp = Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string();
-    let mut target = path.as_os_str().to_owned();
-    target.push(format!(".{stamp}"));
-    std::fs::rename(path, &target).map_err(|error| crate::Error::message(format!("rename the log: {error}")))?;
+    let (log, now) = (path.to_owned(), ctx.config.clock.now());
+    let target = blocking(move || move_aside(&log, keep, now)).await;
+    let target = target.map_err(|error| crate::Error::message(format!("rename the log: {error}")))?;
     if let Err(error) = ctx.runtime.reopen_container_log(id).await {
         // The container is still writing to the renamed file, so undo the rename.
-        let _ = std::fs::rename(&target, path);
+        let _ = tokio::fs::rename(&target, path).await;
         return Err(error.into());
     }
     Ok(())
+}
+
+/// Keeps `keep` rotated files, and renames the log so that it sorts after them even if the clock was set back.
+fn move_aside(path: &Path, keep: usize, now: Timestamp) -> std::io::Result<PathBuf> {
+    let old = rotated(path);
+    for file in old.iter().take(old.len().saturating_sub(keep)) {
+        let _ = std::fs::remove_file(file);
+    }
+    let after_newest = old.last().and_then(|newest| {
+        let stamp = jiff::civil::DateTime::strptime(STAMP_FORMAT, newest.extension()?.to_str()?).ok()?;
+        jiff::tz::Offset::UTC.to_timestamp(stamp).ok()?.checked_add(jiff::SignedDuration::from_secs(1)).ok()
+    });
+    let mut target = path.as_os_str().to_owned();
+    target.push(format!(".{}", after_newest.map_or(now, |time| time.max(now)).strftime(STAMP_FORMAT)));
+    std::fs::rename(path, &target).map(|()| target.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_files_stay_when_the_clock_goes_back() {
+        let dir = tempfile::tempdir().expect("directory");
+        let path = dir.path().join("0.log");
+        for (content, second) in [("a", 9000), ("b", 100), ("c", 100)] {
+            std::fs::write(&path, content).expect("write");
+            move_aside(&path, 1, Timestamp::from_second(second).expect("time")).expect("rotate");
+        }
+        let kept: Vec<_> = rotated(&path).iter().map(|file| std::fs::read_to_string(file).expect("read")).collect();
+        assert_eq!(kept, ["b", "c"]);
+    }
 }

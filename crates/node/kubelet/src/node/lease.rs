@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use coracle_backoff::Backoff;
 use coracle_client::Api;
-use jiff::Timestamp;
+use coracle_tasks::{Warning, warn_failing};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
@@ -11,23 +12,30 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Owne
 use crate::context::Ctx;
 
 const NAMESPACE: &str = "kube-node-lease";
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
 
 /// Renews the Lease every quarter of its duration.
 pub(super) async fn run(ctx: Ctx) {
-    let mut cached = None;
+    let (mut cached, mut delays, warning) = (None, RETRY.delays(), Warning::after(super::QUIET_TIME));
+    let interval = ctx.config.lease_duration / 4;
     loop {
-        let wait = match renew(&ctx, cached.take()).await {
-            Ok(lease) => {
+        // A request that hangs must not use up the whole Lease.
+        let result = tokio::time::timeout(interval, renew(&ctx, cached.take())).await;
+        let error = match result {
+            Ok(Ok(lease)) => {
+                if warning.succeeded() {
+                    tracing::info!("renewed the node's Lease again");
+                }
                 cached = Some(lease);
-                ctx.config.lease_duration / 4
+                delays.reset();
+                tokio::time::sleep(interval).await;
+                continue;
             }
-            Err(error) => {
-                tracing::debug!(%error, "failed to renew node Lease");
-                RETRY
-            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no response within {interval:?}"),
         };
-        tokio::time::sleep(wait).await;
+        warn_failing!(warning, error, "failed to renew the node's Lease; retrying");
+        tokio::time::sleep(delays.failed()).await;
     }
 }
 
@@ -47,7 +55,7 @@ fn spec(ctx: &Ctx) -> LeaseSpec {
     LeaseSpec {
         holder_identity: Some(ctx.config.node_name.clone()),
         lease_duration_seconds: i32::try_from(ctx.config.lease_duration.as_secs()).ok(),
-        renew_time: Some(MicroTime(Timestamp::now())),
+        renew_time: Some(MicroTime(ctx.config.clock.now())),
         ..LeaseSpec::default()
     }
 }

@@ -9,6 +9,7 @@ use coracle_api_types::Object;
 use coracle_client::{Api, Change, Informer, ListParams};
 use coracle_cri::RuntimeEvent;
 use coracle_plan_pods::admission::is_static;
+use coracle_tasks::{Task, Watchdog, warn_limited};
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::task::JoinSet;
@@ -22,6 +23,10 @@ use crate::worker::Worker;
 
 use super::static_pods::{self, Mirrors, is_mirror};
 
+/// The name of the loop, as a task and in health checks.
+pub(super) const NAME: &str = "kubelet sync loop";
+/// The loop is stuck if one event takes longer. Source: kubelet `SyncLoopHealthCheck`.
+const EVENT_TIME_MAX: Duration = Duration::from_secs(300);
 /// The delay before a worker that panicked is replaced.
 const REPLACE_WAIT: Duration = Duration::from_secs(10);
 
@@ -47,13 +52,14 @@ pub(super) async fn run(ctx: Ctx) {
     let (static_sender, mut static_pods) = tokio::sync::mpsc::channel(1);
     let watching = ctx.config.static_pod_dir.clone().map(|dir| {
         let watch = static_pods::watch(dir, ctx.config.node_name.clone(), static_sender);
-        tokio::spawn(stop.clone().run_until_cancelled_owned(watch))
+        Task::finite("static pods", stop.clone().run_until_cancelled_owned(watch)).spawn()
     });
-    let found = list_runtime_pods(&ctx).await;
+    let watchdog = Watchdog::new(NAME, EVENT_TIME_MAX);
+    let Some(found) = stop.run_until_cancelled(list_runtime_pods(&ctx, &watchdog)).await else { return };
     let mirrors = Mirrors::start(&ctx, &stop);
     let registry = ctx.workers.clone();
     let (manifests, ending) = (BTreeMap::new(), Vec::new());
-    let mut manager = PodManager { found, workers: JoinSet::new(), manifests, ending, mirrors, ctx };
+    let mut manager = PodManager { found, workers: JoinSet::new(), manifests, ending, mirrors, watchdog, ctx };
     // Static pods run without the API server.
     if watching.is_some() {
         match stop.run_until_cancelled(static_pods.recv()).await {
@@ -107,6 +113,8 @@ struct PodManager {
     /// Static pods whose manifest is gone and that may still be terminating.
     ending: Vec<Arc<Pod>>,
     mirrors: Mirrors,
+    /// Covers the calls to the runtime, which are all that the loop waits for while it handles an event.
+    watchdog: Watchdog,
 }
 
 impl PodManager {
@@ -177,12 +185,12 @@ impl PodManager {
         let pause = async move {
             let _ = stop.run_until_cancelled(tokio::time::sleep(REPLACE_WAIT)).await;
         };
-        self.workers.spawn(catch_panic(uid, Box::pin(worker.run()), pause));
+        Task::finite("pod worker", catch_panic(uid, Box::pin(worker.run()), pause)).spawn_in(&mut self.workers);
     }
 
     /// Replaces a worker that panicked, recovering the pod as after a kubelet restart.
     async fn replace_worker(&mut self, uid: &str, pods: &Informer<Pod>) {
-        self.found = list_runtime_pods(&self.ctx).await;
+        self.found = list_runtime_pods(&self.ctx, &self.watchdog).await;
         self.found.retain(|other, _| other == uid);
         // No await may follow: the directory of a pod without a worker is garbage collected.
         self.ctx.workers.close(uid);
@@ -260,7 +268,9 @@ impl PodManager {
 
     /// Tells every worker what the runtime has.
     async fn relist(&mut self) {
-        let Some(all) = self.ctx.stop.run_until_cancelled(list_runtime_pods(&self.ctx)).await else { return };
+        let Some(all) = self.ctx.stop.run_until_cancelled(list_runtime_pods(&self.ctx, &self.watchdog)).await else {
+            return;
+        };
         let is_remote = self.ctx.config.cgroup_driver.is_some();
         let mut has_orphans = false;
         for (uid, found) in all {
@@ -323,11 +333,12 @@ fn post_runtime_ids(inbox: &Inbox, found: RuntimeIds) {
 }
 
 /// Lists the runtime's sandboxes and containers by pod UID, retrying until it succeeds.
-async fn list_runtime_pods(ctx: &Ctx) -> BTreeMap<String, RuntimeIds> {
+async fn list_runtime_pods(ctx: &Ctx, watchdog: &Watchdog) -> BTreeMap<String, RuntimeIds> {
     loop {
+        let _busy = watchdog.busy();
         match try_list_runtime_pods(ctx).await {
             Ok(found) => return found,
-            Err(error) => tracing::warn!(%error, "failed to list sandboxes and containers"),
+            Err(error) => warn_limited!(%error, "failed to list sandboxes and containers"),
         }
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     }

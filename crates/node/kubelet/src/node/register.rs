@@ -1,11 +1,13 @@
 //! Creates the Node object, or adopts an existing one.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_backoff::Backoff;
 use coracle_client::{Api, Patch, PatchParams};
 use coracle_host::info::Machine;
+use coracle_tasks::{Warning, warn_failing};
 use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -13,25 +15,18 @@ use super::resources::Capacity;
 use super::status;
 use crate::Config;
 use crate::context::Context;
-use crate::failures::Failures;
 
-const RETRY_FIRST: Duration = Duration::from_millis(20);
-const RETRY_MAX: Duration = Duration::from_secs(7);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(7));
 
 /// Registers the node, retrying until it succeeds.
 pub(super) async fn register(ctx: &Context, port: u16) -> Node {
-    let mut retry = RETRY_FIRST;
-    let mut failures = Failures::default();
+    let (mut delays, warning) = (RETRY.delays(), Warning::after(super::QUIET_TIME));
     loop {
         match try_register(ctx, port).await {
             Ok(node) => return node,
-            Err(error) if failures.record(Instant::now()) => {
-                tracing::warn!(%error, "failed to register the node; retrying")
-            }
-            Err(error) => tracing::debug!(%error, "failed to register node"),
+            Err(error) => warn_failing!(warning, %error, "failed to register the node; retrying"),
         }
-        tokio::time::sleep(retry).await;
-        retry = (retry * 2).min(RETRY_MAX);
+        tokio::time::sleep(delays.failed()).await;
     }
 }
 
@@ -93,7 +88,7 @@ pub(super) fn placeholder_node(config: &Config, machine: &Machine) -> Node {
         },
         spec: None,
         status: Some(NodeStatus {
-            allocatable: Some(Capacity::read(config, machine).allocatable(config)),
+            allocatable: Some(Capacity::read(&config.root_dir, machine).allocatable(config)),
             ..NodeStatus::default()
         }),
     }

@@ -7,7 +7,8 @@ use coracle_host::info::Machine;
 use coracle_plan_pods::resources::{ResourceList, cpu_shares};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
-use crate::{Config, Reserved};
+use crate::context::{Context, blocking};
+use crate::{Config, Reserved, Signal};
 
 const HUGE_PAGES_DIR: &str = "/sys/kernel/mm/hugepages";
 
@@ -24,11 +25,17 @@ pub(crate) struct Capacity {
 
 impl Capacity {
     /// Huge page pools and the disk can be resized at any time, so they are read on every call.
-    pub(crate) fn read(config: &Config, machine: &Machine) -> Self {
+    pub(crate) async fn of(ctx: &Context) -> Self {
+        let (root_dir, machine) = (ctx.config.root_dir.clone(), ctx.machine.clone());
+        blocking(move || Self::read(&root_dir, &machine)).await
+    }
+
+    /// Blocks.
+    pub(crate) fn read(root_dir: &std::path::Path, machine: &Machine) -> Self {
         Self {
             cpu_millis: machine.cpus as u64 * 1000,
             memory: machine.memory,
-            ephemeral_storage: coracle_host::info::statfs(&config.root_dir).map_or(0, |stat| stat.capacity),
+            ephemeral_storage: coracle_host::info::statfs(root_dir).map_or(0, |stat| stat.capacity),
             pids: coracle_host::info::pid_usage().map_or(u64::MAX, |(_, max)| max),
             huge_pages: read_huge_pages(HUGE_PAGES_DIR.as_ref()),
         }
@@ -60,8 +67,9 @@ impl Capacity {
     pub(crate) fn allocatable(&self, config: &Config) -> ResourceList {
         let reserved = &config.reserved;
         let pools = self.huge_pages.iter().map(|(_, total)| *total);
-        let withheld = pools.chain([reserved.memory, config.eviction_memory_available]);
-        let storage = (self.ephemeral_storage / 10 * 9).saturating_sub(reserved.ephemeral_storage);
+        let withheld = pools.chain([reserved.memory, config.eviction.withheld(Signal::MemoryAvailable, self.memory)]);
+        let threshold = config.eviction.withheld(Signal::NodeFsAvailable, self.ephemeral_storage);
+        let storage = self.ephemeral_storage.saturating_sub(threshold).saturating_sub(reserved.ephemeral_storage);
         let cpu_millis = self.cpu_millis.saturating_sub(reserved.cpu_millis);
         self.list(config, cpu_millis, withheld.fold(self.memory, u64::saturating_sub), storage.to_string())
     }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use coracle_api_types::Object;
 use coracle_client::{Api, EventRecorder, Informer, ListParams};
 use coracle_plan_pods::NodeInfo;
+use coracle_plan_pods::gc::ImageAges;
+use coracle_tasks::Task;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -13,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::resources::Capacity;
 use super::{lease, pods, register, status};
 use crate::admission::Admission;
-use crate::context::{Context, Ctx};
+use crate::context::{Context, Ctx, blocking};
 use crate::error::IoContext;
 use crate::images::ImagePuller;
 use crate::metrics::{InstrumentedRuntime, Metrics};
@@ -34,12 +36,8 @@ pub struct Kubelet {
 
 impl Kubelet {
     /// Starts registering the node and running its pods. Returns as soon as the kubelet's API is listening.
-    pub async fn start(mut config: Config, deps: Deps, stop: CancellationToken) -> Result<Self> {
-        for dir in ["pods", "plugins", "plugins_registry"].map(|name| config.root_dir.join(name)) {
-            std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()))?;
-        }
-        config.logs.prepare().context(|| format!("create {}", config.logs.pods.display()))?;
-        Capacity::read(&config, &coracle_host::info::machine()).validate(&config.reserved)?;
+    pub async fn start(config: Config, deps: Deps, stop: CancellationToken) -> Result<Self> {
+        let mut config = blocking(move || prepare(&config).map(|()| config)).await?;
         let serving = config.listener.take().zip(config.tls.as_ref());
         let listener = serving.map(|(socket, tls)| api::listen(&socket, tls)).transpose()?;
         let address = listener.as_ref().and_then(api::Listener::local_address);
@@ -49,22 +47,29 @@ impl Kubelet {
         let (ready_sender, ready) = watch::channel(false);
         let mut tasks = JoinSet::new();
         if let Some(listener) = listener {
-            tasks.spawn(stop.clone().run_until_cancelled_owned(listener.serve(ctx.clone())).discard());
+            Task::until("kubelet API", &stop, listener.serve(ctx.clone())).spawn_in(&mut tasks);
         }
         let port = address.map_or(0, |address| address.port());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(node_loop(ctx.clone(), port, ready_sender)).discard());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(lease::run(ctx.clone())).discard());
         crate::volumes::csi::reconstruct(&ctx);
-        tasks.spawn(stop.clone().run_until_cancelled_owned(crate::volumes::csi::run(ctx.clone())).discard());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(crate::devices::run(ctx.clone())).discard());
-        tasks.spawn(pods::run(ctx.clone()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(crate::plugins::run(ctx.clone())).discard());
-        if ctx.config.cgroup_driver.is_some() {
-            tasks.spawn(stop.clone().run_until_cancelled_owned(super::pod_cidr::run(ctx.clone())).discard());
+        let loops = [
+            Task::until("node status", &stop, node_loop(ctx.clone(), port, ready_sender)),
+            Task::until("node lease", &stop, lease::run(ctx.clone())),
+            Task::until("CSI volumes", &stop, crate::volumes::csi::run(ctx.clone())),
+            Task::until("devices", &stop, crate::devices::run(ctx.clone())),
+            Task::graceful(pods::NAME, &stop, pods::run(ctx.clone())),
+            Task::until("kubelet plugins", &stop, crate::plugins::run(ctx.clone())),
+            Task::until("kubelet garbage collection", &stop, gc::run(ctx.clone())),
+            Task::until("QoS cgroups", &stop, qos_cgroups::run(ctx.clone())),
+            Task::until("eviction", &stop, eviction::run(ctx.clone())),
+            Task::until("kubelet clock", &stop, crate::clock::watch_jumps(ctx.clone())),
+        ];
+        for task in loops {
+            task.spawn_in(&mut tasks);
         }
-        tasks.spawn(stop.clone().run_until_cancelled_owned(gc::run(ctx.clone())).discard());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(qos_cgroups::run(ctx.clone())).discard());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(eviction::run(ctx.clone())).discard());
+        if ctx.config.cgroup_driver.is_some() {
+            let work = stop.run_until_cancelled_owned(super::pod_cidr::run(ctx.clone()));
+            Task::finite("pod CIDR", async move { work.await.unwrap_or_default() }).spawn_in(&mut tasks);
+        }
         Ok(Self { ctx, address, updater, ready, tasks })
     }
 
@@ -143,18 +148,21 @@ impl InProcessConnector {
     #[must_use]
     pub fn connect(&self) -> tokio::io::DuplexStream {
         let (server, client) = tokio::io::duplex(api::PIPE_BYTES);
-        tokio::spawn(api::serve(self.ctx.clone(), server, api::Peer::ApiServer));
+        coracle_tasks::Task::request("kubelet connection", api::serve(self.ctx.clone(), server, api::Peer::ApiServer))
+            .spawn();
         client
     }
 }
 
-/// Discards the output of a future.
-trait Discard: Future + Sized {
-    async fn discard(self) {
-        let _ = self.await;
+/// Checks the configuration and creates the directories. Blocks.
+fn prepare(config: &Config) -> Result<()> {
+    config.validate().map_err(|error| crate::Error::message(error.to_string()))?;
+    for dir in ["pods", "plugins", "plugins_registry"].map(|name| config.root_dir.join(name)) {
+        std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()))?;
     }
+    config.logs.prepare().context(|| format!("create {}", config.logs.pods.display()))?;
+    Capacity::read(&config.root_dir, &coracle_host::info::machine()).validate(&config.reserved)
 }
-impl<F: Future> Discard for F {}
 
 async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result<Ctx> {
     let version = deps.runtime.version().await?;
@@ -170,17 +178,19 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
     let params = ListParams::default().fields(&format!("metadata.name={}", config.node_name));
     let node = Informer::start(Api::all(&client), params, stop.clone());
     let services = Informer::start(Api::all(&client), ListParams::default(), stop.clone());
-    let pulls = PullRecords::open(config.root_dir.join("pulled-images.json"), &deps.images.list_images().await?);
+    let (path, images) = (config.root_dir.join("pulled-images.json"), deps.images.list_images().await?);
+    let ages = ImageAges::new(&images, std::time::Instant::now());
+    let pulls = blocking(move || PullRecords::open(path, &images)).await;
     let events = EventRecorder::new(&client, "kubelet", &config.node_name);
     let devices = crate::devices::start(&config, &client, &events, &stop)?;
     Ok(Arc::new(Context {
         events,
-        images: ImagePuller::new(deps.images.clone(), config.image_pulls_parallel_max, pulls),
+        images: ImagePuller::new(deps.images.clone(), config.image_pulls_parallel_max, pulls, ages),
         credential_providers: config.credential_providers.iter().cloned().map(coracle_keyring::Provider::new).collect(),
         services,
         config_maps: ObjectCache::new(&client, &workers, &stop),
         secrets: ObjectCache::new(&client, &workers, &stop),
-        tokens: TokenCache::new(&client),
+        tokens: TokenCache::new(&client, config.clock.clone()),
         csi: crate::volumes::csi::Csi::default(),
         runtime: Arc::new(InstrumentedRuntime::new(deps.runtime.clone(), metrics.clone())),
         metrics,
@@ -197,6 +207,8 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         devices,
         applied_cpus: Default::default(),
         users: crate::users::UserRanges::default(),
+        cpu_samples: Default::default(),
+        clock_offset: crate::clock::offset(&config.clock),
         workers,
         machine,
         client,

@@ -192,7 +192,7 @@ impl Mirrors {
         let (desired, receiver) = watch::channel(None);
         let wake = Arc::new(Notify::new());
         let syncer = MirrorSyncer { ctx: ctx.clone(), desired: receiver, wake: wake.clone(), rejected: HashSet::new() };
-        tokio::spawn(stop.clone().run_until_cancelled_owned(syncer.run()));
+        coracle_tasks::Task::finite("mirror pods", stop.clone().run_until_cancelled_owned(syncer.run())).spawn();
         Self { desired, wake }
     }
 
@@ -217,11 +217,15 @@ struct MirrorSyncer {
 
 impl MirrorSyncer {
     async fn run(mut self) {
+        let warning = coracle_tasks::Warning::after(super::QUIET_TIME);
         loop {
             match self.sync().await {
-                Ok(()) => self.wake.notified().await,
+                Ok(()) => {
+                    warning.succeeded();
+                    self.wake.notified().await;
+                }
                 Err(error) => {
-                    tracing::debug!(%error, "failed to sync mirror pods");
+                    coracle_tasks::warn_failing!(warning, %error, "failed to sync mirror pods; retrying");
                     tokio::time::sleep(RETRY).await;
                 }
             }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use coracle_backoff::Backoff;
 use coracle_client::{Api, Changes, Patch, PatchParams};
 use coracle_devices::ResourceCount;
 use coracle_json::Value;
 use coracle_plan_pods::resources::ResourceList as QuantityMap;
-use jiff::Timestamp;
+use coracle_tasks::{Warning, warn_failing};
 use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
     NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSystemInfo, ObjectReference,
@@ -18,7 +19,6 @@ use tokio::sync::watch;
 
 use super::resources::Capacity;
 use crate::context::Context;
-use crate::failures::Failures;
 use crate::reporter::replacing_list;
 
 /// How often the status is recomputed. Source: kubelet `nodeStatusUpdateFrequency`.
@@ -26,7 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval while the node is not Ready.
 const POLL_INTERVAL_UNREADY: Duration = Duration::from_millis(100);
 /// How often an unchanged status is reported. Source: kubelet `nodeStatusReportFrequency`.
-const REPORT_SECONDS: i64 = 300;
+const REPORT_INTERVAL: Duration = Duration::from_secs(300);
+const RETRY: Backoff = Backoff::new(POLL_INTERVAL_UNREADY, Duration::from_secs(2));
 /// Source: kubelet `nodeStatusMaxImages`.
 const IMAGES_MAX: usize = 50;
 /// The conditions that the kubelet reports.
@@ -41,7 +42,7 @@ const DECLARED_FEATURES: [&str; 4] = [
 
 /// Computes the node's status. Unchanged conditions keep their transition time from `old`.
 pub(super) async fn current(ctx: &Context, port: u16, old: Option<&NodeStatus>) -> NodeStatus {
-    let capacity = Capacity::read(&ctx.config, &ctx.machine);
+    let capacity = Capacity::of(ctx).await;
     let (features, runtime_handlers) = runtime_features(ctx, old).await;
     // Left unchanged, they are in no patch, so those of the cloud controller stay.
     let kept = old.and_then(|old| old.addresses.clone()).filter(|old| ctx.config.cloud.is_external && !old.is_empty());
@@ -83,11 +84,12 @@ async fn runtime_features(
 
 /// Reports the status whenever it changes or another client overwrites its conditions, and periodically otherwise.
 pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::Sender<bool>) {
-    let reference = reference(ctx);
+    let reference = ctx.node_reference();
     ctx.events.normal(&reference, "Starting", "Starting kubelet.");
     let mut reported = node.status.unwrap_or_default();
-    let mut sent = Timestamp::UNIX_EPOCH;
-    let mut failures = Failures::default();
+    record_reboot(ctx, &reported);
+    let (mut sent, mut is_cordoned) = (None::<Instant>, false);
+    let (mut delays, warning) = (RETRY.delays(), Warning::after(super::QUIET_TIME));
     let mut device_changes = ctx.devices.changes();
     let mut node_ips = ctx.node_ips.subscribe();
     let mut node_changes = ctx.admission.node_informer().subscribe();
@@ -96,20 +98,19 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
             reported = stored;
         }
         let latest = current(ctx, port, Some(&reported)).await;
-        let due = Timestamp::now().as_second() - sent.as_second() >= REPORT_SECONDS;
+        let due = sent.is_none_or(|sent| sent.elapsed() >= REPORT_INTERVAL);
         if due || without_heartbeats(&latest) != without_heartbeats(&reported) {
             match send(ctx, &reported, &latest).await {
                 Ok(()) => {
                     record_condition_events(ctx, &reference, &reported, &latest);
-                    sent = Timestamp::now();
+                    sent = Some(Instant::now());
                     reported = latest;
-                    failures.reset();
+                    delays.reset();
+                    warning.succeeded();
                 }
                 Err(error) => {
-                    if failures.record(Instant::now()) {
-                        tracing::warn!(%error, "failed to update node status; retrying");
-                    }
-                    tokio::time::sleep(POLL_INTERVAL_UNREADY).await;
+                    warn_failing!(warning, %error, "failed to update node status; retrying");
+                    tokio::time::sleep(delays.failed()).await;
                     continue;
                 }
             }
@@ -119,6 +120,7 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
         {
             tracing::debug!(%error, "failed to update allocatable extended resources");
         }
+        record_cordon(ctx, &mut is_cordoned);
         let is_ready = condition(&reported, "Ready").is_some_and(|condition| condition.status == "True");
         ready.send_if_modified(|ready| std::mem::replace(ready, is_ready) != is_ready);
         tokio::select! {
@@ -265,9 +267,26 @@ fn condition<'a>(status: &'a NodeStatus, kind: &str) -> Option<&'a NodeCondition
     status.conditions.as_ref()?.iter().find(|condition| condition.type_ == kind)
 }
 
-fn reference(ctx: &Context) -> ObjectReference {
-    let name = Some(ctx.config.node_name.clone());
-    ObjectReference { kind: Some("Node".to_owned()), name: name.clone(), uid: name, ..ObjectReference::default() }
+/// Emits an event if the machine has booted since the `old` status. Source: `nodestatus.MachineInfo`.
+fn record_reboot(ctx: &Context, old: &NodeStatus) {
+    let boot_id = &ctx.machine.boot_id;
+    if old.node_info.as_ref().is_some_and(|old| !old.boot_id.is_empty() && old.boot_id != *boot_id) {
+        let message = format!("Node {} has been rebooted, boot id: {boot_id}", ctx.config.node_name);
+        ctx.events.warning(&ctx.node_reference(), "Rebooted", &message);
+    }
+}
+
+/// Emits an event if the node was cordoned or uncordoned. Source: kubelet `recordNodeSchedulableEvent`.
+fn record_cordon(ctx: &Context, was_cordoned: &mut bool) {
+    let is_cordoned = ctx.admission.node().spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
+    if std::mem::replace(was_cordoned, is_cordoned) != is_cordoned {
+        let reason = if is_cordoned { "NodeNotSchedulable" } else { "NodeSchedulable" };
+        ctx.events.normal(
+            &ctx.node_reference(),
+            reason,
+            &format!("Node {} status is now: {reason}", ctx.config.node_name),
+        );
+    }
 }
 
 /// Emits an event for each condition whose status changed.
@@ -356,7 +375,7 @@ async fn conditions(ctx: &Context, old: Option<&NodeStatus>) -> Vec<NodeConditio
         Some(message) => (false, "KubeletNotReady", message),
     };
     let all = [("MemoryPressure", memory), ("DiskPressure", disk), ("PIDPressure", pids), ("Ready", ready)];
-    let now = Time(Timestamp::now());
+    let now = Time(ctx.config.clock.now());
     let each = all.into_iter().map(|(kind, (status, reason, message))| {
         let status = if status { "True" } else { "False" };
         let before = old.and_then(|old| condition(old, kind)).filter(|before| before.status == status);

@@ -112,7 +112,8 @@ where
 {
     let text = |error: hyper::Error| error.to_string();
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.map_err(text)?;
-    let _connection = AbortOnDrop(tokio::spawn(async move { drop(connection.await) }));
+    let _connection =
+        AbortOnDrop(coracle_tasks::Task::request("probe connection", async move { drop(connection.await) }).spawn());
     let mut response = sender.send_request(request(target)?).await.map_err(text)?;
     let location = response.headers().get(http::header::LOCATION);
     let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);

@@ -34,8 +34,8 @@ use crate::{Error, Result};
 
 pub(super) const PLUGIN: &str = "kubernetes.io/csi";
 /// The first and the longest delay before a failed operation is retried. Source: upstream's `exponentialbackoff`.
-const RETRY_FIRST: Duration = Duration::from_millis(500);
-const RETRY_MAX: Duration = Duration::from_secs(122);
+const RETRY: coracle_backoff::Backoff =
+    coracle_backoff::Backoff::new(Duration::from_millis(500), Duration::from_secs(122));
 
 /// The CSI drivers and volumes of the node.
 #[derive(Default)]
@@ -146,7 +146,7 @@ pub(crate) async fn run(ctx: Ctx) {
     };
     let orphans = async {
         while !volumes.is_empty() && !ctx.workers.is_complete() {
-            tokio::time::sleep(RETRY_FIRST).await;
+            tokio::time::sleep(RETRY.first).await;
         }
         let pods = pods.iter().filter(|uid| ctx.workers.is_gone(uid)).map(|uid| super::remove_orphan(&ctx, uid));
         let volumes = volumes.iter().map(|volume| staging::release(&ctx, volume));
@@ -165,24 +165,13 @@ fn publication(ctx: &Ctx, uid: &str, record: &Record, progress: Progress) -> Arc
         let volume = state.volume(record, Progress::None);
         let new = Arc::new(Publication::new(uid, record.clone(), volume, progress));
         state.publications.insert(key, new.clone());
-        tokio::spawn(ctx.stop.clone().run_until_cancelled_owned(publication::run(ctx.clone(), new.clone(), progress)));
+        coracle_tasks::Task::finite(
+            "CSI publication",
+            ctx.stop.clone().run_until_cancelled_owned(publication::run(ctx.clone(), new.clone(), progress)),
+        )
+        .spawn();
         new
     })
-}
-
-/// The delays between the attempts of an operation.
-struct Retry(Duration);
-
-impl Retry {
-    fn new() -> Self {
-        Self(RETRY_FIRST)
-    }
-
-    fn next(&mut self) -> Duration {
-        let delay = self.0;
-        self.0 = (delay * 2).min(RETRY_MAX);
-        delay
-    }
 }
 
 /// Removes the path that a driver has unpublished or unstaged, but never anything in it.

@@ -1,7 +1,8 @@
 //! Computes the files of `configMap`, `secret`, `downwardAPI` and `projected` volumes.
 
+use std::time::Instant;
+
 use coracle_api_types::Object;
-use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{
     ConfigMap, Container, DownwardAPIVolumeFile, KeyToPath, Pod, ProjectedVolumeSource, Secret,
@@ -31,7 +32,7 @@ pub(crate) async fn of(
     pod: &Pod,
     volume: &Volume,
     downward_values: &DownwardApiValues,
-    refresh: &mut Option<Timestamp>,
+    refresh: &mut Option<Instant>,
 ) -> Result<Option<Payload>> {
     if let Some(source) = &volume.config_map {
         let mode = source.default_mode.unwrap_or(MODE_DEFAULT);
@@ -61,7 +62,7 @@ async fn projected(
     pod: &Pod,
     volume: &ProjectedVolumeSource,
     downward_values: &DownwardApiValues,
-    refresh: &mut Option<Timestamp>,
+    refresh: &mut Option<Instant>,
 ) -> Result<Files> {
     let mode = volume.default_mode.unwrap_or(MODE_DEFAULT);
     let mut files = Files::new();
@@ -85,7 +86,7 @@ async fn project(
     source: &VolumeProjection,
     downward_values: &DownwardApiValues,
     mode: i32,
-    refresh: &mut Option<Timestamp>,
+    refresh: &mut Option<Instant>,
 ) -> Result<Files> {
     if let Some(source) = &source.config_map {
         return config_map(ctx, pod, &source.name, source.items.as_deref(), source.optional, mode).await;
@@ -111,7 +112,7 @@ async fn token(
     pod: &Pod,
     source: &ServiceAccountTokenProjection,
     mode: i32,
-    refresh: &mut Option<Timestamp>,
+    refresh: &mut Option<Instant>,
 ) -> Result<Files> {
     let seconds = source.expiration_seconds.unwrap_or(TOKEN_SECONDS_DEFAULT);
     let audience = source.audience.as_deref().unwrap_or_default();

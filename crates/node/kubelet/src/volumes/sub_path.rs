@@ -29,6 +29,15 @@ pub(crate) fn prepare(volume: &Path, sub_path: &str, target: &Path) -> Result<Pa
     Ok(target.to_owned())
 }
 
+/// Replaces the directory that is bound at `target` with a copy in memory. The copy can take mount points, and keeps
+/// them and its files when the volume is updated.
+pub(crate) fn detach(target: &Path) -> Result<()> {
+    let source = open_dir(target)?;
+    coracle_host::mount::umount_detach(target)?;
+    coracle_host::mount::tmpfs(target, 0, 0o755)?;
+    Ok(coracle_host::fs::copy_tree(&source, target)?)
+}
+
 /// Opens or creates the subPath, resolving symlinks on the host. If one leads outside the volume, this fails and
 /// creates nothing. Source: `pkg/volume/util/subpath`.
 fn open(volume: &Path, sub_path: &str) -> Result<OwnedFd> {

@@ -1,6 +1,8 @@
 //! The lifecycle of pods, on a fake runtime.
 
+mod clocks;
 mod node;
+mod pressure;
 mod runtime;
 
 use coracle_json::{Value, json};
@@ -139,4 +141,22 @@ async fn reports_ready_again_after_being_marked_unknown() {
     let is_ready = |condition: &Value| condition["type"] == json!("Ready") && condition["status"] == json!("True");
     let has_healed = |node: &Value| node["status"]["conditions"].as_array().is_some_and(|all| all.iter().any(is_ready));
     node.wait_until("/api/v1/nodes/node", "the Ready condition", has_healed).await;
+}
+
+#[tokio::test]
+async fn serves_its_health_statistics_and_terminations() {
+    let (node, id) = node_with_running_pod("Never").await;
+    assert!(node.get_from_kubelet("/healthz?verbose").await.contains("[+]syncloop ok"));
+    node.runtime.state().image_dir = Some(node.config.root_dir.clone());
+    let summary: Value =
+        coracle_json::from_slice(node.get_from_kubelet("/stats/summary").await.as_bytes()).expect("JSON");
+    let fields = "cpu/usageNanoCores memory/usageBytes memory/rssBytes systemContainers/0/memory/rssBytes \
+        systemContainers/0/cpu/usageCoreNanoSeconds network/rxBytes fs/inodesUsed runtime/imageFs/capacityBytes rlimit/maxpid";
+    for field in fields.split(' ') {
+        assert!(summary["node"].pointer(&format!("/{field}")).and_then(Value::as_u64).is_some(), "{field}: {summary}");
+    }
+    node.runtime.exit(&id, 3);
+    node.wait_for_status("/phase", json!("Failed")).await;
+    let line = "kubelet_terminated_containers_total{container_type=\"container\",exit_code=\"3\",reason=\"Error\"} 1\n";
+    assert!(node.get_from_kubelet("/metrics").await.contains(line));
 }

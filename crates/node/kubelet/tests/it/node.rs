@@ -9,7 +9,7 @@ use coracle_api_meta::UserInfo;
 use coracle_apiserver::{ByteStream, DirectDialer, NodeConnector, NodeTarget, Server, ServingCertificate, TokenConfig};
 use coracle_client::Client;
 use coracle_json::{Value, json};
-use coracle_kubelet::{Config, Deps, Kubelet, LogDirs};
+use coracle_kubelet::{Config, Deps, EvictionPolicy, Kubelet, LogDirs};
 use coracle_pki::{Authority, TokenKey, TokenKeys};
 use coracle_store::Embedded;
 use http::Method;
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct TestNode {
     pub runtime: Arc<FakeRuntime>,
     client: Client,
-    config: Config,
+    pub config: Config,
     kubelet: Option<(Kubelet, CancellationToken)>,
     _dir: tempfile::TempDir,
 }
@@ -71,12 +71,17 @@ fn server_config() -> coracle_apiserver::Config {
 
 impl TestNode {
     pub async fn start() -> Self {
+        Self::start_with(|_| {}).await
+    }
+
+    pub async fn start_with(configure: fn(&mut Config)) -> Self {
+        let runtime = Arc::new(FakeRuntime::new());
         let dir = tempfile::Builder::new().prefix("kubelet-test-").tempdir().expect("directory");
         let store = Embedded::open(&dir.path().join("store"), Default::default()).expect("store");
         let server = Server::new(server_config(), Arc::new(store)).await.expect("server");
         let admin = UserInfo::authenticated("admin", &["system:masters"]);
         let (pods, containers) = (dir.path().join("pods"), dir.path().join("containers"));
-        let config = Config {
+        let mut config = Config {
             node_name: "node".to_owned(),
             node_ips: vec![[192, 0, 2, 2].into()],
             root_dir: dir.path().join("kubelet"),
@@ -84,13 +89,15 @@ impl TestNode {
             cgroup_root: dir.path().file_name().expect("a name").to_string_lossy().into_owned(),
             resolv_conf: "/dev/null".into(),
             // The host's free memory and disk must not matter.
-            eviction_memory_available: 0,
-            eviction_disk_available_percent: 0,
-            eviction_disk_available: 0,
+            eviction: EvictionPolicy { hard: Default::default(), ..EvictionPolicy::default() },
+            image_gc: coracle_kubelet::ImageGcPolicy { high_percent: 100, ..Default::default() },
+            monitor_interval: POLL_INTERVAL,
+            clock: runtime.clock.clone(),
             ..Config::default()
         };
+        configure(&mut config);
         let client = Client::new(Arc::new(server.in_process(admin)), "test");
-        let mut node = Self { runtime: Arc::new(FakeRuntime::new()), client, config, kubelet: None, _dir: dir };
+        let mut node = Self { runtime, client, config, kubelet: None, _dir: dir };
         let account = json!({"metadata": {"name": "default"}, "automountServiceAccountToken": false});
         node.call(Method::POST, "/api/v1/namespaces/default/serviceaccounts", &account).await;
         node.start_kubelet().await;
@@ -116,9 +123,23 @@ impl TestNode {
     }
 
     /// Creates [`POD`] on this node.
-    pub async fn create_pod(&self, mut spec: Value) {
+    pub async fn create_pod(&self, spec: Value) {
+        self.create_named_pod("pod", spec).await;
+    }
+
+    /// Sends a GET request to the kubelet's API and returns the body.
+    pub async fn get_from_kubelet(&self, path: &str) -> String {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        let mut stream = self.kubelet.as_ref().expect("a running kubelet").0.connector().connect();
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.expect("request");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.expect("response");
+        response.split_once("\r\n\r\n").expect("a body").1.to_owned()
+    }
+
+    pub async fn create_named_pod(&self, name: &str, mut spec: Value) {
         spec["nodeName"] = json!("node");
-        let pod = json!({"metadata": {"name": "pod"}, "spec": spec});
+        let pod = json!({"metadata": {"name": name}, "spec": spec});
         self.call(Method::POST, "/api/v1/namespaces/default/pods", &pod).await;
     }
 

@@ -11,12 +11,14 @@ use coracle_cri::{
     PodSandboxConfig, PodSandboxStats, PodSandboxStatus, Result, RuntimeEvent, RuntimeService, RuntimeStatus,
     RuntimeVersion, SandboxState,
 };
+use coracle_tasks::Clock;
 use tokio::sync::broadcast;
 
 const EVENTS_MAX: usize = 256;
 const KILLED: i32 = 137;
 
 pub struct FakeRuntime {
+    pub clock: Clock,
     state: Mutex<State>,
     events: broadcast::Sender<RuntimeEvent>,
 }
@@ -30,6 +32,10 @@ pub struct State {
     pub failing: BTreeSet<&'static str>,
     /// The containers that were started and stopped, in order: `start web`, `stop web`.
     pub history: Vec<String>,
+    /// The bytes of writable layers, by container name.
+    pub written: BTreeMap<&'static str, u64>,
+    /// Where the image file system is. Without it, the kubelet cannot measure one.
+    pub image_dir: Option<std::path::PathBuf>,
     last_id: u32,
 }
 
@@ -44,17 +50,18 @@ impl State {
     }
 }
 
-fn now() -> i64 {
-    i64::try_from(jiff::Timestamp::now().as_nanosecond()).expect("a time before 2262")
-}
-
 fn unimplemented<T>() -> Result<T> {
     Err(Error::Unimplemented("the fake runtime runs no processes".to_owned()))
 }
 
 impl FakeRuntime {
     pub fn new() -> Self {
-        Self { state: Mutex::default(), events: broadcast::Sender::new(EVENTS_MAX) }
+        let clock = Clock::simulated(jiff::Timestamp::now());
+        Self { clock, state: Mutex::default(), events: broadcast::Sender::new(EVENTS_MAX) }
+    }
+
+    fn now(&self) -> i64 {
+        i64::try_from(self.clock.now().as_nanosecond()).expect("a time before 2262")
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -73,7 +80,7 @@ impl FakeRuntime {
         let Some(container) = state.containers.get_mut(id).filter(|it| it.state != ContainerState::Exited) else {
             return;
         };
-        (container.state, container.exit_code, container.finished_at) = (ContainerState::Exited, code, now());
+        (container.state, container.exit_code, container.finished_at) = (ContainerState::Exited, code, self.now());
         container.reason = if code == 0 { "Completed" } else { "Error" }.to_owned();
         let (container_id, sandbox_id) = (id.to_owned(), container.sandbox_id.clone());
         let pod_uid = state.sandboxes[&sandbox_id].metadata.uid.clone();
@@ -121,7 +128,7 @@ impl RuntimeService for FakeRuntime {
             id: id.clone(),
             metadata: config.metadata.clone(),
             state: SandboxState::Ready,
-            created_at: now(),
+            created_at: self.now(),
             ips: vec![format!("198.51.100.{}", state.last_id)],
             labels: config.labels.clone(),
             annotations: config.annotations.clone(),
@@ -168,7 +175,7 @@ impl RuntimeService for FakeRuntime {
             sandbox_id: sandbox_id.to_owned(),
             metadata: config.metadata.clone(),
             state: ContainerState::Created,
-            created_at: now(),
+            created_at: self.now(),
             started_at: 0,
             finished_at: 0,
             exit_code: 0,
@@ -194,7 +201,7 @@ impl RuntimeService for FakeRuntime {
     async fn start_container(&self, container_id: &str) -> Result<()> {
         let mut state = self.state();
         let container = state.container(container_id)?;
-        (container.state, container.started_at) = (ContainerState::Running, now());
+        (container.state, container.started_at) = (ContainerState::Running, self.now());
         let entry = format!("start {}", container.metadata.name);
         state.history.push(entry);
         Ok(())
@@ -248,8 +255,11 @@ impl RuntimeService for FakeRuntime {
         unimplemented()
     }
 
-    async fn container_stats(&self, _: &str) -> Result<ContainerStats> {
-        unimplemented()
+    async fn container_stats(&self, id: &str) -> Result<ContainerStats> {
+        let mut state = self.state();
+        let name = state.container(id)?.metadata.name.clone();
+        let used_bytes = state.written.get(name.as_str()).copied().unwrap_or(0);
+        Ok(ContainerStats { name, writable_layer: FsUsage { used_bytes, ..FsUsage::default() }, ..Default::default() })
     }
 
     async fn list_container_stats(&self) -> Result<Vec<ContainerStats>> {
@@ -296,6 +306,7 @@ impl ImageService for FakeRuntime {
     }
 
     async fn image_fs_info(&self) -> Result<FsUsage> {
-        unimplemented()
+        let Some(dir) = self.state().image_dir.clone() else { return unimplemented() };
+        Ok(FsUsage { mountpoint: dir.display().to_string(), ..FsUsage::default() })
     }
 }

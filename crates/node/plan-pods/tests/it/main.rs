@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
 use coracle_cri::{ContainerState, ContainerStatus, PodSandboxStatus};
@@ -23,6 +24,8 @@ struct Simulation {
     resize: Resize,
     node: NodeInfo,
     status: PodStatus,
+    start: Instant,
+    exits: BTreeMap<String, Instant>,
     second: i64,
     log: String,
 }
@@ -41,6 +44,8 @@ impl Simulation {
             resize: Resize::default(),
             node: NodeInfo { runtime_name: "coracle".into(), memory_capacity: 1 << 30, ..NodeInfo::default() },
             status: PodStatus::default(),
+            start: Instant::now(),
+            exits: BTreeMap::new(),
             second: 0,
             log: String::new(),
         }
@@ -48,6 +53,10 @@ impl Simulation {
 
     fn now(&self) -> Timestamp {
         Timestamp::from_second(self.second).expect("time")
+    }
+
+    fn instant(&self) -> Instant {
+        self.start + Duration::from_secs(self.second.unsigned_abs())
     }
 
     fn view(&self) -> View<'_> {
@@ -60,6 +69,8 @@ impl Simulation {
             resize: &self.resize,
             node: &self.node,
             now: self.now(),
+            instant: self.instant(),
+            exits: &self.exits,
         }
     }
 
@@ -107,7 +118,9 @@ impl Simulation {
         for start in &next.start {
             match &start.hold {
                 None => line(format!("start {} #{}", start.name, start.attempt)),
-                Some((until, message)) => line(format!("hold {} until {}s: {message}", start.name, until.as_second())),
+                Some((until, message)) => {
+                    line(format!("hold {} until {}s: {message}", start.name, (*until - self.start).as_secs()))
+                }
             }
         }
     }
@@ -131,7 +144,7 @@ impl Simulation {
                 continue;
             }
             if let Some(ended) = start.ended {
-                let now = self.now();
+                let now = self.instant();
                 self.backoff.raise(&start.backoff_key, ended, now);
             }
             self.waiting.remove(&start.name);
@@ -142,11 +155,12 @@ impl Simulation {
     }
 
     fn exit(&mut self, name: &str, code: i32) {
-        let second = self.second;
+        let (second, instant) = (self.second, self.instant());
         let running = |item: &&mut ContainerStatus| item.metadata.name == name && item.state == ContainerState::Running;
         if let Some(status) = self.runtime.containers.iter_mut().find(running) {
             status.state = ContainerState::Exited;
             status.exit_code = code;
+            self.exits.insert(status.id.clone(), instant);
             status.finished_at = second * 1_000_000_000;
         }
     }

@@ -155,7 +155,11 @@ impl Handler for Registrar {
         driver.capabilities = found.capabilities.iter().filter_map(|entry| Some(entry.rpc?.value)).collect();
         driver.publish_node_info(ctx).await.map_err(|error| Refused(error.to_string()))?;
         let driver = Arc::new(driver);
-        tokio::spawn(driver.deregistered.clone().run_until_cancelled_owned(refresh_limit(ctx.clone(), driver.clone())));
+        coracle_tasks::Task::finite(
+            "CSI volume limit",
+            driver.deregistered.clone().run_until_cancelled_owned(refresh_limit(ctx.clone(), driver.clone())),
+        )
+        .spawn();
         ctx.csi.drivers.registered.send_modify(|drivers| drivers.push(driver));
         Ok(())
     }

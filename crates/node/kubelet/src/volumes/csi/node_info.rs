@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, VolumeNodeResources};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-use super::{RETRY_FIRST, Retry};
+use super::RETRY;
 use crate::context::Context;
 use crate::{Error, Result};
 
@@ -22,10 +22,10 @@ const ATTEMPTS_MAX: usize = 10;
 
 /// Creates the CSINode once the Node exists.
 pub(super) async fn create(ctx: &Context) {
-    let mut retry = Retry::new();
+    let mut retry = RETRY.delays();
     while let Err(error) = csi_node(ctx, &*registered_node(ctx).await).await {
         tracing::debug!(%error, "failed to create the CSINode");
-        tokio::time::sleep(retry.next()).await;
+        tokio::time::sleep(retry.failed()).await;
     }
 }
 
@@ -42,8 +42,8 @@ pub(super) async fn report_volumes(ctx: &Context) {
             let patch = Patch::Merge(json!({"status": {"volumesInUse": Some(&desired).filter(|all| !all.is_empty())}}));
             let api = Api::<Node>::all(&ctx.client);
             if let Err(error) = api.patch_status(node.name(), &patch, &PatchParams::default()).await {
-                tracing::debug!(%error, "failed to report the volumes in use");
-                tokio::time::sleep(RETRY_FIRST).await;
+                coracle_tasks::warn_limited!(%error, "failed to report the volumes in use");
+                tokio::time::sleep(RETRY.first).await;
                 continue;
             }
             ctx.csi.reported.send_replace(desired);

@@ -15,7 +15,7 @@ use super::driver::{self, Driver};
 use super::expansion::{self, Expander};
 use super::record::{self, Progress, Record};
 use super::staging::{self, Volume};
-use super::{Request, Retry, attachment, remove_target};
+use super::{RETRY, Request, attachment, remove_target};
 use crate::context::Ctx;
 use crate::volumes::{blocking, ownership};
 use crate::{Error, Result};
@@ -88,10 +88,10 @@ pub(super) async fn run(ctx: Ctx, publication: Arc<Publication>, progress: Progr
         stats_due: Instant::now(),
     };
     task.serve().await;
-    let (mut retry, mut drivers) = (Retry::new(), ctx.csi.drivers.changes());
+    let (mut retry, mut drivers) = (RETRY.delays(), ctx.csi.drivers.changes());
     while let Err(error) = task.unpublish().await {
         task.warn("FailedUnmount", "UnmountVolume.TearDown", &error);
-        let _ = tokio::time::timeout(retry.next(), drivers.changed()).await;
+        let _ = tokio::time::timeout(retry.failed(), drivers.changed()).await;
     }
     ctx.csi.change(|state| state.publications.retain(|_, other| !Arc::ptr_eq(other, &publication)));
     publication.unpublished.cancel();
@@ -117,16 +117,16 @@ impl Task {
     /// Runs until the volume is released. A call to the driver is not abandoned, because it could still mount something.
     async fn serve(&mut self) {
         let publication = self.publication.clone();
-        let (mut retry, mut drivers) = (Retry::new(), self.ctx.csi.drivers.changes());
+        let (mut retry, mut drivers) = (RETRY.delays(), self.ctx.csi.drivers.changes());
         while !publication.released.is_cancelled() {
             let request = publication.request.lock().unwrap_or_else(PoisonError::into_inner).clone();
             let mut pause = CHECK_INTERVAL;
             if let Some(request) = request {
                 match self.step(&request).await {
-                    Ok(next) => (retry, pause) = (Retry::new(), next),
+                    Ok(next) => (retry, pause) = (RETRY.delays(), next),
                     Err((operation, error)) => {
                         self.warn("FailedMount", operation, &error);
-                        pause = retry.next();
+                        pause = retry.failed();
                     }
                 }
             }

@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 use super::driver::Driver;
 use super::record::{self, Progress, Record};
 use super::request::{Request, secrets};
-use super::{Retry, remove_target};
+use super::{RETRY, remove_target};
 use crate::Result;
 use crate::context::Context;
 use crate::volumes::blocking;
@@ -98,11 +98,11 @@ impl Volume {
 
 /// Unstages and forgets a volume that has no publications. Retries until that is done or the volume is used again.
 pub(super) async fn release(ctx: &Context, volume: &Arc<Volume>) {
-    let (mut retry, mut drivers) = (Retry::new(), ctx.csi.drivers.changes());
+    let (mut retry, mut drivers) = (RETRY.delays(), ctx.csi.drivers.changes());
     while let Err(error) = try_release(ctx, volume).await {
         let message = format!("UnmountDevice failed for volume {:?} : {error}", volume.record.name);
         ctx.events.warning(&ctx.node_reference(), "FailedUnmountDevice", &message);
-        let _ = tokio::time::timeout(retry.next(), drivers.changed()).await;
+        let _ = tokio::time::timeout(retry.failed(), drivers.changed()).await;
     }
 }
 

@@ -1,0 +1,144 @@
+//! The node in `/stats/summary`. Blocks.
+
+use std::path::Path;
+
+use coracle_cri::{FsUsage, InterfaceStats};
+use coracle_host::cgroup::Cgroups;
+use coracle_host::info;
+use coracle_json::{Value, json};
+use coracle_plan_pods::qos::QosClass;
+
+use super::{Summary, file_system, memory, network, time};
+use crate::cgroups::CgroupTree;
+
+/// `USER_HZ` is 100 on every supported architecture.
+const TICK_NANOS: u64 = 10_000_000;
+
+impl Summary<'_> {
+    /// `images` is `None` if the runtime did not report it. Source: `stats/v1alpha1` NodeStats.
+    pub(super) fn node(&mut self, images: Option<&FsUsage>) -> Value {
+        let (ctx, at) = (self.ctx, time(self.now));
+        let (meminfo, vmstat) = (read("/proc/meminfo"), read("/proc/vmstat"));
+        let bytes = |key: &str| field(&meminfo, key) << 10;
+        let booted = field(&read("/proc/stat"), "btime").cast_signed() * 1_000_000_000;
+        let available = bytes("MemAvailable:");
+        let mut node = json!({
+            "nodeName": ctx.config.node_name,
+            "startTime": time(booted),
+            "systemContainers": Value::Array([self.kubelet(booted)].into_iter().chain(self.pods_cgroup(booted)).collect()),
+            "cpu": self.cpu("node", booted, self.now, info::cpu_usage_nanos()),
+            "memory": {
+                "time": at,
+                "availableBytes": available,
+                "usageBytes": ctx.machine.memory.saturating_sub(bytes("MemFree:").min(available)),
+                "workingSetBytes": ctx.machine.memory.saturating_sub(available),
+                "rssBytes": bytes("AnonPages:"),
+                "pageFaults": field(&vmstat, "pgfault"),
+                "majorPageFaults": field(&vmstat, "pgmajfault"),
+            },
+            "swap": {"time": at, "swapAvailableBytes": bytes("SwapFree:"), "swapUsageBytes": info::swap_used()},
+        });
+        for resource in ["cpu", "memory", "io"].into_iter().filter(|resource| self.is_full || *resource != "io") {
+            if let Some(psi) = pressure(&read(&format!("/proc/pressure/{resource}"))) {
+                node[resource]["psi"] = psi;
+                if resource == "io" {
+                    node[resource]["time"] = json!(at);
+                }
+            }
+        }
+        if !self.is_full {
+            return node;
+        }
+        let interfaces = InterfaceStats::parse_all(&read("/proc/thread-self/net/dev"));
+        let routes = read("/proc/thread-self/net/route");
+        node["network"] = network(&at, default_interface(&routes).unwrap_or("eth0"), &interfaces);
+        node["fs"] = file_system(&at, self.disk, None);
+        if let Some(images) = images {
+            let disk = info::statfs(Path::new(&images.mountpoint)).ok();
+            let usage = file_system(&at, disk, Some((images.used_bytes, images.inodes_used)));
+            node["runtime"] = json!({"imageFs": usage.clone(), "containerFs": usage});
+        }
+        if let Some((used, max)) = info::pid_usage() {
+            node["rlimit"] = json!({"time": at, "maxpid": max, "curproc": used});
+        }
+        node
+    }
+
+    /// Returns this process, which also holds the built-in runtime. Source: proc_pid_stat(5).
+    fn kubelet(&mut self, booted: i64) -> Value {
+        let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
+        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+        let number = |position: usize| fields.get(position - 3).and_then(|text| text.parse().ok()).unwrap_or(0_u64);
+        let (started, resident) = (booted + (number(22) * TICK_NANOS).cast_signed(), field(&status, "VmRSS:") << 10);
+        json!({
+            "name": "kubelet",
+            "startTime": time(started),
+            "cpu": self.cpu("kubelet", started, self.now, (number(14) + number(15)) * TICK_NANOS),
+            "memory": {
+                "time": time(self.now),
+                "usageBytes": resident,
+                "workingSetBytes": resident,
+                "rssBytes": field(&status, "RssAnon:") << 10,
+                "pageFaults": number(10) + number(12),
+                "majorPageFaults": number(12),
+            },
+        })
+    }
+
+    /// Returns the cgroup of all pods, if it exists.
+    fn pods_cgroup(&mut self, booted: i64) -> Option<Value> {
+        let (config, groups) = (&self.ctx.config, Cgroups::discover().ok()?);
+        let stats = groups.group(&CgroupTree::of(config).class_path(QosClass::Guaranteed)).ok()?.stats();
+        let limit = self.ctx.machine.memory.saturating_sub(config.reserved.memory);
+        let nanos = u64::try_from(stats.cpu.total?.as_nanos()).ok()?;
+        Some(json!({
+            "name": "pods",
+            "startTime": time(booted),
+            "cpu": self.cpu("pods", booted, self.now, nanos),
+            "memory": memory(&time(self.now), &stats.memory, Some(limit)),
+        }))
+    }
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+/// Returns the number that follows `key` at the start of a line, or 0.
+fn field(text: &str, key: &str) -> u64 {
+    let mut lines = text.lines().map(str::split_whitespace);
+    lines.find_map(|mut words| words.next().filter(|word| *word == key).and(words.next())?.parse().ok()).unwrap_or(0)
+}
+
+/// Returns the interface of the IPv4 default route.
+fn default_interface(routes: &str) -> Option<&str> {
+    let mut lines = routes.lines().map(str::split_whitespace);
+    lines.find_map(|mut words| words.next().filter(|_| words.next() == Some("00000000")))
+}
+
+/// Converts lines such as `some avg10=0.00 avg60=0.00 avg300=0.00 total=0`. Source: the kernel's `accounting/psi`.
+fn pressure(text: &str) -> Option<Value> {
+    let mut psi = coracle_json::Map::new();
+    for line in text.lines() {
+        let (kind, rest) = line.split_once(' ')?;
+        let pairs = rest.split(' ').filter_map(|pair| {
+            let (key, number) = pair.split_once('=')?;
+            Some((key.to_owned(), coracle_json::from_slice::<Value>(number.as_bytes()).ok()?))
+        });
+        psi.insert(kind.to_owned(), pairs.collect::<coracle_json::Map>().into());
+    }
+    (!psi.is_empty()).then(|| psi.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_the_files_of_the_kernel() {
+        assert_eq!(field("pgfault_x 1\npgfault 2\n", "pgfault"), 2);
+        assert_eq!(default_interface("Iface\tDestination\nbr0\t0002A8C0\nwlan0\t00000000\n"), Some("wlan0"));
+        assert_eq!(pressure("some avg10=1.50 total=7\n"), Some(json!({"some": {"avg10": 1.5, "total": 7}})));
+        assert_eq!(pressure(""), None);
+    }
+}

@@ -1,0 +1,95 @@
+//! Prepares the host side of a container's mounts: subPaths, and mount points in volumes that are mounted read-only.
+//! Blocks.
+
+use std::path::{Component, Path, PathBuf};
+
+use coracle_cri::Mount;
+
+use crate::volumes::{create_mount_point, detach_sub_path, prepare_sub_path, sub_path_of_files};
+use crate::{Error, Result};
+
+/// A mount whose host path may not exist yet.
+#[derive(Debug, Default)]
+pub(super) struct PlannedMount {
+    /// With a subPath, its host path is the volume's.
+    pub(super) mount: Mount,
+    /// The volume is a ConfigMap, Secret, projected or downward API volume.
+    pub(super) holds_files: bool,
+    pub(super) sub_path: Option<SubPath>,
+}
+
+/// A subPath, and where to bind it.
+#[derive(Debug)]
+pub(super) struct SubPath {
+    pub(super) volume: String,
+    pub(super) path: String,
+    pub(super) target: PathBuf,
+}
+
+/// Binds the subPaths, and creates the mount points that the runtime cannot, because the volume that holds them is
+/// read-only by then. Source: `pkg/volume/util/nested_volumes.go`.
+pub(super) fn prepare(pod: &str, container: &str, mut planned: Vec<PlannedMount>) -> Result<Vec<Mount>> {
+    for each in &mut planned {
+        let Some(SubPath { volume, path, target }) = &each.sub_path else { continue };
+        let path = if each.holds_files { sub_path_of_files(path) } else { path.clone() };
+        if let Err(error) = prepare_sub_path(Path::new(&each.mount.host_path), &path, target) {
+            // The cause goes only to the log, because it reveals paths of the node.
+            tracing::warn!(%error, pod, container, volume, "failed to prepare subPath");
+            let message = format!("failed to prepare subPath for volumeMount {volume:?} of container {container:?}");
+            return Err(Error::message(message));
+        }
+        each.mount.host_path = target.to_string_lossy().into_owned();
+    }
+    let paths: Vec<_> = planned.iter().map(|each| clean(&each.mount.container_path)).collect();
+    for (index, outer) in planned.iter().enumerate().filter(|(_, outer)| outer.holds_files) {
+        let (dir, nested) = (Path::new(&outer.mount.host_path), directly_below(&paths, index));
+        if nested.is_empty() || !dir.is_dir() {
+            continue;
+        }
+        if outer.sub_path.is_some() {
+            detach_sub_path(dir)?;
+        }
+        for (inner, relative) in nested {
+            // The runtime creates a missing host path as a directory, and an image volume has none.
+            let source = planned.get(inner).and_then(|inner| Path::new(&inner.mount.host_path).metadata().ok());
+            create_mount_point(dir, relative, source.is_none_or(|source| source.is_dir()))?;
+        }
+    }
+    Ok(planned.into_iter().map(|each| each.mount).collect())
+}
+
+/// Returns the mounts whose mount point is in the mount `outer` itself, with their paths relative to it.
+fn directly_below(paths: &[PathBuf], outer: usize) -> Vec<(usize, &Path)> {
+    let Some(outer) = paths.get(outer) else { return Vec::new() };
+    let is_below = |inner: &Path, outer: &Path| inner != outer && inner.starts_with(outer);
+    let is_direct = |inner: &Path| !paths.iter().any(|between| is_below(inner, between) && is_below(between, outer));
+    let direct = paths.iter().enumerate().filter(|(_, inner)| is_below(inner, outer) && is_direct(inner));
+    direct.filter_map(|(index, inner)| Some((index, inner.strip_prefix(outer).ok()?))).collect()
+}
+
+/// Resolves `.` and `..` in an absolute path.
+fn clean(path: &str) -> PathBuf {
+    let mut cleaned = PathBuf::from("/");
+    for component in Path::new(path).components() {
+        match component {
+            Component::Normal(name) => cleaned.push(name),
+            Component::ParentDir => drop(cleaned.pop()),
+            _ => {}
+        }
+    }
+    cleaned
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_the_mounts_directly_below_another() {
+        let paths =
+            ["/conf/a/b/c", "/conf/", "/conf-other/x", "//conf/./a/b", "/tmp/../conf/d", "/conf/a-b/e"].map(clean);
+        let below = |outer| format!("{:?}", directly_below(&paths, outer));
+        assert_eq!(below(1), r#"[(3, "a/b"), (4, "d"), (5, "a-b/e")]"#);
+        assert_eq!([below(3), below(0)], [r#"[(0, "c")]"#, "[]"]);
+    }
+}

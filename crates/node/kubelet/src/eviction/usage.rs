@@ -1,0 +1,109 @@
+//! Measures what a pod uses of memory, processes and disk.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use coracle_api_types::Object;
+use coracle_cri::{ContainerState, ContainerStats};
+use coracle_host::cgroup::Cgroups;
+use coracle_host::fs::{disk_usage, same_file_system};
+use coracle_plan_pods::RuntimePod;
+use coracle_plan_pods::eviction::{ContainerUsage, PodUsage, Signal};
+use k8s_openapi::api::core::v1::Pod;
+
+use super::{observe, open_files};
+use crate::container::{CONTAINERS_DIR, HOSTS_FILE};
+use crate::context::{Context, Ctx, blocking};
+use crate::volumes::EMPTY_DIRS;
+
+/// The bytes and inodes of the files that the kubelet keeps for a pod.
+#[derive(Debug, Default)]
+pub(crate) struct Files {
+    /// By container name.
+    pub(crate) logs: BTreeMap<String, (u64, u64)>,
+    /// The `emptyDir` volumes on disk, by name.
+    pub(crate) volumes: BTreeMap<String, (u64, u64)>,
+    /// `/etc/hosts` and termination messages, to which containers can write any amount.
+    pub(crate) other: (u64, u64),
+}
+
+/// Measures a pod's files other than its writable layers. Blocks.
+pub(crate) fn measure_files(ctx: &Context, pod: &Pod) -> Files {
+    let dir = ctx.pod_dir(pod.uid());
+    let log_dirs = std::fs::read_dir(ctx.pod_log_dir(pod)).into_iter().flatten().flatten();
+    let logs = log_dirs.map(|entry| (entry.file_name().to_string_lossy().into_owned(), disk_usage(&entry.path())));
+    let on_disk = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).filter(|volume| {
+        volume.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref().unwrap_or_default().is_empty())
+    });
+    let volumes = on_disk.map(|volume| (volume.name.clone(), disk_usage(&dir.join(EMPTY_DIRS).join(&volume.name))));
+    let (bytes, inodes) = disk_usage(&dir.join(CONTAINERS_DIR));
+    let hosts = dir.join(HOSTS_FILE).metadata().map_or(0, |file| file.blocks() * 512);
+    Files { logs: logs.collect(), volumes: volumes.collect(), other: (bytes + hosts, inodes) }
+}
+
+/// Measures what counts for `signal`, or without one what counts toward the pod's ephemeral storage limits.
+pub(super) async fn measure(ctx: &Ctx, pod: &Arc<Pod>, runtime: &RuntimePod, signal: Option<Signal>) -> PodUsage {
+    let is_disk = signal.is_none_or(Signal::is_disk);
+    let mut containers = Vec::new();
+    for status in runtime.containers.iter().filter(|status| is_disk || status.state == ContainerState::Running) {
+        containers.extend(ctx.runtime.container_stats(&status.id).await.ok());
+    }
+    let disks = match signal {
+        Some(signal) if is_disk => Some(observe::file_systems(ctx, signal).await),
+        _ => None,
+    };
+    let (ctx, pod) = (ctx.clone(), pod.clone());
+    blocking(move || {
+        let counts = |path: &Path| disks.as_ref().is_none_or(|(measured, _)| same_file_system(path, measured));
+        let has_layers = disks.as_ref().is_none_or(|(_, layers)| counts(layers));
+        let mut files = if is_disk { measure_files(&ctx, &pod) } else { Files::default() };
+        if !counts(&ctx.pod_log_dir(&pod)) {
+            files.logs.clear();
+        }
+        if !counts(&ctx.config.root_dir) {
+            files = Files { logs: files.logs, ..Files::default() };
+        }
+        let mut usage = add_up(&containers, has_layers, files);
+        let groups = signal.and_then(|_| Cgroups::discover().ok());
+        let path = crate::sandbox::cgroup_parent(&ctx, &pod);
+        let Some(group) = groups.as_ref().and_then(|groups| groups.group(&path).ok()) else { return usage };
+        // Memory-backed volumes stay charged to the pod when the container that wrote them is gone.
+        usage.memory = usage.memory.max(group.usage().memory_working_set);
+        if let Some((measured, _)) = &disks {
+            let (bytes, inodes) = open_files::deleted_usage(&group.pids(), measured, has_layers);
+            (usage.disk, usage.inodes) = (usage.disk + bytes, usage.inodes + inodes);
+        }
+        usage
+    })
+    .await
+}
+
+/// `containers` may hold several runs of one container.
+fn add_up(containers: &[ContainerStats], has_layers: bool, files: Files) -> PodUsage {
+    let mut usage = PodUsage::default();
+    for (bytes, inodes) in files.logs.values().chain(files.volumes.values()).chain([&files.other]) {
+        (usage.disk, usage.inodes) = (usage.disk + bytes, usage.inodes + inodes);
+    }
+    for stats in containers {
+        let layer = &stats.writable_layer;
+        let (bytes, inodes) = if has_layers { (layer.used_bytes, layer.inodes_used) } else { (0, 0) };
+        (usage.disk, usage.inodes) = (usage.disk + bytes, usage.inodes + inodes);
+        usage.memory += stats.memory_working_set;
+        usage.processes += stats.pids;
+        match usage.containers.iter_mut().find(|existing| existing.name == stats.name) {
+            Some(existing) => existing.disk += bytes,
+            None => {
+                let disk = bytes + files.logs.get(&stats.name).map_or(0, |log| log.0);
+                usage.containers.push(ContainerUsage {
+                    name: stats.name.clone(),
+                    memory: stats.memory_working_set,
+                    disk,
+                });
+            }
+        }
+    }
+    usage.volumes = files.volumes.into_iter().map(|(name, (bytes, _))| (name, bytes)).collect();
+    usage
+}
