@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use coracle_api_meta::fnv;
-use coracle_image::ImageRecord;
+use coracle_keyring::Credentials;
 use serde::{Deserialize, Serialize};
 
 use crate::{DataDir, Error, Result, load_settings};
@@ -14,89 +14,35 @@ use crate::{DataDir, Error, Result, load_settings};
 /// Maximum size of a request or response.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// An operation on the node's images.
+/// What a command asks of the node. All other work on images happens in the store itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Request {
-    ListImages,
-    /// Loads an OCI layout (directory or archive) or a `docker save` archive from an absolute path.
-    LoadImage {
-        path: PathBuf,
-        /// Name that overrides the one in the source.
-        #[serde(default)]
-        name: Option<String>,
-    },
+    /// Pulls an image with the node's proxy settings.
     PullImage {
+        /// The name of the image.
         image: String,
         /// Tried in turn. If there are none, the node's are used.
         #[serde(default)]
-        credentials: Vec<coracle_keyring::Credentials>,
-    },
-    RemoveImage {
-        image: String,
-        /// Removes the image even if containers use it.
-        #[serde(default)]
-        force: bool,
-    },
-    TagImage {
-        image: String,
-        name: String,
+        credentials: Vec<Credentials>,
     },
 }
 
+/// The node's reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Response {
-    Images(Vec<ImageRow>),
+    /// The image that was pulled, in a list as nodes of earlier releases send it.
+    Images([PulledImage; 1]),
+    /// The message for the user.
     Failed(String),
 }
 
-/// One name of an image.
+/// An image that is in the node's store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ImageRow {
-    /// `repository:tag`, or empty for an image without names.
-    pub name: String,
+pub struct PulledImage {
     /// `sha256:...`
     pub id: String,
-    /// The manifest digest as known to registries: `sha256:...`.
-    #[serde(default)]
-    pub digest: String,
-    /// Size in bytes.
-    pub size: u64,
-}
-
-impl ImageRow {
-    /// Returns one row for each tag of an image, or one without a name.
-    #[must_use]
-    pub fn of(record: &ImageRecord) -> Vec<Self> {
-        let row = |name: &str| Self {
-            name: name.to_owned(),
-            id: record.id.to_string(),
-            digest: digest_of(record, name),
-            size: record.size,
-        };
-        if record.tags.is_empty() { vec![row("")] } else { record.tags.iter().map(|tag| row(tag)).collect() }
-    }
-}
-
-/// Returns the digest in the repository of `name`, which may be that of a multi-platform index, or else the manifest
-/// digest.
-fn digest_of(record: &ImageRecord, name: &str) -> String {
-    let repository = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
-    let found = record.digests.iter().filter_map(|digest| digest.split_once('@'));
-    let own = found.into_iter().find(|(other, _)| *other == repository);
-    own.map_or_else(|| record.manifest.to_string(), |(_, digest)| digest.to_owned())
-}
-
-/// Refuses the removal of an image that has users, such as `pod default/web`.
-pub fn check_no_users(image: &str, users: &[String]) -> Result<()> {
-    let remedy = match users {
-        [] => return Ok(()),
-        [user] => format!("{user}: delete it first"),
-        [user, others @ ..] => format!("{user} and {} more: delete them first", others.len()),
-    };
-    Err(Error::Refused(format!("image {image:?} is used by {remedy}, or add --force")))
 }
 
 /// Returns `coracle` for the default data directory, otherwise a name derived from its path.
@@ -116,16 +62,20 @@ pub fn socket_path(instance: &str) -> PathBuf {
     Path::new("/run").join(instance).join("control.sock")
 }
 
-/// Returns whether the process in the lock file runs with `--no-node`, and so has no control socket.
-fn runs_without_node(data_dir: &DataDir) -> bool {
+/// Fails if the process in the lock file runs with `--no-node`, and so has neither images nor a control socket.
+pub fn check_has_node(data_dir: &DataDir) -> Result<()> {
     let pid =
         std::fs::read_to_string(data_dir.root().join("lock")).ok().and_then(|text| text.trim().parse::<u32>().ok());
     let arguments = pid.and_then(|pid| std::fs::read(format!("/proc/{pid}/cmdline")).ok());
-    arguments.is_some_and(|arguments| arguments.split(|byte| *byte == 0).any(|argument| argument == b"--no-node"))
+    if arguments.is_some_and(|arguments| arguments.split(|byte| *byte == 0).any(|argument| argument == b"--no-node")) {
+        return Err(Error::NoNode(data_dir.root().to_owned()));
+    }
+    Ok(())
 }
 
-/// Sends a request to the cluster that runs from the given data directory.
-pub fn call(data_dir: &DataDir, request: &Request) -> Result<Vec<ImageRow>> {
+/// Has the node that runs from the given data directory pull an image. Returns the image's ID.
+pub fn pull(data_dir: &DataDir, image: &str, credentials: &[Credentials]) -> Result<String> {
+    check_has_node(data_dir)?;
     // A standalone kubelet has no cluster settings.
     let is_standalone = !data_dir.exists() && data_dir.node().join("kubelet").exists();
     let path =
@@ -133,17 +83,17 @@ pub fn call(data_dir: &DataDir, request: &Request) -> Result<Vec<ImageRow>> {
     let failed = |reason: String| Error::Control { path: data_dir.root().to_owned(), reason };
     let mut stream = UnixStream::connect(&path).map_err(|error| match error.kind() {
         ErrorKind::PermissionDenied => failed("only root may work on its images".to_owned()),
-        _ if runs_without_node(data_dir) => Error::NoNode(data_dir.root().to_owned()),
         ErrorKind::NotFound | ErrorKind::ConnectionRefused => Error::NotRunning(data_dir.root().to_owned()),
         _ => failed(error.to_string()),
     })?;
-    let mut line = coracle_json::to_vec(request).expect("requests are plain data");
+    let request = Request::PullImage { image: image.to_owned(), credentials: credentials.to_vec() };
+    let mut line = coracle_json::to_vec(&request).expect("requests are plain data");
     line.push(b'\n');
     stream.write_all(&line).map_err(|error| failed(error.to_string()))?;
     let mut response = String::new();
     BufReader::new(stream).read_line(&mut response).map_err(|error| failed(error.to_string()))?;
     match coracle_json::from_str(&response) {
-        Ok(Response::Images(images)) => Ok(images),
+        Ok(Response::Images([image])) => Ok(image.id),
         Ok(Response::Failed(reason)) => Err(Error::Refused(reason)),
         Err(error) => Err(failed(error.to_string())),
     }

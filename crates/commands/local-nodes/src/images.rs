@@ -62,7 +62,7 @@ fn tags_for(image: &ImageRecord, name: &str) -> Vec<Reference> {
 fn copy(from: &ImageStore, to: &ImageStore, image: ImageRecord, tags: Vec<Reference>) -> Result<()> {
     let archive = to.temporary("shared");
     from.save(&[(image, tags)], archive.create_file()?)?;
-    to.load_stream(std::fs::File::open(archive.path())?)?;
+    to.load_stream(std::fs::File::open(archive.path())?, None)?;
     Ok(())
 }
 

@@ -50,9 +50,9 @@ impl ImageStore {
     }
 
     /// Like [`Self::load`], for an archive that has no file name.
-    pub fn load_stream(&self, archive: impl Read + Send) -> Result<Vec<ImageRecord>> {
+    pub fn load_stream(&self, archive: impl Read + Send, name: Option<&str>) -> Result<Vec<ImageRecord>> {
         let _guard = self.pause_collection()?;
-        self.load_archive(archive, &Naming::new(Path::new(""), None)?)
+        self.load_archive(archive, &Naming::new(Path::new(""), name)?)
     }
 
     fn load_archive(&self, archive: impl Read + Send, naming: &Naming) -> Result<Vec<ImageRecord>> {

@@ -13,8 +13,8 @@ use crate::records::{ContainerRecord, Directories, RECORD_FILE, SandboxRecord, l
 pub struct PodContainer {
     /// `namespace/name`.
     pub pod: String,
-    /// The ID of its image in the store.
-    pub image_id: String,
+    /// The IDs of its image and of its image volumes.
+    pub image_ids: Vec<String>,
     /// Those of its image and of its image volumes.
     pub layers: Vec<Digest>,
     /// Whether it has not exited.
@@ -31,10 +31,11 @@ pub fn pod_containers(data_dir: &Path) -> Result<Vec<PodContainer>> {
     let describe = |record: ContainerRecord| {
         let sandbox = load::<SandboxRecord>(&dirs.sandbox(&record.sandbox_id).join(RECORD_FILE));
         let metadata = sandbox.map(|sandbox| sandbox.config.metadata);
+        let mounted = record.config.mounts.iter().filter_map(|mount| mount.image.clone());
         PodContainer {
             pod: metadata.map(|pod| format!("{}/{}", pod.namespace, pod.name)).unwrap_or_default(),
             is_live: dirs.run_state(&record.id).finished_at == 0,
-            image_id: record.image_id,
+            image_ids: std::iter::once(record.image_id).chain(mounted).collect(),
             layers: record.layers,
         }
     };

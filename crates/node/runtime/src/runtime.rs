@@ -177,21 +177,6 @@ impl Runtime {
         state.containers.values().flat_map(|container| container.record.layers.iter().cloned()).collect()
     }
 
-    /// Returns the pods, as `namespace/name`, with a live container that runs or mounts the image.
-    #[must_use]
-    pub fn pods_using_image(&self, image_id: &str) -> BTreeSet<String> {
-        let state = self.state();
-        let uses = |record: &ContainerRecord| {
-            let mut mounted = record.config.mounts.iter().filter_map(|mount| mount.image.as_deref());
-            record.image_id == image_id || mounted.any(|image| image == image_id)
-        };
-        let running = state.containers.values().filter(|container| container.run.finished_at == 0);
-        let users = running.filter(|container| uses(&container.record));
-        let pods = users.filter_map(|container| state.sandboxes.get(&container.record.sandbox_id));
-        let named = pods.map(|sandbox| &sandbox.record.config.metadata);
-        named.map(|pod| format!("{}/{}", pod.namespace, pod.name)).collect()
-    }
-
     pub(crate) fn emit(&self, event: RuntimeEvent) {
         // Fails only if there are no subscribers.
         self.events.send(event).ok();

@@ -78,17 +78,36 @@ pub(super) fn write_file(path: &Path, write: impl FnOnce(&File) -> Result<()>) -
     result.inspect_err(|_| drop(std::fs::remove_file(&temporary))).with_context(action)
 }
 
-pub(super) fn load(options: &LoadOptions) -> Result<()> {
-    let store = Store::open(&options.location)?;
-    let result = match options.input.as_deref().filter(|path| *path != Path::new("-")) {
-        Some(path) => store.images.load(path, None).map_err(Into::into),
-        None => {
+/// Where images are loaded from.
+pub(super) enum Source<'a> {
+    /// An archive or a directory, after which an image that has only a tag is named.
+    Path(&'a Path),
+    /// A pipe or a device, which names no image.
+    Pipe(&'a Path),
+    Stdin,
+}
+
+/// Loads all images of `source` and keeps them from the kubelet's garbage collection. `name` replaces their names.
+pub(super) fn load_from(store: &Store, source: &Source<'_>, name: Option<&str>) -> Result<Vec<ImageRecord>> {
+    let result = match *source {
+        Source::Path(path) => store.images.load(path, name).map_err(Into::into),
+        Source::Pipe(path) => {
+            let pipe = File::open(path).with_context(|| format!("image archive {}", path.display()))?;
+            store.images.load_stream(pipe, name).with_context(|| format!("load {}", path.display()))
+        }
+        Source::Stdin => {
             ensure!(!std::io::stdin().is_terminal(), "standard input is a terminal: pipe an archive in, or use -i");
-            store.images.load_stream(std::io::stdin()).context("load standard input")
+            store.images.load_stream(std::io::stdin(), name).context("load standard input")
         }
     };
-    for image in store.collect_on_error(result)? {
-        store.images.pin(image.id.as_str())?;
+    let loaded = store.collect_on_error(result)?;
+    loaded.iter().try_for_each(|image| store.images.pin(image.id.as_str()))?;
+    Ok(loaded)
+}
+
+pub(super) fn load(options: &LoadOptions) -> Result<()> {
+    let source = options.input.as_deref().filter(|path| *path != Path::new("-")).map_or(Source::Stdin, Source::Path);
+    for image in load_from(&Store::open(&options.location)?, &source, None)? {
         if image.tags.is_empty() {
             output!("Loaded image ID: {}\n", image.id);
         }

@@ -1,31 +1,32 @@
-//! `coracle image`: manages images through the node, or directly while it is not running.
+//! `coracle image`: its own flags and output for `ls`, `load`, `pull`, `tag` and `rm`, which scripts depend on.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{IsTerminal as _, Read};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use clap::Subcommand;
-use coracle_bootstrap::control::{self, ImageRow, Request};
-use coracle_bootstrap::{DataDir, Error};
+use coracle_bootstrap::{Error, control};
+use coracle_image::ImageRecord;
 use coracle_location::ClusterLocation;
 
-use crate::images::{self, ImageCommand, Login};
+use super::ImageCommand;
+use super::archive::{Source, load_from};
+use super::list::{self, ListOptions};
+use super::progress::Output;
+use super::remove::Removal;
+use super::store::Store;
+use super::transfer::{Login, pull_or_collect};
 
+/// The length of `sha256:` and 12 digits.
+const SHORT_DIGEST_LENGTH: usize = 19;
+
+/// The commands below `image`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Lists images.
+    /// Lists images with their full names and transfer sizes. `--format` has the fields of `coracle images`.
     #[command(alias = "list")]
-    Ls {
-        #[command(flatten)]
-        location: ClusterLocation,
-        /// Prints only image IDs.
-        #[arg(long, short)]
-        quiet: bool,
-    },
+    Ls(ListOptions),
     /// Loads an OCI layout (directory or archive) or a `docker save` archive; `-` reads standard input.
     Load {
         #[command(flatten)]
@@ -40,19 +41,22 @@ pub enum Command {
         #[arg(long, value_name = "NAME[:TAG]")]
         name: Option<String>,
     },
-    /// Pulls an image from its registry.
+    /// Pulls an image from its registry. While the node runs, it pulls with its own proxy settings.
     Pull {
         #[command(flatten)]
         location: ClusterLocation,
         #[command(flatten)]
         login: Login,
+        /// NAME[:TAG|@DIGEST]
         image: String,
     },
     /// Adds a name to an image.
     Tag {
         #[command(flatten)]
         location: ClusterLocation,
+        /// Name or ID of the image.
         image: String,
+        /// The new name: NAME[:TAG].
         name: String,
     },
     /// Removes an image name, and the image itself if that was its last name. Fails if a pod or container uses it.
@@ -60,6 +64,7 @@ pub enum Command {
     Rm {
         #[command(flatten)]
         location: ClusterLocation,
+        /// Name or ID of the image.
         image: String,
         /// Removes the image even if it is in use. A pod keeps running, but needs the image to restart.
         #[arg(long, short)]
@@ -69,109 +74,109 @@ pub enum Command {
     Direct(ImageCommand),
 }
 
-pub async fn run(command: Command) -> Result<ExitCode> {
-    // The node cannot open the caller's pipes, so their content is kept in a file until the request ends.
-    let mut spooled = None;
-    let is_quiet = matches!(command, Command::Ls { quiet: true, .. });
-    let (location, request) = match command {
-        Command::Direct(command) => return images::run_image_command(command).await,
-        Command::Ls { location, .. } => (location, Request::ListImages),
+pub(super) async fn run(command: Command) -> Result<ExitCode> {
+    match command {
+        Command::Direct(command) => return super::run_image_command(command).await,
+        Command::Ls(options) => ls(&options)?,
         Command::Load { location, source, input, name } => {
-            let source = source.or(input).unwrap_or_else(|| "-".into());
-            let path = match source.canonicalize() {
-                Ok(path) if source != Path::new("-") && (path.is_file() || path.is_dir()) => path,
-                _ => spooled.insert(Spool::new(&source)?).path.clone(),
-            };
-            (location, Request::LoadImage { path, name })
+            let path = source.or(input).filter(|path| path != Path::new("-"));
+            let file = path.as_ref().and_then(|path| path.canonicalize().ok()).filter(|it| it.is_file() || it.is_dir());
+            let source = file.as_deref().map(Source::Path).or(path.as_deref().map(Source::Pipe));
+            load_from(&open(&location)?, &source.unwrap_or(Source::Stdin), name.as_deref())?.iter().for_each(print_names);
         }
         Command::Pull { location, login, image } => {
-            (location, Request::PullImage { credentials: login.credentials(&image).await?, image })
+            let id = pull(&location, &login, &image).await?;
+            output!("{image} {id}\n");
         }
-        Command::Tag { location, image, name } => (location, Request::TagImage { image, name }),
-        Command::Rm { location, image, force } => (location, Request::RemoveImage { image, force }),
-    };
-    let rows = send(location.data_dir(true)?, &request).await.map_err(|error| match &spooled {
-        Some(spool) => anyhow::anyhow!(format!("{error:#}").replace(&spool.path.display().to_string(), &spool.source)),
-        None => error,
-    })?;
-    match request {
-        Request::ListImages if is_quiet => {
-            let mut seen = BTreeSet::new();
-            rows.iter().filter(|row| seen.insert(row.id.clone())).for_each(|row| println!("{}", short_id(row)));
+        Command::Tag { location, image, name } => print_names(&open(&location)?.tag(&image, &name)?),
+        Command::Rm { location, image, force } => {
+            remove(&open(&location)?, &image, force)?;
+            output!("removed {image}\n");
         }
-        Request::ListImages => print!("{}", table(&rows)),
-        Request::RemoveImage { image, .. } => println!("removed {image}"),
-        _ => rows.iter().for_each(|row| println!("{}", describe(row))),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn send(data_dir: DataDir, request: &Request) -> Result<Vec<ImageRow>> {
-    match control::call(&data_dir, request) {
-        Err(Error::NoCluster(_) | Error::NotRunning(_)) => images::offline::handle(data_dir, request).await,
+fn open(location: &ClusterLocation) -> Result<Store> {
+    control::check_has_node(&location.data_dir(true)?)?;
+    Store::open(location)
+}
+
+fn ls(options: &ListOptions) -> Result<()> {
+    let (store, flags) = (open(&options.table.location)?, &options.table);
+    if flags.format != "table" {
+        return list::list(options);
+    }
+    let rows = list::select(&store.images, options)?;
+    if flags.quiet {
+        let mut seen = BTreeSet::new();
+        rows.iter().map(|row| flags.id(&row.image.id)).filter(|id| seen.insert(*id)).for_each(|id| output!("{id}\n"));
+        return Ok(());
+    }
+    let cells = |row: &list::Row| {
+        let mut digest = digest_of(&row.image, &row.name);
+        if !flags.no_trunc {
+            digest.truncate(SHORT_DIGEST_LENGTH);
+        }
+        [row.name.clone(), digest, flags.id(&row.image.id).to_owned(), format_size(row.image.size)]
+    };
+    output!("{}", table(&rows.iter().map(cells).collect::<Vec<_>>()));
+    Ok(())
+}
+
+/// Returns the ID of the image. A running node pulls it, because the proxy settings and credentials are in its environment.
+async fn pull(location: &ClusterLocation, login: &Login, image: &str) -> Result<String> {
+    let credentials = login.credentials(image).await?;
+    match control::pull(&location.data_dir(true)?, image, &credentials) {
+        Err(Error::NoCluster(_) | Error::NotRunning(_)) => {
+            Ok(pull_or_collect(&Store::open(location)?, image, &credentials, Output::Quiet).await?.id.to_string())
+        }
         result => Ok(result?),
     }
 }
 
-fn short_id(row: &ImageRow) -> &str {
-    truncate(row.id.trim_start_matches("sha256:"), 12)
-}
-
-fn describe(row: &ImageRow) -> String {
-    match row.name.as_str() {
-        "" => format!("{} has no name: give it one with `coracle image tag {} NAME`", row.id, row.id),
-        name => format!("{name} {}", row.id),
+fn remove(store: &Store, name: &str, force: bool) -> Result<()> {
+    let image = match store.images.resolve(name) {
+        Err(coracle_image::Error::NotFound(_)) => bail!("image {name:?} is not on this node"),
+        other => other?,
+    };
+    let users = store.users()?;
+    let removal = Removal::of(store, &image, name, &users);
+    // Pods come first, and a pod counts once however many of its containers use the image.
+    let users: BTreeSet<_> = removal.users.iter().map(|user| (!user.starts_with("pod "), user)).collect();
+    match (users.first().filter(|_| !force), users.len()) {
+        (None, _) => {}
+        (Some((_, user)), 1) => bail!("image {name:?} is used by {user}: delete it first, or add --force"),
+        (Some((_, user)), count) => {
+            bail!("image {name:?} is used by {user} and {} more: delete them first, or add --force", count - 1)
+        }
     }
+    store.images.remove(if removal.is_name { name } else { image.id.as_str() })?;
+    store.collect().map(drop)
 }
 
-/// A temporary copy of a stream, removed when dropped.
-struct Spool {
-    path: PathBuf,
-    /// Name of the stream in messages.
-    source: String,
-}
-
-impl Spool {
-    fn new(source: &Path) -> Result<Self> {
-        let (mut stream, source): (Box<dyn Read>, _) = if source != Path::new("-") {
-            let file = File::open(source).with_context(|| format!("image archive {}", source.display()))?;
-            (Box::new(file), source.display().to_string())
-        } else if std::io::stdin().is_terminal() {
-            bail!("standard input is a terminal: pipe an archive into this command, or name a file");
-        } else {
-            (Box::new(std::io::stdin()), "standard input".to_owned())
-        };
-        // The leading dot is invalid in an image name, so that no image is named after this file.
-        let path =
-            std::path::absolute(std::env::temp_dir())?.join(format!(".coracle-image-{}.tar", uuid::Uuid::new_v4()));
-        let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
-        let mut file = file.with_context(|| format!("create {}", path.display()))?;
-        let spool = Self { path, source };
-        std::io::copy(&mut stream, &mut file)
-            .with_context(|| format!("copy {} to {}", spool.source, spool.path.display()))?;
-        Ok(spool)
+fn print_names(image: &ImageRecord) {
+    let id = &image.id;
+    if image.tags.is_empty() {
+        output!("{id} has no name: give it one with `coracle image tag {id} NAME`\n");
     }
+    image.tags.iter().for_each(|name| output!("{name} {id}\n"));
 }
 
-impl Drop for Spool {
-    fn drop(&mut self) {
-        // Failing to remove a temporary file is not an error.
-        let _ = std::fs::remove_file(&self.path);
-    }
+/// Returns the digest in the repository of `name`, which may be that of a multi-platform index, or else the manifest's.
+fn digest_of(image: &ImageRecord, name: &str) -> String {
+    let repository = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
+    let mut digests = image.digests.iter().filter_map(|digest| digest.split_once('@'));
+    let own = digests.find(|(other, _)| *other == repository);
+    own.map_or_else(|| image.manifest.to_string(), |(_, digest)| digest.to_owned())
 }
 
-fn table(rows: &[ImageRow]) -> String {
-    let width = rows.iter().map(|row| row.name.len()).max().unwrap_or_default().max("NAME".len());
-    let mut text = format!("{:<width$}   {:<19}   {:<12}   SIZE\n", "NAME", "DIGEST", "ID");
-    for row in rows {
-        let (digest, id) = (truncate(&row.digest, 19), short_id(row));
-        text.push_str(&format!("{:<width$}   {digest:<19}   {id:<12}   {}\n", row.name, format_size(row.size)));
-    }
-    text
-}
-
-fn truncate(text: &str, length: usize) -> &str {
-    text.get(..length).unwrap_or(text)
+fn table(rows: &[[String; 4]]) -> String {
+    let header = ["NAME", "DIGEST", "ID", "SIZE"].map(str::to_owned);
+    let width = |column: usize, least: usize| rows.iter().map(|row| row[column].len()).fold(least, usize::max);
+    let (names, digests, ids) = (width(0, "NAME".len()), width(1, SHORT_DIGEST_LENGTH), width(2, crate::SHORT_ID_LENGTH));
+    let line = |[name, digest, id, size]: &[String; 4]| format!("{name:<names$}   {digest:<digests$}   {id:<ids$}   {size}\n");
+    std::iter::once(&header).chain(rows).map(line).collect()
 }
 
 fn format_size(bytes: u64) -> String {
@@ -193,13 +198,8 @@ mod tests {
     #[test]
     fn aligns_the_columns() {
         let rows = [
-            ImageRow {
-                name: "docker.io/library/a:1".to_owned(),
-                id: "sha256:0123456789abcdef".to_owned(),
-                digest: "sha256:fedcba9876543210".to_owned(),
-                size: 1_234_567,
-            },
-            ImageRow { name: "b:2".to_owned(), id: "sha256:ff".to_owned(), digest: "sha256:aa".to_owned(), size: 12 },
+            ["docker.io/library/a:1", "sha256:fedcba987654", "0123456789ab", &format_size(1_234_567)].map(str::to_owned),
+            ["b:2", "sha256:aa", "ff", &format_size(12)].map(str::to_owned),
         ];
         expect_test::expect![[r"
             NAME                    DIGEST                ID             SIZE

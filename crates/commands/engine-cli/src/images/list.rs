@@ -31,22 +31,22 @@ const HEADERS: [(&str, &str); 9] = [
 #[derive(Debug, Args)]
 pub struct TableOptions {
     #[command(flatten)]
-    location: ClusterLocation,
+    pub(super) location: ClusterLocation,
     /// `table`, `json`, a Go template, or `table` and a Go template.
     #[arg(long, value_name = "TEMPLATE", default_value = "table")]
-    format: String,
+    pub(super) format: String,
     /// Does not truncate the output.
     #[arg(long)]
-    no_trunc: bool,
+    pub(super) no_trunc: bool,
     /// Prints only image IDs.
     #[arg(long, short)]
-    quiet: bool,
+    pub(super) quiet: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct ListOptions {
     #[command(flatten)]
-    table: TableOptions,
+    pub(super) table: TableOptions,
     /// Accepted for compatibility: builds leave no intermediate images.
     #[arg(long, short)]
     all: bool,
@@ -116,14 +116,24 @@ impl TableOptions {
         Ok(())
     }
 
-    fn id<'a>(&self, id: &'a Digest) -> &'a str {
+    pub(super) fn id<'a>(&self, id: &'a Digest) -> &'a str {
         if self.no_trunc { id.as_str() } else { short_id(id) }
     }
 }
 
-pub(super) fn list(options: &ListOptions) -> Result<()> {
-    let Store { images: store, .. } = Store::open(&options.table.location)?;
-    let filters = options.filter.iter().map(|text| Filter::parse(text, &store)).collect::<Result<Vec<_>>>()?;
+/// One name of an image, or an image without names.
+pub(super) struct Row {
+    pub image: ImageRecord,
+    /// The full name with its tag, or empty.
+    pub name: String,
+    /// Repository, tag and digest as Docker prints them.
+    columns: [String; 3],
+    created: Timestamp,
+}
+
+/// Returns the rows that pass the filters and the pattern, in the order of the store.
+pub(super) fn select(store: &ImageStore, options: &ListOptions) -> Result<Vec<Row>> {
+    let filters = options.filter.iter().map(|text| Filter::parse(text, store)).collect::<Result<Vec<_>>>()?;
     let (mut patterns, filters): (Vec<_>, Vec<_>) =
         filters.into_iter().partition(|it| matches!(it, Filter::Reference(_)));
     let pattern =
@@ -133,24 +143,32 @@ pub(super) fn list(options: &ListOptions) -> Result<()> {
     for image in store.list() {
         // An image whose configuration is damaged must still be listed, so that it can be removed.
         let config = store.image_config(&image.id).unwrap_or_default();
-        for [repository, tag, digest] in names(&image) {
-            let matches = |filter: &Filter| filter.matches(&image, &config, &format!("{repository}:{tag}"));
-            if !filters.iter().all(matches) || !(patterns.is_empty() || patterns.iter().any(matches)) {
-                continue;
+        let mut full_names = image.tags.iter();
+        for columns in names(&image) {
+            let name = full_names.next().cloned().unwrap_or_default();
+            let matches = |filter: &Filter| filter.matches(&image, &config, &columns[..2].join(":"));
+            if filters.iter().all(matches) && (patterns.is_empty() || patterns.iter().any(matches)) {
+                rows.push(Row { image: image.clone(), name, columns, created: created(&config.created) });
             }
-            let time = created(&config.created);
-            let size = if options.table.quiet { 0 } else { store.layer_sizes(&image).iter().sum() };
-            let row = json!({
-                "Repository": repository, "Tag": tag, "Digest": digest, "ID": options.table.id(&image.id),
-                "CreatedSince": ago(time), "CreatedAt": date(time), "Size": human_size(size),
-            });
-            rows.push((std::cmp::Reverse(time), row));
         }
     }
-    rows.sort_by_key(|(time, _)| *time);
+    Ok(rows)
+}
+
+pub(super) fn list(options: &ListOptions) -> Result<()> {
+    let Store { images: store, .. } = Store::open(&options.table.location)?;
+    let mut rows = select(&store, options)?;
+    rows.sort_by_key(|row| std::cmp::Reverse(row.created));
+    let fields = |Row { image, columns: [repository, tag, digest], created, .. }: Row| {
+        let size = if options.table.quiet { 0 } else { store.layer_sizes(&image).iter().sum() };
+        json!({
+            "Repository": repository, "Tag": tag, "Digest": digest, "ID": options.table.id(&image.id),
+            "CreatedSince": ago(created), "CreatedAt": date(created), "Size": human_size(size),
+        })
+    };
     let columns = ["Repository", "Tag", "Digest", "ID", "CreatedSince", "Size"];
     let columns: Vec<_> = columns.into_iter().filter(|column| options.digests || *column != "Digest").collect();
-    options.table.print(&columns, "IMAGE ID", &rows.into_iter().map(|(_, row)| row).collect::<Vec<_>>())
+    options.table.print(&columns, "IMAGE ID", &rows.into_iter().map(fields).collect::<Vec<_>>())
 }
 
 /// Returns the repository, tag and digest of each row of an image.

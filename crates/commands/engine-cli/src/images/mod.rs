@@ -1,4 +1,7 @@
 //! Docker's image commands. They open the node's image store directly, so they need no running cluster.
+//!
+//! `image ls`, `load`, `pull`, `tag` and `rm` do the same work as `images`, `load`, `pull`, `tag` and `rmi`, with flags and
+//! output of their own (module `image`).
 
 /// Like `print!`, but ignores a closed standard output instead of panicking.
 macro_rules! output {
@@ -16,7 +19,6 @@ mod filter;
 mod image;
 mod list;
 mod login;
-mod offline;
 mod progress;
 mod remove;
 mod store;
@@ -29,7 +31,6 @@ use clap::Subcommand;
 pub(crate) use list::inspect;
 pub use list::{HistoryOptions, history};
 pub(crate) use store::open_store;
-use transfer::Login;
 pub(crate) use transfer::pull;
 
 /// The top-level commands.
@@ -70,7 +71,7 @@ pub enum SharedCommand {
     Save(archive::SaveOptions),
 }
 
-/// The commands below `image`.
+/// The commands below `image` that have Docker's flags and output.
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
     #[command(flatten)]
@@ -106,7 +107,7 @@ pub async fn run(command: Command) -> Result<ExitCode> {
     .map(|()| ExitCode::SUCCESS)
 }
 
-pub(crate) async fn run_image_command(command: ImageCommand) -> Result<ExitCode> {
+async fn run_image_command(command: ImageCommand) -> Result<ExitCode> {
     match command {
         ImageCommand::Shared(command) => run_shared(command).await,
         ImageCommand::History(options) => list::history(&options).map(|()| ExitCode::SUCCESS),

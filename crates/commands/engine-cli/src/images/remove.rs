@@ -66,10 +66,30 @@ pub(super) fn remove(options: &RemoveOptions) -> Result<ExitCode> {
     Ok(code)
 }
 
+/// What the removal of one name or ID amounts to.
+pub(super) struct Removal<'a> {
+    /// Whether the image was given by one of its names, rather than by its ID.
+    pub is_name: bool,
+    /// That name, if the image has another tag and so stays.
+    pub only_name: Option<Reference>,
+    /// The containers and pods that would lose their image.
+    pub users: Vec<&'a str>,
+}
+
+impl<'a> Removal<'a> {
+    /// `users` are those of [`Store::users`].
+    pub fn of(store: &Store, image: &ImageRecord, name: &str, users: &'a [(String, String)]) -> Self {
+        let is_name = !image.is_id(name) && store.images.find(name).is_some();
+        let reference = Reference::parse(name).ok().filter(|_| is_name);
+        let only_name = reference.filter(|it| image.tags.iter().any(|tag| *tag != it.to_string()));
+        let users = users.iter().filter(|(id, _)| only_name.is_none() && id == image.id.as_str());
+        Self { is_name, users: users.map(|(_, user)| user.as_str()).collect(), only_name }
+    }
+}
+
 fn remove_one(store: &Store, image: &ImageRecord, name: &str, users: &[(String, String)], force: bool) -> Result<()> {
-    let is_name = !image.is_id(name) && store.images.find(name).is_some();
-    let reference = Reference::parse(name).ok().filter(|_| is_name);
-    if let Some(reference) = reference.filter(|it| image.tags.iter().any(|tag| *tag != it.to_string())) {
+    let Removal { is_name, only_name, users } = Removal::of(store, image, name, users);
+    if let Some(reference) = only_name {
         store.images.remove(name)?;
         output!("Untagged: {}\n", reference.familiar());
         return Ok(());
@@ -77,9 +97,9 @@ fn remove_one(store: &Store, image: &ImageRecord, name: &str, users: &[(String, 
     let conflict =
         format!("conflict: unable to delete {} (must be forced)", if is_name { name } else { short_id(&image.id) });
     let repositories: BTreeSet<_> = image.tags.iter().filter_map(|tag| Some(tag.rsplit_once(':')?.0)).collect();
-    match users.iter().find(|(id, _)| id == image.id.as_str()) {
+    match users.first() {
         _ if force => {}
-        Some((_, user)) => bail!("{conflict} - image is being used by {user}"),
+        Some(user) => bail!("{conflict} - image is being used by {user}"),
         None if repositories.len() > 1 => bail!("{conflict} - image is referenced in multiple repositories"),
         None => {}
     }

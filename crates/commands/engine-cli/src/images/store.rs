@@ -71,11 +71,22 @@ impl Store {
         Ok(Self { images: open_store(&data_dir)?, data_dir })
     }
 
+    /// Adds a name to an image, and keeps the image from the kubelet's garbage collection. Returns its new record.
+    pub fn tag(&self, image: &str, name: &str) -> Result<ImageRecord> {
+        let id = self.images.resolve(image)?.id;
+        self.images.tag(id.as_str(), name)?;
+        self.images.pin(id.as_str())?;
+        Ok(self.images.resolve(id.as_str())?)
+    }
+
     /// Returns the image ID and a description of each container and pod that uses an image.
     pub fn users(&self) -> Result<Vec<(String, String)>> {
         let container = |(id, image): (String, ImageRecord)| (image.id.to_string(), format!("container {id:.12}"));
         let pods = pod_containers(&self.runtime_dir())?.into_iter().filter(|container| container.is_live);
-        let pods = pods.map(|container| (container.image_id, format!("pod {}", container.pod)));
+        let pods = pods.flat_map(|container| {
+            let user = format!("pod {}", container.pod);
+            container.image_ids.into_iter().map(move |id| (id, user.clone()))
+        });
         Ok(self.images.leases()?.into_iter().map(container).chain(pods).collect())
     }
 

@@ -109,21 +109,29 @@ pub(super) async fn pull_command(options: PullOptions) -> Result<()> {
         output.line("Using default tag: latest");
     }
     let store = options.registries.open()?;
-    let result = pull_with(&store.images, &options.image, &options.login, output).await;
-    // After a network failure, the next attempt continues with the layers of this one.
-    match result {
-        Err(error) if matches!(error.downcast_ref(), Some(Error::Registry(_))) => return Err(error),
-        result => store.collect_on_error(result)?,
-    };
+    pull_or_collect(&store, &options.image, &options.login.credentials(&options.image).await?, output).await?;
     output!("{reference}\n");
     Ok(())
 }
 
+/// Pulls an image, and after a failure removes what the next attempt cannot use.
+pub(super) async fn pull_or_collect(store: &Store, name: &str, credentials: &[Credentials], output: Output) -> Result<ImageRecord> {
+    match pull_as(&store.images, name, credentials, output).await {
+        // After a network failure, the next attempt continues with the layers of this one.
+        Err(error) if matches!(error.downcast_ref(), Some(Error::Registry(_))) => Err(error),
+        result => store.collect_on_error(result),
+    }
+}
+
 pub(super) async fn pull_with(store: &ImageStore, name: &str, login: &Login, output: Output) -> Result<ImageRecord> {
-    let (reference, credentials) = (Reference::parse(name)?, login.credentials(name).await?);
+    pull_as(store, name, &login.credentials(name).await?, output).await
+}
+
+async fn pull_as(store: &ImageStore, name: &str, credentials: &[Credentials], output: Output) -> Result<ImageRecord> {
+    let reference = Reference::parse(name)?;
     output.line(&format!("{}: Pulling from {}", reference.target(), reference.repository));
     let options = coracle_image::PullOptions { keep: true, progress: output.progress(PULL) };
-    let result = try_each(&credentials, |credentials| store.pull_with(name, credentials, &options)).await;
+    let result = try_each(credentials, |credentials| store.pull_with(name, credentials, &options)).await;
     drop(options);
     let pulled = result?;
     let status = if pulled.up_to_date { "Image is up to date" } else { "Downloaded newer image" };
@@ -159,10 +167,7 @@ pub(super) async fn push(options: PushOptions) -> Result<()> {
 }
 
 pub(super) fn tag(options: &TagOptions) -> Result<()> {
-    let Store { images, .. } = Store::open(&options.location)?;
-    let id = images.resolve(&options.image)?.id;
-    images.tag(id.as_str(), &options.name)?;
-    Ok(images.pin(id.as_str())?)
+    Store::open(&options.location)?.tag(&options.image, &options.name).map(drop)
 }
 
 fn output(is_quiet: bool) -> Output {
@@ -170,7 +175,7 @@ fn output(is_quiet: bool) -> Output {
 }
 
 /// Tries the credentials in turn while the registry rejects them. Without any, the attempt is anonymous.
-pub(super) async fn try_each<'a, T, F>(
+async fn try_each<'a, T, F>(
     candidates: &'a [Credentials],
     attempt: impl Fn(&'a Credentials) -> F,
 ) -> Result<T, Error>

@@ -4,6 +4,10 @@ id=$(c images -q busybox)
 exits 0 'docker.io/library/third:1 sha256:' c image tag "$id" third:1
 exits 0 "^NAME +DIGEST +ID +SIZE.docker.io/library/busybox:latest +sha256:[0-9a-f]+ +$id" c image ls
 prints "$id" c image ls -q
+exits 0 '^NAME +DIGEST +ID +SIZE.docker.io/library/other:1 [^:]*:[^:]*$' c image ls -a other
+prints 'third:1' c image ls --filter 'reference=th*' --format '{{.Repository}}:{{.Tag}}'
+prints '' c image ls -q --filter dangling=true
+exits 1 'invalid filter' c image ls --filter size=1
 
 c create --name user busybox true
 prints 'removed other:1' c image rm other:1

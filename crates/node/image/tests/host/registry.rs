@@ -393,7 +393,7 @@ async fn digests_survive_pull_push_save_and_load() {
         let pulled = first.pull_with(&name, &anonymous, &PullOptions::default()).await.unwrap();
         let mut archive = Vec::new();
         first.save(&[(pulled.image, vec![Reference::parse(&copy).unwrap()])], &mut archive).unwrap();
-        second.load_stream(archive.as_slice()).unwrap();
+        second.load_stream(archive.as_slice(), None).unwrap();
         second.collect(Default::default).unwrap();
         assert_eq!(second.push(&copy, &anonymous, &Progress::default()).await.unwrap().digest, pulled.digest);
         let third = store(dir.path(), &format!("{format}-3"));

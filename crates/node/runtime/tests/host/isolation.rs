@@ -318,7 +318,11 @@ async fn privileged_containers_and_images_as_volumes() {
     assert!(output.contains("root:x:0:0") && output.contains("Read-only"), "{output}");
 
     let image = fixture.runtime.images().find("linked:1").unwrap().id.to_string();
-    assert!(fixture.runtime.pods_using_image(&image).is_empty());
+    let users = || {
+        let containers = coracle_runtime::pod_containers(&fixture.dir.path().join("runtime")).unwrap();
+        containers.iter().filter(|container| container.is_live && container.image_ids.contains(&image)).count()
+    };
+    assert_eq!(users(), 0);
     let mut config = fixture.config("main", "exec sleep 1000");
     config.mounts.push(Mount {
         container_path: "/image".into(),
@@ -327,7 +331,7 @@ async fn privileged_containers_and_images_as_volumes() {
         ..Mount::default()
     });
     let id = fixture.start_of(&pod, &config).await;
-    assert_eq!(fixture.runtime.pods_using_image(&image).len(), 1, "a mounted image is in use");
+    assert_eq!(users(), 1, "a mounted image is in use");
     fixture.runtime.remove_container(&id).await.unwrap();
     fixture.end().await;
 }
