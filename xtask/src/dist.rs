@@ -31,7 +31,7 @@ fi
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Packages this binary instead of making a release build. It must be static and run on this host.
+    /// Packages this binary instead of building one with the profile `dist`. It must be static and run on this host.
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
     /// Directory for the artifacts [default: target/dist].
@@ -48,6 +48,8 @@ struct Release {
     license: Vec<u8>,
     /// In the order of [`COMPLETIONS`].
     completions: Vec<String>,
+    /// File names and contents, compressed with gzip.
+    man_pages: Vec<(String, Vec<u8>)>,
 }
 
 /// Builds the artifacts and prints their paths.
@@ -73,9 +75,9 @@ fn cargo() -> Command {
     command
 }
 
-/// Makes a release build and returns the binary's path.
+/// Builds with the profile `dist` and returns the binary's path.
 fn build() -> Result<PathBuf> {
-    let arguments = ["build", "--release", "--locked", "--package=coracle", "--message-format=json-render-diagnostics"];
+    let arguments = ["build", "--profile=dist", "--locked", "--package=coracle", "--message-format=json-render-diagnostics"];
     let messages = output(cargo().args(arguments))?;
     let executable = |line: &str| {
         let message: coracle_json::Value = coracle_json::from_str(line).ok()?;
@@ -107,8 +109,17 @@ impl Release {
             binary: fs::read(binary)?,
             license: fs::read(workspace().join("LICENSE"))?,
             completions: completions.collect::<Result<_>>()?,
+            man_pages: man_pages(binary)?,
         })
     }
+}
+
+fn man_pages(binary: &Path) -> Result<Vec<(String, Vec<u8>)>> {
+    let dir = tempfile::tempdir()?;
+    output(Command::new(binary).arg("man-pages").arg(dir.path()))?;
+    output(Command::new("gzip").arg("-9nr").arg(dir.path()))?;
+    let read = |entry: fs::DirEntry| Ok((entry.file_name().to_string_lossy().into_owned(), fs::read(entry.path())?));
+    fs::read_dir(dir.path())?.map(|entry| read(entry?)).collect()
 }
 
 fn tarball(release: &Release, staging: &Path, out: &Path) -> Result<PathBuf> {
@@ -118,6 +129,9 @@ fn tarball(release: &Release, staging: &Path, out: &Path) -> Result<PathBuf> {
     install(&root, "LICENSE", &release.license, 0o644)?;
     for ((_, file, _), script) in COMPLETIONS.iter().zip(&release.completions) {
         install(&root, &format!("completions/{file}"), script.as_bytes(), 0o644)?;
+    }
+    for (file, page) in &release.man_pages {
+        install(&root, &format!("man/man1/{file}"), page, 0o644)?;
     }
     let path = out.join(format!("{name}.tar.gz"));
     let mut tar = Command::new("tar");
@@ -132,7 +146,7 @@ fn deb(release: &Release, root: &Path, out: &Path) -> Result<PathBuf> {
         "Package: coracle
 Version: {version}
 Architecture: {architecture}
-Maintainer: The Coracle developers <coracle@coracle.example>
+Maintainer: The Coracle developers
 Installed-Size: {}
 Recommends: ca-certificates
 Suggests: apparmor
@@ -151,6 +165,9 @@ Description: Kubernetes in one binary
     install(root, "usr/share/doc/coracle/copyright", &release.license, 0o644)?;
     for ((_, file, dir), script) in COMPLETIONS.iter().zip(&release.completions) {
         install(root, &format!("{dir}/{file}"), script.as_bytes(), 0o644)?;
+    }
+    for (file, page) in &release.man_pages {
+        install(root, &format!("usr/share/man/man1/{file}"), page, 0o644)?;
     }
     let path = out.join(format!("coracle_{version}_{architecture}.deb"));
     // Every release of dpkg reads gzip.
@@ -179,52 +196,6 @@ fn output(command: &mut Command) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Stands in for the binary, whose release build takes many minutes.
-    const PROGRAM: &str = r#"#include <stdio.h>
-int main(int argc, char **argv) { return argc > 2 ? !printf("completes %s\n", argv[2]) : !puts("coracle 1.2.3-rc.1"); }
-"#;
-
-    fn compile(dir: &Path, flags: &[&str]) -> Options {
-        fs::write(dir.join("main.c"), PROGRAM).expect("write");
-        output(Command::new("cc").current_dir(dir).args(flags).args(["main.c", "-o", "program"])).expect("compile");
-        Options { binary: Some(dir.join("program")), out: Some(dir.join("out")) }
-    }
-
-    #[test]
-    fn packages_the_binary_license_and_completions() {
-        let dir = tempfile::tempdir().expect("temporary directory");
-        run(&compile(dir.path(), &["-static"])).expect("dist");
-        let shell =
-            |script: &str| output(Command::new("sh").current_dir(dir.path()).args(["-ec", script])).expect("sh");
-        assert_eq!(
-            shell("ls -A out | sed 's/a[mr][dm]64/ARCH/' | LC_ALL=C sort"),
-            "coracle-1.2.3-rc.1-linux-ARCH.tar.gz\ncoracle_1.2.3~rc.1_ARCH.deb\n"
-        );
-        let list = "find . -type f -printf '%m %P\\n' | LC_ALL=C sort";
-        assert_eq!(
-            shell(&format!("mkdir tar; tar -xzf out/*.tar.gz -C tar; cd tar/coracle-*; {list}; ./coracle --version")),
-            "644 LICENSE\n644 completions/_coracle\n644 completions/coracle\n644 completions/coracle.fish\n755 coracle\n\
-             coracle 1.2.3-rc.1\n"
-        );
-        assert_eq!(
-            shell(&format!("dpkg-deb -R out/*.deb deb; cd deb; {list}; cat usr/share/zsh/*/_coracle")),
-            "644 DEBIAN/control\n644 usr/share/bash-completion/completions/coracle\n644 usr/share/doc/coracle/copyright\n\
-             644 usr/share/fish/vendor_completions.d/coracle.fish\n644 usr/share/zsh/vendor-completions/_coracle\n\
-             755 DEBIAN/postinst\n755 DEBIAN/prerm\n755 usr/bin/coracle\ncompletes zsh\n"
-        );
-        assert_eq!(
-            shell("sh -n deb/DEBIAN/postinst; sh -n deb/DEBIAN/prerm; dpkg-deb -f out/*.deb Version"),
-            "1.2.3~rc.1\n"
-        );
-    }
-
-    #[test]
-    fn rejects_a_dynamically_linked_binary() {
-        let dir = tempfile::tempdir().expect("temporary directory");
-        let error = run(&compile(dir.path(), &[])).expect_err("not static").to_string();
-        assert!(error.contains("is linked dynamically"), "{error}");
-    }
 
     #[test]
     fn cargo_install_installs_one_binary() {

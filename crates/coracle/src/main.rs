@@ -13,26 +13,28 @@ macro_rules! say {
 
 mod commands;
 mod flags;
+mod help;
 #[cfg(test)]
 mod reference;
 mod signals;
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::commands::{
-    backup, certs, components, demo, dns, doctor, etcd, history, init, join, join_control_plane, net, node, reset,
+    about, backup, certs, components, demo, dns, doctor, etcd, history, init, join, join_control_plane, net, node, reset,
     service, status, token, up,
 };
 
 #[global_allocator]
 static ALLOCATOR: coracle_host::Allocator = coracle_host::Allocator;
 
+const HELP_WIDTH_MAX: usize = 100;
+
 /// Coracle is Kubernetes in one binary: `coracle up` runs a whole cluster.
 #[derive(Debug, Parser)]
-#[command(name = "coracle", version, propagate_version = true, max_term_width = 100)]
+#[command(name = "coracle", version, propagate_version = true, max_term_width = HELP_WIDTH_MAX)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -94,8 +96,8 @@ enum Command {
     Insight(coracle_insight::Command),
     /// Shows who changed an object, when and how, even if it was deleted; or the steps that made an image.
     History(history::Options),
-    /// Prints the completion script for a shell.
-    Completion { shell: clap_complete::Shell },
+    #[command(flatten)]
+    About(about::Command),
     /// The web application of `up --demo`.
     #[command(hide = true)]
     DemoWeb(demo::WebOptions),
@@ -134,7 +136,7 @@ fn main() -> ExitCode {
     | Command::Insight(_)
     | Command::History(_)
     | Command::Bench(_)
-    | Command::Completion { .. } = arguments.command
+    | Command::About(_) = arguments.command
     {
         // Exit quietly when the output is piped into a program such as `head`.
         coracle_host::process::restore_sigpipe();
@@ -174,7 +176,7 @@ fn strip_upstream_flags(mut arguments: Vec<String>) -> Result<Vec<String>, Strin
     Ok(arguments)
 }
 
-/// Prints a parse error. For an unknown flag of `coracle kubectl`, the message and exit code are kubectl's.
+/// Prints help or a parse error. For an unknown flag of `coracle kubectl`, the message and exit code are kubectl's.
 fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode {
     if let Some(message) = coracle_engine_cli::unsupported_flag_message(arguments, error) {
         eprintln!("coracle: {message}");
@@ -204,16 +206,12 @@ fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode {
             );
             ExitCode::FAILURE
         }
-        _ => error.exit(),
+        // Grouping is left until help is wanted, so that other commands do not pay for it.
+        _ => match help::group_by_task(Arguments::command()).try_get_matches_from(arguments) {
+            Err(grouped) => grouped.exit(),
+            Ok(_) => error.exit(),
+        },
     }
-}
-
-fn print_completion(shell: clap_complete::Shell) -> anyhow::Result<ExitCode> {
-    // The generator panics if a write fails.
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Arguments::command(), "coracle", &mut script);
-    std::io::stdout().write_all(&script)?;
-    Ok(ExitCode::SUCCESS)
 }
 
 /// Idle threads cost memory, and the store's one writer limits what more could do.
@@ -236,7 +234,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::Net(command) => net::run(command).await,
             Command::Component(command) => components::run(command).await,
             Command::Doctor(options) => doctor::run(options).await,
-            Command::Completion { shell } => print_completion(shell),
+            Command::About(command) => about::run(&command).map(|()| ExitCode::SUCCESS),
             Command::Reset(options) => reset::run(options).await,
             Command::Backup(options) => backup::run(options).await,
             Command::Restore(options) => etcd::restore(options).await,

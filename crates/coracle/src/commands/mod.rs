@@ -1,5 +1,6 @@
 //! The subcommands, one module each.
 
+pub mod about;
 pub mod backup;
 pub mod certs;
 pub mod components;

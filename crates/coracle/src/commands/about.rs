@@ -1,0 +1,76 @@
+//! The commands that describe the program itself: `version`, `completion` and `man-pages`.
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use clap::{CommandFactory as _, Subcommand};
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Prints the versions of this program, of Kubernetes and of the data format.
+    Version,
+    /// Prints the completion script for a shell.
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Writes a man page for each command.
+    ManPages {
+        /// Directory for the pages, such as /usr/local/share/man/man1. It is created if missing.
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+    },
+}
+
+pub fn run(command: &Command) -> Result<()> {
+    match command {
+        Command::Version => say!("{}", version()),
+        Command::Completion { shell } => {
+            // The generator panics if a write fails.
+            let mut script = Vec::new();
+            clap_complete::generate(*shell, &mut crate::Arguments::command(), "coracle", &mut script);
+            std::io::stdout().write_all(&script)?;
+        }
+        Command::ManPages { dir } => write_man_pages(dir).with_context(|| format!("write man pages to {}", dir.display()))?,
+    }
+    Ok(())
+}
+
+/// The first line is that of `--version`.
+fn version() -> String {
+    format!(
+        "coracle {}\nKubernetes {}\ndata format {}",
+        env!("CARGO_PKG_VERSION"),
+        coracle_supervisor::KUBERNETES_VERSION,
+        coracle_bootstrap::FORMAT_VERSION
+    )
+}
+
+fn write_man_pages(dir: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    clap_mangen::generate_to(crate::Arguments::command(), dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_starts_like_the_flag() {
+        assert!(version().starts_with(&format!("{}Kubernetes v1.", crate::Arguments::command().render_version())));
+    }
+
+    #[test]
+    fn visible_commands_get_a_man_page_with_their_flags() {
+        let temporary = tempfile::tempdir().expect("temporary directory");
+        let dir = temporary.path().join("man1");
+        run(&Command::ManPages { dir: dir.clone() }).expect("man pages");
+        for (page, text) in [("coracle.1", r"coracle\-up(1)"), ("coracle-up.1", r"\-\-data\-dir"), ("coracle-kubectl-get.1", r"\-\-namespace")] {
+            assert!(std::fs::read_to_string(dir.join(page)).expect(page).contains(text), "{page} lacks {text}");
+        }
+        assert!(!dir.join("coracle-demo-web.1").exists());
+        let error = run(&Command::ManPages { dir: dir.join("coracle.1") }).expect_err("not a directory");
+        assert!(error.to_string().starts_with("write man pages to "), "{error}");
+    }
+}

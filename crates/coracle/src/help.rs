@@ -1,0 +1,89 @@
+//! The top-level help, which lists the commands by task.
+
+use std::fmt::Write as _;
+
+use clap::Command;
+use clap::builder::StyledStr;
+
+/// Each task with its commands, everyday ones first.
+pub const GROUPS: &[(&str, &[&str])] = &[
+    ("Run a cluster", &["up", "kubectl", "status", "doctor", "service", "reset"]),
+    ("Find out what is going on", &["why", "dashboard", "history", "undo", "what-if", "net"]),
+    ("Build and move images", &["build", "images", "pull", "push", "tag", "rmi", "load", "save", "login", "logout", "image", "builder"]),
+    ("Add nodes", &["init", "join", "token", "certs", "node"]),
+    ("Back up and move data", &["backup", "restore", "move-to-etcd"]),
+    (
+        "Run containers without a cluster",
+        &[
+            "run", "ps", "logs", "exec", "stop", "rm", "create", "start", "restart", "kill", "pause", "unpause", "wait",
+            "attach", "inspect", "port", "stats", "top", "cp", "diff", "commit", "volume", "container",
+        ],
+    ),
+    (
+        "Run one component",
+        &["apiserver", "controller-manager", "cloud-controller-manager", "scheduler", "kubelet", "runtime", "proxy", "dns", "network"],
+    ),
+    ("Other", &["bench", "version", "completion", "man-pages"]),
+];
+
+const FOOTER: &str = "`coracle help COMMAND` describes a command and its flags.";
+
+/// Replaces the one list of subcommands in the help of `root` by one for each task.
+pub fn group_by_task(root: Command) -> Command {
+    let mut lists = StyledStr::new();
+    for (task, names) in GROUPS {
+        let commands = names.iter().filter_map(|name| Some(Command::new(*name).about(summary(root.find_subcommand(name)?))));
+        // Clap has one heading for all subcommands, so each task is rendered as a command of its own.
+        let mut group = Command::new("coracle")
+            .max_term_width(crate::HELP_WIDTH_MAX)
+            .disable_help_flag(true)
+            .disable_help_subcommand(true)
+            .subcommand_help_heading(*task)
+            .help_template("{all-args}")
+            .subcommands(commands);
+        // Writing to a string cannot fail.
+        let _ = writeln!(lists, "{}", group.render_help().ansi());
+    }
+    let style = *root.get_styles().get_header();
+    let _ = write!(lists, "{style}Options:{style:#}");
+    root.after_help(lists)
+        .help_template(format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}{{after-help}}\n{{options}}\n\n{FOOTER}"))
+}
+
+/// Returns the first sentence of a command's description.
+pub fn summary(command: &Command) -> String {
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    about.split(". ").next().unwrap_or_default().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+
+    #[test]
+    fn every_command_is_in_one_group() {
+        let root = crate::Arguments::command();
+        let mut commands: Vec<_> = root.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name).collect();
+        let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
+        commands.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(commands, grouped, "put each command into one of GROUPS");
+    }
+
+    #[test]
+    fn only_the_top_level_is_grouped() {
+        let help = |line: &str| {
+            let matches = group_by_task(crate::Arguments::command()).try_get_matches_from(line.split(' '));
+            matches.expect_err("help").to_string()
+        };
+        for line in ["coracle", "coracle -h", "coracle --help", "coracle help"] {
+            let text = help(line);
+            assert!(text.contains("<COMMAND>\n\nRun a cluster:\n  up "), "{text}");
+            assert!(text.contains("\n\nOptions:\n  -h, --help") && !text.contains("Commands:"), "{text}");
+        }
+        let text = help("coracle token --help");
+        assert!(text.contains("Commands:\n  create") && !text.contains("Run a cluster"), "{text}");
+    }
+}
