@@ -31,5 +31,6 @@ mod scheduler;
 mod startup_errors;
 mod storage;
 mod systemd;
+mod tutorial;
 mod upgrade;
 mod upstream;
