@@ -77,7 +77,8 @@ fn cargo() -> Command {
 
 /// Builds with the profile `dist` and returns the binary's path.
 fn build() -> Result<PathBuf> {
-    let arguments = ["build", "--profile=dist", "--locked", "--package=coracle", "--message-format=json-render-diagnostics"];
+    let arguments =
+        ["build", "--profile=dist", "--locked", "--package=coracle", "--message-format=json-render-diagnostics"];
     let messages = output(cargo().args(arguments))?;
     let executable = |line: &str| {
         let message: coracle_json::Value = coracle_json::from_str(line).ok()?;

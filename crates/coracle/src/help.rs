@@ -9,19 +9,53 @@ use clap::builder::StyledStr;
 pub const GROUPS: &[(&str, &[&str])] = &[
     ("Run a cluster", &["up", "kubectl", "status", "doctor", "service", "reset"]),
     ("Find out what is going on", &["why", "dashboard", "history", "undo", "what-if", "net"]),
-    ("Build and move images", &["build", "images", "pull", "push", "tag", "rmi", "load", "save", "login", "logout", "image", "builder"]),
+    (
+        "Build and move images",
+        &["build", "images", "pull", "push", "tag", "rmi", "load", "save", "login", "logout", "image", "builder"],
+    ),
     ("Add nodes", &["init", "join", "token", "certs", "node"]),
     ("Back up and move data", &["backup", "restore", "move-to-etcd"]),
     (
         "Run containers without a cluster",
         &[
-            "run", "ps", "logs", "exec", "stop", "rm", "create", "start", "restart", "kill", "pause", "unpause", "wait",
-            "attach", "inspect", "port", "stats", "top", "cp", "diff", "commit", "volume", "container",
+            "run",
+            "ps",
+            "logs",
+            "exec",
+            "stop",
+            "rm",
+            "create",
+            "start",
+            "restart",
+            "kill",
+            "pause",
+            "unpause",
+            "wait",
+            "attach",
+            "inspect",
+            "port",
+            "stats",
+            "top",
+            "cp",
+            "diff",
+            "commit",
+            "volume",
+            "container",
         ],
     ),
     (
         "Run one component",
-        &["apiserver", "controller-manager", "cloud-controller-manager", "scheduler", "kubelet", "runtime", "proxy", "dns", "network"],
+        &[
+            "apiserver",
+            "controller-manager",
+            "cloud-controller-manager",
+            "scheduler",
+            "kubelet",
+            "runtime",
+            "proxy",
+            "dns",
+            "network",
+        ],
     ),
     ("Other", &["bench", "version", "completion", "man-pages"]),
 ];
@@ -32,7 +66,8 @@ const FOOTER: &str = "`coracle help COMMAND` describes a command and its flags."
 pub fn group_by_task(root: Command) -> Command {
     let mut lists = StyledStr::new();
     for (task, names) in GROUPS {
-        let commands = names.iter().filter_map(|name| Some(Command::new(*name).about(summary(root.find_subcommand(name)?))));
+        let commands =
+            names.iter().filter_map(|name| Some(Command::new(*name).about(summary(root.find_subcommand(name)?))));
         // Clap has one heading for all subcommands, so each task is rendered as a command of its own.
         let mut group = Command::new("coracle")
             .max_term_width(crate::HELP_WIDTH_MAX)
@@ -46,8 +81,9 @@ pub fn group_by_task(root: Command) -> Command {
     }
     let style = *root.get_styles().get_header();
     let _ = write!(lists, "{style}Options:{style:#}");
-    root.after_help(lists)
-        .help_template(format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}{{after-help}}\n{{options}}\n\n{FOOTER}"))
+    root.after_help(lists).help_template(format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}{{after-help}}\n{{options}}\n\n{FOOTER}"
+    ))
 }
 
 /// Returns the first sentence of a command's description.
@@ -65,7 +101,8 @@ mod tests {
     #[test]
     fn every_command_is_in_one_group() {
         let root = crate::Arguments::command();
-        let mut commands: Vec<_> = root.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name).collect();
+        let mut commands: Vec<_> =
+            root.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name).collect();
         let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
         commands.sort_unstable();
         grouped.sort_unstable();

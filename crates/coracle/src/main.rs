@@ -23,8 +23,8 @@ use std::process::ExitCode;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::commands::{
-    about, backup, certs, components, demo, dns, doctor, etcd, history, init, join, join_control_plane, net, node, reset,
-    service, status, token, up,
+    about, backup, certs, components, demo, dns, doctor, etcd, history, init, join, join_control_plane, net, node,
+    reset, service, status, token, up,
 };
 
 #[global_allocator]

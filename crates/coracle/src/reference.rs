@@ -38,7 +38,8 @@ struct Shared<'a> {
 impl Shared<'_> {
     /// Names the flags: `Node: --max-pods and 4 more`.
     fn label(&self) -> String {
-        let name = |flag: &&Arg| flag.get_long().map_or_else(|| format!("`{}`", usage(flag)), |long| format!("`--{long}`"));
+        let name =
+            |flag: &&Arg| flag.get_long().map_or_else(|| format!("`{}`", usage(flag)), |long| format!("`--{long}`"));
         let names: Vec<_> = self.flags.iter().map(name).collect();
         let topic = self.flags[0].get_help_heading().map(|heading| format!("{heading}: ")).unwrap_or_default();
         match names.len() {
@@ -87,7 +88,8 @@ fn collect<'a>(command: &'a Command, parent: &str, sections: &mut Vec<Section<'a
 /// Groups the flags of more than one section by their users and their heading in `--help`, in order of appearance.
 fn find_shared<'a>(sections: &'a [Section<'_>]) -> Vec<Shared<'a>> {
     let flags = || {
-        let numbered = sections.iter().enumerate().flat_map(|(index, it)| it.arguments().map(move |flag| (index, flag)));
+        let numbered =
+            sections.iter().enumerate().flat_map(|(index, it)| it.arguments().map(move |flag| (index, flag)));
         numbered.filter(|(_, flag)| !flag.is_positional())
     };
     let mut users = BTreeMap::<String, Vec<usize>>::new();
@@ -95,7 +97,10 @@ fn find_shared<'a>(sections: &'a [Section<'_>]) -> Vec<Shared<'a>> {
     let mut groups: Vec<Shared<'a>> = Vec::new();
     for (_, flag) in flags() {
         let Some(users) = users.remove(&row(flag)).filter(|users| users.len() > 1) else { continue };
-        match groups.iter_mut().find(|it| it.users == users && it.flags[0].get_help_heading() == flag.get_help_heading()) {
+        match groups
+            .iter_mut()
+            .find(|it| it.users == users && it.flags[0].get_help_heading() == flag.get_help_heading())
+        {
             Some(group) => group.flags.push(flag),
             None => groups.push(Shared { users, flags: vec![flag] }),
         }
@@ -103,7 +108,12 @@ fn find_shared<'a>(sections: &'a [Section<'_>]) -> Vec<Shared<'a>> {
     groups
 }
 
-fn render_section(section: &Section<'_>, shared: &[&Shared<'_>], sections: &[Section<'_>], page: &mut String) -> std::fmt::Result {
+fn render_section(
+    section: &Section<'_>,
+    shared: &[&Shared<'_>],
+    sections: &[Section<'_>],
+    page: &mut String,
+) -> std::fmt::Result {
     let Section { path, command } = section;
     writeln!(page, "\n## {path}\n\n{}", command.get_long_about().or(command.get_about()).unwrap_or_default())?;
     let elsewhere: BTreeSet<_> = shared.iter().flat_map(|group| &group.flags).map(|flag| row(flag)).collect();
@@ -122,7 +132,12 @@ fn render_section(section: &Section<'_>, shared: &[&Shared<'_>], sections: &[Sec
         if first.path == *path {
             writeln!(page, "\n```text\n{}\n```", notes.to_string().trim_end())?;
         } else {
-            writeln!(page, "\nThe notes on upstream's flags under [{}](#{}) apply too.", first.path, anchor(&first.path))?;
+            writeln!(
+                page,
+                "\nThe notes on upstream's flags under [{}](#{}) apply too.",
+                first.path,
+                anchor(&first.path)
+            )?;
         }
     }
     Ok(())
@@ -174,7 +189,8 @@ fn each_flag_is_described_once_and_linked_from_its_commands() {
     for line in page.lines().filter(|line| line.starts_with("| `-") || line.starts_with('#')) {
         assert!(seen.insert(line), "twice: {line}");
     }
-    let parts: Vec<_> = page.split("\n#").filter_map(|part| part.trim_start_matches(['#', ' ']).split_once('\n')).collect();
+    let parts: Vec<_> =
+        page.split("\n#").filter_map(|part| part.trim_start_matches(['#', ' ']).split_once('\n')).collect();
     let bodies: BTreeMap<_, _> = parts.into_iter().map(|(heading, body)| (anchor(heading), body)).collect();
     let mut sections = Vec::new();
     root.get_subcommands().filter(|it| !it.is_hide_set()).for_each(|it| collect(it, "coracle", &mut sections));

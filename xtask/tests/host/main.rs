@@ -45,13 +45,18 @@ fn packages_the_binary_license_man_pages_and_completions() {
          644 man/man1/coracle.1.gz\n755 coracle\ncoracle 1.2.3-rc.1\n"
     );
     assert_eq!(
-        shell(&format!("dpkg-deb -R out/*.deb deb; cd deb; {list}; cat usr/share/zsh/*/_coracle; zcat usr/share/man/*/*")),
+        shell(&format!(
+            "dpkg-deb -R out/*.deb deb; cd deb; {list}; cat usr/share/zsh/*/_coracle; zcat usr/share/man/*/*"
+        )),
         "644 DEBIAN/control\n644 usr/share/bash-completion/completions/coracle\n644 usr/share/doc/coracle/copyright\n\
          644 usr/share/fish/vendor_completions.d/coracle.fish\n644 usr/share/man/man1/coracle.1.gz\n\
          644 usr/share/zsh/vendor-completions/_coracle\n\
          755 DEBIAN/postinst\n755 DEBIAN/prerm\n755 usr/bin/coracle\ncompletes zsh\n.TH coracle 1\n"
     );
-    assert_eq!(shell("sh -n deb/DEBIAN/postinst; sh -n deb/DEBIAN/prerm; dpkg-deb -f out/*.deb Version"), "1.2.3~rc.1\n");
+    assert_eq!(
+        shell("sh -n deb/DEBIAN/postinst; sh -n deb/DEBIAN/prerm; dpkg-deb -f out/*.deb Version"),
+        "1.2.3~rc.1\n"
+    );
 }
 
 #[test]

@@ -38,15 +38,20 @@ fn prose(page: &str) -> impl Iterator<Item = &str> {
 /// Returns the targets of a page's links within the repository, each as a path and an anchor. Either may be empty.
 fn links(page: &str) -> Vec<(&str, &str)> {
     let outside_of_code = prose(page).flat_map(|line| line.split('`').step_by(2));
-    let targets = outside_of_code.flat_map(|text| text.split("](").skip(1)).filter_map(|rest| Some(rest.split_once(')')?.0));
-    targets.filter(|target| !target.contains("://")).map(|target| target.split_once('#').unwrap_or((target, ""))).collect()
+    let targets =
+        outside_of_code.flat_map(|text| text.split("](").skip(1)).filter_map(|rest| Some(rest.split_once(')')?.0));
+    targets
+        .filter(|target| !target.contains("://"))
+        .map(|target| target.split_once('#').unwrap_or((target, "")))
+        .collect()
 }
 
 /// Returns the anchors that GitHub gives to a page's headings.
 fn anchors(page: &str) -> BTreeSet<String> {
     let mut anchors = BTreeSet::new();
     for heading in prose(page).filter_map(|line| line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' ')) {
-        let anchor = heading.to_lowercase().replace(' ', "-").replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "");
+        let anchor =
+            heading.to_lowercase().replace(' ', "-").replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "");
         let mut candidates = std::iter::once(anchor.clone()).chain((1..).map(|number| format!("{anchor}-{number}")));
         anchors.insert(candidates.find(|it| !anchors.contains(it)).expect("an endless iterator"));
     }
@@ -68,7 +73,8 @@ fn links_lead_to_files_and_headings() {
     for (path, page) in &pages {
         for (file, anchor) in links(page) {
             let target = if file.is_empty() { path.clone() } else { path.with_file_name(file) };
-            let has_anchor = |target: PathBuf| anchor.is_empty() || anchors.get(&target).is_some_and(|it| it.contains(anchor));
+            let has_anchor =
+                |target: PathBuf| anchor.is_empty() || anchors.get(&target).is_some_and(|it| it.contains(anchor));
             if !target.canonicalize().is_ok_and(has_anchor) {
                 broken.push(format!("{}: {file}#{anchor}", path.display()));
             }
@@ -81,7 +87,8 @@ fn links_lead_to_files_and_headings() {
 fn the_index_lists_every_page() {
     let docs = root().join("docs");
     let index = read(&docs.join("README.md"));
-    let listed: BTreeSet<_> = links(&index).into_iter().map(|(file, _)| file).chain(["README.md"]).map(|it| docs.join(it)).collect();
+    let listed: BTreeSet<_> =
+        links(&index).into_iter().map(|(file, _)| file).chain(["README.md"]).map(|it| docs.join(it)).collect();
     let missing: Vec<_> = files(&docs, "md").into_iter().filter(|page| !listed.contains(page)).collect();
     assert!(missing.is_empty(), "docs/README.md lacks {missing:#?}");
 }
@@ -90,11 +97,13 @@ fn the_index_lists_every_page() {
 #[test]
 fn troubleshooting_quotes_real_messages() {
     let is_source = |path: &PathBuf| path.strip_prefix(root()).is_ok_and(|path| path.iter().any(|part| part == "src"));
-    let sources: Vec<_> = files(&root().join("crates"), "rs").into_iter().filter(is_source).map(|it| read(&it)).collect();
+    let sources: Vec<_> =
+        files(&root().join("crates"), "rs").into_iter().filter(is_source).map(|it| read(&it)).collect();
     let page = read(&root().join("docs/troubleshooting.md"));
     let cells = prose(&page).filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
     let messages: Vec<_> = cells.flat_map(|cell| cell.split('"').skip(1).step_by(2)).collect();
     let is_in = |source: &str, message: &str| message.split("...").all(|part| source.contains(part.trim()));
-    let unknown: Vec<_> = messages.iter().filter(|message| !sources.iter().any(|source| is_in(source, message))).collect();
+    let unknown: Vec<_> =
+        messages.iter().filter(|message| !sources.iter().any(|source| is_in(source, message))).collect();
     assert!(!messages.is_empty() && unknown.is_empty(), "no source file has {unknown:#?}");
 }

@@ -32,7 +32,9 @@ pub fn run(command: &Command) -> Result<()> {
             clap_complete::generate(*shell, &mut crate::Arguments::command(), "coracle", &mut script);
             std::io::stdout().write_all(&script)?;
         }
-        Command::ManPages { dir } => write_man_pages(dir).with_context(|| format!("write man pages to {}", dir.display()))?,
+        Command::ManPages { dir } => {
+            write_man_pages(dir).with_context(|| format!("write man pages to {}", dir.display()))?
+        }
     }
     Ok(())
 }
@@ -66,7 +68,11 @@ mod tests {
         let temporary = tempfile::tempdir().expect("temporary directory");
         let dir = temporary.path().join("man1");
         run(&Command::ManPages { dir: dir.clone() }).expect("man pages");
-        for (page, text) in [("coracle.1", r"coracle\-up(1)"), ("coracle-up.1", r"\-\-data\-dir"), ("coracle-kubectl-get.1", r"\-\-namespace")] {
+        for (page, text) in [
+            ("coracle.1", r"coracle\-up(1)"),
+            ("coracle-up.1", r"\-\-data\-dir"),
+            ("coracle-kubectl-get.1", r"\-\-namespace"),
+        ] {
             assert!(std::fs::read_to_string(dir.join(page)).expect(page).contains(text), "{page} lacks {text}");
         }
         assert!(!dir.join("coracle-demo-web.1").exists());

@@ -34,7 +34,11 @@ fn the_tutorial_works_as_written() -> Result<()> {
     start.check(&up.wait_for_log("Ready after", TIMEOUT)?)?;
     for step in steps {
         let is_query = step.commands.iter().all(|command| QUERIES.iter().any(|query| command.starts_with(query)));
-        let result = if is_query { try_wait_for("the page's output", TIMEOUT, || step.run(&machine)) } else { step.run(&machine) };
+        let result = if is_query {
+            try_wait_for("the page's output", TIMEOUT, || step.run(&machine))
+        } else {
+            step.run(&machine)
+        };
         result.with_context(|| format!("coracle up printed:\n{}", up.log_tail()))?;
     }
     ensure!(up.stop("INT")?.success(), "Ctrl-C failed:\n{}", up.log_tail());
@@ -56,7 +60,8 @@ fn prepare(machine: &Machine) -> Result<()> {
 
 fn blocks() -> Vec<Block> {
     let block = |text: &'static str| {
-        let (commands, output): (Vec<_>, Vec<_>) = text.lines().take_while(|line| *line != "```").partition(|line| line.starts_with("$ "));
+        let (commands, output): (Vec<_>, Vec<_>) =
+            text.lines().take_while(|line| *line != "```").partition(|line| line.starts_with("$ "));
         Block { commands: commands.into_iter().map(|line| &line[2..]).collect(), output: output.join("\n") }
     };
     PAGE.split("```console\n").skip(1).map(block).collect()

@@ -82,7 +82,9 @@ pub(super) async fn run(command: Command) -> Result<ExitCode> {
             let path = source.or(input).filter(|path| path != Path::new("-"));
             let file = path.as_ref().and_then(|path| path.canonicalize().ok()).filter(|it| it.is_file() || it.is_dir());
             let source = file.as_deref().map(Source::Path).or(path.as_deref().map(Source::Pipe));
-            load_from(&open(&location)?, &source.unwrap_or(Source::Stdin), name.as_deref())?.iter().for_each(print_names);
+            load_from(&open(&location)?, &source.unwrap_or(Source::Stdin), name.as_deref())?
+                .iter()
+                .for_each(print_names);
         }
         Command::Pull { location, login, image } => {
             let id = pull(&location, &login, &image).await?;
@@ -174,8 +176,10 @@ fn digest_of(image: &ImageRecord, name: &str) -> String {
 fn table(rows: &[[String; 4]]) -> String {
     let header = ["NAME", "DIGEST", "ID", "SIZE"].map(str::to_owned);
     let width = |column: usize, least: usize| rows.iter().map(|row| row[column].len()).fold(least, usize::max);
-    let (names, digests, ids) = (width(0, "NAME".len()), width(1, SHORT_DIGEST_LENGTH), width(2, crate::SHORT_ID_LENGTH));
-    let line = |[name, digest, id, size]: &[String; 4]| format!("{name:<names$}   {digest:<digests$}   {id:<ids$}   {size}\n");
+    let (names, digests, ids) =
+        (width(0, "NAME".len()), width(1, SHORT_DIGEST_LENGTH), width(2, crate::SHORT_ID_LENGTH));
+    let line =
+        |[name, digest, id, size]: &[String; 4]| format!("{name:<names$}   {digest:<digests$}   {id:<ids$}   {size}\n");
     std::iter::once(&header).chain(rows).map(line).collect()
 }
 
@@ -198,7 +202,8 @@ mod tests {
     #[test]
     fn aligns_the_columns() {
         let rows = [
-            ["docker.io/library/a:1", "sha256:fedcba987654", "0123456789ab", &format_size(1_234_567)].map(str::to_owned),
+            ["docker.io/library/a:1", "sha256:fedcba987654", "0123456789ab", &format_size(1_234_567)]
+                .map(str::to_owned),
             ["b:2", "sha256:aa", "ff", &format_size(12)].map(str::to_owned),
         ];
         expect_test::expect![[r"

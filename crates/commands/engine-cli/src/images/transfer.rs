@@ -115,7 +115,12 @@ pub(super) async fn pull_command(options: PullOptions) -> Result<()> {
 }
 
 /// Pulls an image, and after a failure removes what the next attempt cannot use.
-pub(super) async fn pull_or_collect(store: &Store, name: &str, credentials: &[Credentials], output: Output) -> Result<ImageRecord> {
+pub(super) async fn pull_or_collect(
+    store: &Store,
+    name: &str,
+    credentials: &[Credentials],
+    output: Output,
+) -> Result<ImageRecord> {
     match pull_as(&store.images, name, credentials, output).await {
         // After a network failure, the next attempt continues with the layers of this one.
         Err(error) if matches!(error.downcast_ref(), Some(Error::Registry(_))) => Err(error),
@@ -175,10 +180,7 @@ fn output(is_quiet: bool) -> Output {
 }
 
 /// Tries the credentials in turn while the registry rejects them. Without any, the attempt is anonymous.
-async fn try_each<'a, T, F>(
-    candidates: &'a [Credentials],
-    attempt: impl Fn(&'a Credentials) -> F,
-) -> Result<T, Error>
+async fn try_each<'a, T, F>(candidates: &'a [Credentials], attempt: impl Fn(&'a Credentials) -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {

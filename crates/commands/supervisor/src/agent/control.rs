@@ -11,7 +11,6 @@ use coracle_runtime::Runtime;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
-
 /// Serves requests until the cluster stops.
 pub(crate) fn serve(instance: &str, runtime: &Arc<Runtime>, scope: &Scope) -> Result<()> {
     let path = socket_path(instance);

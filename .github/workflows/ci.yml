@@ -1,0 +1,87 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+    tags: ['v*']
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+env:
+  CARGO_INCREMENTAL: '0'
+  # The `rust-version` of Cargo.toml. The images below name it too.
+  RUSTUP_TOOLCHAIN: '1.95.0'
+
+jobs:
+  user:
+    name: Tests without root
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo fetch --locked
+      - run: cargo test --workspace --offline --no-fail-fast
+
+  root:
+    name: All tests and lints
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # scripts/test installs its tools on Debian only. The tests make namespaces and cgroups and load kernel modules, and their
+    # data directories cannot be on the container's overlay.
+    container:
+      image: rust:1.95.0-bookworm
+      options: --privileged --init --cgroupns=host --volume /lib/modules:/lib/modules:ro --volume /tmp --volume /var/tmp
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup component add clippy rustfmt
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: ./scripts/test
+
+  packages:
+    name: Packages
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container: rust:1.95.0-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - name: Build the tarball and the Debian package
+        run: |
+          cargo xtask dist --out packages
+          cd packages && sha256sum coracle* >SHA256SUMS
+      - name: Install the Debian package
+        run: dpkg --install packages/*.deb && coracle version
+      - name: Compare the tag with the version
+        if: github.ref_type == 'tag'
+        run: test "$(coracle --version)" = "coracle ${GITHUB_REF_NAME#v}"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages
+          path: packages
+          if-no-files-found: error
+
+  release:
+    name: Draft release
+    if: github.ref_type == 'tag'
+    needs: [user, root, packages]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: packages
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Coracle ${GITHUB_REF_NAME#v}" --notes "" ./*
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
