@@ -71,7 +71,10 @@ async fn examine_container(reader: &Reader<'_>, pod: &Value, status: &Value) -> 
             let finding =
                 Finding::problem(format!("cannot get the image {} of container {name}", spec.str_at(&["image"])))
                     .details([said])
-                    .remedy("correct the image's name or tag, or add `imagePullSecrets` if the registry is private");
+                    .remedy(match spec["imagePullPolicy"] == "Never" {
+                        true => "correct the image's name or tag, or build or load the image on the pod's node",
+                        false => "correct the image's name or tag, or add `imagePullSecrets` if the registry is private",
+                    });
             match spec["imagePullPolicy"] == "Always" {
                 true => {
                     finding.remedy("for an image that was built or loaded here, set `imagePullPolicy: IfNotPresent`")
