@@ -73,7 +73,9 @@ async fn examine_container(reader: &Reader<'_>, pod: &Value, status: &Value) -> 
                     .details([said])
                     .remedy(match spec["imagePullPolicy"] == "Never" {
                         true => "correct the image's name or tag, or build or load the image on the pod's node",
-                        false => "correct the image's name or tag, or add `imagePullSecrets` if the registry is private",
+                        false => {
+                            "correct the image's name or tag, or add `imagePullSecrets` if the registry is private"
+                        }
                     });
             match spec["imagePullPolicy"] == "Always" {
                 true => {
