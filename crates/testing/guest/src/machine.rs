@@ -17,7 +17,6 @@ pub const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// For booting and for shutting down. A loaded host takes ten times as long as an idle one.
-const BOOT_ATTEMPTS_MAX: usize = 3;
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Lines of the console that an error includes.
 const CONSOLE_TAIL_LINES: usize = 60;
@@ -47,7 +46,6 @@ impl System {
 pub struct Options {
     pub system: System,
     pub memory_mib: u32,
-    pub cpus: u32,
     pub disk_mib: u32,
     pub files: Vec<File>,
     /// The guest's address, in 10.0.2.0/24.
@@ -65,7 +63,6 @@ impl Default for Options {
         Self {
             system: System::Busybox,
             memory_mib: 1024,
-            cpus: 2,
             disk_mib: 1024,
             files: Vec::new(),
             address: Ipv4Addr::new(10, 0, 2, 15),
@@ -139,18 +136,7 @@ impl Guest {
     }
 }
 
-/// QEMU with a thread per CPU sometimes aborts when the booting kernel changes the memory map, more often on a busy host.
 fn boot(options: &Options, dir: &Path) -> Result<(Qemu, Agent, Vec<Forward>)> {
-    for _ in 1..BOOT_ATTEMPTS_MAX {
-        match boot_once(options, dir) {
-            Err(_) if console(dir).contains("iotlb_to_section") => eprintln!("QEMU aborted; booting again"),
-            booted => return booted,
-        }
-    }
-    boot_once(options, dir)
-}
-
-fn boot_once(options: &Options, dir: &Path) -> Result<(Qemu, Agent, Vec<Forward>)> {
     // All listeners stay open until each port is chosen, so that the ports differ.
     let listeners = options.ports.iter().map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
     let forwards = listeners

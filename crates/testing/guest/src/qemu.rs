@@ -26,8 +26,10 @@ impl Qemu {
     pub fn spawn(kernel: &Kernel, options: &Options, forwards: &[Forward], dir: &Path) -> Result<Self> {
         let mut command = Command::new("qemu-system-x86_64");
         command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-machine", "q35"]);
-        command.args(["-accel", "tcg,thread=multi,tb-size=512", "-cpu", "max,la57=off"]);
-        command.args(["-m", &options.memory_mib.to_string(), "-smp", &options.cpus.to_string()]);
+        // With a thread for each of several CPUs, QEMU can abort in `iotlb_to_section` when one CPU changes the memory map
+        // while another uses it. One CPU also spares the emulator its memory barriers, and leaves a core to other tests.
+        command.args(["-accel", "tcg,thread=single,tb-size=512", "-cpu", "max,la57=off"]);
+        command.args(["-m", &options.memory_mib.to_string(), "-smp", "1"]);
         command.arg("-kernel").arg(kernel.image()).arg("-initrd").arg(dir.join("initramfs"));
         command.arg("-append").arg(kernel_command_line(options));
         let drive = |path: &Path, flags: &str| format!("file={},if=virtio,format=raw,{flags}", path.display());

@@ -188,7 +188,7 @@ fn run_in_guest(arguments: &str) {
     for library in sh("ldd /sbin/ipvsadm").split_whitespace().filter(|word| word.starts_with('/')) {
         files.push(file(&std::fs::canonicalize(library).expect("a library").to_string_lossy(), library));
     }
-    let guest = Guest::start(&Options { cpus: 1, files, ..Options::default() }).expect("a guest");
+    let guest = Guest::start(&Options { files, ..Options::default() }).expect("a guest");
     let script = format!("{IN_GUEST}=1 traffic {arguments} --test-threads 1");
     let output = guest.ok(&script, Duration::from_secs(900)).unwrap_or_else(|error| panic!("{error:#}"));
     assert!(!output.contains("running 0 tests"), "{output}");

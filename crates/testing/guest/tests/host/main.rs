@@ -11,7 +11,7 @@ fn provides_kernel_features_that_the_host_lacks() {
     let dir = tempfile::tempdir().expect("temporary directory");
     std::fs::write(dir.path().join("copied"), "from the host\n").expect("write");
     let files = vec![File { source: dir.path().join("copied"), target: "/opt/copied".to_owned() }];
-    let guest = Guest::start(&Options { cpus: 1, memory_mib: 512, disk_mib: 64, files, ..Options::default() });
+    let guest = Guest::start(&Options { memory_mib: 512, disk_mib: 64, files, ..Options::default() });
     let guest = guest.expect("start the guest");
     assert_eq!(guest.ok("cat /opt/copied", TIMEOUT).expect("cat"), "from the host\n");
     let outcome = guest.run("echo out; echo err >&2; exit 7", TIMEOUT).expect("run");
