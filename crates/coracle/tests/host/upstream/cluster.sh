@@ -16,7 +16,7 @@ soon() {
       echo "gave up waiting for: $*: $output"
       return 1
     fi
-    sleep 0.3
+    sleep 0.5
   done
 }
 
@@ -29,6 +29,12 @@ prints() {
 value() { kubectl get "$1" -o "jsonpath={$2}"; }
 page() { curl --silent --max-time 2 "http://$1/"; }
 step() { echo "== $SECONDS s: $1"; }
+
+# usage: serves_cri SOCKET ; calls Version with an empty message
+serves_cri() {
+  head -c 5 /dev/zero | prints '*grpc-status: 0*' curl --silent --http2-prior-knowledge --unix-socket "$1" --dump-header - \
+    --output /dev/null --header 'content-type: application/grpc' --data-binary @- http://localhost/runtime.v1.RuntimeService/Version
+}
 
 # usage: kubeconfig TOKEN ; prints the name of a new file
 kubeconfig() {
@@ -106,9 +112,11 @@ start_node() {
   write_kubelet_configuration
   local token
   token=$(kubeadm token create --kubeconfig "$KUBECONFIG")
-  # The kubelet exits on transient errors at start-up, and relies on systemd to restart it.
-  until kubelet --config kubelet.yaml --hostname-override theirs --node-ip "$ADDRESS" \
-    --bootstrap-kubeconfig "$(kubeconfig "$token")" --kubeconfig kubelet.conf; do sleep 1; done >>kubelet.log 2>&1 &
+  # The kubelet exits if its first call to the runtime or its first certificate request fails.
+  soon serves_cri /run/containerd/containerd.sock
+  soon kubectl --kubeconfig "$(kubeconfig "$token")" auth can-i create certificatesigningrequests
+  start kubelet --config kubelet.yaml --hostname-override theirs --node-ip "$ADDRESS" \
+    --bootstrap-kubeconfig "$(kubeconfig "$token")" --kubeconfig kubelet.conf
   soon kubectl get node theirs
   start kube-proxy --kubeconfig "$(kubeconfig proxy)" --hostname-override theirs --proxy-mode nftables --conntrack-max-per-core 0
 }

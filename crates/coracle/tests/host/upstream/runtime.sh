@@ -24,8 +24,10 @@ serve
 start "$CORACLE" up --no-node --data-dir data --kubeconfig "$KUBECONFIG" --listen 0.0.0.0:6443
 soon kubectl get --raw /readyz
 write_kubelet_configuration
-until kubelet --config kubelet.yaml --hostname-override theirs --node-ip "$ADDRESS" --kubeconfig "$KUBECONFIG" \
-  --container-runtime-endpoint $socket; do sleep 1; done >>kubelet.log 2>&1 &
+# The kubelet exits if its first call to the runtime fails.
+soon serves_cri "${socket#unix://}"
+start kubelet --config kubelet.yaml --hostname-override theirs --node-ip "$ADDRESS" --kubeconfig "$KUBECONFIG" \
+  --container-runtime-endpoint $socket
 soon prints 'coracle://*' value node/theirs .status.nodeInfo.containerRuntimeVersion
 [ -n "$(value node/theirs .spec.podCIDR)" ] || kubectl patch node theirs -p '{"spec": {"podCIDR": "10.244.0.0/24"}}'
 
