@@ -163,7 +163,8 @@ impl ImageStore {
         self.dir().join("layers").join(id.hex())
     }
 
-    pub(crate) fn has_layer(&self, id: &Digest) -> bool {
+    /// Returns whether the layer is unpacked.
+    pub fn has_layer(&self, id: &Digest) -> bool {
         self.layer_dir(id).is_dir()
     }
 

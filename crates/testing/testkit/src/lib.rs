@@ -4,14 +4,16 @@
 mod cluster;
 mod etcd;
 mod image;
+mod kubectl;
 mod lab;
 mod process;
 mod registry;
 mod wait;
 
-pub use cluster::{Cluster, Kubectl, Options};
+pub use cluster::{Cluster, Options};
 pub use etcd::{EtcdServer, etcd_program};
 pub use image::{BUSYBOX, ImageSpec, busybox_files, write_layout};
+pub use kubectl::Kubectl;
 pub use lab::{Lab, Machine, enter_private_host};
 pub use process::{Process, send_signal};
 pub use registry::{Registry, free_port};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// What a probe returns: `true`, `Some` or `Ok` ends the wait. The last `Err` appears in the message of a timeout.
 pub trait Observation {
@@ -92,7 +92,7 @@ pub fn wait_for_output(script: &str, expected: &str, limit: Duration, run: impl 
 /// A probe that starts kubectl costs more CPU than the cluster that it waits for. So the pause grows with the cost of
 /// the probe, and with the time already waited, of which it adds at most a tenth.
 fn pause(waited: Duration, probe_took: Duration) -> Duration {
-    (waited / 10).max(probe_took * 2).clamp(PAUSE_MIN, PAUSE_MAX)
+    (waited / 10).max(probe_took * 4).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 
 mod cloud;
 use crate::cluster::host;
-use crate::no_node;
 mod provider;
 
 use anyhow::{Result, ensure};
