@@ -3,6 +3,8 @@
 mod architecture;
 mod dist;
 mod gen_schema;
+#[cfg(test)]
+mod test_layout;
 mod typed_errors;
 
 use std::path::{Path, PathBuf};
