@@ -1,11 +1,15 @@
 # shellcheck shell=bash
 # Sourced by the network benchmarks, whose first argument is the binary. Restarts the script in namespaces of its own, with
-# the address 192.0.2.2, in a temporary directory. Its processes end with it.
+# the address 192.0.2.2, in a temporary directory. Its processes end with it. First installs `programs`, a list of
+# PROGRAM=PACKAGE.
 if [ $# -lt 1 ] || [ ! -x "$1" ]; then
   sed -n 's/^# usage/usage/p' "$0" >&2
   exit 2
 fi
 if [ -z "${CORACLE_BENCH_ISOLATED:-}" ]; then
+  # shellcheck source=scripts/packages.sh
+  . "$(dirname "$0")/../packages.sh"
+  install_programs ${programs:+"${programs[@]}"}
   CORACLE_BENCH_ISOLATED=1 exec unshare --net --mount --pid --mount-proc --kill-child "$0" "$@"
 fi
 

@@ -1,10 +1,15 @@
 #!/usr/bin/env bash
 # Measures the throughput of each --network backend against the same links made by hand, and what NetworkPolicies add to
-# a connection. Needs root, iperf3 and busybox. Runs in namespaces of its own, and skips backends that the kernel lacks.
+# a connection. Needs root; installs its tools. Runs in namespaces of its own, and skips backends that the kernel lacks.
 # usage: scripts/bench/network.sh CORACLE     ROUNDS=3 ROUND_SECONDS=1 POLICIES=5000 BACKENDS="vxlan host-gw ..."
 set -euo pipefail
 coracle=$(realpath "${1:?usage: $0 CORACLE}")
-if [ $$ != 1 ]; then exec unshare --net --mount --uts --pid --mount-proc --kill-child "$0" "$coracle"; fi
+if [ $$ != 1 ]; then
+  # shellcheck source=scripts/packages.sh
+  . "$(dirname "$0")/../packages.sh"
+  install_programs iperf3=iperf3 busybox=busybox-static
+  exec unshare --net --mount --uts --pid --mount-proc --kill-child "$0" "$coracle"
+fi
 
 rounds=${ROUNDS:-3} policies=${POLICIES:-5000} connections=10000 up=
 work=$(mktemp -d)

@@ -21,6 +21,7 @@ fn ipv6_only() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: scripts/test-slow runs it"]
 fn ipip_in_a_guest() -> Result<()> {
     // Only IPv4 is tunneled. IPv6 takes the routes of `bgp`, which is tested without a guest.
     run_in_guest("--network ipip", "addresses: 10.243.0.2 10.200.0.2")

@@ -17,6 +17,7 @@ const FLAGS: &str = r#"--listen 0.0.0.0:6443 --audit-log-path '/var/log/audit 10
 type Step = fn(&mut Host);
 
 #[test]
+#[ignore = "slow: scripts/test-slow runs it"]
 fn serves_a_private_image_across_a_reboot_with_a_new_address() {
     let steps: [(&str, Step); 10] = [
         ("doctor", doctor_accepts_the_host),
