@@ -145,16 +145,3 @@ fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
 fn access_bits(access: &str) -> i32 {
     [('m', 1), ('r', 2), ('w', 4)].iter().filter(|(letter, _)| access.contains(*letter)).map(|(_, bit)| bit).sum()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_kernel_accepts_the_program() {
-        let rules = crate::cgroup::DeviceRule::defaults();
-        let program = program(&rules);
-        assert!(program.len() > rules.len());
-        load(&program).unwrap();
-    }
-}

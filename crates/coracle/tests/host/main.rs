@@ -4,6 +4,7 @@ mod authentication;
 mod build;
 mod cluster;
 mod components;
+mod control_plane;
 mod dashboard;
 mod devices;
 mod disk;

@@ -1,7 +1,6 @@
 //! Tests of the binary that any user can run: a control plane without a node, and `coracle kubectl`.
 
 mod bench;
-mod control_plane;
 mod memory;
 #[path = "../no_node/mod.rs"]
 mod no_node;
