@@ -104,6 +104,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    coracle_tasks::supervise();
     let arguments: Vec<String> = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
     if let Some(code) = coracle_runtime::run_internal_command(&arguments) {
         return ExitCode::from(u8::try_from(code & 0xff).unwrap_or(1));
@@ -220,7 +221,7 @@ const WORKER_THREADS_MAX: usize = 32;
 fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let threads = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).clamp(2, WORKER_THREADS_MAX);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
-    runtime.block_on(async {
+    let result = runtime.block_on(async {
         match arguments.command {
             Command::Up(options) => up::run(options, matches).await,
             Command::Init(options) => init::run(*options, matches).await,
@@ -248,5 +249,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::History(options) => history::run(options).await.map(|()| ExitCode::SUCCESS),
             Command::DemoWeb(options) => demo::serve(options).await.map(|()| ExitCode::SUCCESS),
         }
-    })
+    });
+    coracle_tasks::stop_supervising();
+    result
 }

@@ -46,7 +46,7 @@ pub async fn start(config: &Config, admin: &Client, scope: &Scope) -> Result<Inf
         tokio::try_join!(dns.ensure_local(), ensure_storage_class(admin), apply(admin, role), apply(admin, binding))?;
     }
     let nodes = Informer::<Node>::start(Api::all(admin), ListParams::default(), scope.stop.clone());
-    scope.spawn(dns.run(nodes.clone()));
+    scope.spawn("DNS Service", dns.run(nodes.clone()));
     Ok(nodes)
 }
 
@@ -62,7 +62,7 @@ pub async fn start_for_workers(
     let network = ClusterNetwork::of(&config.settings)?;
     let workers = workers::Workers { admin, config, network, nodes };
     workers.publish_endpoint(port, ca_pem).await?;
-    scope.spawn(workers.run(scope.stop.clone()));
+    scope.spawn("worker add-ons", workers.run(scope.stop.clone()));
     Ok(())
 }
 

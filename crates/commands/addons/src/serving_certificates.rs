@@ -18,6 +18,7 @@ use coracle_instance::nodes::addresses_of;
 use coracle_join::certificates::{CHECK_PORT_ANNOTATION, SERVING_SIGNER};
 use coracle_json::json;
 use coracle_pki::{CertificateInfo, RequestInfo};
+use coracle_tasks::{Task, warn_limited};
 use tokio_util::sync::CancellationToken;
 
 const PORT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,7 +55,7 @@ impl Approver {
                 request.status.iter().flat_map(|status| status.conditions.iter().flatten()).count() == 0
             });
             if let Err(error) = self.review(&pending).await {
-                tracing::warn!("failed to review the serving certificate of a kubelet: {error:#}");
+                warn_limited!("failed to review the serving certificate of a kubelet: {error:#}");
             }
             tokio::time::sleep(REVIEW_PAUSE).await;
             tokio::select! {
@@ -69,7 +70,8 @@ impl Approver {
         if pending.is_empty() {
             return Ok(());
         }
-        let pem = std::fs::read_to_string(&self.server_certificate).context("read the API server's certificate")?;
+        let pem =
+            tokio::fs::read_to_string(&self.server_certificate).await.context("read the API server's certificate")?;
         let (server, nodes) = (coracle_pki::certificate_info(&pem)?, self.nodes.list());
         let mut updates = tokio::task::JoinSet::new();
         for request in pending {
@@ -79,11 +81,11 @@ impl Approver {
             let is_own = request.spec.username.as_ref() == Some(&info.common_name)
                 && request.spec.groups.iter().flatten().any(|group| group == "system:nodes");
             if is_own {
-                updates.spawn(record(
-                    self.admin.clone(),
-                    request.clone(),
-                    decide(&info, &nodes, &server, &self.network),
-                ));
+                Task::finite(
+                    "serving certificate approval",
+                    record(self.admin.clone(), request.clone(), decide(&info, &nodes, &server, &self.network)),
+                )
+                .spawn_in(&mut updates);
             }
         }
         updates.join_all().await.into_iter().collect()

@@ -9,6 +9,7 @@ use clap::Args;
 use coracle_api_meta::Gvr;
 use coracle_client::{Client, DeleteParams, DynamicApi, ListParams, Patch, PatchParams, WatchEvent, WriteParams};
 use coracle_json::{Value, json};
+use coracle_tasks::Task;
 use http_body_util::BodyExt as _;
 use tokio::task::JoinSet;
 
@@ -163,7 +164,7 @@ impl Run {
         let mut tasks = JoinSet::new();
         for first in 0..clients {
             let run = self.clone();
-            tasks.spawn(async move {
+            Task::finite("benchmark client", async move {
                 let mut stats = Stats::default();
                 let mut index = first;
                 while index < count {
@@ -175,7 +176,8 @@ impl Run {
                     index += clients;
                 }
                 stats
-            });
+            })
+            .spawn_in(&mut tasks);
         }
         let mut stats = Stats::default();
         while let Some(part) = tasks.join_next().await {
@@ -201,14 +203,15 @@ impl Run {
         for (name, accept) in [("json", "application/json"), ("protobuf", "application/vnd.kubernetes.protobuf")] {
             let pids = self.options.target.server_pids.clone();
             let before = process::resident_bytes(&pids).unwrap_or(0);
-            let sampler = tokio::spawn(async move {
+            let sampler = Task::finite("memory sampler", async move {
                 let mut peak = 0;
                 loop {
                     peak = process::resident_bytes(&pids).unwrap_or(0).max(peak);
                     PEAK.store(peak, std::sync::atomic::Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
-            });
+            })
+            .spawn();
             let title = format!("{count} lists at once, {name}");
             let step =
                 self.step(&title, count, count, move |run, _| async move { drain_list(&run.pods, accept).await });
@@ -238,7 +241,7 @@ impl Run {
         for _ in 0..watchers {
             let params = ListParams { resource_version: version.clone(), ..ListParams::default() };
             let mut stream = self.config_maps.watch(&params).await?;
-            tasks.spawn(async move {
+            Task::finite("benchmark watch", async move {
                 let mut seen = Vec::with_capacity(events);
                 while seen.len() < events {
                     match tokio::time::timeout(Duration::from_secs(60), stream.next()).await {
@@ -248,7 +251,8 @@ impl Run {
                     }
                 }
                 seen
-            });
+            })
+            .spawn_in(&mut tasks);
         }
         let cpu = process::cpu_seconds(&self.options.target.server_pids)?;
         let begin = Instant::now();

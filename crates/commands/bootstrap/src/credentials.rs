@@ -5,9 +5,9 @@ use coracle_pki::{Authority, Issued, LeafParams, TokenKey, certificate_info, key
 use jiff::{SignedDuration, Timestamp};
 
 use crate::files::{create_dir, failed, read, write};
+use crate::validity::{create_authority, warn_if_invalid};
 use crate::{DataDir, Error, Result, StackedMember};
 
-const CA_VALIDITY: SignedDuration = SignedDuration::from_hours(24 * 3650);
 /// Common name of the front proxy's certificate. Source: kubeadm.
 const FRONT_PROXY_NAME: &str = "front-proxy-client";
 const ETCD_CA: &str = "etcd-ca";
@@ -50,6 +50,8 @@ pub fn prepare(
     create_dir(&data_dir.pki(""))?;
     let (authority, ca) = authority(data_dir, now)?;
     let (proxy_authority, proxy_ca) = front_proxy_authority(data_dir, now)?;
+    warn_if_invalid(&data_dir.pki("ca.crt"), &ca.cert_pem, now);
+    warn_if_invalid(&data_dir.pki("front-proxy-ca.crt"), &proxy_ca.cert_pem, now);
     let issuer = LeafIssuer { data_dir, authority: &authority, issue: Authority::issue, now };
     let proxy_issuer = LeafIssuer { authority: &proxy_authority, ..issuer };
     let server = |common_name, alt_names| LeafParams {
@@ -92,13 +94,15 @@ pub fn prepare_admin(data_dir: &DataDir, now: Timestamp) -> Result<Issued> {
 /// a CA of their own, because etcd lets every certificate of its CA read and write all data.
 pub fn prepare_etcd(data_dir: &DataDir, member: &StackedMember, now: Timestamp) -> Result<()> {
     if read_pair(data_dir, ETCD_CA)?.is_none() && member.others.is_empty() {
-        write_pair(data_dir, ETCD_CA, &Authority::create(ETCD_CA, now, CA_VALIDITY)?.1)?;
+        write_pair(data_dir, ETCD_CA, &create_authority(ETCD_CA, now)?.1)?;
         // An empty certificate is not reused.
         for leaf in ETCD_LEAVES {
             write(&data_dir.pki(&format!("{leaf}.crt")), b"", 0o644)?;
         }
     }
-    let issuer = LeafIssuer { data_dir, authority: &etcd_authority(data_dir)?, issue: Authority::issue, now };
+    let authority = etcd_authority(data_dir)?;
+    warn_if_invalid(&data_dir.pki("etcd-ca.crt"), authority.cert_pem(), now);
+    let issuer = LeafIssuer { data_dir, authority: &authority, issue: Authority::issue, now };
     let [own, api_server] = ETCD_LEAVES;
     issuer.leaf(own, &LeafParams { alt_names: &[member.address.to_string()], server: true, ..client(&member.name) })?;
     issuer.leaf(api_server, &client("kube-apiserver-etcd-client")).map(drop)
@@ -165,7 +169,7 @@ fn authority(data_dir: &DataDir, now: Timestamp) -> Result<(Authority, Issued)> 
         let reason = "the cluster has data, but its certificate authority is gone: put pki/ca.key and pki/ca.crt back, or remove the cluster with `coracle reset`";
         return Err(Error::Damaged { path, reason: reason.to_owned() });
     }
-    let (authority, issued) = Authority::create("kubernetes", now, CA_VALIDITY)?;
+    let (authority, issued) = create_authority("kubernetes", now)?;
     write_pair(data_dir, "ca", &issued)?;
     Ok((authority, issued))
 }
@@ -181,7 +185,7 @@ fn front_proxy_authority(data_dir: &DataDir, now: Timestamp) -> Result<(Authorit
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => return Err(failed("remove", &leaf)(source)),
         _ => {}
     }
-    let (authority, issued) = Authority::create("front-proxy-ca", now, CA_VALIDITY)?;
+    let (authority, issued) = create_authority("front-proxy-ca", now)?;
     write_pair(data_dir, "front-proxy-ca", &issued)?;
     Ok((authority, issued))
 }

@@ -18,6 +18,7 @@ mod settings;
 mod snapshot;
 mod stacked;
 mod user;
+mod validity;
 
 pub use backup::copy_settings;
 pub use certificate_key::{CertificateKey, InvalidCertificateKey};

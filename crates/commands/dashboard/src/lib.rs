@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use coracle_kubectl::{Connection, Discovery, Flags};
+use coracle_tasks::Task;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -55,7 +56,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
             continue;
         };
         let dashboard = dashboard.clone();
-        tokio::spawn(async move {
+        Task::request("dashboard connection", async move {
             let service = service_fn(|request| {
                 let dashboard = dashboard.clone();
                 async move { Ok::<_, Infallible>(dashboard.handle(request).await) }
@@ -64,7 +65,8 @@ pub async fn run(options: Options) -> Result<ExitCode> {
             let _ =
                 http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service).await;
             drop(permit);
-        });
+        })
+        .spawn();
     }
 }
 

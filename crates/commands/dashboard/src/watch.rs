@@ -10,6 +10,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use coracle_client::{Body, BoxError, Client, DynamicApi, ListParams, WatchEvent};
 use coracle_json::{Map, Value, json};
+use coracle_tasks::Task;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
 use tokio::sync::mpsc;
@@ -43,12 +44,13 @@ pub(crate) fn start(client: &Client, subscriptions: Vec<Subscription>) -> Result
             DynamicApi::namespaced(client, &gvr, &namespace)
         };
         let follower = Follower { index, api, fields, lines: lines.clone() };
-        tokio::spawn(async move {
+        Task::request("dashboard watch", async move {
             tokio::select! {
                 () = follower.lines.closed() => {}
                 () = follower.run() => {}
             }
-        });
+        })
+        .spawn();
     }
     let lines = futures::stream::poll_fn(move |ctx| receiver.poll_recv(ctx));
     Ok(StreamBody::new(futures::StreamExt::map(lines, |line| Ok::<_, BoxError>(Frame::data(line)))).boxed_unsync())

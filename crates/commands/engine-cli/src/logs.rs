@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_engine::LogReader;
 use coracle_location::ClusterLocation;
+use coracle_tasks::spawn_thread;
 use jiff::{SignedDuration, Timestamp, civil, tz::TimeZone};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
@@ -82,7 +83,7 @@ impl Logs {
             log = BufReader::new(LogReader::open(&container.log_path())?);
             (self.tail..count).try_for_each(|_| log.skip_until(b'\n').map(drop))?;
         }
-        let exit = waiter.map(|waiter| std::thread::spawn(|| waiter.wait()));
+        let exit = waiter.map(|waiter| spawn_thread("wait", || waiter.wait())).transpose()?;
         let (mut line, mut stdout) = (Vec::new(), BufWriter::new(io::stdout().lock()));
         loop {
             // Checked first, so that the last pass reads everything.

@@ -10,6 +10,7 @@ use std::thread;
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use coracle_engine::Streams;
+use coracle_tasks::spawn_thread;
 use nix::sys::signal::SigSet;
 pub(crate) use nix::sys::signal::Signal;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -147,15 +148,17 @@ impl Session {
             let exited = outlives_process.then(|| exited.try_clone()).transpose()?;
             let copy =
                 move || copy_output(&from, to.into(), exited).err().map(|error| Event::OutputFailed(name, error));
-            outputs.push(spawn(&sender, copy));
+            outputs.push(spawn(&sender, copy)?);
         }
         if let Some(to) = streams.stdin {
             let keys = self.detach_keys.unwrap_or_default();
-            spawn(&sender, move || copy_input(to.into(), keys).then_some(Event::Detached));
+            spawn(&sender, move || copy_input(to.into(), keys).then_some(Event::Detached))?;
         }
-        spawn(&sender, move || Some(Event::Exited(wait())));
+        spawn(&sender, move || Some(Event::Exited(wait())))?;
         let signals = self.signals;
-        thread::spawn(move || while signals.wait().is_ok_and(|signal| sender.send(Event::Signal(signal)).is_ok()) {});
+        spawn_thread("signals", move || {
+            while signals.wait().is_ok_and(|signal| sender.send(Event::Signal(signal)).is_ok()) {}
+        })?;
         loop {
             match events.recv()? {
                 Event::Signal(signal) if handle_signal(signal) => {}
@@ -186,9 +189,12 @@ fn output_failed(stream: &str, error: io::Error) -> Result<ExitCode> {
     Ok(ExitCode::FAILURE)
 }
 
-fn spawn(sender: &Sender<Event>, work: impl FnOnce() -> Option<Event> + Send + 'static) -> thread::JoinHandle<()> {
+fn spawn(
+    sender: &Sender<Event>,
+    work: impl FnOnce() -> Option<Event> + Send + 'static,
+) -> io::Result<thread::JoinHandle<()>> {
     let sender = sender.clone();
-    thread::spawn(move || drop(work().map(|event| sender.send(event))))
+    spawn_thread("session", move || drop(work().map(|event| sender.send(event))))
 }
 
 /// Copies until end of file, or until `exited` is closed and nothing more is pending.

@@ -20,7 +20,7 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use self::backoff::Backoff;
+use self::backoff::RestartDelay;
 use self::protocol::{Reply, Request, StartRequest};
 use self::run::Run;
 use crate::network::LinkRemoval;
@@ -144,7 +144,7 @@ impl Monitor {
 
     /// Runs until the container stays stopped, and replies to all clients.
     fn supervise(mut self) {
-        let mut backoff = Backoff::default();
+        let mut backoff = RestartDelay::default();
         let mut result = Ok(());
         while result.is_ok()
             && let Some(delay) = self.finish_run(&mut backoff)
@@ -171,7 +171,7 @@ impl Monitor {
     }
 
     /// Waits for the container's exit and cleans up. Returns the delay before the next run, if there is one.
-    fn finish_run(&mut self, backoff: &mut Backoff) -> Option<Duration> {
+    fn finish_run(&mut self, backoff: &mut RestartDelay) -> Option<Duration> {
         let began = Instant::now();
         let exit = loop {
             if let Some(exit) = self.run.as_ref().and_then(|run| run.shim.exit()) {

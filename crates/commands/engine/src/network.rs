@@ -18,6 +18,7 @@ use coracle_host::Context as _;
 use coracle_host_net::{DeviceRoute, HostNet as _, Kernel, PodAttachment, PodInterface, VethSpec};
 use coracle_network::Network;
 use coracle_nft::{Change, Family};
+use coracle_tasks::spawn_thread;
 use ipnet::{IpNet, Ipv4Net};
 
 use crate::names::HostNames;
@@ -104,7 +105,7 @@ impl Attachment {
             })?;
         }
         let (link, names) = (lease.link(names), names.clone());
-        let thread = std::thread::Builder::new().spawn(move || {
+        let thread = spawn_thread("link removal", move || {
             with_kernel(async |host| {
                 host.unbind(&names.bridge, &[address.ip.into()]).await?;
                 lease.clear(&names, &host, false).await

@@ -13,6 +13,7 @@ use coracle_grpc::etcd_cluster::Member;
 use coracle_instance::nodes::{AGENT_ANNOTATION, is_ready};
 use coracle_join::{Membership, api_servers};
 use coracle_storage::etcd::members::Members;
+use coracle_tasks::Task;
 use jiff::Timestamp;
 use serde::Serialize;
 
@@ -151,7 +152,12 @@ impl Status {
         for url in urls.context("cannot read from an API server")? {
             let direct = ClientConfig { server: url.clone(), fallback_servers: Default::default(), ..config.clone() };
             let client = Client::connect(direct, "coracle")?;
-            probes.push(tokio::spawn(async move { ServerStatus { url, ready: api_servers::is_ready(&client).await } }));
+            probes.push(
+                Task::finite("API server probe", async move {
+                    ServerStatus { url, ready: api_servers::is_ready(&client).await }
+                })
+                .spawn(),
+            );
         }
         for probe in probes {
             self.api_servers.push(probe.await?);

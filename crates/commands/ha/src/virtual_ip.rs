@@ -12,6 +12,7 @@ use coracle_client::{Api, Body, Client, Informer, ListParams, Transport, Transpo
 use coracle_driver::LeaderElection;
 use coracle_host_net::{FloatingAddresses, Interface};
 use coracle_instance::Scope;
+use coracle_tasks::Task;
 use http::{Method, Request, Response};
 use hyper::body::Bytes;
 use tokio::sync::watch;
@@ -54,10 +55,11 @@ impl VirtualIp {
         let own = ListParams::default().fields(&format!("metadata.name={LEASE}"));
         let leases = Informer::start(Api::namespaced(&client, &election.namespace), own, scope.stop.clone());
         let (resigned, client) = (resign.clone(), Client::new(Arc::new(CachedReads { client, leases }), "coracle"));
-        scope.tasks.spawn(async move {
+        Task::finite("virtual IP", async move {
             run(ip, &election, &client, &resigned).await;
             drop(alive);
-        });
+        })
+        .spawn_tracked(&scope.tasks);
         Self { ip, resign, running }
     }
 

@@ -11,8 +11,10 @@ use anyhow::{Context as _, Result, bail};
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::ByteString;
 use coracle_api_types::k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
+use coracle_backoff::Backoff;
 use coracle_client::{Api, Client, ClientConfig};
 use coracle_pki::{CertificateInfo, Issued};
+use coracle_tasks::warn_limited;
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -31,7 +33,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// With a fast clock, or a CA that is about to expire, a new certificate is due at once.
 const ROTATION_INTERVAL_MIN: Duration = Duration::from_secs(60);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+const RETRY: Backoff = Backoff::new(CHECK_INTERVAL, Duration::from_secs(300));
 
 /// One of a node's two certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -180,8 +182,17 @@ impl NodeCertificates {
         let mut retry = Retry::default();
         loop {
             let (current, now) = (self.load(Purpose::Client), Timestamp::now());
+            if let Some(current) = current.as_ref().filter(|current| now < current.info.not_before) {
+                warn_limited!(
+                    "the node's certificate is not yet valid: it starts at {}, and the clock shows {now:.0}. Correct the \
+                     clock here if it is wrong. If the API server rejects the node, remove {} and {}",
+                    current.info.not_before,
+                    self.path(Purpose::Client).display(),
+                    self.remedy
+                );
+            }
             match current {
-                Some(current) if !current.is_rotation_due(now) => {}
+                Some(current) if !retry.is_needed(&current, now) => {}
                 _ if !retry.is_due() => {}
                 Some(current) if !current.is_expired(now) => retry.record(self.request_client(&client).await),
                 _ => retry.record(Err(anyhow::anyhow!(self.expired_message()))),
@@ -201,7 +212,7 @@ impl NodeCertificates {
         loop {
             let wanted = ips.borrow_and_update().clone();
             let is_good =
-                |current: NodeCertificate| !current.is_rotation_due(Timestamp::now()) && current.covers(&wanted);
+                |current: NodeCertificate| !retry.is_needed(&current, Timestamp::now()) && current.covers(&wanted);
             if !self.load(Purpose::Serving).is_some_and(is_good) && retry.is_due() && self.has_valid_client() {
                 retry.record(self.request_serving(&client, &wanted, false).await);
             }
@@ -234,9 +245,18 @@ impl NodeCertificates {
 struct Retry {
     /// The last delay, and when it ends.
     backoff: Option<(Duration, Instant)>,
+    /// The serial number of the last certificate, if it was not yet valid when it arrived.
+    arrived_early: Option<String>,
 }
 
 impl Retry {
+    /// A certificate that is not yet valid was signed while a clock was ahead, and is replaced. If it arrived like
+    /// that, this machine's clock is behind, and another would be no better.
+    fn is_needed(&self, current: &NodeCertificate, now: Timestamp) -> bool {
+        let is_early = now < current.info.not_before && self.arrived_early.as_ref() != Some(&current.info.serial);
+        is_early || current.is_rotation_due(now)
+    }
+
     fn is_due(&self) -> bool {
         self.backoff.is_none_or(|(_, end)| end <= Instant::now())
     }
@@ -245,10 +265,12 @@ impl Retry {
         self.backoff = match result {
             Ok(certificate) => {
                 tracing::info!(expires = %certificate.info.not_after, "rotated a certificate of the node");
+                self.arrived_early =
+                    (Timestamp::now() < certificate.info.not_before).then_some(certificate.info.serial);
                 Some((CHECK_INTERVAL, Instant::now() + ROTATION_INTERVAL_MIN))
             }
             Err(error) => {
-                let delay = self.backoff.map_or(CHECK_INTERVAL, |(delay, _)| (delay * 2).min(RETRY_DELAY_MAX));
+                let delay = RETRY.after(self.backoff.map_or(Duration::ZERO, |(delay, _)| delay));
                 tracing::warn!("failed to rotate a certificate: {error:#}");
                 Some((delay, Instant::now() + delay))
             }
@@ -299,6 +321,9 @@ mod tests {
         store(&issued.key_pem).expect("write");
         let loaded = certificates.load(Purpose::Client).expect("valid");
         assert!(!loaded.is_rotation_due(now + hours(69)) && loaded.is_rotation_due(now + hours(91)));
+        let arrived_early = Retry { arrived_early: Some(loaded.info.serial.clone()), ..Retry::default() };
+        assert!(Retry::default().is_needed(&loaded, now - hours(10)), "the clock was ahead");
+        assert!(!Retry::default().is_needed(&loaded, now) && !arrived_early.is_needed(&loaded, now - hours(10)));
         assert!(!loaded.is_expired(now + hours(99)) && loaded.is_expired(now + hours(101)));
         assert_eq!(NodeCertificates::new(dir.path(), "b").load(Purpose::Client), None);
         store(&ca.key_pem).expect("write");

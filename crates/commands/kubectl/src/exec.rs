@@ -10,6 +10,7 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_api_meta::{Status, Value};
 use coracle_client::{Error, HttpTransport, Transport as _};
 use coracle_streams::ws::{self, Message, Role};
+use coracle_tasks::Task;
 use http::{Request, header};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
@@ -77,7 +78,7 @@ async fn stream(connection: &Connection, uri: &str, stdin: bool, tty: bool) -> R
     let (read, write) = tokio::io::split(TokioIo::new(open(connection, uri).await?));
     let (read, write) = (Reader::new(read), Writer::new(write, Role::Client));
     let raw = if tty { Some(RawTerminal::enter()?) } else { None };
-    let input = tokio::spawn(send(write, stdin, tty));
+    let input = Task::finite("exec input", send(write, stdin, tty)).spawn();
     let status = receive(read).await;
     input.abort();
     drop(raw);

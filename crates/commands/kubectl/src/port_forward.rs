@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_streams::{Forwarded, PortForwardClient};
+use coracle_tasks::Task;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -46,7 +47,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
     for (local, remote) in ports {
         for listener in listen(&options.address, local).await? {
             println!("Forwarding from {} -> {remote}", listener.local_addr()?);
-            listeners.spawn(serve(listener, client.clone(), remote));
+            Task::finite("port-forward listener", serve(listener, client.clone(), remote)).spawn_in(&mut listeners);
         }
     }
     tokio::select! {
@@ -113,7 +114,7 @@ async fn serve(listener: TcpListener, client: Arc<PortForwardClient>, port: u16)
         let (socket, _) = listener.accept().await?;
         println!("Handling connection for {}", listener.local_addr()?.port());
         let forwarded = client.connect(port).await.context("error: lost connection to pod")?;
-        tokio::spawn(copy(socket, forwarded));
+        Task::request("forwarded connection", copy(socket, forwarded)).spawn();
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use coracle_bootstrap::DataDir;
 use coracle_instance::{HostNames, Scope};
+use coracle_tasks::warn_limited;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -106,12 +107,12 @@ pub fn serve(instance: &str, nodes: Arc<LocalNodes>, scope: &Scope) -> Result<()
     let listener = UnixListener::bind(&path).with_context(|| format!("listen on {}", path.display()))?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
     let requests = scope.clone();
-    scope.spawn(async move {
+    scope.spawn("local nodes socket", async move {
         loop {
             match listener.accept().await {
-                Ok((stream, _)) => requests.spawn(respond(nodes.clone(), stream)),
+                Ok((stream, _)) => requests.spawn_request("local nodes request", respond(nodes.clone(), stream)),
                 Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection of `coracle node`");
+                    warn_limited!(%error, "failed to accept a connection of `coracle node`");
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }

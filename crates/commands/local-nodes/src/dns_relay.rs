@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use coracle_resolve::ResolvConf;
+use coracle_tasks::Task;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 
@@ -30,8 +31,8 @@ pub fn start(netns: &Path, resolv_conf: &Path) -> JoinSet<()> {
     for server in servers.into_iter().filter(|server| server.ip().is_loopback()) {
         match bind(netns, server) {
             Ok((udp, tcp)) => {
-                tasks.spawn(relay_udp(Arc::new(udp), server));
-                tasks.spawn(relay_tcp(tcp, server));
+                Task::endless("DNS relay", relay_udp(Arc::new(udp), server)).spawn_in(&mut tasks);
+                Task::endless("DNS relay", relay_tcp(tcp, server)).spawn_in(&mut tasks);
             }
             Err(error) => tracing::warn!("a local node cannot use the name server {server}: {error:#}"),
         }
@@ -84,10 +85,11 @@ async fn relay_tcp(listener: TcpListener, server: SocketAddr) {
 fn spawn_exchange(exchanges: &mut JoinSet<()>, exchange: impl Future<Output = io::Result<()>> + Send + 'static) {
     while exchanges.try_join_next().is_some() {}
     if exchanges.len() < IN_FLIGHT_MAX {
-        exchanges.spawn(async move {
+        Task::request("DNS relay query", async move {
             if let Ok(Err(error)) = tokio::time::timeout(EXCHANGE_TIMEOUT, exchange).await {
                 tracing::debug!(%error, "failed to relay a DNS query of a local node");
             }
-        });
+        })
+        .spawn_in(exchanges);
     }
 }

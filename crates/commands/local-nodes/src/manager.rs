@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_client::{Api, Client, DeleteParams};
 use coracle_instance::{Scope, Step};
+use coracle_tasks::Task;
 use tokio::sync::{Mutex, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -178,10 +179,11 @@ impl LocalNodes {
             netns,
         };
         let (sender, started) = oneshot::channel();
-        let task = tokio::spawn(async move {
+        let task = Task::finite("local node", async move {
             let _relay = relay;
             agent.supervise(sender).await;
-        });
+        })
+        .spawn();
         agents.insert(node.name.clone(), AbortOnDropHandle::new(task));
         Ok(started)
     }

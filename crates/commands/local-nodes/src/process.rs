@@ -16,6 +16,7 @@ use coracle_client::Client;
 use coracle_host::netns;
 use coracle_host::process::{self, Namespace};
 use coracle_join::tokens::{self, BootstrapToken};
+use coracle_tasks::{Task, spawn_thread};
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, Command};
@@ -46,7 +47,7 @@ pub fn enter(arguments: &[String]) -> Result<Vec<String>> {
     process::set_hostname(name)?;
     let mut discovery = String::new();
     std::io::stdin().read_line(&mut discovery).context("read the token")?;
-    std::thread::Builder::new().name("stdin".to_owned()).spawn(|| {
+    spawn_thread("stdin", || {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         let _ = process::kill(std::process::id().cast_signed(), Signal::TERM.as_raw());
     })?;
@@ -103,7 +104,11 @@ impl AgentProcess {
         }
         let mut child = self.spawn(&token).await?;
         let stdin = child.stdin.take();
-        let log = tokio::spawn(relay_log(self.node.name.clone(), child.stderr.take().context("no standard error")?));
+        let log = Task::finite(
+            "local node log",
+            relay_log(self.node.name.clone(), child.stderr.take().context("no standard error")?),
+        )
+        .spawn();
         let mut output = BufReader::new(child.stdout.take().context("no standard output")?).lines();
         let exited = async {
             let mut has_started = false;

@@ -84,7 +84,7 @@ pub async fn start(
         move_in(config, &member).await?;
     }
     let (others, other_servers) = watch::channel(member.others.clone());
-    scope.spawn(maintenance::run(data_dir.clone(), member, others));
+    scope.spawn("etcd maintenance", maintenance::run(data_dir.clone(), member, others));
     Ok(Some(other_servers))
 }
 

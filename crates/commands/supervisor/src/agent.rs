@@ -29,6 +29,7 @@ use coracle_instance::{Names, Step};
 use coracle_kubelet::{Kubelet, ServingTls};
 use coracle_network::{Network, Proto};
 use coracle_runtime::Runtime;
+use coracle_tasks::warn_limited;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -113,7 +114,7 @@ pub(crate) async fn sync_service_cidrs(network: Arc<Network>, client: Client, st
     loop {
         changes.next().await;
         if let Err(error) = network.set_service_cidrs(&coracle_proxy::service_cidrs(&networks)).await {
-            tracing::warn!(%error, "failed to route the service CIDRs");
+            warn_limited!(%error, "failed to route the service CIDRs");
         }
     }
 }
@@ -284,7 +285,7 @@ async fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
     };
     coracle_proxy::preflight(&proxy).await?;
     let client = clients.client(Identity::Agent, "coracle-network");
-    scope.spawn(sync_service_cidrs(host.network.clone(), client, scope.stop.clone()));
+    scope.spawn("service CIDR routes", sync_service_cidrs(host.network.clone(), client, scope.stop.clone()));
     let client = clients.client(Identity::Proxy, "kube-proxy");
     scope.run("service rules", coracle_proxy::run(proxy, client, scope.stop.clone()));
     Ok(())

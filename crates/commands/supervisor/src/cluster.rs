@@ -187,7 +187,7 @@ impl Cluster {
             steps.push(started.wait_ready(&agent_config, &names).await?);
             agent = Some(started);
         }
-        scope.spawn(crate::memory::release_when_idle());
+        scope.spawn("memory release", crate::memory::release_when_idle());
         let admin = admin.await?.context("prepare credentials")?;
         let refresher = Refresher {
             config: config.clone(),
@@ -200,7 +200,7 @@ impl Cluster {
             kubelets: control_plane.kubelets.clone(),
             kubelet: agent.as_ref().map(|agent| agent.kubelet.updater()),
         };
-        scope.spawn(refresher.run());
+        scope.spawn("certificate renewal", refresher.run());
         let cluster = Self { config, names, credentials, admin, steps, control_plane, agent, local_nodes: None, scope };
         let Config { data_dir, settings, node, .. } = &cluster.config;
         coracle_ha::finish_start(data_dir, settings, *node, &cluster.admin()).await?;

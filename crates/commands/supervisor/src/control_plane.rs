@@ -142,7 +142,10 @@ impl ControlPlane {
         let admin = self.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle");
         if self.store.is_shared() {
             let (data_dir, stop) = (config.data_dir.clone(), scope.stop.clone());
-            scope.spawn(coracle_join::api_servers::follow(admin.clone(), Default::default(), data_dir, stop));
+            scope.spawn(
+                "API server list",
+                coracle_join::api_servers::follow(admin.clone(), Default::default(), data_dir, stop),
+            );
         }
         let identity = format!("{}_{}", config.settings.node_name, addresses.api);
         self.virtual_ip = init.virtual_ip.map(|ip| VirtualIp::start(ip, &identity, admin, scope));

@@ -16,14 +16,14 @@ pub(crate) fn start_proxy(context: &AgentContext<'_>) {
     let listen =
         if context.host.ips[0].is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let config = node::Config { node_name: context.config.settings.node_name.clone(), listen };
-    context.scope.spawn(node::run(config, context.clients.client(Identity::Agent, "coracle-ingress")));
+    context.scope.spawn("Ingress proxy", node::run(config, context.clients.client(Identity::Agent, "coracle-ingress")));
 }
 
 /// Runs in the background, because an admission webhook may reject its writes until pods are running.
 pub(crate) fn start_controller(enabled: bool, admin: &Client, nodes: &Informer<Node>, scope: &Scope) {
     const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(10);
     let (client, nodes) = (admin.with_user_agent("coracle-ingress"), nodes.clone());
-    scope.spawn(async move {
+    scope.spawn("Ingress controller", async move {
         while let Err(error) =
             if enabled { control_plane::enable(&client).await } else { control_plane::disable(&client).await }
         {
@@ -33,6 +33,8 @@ pub(crate) fn start_controller(enabled: bool, admin: &Client, nodes: &Informer<N
         if enabled {
             control_plane::run(client, nodes, |node| node.annotation(AGENT_ANNOTATION).is_some() && is_ready(node))
                 .await;
+        } else {
+            std::future::pending().await
         }
     });
 }

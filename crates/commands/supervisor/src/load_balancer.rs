@@ -14,6 +14,7 @@ use coracle_instance::{HostNames, Scope};
 use coracle_load_balancer::node::{self, Advertise};
 use coracle_load_balancer::{Range, provider};
 use coracle_network::{Network, overlay};
+use coracle_tasks::Task;
 
 use crate::cluster::Config;
 
@@ -63,7 +64,7 @@ pub(crate) fn start_controller(
     let (client, nodes, stop) = (admin.with_user_agent(NAME), nodes.clone(), scope.stop.clone());
     match choice.clone() {
         LoadBalancer::External => {}
-        LoadBalancer::Disabled => scope.spawn(async move {
+        LoadBalancer::Disabled => scope.spawn_once("load balancer withdrawal", async move {
             while let Err(error) = service::release_all(&client).await {
                 tracing::warn!(%error, "failed to withdraw the addresses of the built-in load balancer");
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -76,9 +77,8 @@ pub(crate) fn start_controller(
             let terms = crate::control_plane::leader::run(election, client.clone(), stop, move |term| {
                 let (client, nodes) = (client.until(&term), nodes.clone());
                 let provider = provider::load_balancers(ranges.clone());
-                tokio::spawn(async move {
-                    term.run_until_cancelled(service::run(&client, &nodes, provider)).await;
-                })
+                Task::until("service controller", &term, async move { service::run(&client, &nodes, provider).await })
+                    .spawn()
             });
             terms.await
         }),
@@ -100,5 +100,5 @@ pub(crate) fn start_node(
         state: coracle_instance::configs::load_balancer_state(names),
         advertise: network.filter(|_| overlay.backend.uses_bgp()).map(advertise),
     };
-    scope.spawn(node::run(config, client.with_user_agent(NAME)));
+    scope.spawn("load balancer ports", node::run(config, client.with_user_agent(NAME)));
 }

@@ -116,14 +116,17 @@ impl Worker {
 
         let (addresses, kubelet) = (watch::Sender::new(ips), agent.kubelet.updater());
         start_rotation(&member, &client, addresses.subscribe(), kubelet.clone(), &scope);
-        scope.spawn(follow_addresses(options.node.clone(), network, addresses, kubelet));
-        scope.spawn(api_servers::follow(client.clone(), member.servers.clone(), data_dir.clone(), scope.stop.clone()));
-        scope.spawn(api_servers::fail_over_when_unready(client.clone(), data_dir.clone()));
+        scope.spawn("host addresses", follow_addresses(options.node.clone(), network, addresses, kubelet));
+        scope.spawn(
+            "API server list",
+            api_servers::follow(client.clone(), member.servers.clone(), data_dir.clone(), scope.stop.clone()),
+        );
+        scope.spawn("API server failover", api_servers::fail_over_when_unready(client.clone(), data_dir.clone()));
         watch_own_node(&client, &member.settings.node_name, names.pod_cidr, names.secondary.is_some(), &scope);
         if is_online {
             steps.push(agent.wait_ready(&agent_config, &names).await?);
         }
-        scope.spawn(crate::memory::release_when_idle());
+        scope.spawn("memory release", crate::memory::release_when_idle());
         Ok(Self { steps, is_ready: is_online, scope, _agent: agent })
     }
 
@@ -216,8 +219,9 @@ fn start_rotation(
     scope: &ProcessScope,
 ) {
     let (certificates, member) = (member.certificates.clone(), member.clone());
-    scope.spawn(certificates.clone().rotate_client(client.clone()));
+    scope.spawn("client certificate rotation", certificates.clone().rotate_client(client.clone()));
     scope.spawn(
+        "serving certificate rotation",
         certificates
             .rotate_serving(client.clone(), ips, move |issued| Ok(kubelet.set_tls(&member.serving_tls(issued))?)),
     );

@@ -1,21 +1,19 @@
 //! Retry delays and rate-limited logging for informers.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use coracle_backoff::{Backoff, Delays};
+use coracle_tasks::Warning;
 
 use crate::Error;
 
-pub(crate) const DELAY_FIRST: Duration = Duration::from_millis(50);
 /// Before jitter, which adds up to as much again.
-const DELAY_MAX: Duration = Duration::from_secs(5);
+pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 /// Shorter outages, such as a restart of the server, are logged only at the debug level.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
-const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// An unreachable server fails all informers of the process at once, so they share one rate limit.
-static UNREACHABLE_WARNED: Mutex<Option<Instant>> = Mutex::new(None);
+static UNREACHABLE: Warning = Warning::new();
 
 /// Adds a random fraction, up to `factor`, to a delay, so that clients do not retry in step.
 #[must_use]
@@ -23,44 +21,40 @@ pub fn jitter(delay: Duration, factor: f64) -> Duration {
     delay.mul_f64(1.0 + rand::random::<f64>() * factor)
 }
 
-/// The consecutive failures of one informer.
-#[derive(Default)]
-pub(crate) struct Backoff {
-    delay: Duration,
-    failing_since: Option<Instant>,
-    warned: Option<Instant>,
+/// The consecutive failures of one loop that lists and watches.
+pub struct WatchFailures {
+    delays: Delays,
+    warning: Warning,
+    has_warned: bool,
 }
 
-impl Backoff {
+impl Default for WatchFailures {
+    fn default() -> Self {
+        Self { delays: BACKOFF.delays(), warning: Warning::after(QUIET_PERIOD), has_warned: false }
+    }
+}
+
+impl WatchFailures {
     /// Logs a failure and returns the delay before the next attempt.
-    pub(crate) fn failed(&mut self, kind: &str, error: &Error) -> Duration {
-        if self.should_warn(error, Instant::now()) {
+    pub fn failed(&mut self, kind: &str, error: &Error) -> Duration {
+        if self.should_warn(error) {
+            self.has_warned = true;
             tracing::warn!(kind, error = %error.with_causes(), "failed to list and watch; retrying");
         } else {
             tracing::debug!(kind, %error, "failed to list and watch");
         }
-        self.delay = (self.delay * 2).clamp(DELAY_FIRST, DELAY_MAX);
-        jitter(self.delay, 1.0)
+        jitter(self.delays.failed(), 1.0)
     }
 
-    pub(crate) fn succeeded(&mut self, kind: &str) {
-        if std::mem::take(self).warned.is_some() {
+    /// Records that the watch works, and logs that if its failure was a warning.
+    pub fn succeeded(&mut self, kind: &str) {
+        if std::mem::take(self).has_warned {
             tracing::info!(kind, "list and watch recovered");
         }
     }
 
-    fn should_warn(&mut self, error: &Error, now: Instant) -> bool {
-        if error.is_expired() || now - *self.failing_since.get_or_insert(now) < QUIET_PERIOD {
-            return false;
-        }
-        let mut shared = UNREACHABLE_WARNED.lock().unwrap_or_else(PoisonError::into_inner);
-        let last = if matches!(error, Error::Transport(_)) { &mut *shared } else { &mut self.warned };
-        if last.is_some_and(|last| now - last < WARNING_INTERVAL) {
-            return false;
-        }
-        *last = Some(now);
-        self.warned = Some(now);
-        true
+    fn should_warn(&self, error: &Error) -> bool {
+        !error.is_expired() && self.warning.failed() && (!matches!(error, Error::Transport(_)) || UNREACHABLE.failed())
     }
 }
 
@@ -70,19 +64,22 @@ mod tests {
 
     #[test]
     fn delays_grow_with_jitter_up_to_a_limit() {
-        let (mut backoff, error) = (Backoff::default(), Error::Config("failed".into()));
-        let delays: Vec<Duration> = (0..30).map(|_| backoff.failed("Pod", &error)).collect();
-        assert!(delays[0] <= 2 * DELAY_FIRST);
-        assert!(delays[10..].iter().all(|delay| (DELAY_MAX..=2 * DELAY_MAX).contains(delay)), "{delays:?}");
+        let (mut failures, error) = (WatchFailures::default(), Error::Config("failed".into()));
+        let delays: Vec<Duration> = (0..30).map(|_| failures.failed("Pod", &error)).collect();
+        assert!(delays[0] <= 2 * BACKOFF.first);
+        assert!(delays[10..].iter().all(|delay| (BACKOFF.max..=2 * BACKOFF.max).contains(delay)), "{delays:?}");
         assert!(delays[10..].iter().any(|delay| *delay != delays[10]), "{delays:?}");
-        backoff.succeeded("Pod");
-        assert!(backoff.failed("Pod", &error) <= 2 * DELAY_FIRST);
+        failures.succeeded("Pod");
+        assert!(failures.failed("Pod", &error) <= 2 * BACKOFF.first);
     }
 
-    #[test]
-    fn lasting_failures_are_logged_at_intervals() {
-        let (mut backoff, error, start) = (Backoff::default(), Error::Config("failed".into()), Instant::now());
-        let warned = (0..70).filter(|second| backoff.should_warn(&error, start + Duration::from_secs(*second)));
-        assert_eq!(warned.collect::<Vec<_>>(), [2, 32, 62]);
+    #[tokio::test(start_paused = true)]
+    async fn lasting_failures_are_logged_at_intervals() {
+        let (failures, error, mut warned) = (WatchFailures::default(), Error::Config("failed".into()), Vec::new());
+        for second in 0..70 {
+            warned.extend(failures.should_warn(&error).then_some(second));
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        assert_eq!(warned, [2, 32, 62]);
     }
 }

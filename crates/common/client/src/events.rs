@@ -3,6 +3,7 @@
 mod correlator;
 
 use coracle_api_types::Object;
+use coracle_tasks::{Task, warn_limited};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -42,7 +43,7 @@ impl EventRecorder {
             host: host.to_owned(),
             correlator: Correlator::default(),
         };
-        tokio::spawn(writer.run(items));
+        Task::finite("event recorder", writer.run(items)).spawn();
         Self { queue }
     }
 
@@ -56,7 +57,7 @@ impl EventRecorder {
             at: Timestamp::now(),
         };
         if self.queue.try_send(Item::PendingEvent(Box::new(pending))).is_err() {
-            tracing::debug!(reason, "event dropped, the queue is full");
+            warn_limited!(reason, "event dropped, the queue is full");
         }
     }
 
@@ -93,6 +94,15 @@ pub fn reference_to<K: Object>(object: &K) -> ObjectReference {
     }
 }
 
+fn log_failure(error: &crate::Error, pending: &PendingEvent) {
+    // Events about a namespace's last objects are expected to be rejected.
+    if error.is_namespace_terminating() || error.is_not_found() {
+        tracing::debug!(%error, reason = pending.reason, "failed to write an event");
+    } else {
+        warn_limited!(error = error.with_causes(), reason = pending.reason, "failed to write an event");
+    }
+}
+
 struct Writer {
     client: Client,
     component: String,
@@ -126,7 +136,7 @@ impl Writer {
                         self.correlator.forget(pending);
                         self.create(pending, &message).await;
                     }
-                    Err(error) => tracing::debug!(%error, reason = pending.reason, "failed to update an event"),
+                    Err(error) => log_failure(&error, pending),
                 }
             }
             Decision::Drop => tracing::debug!(reason = pending.reason, "event dropped, the object is rate limited"),
@@ -136,7 +146,7 @@ impl Writer {
     async fn create(&mut self, pending: &PendingEvent, message: &str) {
         match self.api(pending).create(&self.event_of(pending, message)).await {
             Ok(event) => self.correlator.stored(pending, &event),
-            Err(error) => tracing::debug!(%error, reason = pending.reason, "failed to create an event"),
+            Err(error) => log_failure(&error, pending),
         }
     }
 

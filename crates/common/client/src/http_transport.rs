@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use coracle_tasks::Task;
 use http::{HeaderValue, Request, Response, header};
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -82,10 +83,11 @@ impl Shared {
 
     fn drain(&self) {
         let token = self.scope.0.clone();
-        tokio::spawn(async move {
+        Task::request("API client connection", async move {
             tokio::time::sleep(DRAIN_TIME_MAX).await;
             token.cancel();
-        });
+        })
+        .spawn();
     }
 }
 
@@ -95,7 +97,7 @@ struct Scope(CancellationToken);
 
 impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Scope {
     fn execute(&self, task: F) {
-        tokio::spawn(self.0.clone().run_until_cancelled_owned(task));
+        Task::request("API client connection", self.0.clone().run_until_cancelled_owned(task)).spawn();
     }
 }
 
@@ -268,7 +270,7 @@ impl HttpTransport {
             .keep_alive_timeout(self.ping_time_max)
             .handshake(TokioIo::new(stream))
             .await?;
-        tokio::spawn(connection);
+        Task::request("API client connection", connection).spawn();
         Ok(Shared { sender, server, running: Arc::default(), scope })
     }
 }
@@ -351,13 +353,13 @@ async fn handshake_h1(io: Io) -> Result<H1, TransportError> {
         Io::Plain(stream) => {
             let (sender, connection) =
                 hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
-            tokio::spawn(connection.with_upgrades());
+            Task::request("API client connection", connection.with_upgrades()).spawn();
             Ok(sender)
         }
         Io::Tls(stream) => {
             let (sender, connection) =
                 hyper::client::conn::http1::handshake(TokioIo::new(*stream)).await.map_err(failed)?;
-            tokio::spawn(connection.with_upgrades());
+            Task::request("API client connection", connection.with_upgrades()).spawn();
             Ok(sender)
         }
     }

@@ -24,7 +24,7 @@ mod transport;
 mod watch;
 
 pub use api::{Api, DynamicApi};
-pub use backoff::jitter;
+pub use backoff::{WatchFailures, jitter};
 pub use client::Client;
 pub use config::{ClientConfig, Kubeconfig, Named};
 pub use error::{Error, Result};

@@ -6,6 +6,7 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, Taint};
 use coracle_client::{DeleteParams, Patch, PatchParams, reference_to};
 use coracle_json::json;
+use coracle_tasks::warn_limited;
 
 use crate::{Context, InstanceState, Instances, Result, has_taint, is_ready, taints};
 
@@ -17,7 +18,7 @@ pub(crate) async fn run(context: Context<'_>, instances: &dyn Instances, period:
             if let Err(error) = sync(&context, instances, &node).await
                 && !error.is_stale()
             {
-                tracing::warn!(node = node.name(), %error, "failed to check the instance of a Node");
+                warn_limited!(node = node.name(), %error, "failed to check the instance of a Node");
             }
         }
         tokio::time::sleep(period).await;

@@ -7,6 +7,7 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, NodeAddress};
 use coracle_client::{Patch, PatchParams, reference_to};
 use coracle_json::{Value, json};
+use coracle_tasks::warn_limited;
 use tokio::time::{Instant, sleep_until};
 
 use crate::{Context, Error, Instance, Instances, RETRY_DELAY, Result, has_taint, taints};
@@ -26,7 +27,7 @@ pub(crate) async fn run(context: Context<'_>, instances: &dyn Instances, refresh
             let Err(error) = sync(&context, instances, node).await else { continue };
             failed = true;
             if !error.is_stale() {
-                tracing::warn!(node = node.name(), %error, "failed to sync a Node with its instance");
+                warn_limited!(node = node.name(), %error, "failed to sync a Node with its instance");
                 context.events.warning(&reference_to(&**node), "SyncFailed", &error.to_string());
             }
         }

@@ -7,6 +7,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use coracle_client::{Patch, PatchParams, reference_to};
 use coracle_json::json;
+use coracle_tasks::warn_limited;
 
 use crate::{Config, Context, Result, Route, Routes, node_condition};
 
@@ -15,7 +16,7 @@ const CONDITION: &str = "NetworkUnavailable";
 pub(crate) async fn run(context: Context<'_>, routes: &dyn Routes, config: &Config) {
     loop {
         if let Err(error) = sync(&context, routes, config).await {
-            tracing::warn!(%error, "failed to list the provider's routes");
+            warn_limited!(%error, "failed to list the provider's routes");
         }
         tokio::time::sleep(config.route_reconciliation_period).await;
     }

@@ -45,6 +45,7 @@ use std::time::Duration;
 
 use coracle_client::{Api, Client, Error, jitter};
 use coracle_monitor::metrics::{Family, Gauge, register_global};
+use coracle_tasks::{Task, Warning, warn_failing};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use tokio::task::JoinHandle;
@@ -58,7 +59,6 @@ const JITTER_FACTOR: f64 = 1.2;
 const LEASE_DURATION_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Bounds the delay of a shutdown while the API server is unreachable.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(3);
-const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 static STATUS: LazyLock<Family<[(&str, String); 1], Gauge>> = LazyLock::new(|| {
     let status = Family::<[(&str, String); 1], Gauge>::default();
@@ -131,7 +131,9 @@ impl LeaderElection {
         tracing::info!(lease = self.name, identity = self.identity, "became the leader");
         elector.report(true);
         let (token, release) = (stop.child_token(), CancellationToken::new());
-        let renewals = tokio::spawn(elector.lead(acquired, token.clone().drop_guard(), release.clone()));
+        let renewals =
+            Task::finite("leader election", elector.lead(acquired, token.clone().drop_guard(), release.clone()))
+                .spawn();
         Some(Leadership { token, release: release.drop_guard(), renewals })
     }
 
@@ -151,9 +153,8 @@ impl Leadership {
     /// Lets another candidate take over at once. Call it after the leader's work has stopped.
     pub async fn release(self) {
         drop(self.release);
-        if let Err(error) = self.renewals.await {
-            tracing::error!(%error, "leader election panicked");
-        }
+        // The supervisor has reported a panic.
+        let _ = self.renewals.await;
     }
 }
 
@@ -166,7 +167,7 @@ impl Elector {
     /// Returns when the successful attempt began.
     async fn acquire(&mut self) -> Instant {
         let (lease, retry_period) = (self.candidate.config.name.clone(), self.candidate.config.retry_period);
-        let (mut reported, mut warned) = (String::new(), None::<Instant>);
+        let (mut reported, warning) = (String::new(), Warning::new());
         loop {
             let started = Instant::now();
             match self.attempt().await {
@@ -175,11 +176,10 @@ impl Elector {
                     tracing::info!(lease, holder, "waiting for the leader's Lease");
                     reported = holder;
                 }
-                Err(error) if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) => {
-                    tracing::warn!(lease, error = %error.with_causes(), "failed to acquire the Lease; retrying");
-                    warned = Some(started);
+                Ok(Some(_)) => {}
+                Err(error) => {
+                    warn_failing!(warning, lease, error = error.with_causes(), "failed to acquire the Lease; retrying");
                 }
-                Ok(Some(_)) | Err(_) => {}
             }
             sleep(jitter(retry_period, JITTER_FACTOR)).await;
         }
@@ -201,7 +201,7 @@ impl Elector {
     /// Returns why the leadership ended.
     async fn renew_until_lost(&mut self, mut renewed: Instant) -> String {
         let (term, retry_period) = (self.candidate.config.term(), self.candidate.config.retry_period);
-        let mut failure = "timed out".to_owned();
+        let (mut failure, warning) = ("timed out".to_owned(), Warning::new());
         loop {
             let attempt = async {
                 sleep(retry_period).await;
@@ -210,7 +210,11 @@ impl Elector {
             match timeout_at(renewed + term, attempt).await {
                 Ok((started, Ok(None))) => renewed = started,
                 Ok((_, Ok(Some(holder)))) => return format!("the Lease is held by {holder}"),
-                Ok((_, Err(error))) => failure = error.with_causes(),
+                Ok((_, Err(error))) => {
+                    failure = error.with_causes();
+                    let lease = &self.candidate.config.name;
+                    warn_failing!(warning, lease, error = failure, "failed to renew the Lease; retrying");
+                }
                 Err(_) => return format!("failed to renew the Lease: {failure}"),
             }
         }

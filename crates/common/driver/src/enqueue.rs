@@ -5,6 +5,7 @@ use std::hash::Hash;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::{Change, Informer};
+use coracle_tasks::Task;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -31,6 +32,17 @@ pub fn enqueue_mapped<K, Q>(
     K: Object,
     Q: Clone + Eq + Hash + Send + Sync + 'static,
 {
+    enqueue_boxed(tasks, stop, informer, queue, Box::new(keys));
+}
+
+/// Compiled once per pair of types instead of once per closure.
+fn enqueue_boxed<K: Object, Q: Clone + Eq + Hash + Send + Sync + 'static>(
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+    informer: &Informer<K>,
+    queue: &Queue<Q>,
+    keys: Box<dyn Fn(&Change<K>) -> Vec<Q> + Send + Sync>,
+) {
     let mut changes = informer.subscribe();
     let queue = queue.clone();
     let work = async move {
@@ -40,6 +52,5 @@ pub fn enqueue_mapped<K, Q>(
             }
         }
     };
-    let stop = stop.clone();
-    tasks.spawn(async move { stop.run_until_cancelled(work).await });
+    Task::until(format!("{} changes", K::KIND), stop, work).spawn_tracked(tasks);
 }

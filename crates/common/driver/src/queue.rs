@@ -5,18 +5,25 @@ use std::hash::Hash;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use coracle_backoff::Backoff;
 use coracle_client::metrics::{CountedQueue, Histogram, QUEUE_SECONDS, QueueCounts, register_queue};
+use coracle_tasks::Clock;
+use jiff::SignedDuration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-const BACKOFF_FIRST: Duration = Duration::from_millis(5);
-const BACKOFF_MAX: Duration = Duration::from_secs(1000);
-/// Maximum number of times that the backoff doubles.
-const DOUBLINGS_MAX: u32 = 18;
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1000));
+/// How often a queue with delayed keys looks for a jump of the wall clock.
+const JUMP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The smallest change of the wall clock against the steady one that counts as a jump.
+const JUMP_MIN: SignedDuration = SignedDuration::from_secs(1);
 /// Caps delays, since user-supplied durations could overflow the clock.
 const DELAY_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// A work queue in which each key is queued at most once and processed by at most one worker. Clones share the queue.
+///
+/// Delays run on the monotonic clock, but many stand for a wall-clock deadline. So when the wall clock jumps, or the
+/// machine wakes from a suspend, all delayed keys become due, and their plans compute new delays.
 pub struct Queue<K> {
     shared: Arc<Shared<K>>,
 }
@@ -36,6 +43,7 @@ impl<K: Clone + Eq + Hash> Default for Queue<K> {
 struct Shared<K> {
     state: Mutex<State<K>>,
     wake: Notify,
+    clock: Clock,
 }
 
 struct State<K> {
@@ -48,6 +56,8 @@ struct State<K> {
     delayed_at: HashMap<K, (Instant, u64)>,
     delays: u64,
     failures: HashMap<K, u32>,
+    /// How far the wall clock was ahead of the steady one after its last jump.
+    clock_offset: SignedDuration,
     counts: Counts<K>,
 }
 
@@ -111,7 +121,14 @@ impl<K: Clone + Eq + Hash> Queue<K> {
     /// Creates an empty queue.
     #[must_use]
     pub fn new() -> Self {
+        Self::with_clock(Clock::system())
+    }
+
+    /// Creates a queue whose reconciles get their time from `clock`.
+    #[must_use]
+    pub fn with_clock(clock: Clock) -> Self {
         let state = State {
+            clock_offset: clock.now().duration_since(clock.steady()),
             ready: VecDeque::new(),
             dirty: HashSet::new(),
             working: HashSet::new(),
@@ -121,7 +138,11 @@ impl<K: Clone + Eq + Hash> Queue<K> {
             failures: HashMap::new(),
             counts: Counts::new(),
         };
-        Self { shared: Arc::new(Shared { state: Mutex::new(state), wake: Notify::new() }) }
+        Self { shared: Arc::new(Shared { state: Mutex::new(state), wake: Notify::new(), clock }) }
+    }
+
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.shared.clock
     }
 
     fn state(&self) -> MutexGuard<'_, State<K>> {
@@ -157,9 +178,8 @@ impl<K: Clone + Eq + Hash> Queue<K> {
             let mut state = self.state();
             state.counts.retries += 1;
             let failures = state.failures.entry(key.clone()).or_default();
-            let delay = BACKOFF_FIRST * 2_u32.pow((*failures).min(DOUBLINGS_MAX));
-            *failures += 1;
-            delay.min(BACKOFF_MAX)
+            *failures = failures.saturating_add(1);
+            BACKOFF.delay(*failures)
         };
         self.add_after(key, delay);
         delay
@@ -175,11 +195,13 @@ impl<K: Clone + Eq + Hash> Queue<K> {
         loop {
             let due = {
                 let mut state = self.state();
-                state.promote(Instant::now());
+                let now = Instant::now();
+                state.follow(self.clock());
+                state.promote(now);
                 if let Some(key) = state.take() {
                     return key;
                 }
-                state.delayed.first_key_value().map(|((due, _), _)| *due)
+                state.delayed.first_key_value().map(|((due, _), _)| (*due).min(now + JUMP_CHECK_INTERVAL))
             };
             let woken = self.shared.wake.notified();
             match due {
@@ -233,6 +255,16 @@ impl<K: Clone + Eq + Hash> State<K> {
         self.delayed_at.insert(key, at);
     }
 
+    /// After a jump, requeues every key whose plan saw the old time.
+    fn follow(&mut self, clock: &Clock) {
+        let offset = clock.now().duration_since(clock.steady());
+        if (offset - self.clock_offset).abs() >= JUMP_MIN {
+            self.clock_offset = offset;
+            let keys: Vec<K> = self.delayed.values().chain(&self.working).cloned().collect();
+            keys.into_iter().for_each(|key| self.add(key));
+        }
+    }
+
     fn promote(&mut self, now: Instant) {
         while let Some(entry) = self.delayed.first_entry().filter(|entry| entry.key().0 <= now) {
             let key = entry.remove();
@@ -256,7 +288,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn deduplicates_and_requeues_dirty_keys() {
-        let queue = Queue::new();
+        let queue = Queue::with_clock(Clock::simulated(jiff::Timestamp::UNIX_EPOCH));
         queue.add("a");
         queue.add("b");
         queue.add("a");
@@ -273,8 +305,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_jump_of_the_wall_clock_ends_delays() {
+        for (hours, seconds) in [(0, 3600), (8, 10), (-8, 10)] {
+            let clock = Clock::simulated(jiff::Timestamp::UNIX_EPOCH);
+            let queue = Queue::with_clock(clock.clone());
+            queue.add_after("a", Duration::from_secs(3600));
+            tokio::join!(queue.next(), async {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                clock.jump(SignedDuration::from_hours(hours));
+            });
+            assert_eq!(clock.steady().as_second(), seconds, "a jump of {hours} h");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn keeps_earliest_delay_and_doubles_backoff() {
-        let queue = Queue::new();
+        let queue = Queue::with_clock(Clock::simulated(jiff::Timestamp::UNIX_EPOCH));
         let start = Instant::now();
         queue.add_after("a", Duration::MAX);
         queue.add_after("a", Duration::from_secs(9));

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use coracle_plan_core::Plan;
+use coracle_tasks::{Task, Warning, Watchdog};
 use jiff::Timestamp;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::{Failure, PlanExecutor, Queue};
@@ -19,10 +21,20 @@ use crate::{Failure, PlanExecutor, Queue};
 pub struct Request<K> {
     /// Identifies what to reconcile. The object may no longer exist.
     pub key: K,
-    /// The time to plan with, so that planners read no clock.
+    /// The wall-clock time, which can jump.
     pub now: Timestamp,
+    /// The time on a clock of this controller that does not jump. A controller remembers only these.
+    pub steady: Timestamp,
     /// Why the previous reconcile of this key failed.
     pub failure: Option<Failure>,
+}
+
+impl<K> Request<K> {
+    /// Converts a remembered [`Self::steady`] time to one that is just as long before [`Self::now`].
+    #[must_use]
+    pub fn to_wall(&self, steady: Timestamp) -> Timestamp {
+        self.now.checked_sub(self.steady.duration_since(steady)).unwrap_or(self.now)
+    }
 }
 
 /// Reconciles one key. Level-triggered: it receives the key, never the event.
@@ -39,25 +51,27 @@ pub trait Reconcile: Send + Sync + 'static {
 }
 
 /// A reconciler that executes `plan(request)`.
-pub struct Planned<K, F> {
+pub struct Planned<K> {
     name: &'static str,
     executor: PlanExecutor,
-    plan: F,
-    key: std::marker::PhantomData<fn() -> K>,
+    plan: Box<dyn Fn(&Request<K>) -> Plan + Send + Sync>,
 }
 
-impl<K, F: Fn(&Request<K>) -> Plan> Planned<K, F> {
+impl<K> Planned<K> {
     /// Creates a reconciler that calls `plan` for each key and executes the result.
-    pub fn new(name: &'static str, executor: PlanExecutor, plan: F) -> Self {
-        Self { name, executor, plan, key: std::marker::PhantomData }
+    pub fn new(
+        name: &'static str,
+        executor: PlanExecutor,
+        plan: impl Fn(&Request<K>) -> Plan + Send + Sync + 'static,
+    ) -> Self {
+        Self { name, executor, plan: Box::new(plan) }
     }
 }
 
 #[async_trait]
-impl<K, F> Reconcile for Planned<K, F>
+impl<K> Reconcile for Planned<K>
 where
     K: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static,
-    F: Fn(&Request<K>) -> Plan + Send + Sync + 'static,
 {
     type Key = K;
 
@@ -75,60 +89,125 @@ where
     }
 }
 
-type Failures<K> = Arc<Mutex<HashMap<K, Failure>>>;
+/// A key that fails for less than this, as after a conflict, is logged only at the debug level.
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
+/// A controller is stuck if it has work, and finishes no reconcile for this long.
+const STUCK_AFTER: Duration = Duration::from_secs(15 * 60);
 
 /// Reconciles up to `workers` keys concurrently until `stop` is cancelled. Running reconciles are completed.
 pub async fn run<R: Reconcile>(reconciler: R, queue: Queue<R::Key>, workers: usize, stop: CancellationToken) {
-    queue.register(reconciler.name());
-    let reconciler = Arc::new(reconciler);
-    let failures: Failures<R::Key> = Arc::default();
+    run_boxed(Box::new(reconciler), queue, workers, stop).await;
+}
+
+/// Compiled once per type of key instead of once per controller.
+async fn run_boxed<K>(reconciler: Box<dyn Reconcile<Key = K>>, queue: Queue<K>, workers: usize, stop: CancellationToken)
+where
+    K: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static,
+{
+    let name = reconciler.name().to_owned();
+    queue.register(&name);
+    let watchdog = Watchdog::new(name.clone(), STUCK_AFTER);
+    let worker = Arc::new(Worker { reconciler, queue, failures: Mutex::default(), warning: Warning::new() });
     let mut running = JoinSet::new();
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            key = queue.next(), if running.len() < workers => {
-                running.spawn(reconcile_key(reconciler.clone(), queue.clone(), failures.clone(), key));
-            }
-            Some(result) = running.join_next(), if !running.is_empty() => {
-                if let Err(error) = result {
-                    tracing::error!(controller = reconciler.name(), %error, "reconcile panicked");
+            key = worker.queue.next(), if running.len() < workers => {
+                if running.is_empty() {
+                    watchdog.beat();
                 }
+                Task::finite(format!("{name} reconcile"), worker.clone().reconcile(key)).spawn_in(&mut running);
+            }
+            Some(_) = running.join_next(), if !running.is_empty() => {
+                watchdog.set_busy_since((!running.is_empty()).then(Instant::now));
             }
         }
     }
     while running.join_next().await.is_some() {}
 }
 
-/// Marks the key as done even if the reconcile panics.
-struct DoneGuard<K: Clone + Eq + Hash>(Queue<K>, K);
+struct Worker<K> {
+    reconciler: Box<dyn Reconcile<Key = K>>,
+    queue: Queue<K>,
+    /// The last failure of each failing key, and when it began to fail.
+    failures: Mutex<HashMap<K, (Failure, Instant)>>,
+    /// One for all keys, which often fail for one reason.
+    warning: Warning,
+}
 
-impl<K: Clone + Eq + Hash> Drop for DoneGuard<K> {
-    fn drop(&mut self) {
-        self.0.done(&self.1);
+impl<K: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static> Worker<K> {
+    async fn reconcile(self: Arc<Self>, key: K) {
+        let failures = || self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let (failure, since) = failures().remove(&key).unzip();
+        let (clock, started) = (self.queue.clock(), Instant::now());
+        let request = Request { key: key.clone(), now: clock.now(), steady: clock.steady(), failure };
+        match self.reconciler.reconcile(request).await {
+            Ok(after) => {
+                self.queue.forget(&key);
+                if let Some(after) = after {
+                    self.queue.add_after(key.clone(), after);
+                }
+            }
+            Err(failure) => {
+                let (controller, since) = (self.reconciler.name(), since.unwrap_or(started));
+                if since.elapsed() >= QUIET_PERIOD && self.warning.failed() {
+                    let failing_keys = failures().len() + 1;
+                    tracing::warn!(controller, %key, %failure, failing_keys, "reconcile keeps failing; retrying");
+                } else {
+                    tracing::debug!(controller, %key, %failure, "reconcile failed; retrying");
+                }
+                failures().insert(key.clone(), (failure, since));
+                self.queue.retry(key.clone());
+            }
+        }
+        self.queue.done(&key);
     }
 }
 
-async fn reconcile_key<R: Reconcile>(
-    reconciler: Arc<R>,
-    queue: Queue<R::Key>,
-    failures: Failures<R::Key>,
-    key: R::Key,
-) {
-    let guard = DoneGuard(queue.clone(), key.clone());
-    let failure = failures.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
-    let request = Request { key: key.clone(), now: Timestamp::now(), failure };
-    match reconciler.reconcile(request).await {
-        Ok(after) => {
-            queue.forget(&key);
-            if let Some(after) = after {
-                queue.add_after(key, after);
-            }
+#[cfg(test)]
+mod tests {
+    use coracle_tasks::{Clock, stuck_loops};
+    use jiff::SignedDuration;
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    /// Passes on its requests. Asks for the next after a minute, or hangs on the key `hang`.
+    struct Recorder(mpsc::UnboundedSender<Request<&'static str>>);
+
+    #[async_trait]
+    impl Reconcile for Recorder {
+        type Key = &'static str;
+
+        fn name(&self) -> &str {
+            "recorder"
         }
-        Err(failure) => {
-            tracing::debug!(controller = reconciler.name(), %key, %failure, "reconcile failed; retrying");
-            failures.lock().unwrap_or_else(PoisonError::into_inner).insert(key.clone(), failure);
-            queue.retry(key);
+
+        async fn reconcile(&self, request: Request<&'static str>) -> Result<Option<Duration>, Failure> {
+            if request.key == "hang" {
+                std::future::pending::<()>().await;
+            }
+            self.0.send(request).expect("the test is running");
+            Ok(Some(Duration::from_secs(60)))
         }
     }
-    drop(guard);
+
+    #[tokio::test(start_paused = true)]
+    async fn ages_ignore_jumps_and_a_hanging_reconcile_is_reported() {
+        let clock = Clock::simulated(Timestamp::UNIX_EPOCH);
+        let (queue, (sender, mut requests)) = (Queue::with_clock(clock.clone()), mpsc::unbounded_channel());
+        tokio::spawn(run(Recorder(sender), queue.clone(), 1, CancellationToken::new()));
+        queue.add("a");
+        let first = requests.recv().await.expect("request");
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        clock.jump(SignedDuration::from_hours(8));
+        let second = requests.recv().await.expect("request");
+        assert_eq!(second.now.as_second(), 8 * 3600 + 10);
+        assert_eq!(second.now.duration_since(second.to_wall(first.steady)).as_secs(), 10);
+
+        assert_eq!(stuck_loops(), None);
+        queue.add("hang");
+        tokio::time::sleep(STUCK_AFTER * 2).await;
+        assert!(stuck_loops().is_some_and(|stuck| stuck.contains("recorder")));
+    }
 }

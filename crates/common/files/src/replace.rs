@@ -16,7 +16,8 @@ pub enum Durability {
     Synced,
 }
 
-/// The replacement or creation of one file. Two writers must not share a temporary file.
+/// The replacement or creation of one file. Two writers must not share a temporary file. Async code may use it: other
+/// tasks move to another thread while it waits for the disk.
 #[derive(Debug)]
 #[must_use]
 pub struct Replace<'a> {
@@ -55,7 +56,7 @@ impl<'a> Replace<'a> {
             self.commit(&file)?;
             Ok(file)
         };
-        replace().inspect_err(|_| drop(std::fs::remove_file(&self.temporary)))
+        coracle_tasks::blocking(replace).inspect_err(|_| drop(std::fs::remove_file(&self.temporary)))
     }
 
     fn create(&self) -> io::Result<File> {

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use coracle_tasks::Task;
 use futures::Stream;
 use http::uri::{PathAndQuery, Uri};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -36,7 +37,7 @@ impl Connection {
     ) -> Result<Self, Status> {
         let handshake = Builder::new(TokioExecutor::new()).handshake(TokioIo::new(io)).await;
         let (sender, connection) = handshake.map_err(|error| Status::from_error(error.into()))?;
-        tokio::spawn(connection);
+        Task::request("gRPC connection", connection).spawn();
         let transport = Transport { sender, metadata: HeaderMap::new() };
         Ok(Self { transport, origin, response_bytes_max: RESPONSE_BYTES_MAX })
     }

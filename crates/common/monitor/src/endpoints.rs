@@ -28,7 +28,8 @@ impl Endpoints {
     pub fn respond(&self, path: &str) -> Response {
         match path {
             "/readyz" if !self.ready.load(Ordering::Relaxed) => Response::unavailable("not ready"),
-            "/healthz" | "/livez" | "/readyz" => Response::text("ok"),
+            "/readyz" => Response::text("ok"),
+            "/healthz" | "/livez" => Response::liveness("ok"),
             "/metrics" => Response::text(&((self.metrics)() + &metrics::encode_global())),
             _ => Response::not_found(),
         }

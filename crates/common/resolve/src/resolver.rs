@@ -8,6 +8,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use coracle_tasks::Task;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -165,7 +166,7 @@ impl Resolver {
         silence.last_query = now;
         let wait_until = (silence.since + DOWN_AFTER).max(now + PROBE_GRACE);
         let resolver = self.clone();
-        tokio::spawn(async move {
+        Task::request("DNS query", async move {
             let result = tokio::time::timeout(timeout, transport::exchange(&server, &query, mode)).await;
             let result = result.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "i/o timeout")));
             if result.is_ok() {
@@ -173,7 +174,8 @@ impl Resolver {
             }
             // The query may have been answered by another server.
             let _ = outcomes.try_send((rank, result.map_err(|source| QueryError { server: server.address, source })));
-        });
+        })
+        .spawn();
         wait_until
     }
 }

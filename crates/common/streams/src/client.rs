@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use coracle_json::Value;
+use coracle_tasks::Task;
 use http::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE};
 use http::{HeaderMap, HeaderValue};
 use tokio::io::AsyncReadExt;
@@ -66,12 +67,13 @@ impl RemoteClient {
         let (status_sender, status) = oneshot::channel();
         let (queue, messages) = mpsc::channel(CHUNKS_MAX);
         let (resize, sizes) = mpsc::channel(CHUNKS_MAX);
-        tokio::spawn(receive(Reader::new(read), queue.downgrade(), out_sender, err_sender, status_sender));
-        tokio::spawn(send(Writer::new(write, Role::Client), messages));
-        tokio::spawn(send_sizes(sizes, queue.clone()));
+        Task::request("stream", receive(Reader::new(read), queue.downgrade(), out_sender, err_sender, status_sender))
+            .spawn();
+        Task::request("stream", send(Writer::new(write, Role::Client), messages)).spawn();
+        Task::request("stream", send_sizes(sizes, queue.clone())).spawn();
         let stdin = options.stdin.then(|| {
             let (local, remote) = tokio::io::duplex(PIPE_BYTES);
-            tokio::spawn(send_input(remote, queue));
+            Task::request("stream", send_input(remote, queue)).spawn();
             local
         });
         Self {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
+use coracle_tasks::Task;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
@@ -113,10 +114,14 @@ pub async fn serve_spdy(io: impl Io, dial: Dial) -> Result<()> {
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         let (error, data) = if other.headers.get("streamtype") == "error" { (other, stream) } else { (stream, other) };
         let work = forward(error, data, dial.clone());
-        tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
-            work.await;
-            drop(permit);
-        }));
+        Task::request(
+            "port forward",
+            stop.clone().run_until_cancelled_owned(async move {
+                work.await;
+                drop(permit);
+            }),
+        )
+        .spawn();
     }
     Ok(())
 }
@@ -179,7 +184,8 @@ async fn serve_websocket(io: impl Io, base64: bool, ports: &[u16], dial: &Dial) 
         }
         let (local, remote) = tokio::io::duplex(CHUNK_BYTES * 2);
         inputs.push(remote);
-        forwards.spawn(forward_channel(channel, *port, local, dial.clone(), out.clone()));
+        Task::request("port forward", forward_channel(channel, *port, local, dial.clone(), out.clone()))
+            .spawn_in(&mut forwards);
     }
     drop(out);
     // Run both directions concurrently: a pod may stop reading until its output is consumed.

@@ -2,6 +2,7 @@
 
 use crate::ws::{Message, Reader, Role, Writer};
 use crate::{BoxIo, Io};
+use coracle_tasks::Task;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
@@ -16,7 +17,7 @@ pub(crate) fn over_websocket(io: impl Io, role: Role) -> BoxIo {
     let (read, write) = tokio::io::split(io);
     let (mut out, mut into) = tokio::io::split(inner);
     let (pongs, mut pings) = mpsc::channel(PONGS_MAX);
-    tokio::spawn(async move {
+    Task::request("stream", async move {
         let mut reader = if role == Role::Server { Reader::of_client(read) } else { Reader::new(read) };
         while let Ok(Some(message)) = reader.next().await {
             match message {
@@ -31,8 +32,9 @@ pub(crate) fn over_websocket(io: impl Io, role: Role) -> BoxIo {
             }
         }
         let _ = into.shutdown().await;
-    });
-    tokio::spawn(async move {
+    })
+    .spawn();
+    Task::request("stream", async move {
         let mut writer = Writer::new(write, role);
         let mut buffer = vec![0; CHUNK_BYTES];
         loop {
@@ -51,7 +53,8 @@ pub(crate) fn over_websocket(io: impl Io, role: Role) -> BoxIo {
             }
         }
         let _ = writer.close().await;
-    });
+    })
+    .spawn();
     Box::new(outer)
 }
 

@@ -23,7 +23,7 @@ mod watchdog;
 pub use clock::Clock;
 pub use failure::{FAILURE_EXIT_CODE, stop_supervising, supervise};
 pub use task::Task;
-pub use thread::{spawn_request_thread, spawn_thread};
+pub use thread::{blocking, spawn_request_thread, spawn_thread};
 #[doc(hidden)]
 pub use tracing;
 pub use warning::Warning;

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use coracle_tasks::spawn_thread;
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::CancellationToken;
 
@@ -98,7 +99,7 @@ impl IoThread {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let io_thread = Self::new(runtime.handle().clone());
         let handle = Arc::clone(&io_thread);
-        thread::Builder::new().name("api".to_owned()).spawn(move || {
+        spawn_thread("api", move || {
             CURRENT.with(|io_thread| drop(io_thread.set(handle)));
             runtime.block_on(ended.cancelled());
         })?;

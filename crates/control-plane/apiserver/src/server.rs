@@ -8,6 +8,7 @@ use bytes::Bytes;
 use coracle_api_meta::UserInfo;
 use coracle_client::{Body, Transport, TransportError, full_body};
 use coracle_store::Store;
+use coracle_tasks::{Task, warn_limited};
 use http::{Request, Response};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -122,17 +123,26 @@ impl Server {
         bootstrap::run(&server).await?;
         server.policies.compile_stored(&*server.store);
         if let Some(receiver) = server.authenticator.usage_receiver() {
-            tokio::spawn(last_used::record_last_used(Arc::downgrade(&server), receiver));
+            Task::finite("legacy token tracker", last_used::record_last_used(Arc::downgrade(&server), receiver))
+                .spawn();
         }
-        tokio::spawn(bootstrap::run_reconciler(Arc::downgrade(&server), server.stopping.clone()));
+        Task::finite(
+            "API server reconciler",
+            bootstrap::run_reconciler(Arc::downgrade(&server), server.stopping.clone()),
+        )
+        .spawn();
         if server.store.is_shared() {
-            tokio::spawn(bootstrap::peers::run(Arc::downgrade(&server), server.shutting_down.clone()));
+            Task::finite(
+                "API server endpoints",
+                bootstrap::peers::run(Arc::downgrade(&server), server.shutting_down.clone()),
+            )
+            .spawn();
         }
         aggregation::start(&server);
         flow::refresh(&server).await;
-        tokio::spawn(flow::run_reconciler(Arc::downgrade(&server)));
-        tokio::spawn(crd_finalizer::run(Arc::downgrade(&server), server.stopping.clone()));
-        tokio::spawn(policy_status::run(Arc::downgrade(&server), server.stopping.clone()));
+        Task::finite("flow control reconciler", flow::run_reconciler(Arc::downgrade(&server))).spawn();
+        Task::finite("CRD finalizer", crd_finalizer::run(Arc::downgrade(&server), server.stopping.clone())).spawn();
+        Task::finite("policy status", policy_status::run(Arc::downgrade(&server), server.stopping.clone())).spawn();
         Ok(server)
     }
 
@@ -218,7 +228,7 @@ impl Server {
             let (stream, address) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection");
+                    warn_limited!(%error, "failed to accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }
@@ -236,7 +246,7 @@ impl Server {
                     Err(error) => tracing::warn!(%error, "failed to register a connection with its I/O thread"),
                 }
             };
-            connections.spawn_on(serve, &runtime);
+            Task::request("API connection", connections.track_future(serve)).spawn_on(&runtime);
         }
         // Refuse new connections immediately.
         drop(listener);

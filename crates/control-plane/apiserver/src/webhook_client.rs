@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api_meta::Value;
 use coracle_client::{ClientConfig, HttpTransport, Transport};
+use coracle_tasks::{blocking, spawn_request_thread};
 use futures::FutureExt;
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::outgoing::{self, parse_response};
 
@@ -98,13 +98,10 @@ impl WebhookClient {
             let client = Self::new(&config, user_agent)?;
             runtime.block_on(client.post_with_retries(&review, timeout))
         };
-        let thread = std::thread::Builder::new().name("ask-webhook".to_owned()).spawn(request);
+        let thread = spawn_request_thread("ask-webhook", request);
         let thread = thread.map_err(|error| error.to_string())?;
         let wait = || thread.join().unwrap_or_else(|_| Err("asking the webhook failed".to_owned()));
-        // Move this worker's other tasks to another thread while it blocks.
-        let is_multi_thread = Handle::try_current()
-            .is_ok_and(|runtime_handle| runtime_handle.runtime_flavor() == RuntimeFlavor::MultiThread);
-        if is_multi_thread { tokio::task::block_in_place(wait) } else { wait() }
+        blocking(wait)
     }
 
     fn error_message(&self, message: &str) -> String {

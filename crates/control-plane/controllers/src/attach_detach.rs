@@ -9,6 +9,7 @@ use coracle_driver::{Caches, PlanExecutor, Planned, Queue, Request, enqueue_mapp
 use coracle_plan_controllers::attach_detach::{self, Unneeded, User, View, VolumeId, has_terminated, is_ready};
 use coracle_plan_controllers::volumes::claims_of;
 use coracle_plan_core::{Plan, node, pod};
+use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use tokio_util::sync::CancellationToken;
@@ -22,7 +23,7 @@ const NAME: &str = "attachdetach-controller";
 pub fn start(context: &Context) {
     let (informers, clients) = (context.informers.clone(), context.clients.clone());
     let (tasks, stop) = (context.tasks.clone(), context.stop.clone());
-    context.tasks.spawn(async move {
+    Task::graceful(NAME, &context.stop, async move {
         let starting = async {
             first_volume(&informers).await;
             let attachments = Informer::start(Api::all(&clients.manager), ListParams::default(), stop.clone());
@@ -40,7 +41,8 @@ pub fn start(context: &Context) {
         let plan = move |request: &Request<VolumeId>| controller.plan(request);
         // One worker, because the volumes of a node share its status.
         run(Planned::new(NAME, executor, plan), queue, 1, stop).await;
-    });
+    })
+    .spawn_tracked(&context.tasks);
 }
 
 async fn first_volume(informers: &Informers) {
@@ -132,7 +134,7 @@ impl Controller {
         });
         let view = View { id, users: &users, attachments: &attachments, nodes: &self.informers.nodes.list() };
         let mut all = self.unneeded.lock().unwrap_or_else(PoisonError::into_inner);
-        let plan = attach_detach::plan(&view, all.entry(id.clone()).or_default(), request.now);
+        let plan = attach_detach::plan(&view, all.entry(id.clone()).or_default(), request.steady);
         all.retain(|_, nodes| !nodes.is_empty());
         plan
     }

@@ -16,7 +16,7 @@ use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, HorizontalP
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::informers::Informers;
-use crate::{Context, discovery};
+use crate::{Context, discovery, failures};
 
 const NAME: &str = "horizontal-pod-autoscaler";
 const WORKERS: usize = 5;
@@ -80,9 +80,11 @@ impl Reconcile for Scaler {
             samples,
             overlapping: self.overlapping(&scaler),
             history: history.unwrap_or_default(),
+            steady: request.steady,
         };
         let (plan, history) = autoscaling::plan(&view, request.now);
-        self.executor.execute(&plan).await?;
+        let executed = self.executor.execute(&plan).await;
+        executed.inspect_err(|failure| self.executor.record(&failures::autoscaler(&scaler, failure, &plan)))?;
         self.histories.lock().unwrap_or_else(PoisonError::into_inner).insert(request.key, history);
         Ok(plan.requeue_after)
     }

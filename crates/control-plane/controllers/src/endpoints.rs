@@ -12,9 +12,9 @@ use coracle_plan_core::{Plan, pod, select};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::Context;
 use crate::indexes::{labeled, selected, services_near};
 use crate::informers::Informers;
+use crate::{Context, failures};
 
 const WORKERS: usize = 5;
 
@@ -85,7 +85,10 @@ fn start_endpoints(context: &Context) {
         let pods =
             service.as_deref().filter(|_| has_selector).map(|service| pods_of(&informers, service)).unwrap_or_default();
         let (service, endpoints) = (service.as_deref(), current.as_deref());
-        endpoints::plan(&endpoints::View { service, had_service, endpoints, pods: &pods })
+        let plan = endpoints::plan(&endpoints::View { service, had_service, endpoints, pods: &pods });
+        failures::reported(plan, request.failure.as_ref(), |failure, _| {
+            Some(failures::endpoints(service?, endpoints, failure))
+        })
     };
     let name = "endpoint-controller";
     context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
@@ -142,7 +145,10 @@ fn start_slices(context: &Context) {
             node: &|name| informers.nodes.get("", name),
             shares: if topology::is_enabled(&service) { topology::shares(&informers.nodes.list()) } else { None },
         };
-        endpointslice::plan(&view)
+        let plan = endpointslice::plan(&view);
+        failures::reported(plan, request.failure.as_ref(), |failure, _| {
+            Some(failures::endpoint_slices(&service, failure))
+        })
     };
     let name = "endpoint-slice-controller";
     context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);

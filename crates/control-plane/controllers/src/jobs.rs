@@ -6,6 +6,7 @@ use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::Change;
 use coracle_driver::{Planned, Queue, Request, enqueue_changes, enqueue_mapped};
+use coracle_plan_controllers::pod_times::Since;
 use coracle_plan_controllers::{cronjob, job, ttl};
 use coracle_plan_core::Plan;
 use coracle_plan_core::owner::controller_of;
@@ -15,6 +16,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::Context;
 use crate::indexes::claimable;
+use crate::pod_times::PodTimesByOwner;
 use crate::workloads::{adopters, owners_of};
 
 const WORKERS: usize = 5;
@@ -37,9 +39,12 @@ fn start_jobs(context: &Context) {
             })
         }
     });
+    let times = PodTimesByOwner::default();
     let plan = move |request: &Request<ObjectKey>| {
         let pods = claimable(&informers.pods, &request.key.namespace, Job::KIND, &request.key.name);
         let current = informers.jobs.get_key(&request.key);
+        let is_running = current.as_deref().is_some_and(|job| !job::is_finished(job));
+        let pods = times.correct(request, is_running.then_some(Since::Finished), pods);
         let exists = |uid: &str| current.as_ref().is_some_and(|job| job.uid() == uid);
         let orphans = job::plan_orphans(&pods, &request.key.name, exists);
         match &current {

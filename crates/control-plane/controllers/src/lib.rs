@@ -12,6 +12,7 @@ mod certificates;
 mod devices;
 mod discovery;
 mod endpoints;
+mod failures;
 mod gc;
 mod indexes;
 mod informers;
@@ -19,6 +20,7 @@ mod jobs;
 mod namespaces;
 mod node_ipam;
 mod nodes;
+mod pod_times;
 mod policy;
 mod sets;
 mod storage;
@@ -28,6 +30,7 @@ use std::sync::Arc;
 
 use coracle_client::Client;
 use coracle_driver::{Caches, PlanExecutor, Queue, Reconcile, run};
+use coracle_tasks::Task;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -63,7 +66,7 @@ pub struct Clients {
 
 /// Runs all controllers until `stop` is cancelled. The task finishes once all in-flight work has.
 pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinHandle<()> {
-    tokio::spawn(async move {
+    Task::graceful("controller manager", &stop.clone(), async move {
         let context = Context::new(config, clients, stop);
         if context.stop.run_until_cancelled(context.informers.wait_synced()).await.is_some() {
             workloads::start(&context);
@@ -85,6 +88,7 @@ pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinH
         context.tasks.close();
         context.tasks.wait().await;
     })
+    .spawn()
 }
 
 /// State shared by all controllers.
@@ -115,7 +119,9 @@ impl Context {
 
     /// Runs a controller over its queue.
     fn spawn<R: Reconcile>(&self, reconciler: R, queue: &Queue<R::Key>, workers: usize) {
-        self.tasks.spawn(run(reconciler, queue.clone(), workers, self.stop.clone()));
+        let name = reconciler.name().to_owned();
+        let work = run(reconciler, queue.clone(), workers, self.stop.clone());
+        Task::graceful(name, &self.stop, work).spawn_tracked(&self.tasks);
     }
 }
 

@@ -33,7 +33,7 @@ pub fn start(context: &Context) {
     start_pod_gc(context);
 }
 
-/// Records when a value was first observed, by key.
+/// Records when a value was first observed, by key, in steady time. No time that a node wrote is compared with ours.
 #[derive(Default)]
 struct FirstSeen(Mutex<HashMap<String, (String, Timestamp)>>);
 
@@ -139,7 +139,7 @@ fn start_lifecycle(context: &Context) {
             last_heartbeat.forget(name);
             return if registered.forget(name) { Plan::from(vec![removal_event(name)]) } else { Plan::nothing() };
         };
-        let since = last_heartbeat.since(name, &heartbeat(&informers, &node), request.now);
+        let since = request.to_wall(last_heartbeat.since(name, &heartbeat(&informers, &node), request.steady));
         let (pods, mut evictions) = if is_ready(&node) {
             (Vec::new(), EvictionMode::Normal)
         } else {
@@ -148,7 +148,7 @@ fn start_lifecycle(context: &Context) {
         let begins =
             matches!(evictions, EvictionMode::Normal | EvictionMode::Slow) && node_lifecycle::begins_to_evict(&node);
         let zone = node_lifecycle::zone(&node);
-        let wait = if begins { limiter.wait(zone, name, evictions.pause(), request.now) } else { None };
+        let wait = if begins { limiter.wait(zone, name, evictions.pause(), request.steady) } else { None };
         if wait.is_some() {
             evictions = EvictionMode::Paused;
         }
@@ -157,7 +157,7 @@ fn start_lifecycle(context: &Context) {
         if let Some(wait) = wait {
             plan.requeue(wait);
         }
-        if registered.since(name, node.uid(), request.now) == request.now {
+        if registered.since(name, node.uid(), request.steady) == request.steady {
             let message = format!("Node {name} event: Registered Node {name} in Controller");
             plan.push(Action::event(&*node, EventKind::Normal, "RegisteredNode", message));
         }
@@ -244,7 +244,7 @@ fn start_eviction(context: &Context) {
             }
             return Plan::nothing();
         };
-        let since = tainted.since(&key, pod.uid(), request.now);
+        let since = request.to_wall(tainted.since(&key, pod.uid(), request.steady));
         node_lifecycle::plan_eviction(&pod, &node, since, request.now)
     };
     let name = "taint-eviction-controller";
@@ -307,7 +307,7 @@ impl Reconcile for PodCollector {
         if !is_lost {
             self.missing.forget(&key);
         }
-        let since = is_lost.then(|| self.missing.since(&key, name, request.now));
+        let since = is_lost.then(|| request.to_wall(self.missing.since(&key, name, request.steady)));
         let plan = pod_gc::plan(&pod, node.as_deref(), since, request.now);
         if is_lost && !plan.is_empty() {
             // Confirm with the server: acting on a stale cache would delete a live pod.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use coracle_api_meta::{ObjectKey, reason};
 use coracle_api_types::Object;
+use coracle_backoff::Backoff;
 use coracle_client::Change;
 use coracle_driver::{Failure, Planned, Queue, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{daemonset, statefulset};
@@ -17,12 +18,12 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 
 use crate::Context;
 use crate::indexes::claimable;
+use crate::pod_times::PodTimesByOwner;
 use crate::workloads::{adopters, owners_of};
 
 const WORKERS: usize = 2;
 /// Backoff for failed daemon pods, because a node may reject every one. Source: `failedPodsBackoff`.
-const FAILED_WAIT_FIRST: Duration = Duration::from_secs(1);
-const FAILED_WAIT_MAX: Duration = Duration::from_secs(15 * 60);
+const FAILED_PODS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15 * 60));
 
 pub fn start(context: &Context) {
     start_daemon_sets(context);
@@ -52,12 +53,11 @@ impl Failures {
     /// Returns the remaining backoff, or `None` after recording that the pod is replaced now.
     fn wait(&self, key: &str, pod: &str, now: Timestamp) -> Option<Duration> {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.retain(|_, (_, _, at)| left(*at, FAILED_WAIT_MAX * 2, now).is_some());
+        known.retain(|_, (_, _, at)| left(*at, FAILED_PODS.max * 2, now).is_some());
         let count = match known.get(key) {
             Some((last, _, _)) if last == pod => return None,
             Some((_, count, at)) => {
-                let span = FAILED_WAIT_FIRST * 2_u32.pow((count - 1).min(10));
-                if let Some(left) = left(*at, span.min(FAILED_WAIT_MAX), now) {
+                if let Some(left) = left(*at, FAILED_PODS.delay(*count), now) {
                     return Some(left);
                 }
                 count + 1
@@ -99,13 +99,19 @@ fn start_daemon_sets(context: &Context) {
         }
     });
     let failures = Failures::default();
+    let times = PodTimesByOwner::default();
     let plan = move |request: &Request<ObjectKey>| {
-        let Some(set) = informers.daemon_sets.get_key(&request.key) else { return Plan::nothing() };
-        let failed_wait = |node: &str, pod: &str| failures.wait(&format!("{}/{node}", set.uid()), pod, request.now);
+        let Some(set) = informers.daemon_sets.get_key(&request.key) else {
+            times.forget(&request.key);
+            return Plan::nothing();
+        };
+        let failed_wait = |node: &str, pod: &str| failures.wait(&format!("{}/{node}", set.uid()), pod, request.steady);
+        let pods = claimable(&informers.pods, set.namespace(), DaemonSet::KIND, set.name());
+        let pods = times.correct_ready(request, set.spec.as_ref().and_then(|spec| spec.min_ready_seconds), pods);
         let view = daemonset::View {
             set: &set,
             nodes: &informers.nodes.list(),
-            pods: &claimable(&informers.pods, set.namespace(), DaemonSet::KIND, set.name()),
+            pods: &pods,
             revisions: &informers.revisions.list_namespace(&request.key.namespace),
             name_taken: name_taken(request.failure.as_ref()),
             failed_wait: &failed_wait,
@@ -148,11 +154,17 @@ fn start_stateful_sets(context: &Context) {
             owned.map(|set| ObjectKey::new(set.namespace(), set.name())).collect()
         }
     });
+    let times = PodTimesByOwner::default();
     let plan = move |request: &Request<ObjectKey>| {
-        let Some(set) = informers.stateful_sets.get_key(&request.key) else { return Plan::nothing() };
+        let Some(set) = informers.stateful_sets.get_key(&request.key) else {
+            times.forget(&request.key);
+            return Plan::nothing();
+        };
+        let pods = claimable(&informers.pods, set.namespace(), StatefulSet::KIND, set.name());
+        let pods = times.correct_ready(request, set.spec.as_ref().and_then(|spec| spec.min_ready_seconds), pods);
         let view = statefulset::View {
             set: &set,
-            pods: &claimable(&informers.pods, set.namespace(), StatefulSet::KIND, set.name()),
+            pods: &pods,
             revisions: &informers.revisions.list_namespace(&request.key.namespace),
             claims: &informers.claims.list_namespace(&request.key.namespace),
             name_taken: name_taken(request.failure.as_ref()),

@@ -13,8 +13,8 @@ use coracle_plan_core::Plan;
 use coracle_plan_core::volume::class_of_claim;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
-use crate::Context;
 use crate::informers::Informers;
+use crate::{Context, failures};
 
 const BINDER: &str = "persistentvolume-controller";
 
@@ -180,7 +180,12 @@ fn start_ephemeral(context: &Context) {
         if has_ephemeral && change.old.is_none() { vec![change.key.clone()] } else { Vec::new() }
     });
     let plan = move |request: &Request<ObjectKey>| match informers.pods.get_key(&request.key) {
-        Some(pod) => volumes::plan_ephemeral(&pod, |name| informers.claims.get(&request.key.namespace, name)),
+        Some(pod) => {
+            let plan = volumes::plan_ephemeral(&pod, |name| informers.claims.get(&request.key.namespace, name));
+            failures::reported(plan, request.failure.as_ref(), |failure, retry| {
+                failures::ephemeral_volume(&pod, failure, retry)
+            })
+        }
         None => Plan::nothing(),
     };
     let name = "ephemeral_volume";

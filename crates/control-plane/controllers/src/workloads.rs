@@ -17,6 +17,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use crate::Context;
 use crate::indexes::{claimable, controlled_by, merged, selected};
 use crate::informers::Informers;
+use crate::pod_times::PodTimesByOwner;
 
 const WORKERS: usize = 5;
 
@@ -86,13 +87,18 @@ fn start_replica_sets(context: &Context) {
             adopters(&sets, pod, |set: &ReplicaSet| set.spec.as_ref().map(|spec| spec.selector.clone()))
         })
     });
+    let times = PodTimesByOwner::default();
     let plan = move |request: &Request<ObjectKey>| {
-        let Some(set) = informers.replica_sets.get_key(&request.key) else { return Plan::nothing() };
+        let Some(set) = informers.replica_sets.get_key(&request.key) else {
+            times.forget(&request.key);
+            return Plan::nothing();
+        };
         let siblings = siblings_of(&informers, &set);
         let mut pods = claimable(&informers.pods, set.namespace(), ReplicaSet::KIND, set.name());
         for spec in siblings.iter().filter_map(|sibling| sibling.spec.as_ref()) {
             pods = merged(pods, selected(&informers.pods, set.namespace(), &compile(&spec.selector)));
         }
+        let pods = times.correct_ready(request, set.spec.as_ref().and_then(|spec| spec.min_ready_seconds), pods);
         let mut view = replicaset::View::of(&set, &pods, pod_failure(request.failure.as_ref()));
         view.siblings = siblings;
         replicaset::plan(&view, request.now)
@@ -114,12 +120,15 @@ fn start_replication_controllers(context: &Context) {
             })
         })
     });
+    let times = PodTimesByOwner::default();
     let plan = move |request: &Request<ObjectKey>| {
         let Some(controller) = informers.replication_controllers.get_key(&request.key) else {
+            times.forget(&request.key);
             return Plan::nothing();
         };
         let pods = claimable(&informers.pods, controller.namespace(), ReplicationController::KIND, controller.name());
         let set = replicaset::from_controller(&controller);
+        let pods = times.correct_ready(request, set.spec.as_ref().and_then(|spec| spec.min_ready_seconds), pods);
         let view = replicaset::View {
             set: &set,
             about: ObjectRef::of(&*controller),

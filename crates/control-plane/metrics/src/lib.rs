@@ -9,13 +9,13 @@ mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_api_meta::{Gvr, Value};
 use coracle_client::{Client, DynamicApi, ListParams, Result};
 use coracle_plan_core::SIMULATED_NODE_LABEL;
+use coracle_tasks::warn_limited;
 use futures::StreamExt as _;
-use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
 pub use sample::Summary;
@@ -35,17 +35,23 @@ const AGE_MAX: Duration = Duration::from_secs(90);
 pub struct Metrics {
     client: Client,
     windows: Mutex<BTreeMap<String, Window>>,
+    /// Since when the scrapes of each node have failed.
+    failing: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Metrics {
     /// Creates a backend without samples. `client` is used to reach the Nodes and their kubelets.
     #[must_use]
     pub fn new(client: Client) -> Arc<Self> {
-        Arc::new(Self { client, windows: Mutex::default() })
+        Arc::new(Self { client, windows: Mutex::default(), failing: Mutex::default() })
     }
 
     fn windows(&self) -> MutexGuard<'_, BTreeMap<String, Window>> {
         self.windows.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn failing(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
+        self.failing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Scrapes the kubelets until `stop` is cancelled.
@@ -65,27 +71,32 @@ impl Metrics {
         let real = ListParams::default().labels(&format!("!{SIMULATED_NODE_LABEL}"));
         let nodes = match DynamicApi::all(&self.client, &Gvr::new("", "v1", "nodes")).list(&real).await {
             Ok(nodes) => nodes,
-            Err(error) => return tracing::debug!(%error, "failed to list nodes"),
+            Err(error) => return warn_limited!(%error, "failed to list nodes"),
         };
         let names: BTreeSet<String> =
             nodes.iter().filter_map(|node| node.pointer("/metadata/name")?.as_str()).map(Into::into).collect();
         drop(nodes);
         self.windows().retain(|name, _| names.contains(name));
+        self.failing().retain(|name, _| names.contains(name));
         futures::stream::iter(names).for_each_concurrent(SCRAPES_IN_FLIGHT_MAX, |name| self.scrape(name)).await;
     }
 
     async fn scrape(&self, name: String) {
         let path = format!("/api/v1/nodes/{name}/proxy/stats/summary?only_cpu_and_memory=true");
-        let summary = match tokio::time::timeout(SCRAPE_TIMEOUT, self.client.get(&path)).await {
-            Ok(Ok(bytes)) => coracle_json::from_slice::<Summary>(&bytes).ok(),
-            Ok(Err(error)) => {
-                tracing::debug!(%error, node = name, "failed to scrape the kubelet summary");
-                None
-            }
-            Err(_) => None,
+        let error = match tokio::time::timeout(SCRAPE_TIMEOUT, self.client.get(&path)).await {
+            Ok(Ok(bytes)) => match coracle_json::from_slice::<Summary>(&bytes) {
+                Ok(summary) => {
+                    self.failing().remove(&name);
+                    return self.windows().entry(name).or_default().push(summary);
+                }
+                Err(error) => error.to_string(),
+            },
+            Ok(Err(error)) => error.with_causes(),
+            Err(_) => "timed out".to_owned(),
         };
-        if let Some(summary) = summary {
-            self.windows().entry(name).or_default().push(summary);
+        // A kubelet that is starting misses a round or two.
+        if self.failing().entry(name.clone()).or_insert_with(Instant::now).elapsed() >= AGE_MAX {
+            warn_limited!(error, node = name, "failed to scrape the kubelet summary; the node has no metrics");
         }
     }
 
@@ -95,7 +106,7 @@ impl Metrics {
         let api = DynamicApi::namespaced(&self.client, &gvr, namespace);
         let measured = api.list(&ListParams::default()).await?;
         let mut windows = self.windows().clone();
-        let now = Timestamp::now();
+        let now = Instant::now();
         windows.retain(|_, window| window.age(now).is_some_and(|age| age <= AGE_MAX));
         let measure = |object: &Value| match plural {
             "nodes" => node_metrics(object, windows.get(object.pointer("/metadata/name")?.as_str()?)?),

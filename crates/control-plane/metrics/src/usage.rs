@@ -1,6 +1,6 @@
 //! Computes usage rates from two summaries. Source: `pkg/storage` of `sigs.k8s.io/metrics-server`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_api_meta::Value;
 use coracle_json::{Map, json};
@@ -16,19 +16,20 @@ const SPAN_MIN: Duration = Duration::from_secs(1);
 pub struct Window {
     before: Option<Summary>,
     last: Option<Summary>,
+    received: Option<Instant>,
 }
 
 impl Window {
     /// Adds the newest summary. Only it and the previous one are kept.
     pub fn push(&mut self, summary: Summary) {
         self.before = self.last.replace(summary);
+        self.received = Some(Instant::now());
     }
 
-    /// Returns the age of the last sample.
+    /// Returns the time since the last sample arrived. The time in the sample is from the node's clock.
     #[must_use]
-    pub fn age(&self, now: Timestamp) -> Option<Duration> {
-        let time: Timestamp = self.last.as_ref()?.node.cpu.time.parse().ok()?;
-        now.duration_since(time).try_into().ok().or(Some(Duration::ZERO))
+    pub fn age(&self, now: Instant) -> Option<Duration> {
+        Some(now.duration_since(self.received?))
     }
 }
 

@@ -21,6 +21,9 @@ const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 const SCHEDULE_DELTA: Duration = Duration::from_millis(100);
 /// Number of missed start times above which a warning is emitted.
 const MISSED_MAX: i64 = 100;
+/// After a smaller step back of the clock, no time is scheduled twice. A larger one is a correction, and waiting it out
+/// could take years. cron(8) draws the line here too.
+const CLOCK_CORRECTION_MIN: Duration = Duration::from_secs(3 * 60 * 60);
 
 /// The state relevant to one CronJob.
 #[derive(Debug, Clone)]
@@ -189,6 +192,11 @@ fn schedule(
         }
     };
     let last = last_start(cron_job, now);
+    if since(now, last) >= CLOCK_CORRECTION_MIN {
+        updated.status.get_or_insert_default().last_schedule_time = Some(coracle_plan_core::time::seconds(now));
+        let message = format!("The clock was set back from {last} or later; scheduling continues from now");
+        return plan.push(warn(cron_job, "ClockSetBack", message));
+    }
     if let Some(next) = next_start(cron_job, &schedule, &zone, now) {
         plan.requeue(since(now, next) + SCHEDULE_DELTA);
     }
@@ -275,6 +283,21 @@ mod tests {
         };
         assert!(!plan_at("2026-01-01T01:40:10Z").contains("TooManyMissedTimes"));
         assert!(plan_at("2026-01-01T01:41:10Z").contains("TooManyMissedTimes"));
+    }
+
+    #[test]
+    fn a_corrected_clock_restarts_the_schedule_and_a_small_step_back_repeats_nothing() {
+        let cron_job = json!({"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": "c"},
+            "spec": {"schedule": "* * * * *", "jobTemplate": {"spec": {"template": {}}}},
+            "status": {"lastScheduleTime": "2026-01-01T10:00:00Z"}});
+        let cron_job = CronJob::from_value(&cron_job).expect("cron job");
+        let plan_at = |now: &str| plan(&View { cron_job: &cron_job, jobs: &[] }, now.parse().expect("time"));
+        assert_eq!(plan_at("2026-01-01T09:00:00Z").to_string(), "again after 3660.1s\n");
+        let text = plan_at("2026-01-01T00:00:00Z").to_string();
+        assert!(
+            text.contains("ClockSetBack") && text.contains(r#""lastScheduleTime":"2026-01-01T00:00:00Z""#),
+            "{text}"
+        );
     }
 
     #[test]

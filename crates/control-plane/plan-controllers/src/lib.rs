@@ -24,6 +24,7 @@ pub mod namespace;
 pub mod node_ipam;
 pub mod node_lifecycle;
 pub mod pod_gc;
+pub mod pod_times;
 pub mod quota;
 pub mod replicaset;
 pub mod resource_claim;

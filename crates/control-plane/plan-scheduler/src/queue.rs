@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_backoff::Backoff;
 use jiff::Timestamp;
 
 use crate::HashMap;
@@ -30,25 +31,8 @@ pub enum ClusterEvent {
     Devices,
 }
 
-/// The delay before a pod is tried again, which doubles with each attempt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Backoff {
-    pub first: Duration,
-    pub max: Duration,
-}
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self { first: Duration::from_secs(1), max: Duration::from_secs(10) }
-    }
-}
-
-impl Backoff {
-    fn end(self, attempts: u32, since: Timestamp) -> Timestamp {
-        let delay = self.first.saturating_mul(2_u32.saturating_pow(attempts.saturating_sub(1))).min(self.max);
-        since.checked_add(delay).unwrap_or(Timestamp::MAX)
-    }
-}
+/// The default delay before a pod is tried again.
+pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
 /// Numbers the pods in their order of arrival.
 type Ticket = u64;
@@ -82,7 +66,7 @@ enum PodState {
 }
 
 /// The pods waiting to be scheduled.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct Queue {
     backoff: Backoff,
     tickets: HashMap<String, Ticket>,
@@ -111,10 +95,26 @@ fn toggle<T: Ord>(set: &mut BTreeSet<T>, entry: T, exists: bool) {
     };
 }
 
+impl Default for Queue {
+    fn default() -> Self {
+        Self::new(BACKOFF)
+    }
+}
+
 impl Queue {
     #[must_use]
     pub fn new(backoff: Backoff) -> Self {
-        Self { backoff, ..Self::default() }
+        Self {
+            backoff,
+            tickets: HashMap::default(),
+            next_ticket: 0,
+            pods: HashMap::default(),
+            active: BTreeSet::new(),
+            timers: BTreeSet::new(),
+            by_event: BTreeMap::new(),
+            parked: BTreeMap::new(),
+            preemptors: HashMap::default(),
+        }
     }
 
     #[must_use]
@@ -219,7 +219,7 @@ impl Queue {
     pub fn failed(&mut self, uid: &str, events: BTreeSet<ClusterEvent>, now: Timestamp) {
         let Some((ticket, queued)) = self.find(uid) else { return };
         let state = match events.is_empty() {
-            true => PodState::Backoff(self.backoff.end(queued.attempts, now)),
+            true => PodState::Backoff(now.checked_add(self.backoff.delay(queued.attempts)).unwrap_or(Timestamp::MAX)),
             false => PodState::Unschedulable { events, since: now },
         };
         self.update(ticket, |queued| queued.state = state);
@@ -274,7 +274,7 @@ impl Queue {
             else {
                 continue;
             };
-            match self.backoff.end(*attempts, *since) {
+            match since.checked_add(self.backoff.delay(*attempts)).unwrap_or(Timestamp::MAX) {
                 until if until <= now => self.activate(ticket, now),
                 until => self.update(ticket, |queued| queued.state = PodState::Backoff(until)),
             }

@@ -8,6 +8,7 @@ use coracle_api_types::Object;
 use coracle_client::{Api, Client, EventRecorder, reference_to};
 use coracle_json::json;
 use coracle_plan_scheduler::{Binding, Failure, Write};
+use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -73,7 +74,7 @@ impl Executor {
     pub fn bind(&mut self, binding: Binding, slot: Slot) {
         let watches = volume_actions(&binding).map(|action| self.waiters.watch(action.claim())).collect();
         let shared = self.shared.clone();
-        self.tasks.spawn(async move {
+        Task::finite("scheduler binding", async move {
             let Some((recorder, timeout)) = shared.profiles.get(binding.pod.scheduler_name()) else { return };
             match shared.bind(&binding, watches, *timeout, slot).await {
                 Ok(()) => {
@@ -84,13 +85,14 @@ impl Executor {
                 // The send only fails if the scheduler has stopped.
                 Err(error) => drop(shared.inputs.send(Input::BindingFailed(Box::new(binding), error)).await),
             }
-        });
+        })
+        .spawn_tracked(&self.tasks);
     }
 
     /// Without a slot the task waits for one. Only failed bindings come without, so they limit such tasks.
     pub fn report(&self, failure: Failure, slot: Option<Slot>) {
         let shared = self.shared.clone();
-        self.tasks.spawn(async move {
+        Task::finite("scheduler report", async move {
             let Some((recorder, _)) = shared.profiles.get(failure.pod.scheduler_name()) else { return };
             let _slot = match slot {
                 Some(slot) => Some(slot),
@@ -99,7 +101,8 @@ impl Executor {
             if !report::report(&shared.client, recorder, &failure).await {
                 let _ = shared.inputs.send(Input::Retry(failure.pod.uid().to_owned())).await;
             }
-        });
+        })
+        .spawn_tracked(&self.tasks);
     }
 }
 

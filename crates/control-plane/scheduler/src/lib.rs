@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use coracle_client::Client;
 use coracle_json::Value;
 use coracle_plan_scheduler::{ApiObject, Binding, Planner, Source, Step, config};
-use jiff::Timestamp;
+use coracle_tasks::{Clock, Task, Watchdog};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -32,6 +32,8 @@ use watches::{Update, Watches};
 const INPUTS_MAX: usize = 32;
 /// How long the loop applies inputs, or schedules, before it turns to the other and lets other tasks run.
 const TURN_TIME_MAX: Duration = Duration::from_millis(2);
+/// The loop is stuck if one turn, with its calls of extenders, takes this long.
+const STUCK_AFTER: Duration = Duration::from_secs(10 * 60);
 
 /// Scheduler configuration.
 #[derive(Debug, Clone, Default)]
@@ -72,7 +74,7 @@ impl Config {
 
 /// Runs the scheduler until `stop` is cancelled. The task finishes once all in-flight calls have.
 pub fn start(config: Config, client: Client, stop: CancellationToken) -> tokio::task::JoinHandle<()> {
-    tokio::spawn(async move {
+    Task::graceful("scheduler", &stop.clone(), async move {
         let (sender, inputs) = mpsc::channel(INPUTS_MAX);
         let tasks = TaskTracker::new();
         let scheduler = Scheduler {
@@ -82,11 +84,13 @@ pub fn start(config: Config, client: Client, stop: CancellationToken) -> tokio::
             extenders: config.extenders,
             watched: BTreeSet::new(),
             is_synced: false,
+            clock: Clock::system(),
         };
         stop.run_until_cancelled(scheduler.run(inputs)).await;
         tasks.close();
         tasks.wait().await;
     })
+    .spawn()
 }
 
 /// What other tasks tell the loop.
@@ -115,12 +119,16 @@ struct Scheduler {
     watched: BTreeSet<Source>,
     /// All nodes and pods are known.
     is_synced: bool,
+    /// The planner gets its steady time, since it only measures backoff and ages.
+    clock: Clock,
 }
 
 impl Scheduler {
     async fn run(mut self, mut inputs: mpsc::Receiver<Input>) {
         self.watches.start(None);
+        let watchdog = Watchdog::new("scheduler", STUCK_AFTER);
         loop {
+            let busy = watchdog.busy();
             let started = Instant::now();
             while started.elapsed() < TURN_TIME_MAX
                 && let Ok(input) = inputs.try_recv()
@@ -137,10 +145,11 @@ impl Scheduler {
                 tokio::task::yield_now().await;
                 continue;
             }
+            drop(busy);
             let due = self.planner.queue().next_due().filter(|_| pause == Pause::NoPod);
             let timer = async {
                 match due {
-                    Some(due) => tokio::time::sleep(coracle_plan_core::time::since(Timestamp::now(), due)).await,
+                    Some(due) => tokio::time::sleep(coracle_plan_core::time::since(self.clock.steady(), due)).await,
                     None => std::future::pending().await,
                 }
             };
@@ -159,14 +168,14 @@ impl Scheduler {
         let started = Instant::now();
         while started.elapsed() < TURN_TIME_MAX {
             let Some(slot) = self.executor.try_slot() else { return Pause::NoSlot };
-            let Some(mut step) = self.planner.next(Timestamp::now()) else { return Pause::NoPod };
+            let Some(mut step) = self.planner.next(self.clock.steady()) else { return Pause::NoPod };
             loop {
                 match step {
                     Step::Bind(binding) => break self.executor.bind(binding, slot),
                     Step::Fail(failure) => break self.executor.report(failure, Some(slot)),
                     Step::Extend(shortlist) => {
                         let verdict = extenders::judge(&self.extenders, &shortlist).await;
-                        step = self.planner.resume(shortlist, verdict, Timestamp::now());
+                        step = self.planner.resume(shortlist, verdict, self.clock.steady());
                     }
                 }
             }
@@ -175,7 +184,7 @@ impl Scheduler {
     }
 
     fn handle(&mut self, input: Input) {
-        let now = Timestamp::now();
+        let now = self.clock.steady();
         match input {
             Input::Updates(updates) => {
                 for Update { object, exists } in updates {

@@ -6,6 +6,7 @@ use coracle_json::{Value, json};
 use coracle_plan_core::pod::condition;
 use coracle_plan_core::time::seconds;
 use coracle_plan_scheduler::{Failure, Nomination, PodInfo, Write};
+use coracle_tasks::warn_limited;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -16,27 +17,27 @@ pub async fn report(client: &Client, recorder: &EventRecorder, failure: &Failure
     let pod = &*failure.pod.pod;
     recorder.warning(&reference_to(pod), "FailedScheduling", &failure.message);
     if let Err(error) = set_unscheduled(client, pod, failure.reason, &failure.message, &failure.nomination).await {
-        tracing::debug!(%error, pod = pod.name(), "failed to update the PodScheduled condition");
+        warn_limited!(%error, pod = pod.name(), "failed to update the PodScheduled condition");
     }
     let mut is_done = true;
     for write in &failure.writes {
         if let Write::Devices(write) = write
             && let Err(error) = devices::write(client, pod, write).await
         {
-            tracing::warn!(%error, pod = pod.name(), "failed to update a ResourceClaim");
+            warn_limited!(%error, pod = pod.name(), "failed to update a ResourceClaim");
             is_done = false;
         }
     }
     let Nomination::Preempt(preemption) = &failure.nomination else { return is_done };
     for victim in &preemption.victims {
         if let Err(error) = evict(client, recorder, failure.pod.scheduler_name(), pod, &preemption.node, victim).await {
-            tracing::warn!(%error, pod = victim.pod.name(), "failed to preempt pod");
+            warn_limited!(%error, pod = victim.pod.name(), "failed to preempt pod");
             is_done = false;
         }
     }
     for other in &preemption.displaced {
         if let Err(error) = patch_status(client, &other.pod, json!({"nominatedNodeName": null})).await {
-            tracing::debug!(%error, pod = other.pod.name(), "failed to clear the nominated node");
+            warn_limited!(%error, pod = other.pod.name(), "failed to clear the nominated node");
         }
     }
     is_done

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, Client, Informer, ListParams};
 use coracle_plan_scheduler::{ApiObject, Source};
+use coracle_tasks::Task;
 use k8s_openapi::api::{apps, core, policy, resource, storage};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -68,12 +69,16 @@ impl Watches {
             ],
         };
         let inputs = self.inputs.clone();
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
-            for feed in feeds {
-                feed.await;
-            }
-            let _ = inputs.send(Input::Synced(source)).await;
-        }));
+        Task::finite(
+            "scheduler sync",
+            self.stop.clone().run_until_cancelled_owned(async move {
+                for feed in feeds {
+                    feed.await;
+                }
+                let _ = inputs.send(Input::Synced(source)).await;
+            }),
+        )
+        .spawn();
     }
 
     fn all<K: Object>(&self) -> Feed
@@ -96,12 +101,13 @@ impl Watches {
             // Pods that waited for a scheduler are queued in the order of their creation.
             existing.sort_by_key(|change| Some(change.new.as_ref()?.metadata().creation_timestamp.as_ref()?.0));
             send(&inputs, updates(existing)).await;
-            tokio::spawn(stop.run_until_cancelled_owned(async move {
+            Task::until("scheduler watch", &stop, async move {
                 loop {
                     let changed = changes.next().await;
                     send(&inputs, updates(changed)).await;
                 }
-            }));
+            })
+            .spawn();
         })
     }
 }

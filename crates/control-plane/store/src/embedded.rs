@@ -73,6 +73,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
+use coracle_tasks::spawn_thread;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::disk::{Disk, Loaded};
@@ -129,16 +130,14 @@ impl Embedded {
         let writer = Arc::new(Mutex::new(writer));
         let thread_writer = Arc::clone(&writer);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(io)?;
-        std::thread::Builder::new()
-            .name("store-writer".to_owned())
-            .spawn(move || {
-                let closed = writer::run(&thread_writer, receiver, &runtime);
-                drop(lock);
-                if let Some(closed) = closed {
-                    let _ = closed.send(());
-                }
-            })
-            .map_err(io)?;
+        spawn_thread("store-writer", move || {
+            let closed = writer::run(&thread_writer, receiver, &runtime);
+            drop(lock);
+            if let Some(closed) = closed {
+                let _ = closed.send(());
+            }
+        })
+        .map_err(io)?;
         Ok(Self { memory, writer, requests, seal: options.seal })
     }
 

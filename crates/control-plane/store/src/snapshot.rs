@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
+use coracle_tasks::spawn_thread;
+
 use crate::frame::{End, Frame, Header, Kind};
 use crate::record::{self, Checkpoint, Row};
 use crate::{Encryptor, Entry, Key, Revision, SealError, StoreError, files};
@@ -39,7 +41,7 @@ impl SnapshotTask {
     pub(crate) fn start(job: SnapshotJob) -> io::Result<Self> {
         let (generation, cancelled) = (job.generation, Arc::new(AtomicBool::new(false)));
         let flag = Arc::clone(&cancelled);
-        let thread = std::thread::Builder::new().name("store-snapshot".to_owned()).spawn(move || job.run(&flag))?;
+        let thread = spawn_thread("store-snapshot", move || job.run(&flag))?;
         Ok(Self { generation, cancelled, thread })
     }
 

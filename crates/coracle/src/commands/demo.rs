@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use anyhow::{Context as _, Result};
 use clap::Args;
 use coracle_supervisor::Cluster;
+use coracle_tasks::Task;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Request, Response};
@@ -30,14 +31,15 @@ pub async fn serve(options: WebOptions) -> Result<()> {
     loop {
         let (stream, _) = listener.accept().await?;
         let pod = pod.clone();
-        tokio::spawn(async move {
+        Task::request("demo connection", async move {
             let service = hyper::service::service_fn(move |_: Request<Incoming>| {
                 let response = format!("Hello from {pod}\n");
                 async move { Ok::<_, std::convert::Infallible>(Response::new(Full::new(Bytes::from(response)))) }
             });
             // A client that disconnects is not an error.
             let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
-        });
+        })
+        .spawn();
     }
 }
 

@@ -12,6 +12,7 @@ mod dns;
 mod e2e;
 mod engine;
 mod etcd;
+mod failures;
 mod flags;
 mod guest;
 mod ha;

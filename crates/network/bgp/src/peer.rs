@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use coracle_backoff::Backoff;
 use ipnet::IpNet;
 
 use crate::PeerConfig;
@@ -17,8 +18,7 @@ use crate::update::{Afi, Path, Update};
 const PREFIXES_MAX: usize = 100_000;
 /// An established connection, an outgoing attempt and a new incoming one.
 const CONNECTIONS_MAX: usize = 3;
-const RETRY_DELAY_FIRST: Duration = Duration::from_millis(500);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 /// How long stale routes wait for the End-of-RIB marker of a new session.
 const STALE_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a peer's initial routes may take if its End-of-RIB marker cannot be awaited.
@@ -73,7 +73,7 @@ impl Peer {
             routes: BTreeMap::new(),
             stale_until: None,
             next_attempt: now,
-            retry_delay: RETRY_DELAY_FIRST,
+            retry_delay: RETRY.first,
             since: now,
             last_error: None,
         }
@@ -190,8 +190,8 @@ impl Peer {
         let is_collision = matches!(end, End::Sent(Notification::COLLISION) | End::Received(Notification::COLLISION));
         if let Some(established) = self.established.take_if(|established| established.id == id) {
             // A session that lasted was no failure of the attempt.
-            if now >= self.since + RETRY_DELAY_MAX {
-                self.retry_delay = RETRY_DELAY_FIRST;
+            if now >= self.since + RETRY.max {
+                self.retry_delay = RETRY.first;
             }
             self.since = now;
             let restart = established.remote.restart.filter(|_| is_collision || matches!(end, End::Lost(_)));
@@ -205,7 +205,7 @@ impl Peer {
         }
         if self.connections.is_empty() {
             self.next_attempt = now + self.retry_delay;
-            self.retry_delay = (self.retry_delay * 2).min(RETRY_DELAY_MAX);
+            self.retry_delay = RETRY.after(self.retry_delay);
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use coracle_resolve::{Query, ResolvConf, Resolver};
+use coracle_tasks::Task;
 use hickory_proto::op::Message;
 use tokio::sync::watch;
 
@@ -102,7 +103,7 @@ impl Forwarder {
         in_flight.insert(question.clone(), receiver.clone());
         drop(in_flight);
         let forwarder = self.clone();
-        tokio::spawn(async move {
+        Task::request("DNS forward", async move {
             let overrides = locked(&forwarder.overrides).clone();
             let outcome = match forwarder.query_upstream(&question, &overrides).await {
                 Some(sections) => {
@@ -115,7 +116,8 @@ impl Forwarder {
             };
             locked(&forwarder.in_flight).remove(&question);
             sender.send_replace(outcome);
-        });
+        })
+        .spawn();
         Some(receiver)
     }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use coracle_tasks::Task;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, Record, RecordType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -305,12 +306,13 @@ impl Server {
         };
         let Some(permit) = self.forwarded.take(peer.ip()) else { return request.fail() };
         let (server, socket) = (self.clone(), socket.clone());
-        self.tasks.spawn(async move {
+        Task::request("DNS query", async move {
             let response = server.finish(&request, step).await.unwrap_or_default();
             server.metrics.record_response(&response, start);
             send(&socket, &response, peer).await;
             drop(permit);
-        });
+        })
+        .spawn_tracked(&self.tasks);
         None
     }
 
@@ -323,11 +325,12 @@ impl Server {
             };
             let Some(permit) = self.connections.take(peer.ip()) else { continue };
             let server = self.clone();
-            self.tasks.spawn(async move {
+            Task::request("DNS connection", async move {
                 // A client may disconnect at any time.
                 let _ = server.serve_connection(stream, peer.ip()).await;
                 drop(permit);
-            });
+            })
+            .spawn_tracked(&self.tasks);
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_monitor::Response;
+use coracle_tasks::Task;
 use tokio_util::sync::CancellationToken;
 
 use crate::{Error, Server};
@@ -61,7 +62,7 @@ impl Sockets {
         let udp = tokio::net::UdpSocket::from_std(self.udp.try_clone()?)?;
         let tcp = register(&self.tcp)?;
         if let Some(listener) = &self.monitor {
-            tokio::spawn(stop.clone().run_until_cancelled_owned(monitor(server.clone(), register(listener)?)));
+            Task::until("DNS health server", &stop, monitor(server.clone(), register(listener)?)).spawn();
         }
         let stopping = async {
             stop.cancelled().await;
@@ -83,7 +84,7 @@ fn register(listener: &TcpListener) -> io::Result<tokio::net::TcpListener> {
 async fn monitor(server: Arc<Server>, listener: tokio::net::TcpListener) {
     let respond = move |path: &str| match path {
         "/metrics" => Response::text(&(server.metrics() + &coracle_monitor::metrics::encode_global())),
-        "/health" | "/healthz" => Response::text("OK"),
+        "/health" | "/healthz" => Response::liveness("OK"),
         "/ready" | "/readyz" if server.is_complete() => Response::text("OK"),
         "/ready" | "/readyz" => Response::unavailable("kubernetes"),
         _ => Response::not_found(),

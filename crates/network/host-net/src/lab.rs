@@ -3,6 +3,8 @@
 //! A socket stays in the namespace of the thread that created it, so a test creates its sockets with [`Namespace::run`]
 //! and uses them from any thread.
 
+#![allow(clippy::disallowed_methods)]
+
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};

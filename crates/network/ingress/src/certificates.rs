@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_api_types::k8s_openapi::api::core::v1::Secret;
 use coracle_client::{Api, Client, Informer, ListParams};
+use coracle_tasks::Task;
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -42,7 +43,7 @@ impl Certificates {
                 let stop = CancellationToken::new();
                 let params = ListParams::default().fields(&format!("metadata.name={}", key.1));
                 let informer = Informer::start(Api::namespaced(client, &key.0), params, stop.clone());
-                tokio::spawn(stop.clone().run_until_cancelled_owned(load(informer, key.clone(), self.loaded.clone())));
+                Task::until("Ingress certificate", &stop, load(informer, key.clone(), self.loaded.clone())).spawn();
                 stop.drop_guard()
             });
         }

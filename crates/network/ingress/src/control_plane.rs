@@ -10,6 +10,7 @@ use coracle_api_types::k8s_openapi::api::networking::v1::{Ingress, IngressClass}
 use coracle_api_types::k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use coracle_client::{Api, Client, DeleteParams, Informer, ListParams, Patch, PatchParams, Result};
 use coracle_json::{Value, json};
+use coracle_tasks::warn_limited;
 use tokio_util::sync::CancellationToken;
 
 use crate::class;
@@ -65,7 +66,7 @@ pub async fn run(client: Client, nodes: Informer<Node>, serves: fn(&Node) -> boo
         let statuses = sync_statuses(&client, &ingresses.all.list(), &served, &addresses, &mut published).await;
         if let Err(error) = roles.and(statuses) {
             if !error.is_conflict() {
-                tracing::warn!(%error, "failed to update the status or the Roles of Ingresses");
+                warn_limited!(%error, "failed to update the status or the Roles of Ingresses");
             }
             tokio::time::sleep(RETRY_DELAY).await;
             continue;

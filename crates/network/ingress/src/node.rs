@@ -10,6 +10,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_api_types::k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use coracle_client::{Api, Change, Changes, Client, EventRecorder, Informer, ListParams, reference_to};
+use coracle_tasks::Task;
 use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -185,7 +186,12 @@ impl Ports<'_> {
         let (proxy, stop, workers) = (self.proxy.clone(), CancellationToken::new(), Worker::start_all()?);
         let tls = tls.then(|| server::tls_acceptor(&proxy));
         self.open.insert(port, stop.clone().drop_guard());
-        tokio::spawn(Server { proxy, tls, head_timeout: server::HEAD_TIMEOUT, stop }.run(listener, workers));
+        Task::graceful(
+            "Ingress listener",
+            &stop.clone(),
+            Server { proxy, tls, head_timeout: server::HEAD_TIMEOUT, stop }.run(listener, workers),
+        )
+        .spawn();
         Ok(())
     }
 }

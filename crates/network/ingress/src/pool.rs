@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use coracle_tasks::Task;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
@@ -53,7 +54,7 @@ impl Pool {
             match self.http1(endpoint).await {
                 Ok(mut sender) => {
                     let result = sender.try_send_request(request).await;
-                    tokio::spawn(self.clone().release(endpoint, sender));
+                    Task::request("Ingress backend", self.clone().release(endpoint, sender)).spawn();
                     result
                 }
                 Err(error) => return Err(Box::new(Failure { error, unsent: Some(request), is_unreachable: true })),
@@ -88,7 +89,7 @@ impl Pool {
         Box::pin(async {
             let stream = connect(endpoint).await?;
             let (sender, connection) = http1::Builder::new().writev(false).handshake(stream).await?;
-            tokio::spawn(connection.with_upgrades());
+            Task::request("Ingress backend", connection.with_upgrades()).spawn();
             Ok(sender)
         })
         .await
@@ -111,7 +112,7 @@ impl Pool {
             return Ok(sender.clone());
         }
         let (sender, connection) = http2::handshake(TokioExecutor::new(), connect(endpoint).await?).await?;
-        tokio::spawn(connection);
+        Task::request("Ingress backend", connection).spawn();
         locked(&self.http2).insert(endpoint, (Instant::now(), sender.clone()));
         Ok(sender)
     }

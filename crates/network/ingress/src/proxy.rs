@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_tasks::Task;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, TRANSFER_ENCODING};
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode, Version};
@@ -106,7 +107,7 @@ impl Proxy {
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let sides = [upgrade.ok_or(StatusCode::BAD_GATEWAY)?, hyper::upgrade::on(&mut response)];
             headers::set_websocket(response.headers_mut());
-            tokio::spawn(tunnel(sides, progress.clone(), connection));
+            Task::request("Ingress tunnel", tunnel(sides, progress.clone(), connection)).spawn();
         }
         Ok(response.map(|body| Either::Left(LimitedBody::new(Some(body), u64::MAX, &progress))))
     }

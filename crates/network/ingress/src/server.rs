@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_tasks::{Task, warn_limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -57,10 +58,10 @@ impl Server {
                         let connection = Connection { peer, deadline, worker: worker.clone(), _permit: permit };
                         // Polling a token takes its lock, so each connection gets its own.
                         let server = Server { stop: self.stop.child_token(), ..self.clone() };
-                        worker.runtime.spawn(server.serve(stream, connection));
+                        Task::request("Ingress connection", server.serve(stream, connection)).spawn_on(&worker.runtime);
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "failed to accept a connection");
+                        warn_limited!(%error, "failed to accept a connection");
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }

@@ -6,6 +6,7 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_tasks::spawn_thread;
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -35,14 +36,12 @@ impl Worker {
         let (sender, started) = std::sync::mpsc::sync_channel(1);
         let work = stop.clone().run_until_cancelled_owned(sweep(pool.clone()));
         // The runtime is built on its thread, because dropping one in a task panics.
-        std::thread::Builder::new().name("ingress".to_owned()).spawn(move || {
-            match Builder::new_current_thread().enable_all().build() {
-                Ok(runtime) => {
-                    let _ = sender.send(Ok(runtime.handle().clone()));
-                    runtime.block_on(work);
-                }
-                Err(error) => drop(sender.send(Err(error))),
+        spawn_thread("ingress", move || match Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => {
+                let _ = sender.send(Ok(runtime.handle().clone()));
+                runtime.block_on(work);
             }
+            Err(error) => drop(sender.send(Err(error))),
         })?;
         let runtime = started.recv().map_err(io::Error::other)??;
         Ok(Worker { runtime, pool, _stop: stop.drop_guard() })

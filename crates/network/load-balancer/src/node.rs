@@ -16,6 +16,7 @@ use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_client::{Api, Client, Informer, ListParams, Patch, PatchParams};
 use coracle_cloud::ownership;
 use coracle_json::json;
+use coracle_tasks::warn_limited;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -146,7 +147,7 @@ async fn keep_published(client: &Client, name: &str, nodes: &Informer<Node>, mut
 async fn publish(client: &Client, name: &str, annotation: Option<String>) -> bool {
     let patch = Patch::Merge(json!({"metadata": {"annotations": {(ANNOTATION): annotation}}}));
     let result = Api::<Node>::all(client).patch_status(name, &patch, &PatchParams::default()).await;
-    result.inspect_err(|error| tracing::warn!(%error, "failed to report the ports of load balancers")).is_ok()
+    result.inspect_err(|error| warn_limited!(%error, "failed to report the ports of load balancers")).is_ok()
 }
 
 struct Active<'a> {

@@ -12,6 +12,7 @@ use coracle_api_types::k8s_openapi::api::networking::v1::NetworkPolicy;
 use coracle_client::{Api, Change, Client, EventRecorder, Informer, ListParams, reference_to};
 use coracle_host_net::{HostNet as _, Kernel, RulesetEvent, RulesetEvents};
 use coracle_plan_policy::{LocalPod, Workload};
+use coracle_tasks::warn_limited;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -134,7 +135,7 @@ impl Enforcer {
             if let Some(event) = ruleset_event
                 && let Err(error) = active.tables.check(&self.host, &event).await
             {
-                tracing::error!(error = error.chain(), "failed to check the network policy rules");
+                warn_limited!(error = error.chain(), "failed to check the network policy rules");
             }
         }
     }
@@ -160,7 +161,7 @@ impl Enforcer {
                 true
             }
             Err(error) => {
-                tracing::error!(error = error.chain(), "failed to sync the network policy rules");
+                warn_limited!(error = error.chain(), "failed to sync the network policy rules");
                 self.progress.send_modify(|progress| progress.error = Some(error.chain()));
                 false
             }

@@ -14,6 +14,7 @@ use coracle_host_net::{
     VethSpec,
 };
 use coracle_nft::{Change, Family, Parts, Proto};
+use coracle_tasks::{Task, warn_limited};
 use ipnet::IpNet;
 
 use crate::bandwidth::Bandwidth;
@@ -116,7 +117,7 @@ impl Network {
             }
         }
         let network = Arc::new(network);
-        tokio::spawn(repair_loop(Arc::downgrade(&network), network.host.ruleset_events()));
+        Task::finite("network repair", repair_loop(Arc::downgrade(&network), network.host.ruleset_events())).spawn();
         Ok(network)
     }
 
@@ -635,12 +636,12 @@ async fn repair_loop(network: Weak<Network>, mut ruleset_events: RulesetEvents) 
         }
         let Some(ruleset_event) = ruleset_event else {
             if let Err(error) = network.repair_bridge().await {
-                tracing::error!(%error, "failed to repair the bridge");
+                warn_limited!(%error, "failed to repair the bridge");
             }
             continue;
         };
         if let Err(error) = network.repair(&ruleset_event).await {
-            tracing::error!(%error, "failed to repair the pod network's rules");
+            warn_limited!(%error, "failed to repair the pod network's rules");
         }
     }
 }

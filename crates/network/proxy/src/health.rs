@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use coracle_monitor::{Response, serve};
 use coracle_plan_network::HealthCheck;
+use coracle_tasks::{Task, warn_limited};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -38,14 +39,14 @@ impl Servers {
         let listener = match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await {
             Ok(listener) => listener,
             Err(error) => {
-                tracing::warn!(%error, port, service = %check.service, "failed to listen on the health check node port");
+                warn_limited!(%error, port, service = %check.service, "failed to listen on the health check node port");
                 return;
             }
         };
         let (sender, receiver) = watch::channel(check);
         let stop = CancellationToken::new();
         let serve = serve(listener, move |_| response(&receiver.borrow()));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(serve));
+        Task::until("health check node port", &stop, serve).spawn();
         self.by_port.insert(port, Server { sender, _stop: stop.drop_guard() });
     }
 }
@@ -58,8 +59,8 @@ fn response(check: &HealthCheck) -> Response {
         "{{\n\t\"service\": {{\n\t\t\"namespace\": \"{namespace}\",\n\t\t\"name\": \"{name}\"\n\t}},\n\t\
          \"localEndpoints\": {local_endpoints},\n\t\"serviceProxyHealthy\": true\n}}"
     );
-    let status = if *local_endpoints == 0 { "503 Service Unavailable" } else { "200 OK" };
+    let status = if *local_endpoints == 0 { 503 } else { 200 };
     let mut response = Response::json(status, &body);
-    response.head.push_str(&format!("X-Load-Balancing-Endpoint-Weight: {local_endpoints}\r\n"));
+    response.headers.push(("x-load-balancing-endpoint-weight", local_endpoints.to_string()));
     response
 }

@@ -8,6 +8,7 @@ use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
 use coracle_client::{Api, Change, Changes, Client, EventRecorder, Informer, ListParams, reference_to};
 use coracle_host_net::{HostNet, Kernel, RulesetEvent, RulesetEvents};
+use coracle_tasks::warn_limited;
 use ipnet::IpNet;
 use tokio_util::sync::CancellationToken;
 
@@ -142,7 +143,7 @@ impl Informers {
             };
             status.synced(synced.is_ok(), start.elapsed());
             if let Err(error) = &synced {
-                tracing::error!(%error, "failed to sync the Service rules");
+                warn_limited!(%error, "failed to sync the Service rules");
             }
             for (service, ports) in rules.take_skipped_ports() {
                 let message =

@@ -8,6 +8,7 @@ use std::time::Duration;
 use coracle_json::{Value, json};
 use coracle_monitor::metrics::{self, Counter, FloatGauge, Histogram, Registry, exponential_buckets};
 use coracle_monitor::{Response, serve};
+use coracle_tasks::Task;
 use jiff::Timestamp;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -27,7 +28,7 @@ struct State {
     mode: crate::Mode,
     updated: Option<Timestamp>,
     /// The time of the first failure since the last successful sync.
-    failing_since: Option<Timestamp>,
+    failing_since: Option<std::time::Instant>,
     /// A node that is being removed takes no new connections.
     draining: bool,
     metrics: Metrics,
@@ -77,7 +78,7 @@ impl Status {
             state.failing_since = None;
         } else {
             state.metrics.failures.inc();
-            state.failing_since.get_or_insert(now);
+            state.failing_since.get_or_insert_with(std::time::Instant::now);
         }
     }
 
@@ -94,9 +95,8 @@ impl Status {
     fn health(&self, with_node: bool) -> Response {
         let now = Timestamp::now();
         let state = self.state();
-        let failing_for =
-            state.failing_since.map(|since| Duration::try_from(now.duration_since(since)).unwrap_or_default());
-        let rules = failing_for.is_none_or(|failing_for| failing_for < FAILING_MAX) && state.updated.is_some();
+        let is_failing = state.failing_since.is_some_and(|since| since.elapsed() >= FAILING_MAX);
+        let rules = !is_failing && state.updated.is_some() && coracle_tasks::stuck_loops().is_none();
         let healthy = rules && !(with_node && state.draining);
         let updated = state.updated.filter(|_| !healthy).unwrap_or(now);
         let family = json!({"lastUpdated": state.updated.unwrap_or(Timestamp::UNIX_EPOCH), "healthy": rules});
@@ -106,7 +106,7 @@ impl Status {
         }
         body["healthy"] = Value::Bool(rules);
         body["status"] = json!({"IPv4": family});
-        Response::json(if healthy { "200 OK" } else { "503 Service Unavailable" }, &body.to_string())
+        Response::json(if healthy { 200 } else { 503 }, &body.to_string())
     }
 
     fn metrics(&self) -> String {
@@ -151,7 +151,7 @@ fn listen(
     handler: impl Fn(&str) -> Response + Send + Sync + 'static,
 ) {
     let Some(address) = address else { return };
-    tokio::spawn(stop.clone().run_until_cancelled_owned(async move { serve(bind(address).await, handler).await }));
+    Task::until("proxy health server", &stop, async move { serve(bind(address).await, handler).await }).spawn();
 }
 
 async fn bind(address: SocketAddr) -> TcpListener {
@@ -176,21 +176,17 @@ mod tests {
     #[test]
     fn healthy_after_a_sync_until_the_node_drains() {
         let status = Status::default();
-        assert!(status.healthz("/healthz").head.contains("503"), "unhealthy before the first sync");
+        assert_eq!(status.healthz("/healthz").status, 503, "unhealthy before the first sync");
         status.synced(true, Duration::from_millis(5));
         let response = status.healthz("/healthz");
-        assert!(
-            response.head.contains("200 OK") && response.body.contains("\"nodeEligible\":true"),
-            "{}",
-            response.body
-        );
+        assert!(response.status == 200 && response.body.contains("\"nodeEligible\":true"), "{}", response.body);
         status.synced(false, Duration::from_millis(5));
-        assert!(status.healthz("/healthz").head.contains("200 OK"), "one failure is not unhealthy");
+        assert_eq!(status.healthz("/healthz").status, 200, "one failure is not unhealthy");
         status.set_draining(true);
-        assert!(status.healthz("/healthz").head.contains("503") && status.healthz("/livez").head.contains("200 OK"));
+        assert!(status.healthz("/healthz").status == 503 && status.healthz("/livez").status == 200);
         assert_eq!(status.debug("/proxyMode").body, "nftables");
         let metrics = status.debug("/metrics").body;
         assert!(metrics.contains("kubeproxy_sync_proxy_rules_nftables_sync_failures_total 1"), "{metrics}");
-        assert!(status.debug("/nope").head.contains("404"));
+        assert_eq!(status.debug("/nope").status, 404);
     }
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use coracle_cri::{Error, ImageService, Result, RuntimeService};
+use coracle_tasks::Task;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt as _};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -49,7 +50,7 @@ pub async fn serve(listener: UnixListener, runtime: Arc<dyn RuntimeService>, ima
         while connections.try_join_next().is_some() {}
         let is_allowed = stream.peer_cred().is_ok_and(|peer| peer.uid() == rustix::process::geteuid().as_raw());
         if is_allowed && connections.len() < CONNECTIONS_MAX {
-            connections.spawn(serve_connection(server.clone(), stream));
+            Task::request("CRI connection", serve_connection(server.clone(), stream)).spawn_in(&mut connections);
         }
     }
 }
@@ -107,7 +108,7 @@ impl Server {
             ("/runtime.v1.RuntimeService", method) => {
                 // A change must complete even if its client gives up.
                 let method = method.to_owned();
-                let call = tokio::spawn(async move { self.runtime_call(&method, request).await });
+                let call = Task::request("CRI call", async move { self.runtime_call(&method, request).await }).spawn();
                 call.await.map_err(|error| Error::Internal(error.to_string()))?
             }
             (service, _) => Err(Error::Unimplemented(format!("unknown service {}", service.trim_start_matches('/')))),

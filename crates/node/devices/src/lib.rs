@@ -21,6 +21,7 @@ use coracle_client::Client;
 use coracle_cri::ContainerConfig;
 use coracle_plan_pods::admission::Rejection;
 use coracle_plugins::Handler;
+use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -105,7 +106,7 @@ impl Shared {
 
     /// Runs a task until the kubelet stops.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(self.config.stop.clone().run_until_cancelled_owned(task));
+        Task::finite("device manager", self.config.stop.clone().run_until_cancelled_owned(task)).spawn();
     }
 
     fn serve(&self, service: coracle_plugins::Service, path: PathBuf) -> Result<(), Error> {

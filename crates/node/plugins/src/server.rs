@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use coracle_tasks::{Task, warn_limited};
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, TryFutureExt};
 use hyper::body::Incoming;
@@ -78,9 +79,9 @@ impl Service {
             tokio::select! {
                 Some(_) = connections.join_next() => {}
                 accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                    Ok((stream, _)) => drop(connections.spawn(service.clone().serve_connection(stream))),
+                    Ok((stream, _)) => drop(Task::request("plugin connection", service.clone().serve_connection(stream)).spawn_in(&mut connections)),
                     Err(error) => {
-                        tracing::debug!(%error, "failed to accept a gRPC connection");
+                        warn_limited!(%error, "failed to accept a gRPC connection");
                         tokio::time::sleep(ACCEPT_RETRY).await;
                     }
                 },

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use coracle_backoff::Backoff;
 use coracle_files::WatchFlags;
+use coracle_tasks::Task;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -25,9 +27,8 @@ const SOCKETS_MAX: usize = 256;
 const DEPTH_MAX: usize = 8;
 const CALL_WAIT_MAX: Duration = Duration::from_secs(10);
 /// A socket exists a moment before its plugin listens, so the first retries are quick and not reported.
-const RETRY_FIRST: Duration = Duration::from_millis(20);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(120));
 const RETRY_REPORTED: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(120);
 /// How often the directory is read if inotify is not available.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -101,7 +102,8 @@ impl Watcher {
             }
             for (path, identity) in found.into_iter().take(SOCKETS_MAX.saturating_sub(sockets.len())) {
                 let (sender, receiver) = watch::channel(Some(identity));
-                tasks.spawn(watcher.clone().follow(path.clone(), receiver));
+                Task::finite("plugin registration", watcher.clone().follow(path.clone(), receiver))
+                    .spawn_in(&mut tasks);
                 sockets.insert(path, sender);
             }
             tokio::select! {
@@ -113,21 +115,21 @@ impl Watcher {
 
     /// Keeps the plugin at `socket` registered until there is no socket.
     async fn follow(self: Arc<Self>, socket: PathBuf, mut identity: watch::Receiver<Option<Identity>>) {
-        let mut retry = RETRY_FIRST;
+        let mut retry = RETRY.first;
         while identity.borrow_and_update().is_some() {
             match self.register(&socket).await {
                 Ok((handler, plugin)) => {
                     tracing::info!(plugin = plugin.name, socket = %socket.display(), "registered a plugin");
                     let _ = identity.changed().await;
                     handler.deregister(&plugin).await;
-                    retry = RETRY_FIRST;
+                    retry = RETRY.first;
                 }
                 Err(message) => {
                     if retry >= RETRY_REPORTED {
                         (self.report)(&message);
                     }
                     let is_replaced = tokio::time::timeout(retry, identity.changed()).await.is_ok();
-                    retry = if is_replaced { RETRY_FIRST } else { (retry * 2).min(RETRY_MAX) };
+                    retry = if is_replaced { RETRY.first } else { RETRY.after(retry) };
                 }
             }
         }

@@ -11,6 +11,7 @@ use coracle_client::{
 };
 use coracle_driver::{Failure, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped, run as work};
 use coracle_json::json;
+use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use tokio_util::sync::CancellationToken;
@@ -61,8 +62,10 @@ pub async fn run(
     });
     let recorder = EventRecorder::new(&client, PROVISIONER, &config.node_name);
     let shared = Shared { config, client, nodes, claims, volumes, classes, recorder };
-    tasks.spawn(work(Claims(shared.clone()), claim_queue, WORKERS, stop.clone()));
-    tasks.spawn(work(Volumes(shared), volume_queue, WORKERS, stop));
+    Task::graceful("provisioner of PVCs", &stop, work(Claims(shared.clone()), claim_queue, WORKERS, stop.clone()))
+        .spawn_tracked(&tasks);
+    Task::graceful("provisioner of PVs", &stop.clone(), work(Volumes(shared), volume_queue, WORKERS, stop))
+        .spawn_tracked(&tasks);
     tasks.close();
     tasks.wait().await;
     Ok(())

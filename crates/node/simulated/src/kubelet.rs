@@ -7,6 +7,7 @@ use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object as _;
 use coracle_client::{Api, Client, DeleteParams, Informer, ListParams, Patch, PatchParams, Result};
 use coracle_json::json;
+use coracle_tasks::warn_limited;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -52,7 +53,7 @@ impl Kubelet {
                 _ = renewals.tick() => {
                     // Boxed, because the futures of requests are large and every node would hold one.
                     if let Err(error) = Box::pin(self.heartbeat()).await {
-                        tracing::warn!(node = self.name, %error, "failed to send the heartbeat of a simulated node");
+                        warn_limited!(node = self.name, %error, "failed to send the heartbeat of a simulated node");
                     }
                     std::mem::take(&mut failed)
                 }
@@ -63,7 +64,7 @@ impl Kubelet {
                 match Box::pin(self.execute(&pod, step)).await {
                     // After a conflict the newer pod arrives as a change.
                     Err(error) if !error.is_not_found() && !error.is_conflict() => {
-                        tracing::warn!(node = self.name, pod = %key, %error, "failed to update a simulated pod");
+                        warn_limited!(node = self.name, pod = %key, %error, "failed to update a simulated pod");
                         failed.extend((!failed.contains(&key)).then_some(key));
                     }
                     _ => {}

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use coracle_api_types::Object as _;
 use coracle_client::{Api, Client, DeleteParams, Informer, ListParams, Patch, PatchParams, Result};
 use coracle_plan_core::SIMULATED_NODE_LABEL;
+use coracle_tasks::Task;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use k8s_openapi::api::core::v1::Node;
 use tokio::task::JoinSet;
@@ -91,7 +92,7 @@ pub async fn run(config: Config, admin: Client, client_of: impl Fn(&str) -> Clie
         let name = node::name(index);
         let kubelet =
             kubelet::Kubelet { client: client_of(&name), name, index, config: config.clone(), nodes: nodes.clone() };
-        kubelets.spawn(kubelet.run(stop.clone()));
+        Task::finite("simulated kubelet", kubelet.run(stop.clone())).spawn_in(&mut kubelets);
         // Lets other requests through while thousands of kubelets list their pods.
         tokio::task::yield_now().await;
     }

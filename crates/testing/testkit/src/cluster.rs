@@ -125,6 +125,17 @@ impl Cluster {
         self.options.arguments = arguments.split_whitespace().map(str::to_owned).collect();
     }
 
+    /// Runs `coracle up` with a fault injected into one of its tasks, and returns its exit code.
+    pub fn up_until_fault(&mut self, fault: &str) -> Result<Option<i32>> {
+        self.options.environment.push(("CORACLE_TEST_FAULT".to_owned(), fault.to_owned()));
+        let begun = self.begin();
+        self.options.environment.pop();
+        begun?;
+        let status = wait_for(fault, READY_WAIT_MAX, || self.process.as_mut()?.try_wait().ok().flatten());
+        self.process = None;
+        Ok(status.code())
+    }
+
     /// Runs `coracle up` and does not wait.
     pub fn begin(&mut self) -> Result<()> {
         let log = std::fs::File::create(self.dir.path().join("stderr.log"))?;

@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
+use coracle_backoff::Backoff;
+
 use crate::RestartPolicy;
 
-const DELAY_MIN: Duration = Duration::from_millis(100);
-const DELAY_MAX: Duration = Duration::from_secs(60);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
 /// A run this long resets the delay.
 const STABLE_RUN: Duration = Duration::from_secs(10);
 
 /// The delay before the previous restart.
 #[derive(Debug, Default)]
-pub(super) struct Backoff(Duration);
+pub(super) struct RestartDelay(Duration);
 
-impl Backoff {
+impl RestartDelay {
     /// Returns the delay before the next start, or `None` if the container stays stopped.
     pub fn next(
         &mut self,
@@ -22,7 +23,7 @@ impl Backoff {
         restarts: u32,
         ran_for: Duration,
     ) -> Option<Duration> {
-        self.0 = if ran_for >= STABLE_RUN { DELAY_MIN } else { (self.0 * 2).clamp(DELAY_MIN, DELAY_MAX) };
+        self.0 = if ran_for >= STABLE_RUN { BACKOFF.first } else { BACKOFF.after(self.0) };
         let restarts_again = match policy {
             RestartPolicy::No => false,
             RestartPolicy::Always | RestartPolicy::UnlessStopped => true,
@@ -38,16 +39,17 @@ mod tests {
 
     #[test]
     fn the_delay_doubles_until_a_run_is_stable() {
-        let mut backoff = Backoff::default();
+        let mut backoff = RestartDelay::default();
         let mut next = |ran_for| backoff.next(RestartPolicy::Always, 0, 0, ran_for).expect("a restart");
         assert_eq!([0; 3].map(|_| next(Duration::ZERO).as_millis()), [100, 200, 400]);
-        assert_eq!((0..20).map(|_| next(Duration::ZERO)).max(), Some(DELAY_MAX));
-        assert_eq!(next(STABLE_RUN), DELAY_MIN);
+        assert_eq!((0..20).map(|_| next(Duration::ZERO)).max(), Some(BACKOFF.max));
+        assert_eq!(next(STABLE_RUN), BACKOFF.first);
     }
 
     #[test]
     fn on_failure_stops_at_success_and_at_its_limit() {
-        let restarts = |code, count| Backoff::default().next(RestartPolicy::OnFailure(2), code, count, Duration::ZERO);
-        assert_eq!([restarts(1, 1), restarts(1, 2), restarts(0, 0)], [Some(DELAY_MIN), None, None]);
+        let restarts =
+            |code, count| RestartDelay::default().next(RestartPolicy::OnFailure(2), code, count, Duration::ZERO);
+        assert_eq!([restarts(1, 1), restarts(1, 2), restarts(0, 0)], [Some(BACKOFF.first), None, None]);
     }
 }

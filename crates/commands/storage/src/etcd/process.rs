@@ -8,8 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use coracle_backoff::Backoff;
 use coracle_bootstrap::{DataDir, StackedMember};
 use coracle_host::process::{kill, start_time};
+use coracle_tasks::Task;
 use rustix::process::Signal;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -24,8 +26,7 @@ const INSTALL_HINT: &str = "install etcd 3.5 or newer (Debian 13: `apt install e
 const VERSION_TIME_MAX: Duration = Duration::from_secs(60);
 /// A leader first hands over to another member.
 const STOP_TIME_MAX: Duration = Duration::from_secs(10);
-const RESTART_DELAY_MIN: Duration = Duration::from_millis(500);
-const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
+const RESTART: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const LOG: &str = "etcd.log";
 const LOG_TAIL_BYTES: u64 = 4096;
@@ -53,7 +54,7 @@ impl Process {
         let child = launcher.spawn()?;
         let (stop, restarts, (end, ended)) = (CancellationToken::new(), Arc::default(), watch::channel(None));
         let supervised = launcher.supervise(child, stop.clone(), Arc::clone(&restarts));
-        tokio::spawn(async move { end.send_replace(Some(supervised.await)) });
+        Task::finite("etcd supervisor", async move { end.send_replace(Some(supervised.await)) }).spawn();
         Ok(Self { _stop_on_drop: stop.clone().drop_guard(), stop, restarts, ended })
     }
 
@@ -162,7 +163,7 @@ impl Launcher {
 
     /// Returns why etcd is gone, or an empty text after `stop`.
     async fn supervise(self, child: Child, stop: CancellationToken, restarts: Arc<AtomicBool>) -> String {
-        let (mut spawned, mut delay) = (Ok(child), RESTART_DELAY_MIN);
+        let (mut spawned, mut delay) = (Ok(child), RESTART.first);
         loop {
             let started = Instant::now();
             let reason = match spawned {
@@ -176,14 +177,14 @@ impl Launcher {
             if !restarts.load(Ordering::Relaxed) {
                 return reason;
             }
-            if started.elapsed() > RESTART_DELAY_MAX {
-                delay = RESTART_DELAY_MIN;
+            if started.elapsed() > RESTART.max {
+                delay = RESTART.first;
             }
             tracing::warn!("restarting etcd in {delay:?}: {reason}");
             if stop.run_until_cancelled(sleep(delay)).await.is_none() {
                 return String::new();
             }
-            (spawned, delay) = (self.spawn(), (delay * 2).min(RESTART_DELAY_MAX));
+            (spawned, delay) = (self.spawn(), RESTART.after(delay));
         }
     }
 

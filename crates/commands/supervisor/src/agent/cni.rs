@@ -21,7 +21,7 @@ pub(crate) async fn serve_plugin(names: &HostNames, network: Arc<dyn PodNetwork>
     if plugin::records_of(&socket).exists() && !network_socket::is_served(&socket) {
         plugin::reconcile(&socket, &*network).await.context("adopt the pods of the CNI plugin")?;
     }
-    scope.spawn(network_socket::serve(network_socket::listen(&socket)?, network));
+    scope.spawn("pod network socket", network_socket::serve(network_socket::listen(&socket)?, network));
     Ok(())
 }
 

@@ -8,6 +8,7 @@ use coracle_bootstrap::control::{MESSAGE_BYTES_MAX, PulledImage, Request, Respon
 use coracle_image::{Credentials, ImageRecord, ImageStore};
 use coracle_instance::Scope;
 use coracle_runtime::Runtime;
+use coracle_tasks::Task;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
@@ -27,7 +28,7 @@ pub(crate) fn serve(instance: &str, runtime: &Arc<Runtime>, scope: &Scope) -> Re
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    tasks.spawn(respond(runtime.clone(), stream));
+                    Task::request("control request", respond(runtime.clone(), stream)).spawn_tracked(&tasks);
                 }
                 Err(error) => {
                     tracing::warn!(%error, "control socket");
@@ -36,7 +37,7 @@ pub(crate) fn serve(instance: &str, runtime: &Arc<Runtime>, scope: &Scope) -> Re
             }
         }
     };
-    scope.tasks.spawn(scope.stop.clone().run_until_cancelled_owned(accept));
+    scope.spawn("control socket", accept);
     Ok(())
 }
 

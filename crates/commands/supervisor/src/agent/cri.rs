@@ -86,7 +86,7 @@ impl NodeRuntime {
             }
             Record::update(data_dir, names, |record| socket.clone_into(&mut record.socket))?;
             let runtime = runtime.clone();
-            scope.spawn(async move { runtime.relist().await });
+            scope.spawn("container relist", async move { runtime.relist().await });
         }
         Ok(Self { builtin, remote })
     }
@@ -108,7 +108,7 @@ impl NodeRuntime {
     pub fn serve(&self, path: &Path, scope: &Scope) -> Result<()> {
         if self.remote.is_none() {
             let listener = listen(path).with_context(|| format!("listen on {}", path.display()))?;
-            scope.spawn(coracle_cri_grpc::serve(listener, self.builtin.clone(), self.builtin.clone()));
+            scope.spawn("CRI server", coracle_cri_grpc::serve(listener, self.builtin.clone(), self.builtin.clone()));
         }
         Ok(())
     }

@@ -16,10 +16,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
+use coracle_backoff::Backoff;
 use coracle_dns::{Feed, Sockets};
 use coracle_host::cgroup::Cgroups;
 use coracle_host::unix;
 use coracle_instance::{HostNames, Scope};
+use coracle_tasks::Task;
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -37,8 +39,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A process that was just killed may still hold the port.
 const BIND_ATTEMPTS: u32 = 50;
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(100);
-const RESTART_DELAY_MIN: Duration = Duration::from_millis(50);
-const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
+const RESTART: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
 /// What the DNS process is started with.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
@@ -77,7 +78,12 @@ pub(crate) async fn start_in_background(
 ) -> Result<()> {
     let first_result = spawn_supervisor(config, monitor, feed, names, scope).await?;
     // There is no result if Coracle stops first.
-    scope.run("start the DNS server", async move { first_result.await.unwrap_or(Ok(())) });
+    let stop = scope.stop.clone();
+    scope.run("start the DNS server", async move {
+        first_result.await.unwrap_or(Ok(()))?;
+        stop.cancelled().await;
+        anyhow::Ok(())
+    });
     Ok(())
 }
 
@@ -101,7 +107,8 @@ async fn spawn_supervisor(
     sockets.bind_monitor(monitor);
     let supervisor = Supervisor { setup, cgroup, sockets, feed, tasks: scope.tasks.clone() };
     let (started, first_result) = oneshot::channel();
-    scope.tasks.spawn(scope.stop.clone().run_until_cancelled_owned(supervisor.supervise(started)));
+    // Returns if the first start fails, which `first_result` reports.
+    scope.spawn_once("DNS supervisor", supervisor.supervise(started));
     Ok(first_result)
 }
 
@@ -146,7 +153,7 @@ async fn bind(address: SocketAddr) -> Result<Sockets> {
 impl Supervisor {
     async fn supervise(self, started: oneshot::Sender<Result<()>>) {
         let mut started = Some(started);
-        let mut delay = RESTART_DELAY_MIN;
+        let mut delay = RESTART.first;
         loop {
             let spawned_at = tokio::time::Instant::now();
             let Err(error) = self.run_process(&mut started).await;
@@ -156,8 +163,7 @@ impl Supervisor {
                 return;
             }
             tracing::warn!(error = format!("{error:#}"), "restarting the DNS server");
-            delay = if spawned_at.elapsed() > RESTART_DELAY_MAX { RESTART_DELAY_MIN } else { delay * 2 };
-            delay = delay.min(RESTART_DELAY_MAX);
+            delay = if spawned_at.elapsed() > RESTART.max { RESTART.first } else { RESTART.after(delay) };
             tokio::time::sleep(delay).await;
         }
     }
@@ -210,7 +216,7 @@ impl Supervisor {
             .spawn()
             .context("spawn the process")?;
         if let Some(stderr) = child.stderr.take() {
-            tokio::spawn(relay_log(stderr));
+            Task::finite("DNS server log", relay_log(stderr)).spawn();
         }
         stream.set_nonblocking(true)?;
         Ok((child, UnixStream::from_std(stream)?))

@@ -27,7 +27,7 @@ pub(crate) fn start(
     };
     let host = Kernel::new().context("open netlink")?;
     let (gate, enforcer) = coracle_network_policy::new(settings, client, host, network, &scope.stop);
-    scope.spawn(enforcer.run());
+    scope.spawn("network policy", enforcer.run());
     Ok(Arc::new(gate))
 }
 

@@ -14,6 +14,7 @@ use anyhow::{Context as _, ensure};
 use async_trait::async_trait;
 use coracle_cri::{Error, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus, Result};
 use coracle_instance::HostNames;
+use coracle_tasks::{Task, warn_limited};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -73,11 +74,12 @@ pub(crate) async fn serve(listener: UnixListener, network: Arc<dyn PodNetwork>) 
             continue;
         }
         let (network, reconciled) = (network.clone(), reconciled.clone());
-        connections.spawn(async move {
+        Task::request("pod network request", async move {
             if let Err(error) = handle(stream, &*network, &reconciled).await {
                 tracing::debug!(%error, "failed to serve the kubelet");
             }
-        });
+        })
+        .spawn_in(&mut connections);
     }
 }
 
@@ -137,7 +139,7 @@ impl RemoteNetwork {
             if let Ok(Response::NeedsReconcile) = self.exchange(&Request::Wait).await
                 && let Err(error) = self.send_sandboxes().await
             {
-                tracing::debug!(%error, "failed to reconcile the pod network");
+                warn_limited!(%error, "failed to reconcile the pod network");
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }

@@ -126,7 +126,7 @@ impl Refresher {
 
     /// Detects `coracle certs renew`, which writes the API server's certificate last.
     pub fn was_renewed_on_disk(&self) -> bool {
-        let stored = std::fs::read_to_string(self.config.data_dir.pki("apiserver.crt"));
+        let stored = coracle_tasks::blocking(|| std::fs::read_to_string(self.config.data_dir.pki("apiserver.crt")));
         stored.is_ok_and(|stored| stored != self.credentials.apiserver.cert_pem)
     }
 

@@ -13,6 +13,6 @@ pub(crate) async fn start(config: &Config, plane: &ControlPlane, admin: Client, 
     coracle_simulated::register(config, &admin).await.context("register the simulated nodes")?;
     let clients = plane.agent_clients("");
     let client_of = move |name: &str| clients.of_node(name).client(Identity::Kubelet, "kubelet");
-    scope.spawn(coracle_simulated::run(config.clone(), admin, client_of, scope.stop.clone()));
+    scope.spawn("simulated nodes", coracle_simulated::run(config.clone(), admin, client_of, scope.stop.clone()));
     Ok(Step::done("simulated", format!("{} nodes", config.count)))
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use coracle_files::{WatchFlags, Watcher};
 use coracle_instance::Scope;
+use coracle_tasks::blocking;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
@@ -34,7 +35,7 @@ pub(crate) fn watch(
     let watch = async move {
         loop {
             events.changed().await;
-            let text = match read(flag, &path) {
+            let text = match blocking(|| read(flag, &path)) {
                 Ok(text) if text != current => text,
                 Ok(_) => continue,
                 // The file may be missing while it is being replaced.
@@ -44,13 +45,13 @@ pub(crate) fn watch(
                     continue;
                 }
             };
-            match on_change(&text) {
+            match blocking(|| on_change(&text)) {
                 Ok(()) => tracing::info!("{flag} {}: reloaded", path.display()),
                 Err(error) => tracing::error!("{flag} {}: {error}: keeping the previous configuration", path.display()),
             }
             current = text;
         }
     };
-    scope.tasks.spawn(scope.stop.clone().run_until_cancelled_owned(watch));
+    scope.spawn(flag, watch);
     Ok(())
 }

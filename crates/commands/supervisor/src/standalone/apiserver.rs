@@ -103,11 +103,14 @@ pub(super) async fn start(mut config: ApiServerConfig, scope: &ProcessScope) -> 
     })?;
 
     let served = server.clone();
-    scope.tasks.spawn(async move { served.serve(listener).await });
+    scope.run("API server", async move {
+        served.serve(listener).await;
+        anyhow::Ok(())
+    });
     let client = Client::new(Arc::new(server.in_process(system_account("metrics-server"))), "coracle-metrics");
     let collector = Metrics::new(client);
     metrics.set(collector.clone());
-    scope.tasks.spawn(collector.run(scope.stop.clone()));
+    scope.spawn("metrics", collector.run(scope.stop.clone()));
     tracing::info!(%advertised, "serving on https://{}", config.listen);
     Ok(Running { server, store, _lock: lock })
 }

@@ -4,6 +4,7 @@ use anyhow::Result;
 use coracle_driver::LeaderElection;
 use coracle_instance::Scope;
 use coracle_load_balancer::Range;
+use coracle_tasks::Task;
 
 use super::{Connection, SecurePort};
 use crate::control_plane::leader;
@@ -24,9 +25,10 @@ pub(super) async fn start(config: CloudControllerManagerConfig, scope: &Scope) -
     let controllers = leader::run(config.election, client.clone(), scope.stop.clone(), move |term| {
         let provider = coracle_load_balancer::provider::provider(config.load_balancer_ranges.clone());
         let run = coracle_cloud::run(config.controllers.clone(), provider, client.until(&term));
-        tokio::spawn(async move {
+        Task::finite("cloud controllers", async move {
             term.run_until_cancelled(run).await;
         })
+        .spawn()
     });
     scope.run("cloud controllers", controllers);
     Ok(())

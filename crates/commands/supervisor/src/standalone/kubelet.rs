@@ -67,8 +67,11 @@ pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result
     // Before the credentials, whose files may be below the kubelet's root.
     let settings = claim_host(&config, &instance, &names).await?;
     if let Some(address) = config.healthz {
-        let respond = |path: &str| if path == "/healthz" { Response::text("ok") } else { Response::not_found() };
-        scope.spawn(coracle_monitor::serve(super::bind(address, "--healthz-port").await?, respond));
+        let respond = |path: &str| if path == "/healthz" { Response::liveness("ok") } else { Response::not_found() };
+        scope.spawn(
+            "kubelet health server",
+            coracle_monitor::serve(super::bind(address, "--healthz-port").await?, respond),
+        );
     }
     let connection = kubelet_credentials::prepare(&config, &certificates).await?;
     let client_ca = client_ca.map(String::into_bytes).or_else(|| connection.ca_pem.clone());
@@ -84,17 +87,20 @@ pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result
     let kubelet = Kubelet::start(settings, deps, scope.stop.clone()).await.context("start the kubelet")?;
     scope.shutdown.get_or_init(|| kubelet.shutdown());
     crate::agent::control::serve(&instance, &runtime.builtin, scope)?;
-    scope.spawn(crate::memory::release_when_idle());
+    scope.spawn("memory release", crate::memory::release_when_idle());
 
     let updater = kubelet.updater();
     let install = move |issued: &Issued| anyhow::Ok(updater.set_tls(&serving_tls(issued, &client_ca))?);
     if let Some(files) = &config.certificate {
         watch_key_pair(files, scope, install)?;
     } else if config.rotate_server_certificates {
-        scope.spawn(certificates.clone().rotate_serving(client.clone(), watch::channel(node_ips).1, install));
+        scope.spawn(
+            "serving certificate rotation",
+            certificates.clone().rotate_serving(client.clone(), watch::channel(node_ips).1, install),
+        );
     }
     if config.rotate_certificates {
-        scope.spawn(certificates.rotate_client(client));
+        scope.spawn("client certificate rotation", certificates.rotate_client(client));
     }
     tracing::info!(node = config.settings.node_name, "serving on https://{}", config.listen);
     Ok(Running { _kubelet: kubelet, _lock: lock })
@@ -136,7 +142,7 @@ async fn start_runtime(config: &KubeletConfig, names: &HostNames, scope: &Proces
     let runtime = NodeRuntime::start(setup, scope).await?;
     // Another runtime reaches the network through its CNI plugin.
     if options.remote.is_none() {
-        scope.spawn(network.follow_restarts());
+        scope.spawn("pod network restarts", network.follow_restarts());
     }
     runtime.serve(&crate::agent::cri::socket_path(names), scope)?;
     Ok(runtime)

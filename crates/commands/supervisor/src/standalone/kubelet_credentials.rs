@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
+use coracle_backoff::Backoff;
 use coracle_client::{Client, ClientConfig};
 use coracle_join::certificates::{NodeCertificates, Purpose};
 use coracle_json::json;
@@ -14,8 +15,7 @@ use jiff::Timestamp;
 
 use super::{KubeletConfig, load_kubeconfig};
 
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 
 /// Returns the kubelet's connection. With a bootstrap kubeconfig, this may wait for the API server and for approval.
 pub(super) async fn prepare(config: &KubeletConfig, certificates: &NodeCertificates) -> Result<ClientConfig> {
@@ -54,11 +54,11 @@ fn is_current(connection: &ClientConfig) -> bool {
 
 async fn request_certificate(certificates: &NodeCertificates, client: &Client) {
     tracing::info!("requesting a client certificate with --bootstrap-kubeconfig");
-    let mut delay = RETRY_DELAY_MIN;
+    let mut delay = RETRY.first;
     while let Err(error) = certificates.request_client(client).await {
         tracing::warn!("TLS bootstrap failed; retrying in {delay:?}: {error:#}");
         tokio::time::sleep(coracle_client::jitter(delay, 0.2)).await;
-        delay = (delay * 2).min(RETRY_DELAY_MAX);
+        delay = RETRY.after(delay);
     }
 }
 

@@ -161,7 +161,7 @@ async fn bind(address: SocketAddr, flag: &str) -> Result<TcpListener> {
 /// Serves the endpoints over plain HTTP until the component stops.
 fn serve_plain(listener: TcpListener, endpoints: &Endpoints, scope: &Scope) {
     let endpoints = endpoints.clone();
-    scope.spawn(coracle_monitor::serve(listener, move |path| endpoints.respond(path)));
+    scope.spawn("health server", coracle_monitor::serve(listener, move |path| endpoints.respond(path)));
 }
 
 /// Returns `chosen`, or else the address of the default route. An unspecified address selects only the IP family.

@@ -59,7 +59,10 @@ pub(super) async fn start(config: NetworkConfig, scope: &Scope) -> Result<()> {
     let host = Arc::new(Kernel::new().context("open netlink")?);
     let network = Network::start(settings, host).await.context("set up the pod network")?;
 
-    scope.spawn(crate::agent::sync_service_cidrs(network.clone(), client.clone(), scope.stop.clone()));
+    scope.spawn(
+        "service CIDR routes",
+        crate::agent::sync_service_cidrs(network.clone(), client.clone(), scope.stop.clone()),
+    );
     let gated =
         crate::agent::network_policy::start(&config.overlay.node_name, &names, network.clone(), client.clone(), scope)?;
     crate::load_balancer::start_node(&config.overlay, &names, Some(network.clone()), Vec::new(), &client, scope);

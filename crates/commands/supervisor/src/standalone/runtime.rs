@@ -59,12 +59,12 @@ pub(super) async fn start(config: RuntimeServerConfig, scope: &Scope) -> Result<
     let setup = RuntimeSetup { options: &options, data_dir, shim, names: &names, images, network };
     let runtime = NodeRuntime::start(setup, scope).await?;
     if let Some(remote) = remote {
-        scope.spawn(remote.follow_restarts());
+        scope.spawn("pod network restarts", remote.follow_restarts());
     }
     crate::agent::control::serve(&instance, &runtime.builtin, scope)?;
     let socket = config.socket.unwrap_or_else(|| crate::agent::cri::socket_path(&names));
     runtime.serve(&socket, scope)?;
-    scope.spawn(crate::memory::release_when_idle());
+    scope.spawn("memory release", crate::memory::release_when_idle());
     tracing::info!("serving the CRI on unix://{}", socket.display());
     Ok(lock)
 }

@@ -13,6 +13,7 @@ use coracle_instance::Scope;
 use coracle_json::{Value, json};
 use coracle_monitor::Endpoints;
 use coracle_pki::CertificateInfo;
+use coracle_tasks::{Task, warn_limited};
 use http::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject as _;
@@ -71,7 +72,7 @@ impl SecurePort {
         let acceptor = self.acceptor()?;
         let listener = super::bind(self.address, "--bind-address and --secure-port").await?;
         tracing::info!("serving on https://{}", self.address);
-        scope.spawn(accept(listener, acceptor, Arc::new(handler)));
+        scope.spawn("secure port", accept(listener, acceptor, Arc::new(handler)));
         Ok(())
     }
 
@@ -109,12 +110,13 @@ async fn accept(listener: TcpListener, acceptor: TlsAcceptor, handler: Arc<Handl
             continue;
         };
         let connection = serve_connection(stream, acceptor.clone(), handler.clone());
-        tokio::spawn(async move {
+        Task::request("secure port connection", async move {
             if let Ok(Err(error)) = tokio::time::timeout(CONNECTION_TIME_MAX, connection).await {
                 tracing::debug!(%error, "failed to serve a connection");
             }
             drop(slot);
-        });
+        })
+        .spawn();
     }
 }
 
@@ -142,7 +144,7 @@ impl Handler {
             }
             Ok(status) => (status, status.canonical_reason().unwrap_or_default().to_owned()),
             Err(error) => {
-                tracing::debug!(error = error.with_causes(), "failed to review a request");
+                warn_limited!(error = error.with_causes(), "failed to review a request");
                 (StatusCode::INTERNAL_SERVER_ERROR, "failed to review the request with the API server".to_owned())
             }
         };

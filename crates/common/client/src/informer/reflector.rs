@@ -8,12 +8,13 @@ use std::sync::Arc;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::{AnyObject, EncodedList};
+use coracle_tasks::Task;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::cache::{Cache, key_of};
 use crate::api::CHUNK_OBJECTS;
-use crate::backoff::{Backoff, DELAY_FIRST, jitter};
+use crate::backoff::{BACKOFF, WatchFailures, jitter};
 use crate::peek::{Peek, without_managed_fields};
 use crate::{DynamicApi, Error, ListParams, Result, WatchEvent};
 
@@ -50,7 +51,7 @@ pub(super) fn start(
     let (synced, version) = (watch::Sender::new(false), watch::Sender::new(0));
     let progress = Progress { synced: synced.subscribe(), version: version.subscribe() };
     let reflector = Reflector { kind, api, params, cache, synced, version };
-    tokio::spawn(stop.clone().run_until_cancelled_owned(reflector.run()));
+    Task::until(format!("{} informer", reflector.kind.name), &stop, reflector.run()).spawn();
     progress
 }
 
@@ -66,10 +67,10 @@ struct Reflector {
 
 impl Reflector {
     async fn run(self) {
-        let mut backoff = Backoff::default();
+        let mut failures = WatchFailures::default();
         loop {
-            let Err(error) = self.list_and_watch(&mut backoff).await;
-            tokio::time::sleep(backoff.failed(self.kind.name, &error)).await;
+            let Err(error) = self.list_and_watch(&mut failures).await;
+            tokio::time::sleep(failures.failed(self.kind.name, &error)).await;
         }
     }
 
@@ -107,7 +108,7 @@ impl Reflector {
         Ok(version)
     }
 
-    async fn list_and_watch(&self, backoff: &mut Backoff) -> Result<Infallible> {
+    async fn list_and_watch(&self, failures: &mut WatchFailures) -> Result<Infallible> {
         let mut version = self.list().await?;
         loop {
             let params = ListParams { resource_version: version.clone(), ..self.params.clone() };
@@ -119,7 +120,7 @@ impl Reflector {
                         version = self.handle(&event)?;
                         self.advance(&version);
                         seen = true;
-                        backoff.succeeded(self.kind.name);
+                        failures.succeeded(self.kind.name);
                     }
                     Ok(None) => break,
                     Err(error @ Error::Transport(_)) => {
@@ -130,9 +131,9 @@ impl Reflector {
                     Err(error) => return Err(error),
                 }
             }
-            backoff.succeeded(self.kind.name);
+            failures.succeeded(self.kind.name);
             if !seen {
-                tokio::time::sleep(jitter(DELAY_FIRST, 1.0)).await;
+                tokio::time::sleep(jitter(BACKOFF.first, 1.0)).await;
             }
         }
     }

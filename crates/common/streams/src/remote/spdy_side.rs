@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_tasks::Task;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -25,7 +26,7 @@ pub(super) async fn serve(io: impl Io, protocol: Protocol, options: RemoteOption
     let (stdin, stdout, stderr) = (take("stdin"), take("stdout"), take("stderr"));
     let (resize_sender, resize) = mpsc::channel(RESIZES_MAX);
     if let Some(stream) = take("resize") {
-        tokio::spawn(read_sizes(stream.reader, resize_sender));
+        Task::request("stream", read_sizes(stream.reader, resize_sender)).spawn();
     }
     let gone = CancellationToken::new();
     let (sink, finish) = mpsc::channel(1);
@@ -35,7 +36,8 @@ pub(super) async fn serve(io: impl Io, protocol: Protocol, options: RemoteOption
         Some(stream) => (Some(Box::pin(stream.reader) as super::BoxRead), Some(stream.writer)),
         None => (None, None),
     };
-    tokio::spawn(watch(session, ControlStreams { error, _stdin: held }, finish, done_sender, gone.clone()));
+    Task::request("stream", watch(session, ControlStreams { error, _stdin: held }, finish, done_sender, gone.clone()))
+        .spawn();
     Ok(RemoteStreams {
         stdin,
         stdout: stdout.map(|stream| Box::pin(stream.writer) as super::BoxWrite),

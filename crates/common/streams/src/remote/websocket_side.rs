@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use bytes::{Buf, Bytes};
+use coracle_tasks::Task;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -49,10 +50,11 @@ pub(super) fn serve(io: impl Io, protocol: Protocol, options: RemoteOptions) -> 
         reads: Some(reads),
     };
     let disconnected = gone.clone();
-    tokio::spawn(async move {
+    Task::request("stream", async move {
         inbound.run(Reader::of_client(read)).await;
         disconnected.cancel();
-    });
+    })
+    .spawn();
     let first = if options.stdout {
         STDOUT
     } else if options.stderr {
@@ -61,7 +63,7 @@ pub(super) fn serve(io: impl Io, protocol: Protocol, options: RemoteOptions) -> 
         ERROR
     };
     let writer = Outbound { writer: Writer::new(write, Role::Server), base64: protocol.base64 };
-    tokio::spawn(writer.run(first, client_reads, queue, finish, done_sender));
+    Task::request("stream", writer.run(first, client_reads, queue, finish, done_sender)).spawn();
     let pipe = |enabled: bool, channel: u8| enabled.then(|| output_pipe(channel, output.clone()));
     RemoteStreams {
         stdin: options.stdin.then(|| Box::pin(ChunkReader::new(stdin)) as super::BoxRead),
@@ -76,7 +78,7 @@ pub(super) fn serve(io: impl Io, protocol: Protocol, options: RemoteOptions) -> 
 /// A writer whose bytes become messages of one channel.
 fn output_pipe(channel: u8, output: mpsc::Sender<Output>) -> super::BoxWrite {
     let (local, remote) = tokio::io::duplex(PIPE_BYTES);
-    tokio::spawn(async move {
+    Task::request("stream", async move {
         let mut local = local;
         let mut buffer = vec![0; CHUNK_BYTES];
         while let Ok(count) = local.read(&mut buffer).await {
@@ -85,7 +87,8 @@ fn output_pipe(channel: u8, output: mpsc::Sender<Output>) -> super::BoxWrite {
                 return;
             }
         }
-    });
+    })
+    .spawn();
     Box::pin(remote)
 }
 

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use coracle_tasks::Task;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::PollSender;
@@ -90,11 +91,12 @@ impl Session {
         let shared = Arc::new(Shared { state: Mutex::new(State { inbound: HashMap::new(), next_id: first }) });
         let (read, write) = tokio::io::split(io);
         let headers = HeaderWriter::new()?;
-        tokio::spawn(async move {
+        Task::request("SPDY writer", async move {
             if let Err(error) = write_all(write, queue, headers).await {
                 tracing::debug!(%error, "failed to write to a SPDY connection");
             }
-        });
+        })
+        .spawn();
         let receiver = Receiver {
             shared: shared.clone(),
             frames: frames.downgrade(),
@@ -103,11 +105,12 @@ impl Session {
             budget: Arc::new(Semaphore::new(BUFFERED_BYTES_MAX)),
             read_timeout: READER_WAIT_MAX,
         };
-        tokio::spawn(async move {
+        Task::request("SPDY reader", async move {
             if let Err(error) = receiver.run(read).await {
                 tracing::debug!(%error, "failed to read from a SPDY connection");
             }
-        });
+        })
+        .spawn();
         Ok(Self { frames, shared, incoming })
     }
 
@@ -374,7 +377,7 @@ impl Drop for StreamWriter {
         if let Err(mpsc::error::TrySendError::Full(last)) = frames.try_send(last)
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            runtime.spawn(async move { drop(frames.send(last).await) });
+            Task::request("SPDY stream", async move { drop(frames.send(last).await) }).spawn_on(&runtime);
         }
     }
 }

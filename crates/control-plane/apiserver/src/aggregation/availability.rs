@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
+use coracle_backoff::Backoff;
 use coracle_client::full_body;
 use coracle_json::json;
+use coracle_tasks::Task;
 use http::Request;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -26,8 +28,8 @@ const SERVICES: &str = "services";
 const SLICES: &str = "discovery.k8s.io/endpointslices";
 /// Time between probes of an available server.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Initial delay for probing an unavailable server. It doubles up to `CHECK_INTERVAL`.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+/// The delay between probes of an unavailable server.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), CHECK_INTERVAL);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Probes per check. One success is enough.
 const ATTEMPTS: usize = 3;
@@ -227,7 +229,7 @@ fn record_result(states: &mut HashMap<String, CheckState>, done: Option<(String,
     let Some((name, available)) = done else { return };
     let Some(state) = states.get_mut(&name) else { return };
     state.running = false;
-    state.wait = if available { CHECK_INTERVAL } else { (state.wait * 2).min(CHECK_INTERVAL) };
+    state.wait = if available { CHECK_INTERVAL } else { BACKOFF.after(state.wait) };
     let changed = state.checked != state.inputs;
     state.due = Instant::now() + if changed { Duration::ZERO } else { state.wait };
 }
@@ -247,11 +249,11 @@ fn start_due(
     for service in services.all().iter().filter(|api_service| api_service.destination.is_some()) {
         let inputs = dependencies(server, service);
         let fresh =
-            || CheckState { due: now, wait: INITIAL_BACKOFF, inputs: Vec::new(), checked: Vec::new(), running: false };
+            || CheckState { due: now, wait: BACKOFF.first, inputs: Vec::new(), checked: Vec::new(), running: false };
         let state = states.entry(service.name.clone()).or_insert_with(fresh);
         if state.inputs != inputs {
             state.inputs = inputs;
-            state.wait = INITIAL_BACKOFF;
+            state.wait = BACKOFF.first;
             state.due = now;
         }
         if state.due > now || state.running {
@@ -260,7 +262,7 @@ fn start_due(
         state.running = true;
         state.checked.clone_from(&state.inputs);
         state.due = now + CHECK_INTERVAL;
-        running.spawn(check_and_update(Arc::clone(server), Arc::clone(service)));
+        Task::finite("APIService check", check_and_update(Arc::clone(server), Arc::clone(service))).spawn_in(running);
     }
     states
         .values()

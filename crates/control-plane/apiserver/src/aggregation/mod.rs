@@ -26,6 +26,7 @@ use std::sync::Arc;
 
 use coracle_api_meta::UserInfo;
 use coracle_store::Store;
+use coracle_tasks::Task;
 
 use crate::derived::Derived;
 use crate::server::Server;
@@ -77,6 +78,7 @@ impl Aggregation {
 
 /// Starts the registration and availability controllers, which run until the server stops.
 pub(crate) fn start(server: &Arc<Server>) {
-    tokio::spawn(register::run(Arc::downgrade(server), server.stopping().clone()));
-    tokio::spawn(availability::run(Arc::downgrade(server), server.stopping().clone()));
+    Task::finite("APIService registration", register::run(Arc::downgrade(server), server.stopping().clone())).spawn();
+    Task::finite("APIService availability", availability::run(Arc::downgrade(server), server.stopping().clone()))
+        .spawn();
 }

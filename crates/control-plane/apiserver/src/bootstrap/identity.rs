@@ -1,13 +1,13 @@
 //! The API server identity Lease.
 //! Source: KEP-1965, `pkg/controlplane/apiserver/server.go`, `pkg/controlplane/controller/apiserverleasegc`.
 
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
 use data_encoding::BASE32_NOPAD;
-use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest, Sha256};
 
 use super::{ensure, options, target_of};
@@ -23,10 +23,14 @@ const DURATION_SECONDS: i64 = 3600;
 /// Upstream renews every 10 s, which is needless disk traffic for a one-hour Lease.
 const RENEW_INTERVAL: Duration = Duration::from_secs(300);
 
+/// When each renewal of a Lease, by UID and `renewTime`, was first seen.
+type Seen = HashMap<(String, String), Instant>;
+
 /// The Lease of this process.
 pub(super) struct Identity {
     lease: Value,
     renewed: Option<Instant>,
+    seen: Seen,
 }
 
 impl Identity {
@@ -38,7 +42,7 @@ impl Identity {
             "metadata": {"name": name, "namespace": NAMESPACE,
                 "labels": {COMPONENT: "kube-apiserver", "kubernetes.io/hostname": host}},
             "spec": {"holderIdentity": format!("{name}_{}", time::uid()), "leaseDurationSeconds": DURATION_SECONDS}});
-        Self { lease, renewed: None }
+        Self { lease, renewed: None, seen: Seen::new() }
     }
 
     /// Renews the Lease if it is due or missing, and deletes the expired Leases of other servers.
@@ -58,7 +62,7 @@ impl Identity {
         };
         update::apply(ctx, &target, "", &options("kube-apiserver"), &mut change).await?;
         self.renewed = Some(Instant::now());
-        remove_expired(ctx).await
+        remove_expired(ctx, &mut self.seen).await
     }
 }
 
@@ -68,10 +72,10 @@ fn name(host: &str) -> String {
     format!("apiserver-{}", BASE32_NOPAD.encode(&digest[..16]).to_lowercase())
 }
 
-async fn remove_expired(ctx: &Ctx) -> Result<(), Status> {
+async fn remove_expired(ctx: &Ctx, seen: &mut Seen) -> Result<(), Status> {
     let leases = ctx.server.store.local_range(&collection("coordination.k8s.io", "leases"), &format!("{NAMESPACE}/"));
-    let leases = leases.iter().filter_map(|entry| coracle_json::from_slice::<Value>(&entry.value).ok());
-    for lease in leases.filter(|lease| is_expired(lease, time::now())) {
+    let leases = leases.iter().filter_map(|entry| coracle_json::from_slice::<Value>(&entry.value).ok()).collect();
+    for lease in expired(leases, seen, Instant::now()) {
         let delete_options = DeleteOptions { uid: Some(lease.uid().to_owned()), ..DeleteOptions::default() };
         match delete::delete_object(ctx, &target_of(&ctx.server, &lease)?, &delete_options).await {
             Err(status) if matches!(status.code, 404 | 409) => {}
@@ -81,12 +85,19 @@ async fn remove_expired(ctx: &Ctx) -> Result<(), Status> {
     Ok(())
 }
 
-fn is_expired(lease: &Value, now: Timestamp) -> bool {
-    let is_server = lease.labels().and_then(|labels| labels.get(COMPONENT)?.as_str()) == Some("kube-apiserver");
-    let renewed: Result<Timestamp, _> = lease.str_at(&["spec", "renewTime"]).parse();
-    let seconds = lease["spec"]["leaseDurationSeconds"].as_i64().unwrap_or_default();
-    let end = renewed.and_then(|at| at.checked_add(SignedDuration::from_secs(seconds)));
-    is_server && end.is_ok_and(|end| end < now)
+/// Returns the servers' Leases that have been seen unchanged for their duration. Their times are from other clocks.
+fn expired(mut leases: Vec<Value>, seen: &mut Seen, now: Instant) -> Vec<Value> {
+    let before = std::mem::take(seen);
+    leases.retain(|lease| {
+        if lease.labels().and_then(|labels| labels.get(COMPONENT)?.as_str()) != Some("kube-apiserver") {
+            return false;
+        }
+        let renewal = (lease.uid().to_owned(), lease.str_at(&["spec", "renewTime"]).to_owned());
+        let since = before.get(&renewal).copied().unwrap_or(now);
+        seen.insert(renewal, since);
+        now - since >= Duration::from_secs(lease["spec"]["leaseDurationSeconds"].as_u64().unwrap_or_default())
+    });
+    leases
 }
 
 #[cfg(test)]
@@ -94,15 +105,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_stale_api_server_leases_expire() {
-        let now: Timestamp = "2026-02-09T04:00:00Z".parse().expect("a time");
-        let lease = |component: &str, renewed: &str| {
-            json!({"metadata": {"labels": {COMPONENT: component}},
+    fn a_lease_expires_when_it_is_not_renewed_whatever_time_it_shows() {
+        let lease = |uid: &str, component: &str, renewed: &str| {
+            json!({"metadata": {"uid": uid, "labels": {COMPONENT: component}},
                 "spec": {"renewTime": renewed, "leaseDurationSeconds": DURATION_SECONDS}})
         };
-        assert!(is_expired(&lease("kube-apiserver", "2026-02-09T02:59:59.000000Z"), now));
-        assert!(!is_expired(&lease("kube-apiserver", "2026-02-09T03:00:01.000000Z"), now));
-        assert!(!is_expired(&lease("other", "2026-02-09T01:00:00.000000Z"), now));
-        assert!(!is_expired(&lease("kube-apiserver", "9999-12-30T21:59:59.000000Z"), now));
+        let (mut seen, start) = (Seen::new(), Instant::now());
+        let mut expired_at = |seconds: u64| {
+            let leases = vec![
+                lease("behind", "kube-apiserver", &format!("1970-01-01T00:00:00.{seconds:06}Z")),
+                lease("stopped", "kube-apiserver", "2999-01-01T00:00:00.000000Z"),
+                lease("other", "other", "1970-01-01T00:00:00.000000Z"),
+            ];
+            let leases = expired(leases, &mut seen, start + Duration::from_secs(seconds));
+            leases.iter().map(|lease| lease.uid().to_owned()).collect::<String>()
+        };
+        assert_eq!([expired_at(0), expired_at(3599), expired_at(3601)], ["", "", "stopped"]);
     }
 }

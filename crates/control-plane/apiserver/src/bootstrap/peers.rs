@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coracle_api_meta::Status;
 use coracle_store::{Content, Key, Transaction, Write};
+use coracle_tasks::warn_limited;
 use tokio_util::sync::CancellationToken;
 
 use super::service;
@@ -39,15 +40,13 @@ pub(super) async fn renew(server: &Server) -> Result<(), Status> {
 
 /// Renews this server's key and keeps the endpoints current, until the server shuts down.
 pub(crate) async fn run(server: Weak<Server>, shutting_down: CancellationToken) {
-    let mut has_failed = false;
     while let Some(server) = server.upgrade() {
         let ctx = Ctx::internal(server);
         let result = async { renew(&ctx.server).await.and(service::ensure(&ctx).await) };
         let Some(result) = shutting_down.run_until_cancelled(result).await else { return };
-        if let Some(status) = result.as_ref().err().filter(|_| !has_failed) {
-            tracing::warn!(error = status.message, "failed to update the endpoints of the kubernetes Service");
+        if let Err(status) = result {
+            warn_limited!(error = status.message, "failed to update the endpoints of the kubernetes Service");
         }
-        has_failed = result.is_err();
         drop(ctx);
         if shutting_down.run_until_cancelled(tokio::time::sleep(RENEW_INTERVAL)).await.is_none() {
             return;

@@ -12,6 +12,7 @@ use std::time::Duration;
 use coracle_api_meta::{Status, UserInfo};
 use coracle_json::json;
 use coracle_store::{Encryptor, Entry, Key, Revision};
+use coracle_tasks::Task;
 use jiff::Timestamp;
 use tokio::sync::Notify;
 
@@ -67,7 +68,8 @@ impl Server {
         let history =
             History { pending: Mutex::default(), has_pending: Notify::new(), log: Mutex::new(Log::new(config)) };
         let history = self.history.get_or_init(|| Arc::new(history));
-        tokio::spawn(self.stopping().clone().run_until_cancelled_owned(run(Arc::downgrade(history))));
+        Task::finite("history writer", self.stopping().clone().run_until_cancelled_owned(run(Arc::downgrade(history))))
+            .spawn();
     }
 }
 

@@ -12,6 +12,8 @@ use crate::server::Server;
 const CHECKS: &[(&str, &[&str])] = &[
     ("ping", &[]),
     ("log", &[]),
+    // Not a check of upstream. A stuck controller in this process is no reason to send requests elsewhere.
+    ("loops", &["readyz"]),
     ("etcd", &[]),
     ("etcd-readiness", &["healthz", "livez"]),
     ("informer-sync", &["healthz", "livez"]),
@@ -57,6 +59,7 @@ fn failure(server: &Server, endpoint: &str, check: &str) -> Option<String> {
         // A restart does not fix a full disk.
         "etcd" if endpoint == "livez" => None,
         "etcd" | "etcd-readiness" => server.store.write_error().map(|error| error.to_string()),
+        "loops" => coracle_tasks::stuck_loops(),
         "shutdown" => server.is_shutting_down().then(|| "process is shutting down".to_owned()),
         _ => None,
     }

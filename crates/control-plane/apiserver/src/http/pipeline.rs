@@ -13,6 +13,7 @@ use bytes::Bytes;
 use coracle_api_meta::Status;
 use coracle_client::{Body, BoxError};
 use coracle_plan_flow::Classified;
+use coracle_tasks::Task;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::request::Parts;
@@ -320,7 +321,8 @@ where
     F: Future<Output = Reply> + Send + 'static,
 {
     let task_ctx = Arc::clone(ctx);
-    let task = ctx.server.workers.spawn(async move { catch_panic(&task_ctx, request, stages).await });
+    let task = Task::request("API request", async move { catch_panic(&task_ctx, request, stages).await })
+        .spawn_on(&ctx.server.workers);
     let joined = AbortOnDropHandle::new(task).await;
     joined.unwrap_or_else(|_| error_response(ctx, &Status::internal("the server ended before the request did")))
 }
@@ -387,7 +389,7 @@ fn hold_seat_while_streaming(response: Reply, seat: impl Send + 'static, timeout
     response.map(|body| {
         let unsent = Arc::new(Mutex::new(Unsent { body: Some(body), reader: None }));
         let weak = Arc::downgrade(&unsent);
-        tokio::spawn(async move {
+        Task::request("API response", async move {
             let is_slow = tokio::time::timeout(hold_time, &mut sent).await.is_err();
             drop(seat);
             let is_late = is_slow && tokio::time::timeout(timeout.saturating_sub(hold_time), sent).await.is_err();
@@ -397,7 +399,8 @@ fn hold_seat_while_streaming(response: Reply, seat: impl Send + 'static, timeout
                     reader.wake();
                 }
             }
-        });
+        })
+        .spawn();
         ExpiringBody { unsent, _sending: sending }.boxed_unsync()
     })
 }

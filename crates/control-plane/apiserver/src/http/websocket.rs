@@ -7,6 +7,7 @@ use coracle_api_meta::Status;
 use coracle_client::{Body, BoxError};
 use coracle_streams::ws::{Message, Reader, Role, Writer};
 use coracle_streams::{UpgradeKind, accept_messages, is_upgrade};
+use coracle_tasks::Task;
 use http::{HeaderMap, Request, StatusCode};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
@@ -51,7 +52,7 @@ impl WebSocketUpgrade {
         let stopping = ctx.server.stopping().clone();
         let (client, lines) = (self.client, self.watch);
         let text = protocol == "base64.binary.k8s.io";
-        tokio::spawn(async move {
+        Task::request("API watch", async move {
             let Ok(io) = client.await else { return };
             let (from, to) = tokio::io::split(TokioIo::new(io));
             let mut to = Writer::new(to, Role::Server);
@@ -65,7 +66,8 @@ impl WebSocketUpgrade {
                 () = until_closed(Reader::of_client(from)) => {}
                 () = stopping.cancelled() => {}
             }
-        });
+        })
+        .spawn();
         Ok(response)
     }
 }

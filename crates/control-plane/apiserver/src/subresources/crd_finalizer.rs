@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
+use coracle_tasks::{Task, warn_limited};
 use tokio_util::sync::CancellationToken;
 
 use super::crd::{CLEANUP_FINALIZER, has_condition, set_condition};
@@ -54,12 +55,11 @@ async fn reconcile(server: &Arc<Server>, in_progress: &InProgress, stopping: &Ca
         if names.terminating {
             let new = in_progress.lock().unwrap_or_else(PoisonError::into_inner).insert(names.crd.clone());
             if new {
-                tokio::spawn(finalize(
-                    Arc::downgrade(server),
-                    names.crd.clone(),
-                    Arc::clone(in_progress),
-                    stopping.clone(),
-                ));
+                Task::finite(
+                    "CRD deletion",
+                    finalize(Arc::downgrade(server), names.crd.clone(), Arc::clone(in_progress), stopping.clone()),
+                )
+                .spawn();
             }
         } else if !names.accepted {
             waiting.push(names.crd.clone());
@@ -94,7 +94,7 @@ async fn finalize(server: Weak<Server>, name: String, in_progress: InProgress, s
         };
         drop(strong);
         let Err(error) = done else { continue };
-        tracing::warn!(%error, name, "failed to finalize a CRD");
+        warn_limited!(%error, name, "failed to finalize a CRD");
         tokio::select! {
             () = tokio::time::sleep(RETRY_INTERVAL) => {}
             () = stopping.cancelled() => return,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use coracle_api_meta::Status;
 use coracle_client::{Body, BoxError};
 use coracle_streams::{BoxIo, Translation};
+use coracle_tasks::Task;
 use futures::future::{Either, select};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header};
 use http_body_util::BodyExt;
@@ -107,7 +108,7 @@ pub(crate) async fn forward(
     let translated: Option<Reply> = translated.map_err(|error| Status::bad_request(error.to_string()))?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(&error))?;
-    tokio::spawn(connection.with_upgrades());
+    Task::request("API tunnel", connection.with_upgrades()).spawn();
     let (parts, body) = request.into_parts();
     let mut headers = parts.headers;
     strip_hop_headers(&mut headers, upgrade);
@@ -131,18 +132,19 @@ pub(crate) async fn forward(
     let Some(client) = client else { return Err(unreachable(&"an upgrade that nobody asked for")) };
     let backend = hyper::upgrade::on(&mut response);
     let stopping = server.stopping().clone();
-    tokio::spawn(async move {
+    Task::request("API tunnel", async move {
         let (Ok(client), Ok(backend)) = tokio::join!(client, backend) else { return };
         let (client, backend) = (TokioIo::new(client), TokioIo::new(backend));
         let (backend, _work): (BoxIo, _) = match translation {
             Some(translation) => {
                 let (adapted, work) = translation.adapt(backend);
-                (adapted, Some(AbortOnDropHandle::new(tokio::spawn(work))))
+                (adapted, Some(AbortOnDropHandle::new(Task::request("API tunnel", work).spawn())))
             }
             None => (Box::new(backend), None),
         };
         stopping.run_until_cancelled(splice(client, backend, is_websocket, HALF_CLOSE_TIMEOUT)).await;
-    });
+    })
+    .spawn();
     Ok(translated.unwrap_or_else(|| response.map(|_| coracle_client::full_body(bytes::Bytes::new()))))
 }
 

@@ -338,9 +338,9 @@ async fn servers_maintain_identity_leases() {
         admin.get(&identity_leases, "").await.json()["items"].as_array().is_some_and(|item| item.len() == 1)
     })
     .await;
-    // The Lease of a server that stopped long ago.
+    // Without a duration, a Lease has expired when it is first seen.
     let old = json!({"metadata": {"name": "old", "labels": {"apiserver.kubernetes.io/identity": "kube-apiserver"}},
-        "spec": {"holderIdentity": "old", "leaseDurationSeconds": 3600, "renewTime": "2026-02-09T03:00:00.000000Z"}});
+        "spec": {"holderIdentity": "old", "renewTime": "2026-02-09T03:00:00.000000Z"}});
     assert_eq!(admin.post(leases, old).await.code, 201);
     let lease = admin.get(&identity_leases, "").await.json()["items"][0].clone();
     let name = lease["metadata"]["name"].as_str().expect("a name").to_owned();

@@ -11,6 +11,7 @@ use coracle_api_meta::{GroupVersion, Gvr, ObjectKey, Status};
 use coracle_client::{Client, DynamicApi, Error};
 use coracle_driver::{Failure, PlanExecutor, Queue, Reconcile, Request};
 use coracle_plan_controllers::gc::{Graph, Item, OwnerState, Work};
+use coracle_tasks::Task;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::Context;
@@ -71,7 +72,7 @@ pub fn start(context: &Context) -> ResourceIndex {
     let collector = Collector { shared, absent: Mutex::default(), client };
     let stop = context.stop.clone();
     let run = coracle_driver::run(collector, queue, WORKERS, context.stop.clone());
-    context.tasks.spawn(async move {
+    Task::graceful("garbage collector", &context.stop, async move {
         // Until all monitors have synced, a missing owner proves nothing.
         let mut monitors = monitors;
         if stop.run_until_cancelled(monitors.sync()).await.is_some() {
@@ -79,7 +80,8 @@ pub fn start(context: &Context) -> ResourceIndex {
                 stop.run_until_cancelled(monitors.run()).await;
             });
         }
-    });
+    })
+    .spawn_tracked(&context.tasks);
     index
 }
 

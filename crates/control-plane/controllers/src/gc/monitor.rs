@@ -1,12 +1,15 @@
 //! Watches the metadata of every resource, and the CRDs and APIServices that add resources.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use coracle_api_meta::{Gvr, ObjectKey};
-use coracle_client::{Client, DynamicApi, Error, ListParams, Result, WatchEvent};
+use coracle_backoff::Backoff;
+use coracle_client::{Client, DynamicApi, Error, ListParams, Result, WatchEvent, WatchFailures};
 use coracle_json::value::RawValue;
 use coracle_plan_controllers::gc::Item;
+use coracle_tasks::{Task, Warning, warn_failing};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde::Deserialize;
 use tokio::sync::{mpsc, watch};
@@ -17,8 +20,9 @@ use super::{Shared, locked};
 use crate::Context;
 use crate::discovery::{self, Resource};
 
-const BACKOFF_FIRST: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
+/// Discovery may fail for this long without a warning, as while the API server restarts.
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// Delay before rediscovery after a definition changes, to batch changes.
 const DEBOUNCE: Duration = Duration::from_millis(500);
 /// How long the initial sync waits for one resource.
@@ -88,6 +92,7 @@ pub struct Monitors {
     running: BTreeMap<Gvr, Running>,
     changed: mpsc::Sender<()>,
     changes: mpsc::Receiver<()>,
+    warning: Warning,
 }
 
 struct Running {
@@ -119,21 +124,24 @@ impl Monitors {
             running: BTreeMap::new(),
             changed,
             changes,
+            warning: Warning::after(QUIET_PERIOD),
         }
     }
 
     /// Starts a monitor for every resource and waits until all have their first list.
     pub async fn sync(&mut self) {
-        let mut backoff = BACKOFF_FIRST;
+        let mut delays = BACKOFF.delays();
         while !self.refresh().await {
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            tokio::time::sleep(delays.failed()).await;
         }
-        for running in self.running.values() {
+        for (gvr, running) in &self.running {
             let mut synced = running.synced.clone();
             let wait = synced.wait_for(|synced| *synced);
             if tokio::time::timeout(SYNC_MAX, wait).await.is_err() {
-                tracing::debug!("a resource cannot be listed; its objects are not collected yet");
+                tracing::warn!(
+                    resource = gvr.group_resource(),
+                    "a resource cannot be listed; its objects are not collected yet"
+                );
             }
         }
         let work = locked(&self.shared.graph).all_work();
@@ -157,10 +165,11 @@ impl Monitors {
         let (resources, failed) = match discovery::preferred(&self.client).await {
             Ok(found) => found,
             Err(error) => {
-                tracing::debug!(%error, "failed to discover resources");
+                warn_failing!(self.warning, %error, "the garbage collector failed to discover resources");
                 return false;
             }
         };
+        self.warning.succeeded();
         let monitored: Vec<&Resource> = resources
             .iter()
             .filter(|resource| resource.has_verbs(&["delete", "list", "watch"]) && !is_ignored(&resource.gvr))
@@ -206,8 +215,7 @@ impl Monitors {
             synced: sender,
             definitions,
         };
-        let token = stop.clone();
-        self.tasks.spawn(async move { token.run_until_cancelled(monitor.run()).await });
+        Task::until("garbage collector monitor", &stop, monitor.run()).spawn_tracked(&self.tasks);
         Running { stop, synced }
     }
 }
@@ -223,17 +231,14 @@ struct Monitor {
 
 impl Monitor {
     async fn run(self) {
-        let mut backoff = BACKOFF_FIRST;
+        let mut failures = WatchFailures::default();
         loop {
-            if let Err(error) = self.list_and_watch(&mut backoff).await {
-                tracing::debug!(resource = self.gvr.group_resource(), %error, "failed to list or watch");
-            }
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            let Err(error) = self.list_and_watch(&mut failures).await;
+            tokio::time::sleep(failures.failed(&self.kind, &error)).await;
         }
     }
 
-    async fn list_and_watch(&self, backoff: &mut Duration) -> Result<()> {
+    async fn list_and_watch(&self, failures: &mut WatchFailures) -> Result<Infallible> {
         let mut version = self.list().await?;
         self.synced.send_replace(true);
         loop {
@@ -245,16 +250,16 @@ impl Monitor {
                     Ok(Some(event)) => {
                         self.handle(&event, &mut version);
                         seen = true;
-                        *backoff = BACKOFF_FIRST;
+                        failures.succeeded(&self.kind);
                     }
                     Ok(None) | Err(Error::Transport(_)) => break,
                     // An error before the first event does not reset the backoff.
                     Err(error) => return Err(error),
                 }
             }
-            *backoff = BACKOFF_FIRST;
+            failures.succeeded(&self.kind);
             if !seen {
-                tokio::time::sleep(BACKOFF_FIRST).await;
+                tokio::time::sleep(BACKOFF.first).await;
             }
         }
     }

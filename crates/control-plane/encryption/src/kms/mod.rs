@@ -21,6 +21,7 @@ use coracle_grpc::kms::{
     StatusResponse,
 };
 use coracle_store::SealId;
+use coracle_tasks::spawn_thread;
 
 use crate::KeyIds;
 use crate::config::Kms as KmsConfig;
@@ -104,7 +105,7 @@ impl Kms {
         let plugin = Plugin::new(&config.socket(), timeout)?;
         let (requests, receiver) = channel();
         let worker = Worker { plugin, shared: Arc::clone(&shared), version: String::new() };
-        std::thread::Builder::new().name("kms".to_owned()).spawn(move || worker.run(&receiver))?;
+        spawn_thread("kms", move || worker.run(&receiver))?;
         Ok(Self { shared, requests: Mutex::new(requests), timeout })
     }
 

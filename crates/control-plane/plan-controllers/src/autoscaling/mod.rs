@@ -79,6 +79,8 @@ pub struct View<'a> {
     pub overlapping: Vec<String>,
     /// What stabilization windows and rate limits look back on.
     pub history: ScaleHistory,
+    /// The time for `history`, on a clock that does not jump.
+    pub steady: Timestamp,
 }
 
 /// Returns the plan and the updated history.
@@ -122,7 +124,7 @@ impl<'a> Reconciler<'a> {
         self.set("AbleToScale", "True", "SucceededGetScale", message);
         let spec = &self.view.scaler.spec;
         let min = spec.min_replicas.unwrap_or(1);
-        self.history.begin(scale.desired, self.now);
+        self.history.begin(scale.desired, self.view.steady);
         let (desired, reason, metrics) = if scale.desired == 0 {
             let message = "scaling is disabled since the replica count of the target is zero";
             self.set("ScalingActive", "False", "ScalingDisabled", message);
@@ -164,7 +166,7 @@ impl<'a> Reconciler<'a> {
         let message = format!("the HPA controller was able to update the target scale to {desired}");
         self.set("AbleToScale", "True", "SucceededRescale", &message);
         self.status.last_scale_time = Some(seconds(self.now));
-        self.history.scaled(self.view.scaler.spec.behavior.as_ref(), scale.desired, desired, self.now);
+        self.history.scaled(self.view.scaler.spec.behavior.as_ref(), scale.desired, desired, self.view.steady);
     }
 
     /// Returns the highest proposed replica count, the reason and the metric statuses; on failure, only the statuses.
@@ -180,7 +182,7 @@ impl<'a> Reconciler<'a> {
         let mut best: Option<Computed> = None;
         let mut failures: Vec<(&'static str, String, String)> = Vec::new();
         for (position, spec) in specs.iter().enumerate() {
-            match replicas::compute(self.view, spec, self.view.samples.get(&position), scale.desired, self.now) {
+            match replicas::compute(self.view, spec, self.view.samples.get(&position), scale.desired) {
                 Ok(computed) => {
                     statuses.push(computed.status.clone());
                     if best.as_ref().is_none_or(|best| computed.replicas > best.replicas) {
@@ -242,12 +244,12 @@ impl<'a> Reconciler<'a> {
     fn normalized(&mut self, current: i32, proposed: i32, min: i32) -> i32 {
         let spec = &self.view.scaler.spec;
         let range = limits::Range { current, min, max: spec.max_replicas };
-        let (stable, stabilized) = self.history.stabilize(spec.behavior.as_ref(), current, proposed, self.now);
+        let (stable, stabilized) = self.history.stabilize(spec.behavior.as_ref(), current, proposed, self.view.steady);
         match stabilized {
             Some((reason, message)) => self.set("AbleToScale", "True", reason, message),
             None => self.set("AbleToScale", "True", "ReadyForNewScale", "recommended size matches current size"),
         }
-        let (desired, reason, message) = self.history.limit(spec.behavior.as_ref(), &range, stable, self.now);
+        let (desired, reason, message) = self.history.limit(spec.behavior.as_ref(), &range, stable, self.view.steady);
         let limited = if desired == stable { "False" } else { "True" };
         self.set("ScalingLimited", limited, reason, message);
         desired
@@ -368,6 +370,7 @@ mod tests {
             samples: BTreeMap::new(),
             overlapping: vec!["d/h".to_owned()],
             history,
+            steady: now(),
         }
     }
 
@@ -380,6 +383,14 @@ mod tests {
         let pods = pods(usize::try_from(desired).expect("few"));
         let (plan, history) = plan(&view(scaler, &pods, used, history), now());
         (plan.to_string(), history)
+    }
+
+    #[test]
+    fn stabilization_outlasts_a_jump_of_the_wall_clock() {
+        let (scaler, pods) = (scaler(json!(null)), pods(4));
+        let view = view(&scaler, &pods, &[10; 4], ScaleHistory::default().with_recommendation(now(), 4));
+        let text = plan(&view, now() + jiff::SignedDuration::from_hours(8)).0.to_string();
+        assert_eq!(replicas(&text), None, "{text}");
     }
 
     #[test]

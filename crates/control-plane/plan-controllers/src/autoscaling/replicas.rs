@@ -44,12 +44,11 @@ pub(super) fn compute(
     spec: &MetricSpec,
     sample: Option<&Result<Sample, String>>,
     current: i32,
-    now: Timestamp,
 ) -> Result<Computed, String> {
     match (spec.type_.as_str(), &spec.resource, &spec.container_resource) {
         ("Resource", Some(metric_source), _) => {
             let source = Source { resource: &metric_source.name, container: "", usage: &view.usage };
-            let (replicas, value, metric) = by_resource(view, &source, &metric_source.target, current, now)?;
+            let (replicas, value, metric) = by_resource(view, &source, &metric_source.target, current)?;
             let resource = ResourceMetricStatus { name: metric_source.name.clone(), current: value };
             let status =
                 MetricStatus { type_: spec.type_.clone(), resource: Some(resource), ..MetricStatus::default() };
@@ -58,7 +57,7 @@ pub(super) fn compute(
         ("ContainerResource", _, Some(metric_source)) => {
             let source =
                 Source { resource: &metric_source.name, container: &metric_source.container, usage: &view.usage };
-            let (replicas, value, metric) = by_resource(view, &source, &metric_source.target, current, now)?;
+            let (replicas, value, metric) = by_resource(view, &source, &metric_source.target, current)?;
             let container = ContainerResourceMetricStatus {
                 name: metric_source.name.clone(),
                 container: metric_source.container.clone(),
@@ -71,7 +70,7 @@ pub(super) fn compute(
             };
             Ok(Computed { replicas, metric, status })
         }
-        _ => samples::compute(view, spec, sample, current, now),
+        _ => samples::compute(view, spec, sample, current),
     }
 }
 
@@ -80,14 +79,13 @@ fn by_resource(
     source: &Source<'_>,
     target: &MetricTarget,
     current: i32,
-    now: Timestamp,
 ) -> Result<(i32, MetricValueStatus, String), String> {
     let name = source.resource;
     let quantity = |millis: i64| Some(TypedQuantity(amount(name, millis).to_string()));
     if let Some(desired) = &target.average_value {
         let desired = Quantity::parse(&desired.0).map_err(|error| error.to_string())?.milli_value();
         let goal = Goal::Value(desired);
-        let calculation = calculate(view, source, &goal, current, now)
+        let calculation = calculate(view, source, &goal, current)
             .map_err(|reason| format!("failed to get {name} usage: {reason}"))?;
         let value = MetricValueStatus { average_value: quantity(calculation.average), ..MetricValueStatus::default() };
         return Ok((calculation.replicas, value, format!("{name} resource")));
@@ -95,7 +93,7 @@ fn by_resource(
     let Some(percent) = target.average_utilization else {
         return Err("invalid resource metric source: neither an average utilization target nor an average value (usage) target was set".to_owned());
     };
-    let calculation = calculate(view, source, &Goal::Percent(percent), current, now)
+    let calculation = calculate(view, source, &Goal::Percent(percent), current)
         .map_err(|reason| format!("failed to get {name} utilization: {reason}"))?;
     let value = MetricValueStatus {
         average_utilization: Some(calculation.percent),
@@ -139,7 +137,6 @@ pub(super) fn calculate(
     source: &Source<'_>,
     goal: &Goal,
     current: i32,
-    now: Timestamp,
 ) -> Result<Calculation, String> {
     let usage = source.usage.as_ref();
     let usage = usage.map_err(|reason| format!("unable to get metrics for resource {}: {reason}", source.resource))?;
@@ -147,7 +144,7 @@ pub(super) fn calculate(
         return Err("no pods returned by selector while calculating replica count".to_owned());
     }
     let mut used = used(usage, source);
-    let groups = group(view, source.resource, &used, usage, now);
+    let groups = group(view, source.resource, &used, usage);
     used.retain(|name, _| !groups.ignored.contains(name) && !groups.unready.contains(name));
     if used.is_empty() {
         return Err("did not receive metrics for targeted pods (pods might be unready)".to_owned());
@@ -240,7 +237,7 @@ struct Groups {
     ignored: BTreeSet<String>,
 }
 
-fn group(view: &View<'_>, resource: &str, used: &BTreeMap<String, i64>, usage: &[PodUsage], now: Timestamp) -> Groups {
+fn group(view: &View<'_>, resource: &str, used: &BTreeMap<String, i64>, usage: &[PodUsage]) -> Groups {
     let mut groups = Groups::default();
     for pod in view.pods {
         let name = pod.name().to_owned();
@@ -251,7 +248,7 @@ fn group(view: &View<'_>, resource: &str, used: &BTreeMap<String, i64>, usage: &
         } else if !used.contains_key(&name) {
             &mut groups.missing
         } else if resource == "cpu"
-            && usage.iter().find(|sample| sample.name == name).is_some_and(|sample| is_unready(pod, sample, now))
+            && usage.iter().find(|sample| sample.name == name).is_some_and(|sample| is_unready(pod, sample))
         {
             &mut groups.unready
         } else {
@@ -263,13 +260,14 @@ fn group(view: &View<'_>, resource: &str, used: &BTreeMap<String, i64>, usage: &
     groups
 }
 
-/// Returns whether the pod was unready when sampled, so that its CPU usage is not representative.
-fn is_unready(pod: &Pod, usage: &PodUsage, now: Timestamp) -> bool {
+/// Returns whether the pod was unready when sampled, so that its CPU usage is not representative. All these times
+/// are from the clock of its node.
+fn is_unready(pod: &Pod, usage: &PodUsage) -> bool {
     let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
     let (Some(ready), Some(started)) = (pod::condition(pod, "Ready"), started) else { return true };
     let changed = ready.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
     let not_ready = ready.status == "False";
-    if time::left(started.0, CPU_INITIALIZATION, now).is_some() {
+    if time::left(started.0, CPU_INITIALIZATION, usage.timestamp).is_some() {
         return not_ready || time::left(changed, usage.window, usage.timestamp).is_some();
     }
     not_ready && time::left(started.0, INITIAL_READINESS, changed).is_some()

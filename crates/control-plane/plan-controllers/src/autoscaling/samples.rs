@@ -3,7 +3,6 @@
 use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_plan_core::{pod, select};
-use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v2::{
     ExternalMetricStatus, MetricIdentifier, MetricSpec, MetricStatus, MetricTarget, MetricValueStatus,
     ObjectMetricStatus, PodsMetricStatus,
@@ -18,7 +17,6 @@ pub(super) fn compute(
     spec: &MetricSpec,
     sample: Option<&Result<Sample, String>>,
     current: i32,
-    now: Timestamp,
 ) -> Result<Computed, String> {
     let mut status = MetricStatus { type_: spec.type_.clone(), ..MetricStatus::default() };
     let namespace = view.scaler.namespace();
@@ -36,7 +34,7 @@ pub(super) fn compute(
         };
         let source = Source { resource: "", container: "", usage: &usage };
         let goal = Goal::Value(metric_source.target.average_value.as_ref().map(milli).unwrap_or_default());
-        let calculation = calculate(view, &source, &goal, current, now)?;
+        let calculation = calculate(view, &source, &goal, current)?;
         let value = MetricValueStatus { average_value: text(calculation.average), ..MetricValueStatus::default() };
         status.pods = Some(PodsMetricStatus { metric: metric_source.metric.clone(), current: value });
         (calculation.replicas, format!("pods metric {name}"))

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_backoff::Backoff;
 use coracle_plan_core::time::left;
 use coracle_plan_core::{Action, ObjectRef, Plan, Report, pod};
 use jiff::Timestamp;
@@ -17,11 +18,10 @@ use crate::template;
 /// Maximum pods created or deleted per reconcile. Source: `MaxPodCreateDeletePerSync`.
 const BURST_PODS: usize = 500;
 /// Source: `DefaultJobPodFailureBackOff`, `MaxJobPodFailureBackOff`.
-const BACKOFF_FIRST: Duration = Duration::from_secs(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(600);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 
 /// When the pod's last container ended.
-fn finished_at(pod: &Pod) -> Option<Timestamp> {
+pub(crate) fn finished_at(pod: &Pod) -> Option<Timestamp> {
     let status = pod.status.as_ref()?;
     let ends = status
         .container_statuses
@@ -144,8 +144,7 @@ impl<'a> Reconciler<'a> {
     }
 
     fn remaining_backoff(&self, failures: u32, last: Timestamp) -> Option<Duration> {
-        let doublings = failures.saturating_sub(1).min(16);
-        left(last, (BACKOFF_FIRST * 2_u32.pow(doublings)).min(BACKOFF_MAX), self.now)
+        left(last, BACKOFF.delay(failures), self.now)
     }
 
     /// Returns the remaining backoff after consecutive failures.

@@ -4,7 +4,7 @@
 //! added to the totals. The steps span several reconciles and each is idempotent.
 
 mod indexes;
-mod manage;
+pub(crate) mod manage;
 mod policy;
 mod tracking;
 

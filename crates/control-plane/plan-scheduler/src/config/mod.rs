@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_backoff::Backoff;
 use coracle_json::Value;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -16,7 +17,7 @@ use serde::de::DeserializeOwned;
 use crate::info::PodInfo;
 use crate::object::Source;
 use crate::plugin::Plugin;
-use crate::queue::{Backoff, ClusterEvent};
+use crate::queue::{BACKOFF, ClusterEvent};
 pub use extender::{Extender, ExtenderTls, ManagedResource};
 
 /// The `apiVersion` that a configuration file must have.
@@ -124,7 +125,7 @@ struct ProfileSpec {
 
 impl Default for Config {
     fn default() -> Self {
-        Self { profiles: vec![profile::default()], extenders: Vec::new(), backoff: Backoff::default() }
+        Self { profiles: vec![profile::default()], extenders: Vec::new(), backoff: BACKOFF }
     }
 }
 
@@ -178,8 +179,8 @@ fn percentage(value: Option<i64>, field: &str) -> Result<Option<usize>> {
 
 fn backoff(document: &Value) -> Result<Backoff> {
     let seconds = |field: &str| decode::<Option<u64>>(&document[field], field).map(|own| own.map(Duration::from_secs));
-    let first = seconds("podInitialBackoffSeconds")?.unwrap_or(Backoff::default().first);
-    let max = seconds("podMaxBackoffSeconds")?.unwrap_or(Backoff::default().max);
+    let first = seconds("podInitialBackoffSeconds")?.unwrap_or(BACKOFF.first);
+    let max = seconds("podMaxBackoffSeconds")?.unwrap_or(BACKOFF.max);
     ensure(!first.is_zero(), "podInitialBackoffSeconds", "must be greater than 0")?;
     ensure(max >= first, "podMaxBackoffSeconds", "must be at least podInitialBackoffSeconds")?;
     Ok(Backoff { first, max })

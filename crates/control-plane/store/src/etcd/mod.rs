@@ -67,6 +67,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use coracle_tasks::{Task, spawn_thread};
 use tokio::sync::{oneshot, watch};
 
 pub use self::endpoint::connect_to_member;
@@ -141,12 +142,11 @@ impl Etcd {
         let store = Self { handle: Arc::new(handle) };
         let (handle, (opened, outcome)) = (Arc::clone(&store.handle), oneshot::channel());
         // On a thread of its own, because decrypting may wait for a KMS plugin.
-        let thread = std::thread::Builder::new().name("store-etcd".to_owned());
         let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime.block_on(mirror::run(&handle, reads, opened)),
             Err(error) => drop(opened.send(Err(failed(error)))),
         };
-        thread.spawn(run).map_err(failed)?;
+        spawn_thread("store-etcd", run).map_err(failed)?;
         outcome.await.unwrap_or(Err(StoreError::Closed))?;
         Ok(store)
     }
@@ -178,7 +178,7 @@ impl Store for Etcd {
         }
         // The guard must outlive a cancelled caller.
         let handle = Arc::clone(&self.handle);
-        let task = tokio::spawn(async move { commit::run(&handle, &transaction).await });
+        let task = Task::finite("etcd commit", async move { commit::run(&handle, &transaction).await }).spawn();
         task.await.unwrap_or(Err(StoreError::Closed))
     }
 

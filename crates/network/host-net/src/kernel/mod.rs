@@ -21,6 +21,7 @@ use std::sync::{Mutex, PoisonError};
 
 use async_trait::async_trait;
 use coracle_nft::{Change, Family};
+use coracle_tasks::Task;
 use ipnet::IpNet;
 use nix::sys::socket::{setsockopt, sockopt};
 use nlink::netlink::{Connection, Netfilter, Nftables, Route};
@@ -177,11 +178,12 @@ impl HostNet for Kernel {
         };
         let (sender, ruleset_events) = RulesetEvents::channel();
         let own = self.port_id;
-        tokio::spawn(async move {
+        Task::finite("nftables monitor", async move {
             if let Err(error) = monitor::watch(notifications, own, sender).await {
                 tracing::warn!(error = error.chain(), "stopped watching nftables for changes");
             }
-        });
+        })
+        .spawn();
         ruleset_events
     }
 

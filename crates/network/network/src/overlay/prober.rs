@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use coracle_tasks::Task;
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -34,7 +35,11 @@ impl Prober {
     pub(super) fn start() -> Prober {
         let (targets, receiver) = watch::channel(Targets::default());
         let (sender, unreachable) = watch::channel(BTreeMap::new());
-        Prober { targets, unreachable, _task: AbortOnDropHandle::new(tokio::spawn(run(receiver, sender))) }
+        Prober {
+            targets,
+            unreachable,
+            _task: AbortOnDropHandle::new(Task::endless("node prober", run(receiver, sender)).spawn()),
+        }
     }
 
     /// Sets the targets, and returns those that are unreachable, with the reason.

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use coracle_host_net::Tun;
+use coracle_tasks::Task;
 use ipnet::IpNet;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
@@ -32,11 +33,12 @@ impl Forwarder {
         let socket = Socket::bind(port).await?;
         let tun = Tun::open(device)?;
         let (routes, receiver) = watch::channel(routes);
-        let task = tokio::spawn(async move {
+        let task = Task::finite("UDP tunnel", async move {
             if let Err(error) = forward(tun, socket, receiver).await {
                 tracing::warn!(%error, "the tunnel failed; opening it again");
             }
-        });
+        })
+        .spawn();
         Ok(Forwarder { routes, task: AbortOnDropHandle::new(task) })
     }
 

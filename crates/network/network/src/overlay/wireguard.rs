@@ -10,6 +10,7 @@ use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::{self, StaticSecret};
 use coracle_host_net::{PublicKey, Tun, WireguardPeer, WireguardState};
+use coracle_tasks::Task;
 use ipnet::IpNet;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -39,11 +40,12 @@ impl Device {
             .map_err(|error| Error::Overlay(format!("failed to generate a WireGuard key: {error}")))?;
         let peers = Arc::new(Mutex::new(Peers::new(key.into())));
         let shared = peers.clone();
-        let task = tokio::spawn(async move {
+        let task = Task::finite("WireGuard tunnel", async move {
             if let Err(error) = forward(tun, socket, &shared).await {
                 tracing::warn!(%error, "the tunnel failed; opening it again");
             }
-        });
+        })
+        .spawn();
         Ok(Device { peers, task: AbortOnDropHandle::new(task) })
     }
 

@@ -10,6 +10,7 @@ use coracle_cri::{BoxRead, BoxStream, BoxWrite, Error, ExecStreams, Result, Term
 use coracle_json::Value;
 use coracle_streams::remote::RemoteOptions;
 use coracle_streams::spdy::{Headers, Role, Session, Stream, StreamReader};
+use coracle_tasks::Task;
 use http::header::{CONNECTION, HOST, UPGRADE};
 use http::{Request, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
@@ -42,7 +43,7 @@ pub(super) async fn command(url: &str, options: RemoteOptions) -> Result<ExecStr
         writers.push(writer);
         Some(Box::pin(reader) as BoxRead)
     });
-    tokio::spawn(async move {
+    Task::request("CRI stream", async move {
         let text = tokio::select! {
             text = read_text(status.reader) => text,
             () = sender.closed() => return,
@@ -50,7 +51,8 @@ pub(super) async fn command(url: &str, options: RemoteOptions) -> Result<ExecStr
         };
         sender.send(exit_code(&text)).ok();
         drop((session, writers, status.writer));
-    });
+    })
+    .spawn();
     Ok(ExecStreams { stdin, stdout, stderr, resize, exit })
 }
 
@@ -61,7 +63,7 @@ pub(super) async fn forward(url: &str, port: u16) -> Result<BoxStream> {
     let headers = |kind: &str| Headers::of(&[("streamtype", kind), ("port", &port), ("requestid", "0")]);
     let error = session.open(headers("error")).await.map_err(failed)?.reader;
     let Stream { reader, writer, .. } = session.open(headers("data")).await.map_err(failed)?;
-    let error = Some(AbortOnDropHandle::new(tokio::spawn(read_text(error))));
+    let error = Some(AbortOnDropHandle::new(Task::request("CRI stream", read_text(error)).spawn()));
     Ok(Box::pin(tokio::io::join(Forwarded { data: reader, error, _session: session }, writer)))
 }
 
@@ -74,7 +76,7 @@ async fn connect(url: &str, protocol: &'static str) -> Result<Session> {
         stream.set_nodelay(true).map_err(failed)?;
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
-        let _connection = AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades()));
+        let _connection = AbortOnDropHandle::new(Task::request("CRI stream", connection.with_upgrades()).spawn());
         let request = Request::post(uri.path_and_query().map_or("/", |path| path.as_str()))
             .header(HOST, authority.as_str())
             .header(CONNECTION, "Upgrade")

@@ -14,6 +14,7 @@ use coracle_cri::{
 };
 use coracle_streams::port_forward;
 use coracle_streams::remote::{self, RemoteOptions, RemoteStreams, RemoteUpgrade};
+use coracle_tasks::Task;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -73,7 +74,9 @@ impl Streams {
             let address = listener.local_addr()?;
             Ok::<_, std::io::Error>((
                 address,
-                AbortOnDropHandle::new(tokio::spawn(accept(listener, self.shared.clone()))),
+                AbortOnDropHandle::new(
+                    Task::endless("CRI streaming server", accept(listener, self.shared.clone())).spawn(),
+                ),
             ))
         });
         let (address, _) = listening.await.map_err(|error| Error::Internal(format!("listen for streams: {error}")))?;
@@ -124,7 +127,8 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
             hyper::service::service_fn(move |request| std::future::ready(Ok::<_, Infallible>(shared.respond(request))));
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(HEADER_WAIT_MAX);
-        connections.spawn(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
+        Task::request("CRI stream", builder.serve_connection(TokioIo::new(stream), service).with_upgrades())
+            .spawn_in(&mut connections);
     }
 }
 
@@ -137,11 +141,11 @@ impl Shared {
         let runtime = self.runtime.clone();
         let accepted = match &session {
             Session::PortForward(ports) => port_forward::accept(&mut request, ports).map(|(response, upgrade)| {
-                tokio::spawn(upgrade.serve(dial(runtime, id)));
+                Task::request("CRI stream", upgrade.serve(dial(runtime, id))).spawn();
                 response
             }),
             _ => remote::accept(&mut request, session.options().unwrap_or_default()).map(|(response, upgrade)| {
-                tokio::spawn(run(runtime, id, session, upgrade));
+                Task::request("CRI stream", run(runtime, id, session, upgrade)).spawn();
                 response
             }),
         };
@@ -209,8 +213,9 @@ async fn relay(client: &mut RemoteStreams, command: ExecStreams, detach_on_stdin
         std::future::pending().await
     };
     let (to_stdout, to_stderr) = (client.stdout.take(), client.stderr.take());
-    let mut output =
-        AbortOnDropHandle::new(tokio::spawn(futures::future::join(copy(stdout, to_stdout), copy(stderr, to_stderr))));
+    let mut output = AbortOnDropHandle::new(
+        Task::request("CRI stream", futures::future::join(copy(stdout, to_stdout), copy(stderr, to_stderr))).spawn(),
+    );
     let code = tokio::select! {
         code = exit => code.map_err(|_| Error::Unavailable("the runtime has stopped".to_owned()))??,
         () = input => return Ok(0),

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use coracle_client::{Api, DeleteParams, ListParams};
 use coracle_plugins::dra::{Device, HealthList, VERSIONS, Version, WATCH_HEALTH};
 use coracle_plugins::{Connection, Handler, Plugin, Refused, Status, call_stream, connect};
+use coracle_tasks::warn_limited;
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -191,7 +192,7 @@ impl DraManager {
             tokio::time::sleep(ABSENCE_MAX).await;
             match self.delete_slices(only.as_deref()).await {
                 Ok(()) => return,
-                Err(error) => tracing::debug!(%error, "failed to delete stale ResourceSlices; retrying"),
+                Err(error) => warn_limited!(%error, "failed to delete stale ResourceSlices; retrying"),
             }
         }
     }

@@ -9,6 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use coracle_tasks::spawn_thread;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
@@ -56,7 +57,7 @@ impl LogWriter {
         let lines = Arc::clone(&queue);
         let ended = CancellationToken::new();
         let running = ended.clone().drop_guard();
-        let writer = std::thread::Builder::new().name("audit".to_owned()).spawn(move || {
+        let writer = spawn_thread("audit", move || {
             log.run(&lines);
             drop(running);
         })?;

@@ -13,6 +13,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use coracle_api_access::Attributes;
 use coracle_api_meta::{ObjectExt, Status, UserInfo, Value};
+use coracle_tasks::Task;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::request::Parts;
@@ -307,9 +308,10 @@ impl Drop for CompletionGuard {
         let event = self.ctx.server.audit.write(&self.ctx, Stage::ResponseComplete, self.code);
         if let (Some(event), Ok(runtime)) = (event, tokio::runtime::Handle::try_current()) {
             let ctx = Arc::clone(&self.ctx);
-            runtime.spawn(async move {
+            Task::request("audit event", async move {
                 let _ = ctx.server.audit.deliver(Some(event)).await;
-            });
+            })
+            .spawn_on(&runtime);
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api_meta::Value;
 use coracle_json::json;
+use coracle_tasks::Task;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -41,7 +42,11 @@ impl Webhook {
         let queue = (config.mode == AuditMode::Batch).then(|| {
             let (queue, events) = channel(config.buffer_events_max.max(1));
             let (client, counts) = (Arc::clone(&client), Arc::clone(&counts));
-            sender.spawn(Batches { config: config.clone(), client, counts, closing: closing.clone() }.run(events));
+            Task::finite(
+                "audit webhook",
+                Batches { config: config.clone(), client, counts, closing: closing.clone() }.run(events),
+            )
+            .spawn_tracked(&sender);
             queue
         });
         Ok(Self { mode: config.mode, queue, closing, sender, client, initial_backoff: config.initial_backoff, counts })

@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvr, Status, Value};
+use coracle_tasks::warn_limited;
 use tokio::sync::mpsc;
 
 use crate::bootstrap::{options, target_of};
@@ -46,7 +47,7 @@ pub(crate) async fn record_last_used(server: Weak<Server>, mut receiver: UsageRe
     while let Some(secret) = receiver.recv().await {
         let Some(server) = server.upgrade() else { return };
         if let Err(error) = update_secret(server, &secret).await {
-            tracing::debug!(error = error.message, secret = secret.name(), "failed to record legacy token use");
+            warn_limited!(error = error.message, secret = secret.name(), "failed to record legacy token use");
         }
     }
 }

@@ -18,6 +18,7 @@ use coracle_api_meta::{Status, UserInfo, Value};
 use coracle_pki::{BootstrapToken, CertificateInfo, Jwt, LEGACY_ISSUER};
 use coracle_store::{Key, Store};
 use coracle_streams::UpgradeKind;
+use coracle_tasks::Task;
 use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, header};
@@ -212,7 +213,10 @@ impl Authenticator {
                 tokio::time::sleep(ISSUER_INTERVAL).await;
             }
         };
-        *waiting = Some((active, tokio::spawn(stopping.run_until_cancelled_owned(wait)).abort_handle()));
+        *waiting = Some((
+            active,
+            Task::finite("authentication reload", stopping.run_until_cancelled_owned(wait)).spawn().abort_handle(),
+        ));
     }
 
     /// Activates a configuration unless it was superseded. The check is needed because aborting a task is asynchronous.

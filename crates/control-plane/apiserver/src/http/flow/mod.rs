@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use coracle_api_meta::Status;
 use coracle_plan_flow::{Classified, Config, Drops, Flow, Load, Rejected, Request, Ticket, Work};
+use coracle_tasks::Task;
 use http::{HeaderName, HeaderValue, StatusCode, header};
 use tokio::sync::oneshot;
 
@@ -267,7 +268,7 @@ impl FlowController {
         let Some(due) = state.flow.due().filter(|_| !state.timer_armed) else { return };
         state.timer_armed = true;
         let flow_control = Arc::clone(self);
-        tokio::spawn(async move {
+        Task::finite("flow control timer", async move {
             tokio::time::sleep(due.saturating_sub(now) + Duration::from_millis(1)).await;
             let now = flow_control.now();
             let mut guard = flow_control.state();
@@ -276,7 +277,8 @@ impl FlowController {
             state.flow.advance(now, &mut state.dispatched);
             state.notify_dispatched(now);
             flow_control.arm_timer(state, now);
-        });
+        })
+        .spawn();
     }
 
     /// Source: `tooManyRequests` of `k8s.io/apiserver/pkg/server/filters/priority-and-fairness.go`.

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use coracle_bgp::{Action, Config, ConnectionId, Speaker};
+use coracle_tasks::Task;
 use ipnet::IpNet;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -58,7 +59,7 @@ impl Driver {
         Ok(Driver {
             config,
             status,
-            _task: AbortOnDropHandle::new(tokio::spawn(worker.run(listener, events, statuses))),
+            _task: AbortOnDropHandle::new(Task::endless("BGP speaker", worker.run(listener, events, statuses)).spawn()),
         })
     }
 
@@ -161,7 +162,7 @@ impl Worker {
         let (writer, writes) = mpsc::channel(QUEUE_MAX);
         self.writers.insert(id, writer);
         let events = self.sender.clone();
-        self.tasks.spawn(async move {
+        Task::request("BGP connection", async move {
             let result = async {
                 let stream = stream.await?;
                 if outgoing {
@@ -173,7 +174,8 @@ impl Worker {
                 // Fails only when the speaker has stopped.
                 let _ = report(&events, id, Event::Lost(error.to_string())).await;
             }
-        });
+        })
+        .spawn_in(&mut self.tasks);
     }
 
     fn status(&self, now: Instant) -> Status {
