@@ -5,6 +5,8 @@
 //! removes it from the host. Components receive plain structs and clients; none reads flags, environment variables or
 //! files for its configuration. [`standalone`] runs one component alone.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod agent;
 mod cluster;
 mod control_plane;

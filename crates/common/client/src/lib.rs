@@ -4,6 +4,8 @@
 //! server in the same process. Both go through the same authentication, authorization and admission. This crate does
 //! not depend on server internals.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod api;
 mod backoff;
 mod client;

@@ -7,6 +7,8 @@
 //!
 //! [`LeaderElection`] makes sure that only one of several processes runs its controllers.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod cache;
 mod election;
 mod enqueue;

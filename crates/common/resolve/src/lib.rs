@@ -3,6 +3,8 @@
 //! [`lookup`] resolves a host name, reading `/etc/hosts` and `/etc/resolv.conf` on every call, as both change.
 //! [`ResolvConf`] and [`Resolver`] are its parts, which cluster DNS and the kubelet share.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod conf;
 mod resolver;
 #[cfg(test)]

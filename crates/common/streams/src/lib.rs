@@ -5,6 +5,8 @@
 //! with an HTTP upgrade. [`RemoteClient`] is the client, used by the CLI. All peer input is bounded, and malformed
 //! input closes the connection with an error, never a panic. This crate is independent of pods.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod client;
 mod error;
 pub mod port_forward;

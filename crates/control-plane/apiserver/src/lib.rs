@@ -9,6 +9,8 @@
 //! it. State derived from objects (roles, quotas, custom resources) is recomputed when they change, not watched. The
 //! server depends on no other component: it reaches nodes through [`NodeConnector`].
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod access;
 mod admission;
 mod aggregation;

@@ -2,6 +2,8 @@
 //! them. Each client waits for the fsync of its previous write. Prints the write rate, the CPU time and the cost of a
 //! bare one-page fsync.
 
+#![allow(clippy::disallowed_methods)]
+
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

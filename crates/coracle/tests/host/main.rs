@@ -1,5 +1,7 @@
 //! Tests of the binary that need root or other programs.
 
+#![allow(clippy::disallowed_methods)]
+
 mod authentication;
 mod build;
 mod cluster;

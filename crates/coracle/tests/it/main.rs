@@ -1,5 +1,7 @@
 //! Tests of the binary that any user can run: a control plane without a node, and `coracle kubectl`.
 
+#![allow(clippy::disallowed_methods)]
+
 mod bench;
 mod memory;
 #[path = "../no_node/mod.rs"]

@@ -6,6 +6,8 @@
 //!
 //! `class`, `plan`, `table` and `headers` make the decisions and do no IO.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod body;
 mod certificates;
 mod class;

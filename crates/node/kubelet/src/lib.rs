@@ -6,6 +6,8 @@
 //! never polls. A second task sends the pod's status, so that a slow API server delays no container. The runtime is
 //! used only through the CRI traits.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod admission;
 mod api;
 mod cgroups;

@@ -3,6 +3,8 @@
 //! [`call`] and [`Service`] are the two ends of gRPC on Unix sockets. [`Watcher`] finds the plugins in
 //! `plugins_registry` and passes each to the [`Handler`] of its type. Each interface has a module with its messages.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod authority;
 pub mod csi;
 pub mod device;

@@ -1,6 +1,8 @@
 //! Shared test helpers: images built from the host's busybox, a real registry, a real cluster with stock kubectl,
 //! machines made of namespaces, and polling.
 
+#![allow(clippy::disallowed_methods)]
+
 mod cluster;
 mod etcd;
 mod image;

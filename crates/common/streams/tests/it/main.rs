@@ -1,5 +1,7 @@
 //! Remote commands and port-forward over real HTTP upgrades inside one process.
 
+#![allow(clippy::disallowed_methods)]
+
 use std::sync::Arc;
 use std::time::Duration;
 

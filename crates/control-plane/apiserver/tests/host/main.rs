@@ -1,5 +1,7 @@
 //! Tests that need etcd, stock kubectl or root.
 
+#![allow(clippy::disallowed_methods)]
+
 #[path = "../common/mod.rs"]
 mod common;
 mod ha;

@@ -1,5 +1,7 @@
 //! Tests of an API server that runs in this process.
 
+#![allow(clippy::disallowed_methods)]
+
 mod admission;
 mod aggregation;
 mod all_endpoints;

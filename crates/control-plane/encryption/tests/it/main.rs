@@ -1,5 +1,7 @@
 //! Tests of an encrypted store: what reaches the disk and what can be read back.
 
+#![allow(clippy::disallowed_methods)]
+
 use std::path::Path;
 use std::sync::Arc;
 

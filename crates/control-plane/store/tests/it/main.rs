@@ -1,5 +1,7 @@
 //! Runs the generic store suite on the embedded store, and tests its additional guarantees.
 
+#![allow(clippy::disallowed_methods)]
+
 mod damage;
 #[path = "../suite/mod.rs"]
 mod suite;

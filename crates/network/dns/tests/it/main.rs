@@ -1,4 +1,6 @@
 //! Tests of the DNS server on loopback addresses.
 
+#![allow(clippy::disallowed_methods)]
+
 mod answers;
 mod follow;

@@ -1,4 +1,6 @@
 //! Tests in network namespaces. They need root.
 
+#![allow(clippy::disallowed_methods)]
+
 mod floating;
 mod tables;

@@ -1,5 +1,7 @@
 //! Real traffic between network namespaces, in both address families, with a fake API server.
 
+#![allow(clippy::disallowed_methods)]
+
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::sync::Arc;

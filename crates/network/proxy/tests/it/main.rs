@@ -1,5 +1,7 @@
 //! The proxy follows the API: its transactions on the host, and its health check responses.
 
+#![allow(clippy::disallowed_methods)]
+
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;

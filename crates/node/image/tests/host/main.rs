@@ -1,5 +1,7 @@
 //! Tests that need root, a registry or containerd.
 
+#![allow(clippy::disallowed_methods)]
+
 mod compat;
 mod layer;
 mod registry;

@@ -1,5 +1,7 @@
 //! Tests with real containers. They need root.
 
+#![allow(clippy::disallowed_methods)]
+
 mod adoption;
 mod host;
 mod isolation;

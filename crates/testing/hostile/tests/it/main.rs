@@ -1,5 +1,7 @@
 //! Runs every decoder on inputs generated from seeds, checking for panics, invariant violations and slow inputs.
 
+#![allow(clippy::disallowed_methods)]
+
 use std::panic::catch_unwind;
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,7 @@
 //! Uses kube-rs as operators do: a controller with a finalizer, and pod streams. Run `cargo build` first.
 
+#![allow(clippy::disallowed_methods)]
+
 use std::sync::Arc;
 use std::time::Duration;
 
