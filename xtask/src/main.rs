@@ -5,6 +5,7 @@ mod dist;
 mod gen_schema;
 #[cfg(test)]
 mod test_layout;
+mod protobuf;
 mod typed_errors;
 
 use std::path::{Path, PathBuf};
@@ -15,6 +16,8 @@ use clap::Parser;
 enum Task {
     /// Compares `architecture.toml` with the manifests.
     CheckArchitecture,
+    /// Compares our protobuf messages with those in the programs that `scripts/setup` unpacks.
+    CheckProtobuf,
     /// Builds a tarball and a Debian package of the static binary.
     Dist(dist::Options),
     /// Writes the table of the built-in kinds (`crates/api/schema/data/builtin.txt`).
@@ -31,7 +34,22 @@ enum Task {
 fn main() -> anyhow::Result<()> {
     match Task::parse() {
         Task::CheckArchitecture => architecture::check(Path::new(".")),
+        Task::CheckProtobuf => protobuf::check(Path::new(".")),
         Task::Dist(options) => dist::run(&options),
         Task::GenSchema { inputs, out } => gen_schema::run(&inputs, &out),
     }
+}
+
+/// Returns the Rust sources below `dir`.
+fn rust_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            files.extend(rust_files(&path)?);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            files.push(path);
+        }
+    }
+    Ok(files)
 }
