@@ -95,3 +95,32 @@ fn cluster_role_binding(name: &str, role: &str, group: &str) -> Value {
         "roleRef": {"apiGroup": RBAC, "kind": "ClusterRole", "name": role},
         "subjects": [{"apiGroup": RBAC, "kind": "Group", "name": group}]})
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn workers_are_restricted_before_they_get_any_right() {
+        let objects = workers();
+        let kinds: Vec<&str> = objects.iter().filter_map(|object| object["kind"].as_str()).collect();
+        assert_eq!(kinds[..2], ["ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"]);
+    }
+
+    #[test]
+    fn no_role_reaches_secrets_or_arbitrary_config_maps() {
+        let objects = [workers(), local_agent().to_vec()].concat();
+        let rules: Vec<&Value> = objects.iter().filter_map(|object| object["rules"].as_array()).flatten().collect();
+        assert!(!rules.is_empty());
+        for rule in rules {
+            let has = |name: &str| {
+                rule["resources"].as_array().into_iter().flatten().any(|resource| resource.as_str() == Some(name))
+            };
+            assert!(!has("secrets") && !has("*"), "{rule}");
+            assert!(
+                !has("configmaps") || rule["resourceNames"].as_array().is_some_and(|names| !names.is_empty()),
+                "{rule}"
+            );
+        }
+    }
+}

@@ -24,7 +24,7 @@ pub(crate) fn import(images: &ImageStore, name: &str) -> Result<()> {
 }
 
 /// Returns the files and the environment with which `binary` runs as `/coracle`.
-fn contents(binary: &Path) -> Result<(Vec<NewFile>, Vec<String>)> {
+pub fn contents(binary: &Path) -> Result<(Vec<NewFile>, Vec<String>)> {
     let file = |path: &Path, content| NewFile {
         path: path.to_string_lossy().trim_start_matches('/').to_owned(),
         content,
@@ -76,38 +76,4 @@ fn shared_libraries(loader: &Path, binary: &Path) -> Result<BTreeSet<PathBuf>> {
     // `libc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x00007f5e2a200000)`
     let path = |line: &str| Some(PathBuf::from(line.split_once(" => ")?.1.rsplit_once(" (")?.0));
     Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(path).collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Unpacks the image of `binary` and runs its program in a chroot.
-    fn run_in_image(binary: &str, arguments: &[&str]) -> (usize, String) {
-        let (files, env) = contents(Path::new(binary)).expect("image contents");
-        let root = tempfile::tempdir().expect("temporary directory");
-        for file in &files {
-            let NewContent::CopyOf(source) = &file.content else { panic!("unexpected entry {file:?}") };
-            // In a child process, so that no fork of this one holds the program open for writing.
-            let status = Command::new("install").arg("-D").arg(source).arg(root.path().join(&file.path)).status();
-            assert!(status.expect("run install").success());
-        }
-        let mut command = Command::new("env");
-        command.args(env).arg("/usr/sbin/chroot").arg(root.path()).arg("/coracle").args(arguments);
-        let output = command.output().expect("run chroot");
-        (files.len(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
-    }
-
-    #[test]
-    fn dynamically_linked_binary_runs_in_the_image() {
-        let (files, output) = run_in_image("/bin/bash", &["-c", "echo hello"]);
-        assert!(files > 2, "bash needs a loader and libraries");
-        assert_eq!(output, "hello\n");
-    }
-
-    #[test]
-    fn static_binary_is_the_only_file() {
-        let (files, env) = contents(Path::new("/bin/busybox")).expect("image contents");
-        assert_eq!((files.len(), env.len()), (1, 0));
-    }
 }

@@ -1,6 +1,6 @@
 //! `up --demo`: builds an image from this binary, deploys it behind a Service, and calls it by DNS name.
 
-mod image;
+pub mod image;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};

@@ -137,3 +137,56 @@ impl Shared {
         EtcdLocation { servers, prefix, ca_file, cert_file, key_file, encryption_provider_config: None }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use coracle_bootstrap::{ClusterSettings, FORMAT_VERSION};
+
+    use super::*;
+
+    fn upload(names: &[&str]) -> Shared {
+        Shared {
+            files: names.iter().map(|name| ((*name).to_owned(), "content".to_owned())).collect(),
+            init: InitSettings::default(),
+            port: 6443,
+            is_stacked: false,
+            etcd_servers: vec!["https://etcd".to_owned()],
+            etcd_prefix: "/prefix".to_owned(),
+            has_encryption_config: false,
+        }
+    }
+
+    #[test]
+    fn stores_only_known_files_of_a_complete_upload() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let data_dir = DataDir::new(dir.path());
+        assert!(
+            upload(&CLUSTER_FILES[1..]).store(&data_dir).is_err_and(|error| error.to_string().contains("incomplete"))
+        );
+        assert!(!data_dir.pki("").exists());
+        let shared = upload(&[&CLUSTER_FILES[..], &["external-etcd-ca.crt", "unknown", "../outside"]].concat());
+        shared.store(&data_dir)?;
+        assert_eq!(data_dir.pki("").read_dir()?.count(), CLUSTER_FILES.len() + 1);
+        assert!(!dir.path().join("outside").exists());
+        let location = shared.external_location(&data_dir);
+        assert_eq!((location.ca_file, location.cert_file), (Some(data_dir.pki("external-etcd-ca.crt")), None));
+        Ok(())
+    }
+
+    #[test]
+    fn a_cluster_on_the_embedded_store_has_nothing_to_share() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let data_dir = DataDir::new(dir.path());
+        let settings = ClusterSettings {
+            format_version: FORMAT_VERSION,
+            init: Some(InitSettings::default()),
+            ..ClusterSettings::default()
+        };
+        coracle_bootstrap::save_settings(&data_dir, &settings)?;
+        assert!(
+            Shared::collect(&data_dir)
+                .is_err_and(|error| error.to_string().contains("further control planes need etcd"))
+        );
+        Ok(())
+    }
+}

@@ -226,3 +226,52 @@ async fn probe_member(members: Members, member: Member) -> EtcdMember {
     let (version, size_bytes) = status.ok().map(|status| (status.version, status.db_size)).unzip();
     EtcdMember { name: member.name, id: format!("{:x}", member.id), url, role, version, size_bytes, errors }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_each_problem_and_nothing_else() {
+        let now = Timestamp::UNIX_EPOCH + Duration::from_secs(60);
+        let status = |healthy: bool| Status {
+            nodes: vec![NodeStatus {
+                name: "a".to_owned(),
+                ready: healthy,
+                control_plane: true,
+                address: None,
+                coracle_version: None,
+            }],
+            api_servers: vec![ServerStatus { url: "https://a".to_owned(), ready: healthy }],
+            leaders: vec![Leader {
+                lease: "kube-scheduler".to_owned(),
+                holder: if healthy { "a" } else { "" }.to_owned(),
+                renewed: None,
+            }],
+            certificates: vec![Certificate {
+                name: "ca".to_owned(),
+                expires: Some(now + Duration::from_secs(healthy.into())),
+            }],
+            ..Status::default()
+        };
+        assert_eq!(status(true).find_problems(now), [""; 0]);
+        let expected = [
+            "node a is not Ready",
+            "API server https://a is not ready",
+            "kube-scheduler has no leader",
+            "certificate ca has expired or is damaged",
+        ];
+        assert_eq!(status(false).find_problems(now), expected);
+    }
+
+    #[test]
+    fn a_leader_is_the_node_in_the_identity() {
+        let holder = |name: &str, identity: &str| {
+            let lease = coracle_json::json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name}, "spec": {"holderIdentity": identity}});
+            leader(&Lease::from_value(&lease).expect("Lease")).map(|leader| leader.holder)
+        };
+        assert_eq!(holder("kube-scheduler", "a_1234").as_deref(), Some("a"));
+        assert_eq!(holder("kube-scheduler", "").as_deref(), Some(""));
+        assert_eq!(holder("an-operator", "a_1234"), None);
+    }
+}

@@ -156,3 +156,32 @@ pub async fn fetch_network(bootstrap: &Client, discovery: &Discovery) -> Result<
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_started_worker_of_that_name_is_a_member() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let data_dir = DataDir::new(dir.path());
+        assert!(!is_member(&data_dir, None)?, "an empty directory");
+        let check = |server: Option<&str>, begun, name| {
+            let settings = ClusterSettings {
+                format_version: FORMAT_VERSION,
+                node_name: "a".to_owned(),
+                server: server.map(str::to_owned),
+                begun,
+                ..ClusterSettings::default()
+            };
+            coracle_bootstrap::save_settings(&data_dir, &settings)?;
+            is_member(&data_dir, name)
+        };
+        let server = Some("https://192.0.2.1:6443");
+        assert!(check(server, true, None)? && check(server, true, Some("a"))?);
+        assert!(!check(server, false, Some("b"))?, "an interrupted join may be repeated under another name");
+        assert!(check(server, true, Some("b")).is_err_and(|error| error.to_string().contains("is named a, not b")));
+        assert!(check(None, true, None).is_err_and(|error| error.to_string().contains("holds a control plane")));
+        Ok(())
+    }
+}

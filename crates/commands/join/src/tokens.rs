@@ -114,3 +114,26 @@ fn parse(secret: &Secret) -> Option<TokenInfo> {
         description: field("description").unwrap_or_default(),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use coracle_api_types::k8s_openapi::ByteString;
+
+    use super::*;
+
+    #[test]
+    fn an_unreadable_expiration_is_in_the_past() {
+        let parsed = |fields: &[(&str, &str)]| {
+            let data = fields.iter().map(|(key, value)| ((*key).to_owned(), ByteString(value.as_bytes().to_vec())));
+            parse(&Secret { data: Some(data.collect()), ..Secret::default() }).map(|info| info.expires)
+        };
+        let (id, secret) = (("token-id", "abcdef"), ("token-secret", "0123456789abcdef"));
+        assert_eq!(parsed(&[id]), None);
+        assert_eq!(parsed(&[id, secret]), Some(None));
+        assert_eq!(
+            parsed(&[id, secret, ("expiration", "1970-01-01T00:01:00Z")]),
+            Some(Timestamp::from_second(60).ok())
+        );
+        assert_eq!(parsed(&[id, secret, ("expiration", "soon")]), Some(Some(Timestamp::UNIX_EPOCH)));
+    }
+}

@@ -139,3 +139,57 @@ async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> Result<T> {
     stream.take(MESSAGE_BYTES_MAX).read_to_end(&mut bytes).await?;
     Ok(coracle_json::from_slice(&bytes)?)
 }
+
+#[cfg(test)]
+mod tests {
+    use coracle_bootstrap::{ClusterSettings, FORMAT_VERSION, InitSettings};
+
+    use super::*;
+
+    #[test]
+    fn requests_keep_their_wire_format() -> Result<()> {
+        for (request, expected) in [
+            (Request::List, r#""list""#),
+            (Request::Add { name: None }, r#"{"add":{"name":null}}"#),
+            (Request::Remove { name: "a".to_owned(), force: true }, r#"{"remove":{"name":"a","force":true}}"#),
+        ] {
+            assert_eq!(coracle_json::to_string(&request)?, expected);
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_message_has_a_size_limit() -> Result<()> {
+        for (length, is_accepted) in [(1 << 19, true), (1 << 20, false)] {
+            let (mut sender, mut receiver) = UnixStream::pair()?;
+            let text = "x".repeat(length);
+            let (_, received) =
+                tokio::join!(send(&mut sender, &text), async move { receive::<String>(&mut receiver).await });
+            assert_eq!(received.is_ok(), is_accepted);
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn explains_why_there_is_no_socket() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let data_dir = DataDir::new(dir.path());
+        let instance = coracle_instance::instance_name(dir.path());
+        let plain = ClusterSettings {
+            format_version: FORMAT_VERSION,
+            instance,
+            root: dir.path().to_owned(),
+            ..ClusterSettings::default()
+        };
+        for (settings, expected) in [
+            (plain.clone(), "start it with `coracle up --nodes 2`"),
+            (ClusterSettings { init: Some(InitSettings::default()), ..plain.clone() }, "coracle token create"),
+            (ClusterSettings { local_nodes_cidr: Some("10.243.0.0/24".to_owned()), ..plain }, "is not running"),
+        ] {
+            coracle_bootstrap::save_settings(&data_dir, &settings)?;
+            let error = call(&data_dir, &Request::List).await.expect_err(expected).to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+        Ok(())
+    }
+}

@@ -68,3 +68,39 @@ impl NodeDir {
         Ok(coracle_host::fs::remove_all(self.data_dir.root())?)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(cluster: &DataDir) -> Result<Vec<String>> {
+        Ok(NodeDir::list(cluster)?.into_iter().map(|node| node.name).collect())
+    }
+
+    #[test]
+    fn lists_nodes_by_address_until_they_are_removed() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let cluster = DataDir::new(dir.path());
+        let a = NodeDir::create(&cluster, "a", [10, 243, 0, 10].into())?;
+        let b = NodeDir::create(&cluster, "b", [10, 243, 0, 9].into())?;
+        std::fs::create_dir(cluster.local_nodes().join("not-a-node"))?;
+        assert_eq!(names(&cluster)?, ["b", "a"]);
+        assert_ne!(a.instance, b.instance);
+        assert_eq!(coracle_instance::names::cluster_of(&a.data_dir), Some(cluster.clone()));
+        std::fs::create_dir_all(b.data_dir.volumes().join("pvc-1"))?;
+        assert!(b.has_volumes() && !a.has_volumes());
+        b.remove()?;
+        assert_eq!(names(&cluster)?, ["a"]);
+        Ok(())
+    }
+
+    #[test]
+    fn a_damaged_record_is_an_error_and_not_a_missing_node() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let cluster = DataDir::new(dir.path());
+        let node = NodeDir::create(&cluster, "a", [10, 243, 0, 2].into())?;
+        std::fs::write(node.data_dir.root().join(LOCAL_NODE_FILE), "{")?;
+        assert!(names(&cluster).is_err_and(|error| error.to_string().contains("restore it, or delete its directory")));
+        Ok(())
+    }
+}

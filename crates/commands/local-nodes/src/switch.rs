@@ -213,4 +213,21 @@ mod tests {
         assert_eq!(first(&["10.201.7.0/24"], &["10.243.0.0/24"]).as_deref(), Some("[10.243.2.0/24, 10.202.0.0/16]"));
         assert_eq!(first(&[], &["10.192.0.0/10"]), None);
     }
+
+    #[test]
+    fn the_bridge_has_ipv6_only_if_the_cluster_has() -> Result<()> {
+        let (bridge, ipv4, ipv6) = ("10.243.2.0/24".parse()?, "10.202.0.0/16".parse()?, "fd00:10:244::/48".parse()?);
+        assert_eq!(ipv6_cidr(bridge, &[ipv4]), None);
+        assert_eq!(ipv6_cidr(bridge, &[ipv4, ipv6]), Some("fd00:10:243:2::/64".parse()?));
+        assert_eq!(to_ipv6("10.243.2.17".parse()?).to_string(), "fd00:10:243:2::11");
+        Ok(())
+    }
+
+    #[test]
+    fn the_bridge_has_a_valid_name_of_its_own() {
+        for instance in ["coracle", "coracle-01234567"] {
+            let (nodes, pods) = (network_config(instance), HostNames::of(instance).network_config());
+            assert!(nodes.bridge.len() <= 15 && nodes.bridge != pods.bridge && nodes.table != pods.table, "{instance}");
+        }
+    }
 }

@@ -278,3 +278,65 @@ fn pod_ips(pod: &Pod) -> Vec<IpAddr> {
 fn cluster_ips(service: &Service) -> Vec<IpAddr> {
     service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten()).filter_map(|ip| ip.parse().ok()).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    fn pod(name: &str, ip: &str, phase: &str) -> Pod {
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "default"},
+    "spec": {"nodeName": "n", "containers": []}, "status": {"phase": phase, "podIPs": [{"ip": ip}]}});
+        Pod::from_value(&pod).expect("Pod")
+    }
+
+    /// Returns the result of a connection from a pod to `to`, on one node whose policy isolates all pods in one direction.
+    fn result(to: &str, isolated: Option<&str>) -> Result<(String, bool)> {
+        let pods = [
+            pod("a", "10.244.0.2", "Running"),
+            pod("b", "10.244.0.3", "Running"),
+            pod("done", "10.244.0.4", "Succeeded"),
+        ];
+        let policy = |direction| {
+            NetworkPolicy::from_value(&json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+    "metadata": {"name": "deny", "namespace": "default"}, "spec": {"podSelector": {}, "policyTypes": [direction]}}))
+        };
+        let settings = ClusterSettings {
+            pod_cidr: "10.244.0.0/24".to_owned(),
+            service_cidr: "10.96.0.0/16".to_owned(),
+            ..ClusterSettings::default()
+        };
+        let request =
+            Request { from: Name::default(), to: Target::Address(to.parse()?), protocol: Proto::Tcp, port: 80 };
+        let tracer = Tracer {
+            request: &request,
+            settings: &settings,
+            source: &pods[0],
+            pods: &pods,
+            nodes: Vec::new(),
+            services: Vec::new(),
+            slices: Vec::new(),
+            policies: isolated.map(policy).into_iter().collect::<Result<_, _>>()?,
+            namespaces: Vec::new(),
+            installed: None,
+        };
+        let mut trace = Trace::default();
+        tracer.follow("10.244.0.2".parse()?, SocketAddr::new(to.parse()?, 80), &mut trace)?;
+        Ok((trace.lines.pop().unwrap_or_default(), trace.is_blocked))
+    }
+
+    #[test]
+    fn names_the_policies_that_drop_a_connection() -> Result<()> {
+        for (to, isolated, expected) in [
+            ("10.244.0.3", None, "delivered"),
+            ("10.244.0.3", Some("Ingress"), "dropped on node n by the ingress policies"),
+            ("10.244.0.3", Some("Egress"), "dropped on node n by the egress policies"),
+            ("10.244.0.2", Some("Egress"), "delivered"),
+            ("10.244.0.4", Some("Ingress"), "allowed as far as the node; what follows is up to the host"),
+        ] {
+            assert_eq!(result(to, isolated)?, (format!("Result:   {expected}"), expected.starts_with("dropped")));
+        }
+        Ok(())
+    }
+}

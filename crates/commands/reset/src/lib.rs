@@ -184,3 +184,25 @@ fn remove_data(data_dir: &DataDir) -> Vec<String> {
 fn remove_path(path: &std::path::Path) -> Option<String> {
     coracle_host::fs::remove_all(path).err().map(|error| error.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removes_the_directory_unless_it_holds_files_of_the_user() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        for has_notes in [false, true] {
+            let data_dir = DataDir::new(&dir.path().join(has_notes.to_string()));
+            std::fs::create_dir_all(data_dir.store())?;
+            std::fs::write(data_dir.settings(), "")?;
+            if has_notes {
+                std::fs::write(data_dir.root().join("notes.txt"), "")?;
+            }
+            assert_eq!(remove_data(&data_dir), [""; 0]);
+            assert!(!data_dir.store().exists() && !data_dir.settings().exists());
+            assert_eq!((data_dir.root().exists(), data_dir.root().join("notes.txt").exists()), (has_notes, has_notes));
+        }
+        Ok(())
+    }
+}

@@ -276,3 +276,55 @@ fn etcd_options(location: &EtcdLocation, cluster_key: &str, encryption: Arc<Encr
         ..EtcdOptions::new(location.servers.clone())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn flags(server: &str, prefix: Option<&str>) -> StorageOptions {
+        StorageOptions {
+            servers: vec![server.to_owned()],
+            prefix: prefix.map(str::to_owned),
+            ..StorageOptions::default()
+        }
+    }
+
+    #[test]
+    fn flags_replace_the_stored_servers_and_keep_the_prefix() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let data_dir = DataDir::new(dir.path());
+        let location = |options: StorageOptions| options.location(&data_dir)?.context("embedded");
+        assert!(StorageOptions::default().location(&data_dir)?.is_none());
+        assert_eq!(location(flags("http://a", None))?.prefix, EtcdOptions::DEFAULT_PREFIX);
+        location(flags("http://a", Some("/own")))?.save(&data_dir)?;
+        for (options, server, prefix) in [
+            (StorageOptions::default(), "http://a", "/own"),
+            (flags("http://b", None), "http://b", "/own"),
+            (flags("http://b", Some("/other")), "http://b", "/other"),
+        ] {
+            let found = location(options)?;
+            assert_eq!((found.servers.concat().as_str(), found.prefix.as_str()), (server, prefix));
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn etcd_does_not_silently_replace_an_embedded_store() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let (data_dir, settings) = (DataDir::new(dir.path()), ClusterSettings::default());
+        let refusal = |storage: &StorageOptions, accept_data_loss| {
+            check(&data_dir, &settings, storage, accept_data_loss)
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default()
+        };
+        let etcd = flags("http://a", None);
+        assert_eq!(refusal(&etcd, false), "");
+        assert!(refusal(&etcd, true).contains("--accept-data-loss is only for the embedded store"));
+        std::fs::create_dir_all(data_dir.store())?;
+        Embedded::open(&data_dir.store(), Options::default())?.close().await;
+        assert!(refusal(&etcd, false).contains("coracle move-to-etcd"));
+        assert_eq!(refusal(&StorageOptions::default(), true), "");
+        Ok(())
+    }
+}

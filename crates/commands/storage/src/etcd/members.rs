@@ -131,3 +131,21 @@ fn initial_cluster(members: &[Member], own: &StackedMember) -> String {
     };
     entries.map(entry).collect::<Vec<_>>().join(",")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_the_other_members_by_their_ids() {
+        let own = StackedMember {
+            name: "new".to_owned(),
+            address: [192, 0, 2, 2].into(),
+            binary: "etcd".into(),
+            others: Vec::new(),
+        };
+        let member = |id, url: String| Member { id, peer_urls: vec![url], ..Member::default() };
+        let members = [member(0xab, "https://192.0.2.1:2380".to_owned()), member(0xcd, own.peer_url())];
+        assert_eq!(initial_cluster(&members, &own), "ab=https://192.0.2.1:2380,new=https://192.0.2.2:2380");
+    }
+}

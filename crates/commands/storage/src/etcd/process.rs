@@ -276,4 +276,18 @@ mod tests {
         assert!(parse_version("etcd Version: 3.10.0-rc.1") > Some(VERSION_MIN));
         assert_eq!(parse_version("true (GNU coreutils) 9.1"), None);
     }
+
+    fn member(others: &[&str]) -> StackedMember {
+        let others = others.iter().map(ToString::to_string).collect();
+        StackedMember { name: "a".to_owned(), address: [192, 0, 2, 1].into(), binary: "/usr/bin/etcd".into(), others }
+    }
+
+    #[test]
+    fn only_a_member_without_others_creates_a_cluster() {
+        let flags = |others: &[&str]| arguments(&DataDir::new(Path::new("/data")), &member(others), None);
+        let has = |others: &[&str], flag: &str| flags(others).contains(&flag.to_owned());
+        assert!(has(&[], "--initial-cluster-state=new") && has(&[], "--initial-cluster=a=https://192.0.2.1:2380"));
+        assert!(has(&["https://192.0.2.2:2379"], "--initial-cluster-state=existing"));
+        assert!(has(&[], "--client-cert-auth") && has(&[], "--peer-client-cert-auth"));
+    }
 }

@@ -6,7 +6,7 @@ use coracle_pki::CertificateInfo;
 use coracle_tls::Verifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{CertificateError, ClientConfig};
 
 use super::{Destination, Dialers, Identity, Trust};

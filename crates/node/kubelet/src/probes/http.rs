@@ -9,7 +9,7 @@ use coracle_tls::{Trust, Verifier};
 use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction};
-use rustls::pki_types::{PrivateKeyDer, ServerName};
+use rustls::pki_types::ServerName;
 
 use super::{port_number, tcp};
 
@@ -168,6 +168,7 @@ mod tests {
     use hyper::body::Incoming;
 
     use rustls::pki_types::pem::PemObject;
+    use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
     use super::*;
 
