@@ -3,9 +3,9 @@
 mod architecture;
 mod dist;
 mod gen_schema;
+mod protobuf;
 #[cfg(test)]
 mod test_layout;
-mod protobuf;
 mod typed_errors;
 
 use std::path::{Path, PathBuf};

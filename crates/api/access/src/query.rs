@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use coracle_api_meta::Status;
+
 /// Query parameters in their original order.
 #[derive(Debug, Clone, Default)]
 pub struct Query(Vec<(String, String)>);
@@ -51,15 +53,15 @@ impl Query {
     }
 
     /// Parses an integer parameter, with the error message of Go's `strconv.ParseInt`.
-    pub fn integer(&self, key: &str) -> Result<i64, String> {
+    pub fn integer(&self, key: &str) -> Result<i64, Status> {
         let text = self.get(key);
         text.parse::<i64>().map_err(|error| {
             use std::num::IntErrorKind::{NegOverflow, PosOverflow};
             let range = matches!(error.kind(), PosOverflow | NegOverflow);
-            format!(
+            Status::bad_request(format!(
                 "strconv.ParseInt: parsing {text:?}: {}",
                 if range { "value out of range" } else { "invalid syntax" }
-            )
+            ))
         })
     }
 }

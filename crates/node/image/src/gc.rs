@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_host::{Context, fs as host_fs};
+use coracle_tasks::locked;
 
 use crate::index::not_found;
 use crate::locks::{Key, Locks};
-use crate::store::{lock, to_json};
+use crate::store::to_json;
 use crate::{Digest, Error, ImageRecord, ImageStore, Result};
 
 /// How long a partial download is kept for resuming.
@@ -180,7 +181,7 @@ impl ImageStore {
     #[must_use]
     pub fn usage(&self) -> (u64, u64) {
         let (mut bytes, mut inodes) = host_fs::disk_usage(&self.dir().join("blobs"));
-        let mut measured = lock(&self.inner.measured);
+        let mut measured = locked(&self.inner.measured);
         let mut current = BTreeMap::new();
         for entry in std::fs::read_dir(self.dir().join("layers")).into_iter().flatten().flatten() {
             let name = entry.file_name();

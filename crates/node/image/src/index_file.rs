@@ -10,10 +10,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_host::{Context, fs as host_fs};
+use coracle_tasks::locked;
 use serde::Deserialize;
 
 use crate::index::{Index, LAYOUT_VERSION};
-use crate::store::{lock, to_json};
+use crate::store::to_json;
 use crate::{Error, ImageStore, Result};
 
 const INDEX_FILE: &str = "index.json";
@@ -87,13 +88,13 @@ impl ImageStore {
     /// because the store works without either.
     pub(crate) fn repair_index(&self) {
         let (path, copy) = (self.dir().join(INDEX_FILE), self.dir().join(COPY_FILE));
-        if !lock(&self.inner.index).is_damaged && std::fs::read(&path).ok() == std::fs::read(&copy).ok() {
+        if !locked(&self.inner.index).is_damaged && std::fs::read(&path).ok() == std::fs::read(&copy).ok() {
             return;
         }
         let repair = || {
             let _lock = self.lock_index()?;
             let index = self.current_index()?;
-            if lock(&self.inner.index).is_damaged {
+            if locked(&self.inner.index).is_damaged {
                 // It is kept only for diagnosis.
                 std::fs::copy(&path, self.dir().join(DAMAGED_FILE)).ok();
             }

@@ -8,9 +8,10 @@ use std::io::Read;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use coracle_host::{Context, fs as host_fs};
+use coracle_tasks::locked;
 
 use crate::digest::{Hasher, Hashing};
 use crate::index::{add_names, not_found};
@@ -83,10 +84,6 @@ impl Drop for Temporary {
     }
 }
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 pub(crate) fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>> {
     coracle_json::to_vec(value).map_err(|error| Error::Corrupt(format!("encode an image document: {error}")))
 }
@@ -140,7 +137,7 @@ impl ImageStore {
     /// Returns the bytes that the unpacked layers of an image use, the lowest first.
     #[must_use]
     pub fn layer_sizes(&self, image: &ImageRecord) -> Vec<u64> {
-        let mut measured = lock(&self.inner.measured);
+        let mut measured = locked(&self.inner.measured);
         let size =
             |id: &Digest| measured.entry(id.hex().into()).or_insert_with(|| host_fs::disk_usage(&self.layer_dir(id))).0;
         image.layers.iter().map(size).collect()

@@ -4,12 +4,13 @@
 //! watch-based manager.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::{Api, Client, Informer, ListParams};
+use coracle_tasks::locked;
 use tokio_util::sync::CancellationToken;
 
 use crate::source::Workers;
@@ -30,10 +31,6 @@ struct Entry<K> {
     /// The UIDs of the pods that use the object.
     users: Arc<Mutex<BTreeSet<String>>>,
     stop: CancellationToken,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<K: Object> ObjectCache<K> {

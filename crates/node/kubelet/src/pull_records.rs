@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use coracle_api_types::Object;
 use coracle_cri::{AuthConfig, Image};
 use coracle_host::fs::replace;
 use coracle_keyring::{Credentials, repository};
+use coracle_tasks::locked;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -185,10 +186,6 @@ fn read<T: DeserializeOwned + Default>(path: &Path) -> Option<T> {
     coracle_json::from_slice(&text)
         .inspect_err(|error| tracing::warn!(%error, path = %path.display(), "ignoring damaged image pull records"))
         .ok()
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether two references name the same version of an image.

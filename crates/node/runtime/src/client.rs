@@ -4,11 +4,12 @@ use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coracle_cri::{Error, Result};
 use coracle_host::unix;
+use coracle_tasks::locked;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
@@ -55,7 +56,7 @@ impl ShimClient {
         let socket = AsyncFd::with_interest(socket, interest).map_err(|error| internal(&error))?;
         let socket = Arc::new(socket);
         let shared = Arc::new(Shared::default());
-        *lock(&shared.waiting) = Some(HashMap::new());
+        *locked(&shared.waiting) = Some(HashMap::new());
         let reader = coracle_tasks::Task::finite("shim reader", read(socket.clone(), shared.clone(), events)).spawn();
         Ok(Self { socket, shared, next: AtomicU64::new(1), reader })
     }
@@ -75,13 +76,13 @@ impl ShimClient {
         let id = self.next_number();
         let lost = || Error::Unavailable("the sandbox shim has exited".into());
         let (sender, receiver) = oneshot::channel();
-        lock(&self.shared.waiting).as_mut().ok_or_else(lost)?.insert(id, sender);
+        locked(&self.shared.waiting).as_mut().ok_or_else(lost)?.insert(id, sender);
         let bytes = coracle_json::to_vec(&Request { id, call }).map_err(|error| Error::Internal(error.to_string()))?;
         if bytes.len() > unix::MESSAGE_BYTES_MAX {
             return Err(Error::InvalidArgument("argument list too long".into()));
         }
         if let Err(error) = self.send(&bytes, files).await {
-            if let Some(waiting) = lock(&self.shared.waiting).as_mut() {
+            if let Some(waiting) = locked(&self.shared.waiting).as_mut() {
                 waiting.remove(&id);
             }
             return Err(error);
@@ -105,12 +106,12 @@ impl ShimClient {
     pub fn expect_exec(&self) -> (u64, oneshot::Receiver<i32>) {
         let id = self.next_number();
         let (sender, receiver) = oneshot::channel();
-        lock(&self.shared.execs).insert(id, sender);
+        locked(&self.shared.execs).insert(id, sender);
         (id, receiver)
     }
 
     pub fn forget_exec(&self, id: u64) {
-        lock(&self.shared.execs).remove(&id);
+        locked(&self.shared.execs).remove(&id);
     }
 
     /// Includes the PID, so that IDs differ from those an earlier runtime process used with the same shim.
@@ -135,10 +136,6 @@ pub(crate) fn into_result(response: Response) -> Result<()> {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 async fn read(socket: Arc<AsyncFd<OwnedFd>>, shared: Arc<Shared>, events: mpsc::UnboundedSender<ShimEvent>) {
     loop {
         let received = socket.async_io(Interest::READABLE, |socket| {
@@ -147,7 +144,7 @@ async fn read(socket: Arc<AsyncFd<OwnedFd>>, shared: Arc<Shared>, events: mpsc::
         let Ok(Some(message)) = received.await else { break };
         match coracle_json::from_slice(&message.bytes) {
             Ok(ShimMessage::Response { id, response }) => {
-                let waiting = lock(&shared.waiting).as_mut().and_then(|waiting| waiting.remove(&id));
+                let waiting = locked(&shared.waiting).as_mut().and_then(|waiting| waiting.remove(&id));
                 if let Some(sender) = waiting {
                     sender.send((response, message.descriptors)).ok();
                 }
@@ -156,7 +153,7 @@ async fn read(socket: Arc<AsyncFd<OwnedFd>>, shared: Arc<Shared>, events: mpsc::
                 events.send(ShimEvent::Exited { container, state }).ok();
             }
             Ok(ShimMessage::ExecExited { exec, code }) => {
-                if let Some(sender) = lock(&shared.execs).remove(&exec) {
+                if let Some(sender) = locked(&shared.execs).remove(&exec) {
                     sender.send(code).ok();
                 }
             }
@@ -164,7 +161,7 @@ async fn read(socket: Arc<AsyncFd<OwnedFd>>, shared: Arc<Shared>, events: mpsc::
         }
     }
     // Dropping the senders fails all pending requests.
-    lock(&shared.waiting).take();
-    lock(&shared.execs).clear();
+    locked(&shared.waiting).take();
+    locked(&shared.execs).clear();
     events.send(ShimEvent::Lost).ok();
 }

@@ -2,11 +2,11 @@
 
 use std::fs::File;
 use std::io::IsTerminal as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
+use coracle_files::{Durability, Replace};
 use coracle_image::{Digest, ImageRecord, Reference};
 use coracle_location::ClusterLocation;
 
@@ -73,9 +73,7 @@ pub(super) fn write_file(path: &Path, write: impl FnOnce(&File) -> Result<()>) -
     }
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let temporary = path.with_file_name(format!(".coracle-{}", uuid::Uuid::new_v4()));
-    let file = File::options().write(true).create_new(true).mode(0o600).open(&temporary).with_context(action)?;
-    let result = write(&file).and_then(|()| Ok(std::fs::rename(&temporary, &path)?));
-    result.inspect_err(|_| drop(std::fs::remove_file(&temporary))).with_context(action)
+    Replace::new(&path, Durability::Cached).via(temporary).mode(0o600).write_with(write).map(drop).with_context(action)
 }
 
 /// Where images are loaded from.

@@ -115,7 +115,7 @@ pub(crate) fn number(query: &Query, key: &str) -> Result<Option<i64>, Status> {
     if !query.has(key) {
         return Ok(None);
     }
-    query.integer(key).map(Some).map_err(Status::bad_request)
+    query.integer(key).map(Some)
 }
 
 #[cfg(test)]
