@@ -411,6 +411,12 @@ pub struct PodNetworkRequest {
     /// The pod's annotations, among them its bandwidth limits.
     #[serde(default)]
     pub annotations: BTreeMap<String, String>,
+    /// The pod's cgroup; empty if unknown.
+    #[serde(default)]
+    pub cgroup_parent: String,
+    /// The pod's resolver configuration.
+    #[serde(default)]
+    pub dns_config: Option<DnsConfig>,
 }
 
 /// The result of connecting a sandbox to the pod network.

@@ -30,6 +30,12 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether a file, such as a sysctl, is read-only for this process.
+    pub fn is_not_permitted(&self) -> bool {
+        use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+        matches!(self, Error::Io { source, .. } if matches!(source.kind(), PermissionDenied | ReadOnlyFilesystem))
+    }
+
     /// Formats the error and its causes on one line.
     pub fn chain(&self) -> String {
         let mut text = self.to_string();

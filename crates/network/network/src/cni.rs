@@ -3,9 +3,11 @@
 //! [`Plugins`] is a pod network that runs the plugins of a configuration directory. [`plugin`] makes our own pod network
 //! a plugin that another container runtime can run.
 
+mod attachment;
 mod exec;
 mod list;
-pub mod plugin;
+pub mod orphans;
+mod plugin;
 mod runtime;
 mod store;
 

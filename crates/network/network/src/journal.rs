@@ -10,6 +10,7 @@ use coracle_host_net::HostNet;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
+use crate::conntrack::Timeout;
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Journal {
@@ -66,18 +67,17 @@ impl Journal {
         self.save(dir)
     }
 
-    /// Sets a host-wide sysctl if it exists and is lower.
-    pub(crate) async fn raise(
+    /// Sets a timeout to the preferred value if it has the kernel's default.
+    pub(crate) async fn replace_default(
         &mut self,
         host: &dyn HostNet,
         dir: Option<&Path>,
-        key: &str,
-        value: u64,
+        timeout: &Timeout,
     ) -> Result<(), Error> {
-        match host.sysctl(key).await?.and_then(|current| current.parse::<u64>().ok()) {
-            Some(current) if current < value => self.set(host, dir, key, &value.to_string()).await,
-            _ => Ok(()),
+        if host.sysctl(timeout.key).await? != Some(timeout.kernel.to_string()) {
+            return Ok(());
         }
+        self.set(host, dir, timeout.key, &timeout.preferred.to_string()).await
     }
 
     /// Sets a host-wide sysctl, recording its original value first.
@@ -91,9 +91,16 @@ impl Journal {
         match host.sysctl(key).await? {
             Some(current) if current == value => Ok(()),
             Some(current) => {
+                let is_new = !self.sysctls.contains_key(key);
                 self.sysctls.entry(key.to_owned()).or_insert(current);
                 self.save(dir)?;
-                Ok(host.set_sysctl(key, value).await?)
+                let written = host.set_sysctl(key, value).await;
+                // A reset could not write it either.
+                if written.is_err() && is_new {
+                    self.sysctls.remove(key);
+                    self.save(dir)?;
+                }
+                Ok(written?)
             }
             None => Ok(host.set_sysctl(key, value).await?),
         }

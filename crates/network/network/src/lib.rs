@@ -32,6 +32,7 @@
 mod bandwidth;
 pub mod cni;
 mod config;
+pub mod conntrack;
 mod error;
 mod host_ports;
 mod journal;

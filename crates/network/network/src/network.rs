@@ -19,6 +19,7 @@ use ipnet::IpNet;
 
 use crate::bandwidth::Bandwidth;
 use crate::host_ports::{host_ports, is_addressed_to, is_translated_to};
+use crate::conntrack::CLOSE_WAIT;
 use crate::journal::Journal;
 use crate::names::{VETH_PREFIX, pod_mac, veth_name};
 use crate::overlay::names::Names;
@@ -34,10 +35,6 @@ pub(crate) const POD_INTERFACE: &str = "eth0";
 const MTU_DEFAULT: u32 = 1500;
 /// Interval of the periodic check of the rules, in addition to the kernel's notifications.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
-/// With the default of 60 s, a half-closed connection that waits for its response loses its translation.
-const CLOSE_WAIT_TIMEOUT: &str = "net/netfilter/nf_conntrack_tcp_timeout_close_wait";
-/// Source: kube-proxy's `--conntrack-tcp-timeout-close-wait`.
-const CLOSE_WAIT_SECONDS: u64 = 3600;
 /// Interval of the check of the bridge's routes.
 const BRIDGE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -382,7 +379,7 @@ impl Network {
         tables.insert(family, desired);
         // The table has loaded conntrack, and with it this setting. A container may not be allowed to change it.
         let dir = self.config.state_dir.as_deref();
-        if let Err(error) = Journal::load(dir).raise(&*self.host, dir, CLOSE_WAIT_TIMEOUT, CLOSE_WAIT_SECONDS).await {
+        if let Err(error) = Journal::load(dir).replace_default(&*self.host, dir, &CLOSE_WAIT).await {
             tracing::info!(%error, "failed to raise the conntrack timeout of half-closed connections");
         }
         Ok(())

@@ -259,8 +259,8 @@ fn sandbox(command: &str, environment: &Environment, input: &Value) -> Result<Po
             .flatten()
             .map(mapping)
             .collect::<Result<_, _>>()?,
-        ips: Vec::new(),
         annotations,
+        ..PodNetworkRequest::default()
     })
 }
 

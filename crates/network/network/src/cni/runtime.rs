@@ -2,17 +2,19 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use coracle_cri::{NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus};
+use coracle_cri::{DnsConfig, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus};
 use coracle_host_net::Kernel;
 use coracle_json::{Value, json};
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
 
+use super::attachment::{Attachment, SHORT_TIMEOUT};
 use super::exec::{self, Call};
 use super::list::{NetworkList, type_of};
+use super::orphans::Orphans;
 use super::store::Store;
 use super::{POD_ANNOTATIONS, VALID_ATTACHMENTS};
 use crate::Error;
@@ -22,8 +24,6 @@ use crate::network::POD_INTERFACE;
 
 /// How long one plugin may take to attach or detach a pod.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(45);
-/// The same for STATUS, GC, and the DEL that follows a failed ADD.
-const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The kubelet asks ten times a second while the node is not ready.
 const STATUS_LIFETIME: Duration = Duration::from_secs(1);
 /// The burst of a bandwidth limit is the traffic of a tenth of a second, within these bounds.
@@ -51,25 +51,15 @@ pub struct Plugins {
     pod_cidrs: Vec<IpNet>,
     store: Store,
     status: tokio::sync::Mutex<Option<(Instant, Result<(), NotReady>)>>,
-}
-
-/// What a sandbox was attached with. It is detached with the same, even if the configuration has changed since.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Attachment {
-    list: NetworkList,
-    bin_dirs: Vec<PathBuf>,
-    sandbox: PodNetworkRequest,
-    arguments: Value,
-    /// `None` until every plugin has succeeded.
-    result: Option<Value>,
+    orphans: Arc<Orphans>,
 }
 
 impl Plugins {
     /// Attachments are recorded in `state_dir`. The node's `pod_cidrs` are offered to plugins as `ipRanges`, and the first
     /// decides which address of a pod is the primary one.
     pub fn new(config: Config, pod_cidrs: Vec<IpNet>, state_dir: &Path) -> Plugins {
-        Plugins { config, pod_cidrs, store: Store(state_dir.to_owned()), status: tokio::sync::Mutex::default() }
+        let (status, orphans) = (tokio::sync::Mutex::default(), Orphans::new(Store(state_dir.to_owned())));
+        Plugins { config, pod_cidrs, store: Store(state_dir.to_owned()), status, orphans }
     }
 
     async fn check_status(&self) -> Result<(), Error> {
@@ -96,6 +86,12 @@ impl Plugins {
         if !self.pod_cidrs.is_empty() {
             let ranges = self.pod_cidrs.iter().map(|cidr| json!([{"subnet": cidr.to_string()}]));
             arguments["ipRanges"] = json!(ranges.collect::<Vec<_>>());
+        }
+        if !request.cgroup_parent.is_empty() {
+            arguments["cgroupPath"] = json!(request.cgroup_parent);
+        }
+        if let Some(DnsConfig { servers, searches, options }) = &request.dns_config {
+            arguments["dns"] = json!({"servers": servers, "searches": searches, "options": options});
         }
         let Bandwidth { ingress, egress } = Bandwidth::of(&request.annotations)?;
         if ingress.or(egress).is_some() {
@@ -136,40 +132,34 @@ impl Plugins {
         Ok(ips)
     }
 
+    /// Fails only for a sandbox that was attached completely. One whose ADD failed becomes an orphan instead: what broke
+    /// ADD usually breaks DEL too, and must not keep the pod from another attempt.
     async fn detach(&self, id: &str) -> Result<(), Error> {
         let Some(attachment) = self.store.get::<Attachment>(id) else { return self.store.remove(id) };
-        let Attachment { list, arguments, result, .. } = &attachment;
-        let call = attachment.call("DEL", if result.is_some() { ATTACH_TIMEOUT } else { SHORT_TIMEOUT });
-        let previous = result.as_ref().filter(|_| list.is_at_least("0.4.0"));
-        for plugin in list.plugins.iter().rev() {
-            match call.run(&list.input(plugin, arguments, previous)).await {
-                Err(error) if result.is_some() => return Err(error),
-                // What broke ADD usually breaks DEL too, and must not keep the pod from another attempt.
-                Err(error) => tracing::debug!(%error, "failed to clean up after a failed CNI plugin"),
-                Ok(_) => {}
+        match attachment.delete(if attachment.result.is_some() { ATTACH_TIMEOUT } else { SHORT_TIMEOUT }).await {
+            Ok(()) => self.store.remove(id),
+            Err(error) if attachment.result.is_some() => Err(error),
+            Err(error) => {
+                self.orphans.add(&attachment.sandbox, &error);
+                Ok(())
             }
         }
-        self.store.remove(id)
     }
 
+    /// Runs every plugin, and returns the first error.
     async fn collect_garbage(&self, live: &[PodNetworkRequest]) -> Result<(), Error> {
         let list = NetworkList::load(&self.config.conf_dir).ok();
         let Some(list) = list.filter(|list| list.is_at_least("1.1.0") && !list.disable_gc) else { return Ok(()) };
         let valid: Vec<Value> =
             live.iter().map(|sandbox| json!({"containerID": sandbox.sandbox_id, "ifname": POD_INTERFACE})).collect();
         let call = Call { command: "GC", bin_dirs: &self.config.bin_dirs, sandbox: None, timeout: SHORT_TIMEOUT };
+        let mut outcome = Ok(());
         for plugin in &list.plugins {
             let mut input = list.input(plugin, &Value::Null, None);
             input[VALID_ATTACHMENTS] = json!(valid);
-            call.run(&input).await?;
+            outcome = outcome.and(call.run(&input).await.map(drop));
         }
-        Ok(())
-    }
-}
-
-impl Attachment {
-    fn call(&self, command: &'static str, timeout: Duration) -> Call<'_> {
-        Call { command, bin_dirs: &self.bin_dirs, sandbox: Some(&self.sandbox), timeout }
+        outcome
     }
 }
 
@@ -202,6 +192,7 @@ impl PodNetwork for Plugins {
     }
 
     async fn setup(&self, request: &PodNetworkRequest) -> coracle_cri::Result<PodNetworkStatus> {
+        self.orphans.before_attaching(request).await;
         let attached = self.attach(request).await;
         if attached.is_err() {
             self.detach(&request.sandbox_id).await?;
@@ -219,7 +210,7 @@ impl PodNetwork for Plugins {
             if live.iter().all(|other| other.sandbox_id != sandbox.sandbox_id)
                 && let Err(error) = self.detach(&sandbox.sandbox_id).await
             {
-                tracing::warn!(%error, pod = sandbox.pod_name, "failed to detach a pod that is gone");
+                self.orphans.add(&sandbox, &error);
             }
         }
         if let Err(error) = self.collect_garbage(live).await {
