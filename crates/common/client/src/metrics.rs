@@ -1,7 +1,7 @@
 //! Client and work queue metrics, under upstream's names. The registry is global because `/metrics` covers the whole
-//! process. Source: `k8s.io/component-base/metrics/prometheus/{restclient,workqueue}`.
+//! process; [`render_requests_of`] selects one component. Source: `k8s.io/component-base/metrics/prometheus/{restclient,workqueue}`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ pub use coracle_monitor::text::{Histogram, Text, label};
 const REQUEST_SECONDS: [f64; 10] = [0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0];
 /// Seconds. Source: `workqueue_queue_duration_seconds`.
 pub const QUEUE_SECONDS: [f64; 12] = [1e-8, 1e-7, 1e-6, 1e-5, 1e-4, 1e-3, 1e-2, 0.1, 1.0, 10.0, 100.0, 1000.0];
-/// Maximum number of distinct host labels.
-const HOSTS_MAX: usize = 64;
+/// Maximum number of pairs of user agent and host.
+const SOURCES_MAX: usize = 128;
 
 /// A snapshot of a queue's metrics.
 #[derive(Debug, Clone)]
@@ -38,16 +38,18 @@ pub trait CountedQueue: Send + Sync {
 /// An HTTP method as a label value.
 type MethodName = String;
 
-/// Requests to one server.
+/// The requests of one user agent to one server.
 #[derive(Default)]
-struct Host {
+struct Source {
+    user_agent: Vec<u8>,
+    host: String,
     /// By status code and method.
     responses: BTreeMap<(String, MethodName), u64>,
     durations: BTreeMap<MethodName, Histogram>,
 }
 
 static QUEUES: Mutex<Vec<(String, Weak<dyn CountedQueue>)>> = Mutex::new(Vec::new());
-static HOSTS: Mutex<Option<HashMap<String, Host>>> = Mutex::new(None);
+static SOURCES: Mutex<Vec<Source>> = Mutex::new(Vec::new());
 
 /// Exports a queue's metrics under its controller's name until the queue is dropped.
 pub fn register_queue(name: &str, queue: &Arc<impl CountedQueue + 'static>) {
@@ -58,34 +60,43 @@ pub fn register_queue(name: &str, queue: &Arc<impl CountedQueue + 'static>) {
 }
 
 /// Records a request. `code` is `<error>` if there was no response.
-pub(crate) fn count_request(host: &str, method: &Method, code: &str, elapsed: Duration) {
-    let mut hosts = HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
-    let hosts = hosts.get_or_insert_default();
-    if hosts.len() >= HOSTS_MAX && !hosts.contains_key(host) {
-        return;
+pub(crate) fn count_request(user_agent: &[u8], host: &str, method: &Method, code: &str, elapsed: Duration) {
+    let mut sources = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
+    let index = sources.iter().position(|source| source.user_agent == user_agent && source.host == host);
+    let index = index.unwrap_or(sources.len());
+    if index == sources.len() && index < SOURCES_MAX {
+        sources.push(Source { user_agent: user_agent.to_vec(), host: host.to_owned(), ..Source::default() });
     }
-    let stats = hosts.entry(host.to_owned()).or_default();
+    let Some(stats) = sources.get_mut(index) else { return };
     *stats.responses.entry((code.to_owned(), method.to_string())).or_default() += 1;
     stats.durations.entry(method.to_string()).or_insert_with(|| Histogram::new(&REQUEST_SECONDS)).took(elapsed);
 }
 
-fn render_requests(out: &mut Text) {
-    let hosts = HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
-    let hosts: BTreeMap<&String, &Host> = hosts.iter().flatten().collect();
+/// Writes the `rest_client_*` families of the clients that have this user agent.
+pub fn render_requests_of(out: &mut Text, user_agent: &str) {
+    render_requests(out, Some(user_agent));
+}
+
+fn render_requests(out: &mut Text, user_agent: Option<&str>) {
+    let (mut responses, mut durations) = (BTreeMap::<String, u64>::new(), BTreeMap::new());
+    let sources = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
+    for source in sources.iter().filter(|source| user_agent.is_none_or(|name| source.user_agent == name.as_bytes())) {
+        let host = label(&source.host);
+        for ((code, method), count) in &source.responses {
+            *responses.entry(format!("code=\"{code}\",host=\"{host}\",method=\"{method}\"")).or_default() += count;
+        }
+        for (verb, times) in &source.durations {
+            let labels = format!("host=\"{host}\",verb=\"{verb}\"");
+            durations.entry(labels).or_insert_with(|| Histogram::new(&REQUEST_SECONDS)).add(times);
+        }
+    }
+    drop(sources);
     let total = "rest_client_requests_total";
     out.family(total, "counter", "Client requests by status code, method and host.");
-    for (host, stats) in &hosts {
-        for ((code, method), count) in &stats.responses {
-            out.sample(total, &format!("code=\"{code}\",host=\"{}\",method=\"{method}\"", label(host)), count);
-        }
-    }
+    responses.iter().for_each(|(labels, count)| out.sample(total, labels, count));
     let time = "rest_client_request_duration_seconds";
     out.family(time, "histogram", "Time until the response headers of client requests, by verb and host.");
-    for (host, stats) in &hosts {
-        for (verb, durations) in &stats.durations {
-            out.histogram(time, &format!("host=\"{}\",verb=\"{verb}\"", label(host)), durations);
-        }
-    }
+    durations.iter().for_each(|(labels, times)| out.histogram(time, labels, times));
 }
 
 /// Collects queue metrics, merging queues with the same name.
@@ -119,7 +130,12 @@ pub fn encode() -> String {
 
 /// Writes the metric families for `/metrics`.
 pub fn render(out: &mut Text) {
-    render_requests(out);
+    render_requests(out, None);
+    render_queues(out);
+}
+
+/// Writes the `workqueue_*` families.
+pub fn render_queues(out: &mut Text) {
     let all = queues();
     type ValueOf = fn(&QueueCounts) -> f64;
     #[allow(clippy::cast_precision_loss)]
@@ -169,10 +185,23 @@ mod tests {
     }
 
     #[test]
+    fn a_component_reports_only_its_own_requests() {
+        for user_agent in ["first", "second", "second"] {
+            count_request(user_agent.as_bytes(), "shared", &Method::PUT, "200", Duration::ZERO);
+        }
+        for (user_agent, count) in [(Some("first"), 1), (Some("second"), 2), (None, 3)] {
+            let mut text = Text::default();
+            render_requests(&mut text, user_agent);
+            let line = format!("rest_client_requests_total{{code=\"200\",host=\"shared\",method=\"PUT\"}} {count}\n");
+            assert!(text.finish().contains(&line), "{user_agent:?}");
+        }
+    }
+
+    #[test]
     fn merges_queues_with_the_same_name() {
         let queues = [Arc::new(Fixed), Arc::new(Fixed)];
         queues.iter().for_each(|queue| register_queue("deployment", queue));
-        count_request("10.0.0.1:6443", &Method::GET, "200", Duration::from_millis(7));
+        count_request(b"test", "10.0.0.1:6443", &Method::GET, "200", Duration::from_millis(7));
         let mut text = Text::default();
         render(&mut text);
         let text = text.finish();

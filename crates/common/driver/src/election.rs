@@ -38,13 +38,12 @@
 //! | The leader shuts down | [`Leadership::release`] clears the holder, so the next attempt of any candidate succeeds. If that write fails, the Lease expires |
 //! | Someone deletes the Lease | The first to notice creates it again. If that is not the leader, both lead until the leader's next renewal |
 
+mod metrics;
 mod state;
 
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use coracle_client::{Api, Client, Error, jitter};
-use coracle_monitor::metrics::{Family, Gauge, register_global};
 use coracle_tasks::{Task, Warning, warn_failing};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -59,12 +58,6 @@ const JITTER_FACTOR: f64 = 1.2;
 const LEASE_DURATION_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Bounds the delay of a shutdown while the API server is unreachable.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(3);
-
-static STATUS: LazyLock<Family<[(&str, String); 1], Gauge>> = LazyLock::new(|| {
-    let status = Family::<[(&str, String); 1], Gauge>::default();
-    register_global("leader_election_master_status", "Whether this process holds the Lease", status.clone());
-    status
-});
 
 /// The settings of one candidate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -271,7 +264,7 @@ impl Elector {
     }
 
     fn report(&self, is_leader: bool) {
-        STATUS.get_or_create(&[("name", self.candidate.config.name.clone())]).set(is_leader.into());
+        metrics::set_leader(&self.candidate.config.name, is_leader);
     }
 }
 

@@ -31,6 +31,7 @@ impl Endpoints {
             "/readyz" => Response::text("ok"),
             "/healthz" | "/livez" => Response::liveness("ok"),
             "/metrics" => Response::text(&((self.metrics)() + &metrics::encode_global())),
+            "/metrics/slis" => Response::text(&metrics::encode_slis("ping", self.respond("/healthz").status() == 200)),
             _ => Response::not_found(),
         }
     }
@@ -42,15 +43,10 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::metrics::{Counter, Family, Registry};
 
     #[tokio::test]
     async fn serves_health_and_metrics() {
-        let requests = Family::<[(&str, &str); 1], Counter>::default();
-        requests.get_or_create(&[("path", "a\"b")]).inc();
-        let mut registry = Registry::default();
-        registry.register("requests", "Requests", requests);
-        let endpoints = Endpoints::new(move || metrics::encode(&registry));
+        let endpoints = Endpoints::new(|| "requests_total 1\n".to_owned());
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("address");
         let served = endpoints.clone();
@@ -67,8 +63,9 @@ mod tests {
         endpoints.set_ready(true);
         assert!(get("/readyz").await.starts_with("HTTP/1.1 200"));
         assert!(get("/other").await.starts_with("HTTP/1.1 404"));
+        assert!(get("/metrics/slis").await.contains("kubernetes_healthcheck{name=\"ping\",type=\"healthz\"} 1\n"));
         let text = get("/metrics").await;
-        for line in [r#"requests_total{path="a\"b"} 1"#, "# TYPE process_cpu_seconds_total counter"] {
+        for line in ["requests_total 1", "# TYPE process_cpu_seconds_total counter", "# TYPE go_goroutines gauge"] {
             assert!(text.lines().any(|found| found == line), "{line} in\n{text}");
         }
     }

@@ -1,7 +1,9 @@
 //! Health and metrics endpoints of components.
 //!
-//! A component registers its metrics in a [`metrics::Registry`], and passes [`Endpoints::respond`] to [`serve`].
-//! The API server and the kubelet, which compute thousands of series at each scrape, write them through [`text`].
+//! A component keeps its numbers in its own state, or in [`metrics::Counters`] and [`metrics::Histograms`], and writes them to
+//! a [`text::Text`] at each scrape. It passes [`Endpoints::respond`] to [`serve`].
+//!
+//! There is no registry, and so no client library: most series, such as the kubelet's, are computed only when they are scraped.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

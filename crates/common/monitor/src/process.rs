@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::gauge::ConstGauge;
 use rustix::process::{Resource, getrlimit};
 
-use crate::metrics::Registry;
+use crate::text::Text;
 
 /// `USER_HZ` is 100 on every supported architecture.
 const TICK_MILLIS: u64 = 10;
@@ -18,29 +16,39 @@ pub fn start_time_seconds() -> Option<f64> {
     Some((boot + ticks(stat_field(22)?)).as_secs_f64())
 }
 
-/// Reads the current values. Those that `/proc` does not have are left out.
-pub(crate) fn snapshot() -> Registry {
-    let mut registry = Registry::with_prefix("process");
+/// Writes the current values. Those that `/proc` does not have are left out.
+pub fn write(out: &mut Text) {
     if let Some((user, system)) = stat_field(14).zip(stat_field(15)) {
-        let seconds = ConstCounter::new(ticks(user + system).as_secs_f64());
-        registry.register("cpu_seconds", "User and system CPU time of the process", seconds);
+        let help = "User and system CPU time of the process.";
+        out.single("process_cpu_seconds_total", "counter", help, ticks(user + system).as_secs_f64());
     }
     let resident = proc_value("/proc/self/status", "VmRSS:").map(|kib| kib << 10);
     let open_fds = std::fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count() as u64);
     for (name, help, value) in [
-        ("resident_memory_bytes", "Resident memory of the process", resident),
-        ("virtual_memory_bytes", "Virtual memory of the process", stat_field(23)),
-        ("open_fds", "Open file descriptors", open_fds),
-        ("max_fds", "Limit of open file descriptors", getrlimit(Resource::Nofile).current),
+        ("process_resident_memory_bytes", "Resident memory of the process.", resident),
+        ("process_virtual_memory_bytes", "Virtual memory of the process.", stat_field(23)),
+        ("process_open_fds", "Open file descriptors.", open_fds),
+        ("process_max_fds", "Limit of open file descriptors.", getrlimit(Resource::Nofile).current),
     ] {
         if let Some(value) = value {
-            registry.register(name, help, ConstGauge::new(value));
+            out.single(name, "gauge", help, value);
         }
     }
+    write_start_time(out);
+}
+
+pub(crate) fn write_start_time(out: &mut Text) {
     if let Some(seconds) = start_time_seconds() {
-        registry.register("start_time_seconds", "Start time of the process since the epoch", ConstGauge::new(seconds));
+        out.single("process_start_time_seconds", "gauge", "Start time of the process since the epoch.", seconds);
     }
-    registry
+}
+
+/// Writes the number of tasks under the name that dashboards use to show a leak of them.
+pub(crate) fn write_tasks(out: &mut Text) {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        let help = "Asynchronous tasks, the counterpart of goroutines.";
+        out.single("go_goroutines", "gauge", help, runtime.metrics().num_alive_tasks());
+    }
 }
 
 /// Returns a field of `/proc/self/stat` by its number in the manual page.
@@ -58,4 +66,23 @@ fn proc_value(path: &str, key: &str) -> Option<u64> {
 
 fn ticks(count: u64) -> Duration {
     Duration::from_millis(count * TICK_MILLIS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_this_process() {
+        let mut out = Text::default();
+        write(&mut out);
+        let text = out.finish();
+        let value = |name: &str| -> f64 {
+            let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            line.and_then(|value| value.parse().ok()).expect("a value")
+        };
+        assert!(value("process_resident_memory_bytes") > 1e5);
+        assert!(value("process_start_time_seconds") > 1e9);
+        assert!(value("process_open_fds") > 2.0);
+    }
 }

@@ -1,4 +1,4 @@
-//! Writes series that are computed at each scrape, and so have no place in a registry.
+//! The Prometheus text format.
 
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
@@ -14,6 +14,7 @@ pub struct Histogram {
 }
 
 impl Histogram {
+    /// `bounds` are the buckets' upper bounds, ascending.
     #[must_use]
     pub fn new(bounds: &'static [f64]) -> Self {
         Self { bounds, counts: vec![0; bounds.len() + 1], sum: 0.0, count: 0 }
@@ -26,6 +27,7 @@ impl Histogram {
         self.count += other.count;
     }
 
+    /// Records a value.
     pub fn observe(&mut self, value: f64) {
         let index = self.bounds.partition_point(|bound| *bound < value);
         if let Some(count) = self.counts.get_mut(index) {
@@ -35,10 +37,12 @@ impl Histogram {
         self.count += 1;
     }
 
+    /// Records a duration, in seconds.
     pub fn took(&mut self, time: Duration) {
         self.observe(time.as_secs_f64());
     }
 
+    /// Returns the number of observations.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.count
@@ -50,11 +54,18 @@ impl Histogram {
 pub struct Text(String);
 
 impl Text {
+    /// Begins a family. `kind` is `counter`, `gauge` or `histogram`.
     pub fn family(&mut self, name: &str, kind: &str, help: &str) {
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
-    /// `labels` without braces.
+    /// Writes a family that has one series, without labels.
+    pub fn single(&mut self, name: &str, kind: &str, help: &str, value: impl Display) {
+        self.family(name, kind, help);
+        self.sample(name, "", value);
+    }
+
+    /// Writes one series. `labels` has no braces, and its values are escaped with [`label`]: `verb="GET",code="200"`.
     pub fn sample(&mut self, name: &str, labels: &str, value: impl Display) {
         let _ = match labels {
             "" => writeln!(self.0, "{name} {value}"),
@@ -62,6 +73,7 @@ impl Text {
         };
     }
 
+    /// Writes the buckets, the sum and the count of one series.
     pub fn histogram(&mut self, name: &str, labels: &str, histogram: &Histogram) {
         let comma = if labels.is_empty() { "" } else { "," };
         let mut cumulative = 0;
@@ -79,6 +91,7 @@ impl Text {
         self.0.push_str(encoded);
     }
 
+    /// Returns what was written.
     #[must_use]
     pub fn finish(self) -> String {
         self.0

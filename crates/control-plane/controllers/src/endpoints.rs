@@ -7,7 +7,7 @@ use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::Change;
 use coracle_driver::{Planned, Queue, Request, enqueue_changes, enqueue_mapped};
-use coracle_plan_controllers::{endpoints, endpointslice, service, topology};
+use coracle_plan_controllers::{endpoints, endpointslice, service, stand_ins, topology};
 use coracle_plan_core::{Plan, pod, select};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -43,7 +43,21 @@ fn services_of(informers: &Informers, change: &Change<Pod>) -> Vec<ObjectKey> {
 
 fn pods_of(informers: &Informers, service: &Service) -> Vec<Arc<Pod>> {
     let labels = service.spec.as_ref().and_then(|spec| spec.selector.as_ref()).filter(|labels| !labels.is_empty());
-    labels.map(|labels| selected(&informers.pods, service.namespace(), &select::from_map(labels))).unwrap_or_default()
+    let pods = labels.map(|labels| selected(&informers.pods, service.namespace(), &select::from_map(labels)));
+    let mut pods = pods.unwrap_or_default();
+    if let Some(component) = stand_ins::selected_by(service) {
+        pods.extend(informers.nodes.list().iter().filter_map(|node| stand_ins::pod(component, node)));
+    }
+    pods
+}
+
+/// Returns the Services that select stand-ins, if the change affects those of the node.
+fn services_of_stand_ins(informers: &Informers, change: &Change<Node>) -> Vec<ObjectKey> {
+    if !stand_ins::differ(change.old.as_deref(), change.new.as_deref()) {
+        return Vec::new();
+    }
+    let services = informers.services.list().into_iter().filter(|service| stand_ins::selected_by(service).is_some());
+    services.map(|service| ObjectKey::new(service.namespace(), service.name())).collect()
 }
 
 fn affects_endpoints(old: &Pod, new: &Pod) -> bool {
@@ -73,6 +87,10 @@ fn start_endpoints(context: &Context) {
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();
         move |change| services_of(&informers, change)
+    });
+    enqueue_mapped(&context.tasks, &context.stop, &informers.nodes, &queue, {
+        let informers = informers.clone();
+        move |change| services_of_stand_ins(&informers, change)
     });
     let known: Mutex<HashSet<ObjectKey>> = Mutex::default();
     let plan = move |request: &Request<ObjectKey>| {
@@ -133,7 +151,7 @@ fn start_slices(context: &Context) {
     });
     enqueue_mapped(&context.tasks, &context.stop, &informers.nodes, &queue, {
         let informers = informers.clone();
-        move |change| services_of_node(&informers, change)
+        move |change| [services_of_node(&informers, change), services_of_stand_ins(&informers, change)].concat()
     });
     let plan = move |request: &Request<ObjectKey>| {
         let Some(service) = informers.services.get_key(&request.key) else { return Plan::nothing() };

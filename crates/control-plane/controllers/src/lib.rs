@@ -35,6 +35,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use coracle_plan_controllers::stand_ins;
 pub use coracle_plan_controllers::node_ipam::NodeIpam;
 use informers::Informers;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coracle_api_types::Object;
 use coracle_plan_core::{Action, Plan, pod};
 use k8s_openapi::api::core::v1::{
-    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service, ServicePort,
+    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service, ServicePort,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -146,13 +146,7 @@ fn address(service: &Service, pod: &Pod) -> Option<EndpointAddress> {
         ip: ip.to_owned(),
         hostname: service::hostname(service, pod),
         node_name: Some(pod::node_name(pod).to_owned()).filter(|name| !name.is_empty()),
-        target_ref: Some(ObjectReference {
-            kind: Some("Pod".to_owned()),
-            namespace: Some(pod.namespace().to_owned()),
-            name: Some(pod.name().to_owned()),
-            uid: Some(pod.uid().to_owned()),
-            ..ObjectReference::default()
-        }),
+        target_ref: service::target_ref(pod),
     })
 }
 

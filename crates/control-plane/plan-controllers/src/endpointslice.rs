@@ -1,13 +1,14 @@
 //! EndpointSlices for Services, and mirrors of user-managed `Endpoints`.
 //! Source: `k8s.io/endpointslice`, `pkg/controller/endpointslicemirroring`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use coracle_api_types::Object;
 use coracle_plan_core::owner::controller_ref;
 use coracle_plan_core::{Action, Plan, pod};
-use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints, Node, ObjectReference, Pod, Service};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
 };
@@ -25,6 +26,8 @@ pub const CONTROLLER: &str = "endpointslice-controller.k8s.io";
 /// The value of [`MANAGED_BY`] on slices that mirror an Endpoints object.
 pub const MIRRORING: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
+/// When the pod or Service changed that caused the last update. Proxies measure their delay from it.
+const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 /// Maximum number of endpoints per slice.
 const ENDPOINTS_MAX: usize = 100;
@@ -83,6 +86,7 @@ pub fn plan(view: &View<'_>) -> Plan {
         labels,
         annotations: BTreeMap::new(),
         owner: controller_ref(service),
+        changed_at: changed_at(service, view.pods),
     };
     let is_owned = |slice: &&EndpointSlice| {
         slice.metadata.owner_references.iter().flatten().any(|owner| owner.uid == service.uid())
@@ -131,7 +135,7 @@ pub fn plan_mirror(endpoints: Option<&Endpoints>, service: Option<&Service>, sli
         }
     }
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
-    annotations.remove("endpoints.kubernetes.io/last-change-trigger-time");
+    annotations.remove(TRIGGER_TIME);
     annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
     let template = Template {
         name: endpoints.name(),
@@ -139,6 +143,7 @@ pub fn plan_mirror(endpoints: Option<&Endpoints>, service: Option<&Service>, sli
         labels: labels_of(endpoints.metadata.labels.as_ref(), endpoints.name(), MIRRORING, None),
         annotations,
         owner: controller_ref(endpoints),
+        changed_at: HashMap::new(),
     };
     reconcile(&template, desired, &owned, &mut plan);
     plan
@@ -196,13 +201,7 @@ fn endpoint_of(service: &Service, pod: &Pod, node: Option<&Node>, ip: &str) -> E
         hints: if ready { hints_of(service, zone, node_name) } else { None },
         node_name: node_name.map(str::to_owned),
         zone: zone.map(str::to_owned),
-        target_ref: Some(ObjectReference {
-            kind: Some("Pod".to_owned()),
-            namespace: Some(pod.namespace().to_owned()),
-            name: Some(pod.name().to_owned()),
-            uid: Some(pod.uid().to_owned()),
-            ..ObjectReference::default()
-        }),
+        target_ref: service::target_ref(pod),
         ..Endpoint::default()
     }
 }
@@ -273,6 +272,34 @@ struct Template<'a> {
     labels: BTreeMap<String, String>,
     annotations: BTreeMap<String, String>,
     owner: OwnerReference,
+    /// See [`changed_at`].
+    changed_at: HashMap<&'a str, Timestamp>,
+}
+
+/// Returns, by UID, when each pod's readiness last changed, or else when the Service was created, if that is later.
+fn changed_at<'a>(service: &Service, pods: &'a [Arc<Pod>]) -> HashMap<&'a str, Timestamp> {
+    let created = service.metadata.creation_timestamp.as_ref().map_or(Timestamp::MIN, |time| time.0);
+    let transition = |pod: &Pod| Some(pod::condition(pod, "Ready")?.last_transition_time.as_ref()?.0);
+    pods.iter().filter_map(|pod| Some((pod.uid(), transition(pod)?.max(created)))).collect()
+}
+
+/// Sets [`TRIGGER_TIME`] to the earliest change among the endpoints that are new or have begun or ceased to serve.
+/// Source: `TriggerTimeTracker`.
+fn with_trigger_time(template: &Template<'_>, mut slice: EndpointSlice, before: Option<&EndpointSlice>) -> EndpointSlice {
+    fn states(slice: &EndpointSlice) -> impl Iterator<Item = (&str, Option<bool>)> {
+        slice.endpoints.iter().flatten().filter_map(|endpoint| {
+            Some((endpoint.target_ref.as_ref()?.uid.as_deref()?, endpoint.conditions.as_ref()?.serving))
+        })
+    }
+    let known: HashMap<&str, Option<bool>> = before.into_iter().flat_map(states).collect();
+    let changed = states(&slice).filter(|(uid, serving)| known.get(uid) != Some(serving));
+    let earliest = changed.filter_map(|(uid, _)| template.changed_at.get(uid).copied()).min();
+    if let Some(time) = earliest {
+        slice.metadata.annotations.get_or_insert_default().insert(TRIGGER_TIME.to_owned(), time.to_string());
+    } else if let Some(annotations) = &mut slice.metadata.annotations {
+        annotations.remove(TRIGGER_TIME);
+    }
+    slice
 }
 
 fn slice_key(slice: &EndpointSlice) -> SliceKey {
@@ -350,7 +377,7 @@ fn fill<'a>(
         placed = true;
         let updated = slice_of(template, slice_key, retained, Some(slice));
         if updated != *slice {
-            plan.push(Action::update(&updated));
+            plan.push(Action::update(&with_trigger_time(template, updated, Some(slice))));
         }
     }
     if placeholder && !placed {
@@ -359,7 +386,7 @@ fn fill<'a>(
     while !fresh.is_empty() {
         let count = fresh.len().min(ENDPOINTS_MAX);
         let chunk = fresh.drain(..count).collect();
-        plan.push(Action::create(&slice_of(template, slice_key, chunk, None)));
+        plan.push(Action::create(&with_trigger_time(template, slice_of(template, slice_key, chunk, None), None)));
     }
 }
 
@@ -443,6 +470,31 @@ mod tests {
         by_topology.metadata.annotations = Some(BTreeMap::from([mode]));
         let text = format!("{:?}", planned(&by_topology, &[]).actions);
         assert!(text.contains("forZones") && !text.contains("forNodes"), "{text}");
+    }
+
+    #[test]
+    fn records_when_the_change_of_a_slice_was_triggered() {
+        let (service, node) = (service(&json!({})), Arc::new(Node::default()));
+        let pod = |uid: &str, ready: &str, minute: u8| {
+            let ready = json!({"type": "Ready", "status": ready, "lastTransitionTime": format!("2026-01-01T00:0{minute}:00Z")});
+            let pod = json!({"metadata": {"uid": uid, "labels": {"app": "x"}},
+                "status": {"podIP": format!("10.0.0.{uid}"), "conditions": [ready]}});
+            Arc::new(Pod::from_value(&pod).expect("pod"))
+        };
+        let mut slices = Vec::new();
+        for (pods, expected) in [
+            (vec![pod("1", "True", 1), pod("2", "False", 2)], Some("2026-01-01T00:01:00Z")),
+            (vec![pod("1", "True", 1), pod("2", "True", 3)], Some("2026-01-01T00:03:00Z")),
+            (vec![pod("1", "True", 1)], None),
+        ] {
+            let node = |_: &str| Some(node.clone());
+            let plan_for = |slices: &[Arc<EndpointSlice>]| plan(&View { service: &service, slices, pods: &pods, node: &node, shares: None });
+            let plan = plan_for(&slices);
+            let [Action::Create { object, .. } | Action::Update { object, .. }] = plan.actions.as_slice() else { panic!("{plan}") };
+            slices = vec![Arc::new(EndpointSlice::from_value(object).expect("slice"))];
+            assert_eq!(slices[0].annotation(TRIGGER_TIME), expected);
+            assert!(plan_for(&slices).actions.is_empty(), "the annotation causes no further write");
+        }
     }
 
     #[test]

@@ -32,6 +32,7 @@ pub mod retention;
 pub mod root_ca;
 pub mod service;
 pub mod serviceaccount;
+pub mod stand_ins;
 pub mod statefulset;
 pub mod template;
 pub mod topology;

@@ -2,8 +2,10 @@
 //! Source: `k8s.io/endpointslice/util`.
 
 use coracle_api_types::Object;
-use k8s_openapi::api::core::v1::{Pod, Service, ServicePort};
+use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+
+use crate::stand_ins;
 
 /// The label on the endpoints of Services without a ClusterIP, which lets proxies skip them.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
@@ -67,6 +69,21 @@ pub fn is_ipv6(address: &str) -> bool {
 /// Resolves a Service port to the pod's port, or `None` if the pod lacks the named port.
 #[must_use]
 pub fn find_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
+    target_port(pod, port).map(|number| stand_ins::port_in_use(pod, number))
+}
+
+/// Returns the `targetRef` of a pod's endpoint. A stand-in has none, since there is no such object.
+pub(crate) fn target_ref(pod: &Pod) -> Option<ObjectReference> {
+    (!stand_ins::is_stand_in(pod)).then(|| ObjectReference {
+        kind: Some("Pod".to_owned()),
+        namespace: Some(pod.namespace().to_owned()),
+        name: Some(pod.name().to_owned()),
+        uid: Some(pod.uid().to_owned()),
+        ..ObjectReference::default()
+    })
+}
+
+fn target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
     match &port.target_port {
         None => Some(port.port),
         Some(IntOrString::Int(0)) => Some(port.port),

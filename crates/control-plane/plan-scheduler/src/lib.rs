@@ -32,7 +32,7 @@ pub use object::{ApiObject, Source};
 pub use planner::Planner;
 pub use plugin::Write;
 pub use preemption::{Nomination, Preemption};
-pub use queue::{ClusterEvent, Queue};
+pub use queue::{ClusterEvent, PendingPods, Queue};
 pub use simulation::{Explanation, NodeReport, Placement, Simulation, simulate};
 pub use status::{Reason, Rejection, Shortage};
 pub use step::{Binding, ExtenderVerdict, Failure, Shortlist, Step};

@@ -43,6 +43,7 @@ type Rank = (Reverse<i32>, Timestamp, Ticket);
 struct QueuedPod {
     pod: Arc<PodInfo>,
     attempts: u32,
+    first_attempt: Option<Timestamp>,
     /// When the pod last became active.
     activated: Timestamp,
     state: PodState,
@@ -65,6 +66,19 @@ enum PodState {
     InFlight,
 }
 
+/// The number of waiting pods in each of upstream's queues.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PendingPods {
+    /// Due for an attempt, or waiting for the first list of a source.
+    pub active: usize,
+    /// Waiting for the end of a backoff.
+    pub backoff: usize,
+    /// Waiting for a change of the cluster.
+    pub unschedulable: usize,
+    /// Held back by scheduling gates.
+    pub gated: usize,
+}
+
 /// The pods waiting to be scheduled.
 #[derive(Debug, Clone)]
 pub struct Queue {
@@ -78,6 +92,7 @@ pub struct Queue {
     parked: BTreeMap<Source, BTreeSet<Ticket>>,
     /// By the UID of a victim. An entry lasts as long as the victim.
     preemptors: HashMap<String, BTreeSet<Ticket>>,
+    pending: PendingPods,
 }
 
 fn affects_scheduling(before: &PodInfo, after: &PodInfo) -> bool {
@@ -133,6 +148,19 @@ impl Queue {
         self.find(uid).map(|(_, queued)| &queued.pod)
     }
 
+    /// Counts the pods that are not being scheduled or bound.
+    #[must_use]
+    pub fn pending(&self) -> PendingPods {
+        self.pending
+    }
+
+    /// Returns how often a pod has been tried, and when first. `None` before its first attempt.
+    #[must_use]
+    pub fn attempts(&self, uid: &str) -> Option<(u32, Timestamp)> {
+        let (_, queued) = self.find(uid)?;
+        Some((queued.attempts, queued.first_attempt?))
+    }
+
     fn find(&self, uid: &str) -> Option<(Ticket, &QueuedPod)> {
         let ticket = *self.tickets.get(uid)?;
         Some((ticket, self.pods.get(&ticket)?))
@@ -146,7 +174,7 @@ impl Queue {
             self.next_ticket += 1;
             self.tickets.insert(pod.uid().to_owned(), ticket);
             let state = if is_gated { PodState::Gated } else { PodState::Active };
-            self.pods.insert(ticket, QueuedPod { pod, attempts: 0, activated: now, state, victims: Vec::new() });
+            self.pods.insert(ticket, QueuedPod { pod, attempts: 0, first_attempt: None, activated: now, state, victims: Vec::new() });
             return self.index(ticket, true);
         };
         let wakes = match queued.state {
@@ -185,6 +213,14 @@ impl Queue {
             PodState::Parked(source) => toggle(self.parked.entry(*source).or_default(), ticket, exists),
             PodState::Gated | PodState::InFlight => {}
         }
+        let count = match queued.state {
+            PodState::Active | PodState::Parked(_) => &mut self.pending.active,
+            PodState::Backoff(_) => &mut self.pending.backoff,
+            PodState::Unschedulable { .. } => &mut self.pending.unschedulable,
+            PodState::Gated => &mut self.pending.gated,
+            PodState::InFlight => return,
+        };
+        *count = if exists { *count + 1 } else { count.saturating_sub(1) };
     }
 
     fn update(&mut self, ticket: Ticket, change: impl FnOnce(&mut QueuedPod)) {
@@ -203,8 +239,10 @@ impl Queue {
             self.activate(ticket, now);
         }
         let (_, _, ticket) = self.active.pop_first()?;
+        self.pending.active = self.pending.active.saturating_sub(1);
         let queued = self.pods.get_mut(&ticket)?;
         queued.state = PodState::InFlight;
+        queued.first_attempt.get_or_insert(now);
         queued.attempts = queued.attempts.saturating_add(1);
         Some(queued.pod.clone())
     }
@@ -279,5 +317,35 @@ impl Queue {
                 until => self.update(ticket, |queued| queued.state = PodState::Backoff(until)),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::Pod;
+
+    use super::*;
+
+    #[test]
+    fn counts_pods_by_queue_and_remembers_the_first_attempt() {
+        let at = |second| Timestamp::from_second(second).expect("a time");
+        let counts = |queue: &Queue| {
+            let PendingPods { active, backoff, unschedulable, gated } = queue.pending();
+            [active, backoff, unschedulable, gated]
+        };
+        let mut queue = Queue::default();
+        for uid in ["a", "b", "gated"] {
+            let mut pod = Pod::default();
+            pod.metadata.uid = Some(uid.to_owned());
+            queue.set(Arc::new(PodInfo::new(Arc::new(pod))), uid == "gated", at(0));
+        }
+        assert_eq!(counts(&queue), [2, 0, 0, 1]);
+        assert!(queue.pop(at(1)).is_some() && queue.pop(at(1)).is_some());
+        queue.failed("a", BTreeSet::new(), at(1));
+        queue.failed("b", [ClusterEvent::Node].into(), at(1));
+        assert_eq!(counts(&queue), [0, 1, 1, 1]);
+        queue.remove("gated");
+        assert!(queue.pop(at(30)).is_some());
+        assert_eq!((counts(&queue), queue.attempts("a")), ([0, 0, 1, 0], Some((2, at(1)))));
     }
 }

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::extenders::Extender;
+use crate::metrics::{Attempt, Metrics};
 use crate::volumes::{self, ClaimWatch, Waiters};
 use crate::{Config, Input, devices, report};
 
@@ -37,6 +38,7 @@ struct Shared {
     /// The event recorder and the volume timeout of each profile.
     profiles: HashMap<String, (EventRecorder, Duration)>,
     binder: Option<Extender>,
+    metrics: Arc<Metrics>,
     slots: Arc<Semaphore>,
     inputs: mpsc::Sender<Input>,
     stop: CancellationToken,
@@ -56,7 +58,7 @@ impl Executor {
         let binder = config.extenders.iter().find(|extender| extender.binds()).cloned();
         let (profiles, slots) = (profiles.collect(), Arc::new(Semaphore::new(CALLS_MAX)));
         Self {
-            shared: Arc::new(Shared { client, profiles, binder, slots, inputs, stop }),
+            shared: Arc::new(Shared { client, profiles, binder, metrics: config.metrics.clone(), slots, inputs, stop }),
             tasks,
             waiters: Waiters::default(),
         }
@@ -71,19 +73,23 @@ impl Executor {
         let _ = self.shared.slots.acquire().await;
     }
 
-    pub fn bind(&mut self, binding: Binding, slot: Slot) {
+    pub fn bind(&mut self, binding: Binding, attempt: Attempt, slot: Slot) {
         let watches = volume_actions(&binding).map(|action| self.waiters.watch(action.claim())).collect();
         let shared = self.shared.clone();
         Task::finite("scheduler binding", async move {
             let Some((recorder, timeout)) = shared.profiles.get(binding.pod.scheduler_name()) else { return };
             match shared.bind(&binding, watches, *timeout, slot).await {
                 Ok(()) => {
+                    shared.metrics.bound(binding.pod.scheduler_name(), attempt);
                     let (pod, node) = (&*binding.pod.pod, &binding.node);
                     let message = format!("Successfully assigned {}/{} to {node}", pod.namespace(), pod.name());
                     recorder.normal(&reference_to(pod), "Scheduled", &message);
                 }
-                // The send only fails if the scheduler has stopped.
-                Err(error) => drop(shared.inputs.send(Input::BindingFailed(Box::new(binding), error)).await),
+                Err(error) => {
+                    shared.metrics.binding_failed(binding.pod.scheduler_name(), attempt);
+                    // The send only fails if the scheduler has stopped.
+                    let _ = shared.inputs.send(Input::BindingFailed(Box::new(binding), error)).await;
+                }
             }
         })
         .spawn_tracked(&self.tasks);
@@ -232,10 +238,11 @@ mod tests {
         let claim = Arc::new(coracle_json::from_value(claim).expect("PVC"));
         let writes = vec![Write::Volume(VolumeAction::Provision { claim })];
         let binding = Binding { pod: Arc::new(PodInfo::new(Arc::default())), node: "a".to_owned(), writes };
+        let attempt = Attempt { started: std::time::Instant::now(), number: 1, waited: Duration::ZERO };
         let scenario = async {
             for _ in 0..2 * CALLS_MAX {
                 executor.wait_for_slot().await;
-                executor.bind(binding.clone(), executor.try_slot().expect("a slot"));
+                executor.bind(binding.clone(), attempt, executor.try_slot().expect("a slot"));
             }
             stop.cancel();
             inputs.recv().await

@@ -6,6 +6,7 @@
 mod devices;
 mod executor;
 mod extenders;
+mod metrics;
 mod report;
 mod volumes;
 mod watches;
@@ -16,8 +17,10 @@ use std::time::{Duration, Instant};
 
 use coracle_client::Client;
 use coracle_json::Value;
-use coracle_plan_scheduler::{ApiObject, Binding, Planner, Source, Step, config};
+use coracle_monitor::text::Text;
+use coracle_plan_scheduler::{ApiObject, Binding, PendingPods, Planner, Source, Step, config};
 use coracle_tasks::{Clock, Task, Watchdog};
+use jiff::Timestamp;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -26,6 +29,7 @@ pub use coracle_plan_scheduler::HOST_SOCKETS_ANNOTATION;
 pub use coracle_plan_scheduler::config::{ConfigError, FIELDS as CONFIG_FIELDS};
 use executor::{BindError, Executor};
 use extenders::Extender;
+use metrics::{Attempt, Metrics};
 use watches::{Update, Watches};
 
 /// Capacity of the loop's channel. Informers coalesce changes while it is full.
@@ -40,6 +44,8 @@ const STUCK_AFTER: Duration = Duration::from_secs(10 * 60);
 pub struct Config {
     planner: Arc<config::Config>,
     extenders: Vec<Extender>,
+    /// Shared by the clones of this configuration.
+    metrics: Arc<Metrics>,
     /// Seeds tie-breaking: the same seed and events give the same placements.
     pub seed: u64,
 }
@@ -53,13 +59,18 @@ impl Config {
             Extender::new(extender.clone()).map_err(|problem| ConfigError { field, problem })
         };
         let extenders = planner.extenders.iter().map(connect).collect::<Result<_, _>>()?;
-        Ok(Self { planner: Arc::new(planner), extenders, seed: 0 })
+        Ok(Self { planner: Arc::new(planner), extenders, metrics: Arc::default(), seed: 0 })
     }
 
     /// Returns the values of `spec.schedulerName` that this scheduler is responsible for.
     #[must_use]
     pub fn scheduler_names(&self) -> Vec<&str> {
         self.planner.profiles.iter().map(|profile| profile.name.as_str()).collect()
+    }
+
+    /// Writes the `scheduler_*` families of the schedulers that were started with this configuration or a clone of it.
+    pub fn render_metrics(&self, out: &mut Text) {
+        self.metrics.render(out, &self.scheduler_names());
     }
 
     /// Renames the profile. Fails if there are several.
@@ -82,11 +93,13 @@ pub fn start(config: Config, client: Client, stop: CancellationToken) -> tokio::
             executor: Executor::new(&config, client.clone(), sender.clone(), tasks.clone(), stop.clone()),
             watches: Watches { client, inputs: sender, stop: stop.clone() },
             extenders: config.extenders,
+            metrics: config.metrics.clone(),
             watched: BTreeSet::new(),
             is_synced: false,
             clock: Clock::system(),
         };
         stop.run_until_cancelled(scheduler.run(inputs)).await;
+        config.metrics.set_pending(PendingPods::default());
         tasks.close();
         tasks.wait().await;
     })
@@ -116,6 +129,7 @@ struct Scheduler {
     executor: Executor,
     watches: Watches,
     extenders: Vec<Extender>,
+    metrics: Arc<Metrics>,
     watched: BTreeSet<Source>,
     /// All nodes and pods are known.
     is_synced: bool,
@@ -136,6 +150,7 @@ impl Scheduler {
                 self.handle(input);
             }
             let pause = if self.is_synced { self.schedule().await } else { Pause::NoPod };
+            self.metrics.set_pending(self.planner.queue().pending());
             for source in self.planner.wanted_sources() {
                 if self.watched.insert(*source) {
                     self.watches.start(Some(*source));
@@ -168,11 +183,18 @@ impl Scheduler {
         let started = Instant::now();
         while started.elapsed() < TURN_TIME_MAX {
             let Some(slot) = self.executor.try_slot() else { return Pause::NoSlot };
-            let Some(mut step) = self.planner.next(self.clock.steady()) else { return Pause::NoPod };
+            let (attempt_started, now) = (Instant::now(), self.clock.steady());
+            let Some(mut step) = self.planner.next(now) else { return Pause::NoPod };
             loop {
                 match step {
-                    Step::Bind(binding) => break self.executor.bind(binding, slot),
-                    Step::Fail(failure) => break self.executor.report(failure, Some(slot)),
+                    Step::Bind(binding) => {
+                        let attempt = self.decided(binding.pod.uid(), attempt_started, now);
+                        break self.executor.bind(binding, attempt, slot);
+                    }
+                    Step::Fail(failure) => {
+                        self.metrics.failed(&failure, self.decided(failure.pod.uid(), attempt_started, now));
+                        break self.executor.report(failure, Some(slot));
+                    }
                     Step::Extend(shortlist) => {
                         let verdict = extenders::judge(&self.extenders, &shortlist).await;
                         step = self.planner.resume(shortlist, verdict, self.clock.steady());
@@ -181,6 +203,14 @@ impl Scheduler {
             }
         }
         Pause::TimeUp
+    }
+
+    /// Records the decision of an attempt that began at `started`, which is `now` on the planner's clock.
+    fn decided(&self, uid: &str, started: Instant, now: Timestamp) -> Attempt {
+        let (number, first) = self.planner.queue().attempts(uid).unwrap_or((1, now));
+        let attempt = Attempt { started, number, waited: coracle_plan_core::time::since(first, now) };
+        self.metrics.decided(attempt);
+        attempt
     }
 
     fn handle(&mut self, input: Input) {

@@ -1,81 +1,97 @@
 //! Prometheus metrics, under CoreDNS's names so that its dashboards and alerts work.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use coracle_monitor::metrics::{self, Counter, Family, Gauge, Histogram, Registry, exponential_buckets};
+use coracle_monitor::metrics::exponential_buckets;
+use coracle_monitor::text::{Histogram, Text};
 use hickory_proto::rr::RecordType;
 
 use crate::message::Transport;
 
-type Labels<const N: usize> = [(&'static str, &'static str); N];
+/// Source: CoreDNS `TimeBuckets`.
+const SECONDS: [f64; 16] = exponential_buckets(0.000_25, 2.0);
+/// Source: CoreDNS' labels of the server in kubeadm's configuration.
+const SERVER: &str = r#"server="dns://:53""#;
+const ZONE: &str = r#"server="dns://:53",zone=".",view="""#;
 
 #[derive(Debug)]
-pub(crate) struct Metrics {
-    registry: Registry,
+pub(crate) struct Metrics(Mutex<Counts>);
+
+#[derive(Debug)]
+struct Counts {
     /// By protocol, family and type.
-    requests: Family<Labels<3>, Counter>,
+    requests: BTreeMap<(&'static str, u8, &'static str), u64>,
     /// By response code.
-    responses: Family<Labels<1>, Counter>,
+    responses: BTreeMap<&'static str, u64>,
     durations: Histogram,
-    autopath_successes: Counter,
-    cache_hits: Counter,
-    cache_misses: Counter,
-    cache_entries: Gauge,
+    autopath_successes: u64,
+    cache_hits: u64,
+    cache_misses: u64,
 }
 
 impl Default for Metrics {
     fn default() -> Self {
-        let (requests, responses) = (Family::<Labels<3>, Counter>::default(), Family::<Labels<1>, Counter>::default());
-        // Source: CoreDNS `TimeBuckets`.
-        let durations = Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
-        let [autopath_successes, cache_hits, cache_misses] = <[Counter; 3]>::default();
-        let [build, cache_entries] = <[Gauge; 2]>::default();
-        build.set(1);
-        let label = |name: &'static str, value: &'static str| (name.into(), value.into());
-        let mut registry = Registry::with_prefix("coredns");
-        let version = label("version", concat!("coracle-", env!("CARGO_PKG_VERSION")));
-        registry.sub_registry_with_label(version).register("build_info", "Version of the server", build);
-        // Source: CoreDNS' labels of the server in kubeadm's configuration.
-        let server = registry.sub_registry_with_label(label("server", "dns://:53"));
-        server.register("autopath_success", "Queries resolved along the search path", autopath_successes.clone());
-        server.register("cache_hits", "Cache hits", cache_hits.clone());
-        server.register("cache_misses", "Cache misses", cache_misses.clone());
-        server.register("cache_entries", "Entries in the cache", cache_entries.clone());
-        let zone = server.sub_registry_with_labels([label("zone", "."), label("view", "")].into_iter());
-        zone.register("dns_requests", "Requests by protocol, family and type", requests.clone());
-        zone.register("dns_responses", "Responses by code", responses.clone());
-        zone.register("dns_request_duration_seconds", "Duration of requests", durations.clone());
-        Self { registry, requests, responses, durations, autopath_successes, cache_hits, cache_misses, cache_entries }
+        let (requests, responses, durations) = (BTreeMap::new(), BTreeMap::new(), Histogram::new(&SECONDS));
+        Self(Mutex::new(Counts { requests, responses, durations, autopath_successes: 0, cache_hits: 0, cache_misses: 0 }))
     }
 }
 
 impl Metrics {
     pub fn record_request(&self, transport: Transport, client: IpAddr, kind: RecordType) {
         let protocol = if transport == Transport::Udp { "udp" } else { "tcp" };
-        let family = if client.to_canonical().is_ipv4() { "1" } else { "2" };
-        self.requests.get_or_create(&[("proto", protocol), ("family", family), ("type", type_name(kind))]).inc();
+        let family = if client.to_canonical().is_ipv4() { 1 } else { 2 };
+        *self.counts().requests.entry((protocol, family, type_name(kind))).or_default() += 1;
     }
 
     pub fn record_response(&self, response: &[u8], start: Instant) {
         let Some(code) = response.get(3) else { return };
-        self.responses.get_or_create(&[("rcode", code_name(code & 0x0f))]).inc();
-        self.durations.observe(start.elapsed().as_secs_f64());
+        let (elapsed, mut counts) = (start.elapsed(), self.counts());
+        *counts.responses.entry(code_name(code & 0x0f)).or_default() += 1;
+        counts.durations.took(elapsed);
     }
 
     /// Counts a query that was resolved by walking the pod's search path.
     pub fn record_autopath(&self) {
-        self.autopath_successes.inc();
+        self.counts().autopath_successes += 1;
     }
 
     pub fn cache(&self, hit: bool) {
-        let counter = if hit { &self.cache_hits } else { &self.cache_misses };
-        counter.inc();
+        let counts = &mut *self.counts();
+        *(if hit { &mut counts.cache_hits } else { &mut counts.cache_misses }) += 1;
     }
 
     pub fn render(&self, cache_entries: usize) -> String {
-        self.cache_entries.set(i64::try_from(cache_entries).unwrap_or(i64::MAX));
-        metrics::encode(&self.registry)
+        let (counts, mut out) = (self.counts(), Text::default());
+        out.family("coredns_build_info", "gauge", "Version of the server.");
+        out.sample("coredns_build_info", concat!("version=\"coracle-", env!("CARGO_PKG_VERSION"), "\""), 1);
+        for (name, kind, help, value) in [
+            ("coredns_autopath_success_total", "counter", "Queries resolved along the search path.", counts.autopath_successes),
+            ("coredns_cache_hits_total", "counter", "Cache hits.", counts.cache_hits),
+            ("coredns_cache_misses_total", "counter", "Cache misses.", counts.cache_misses),
+            ("coredns_cache_entries", "gauge", "Entries in the cache.", cache_entries as u64),
+        ] {
+            out.family(name, kind, help);
+            out.sample(name, SERVER, value);
+        }
+        let name = "coredns_dns_requests_total";
+        out.family(name, "counter", "Requests by protocol, family and type.");
+        for ((protocol, family, kind), count) in &counts.requests {
+            out.sample(name, &format!("{ZONE},proto=\"{protocol}\",family=\"{family}\",type=\"{kind}\""), count);
+        }
+        let name = "coredns_dns_responses_total";
+        out.family(name, "counter", "Responses by code.");
+        counts.responses.iter().for_each(|(code, count)| out.sample(name, &format!("{ZONE},rcode=\"{code}\""), count));
+        let name = "coredns_dns_request_duration_seconds";
+        out.family(name, "histogram", "Duration of requests.");
+        out.histogram(name, ZONE, &counts.durations);
+        out.finish()
+    }
+
+    fn counts(&self) -> MutexGuard<'_, Counts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

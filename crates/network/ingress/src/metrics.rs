@@ -1,24 +1,38 @@
 //! Metrics, registered on the first request.
 
-use std::sync::LazyLock;
+use std::collections::BTreeMap;
+use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
-use coracle_monitor::metrics::{Counter, Family, Histogram, exponential_buckets, register_global};
+use coracle_monitor::metrics::{exponential_buckets, register_global};
+use coracle_monitor::text::{Histogram, Text};
 use http::StatusCode;
 
+const SECONDS: [f64; 9] = exponential_buckets(0.001, 4.0);
+
 struct Metrics {
-    requests: Family<[(&'static str, u16); 1], Counter>,
+    /// By status code.
+    requests: BTreeMap<u16, u64>,
     duration: Histogram,
 }
 
-static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
-    let metrics = Metrics { requests: Family::default(), duration: Histogram::new(exponential_buckets(0.001, 4.0, 9)) };
-    register_global("coracle_ingress_requests", "Ingress requests by status code", metrics.requests.clone());
-    register_global("coracle_ingress_request_duration_seconds", "Time to the response head", metrics.duration.clone());
-    metrics
+static METRICS: LazyLock<Mutex<Metrics>> = LazyLock::new(|| {
+    register_global(write);
+    Mutex::new(Metrics { requests: BTreeMap::new(), duration: Histogram::new(&SECONDS) })
 });
 
 pub(crate) fn record(status: StatusCode, duration: Duration) {
-    METRICS.requests.get_or_create(&[("code", status.as_u16())]).inc();
-    METRICS.duration.observe(duration.as_secs_f64());
+    let mut metrics = METRICS.lock().unwrap_or_else(PoisonError::into_inner);
+    *metrics.requests.entry(status.as_u16()).or_default() += 1;
+    metrics.duration.took(duration);
+}
+
+fn write(out: &mut Text) {
+    let metrics = METRICS.lock().unwrap_or_else(PoisonError::into_inner);
+    let name = "coracle_ingress_requests_total";
+    out.family(name, "counter", "Ingress requests by status code.");
+    metrics.requests.iter().for_each(|(code, count)| out.sample(name, &format!("code=\"{code}\""), count));
+    let name = "coracle_ingress_request_duration_seconds";
+    out.family(name, "histogram", "Time to the response head.");
+    out.histogram(name, "", &metrics.duration);
 }

@@ -20,6 +20,7 @@ mod error;
 mod health;
 mod iptables;
 mod ipvs;
+mod metrics;
 mod modes;
 mod rules;
 mod run;

@@ -121,12 +121,12 @@ impl Informers {
             let synced = match event {
                 Event::Repair(ruleset_event) => rules.repair(&ruleset_event).await,
                 Event::Services(changes) => {
-                    status.changed(changes.len(), 0);
+                    status.services_changed(changes.len());
                     set_services(&mut rules, changes);
                     rules.sync().await
                 }
                 Event::Slices(changes) => {
-                    status.changed(0, changes.len());
+                    status.slices_changed(&changes);
                     set_slices(&mut rules, &changes);
                     rules.sync().await
                 }

@@ -5,13 +5,18 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
+use coracle_client::Change;
 use coracle_json::{Value, json};
-use coracle_monitor::metrics::{self, Counter, FloatGauge, Histogram, Registry, exponential_buckets};
+use coracle_monitor::metrics::{encode_global, encode_slis};
+use coracle_monitor::text::Text;
 use coracle_monitor::{Response, serve};
 use coracle_tasks::Task;
 use jiff::Timestamp;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+
+use crate::metrics::Metrics;
 
 /// The proxy is unhealthy once syncs have failed for this long. Source: twice `--iptables-sync-period`.
 const FAILING_MAX: Duration = Duration::from_secs(60);
@@ -34,30 +39,6 @@ struct State {
     metrics: Metrics,
 }
 
-/// Source: `pkg/proxy/metrics/metrics.go`.
-struct Metrics {
-    registry: Registry,
-    last_sync: FloatGauge,
-    sync_seconds: Histogram,
-    failures: Counter,
-    services: Counter,
-    endpoints: Counter,
-}
-
-impl Default for Metrics {
-    fn default() -> Self {
-        let (failures, services, endpoints) = (Counter::default(), Counter::default(), Counter::default());
-        let (last_sync, sync_seconds) = (FloatGauge::default(), Histogram::new(exponential_buckets(0.001, 2.0, 15)));
-        let mut registry = Registry::with_prefix("kubeproxy_sync_proxy_rules");
-        registry.register("last_timestamp_seconds", "Time of the last successful sync", last_sync.clone());
-        registry.register("service_changes", "Changes of Services", services.clone());
-        registry.register("endpoint_changes", "Changes of EndpointSlices", endpoints.clone());
-        registry.register("nftables_sync_failures", "Failed syncs", failures.clone());
-        registry.register("duration_seconds", "Duration of syncs", sync_seconds.clone());
-        Self { registry, last_sync, sync_seconds, failures, services, endpoints }
-    }
-}
-
 impl Status {
     pub(crate) fn new(mode: crate::Mode) -> Self {
         Self(Arc::new(Mutex::new(State { mode, ..State::default() })))
@@ -71,21 +52,22 @@ impl Status {
     pub(crate) fn synced(&self, succeeded: bool, elapsed: Duration) {
         let now = Timestamp::now();
         let mut state = self.state();
-        state.metrics.sync_seconds.observe(elapsed.as_secs_f64());
+        state.metrics.synced(succeeded, elapsed, now);
         if succeeded {
             state.updated = Some(now);
-            state.metrics.last_sync.set(now.as_duration().as_secs_f64());
             state.failing_since = None;
         } else {
-            state.metrics.failures.inc();
             state.failing_since.get_or_insert_with(std::time::Instant::now);
         }
     }
 
-    pub(crate) fn changed(&self, services: usize, slices: usize) {
-        let state = self.state();
-        state.metrics.services.inc_by(services as u64);
-        state.metrics.endpoints.inc_by(slices as u64);
+    pub(crate) fn services_changed(&self, count: usize) {
+        self.state().metrics.services_changed(count);
+    }
+
+    pub(crate) fn slices_changed(&self, changes: &[Change<EndpointSlice>]) {
+        let metrics = &mut self.state().metrics;
+        changes.iter().for_each(|change| metrics.slice_changed(change.old.as_deref(), change.new.as_deref()));
     }
 
     pub(crate) fn set_draining(&self, draining: bool) {
@@ -110,8 +92,10 @@ impl Status {
     }
 
     fn metrics(&self) -> String {
-        let own = metrics::encode(&self.state().metrics.registry);
-        own + &coracle_client::metrics::encode() + &metrics::encode_global()
+        let mut out = Text::default();
+        self.state().metrics.render(&mut out);
+        coracle_client::metrics::render_requests_of(&mut out, "kube-proxy");
+        out.finish() + &encode_global()
     }
 
     fn healthz(&self, path: &str) -> Response {
@@ -127,6 +111,7 @@ impl Status {
             "/healthz" => Response::text("ok"),
             "/proxyMode" => Response::text(self.state().mode.name()),
             "/metrics" => Response::text(&self.metrics()),
+            "/metrics/slis" => Response::text(&encode_slis("rules", self.health(false).status() == 200)),
             _ => Response::not_found(),
         }
     }
@@ -160,7 +145,8 @@ async fn bind(address: SocketAddr) -> TcpListener {
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
             Err(error) if !logged => {
-                tracing::info!(%error, %address, "failed to listen for health checks or metrics; retrying");
+                let remedy = "choose another address with --healthz-bind-address or --metrics-bind-address";
+                tracing::warn!("the service proxy cannot listen on {address} and keeps trying: {error}; {remedy}");
                 logged = true;
             }
             Err(_) => {}

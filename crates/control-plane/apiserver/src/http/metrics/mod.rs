@@ -1,8 +1,6 @@
 //! Prometheus metrics, under upstream's names.
 
-mod counters;
 mod list_bytes;
-mod process;
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,12 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use coracle_monitor::metrics::{Counters, Histograms};
+
 use super::Ctx;
 use super::request_info::RequestInfo;
 use histogram::{Histogram, Text, label};
 
 pub(crate) use coracle_client::metrics as histogram;
-pub(crate) use counters::{Counters, Timers};
 pub(crate) use list_bytes::ListBytes;
 pub(crate) use requests::Requests;
 
@@ -104,8 +103,8 @@ pub(crate) struct Metrics {
     /// Times that aggregated servers became unavailable.
     pub(crate) unavailable: Counters,
     pub(crate) conversions: Counters,
-    pub(crate) conversion_durations: Timers,
-    pub(crate) webhook_durations: Timers,
+    pub(crate) conversion_durations: Histograms,
+    pub(crate) webhook_durations: Histograms,
     pub(crate) webhook_requests: Counters,
     pub(crate) webhook_rejections: Counters,
     /// Failed calls that `failurePolicy` ignored.
@@ -135,8 +134,8 @@ impl Metrics {
             handshake_errors: AtomicU64::new(0),
             unavailable: Counters::default(),
             conversions: Counters::default(),
-            conversion_durations: Timers::default(),
-            webhook_durations: Timers::default(),
+            conversion_durations: Histograms::new(&STEPS),
+            webhook_durations: Histograms::new(&STEPS),
             webhook_requests: Counters::default(),
             webhook_rejections: Counters::default(),
             webhook_fail_opens: Counters::default(),
@@ -288,7 +287,7 @@ impl Metrics {
         ctx.server.audit.render(&mut out);
         self.lists.render(&mut out);
         histogram::render(&mut out);
-        process::render(&mut out);
+        coracle_monitor::process::write(&mut out);
         if let Some(encryption) = &ctx.server.config.encryption {
             return out.finish() + &encryption.metrics();
         }

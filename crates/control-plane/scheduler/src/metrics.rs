@@ -1,0 +1,136 @@
+//! The scheduler's metrics, under upstream's names. Source: `pkg/scheduler/metrics`.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use coracle_monitor::metrics::{Histograms, exponential_buckets};
+use coracle_monitor::text::{Text, label};
+use coracle_plan_scheduler::{Failure, Nomination, PendingPods};
+
+const ATTEMPT_SECONDS: [f64; 15] = exponential_buckets(0.001, 2.0);
+const POD_SECONDS: [f64; 20] = exponential_buckets(0.01, 2.0);
+const ATTEMPTS: [f64; 5] = exponential_buckets(1.0, 2.0);
+const VICTIMS: [f64; 7] = exponential_buckets(1.0, 2.0);
+/// Pods with this many attempts or more share a label.
+const ATTEMPTS_LABEL_MAX: u32 = 15;
+
+/// One attempt to schedule a pod.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Attempt {
+    pub started: Instant,
+    /// Counts from 1.
+    pub number: u32,
+    /// From the start of the pod's first attempt to the start of this one.
+    pub waited: Duration,
+}
+
+/// What a scheduler has done, over all its terms as the leader.
+#[derive(Debug)]
+pub(crate) struct Metrics {
+    /// By profile and result.
+    attempts: Histograms,
+    algorithm: Histograms,
+    /// By number of attempts.
+    pod_seconds: Histograms,
+    pod_attempts: Histograms,
+    victims: Histograms,
+    pending: Mutex<PendingPods>,
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        Self {
+            attempts: Histograms::new(&ATTEMPT_SECONDS),
+            algorithm: Histograms::new(&ATTEMPT_SECONDS),
+            pod_seconds: Histograms::new(&POD_SECONDS),
+            pod_attempts: Histograms::new(&ATTEMPTS),
+            victims: Histograms::new(&VICTIMS),
+            pending: Mutex::default(),
+        }
+    }
+}
+
+impl Metrics {
+    /// Records that an attempt has chosen a node, or found none.
+    pub fn decided(&self, attempt: Attempt) {
+        self.algorithm.took("", attempt.started.elapsed());
+    }
+
+    pub fn bound(&self, profile: &str, attempt: Attempt) {
+        let elapsed = attempt.started.elapsed();
+        self.attempts.took(attempt_labels(profile, "scheduled"), elapsed);
+        self.pod_seconds.took(pod_labels(attempt.number), attempt.waited + elapsed);
+        self.pod_attempts.observe("", attempt.number.into());
+    }
+
+    pub fn binding_failed(&self, profile: &str, attempt: Attempt) {
+        self.attempts.took(attempt_labels(profile, "error"), attempt.started.elapsed());
+    }
+
+    pub fn failed(&self, failure: &Failure, attempt: Attempt) {
+        let result = if failure.reason == "Unschedulable" { "unschedulable" } else { "error" };
+        self.attempts.took(attempt_labels(failure.pod.scheduler_name(), result), attempt.started.elapsed());
+        if let Nomination::Preempt(preemption) = &failure.nomination {
+            self.victims.observe("", u32::try_from(preemption.victims.len()).unwrap_or(u32::MAX).into());
+        }
+    }
+
+    pub fn set_pending(&self, pending: PendingPods) {
+        *self.pending.lock().unwrap_or_else(PoisonError::into_inner) = pending;
+    }
+
+    pub fn render(&self, out: &mut Text, profiles: &[&str]) {
+        for result in ["error", "scheduled", "unschedulable"] {
+            profiles.iter().for_each(|profile| self.attempts.declare(&attempt_labels(profile, result)));
+        }
+        self.pod_seconds.declare(&pod_labels(1));
+        [&self.algorithm, &self.pod_attempts, &self.victims].iter().for_each(|family| family.declare(""));
+        self.attempts.render_counts(out, "scheduler_schedule_attempts_total", "Attempts to schedule a pod, by result.");
+        for (family, name, help) in [
+            (&self.attempts, "scheduler_scheduling_attempt_duration_seconds", "Time of an attempt, with its binding."),
+            (&self.algorithm, "scheduler_scheduling_algorithm_duration_seconds", "Time to choose a node."),
+            (&self.pod_seconds, "scheduler_pod_scheduling_sli_duration_seconds", "Time from first attempt to binding."),
+            (&self.pod_attempts, "scheduler_pod_scheduling_attempts", "Attempts until a pod was bound."),
+            (&self.victims, "scheduler_preemption_victims", "Pods that a preemption evicts."),
+        ] {
+            family.render(out, name, help);
+        }
+        let PendingPods { active, backoff, unschedulable, gated } =
+            *self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        out.family("scheduler_pending_pods", "gauge", "Pods that wait to be scheduled, by queue.");
+        for (queue, count) in [("active", active), ("backoff", backoff), ("gated", gated), ("unschedulable", unschedulable)] {
+            out.sample("scheduler_pending_pods", &format!("queue=\"{queue}\""), count);
+        }
+    }
+}
+
+fn attempt_labels(profile: &str, result: &str) -> String {
+    format!("profile=\"{}\",result=\"{result}\"", label(profile))
+}
+
+fn pod_labels(attempts: u32) -> String {
+    let more = if attempts >= ATTEMPTS_LABEL_MAX { "+" } else { "" };
+    format!("attempts=\"{}{more}\"", attempts.min(ATTEMPTS_LABEL_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pods_time_includes_its_earlier_attempts() {
+        let (metrics, mut out) = (Metrics::default(), Text::default());
+        metrics.bound("a", Attempt { started: Instant::now(), number: 20, waited: Duration::from_secs(3000) });
+        metrics.render(&mut out, &["a"]);
+        let text = out.finish();
+        for line in [
+            r#"scheduler_schedule_attempts_total{profile="a",result="scheduled"} 1"#,
+            r#"scheduler_schedule_attempts_total{profile="a",result="error"} 0"#,
+            r#"scheduler_pod_scheduling_sli_duration_seconds_bucket{attempts="15+",le="2621.44"} 0"#,
+            r#"scheduler_pod_scheduling_sli_duration_seconds_count{attempts="15+"} 1"#,
+            "scheduler_pod_scheduling_attempts_sum 20",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line} in\n{text}");
+        }
+    }
+}
