@@ -1,6 +1,7 @@
 //! The objects that agents depend on. The control plane creates them, because a node may not.
 
 mod dns;
+mod monitoring;
 mod rbac;
 mod serving_certificates;
 mod workers;
@@ -47,6 +48,7 @@ pub async fn start(config: &Config, admin: &Client, scope: &Scope) -> Result<Inf
     }
     let nodes = Informer::<Node>::start(Api::all(admin), ListParams::default(), scope.stop.clone());
     scope.spawn("DNS Service", dns.run(nodes.clone()));
+    scope.spawn_once("monitoring Services", monitoring::create_services(admin.clone()));
     Ok(nodes)
 }
 

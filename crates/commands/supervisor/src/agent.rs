@@ -21,6 +21,7 @@ use anyhow::{Context as _, Result, ensure};
 use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
 use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_client::{Api, Client, Informer, ListParams};
+use coracle_controllers::stand_ins;
 use coracle_host_net::Kernel;
 use coracle_instance::configs::{network_config, open_images, proxy_config};
 use coracle_instance::nodes::{AGENT_ANNOTATION, DNS_MONITOR_PORT, DNS_PORT};
@@ -53,6 +54,8 @@ pub(crate) struct AgentConfig {
     pub options: AgentOptions,
     /// Where the API server listens, if it runs in this process.
     pub api: Option<SocketAddr>,
+    /// Where the scheduler and the controller manager serve their metrics, if they run in this process.
+    pub control_plane_sockets: Vec<(stand_ins::Component, SocketAddr)>,
 }
 
 /// A running agent.
@@ -120,9 +123,10 @@ pub(crate) async fn sync_service_cidrs(network: Arc<Network>, client: Client, st
 }
 
 /// Returns the TCP sockets whose ports no pod may use as a `hostPort`: those of a local API server (also on the bridge's
-/// address), the service proxy and the kubelet.
+/// address), scheduler and controller manager, the service proxy and the kubelet.
 fn host_sockets(config: &AgentConfig, names: &Names) -> Vec<SocketAddr> {
     let api = config.api.into_iter().flat_map(|api| [api, SocketAddr::new(names.gateway, api.port())]);
+    let api = api.chain(config.control_plane_sockets.iter().map(|(_, socket)| *socket));
     api.chain([config.options.proxy.healthz, config.options.proxy.metrics]).chain(names.kubelet).collect()
 }
 
@@ -133,11 +137,23 @@ fn guarded_sockets(config: &AgentConfig, names: &Names) -> Vec<(Proto, SocketAdd
     tcp.map(|socket| (Proto::Tcp, socket)).chain([(Proto::Udp, dns)]).collect()
 }
 
+/// Returns where the components of this process serve their metrics.
+fn metrics_sockets(config: &AgentConfig, names: &Names) -> Vec<(stand_ins::Component, SocketAddr)> {
+    let mut sockets = config.control_plane_sockets.clone();
+    sockets.push((stand_ins::PROXY, config.options.proxy.metrics));
+    // With CNI plugins, the servers of all nodes have the same address.
+    if names.cni_cidrs.is_none() {
+        sockets.push((stand_ins::DNS, SocketAddr::new(names.gateway, DNS_MONITOR_PORT)));
+    }
+    sockets
+}
+
 fn node_annotations(config: &AgentConfig, names: &Names) -> BTreeMap<String, String> {
     let sockets: Vec<String> = host_sockets(config, names).iter().map(SocketAddr::to_string).collect();
     BTreeMap::from([
         (AGENT_ANNOTATION.to_owned(), env!("CARGO_PKG_VERSION").to_owned()),
         (coracle_scheduler::HOST_SOCKETS_ANNOTATION.to_owned(), sockets.join(",")),
+        (stand_ins::ANNOTATION.to_owned(), stand_ins::annotation(&metrics_sockets(config, names))),
     ])
 }
 
@@ -284,6 +300,7 @@ async fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
         ..proxy_config(&config.settings.node_name, names)
     };
     coracle_proxy::preflight(&proxy).await?;
+    config.options.proxy_backend.tune_conntrack(&names.host, scope)?;
     let client = clients.client(Identity::Agent, "coracle-network");
     scope.spawn("service CIDR routes", sync_service_cidrs(host.network.clone(), client, scope.stop.clone()));
     let client = clients.client(Identity::Proxy, "kube-proxy");

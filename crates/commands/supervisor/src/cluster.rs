@@ -17,6 +17,7 @@ use crate::AgentOptions;
 use crate::agent::rollback::NodeRollback;
 use crate::agent::{Agent, AgentConfig, NodeHost};
 use crate::control_plane::addresses::HostAddresses;
+use crate::control_plane::ports::Listeners;
 use crate::control_plane::refresh::{Refresher, kubelet_tls, prepare_credentials};
 use crate::control_plane::{ControlPlane, listen};
 use crate::options::api::ApiOptions;
@@ -76,13 +77,14 @@ impl Config {
         Ok(switch)
     }
 
-    fn agent_config(&self, api: SocketAddr) -> AgentConfig {
+    fn agent_config(&self, api: SocketAddr, ports: &Listeners) -> AgentConfig {
         let api = Some(api);
         AgentConfig {
             data_dir: self.data_dir.clone(),
             settings: self.settings.clone(),
             options: self.agent.clone(),
             api,
+            control_plane_sockets: ports.sockets(),
         }
     }
 }
@@ -97,6 +99,8 @@ pub struct Components {
     pub load_balancer: crate::LoadBalancer,
     /// `None` for the controllers' default.
     pub node_monitor_grace_period: Option<Duration>,
+    /// Where the scheduler and the controller manager serve health checks and metrics.
+    pub secure_ports: crate::SecurePorts,
 }
 
 /// A running cluster.
@@ -164,11 +168,11 @@ impl Cluster {
         let mut steps = Vec::new();
         // Bind before changing the host, so that a port conflict leaves nothing behind.
         let listener = listen(config.listen).await?;
-        let agent_config = config.agent_config(listener.local_addr()?);
+        let ipv6 = names.gateway.is_ipv6() || addresses.node.iter().chain(&config.agent.node.ips).any(IpAddr::is_ipv6);
+        let ports = Listeners::bind(&config, ipv6).await?;
+        let agent_config = config.agent_config(listener.local_addr()?, &ports);
         let mut host = None;
         if config.node {
-            let ipv6 =
-                names.gateway.is_ipv6() || addresses.node.iter().chain(&config.agent.node.ips).any(IpAddr::is_ipv6);
             let reservations = Reservations::acquire(&config.data_dir, &config.settings.instance, ipv6).await?;
             host =
                 Some(NodeHost::prepare(&agent_config, &mut names, reservations, addresses.node.clone(), &scope).await?);
@@ -176,6 +180,7 @@ impl Cluster {
         }
         config.start_etcd(addresses.api, &scope).await?;
         let control_plane = ControlPlane::start(&config, &names, &addresses, &credentials, listener, &scope).await?;
+        ports.serve(&config, &control_plane, &credentials.ca_cert_pem, &scope)?;
         steps.push(Step::done("API server", format!("https://{}", control_plane.listen)));
         let mut agent = None;
         if let Some(host) = host {

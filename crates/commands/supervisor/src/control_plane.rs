@@ -5,6 +5,7 @@ pub(crate) mod addresses;
 pub(crate) mod kubelets;
 pub(crate) mod leader;
 pub(crate) mod metrics;
+pub(crate) mod ports;
 pub(crate) mod refresh;
 #[cfg(test)]
 mod refresh_tests;

@@ -15,6 +15,7 @@ mod load_balancer;
 mod memory;
 mod options;
 mod scope;
+mod secure_port;
 pub mod standalone;
 mod worker;
 
@@ -23,6 +24,7 @@ pub use agent::cri::RuntimeOptions;
 pub use agent::dns::{DNS_SERVER_COMMAND, dns_server_main};
 pub use agent::shutdown::notify_service_manager;
 pub use cluster::{Cluster, Components, Config};
+pub use control_plane::ports::SecurePorts;
 pub use coracle_apiserver::{
     AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, RuntimeConfig, ServingOptions, admission_plugins,
 };
@@ -47,6 +49,7 @@ pub use coracle_load_balancer::Range as LoadBalancerRange;
 pub use coracle_local_nodes as local_nodes;
 pub use coracle_net_trace::{self as network_trace, network_status};
 pub use coracle_network::cni::Config as CniOptions;
+pub use coracle_network::conntrack::Settings as ConntrackSettings;
 pub use coracle_network::overlay::Backend;
 pub use coracle_proxy::{IPVS_SCHEDULERS, Mode as ProxyMode};
 pub use coracle_reset::{leave, release, remove_host_resources, reset, reset_without_settings};

@@ -105,6 +105,7 @@ impl Worker {
             settings: member.settings.clone(),
             options: options.clone(),
             api: None,
+            control_plane_sockets: Vec::new(),
         };
         let host = NodeHost::prepare(&agent_config, &mut names, reservations, ips.clone(), &scope).await?;
         steps.push(Step::done("network", names.describe_networks()));

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use clap::{ArgMatches, Args};
 use coracle_bootstrap::{ClusterSettings, DataDir, FORMAT_VERSION, RequestedSettings};
-use coracle_supervisor::{ApiOptions, Cluster, Components, Config, Defaults, ServingOptions, Step};
+use coracle_supervisor::{ApiOptions, Cluster, Components, Config, Defaults, SecurePorts, ServingOptions, Step};
 
 use crate::commands::components::scheduler_config;
 use crate::commands::init::InitFlags;
@@ -71,6 +71,12 @@ pub struct Options {
     /// How long a node may send no heartbeat before it is NotReady and tainted; at least 15s [default: 40s].
     #[arg(long, value_name = "DURATION", value_parser = crate::commands::node::grace_period, conflicts_with = "no_controllers")]
     node_monitor_grace_period: Option<Duration>,
+    /// HTTPS port of the scheduler's health checks and metrics; 0 for none. If it is in use, a free one is taken.
+    #[arg(long, value_name = "PORT", default_value_t = SecurePorts::default().scheduler, conflicts_with = "no_scheduler")]
+    scheduler_secure_port: u16,
+    /// HTTPS port of the controller manager's health checks and metrics; 0 for none. If it is in use, a free one is taken.
+    #[arg(long, value_name = "PORT", default_value_t = SecurePorts::default().controller_manager, conflicts_with = "no_controllers")]
+    controller_manager_secure_port: u16,
     /// Also deploys a small web application, calls it through its Service and prints the response.
     #[arg(long, conflicts_with_all = ["no_node", "no_scheduler", "no_controllers"])]
     demo: bool,
@@ -315,6 +321,10 @@ async fn start(
             ingress: !options.disable.iter().any(|name| name == "ingress"),
             load_balancer,
             node_monitor_grace_period: options.node_monitor_grace_period,
+            secure_ports: SecurePorts {
+                scheduler: options.scheduler_secure_port,
+                controller_manager: options.controller_manager_secure_port,
+            },
         },
         api: options.api.options()?,
         scheduler: scheduler_config::load_embedded(options.scheduler_config.as_deref())?,

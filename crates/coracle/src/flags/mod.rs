@@ -3,6 +3,7 @@
 pub mod admission;
 pub mod agent;
 pub mod api;
+pub mod conntrack;
 pub mod feature_gates;
 pub mod ip_families;
 pub mod kubeconfigs;

@@ -14,6 +14,8 @@ pub struct ProxyModeFlags {
     /// How IPVS picks an endpoint, with --proxy-mode ipvs [default: rr].
     #[arg(long, value_name = "NAME", value_parser = IPVS_SCHEDULERS)]
     ipvs_scheduler: Option<String>,
+    #[command(flatten)]
+    conntrack: super::conntrack::ConntrackFlags,
 }
 
 fn mode(name: &str) -> Result<ProxyMode, &'static str> {
@@ -25,6 +27,6 @@ impl ProxyModeFlags {
         let mode = self.proxy_mode;
         ensure!(self.ipvs_scheduler.is_none() || mode == ProxyMode::Ipvs, "--ipvs-scheduler needs --proxy-mode ipvs");
         let ipvs_scheduler = self.ipvs_scheduler.as_deref().unwrap_or(IPVS_SCHEDULERS[0]).to_owned();
-        Ok(ProxyBackend { mode, ipvs_scheduler })
+        Ok(ProxyBackend { mode, ipvs_scheduler, conntrack: self.conntrack.settings() })
     }
 }

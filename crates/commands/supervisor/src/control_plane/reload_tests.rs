@@ -96,6 +96,7 @@ impl Plane {
                 ingress: false,
                 load_balancer: crate::LoadBalancer::External,
                 node_monitor_grace_period: None,
+                secure_ports: crate::SecurePorts::default(),
             },
             api,
             scheduler: coracle_scheduler::Config::default(),

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use coracle_instance::{NodeOptions, Registries};
+use coracle_instance::{HostNames, NodeOptions, Registries, Scope};
 
 /// Options of the components of a node.
 #[derive(Debug, Clone, Default)]
@@ -36,6 +36,17 @@ impl AgentOptions {
 pub struct ProxyBackend {
     pub mode: coracle_proxy::Mode,
     pub ipvs_scheduler: String,
+    /// The size and the timeouts of connection tracking.
+    pub conntrack: crate::ConntrackSettings,
+}
+
+impl ProxyBackend {
+    /// Applies [`Self::conntrack`] as soon as the kernel has loaded connection tracking.
+    pub(crate) fn tune_conntrack(&self, names: &HostNames, scope: &Scope) -> anyhow::Result<()> {
+        let (settings, network, host) = (self.conntrack, names.network_config(), coracle_host_net::Kernel::new()?);
+        scope.spawn_once("conntrack settings", async move { settings.apply(&network, &host).await });
+        Ok(())
+    }
 }
 
 /// Health and metrics addresses of the service proxy.

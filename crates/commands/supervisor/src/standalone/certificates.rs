@@ -31,7 +31,7 @@ pub(super) fn read_ca_bundle(flag: &str, path: &Path) -> Result<String> {
 }
 
 /// Issues a serving certificate from a CA that is then discarded.
-pub(super) fn self_signed(alt_names: &[String]) -> Result<Issued> {
+pub(crate) fn self_signed(alt_names: &[String]) -> Result<Issued> {
     let now = Timestamp::now();
     let (authority, _) = Authority::create("self-signed", now, SELF_SIGNED_VALIDITY)?;
     let leaf = LeafParams {

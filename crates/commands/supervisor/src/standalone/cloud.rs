@@ -8,6 +8,9 @@ use coracle_tasks::Task;
 
 use super::{Connection, SecurePort};
 use crate::control_plane::leader;
+use crate::secure_port::Metrics;
+
+const MANAGER: &str = "cloud-controller-manager";
 
 /// Configuration of `coracle cloud-controller-manager`.
 #[derive(Debug, Clone)]
@@ -20,8 +23,8 @@ pub struct CloudControllerManagerConfig {
 }
 
 pub(super) async fn start(config: CloudControllerManagerConfig, scope: &Scope) -> Result<()> {
-    let client = config.connection.connect("cloud-controller-manager")?;
-    config.secure_port.serve(&client, scope).await?;
+    let client = config.connection.connect(MANAGER)?;
+    config.secure_port.serve(&client, Metrics::Controllers(MANAGER), scope).await?;
     let controllers = leader::run(config.election, client.clone(), scope.stop.clone(), move |term| {
         let provider = coracle_load_balancer::provider::provider(config.load_balancer_ranges.clone());
         let run = coracle_cloud::run(config.controllers.clone(), provider, client.until(&term));

@@ -13,6 +13,7 @@ use coracle_pki::{Authority, TokenKey};
 use super::{Connection, KeyPairFiles, SecurePort};
 use crate::control_plane::leader;
 use crate::options::files;
+use crate::secure_port::Metrics;
 
 const MANAGER: &str = "kube-controller-manager";
 
@@ -42,7 +43,7 @@ pub struct ControllerManagerConfig {
 
 pub(super) async fn start_scheduler(config: SchedulerConfig, scope: &Scope) -> Result<()> {
     let client = config.connection.connect("kube-scheduler")?;
-    config.secure_port.serve(&client, scope).await?;
+    config.secure_port.serve(&client, Metrics::Scheduler(config.settings.clone()), scope).await?;
     let settings = config.settings;
     let scheduler = leader::run(config.election, client.clone(), scope.stop.clone(), move |term| {
         coracle_scheduler::start(settings.clone(), client.until(&term), term)
@@ -62,7 +63,7 @@ pub(super) async fn start_controllers(config: ControllerManagerConfig, scope: &S
             "without --use-service-account-credentials, the kubeconfig's user needs every controller's role"
         );
     }
-    config.secure_port.serve(&client, scope).await?;
+    config.secure_port.serve(&client, Metrics::Controllers(MANAGER), scope).await?;
     let controllers = leader::run(config.election, client.clone(), scope.stop.clone(), move |term| {
         let (manager, accounts, fence) = (client.until(&term), accounts.clone(), term.clone());
         let own = manager.clone();

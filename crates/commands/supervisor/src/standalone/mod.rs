@@ -3,7 +3,7 @@
 //! Each submodule has the component's configuration and a `start` function that spawns its tasks into a scope.
 
 mod apiserver;
-mod certificates;
+pub(crate) mod certificates;
 mod cloud;
 mod dns;
 mod kubelet;

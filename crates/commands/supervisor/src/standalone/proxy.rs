@@ -31,6 +31,7 @@ pub(super) async fn start(config: ProxyConfig, scope: &Scope) -> Result<()> {
     super::bind(config.healthz, "--healthz-bind-address").await?;
     super::bind(config.metrics, "--metrics-bind-address").await?;
     let names = HostNames::of(&instance_name(config.data_dir.root()));
+    config.backend.tune_conntrack(&names, scope)?;
     let settings = coracle_proxy::Config {
         mode: config.backend.mode,
         ipvs_scheduler: config.backend.ipvs_scheduler,

@@ -168,6 +168,7 @@ impl SecurePortFlags {
     pub fn secure_port(self, default_port: u16) -> SecurePort {
         SecurePort {
             address: SocketAddr::new(self.bind_address, self.secure_port.unwrap_or(default_port)),
+            is_chosen: self.secure_port.is_some(),
             certificate: key_pair(self.tls_cert_file, self.tls_private_key_file),
             client_ca_file: self.client_ca_file,
             authentication_kubeconfig: self.authentication_kubeconfig,

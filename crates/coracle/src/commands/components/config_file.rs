@@ -59,8 +59,9 @@ impl ConfigFile {
 
     fn visit(&self, field: &str, value: &Value, file: &Path, out: &mut Translated) -> Result<(), String> {
         let origin = format!("{}: {field}", file.display());
-        // An empty `resolvConf` disables the file. Other zero values select the default.
-        if is_zero(value) && !(field == "resolvConf" && value.as_str().is_some()) {
+        // An empty `resolvConf` disables the file, and a TCP timeout of 0s leaves the host's. Other zero values select the default.
+        let is_meant = field == "resolvConf" || (field.starts_with("conntrack.tcp") && value.as_str() == Some("0s"));
+        if is_zero(value) && !(is_meant && value.as_str().is_some()) {
             return Ok(());
         }
         if let Some((_, flag)) = self.fields().find(|(known, _)| *known == field) {

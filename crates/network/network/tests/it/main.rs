@@ -30,8 +30,7 @@ async fn last_cluster_restores_the_original_sysctls() {
         sysctl net/ipv4/conf/a/route_localnet = 1
         route 10.96.0.0/12 dev a src 10.1.0.1
         admit a
-        21 changes to table ip coracle-a-network
-        sysctl net/netfilter/nf_conntrack_tcp_timeout_close_wait = 3600"#]]
+        21 changes to table ip coracle-a-network"#]]
     .assert_eq(&host.take().join("\n"));
     let _b = Network::start(b.clone(), host.clone()).await.expect("a network");
     assert_eq!(reset(&a, &*host).await, []);

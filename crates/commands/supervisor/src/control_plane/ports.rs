@@ -1,0 +1,85 @@
+//! The HTTPS ports of the scheduler and the controller manager that run beside the API server.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use anyhow::{Context as _, Result};
+use coracle_api_meta::UserInfo;
+use coracle_controllers::stand_ins::{CONTROLLER_MANAGER, Component, SCHEDULER};
+use coracle_instance::Scope;
+use tokio::net::TcpListener;
+
+use super::ControlPlane;
+use crate::cluster::Config;
+use crate::secure_port::{Metrics, Server};
+
+/// The ports of health checks and metrics. 0 turns one off.
+#[derive(Debug, Clone, Copy)]
+pub struct SecurePorts {
+    /// The scheduler's.
+    pub scheduler: u16,
+    /// The controller manager's.
+    pub controller_manager: u16,
+}
+
+impl Default for SecurePorts {
+    /// Upstream's.
+    fn default() -> Self {
+        Self { scheduler: SCHEDULER.port, controller_manager: CONTROLLER_MANAGER.port }
+    }
+}
+
+/// The sockets of the components that run in this process.
+pub(crate) struct Listeners(Vec<(Component, SocketAddr, TcpListener)>);
+
+impl Listeners {
+    /// Where a port is taken, by another cluster for example, warns and takes a free one, which discovery then reports.
+    pub async fn bind(config: &Config, ipv6: bool) -> Result<Self> {
+        // With a node, pods must reach the ports, as they do the kubelet's.
+        let ip: IpAddr = match (config.node, ipv6) {
+            (true, true) => Ipv6Addr::UNSPECIFIED.into(),
+            (true, false) => Ipv4Addr::UNSPECIFIED.into(),
+            (false, _) => config.listen.ip(),
+        };
+        let (ports, mut listeners) = (config.parts.secure_ports, Vec::new());
+        for (component, is_enabled, port, flag) in [
+            (SCHEDULER, config.parts.scheduler, ports.scheduler, "--scheduler-secure-port"),
+            (CONTROLLER_MANAGER, config.parts.controllers, ports.controller_manager, "--controller-manager-secure-port"),
+        ] {
+            if !is_enabled || port == 0 {
+                continue;
+            }
+            let name = component.name;
+            let listener = match TcpListener::bind((ip, port)).await {
+                Ok(listener) => listener,
+                Err(error) => {
+                    let listener = TcpListener::bind((ip, 0)).await.with_context(|| format!("listen on {ip} for {name}"))?;
+                    let free = listener.local_addr()?.port();
+                    tracing::warn!("{name} serves its metrics on port {free} instead of {port}: {error}; see {flag}");
+                    listener
+                }
+            };
+            listeners.push((component, listener.local_addr()?, listener));
+        }
+        Ok(Self(listeners))
+    }
+
+    pub fn sockets(&self) -> Vec<(Component, SocketAddr)> {
+        self.0.iter().map(|(component, socket, _)| (*component, *socket)).collect()
+    }
+
+    /// Each component reviews its clients as its own user, as upstream's does.
+    pub fn serve(self, config: &Config, plane: &ControlPlane, ca_pem: &str, scope: &Scope) -> Result<()> {
+        let client_ca_pem = config.api.certificates.client_ca_bundle(ca_pem)?;
+        for (component, _, listener) in self.0 {
+            let name = component.name;
+            let client = plane.client(UserInfo::authenticated(&format!("system:{name}"), &[]), name);
+            let metrics = match component {
+                SCHEDULER => Metrics::Scheduler(config.scheduler.clone()),
+                _ => Metrics::Controllers(name),
+            };
+            let (authenticator, client_ca_pem) = (client.clone(), Some(client_ca_pem.clone()));
+            Server { metrics, authenticator, authorizer: client, certificate: None, client_ca_pem }.start(listener, scope);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,222 @@
+//! The HTTPS port of the scheduler and the controller manager. Health checks are open to all; for other paths, the API
+//! server authenticates tokens and authorizes users. Source: `k8s.io/apiserver/pkg/server/options` `Delegating*`.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use coracle_client::Client;
+use coracle_client::metrics::{Text, render_queues, render_requests_of};
+use coracle_instance::{KUBERNETES_VERSION, Scope};
+use coracle_json::{Value, json};
+use coracle_monitor::Endpoints;
+use coracle_pki::{CertificateInfo, Issued};
+use coracle_tasks::{Task, warn_limited};
+use http::{Method, Request, Response, StatusCode, header};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio_rustls::TlsAcceptor;
+
+use crate::standalone::certificates::self_signed;
+
+const CONNECTIONS_MAX: usize = 64;
+/// A connection serves one request.
+const CONNECTION_TIME_MAX: Duration = Duration::from_secs(15);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Source: the default of `--authorization-always-allow-paths`.
+const OPEN_PATHS: [&str; 3] = ["/healthz", "/livez", "/readyz"];
+
+/// The component whose series a port serves, beside those of the process.
+pub(crate) enum Metrics {
+    /// A scheduler that runs with this configuration.
+    Scheduler(coracle_scheduler::Config),
+    /// Controllers whose clients have this user agent.
+    Controllers(&'static str),
+}
+
+impl Metrics {
+    fn encode(&self) -> String {
+        let mut out = Text::default();
+        let mut version = KUBERNETES_VERSION.trim_start_matches('v').split('.');
+        let (major, minor) = (version.next().unwrap_or_default(), version.next().unwrap_or_default());
+        let labels = format!("git_version=\"{KUBERNETES_VERSION}\",major=\"{major}\",minor=\"{minor}\"");
+        out.family("kubernetes_build_info", "gauge", "The Kubernetes version; the value is always 1.");
+        out.sample("kubernetes_build_info", &labels, 1);
+        match self {
+            Self::Scheduler(config) => {
+                config.render_metrics(&mut out);
+                render_requests_of(&mut out, "kube-scheduler");
+            }
+            Self::Controllers(user_agent) => {
+                render_queues(&mut out);
+                render_requests_of(&mut out, user_agent);
+            }
+        }
+        out.finish()
+    }
+}
+
+/// What a port serves, and to whom.
+pub(crate) struct Server {
+    pub metrics: Metrics,
+    /// Creates TokenReviews.
+    pub authenticator: Client,
+    /// Creates SubjectAccessReviews.
+    pub authorizer: Client,
+    /// `None` generates a self-signed one.
+    pub certificate: Option<Issued>,
+    /// `None` accepts only tokens.
+    pub client_ca_pem: Option<String>,
+}
+
+struct Handler {
+    endpoints: Endpoints,
+    server: Arc<Server>,
+}
+
+impl Server {
+    /// Fails if the certificates are unusable.
+    pub fn check_tls(&self) -> Result<()> {
+        self.acceptor().map(drop)
+    }
+
+    /// Serves until the scope stops. TLS is set up for the first client, so a port that is never used costs only its socket.
+    pub fn start(self, listener: TcpListener, scope: &Scope) {
+        let server = Arc::new(self);
+        let measured = server.clone();
+        let endpoints = Endpoints::new(move || measured.metrics.encode());
+        // A candidate that waits for the Lease is ready too.
+        endpoints.set_ready(true);
+        scope.spawn("secure port", accept(listener, Arc::new(Handler { endpoints, server })));
+    }
+
+    fn acceptor(&self) -> Result<TlsAcceptor> {
+        let pair = match &self.certificate {
+            Some(pair) => pair.clone(),
+            None => self_signed(&["localhost".to_owned(), "127.0.0.1".to_owned()])?,
+        };
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let verifier = match &self.client_ca_pem {
+            Some(pem) => {
+                let mut roots = rustls::RootCertStore::empty();
+                for der in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+                    roots.add(der?).context("--client-ca-file")?;
+                }
+                let builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
+                builder.allow_unauthenticated().build().context("--client-ca-file")?
+            }
+            None => WebPkiClientVerifier::no_client_auth(),
+        };
+        let chain = CertificateDer::pem_slice_iter(pair.cert_pem.as_bytes()).collect::<Result<_, _>>()?;
+        let config = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(chain, PrivateKeyDer::from_pem_slice(pair.key_pem.as_bytes())?)?;
+        Ok(TlsAcceptor::from(Arc::new(config)))
+    }
+}
+
+async fn accept(listener: TcpListener, handler: Arc<Handler>) {
+    let mut acceptor = None;
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    while let Ok(slot) = slots.clone().acquire_owned().await {
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        };
+        if acceptor.is_none() {
+            let built = handler.server.acceptor();
+            acceptor = built.inspect_err(|error| tracing::warn!("failed to set up TLS for metrics: {error:#}")).ok();
+        }
+        let Some(acceptor) = &acceptor else { continue };
+        let connection = serve_connection(stream, acceptor.clone(), handler.clone());
+        Task::request("secure port connection", async move {
+            if let Ok(Err(error)) = tokio::time::timeout(CONNECTION_TIME_MAX, connection).await {
+                tracing::debug!(%error, "failed to serve a connection");
+            }
+            drop(slot);
+        })
+        .spawn();
+    }
+}
+
+async fn serve_connection(stream: TcpStream, acceptor: TlsAcceptor, handler: Arc<Handler>) -> Result<()> {
+    let stream = acceptor.accept(stream).await?;
+    let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let peer = leaf.map(|der| CertificateInfo::from_der(der)).transpose()?;
+    let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
+        let (handler, peer, request) = (handler.clone(), peer.clone(), request.map(drop));
+        async move { Ok::<_, Infallible>(handler.respond(&request, peer).await) }
+    });
+    let mut builder = hyper::server::conn::http1::Builder::new();
+    let connection = builder.keep_alive(false).serve_connection(TokioIo::new(stream), service);
+    Ok(connection.await?)
+}
+
+impl Handler {
+    async fn respond(&self, request: &Request<()>, peer: Option<CertificateInfo>) -> Response<String> {
+        let path = request.uri().path();
+        let access = if OPEN_PATHS.contains(&path) { Ok(StatusCode::OK) } else { self.check(request, peer).await };
+        let (status, body) = match access {
+            Ok(StatusCode::OK) => {
+                let response = self.endpoints.respond(path);
+                (StatusCode::from_u16(response.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), response.body)
+            }
+            Ok(status) => (status, status.canonical_reason().unwrap_or_default().to_owned()),
+            Err(error) => {
+                warn_limited!(error = error.with_causes(), "failed to review a request");
+                (StatusCode::INTERNAL_SERVER_ERROR, "failed to review the request with the API server".to_owned())
+            }
+        };
+        let mut response = Response::new(body);
+        *response.status_mut() = status;
+        let content_type = header::HeaderValue::from_static("text/plain; charset=utf-8");
+        response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+        response
+    }
+
+    /// Returns 200 if the client may get the path, and otherwise the status to reject it with.
+    async fn check(&self, request: &Request<()>, peer: Option<CertificateInfo>) -> coracle_client::Result<StatusCode> {
+        let Some(user) = self.authenticate(request, peer).await? else { return Ok(StatusCode::UNAUTHORIZED) };
+        let spec = json!({
+            "user": user["username"].clone(),
+            "uid": user["uid"].clone(),
+            "groups": user["groups"].clone(),
+            "extra": user["extra"].clone(),
+            "nonResourceAttributes": {"path": request.uri().path(), "verb": "get"},
+        });
+        let status = review(&self.server.authorizer, "authorization.k8s.io/v1", "SubjectAccessReview", spec).await?;
+        Ok(if status["allowed"].as_bool() == Some(true) { StatusCode::OK } else { StatusCode::FORBIDDEN })
+    }
+
+    /// Returns the client as the `user` of a TokenReview.
+    async fn authenticate(
+        &self,
+        request: &Request<()>,
+        peer: Option<CertificateInfo>,
+    ) -> coracle_client::Result<Option<Value>> {
+        if let Some(CertificateInfo { common_name, mut organizations, .. }) = peer {
+            organizations.push("system:authenticated".to_owned());
+            return Ok(Some(json!({"username": common_name, "groups": organizations})));
+        }
+        let authorization = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let token = authorization.and_then(|value| value.strip_prefix("Bearer ")).filter(|token| !token.is_empty());
+        let Some(token) = token else { return Ok(None) };
+        let spec = json!({"token": token});
+        let status = review(&self.server.authenticator, "authentication.k8s.io/v1", "TokenReview", spec).await?;
+        Ok((status["authenticated"].as_bool() == Some(true)).then(|| status["user"].clone()))
+    }
+}
+
+/// Creates a review and returns its status.
+async fn review(client: &Client, api_version: &str, kind: &str, spec: Value) -> coracle_client::Result<Value> {
+    let body = json!({"apiVersion": api_version, "kind": kind, "spec": spec}).to_string().into_bytes();
+    let path = format!("/apis/{api_version}/{}s", kind.to_ascii_lowercase());
+    let response: Value = coracle_json::from_slice(&client.call(Method::POST, &path, "application/json", body).await?)?;
+    Ok(response["status"].clone())
+}
