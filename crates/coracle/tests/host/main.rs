@@ -24,6 +24,7 @@ mod insight;
 mod install;
 mod kubectl;
 mod load_balancer;
+mod monitoring;
 mod networks;
 #[path = "../no_node/mod.rs"]
 mod no_node;

@@ -6,8 +6,8 @@
 mod attachment;
 mod exec;
 mod list;
-pub mod orphans;
-mod plugin;
+mod orphans;
+pub mod plugin;
 mod runtime;
 mod store;
 

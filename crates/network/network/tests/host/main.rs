@@ -2,6 +2,8 @@
 
 #![allow(clippy::disallowed_methods)]
 
+mod cni;
+mod conntrack;
 mod firewall;
 mod overlay;
 mod traffic;
