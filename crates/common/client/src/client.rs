@@ -91,7 +91,13 @@ impl Client {
         let (method, started) = (request.method().clone(), Instant::now());
         let response = self.transport.send(request).await;
         let code = response.as_ref().map_or("<error>".into(), |response| response.status().as_str().to_owned());
-        metrics::count_request(self.user_agent.as_bytes(), self.transport.authority(), &method, &code, started.elapsed());
+        metrics::count_request(
+            self.user_agent.as_bytes(),
+            self.transport.authority(),
+            &method,
+            &code,
+            started.elapsed(),
+        );
         Ok(response?)
     }
 

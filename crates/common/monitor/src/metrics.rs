@@ -1,8 +1,10 @@
 //! Families with labels, and the metrics that belong to the process rather than to one component.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
+
+use coracle_tasks::locked;
 
 use crate::text::{Histogram, Text};
 
@@ -129,10 +131,6 @@ pub fn encode_slis(check: &str, is_healthy: bool) -> String {
     out.sample("kubernetes_healthcheck", &format!("name=\"{check}\",type=\"healthz\""), u8::from(is_healthy));
     crate::process::write_start_time(&mut out);
     out.finish()
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -35,8 +35,8 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use coracle_plan_controllers::stand_ins;
 pub use coracle_plan_controllers::node_ipam::NodeIpam;
+pub use coracle_plan_controllers::stand_ins;
 use informers::Informers;
 
 /// Controller configuration.

@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use coracle_api_types::Object;
 use coracle_plan_core::{Action, Plan, pod};
-use k8s_openapi::api::core::v1::{
-    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service, ServicePort,
-};
+use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::service::{self, HEADLESS};

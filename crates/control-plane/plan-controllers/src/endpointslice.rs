@@ -285,7 +285,11 @@ fn changed_at<'a>(service: &Service, pods: &'a [Arc<Pod>]) -> HashMap<&'a str, T
 
 /// Sets [`TRIGGER_TIME`] to the earliest change among the endpoints that are new or have begun or ceased to serve.
 /// Source: `TriggerTimeTracker`.
-fn with_trigger_time(template: &Template<'_>, mut slice: EndpointSlice, before: Option<&EndpointSlice>) -> EndpointSlice {
+fn with_trigger_time(
+    template: &Template<'_>,
+    mut slice: EndpointSlice,
+    before: Option<&EndpointSlice>,
+) -> EndpointSlice {
     fn states(slice: &EndpointSlice) -> impl Iterator<Item = (&str, Option<bool>)> {
         slice.endpoints.iter().flatten().filter_map(|endpoint| {
             Some((endpoint.target_ref.as_ref()?.uid.as_deref()?, endpoint.conditions.as_ref()?.serving))
@@ -476,7 +480,8 @@ mod tests {
     fn records_when_the_change_of_a_slice_was_triggered() {
         let (service, node) = (service(&json!({})), Arc::new(Node::default()));
         let pod = |uid: &str, ready: &str, minute: u8| {
-            let ready = json!({"type": "Ready", "status": ready, "lastTransitionTime": format!("2026-01-01T00:0{minute}:00Z")});
+            let ready =
+                json!({"type": "Ready", "status": ready, "lastTransitionTime": format!("2026-01-01T00:0{minute}:00Z")});
             let pod = json!({"metadata": {"uid": uid, "labels": {"app": "x"}},
                 "status": {"podIP": format!("10.0.0.{uid}"), "conditions": [ready]}});
             Arc::new(Pod::from_value(&pod).expect("pod"))
@@ -488,9 +493,13 @@ mod tests {
             (vec![pod("1", "True", 1)], None),
         ] {
             let node = |_: &str| Some(node.clone());
-            let plan_for = |slices: &[Arc<EndpointSlice>]| plan(&View { service: &service, slices, pods: &pods, node: &node, shares: None });
+            let plan_for = |slices: &[Arc<EndpointSlice>]| {
+                plan(&View { service: &service, slices, pods: &pods, node: &node, shares: None })
+            };
             let plan = plan_for(&slices);
-            let [Action::Create { object, .. } | Action::Update { object, .. }] = plan.actions.as_slice() else { panic!("{plan}") };
+            let [Action::Create { object, .. } | Action::Update { object, .. }] = plan.actions.as_slice() else {
+                panic!("{plan}")
+            };
             slices = vec![Arc::new(EndpointSlice::from_value(object).expect("slice"))];
             assert_eq!(slices[0].annotation(TRIGGER_TIME), expected);
             assert!(plan_for(&slices).actions.is_empty(), "the annotation causes no further write");

@@ -11,7 +11,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api_types::Object;
-use k8s_openapi::api::core::v1::{Container, ContainerPort, Node, Pod, PodCondition, PodIP, PodSpec, PodStatus, Service};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerPort, Node, Pod, PodCondition, PodIP, PodSpec, PodStatus, Service,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::service;
@@ -37,7 +39,8 @@ pub struct Component {
 /// The scheduler. Source: `ports.KubeSchedulerPort`.
 pub const SCHEDULER: Component = Component { name: "kube-scheduler", label: "component", port: 10259 };
 /// The controller manager. Source: `ports.KubeControllerManagerPort`.
-pub const CONTROLLER_MANAGER: Component = Component { name: "kube-controller-manager", label: "component", port: 10257 };
+pub const CONTROLLER_MANAGER: Component =
+    Component { name: "kube-controller-manager", label: "component", port: 10257 };
 /// The service proxy. Source: `ports.ProxyStatusPort`.
 pub const PROXY: Component = Component { name: "kube-proxy", label: "k8s-app", port: 10249 };
 /// Cluster DNS. Source: CoreDNS' plugin `prometheus`.
@@ -143,14 +146,17 @@ mod tests {
     use crate::{endpoints, endpointslice};
 
     fn node(sockets: &str) -> Node {
-        let addresses = json!([{"type": "InternalIP", "address": "192.0.2.1"}, {"type": "InternalIP", "address": "fd00::1"}]);
+        let addresses =
+            json!([{"type": "InternalIP", "address": "192.0.2.1"}, {"type": "InternalIP", "address": "fd00::1"}]);
         let node = json!({"metadata": {"name": "n", "annotations": {ANNOTATION: sockets}}, "status": {"addresses": addresses}});
         Node::from_value(&node).expect("a Node")
     }
 
     fn service(namespace: &str, cluster_ip: &str, selector: Value) -> Service {
-        let spec = json!({"clusterIP": cluster_ip, "selector": selector, "ports": [{"port": 10259, "targetPort": 10259}]});
-        Service::from_value(&json!({"metadata": {"name": "s", "namespace": namespace}, "spec": spec})).expect("a Service")
+        let spec =
+            json!({"clusterIP": cluster_ip, "selector": selector, "ports": [{"port": 10259, "targetPort": 10259}]});
+        Service::from_value(&json!({"metadata": {"name": "s", "namespace": namespace}, "spec": spec}))
+            .expect("a Service")
     }
 
     fn created(plan: &Plan) -> &Value {
@@ -202,7 +208,13 @@ mod tests {
             json!([{"addresses": [{"ip": "192.0.2.1", "nodeName": "n"}], "ports": [{"port": 41000, "protocol": "TCP"}]}])
         );
         let node = |_: &str| Some(node.clone());
-        let plan = endpointslice::plan(&endpointslice::View { service: &service, slices: &[], pods: &pods, node: &node, shares: None });
+        let plan = endpointslice::plan(&endpointslice::View {
+            service: &service,
+            slices: &[],
+            pods: &pods,
+            node: &node,
+            shares: None,
+        });
         let slice = created(&plan);
         assert_eq!(slice["ports"][0]["port"], json!(41000));
         assert_eq!(slice["endpoints"][0]["addresses"], json!(["192.0.2.1"]));

@@ -174,7 +174,10 @@ impl Queue {
             self.next_ticket += 1;
             self.tickets.insert(pod.uid().to_owned(), ticket);
             let state = if is_gated { PodState::Gated } else { PodState::Active };
-            self.pods.insert(ticket, QueuedPod { pod, attempts: 0, first_attempt: None, activated: now, state, victims: Vec::new() });
+            self.pods.insert(
+                ticket,
+                QueuedPod { pod, attempts: 0, first_attempt: None, activated: now, state, victims: Vec::new() },
+            );
             return self.index(ticket, true);
         };
         let wakes = match queued.state {

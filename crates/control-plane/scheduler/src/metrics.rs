@@ -1,11 +1,12 @@
 //! The scheduler's metrics, under upstream's names. Source: `pkg/scheduler/metrics`.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use coracle_monitor::metrics::{Histograms, exponential_buckets};
 use coracle_monitor::text::{Text, label};
 use coracle_plan_scheduler::{Failure, Nomination, PendingPods};
+use coracle_tasks::locked;
 
 const ATTEMPT_SECONDS: [f64; 15] = exponential_buckets(0.001, 2.0);
 const POD_SECONDS: [f64; 20] = exponential_buckets(0.01, 2.0);
@@ -76,7 +77,7 @@ impl Metrics {
     }
 
     pub fn set_pending(&self, pending: PendingPods) {
-        *self.pending.lock().unwrap_or_else(PoisonError::into_inner) = pending;
+        *locked(&self.pending) = pending;
     }
 
     pub fn render(&self, out: &mut Text, profiles: &[&str]) {
@@ -95,10 +96,11 @@ impl Metrics {
         ] {
             family.render(out, name, help);
         }
-        let PendingPods { active, backoff, unschedulable, gated } =
-            *self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let PendingPods { active, backoff, unschedulable, gated } = *locked(&self.pending);
         out.family("scheduler_pending_pods", "gauge", "Pods that wait to be scheduled, by queue.");
-        for (queue, count) in [("active", active), ("backoff", backoff), ("gated", gated), ("unschedulable", unschedulable)] {
+        for (queue, count) in
+            [("active", active), ("backoff", backoff), ("gated", gated), ("unschedulable", unschedulable)]
+        {
             out.sample("scheduler_pending_pods", &format!("queue=\"{queue}\""), count);
         }
     }

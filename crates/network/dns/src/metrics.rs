@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
 use coracle_monitor::metrics::exponential_buckets;
 use coracle_monitor::text::{Histogram, Text};
+use coracle_tasks::locked;
 use hickory_proto::rr::RecordType;
 
 use crate::message::Transport;
@@ -35,7 +36,14 @@ struct Counts {
 impl Default for Metrics {
     fn default() -> Self {
         let (requests, responses, durations) = (BTreeMap::new(), BTreeMap::new(), Histogram::new(&SECONDS));
-        Self(Mutex::new(Counts { requests, responses, durations, autopath_successes: 0, cache_hits: 0, cache_misses: 0 }))
+        Self(Mutex::new(Counts {
+            requests,
+            responses,
+            durations,
+            autopath_successes: 0,
+            cache_hits: 0,
+            cache_misses: 0,
+        }))
     }
 }
 
@@ -68,7 +76,12 @@ impl Metrics {
         out.family("coredns_build_info", "gauge", "Version of the server.");
         out.sample("coredns_build_info", concat!("version=\"coracle-", env!("CARGO_PKG_VERSION"), "\""), 1);
         for (name, kind, help, value) in [
-            ("coredns_autopath_success_total", "counter", "Queries resolved along the search path.", counts.autopath_successes),
+            (
+                "coredns_autopath_success_total",
+                "counter",
+                "Queries resolved along the search path.",
+                counts.autopath_successes,
+            ),
             ("coredns_cache_hits_total", "counter", "Cache hits.", counts.cache_hits),
             ("coredns_cache_misses_total", "counter", "Cache misses.", counts.cache_misses),
             ("coredns_cache_entries", "gauge", "Entries in the cache.", cache_entries as u64),
@@ -91,7 +104,7 @@ impl Metrics {
     }
 
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 }
 

@@ -1,11 +1,12 @@
 //! Metrics, registered on the first request.
 
 use std::collections::BTreeMap;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use coracle_monitor::metrics::{exponential_buckets, register_global};
 use coracle_monitor::text::{Histogram, Text};
+use coracle_tasks::locked;
 use http::StatusCode;
 
 const SECONDS: [f64; 9] = exponential_buckets(0.001, 4.0);
@@ -22,13 +23,13 @@ static METRICS: LazyLock<Mutex<Metrics>> = LazyLock::new(|| {
 });
 
 pub(crate) fn record(status: StatusCode, duration: Duration) {
-    let mut metrics = METRICS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut metrics = locked(&METRICS);
     *metrics.requests.entry(status.as_u16()).or_default() += 1;
     metrics.duration.took(duration);
 }
 
 fn write(out: &mut Text) {
-    let metrics = METRICS.lock().unwrap_or_else(PoisonError::into_inner);
+    let metrics = locked(&METRICS);
     let name = "coracle_ingress_requests_total";
     out.family(name, "counter", "Ingress requests by status code.");
     metrics.requests.iter().for_each(|(code, count)| out.sample(name, &format!("code=\"{code}\""), count));

@@ -69,7 +69,10 @@ pub(crate) struct Timeout {
 enum Target {
     AtLeast(u64),
     /// Like `AtLeast`, but the kernel's default is replaced even if it is higher.
-    Preferred { value: u64, kernel: u64 },
+    Preferred {
+        value: u64,
+        kernel: u64,
+    },
     Exactly(u64),
 }
 

@@ -18,8 +18,8 @@ use coracle_tasks::{Task, warn_limited};
 use ipnet::IpNet;
 
 use crate::bandwidth::Bandwidth;
-use crate::host_ports::{host_ports, is_addressed_to, is_translated_to};
 use crate::conntrack::CLOSE_WAIT;
+use crate::host_ports::{host_ports, is_addressed_to, is_translated_to};
 use crate::journal::Journal;
 use crate::names::{VETH_PREFIX, pod_mac, veth_name};
 use crate::overlay::names::Names;

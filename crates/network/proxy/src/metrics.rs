@@ -114,7 +114,8 @@ mod tests {
         metrics.render(&mut out);
         let text = out.finish();
         for (series, value) in [("count", 1), ("sum", 3)] {
-            let line = format!("kubeproxy_network_programming_duration_seconds_{series}{{ip_family=\"IPv6\"}} {value}\n");
+            let line =
+                format!("kubeproxy_network_programming_duration_seconds_{series}{{ip_family=\"IPv6\"}} {value}\n");
             assert!(text.contains(&line), "{line} in\n{text}");
         }
     }

@@ -43,7 +43,12 @@ impl Listeners {
         let (ports, mut listeners) = (config.parts.secure_ports, Vec::new());
         for (component, is_enabled, port, flag) in [
             (SCHEDULER, config.parts.scheduler, ports.scheduler, "--scheduler-secure-port"),
-            (CONTROLLER_MANAGER, config.parts.controllers, ports.controller_manager, "--controller-manager-secure-port"),
+            (
+                CONTROLLER_MANAGER,
+                config.parts.controllers,
+                ports.controller_manager,
+                "--controller-manager-secure-port",
+            ),
         ] {
             if !is_enabled || port == 0 {
                 continue;
@@ -52,7 +57,8 @@ impl Listeners {
             let listener = match TcpListener::bind((ip, port)).await {
                 Ok(listener) => listener,
                 Err(error) => {
-                    let listener = TcpListener::bind((ip, 0)).await.with_context(|| format!("listen on {ip} for {name}"))?;
+                    let listener =
+                        TcpListener::bind((ip, 0)).await.with_context(|| format!("listen on {ip} for {name}"))?;
                     let free = listener.local_addr()?.port();
                     tracing::warn!("{name} serves its metrics on port {free} instead of {port}: {error}; see {flag}");
                     listener
@@ -78,7 +84,8 @@ impl Listeners {
                 _ => Metrics::Controllers(name),
             };
             let (authenticator, client_ca_pem) = (client.clone(), Some(client_ca_pem.clone()));
-            Server { metrics, authenticator, authorizer: client, certificate: None, client_ca_pem }.start(listener, scope);
+            Server { metrics, authenticator, authorizer: client, certificate: None, client_ca_pem }
+                .start(listener, scope);
         }
         Ok(())
     }

@@ -89,14 +89,17 @@ fn start_prometheus(host: &Host) -> Result<Process> {
     let config = json!({"global": {"scrape_interval": "5s"}, "scrape_configs": jobs});
     std::fs::write(host.machine.dir().join("prometheus.json"), config.to_string())?;
     let mut command = host.machine.command(PROMETHEUS);
-    command.args(["--config.file=prometheus.json", "--storage.tsdb.path=series", "--web.listen-address=127.0.0.1:9090"]);
+    command.args([
+        "--config.file=prometheus.json",
+        "--storage.tsdb.path=series",
+        "--web.listen-address=127.0.0.1:9090",
+    ]);
     host.machine.spawn("prometheus", &mut command)
 }
 
 fn job(name: &str, role: &str, scheme: &str, path: &str, relabelings: &[Value]) -> Value {
     let (token, tls) = (json!({"credentials_file": "token"}), json!({"insecure_skip_verify": true}));
-    let discovery =
-        json!({"role": role, "api_server": "https://127.0.0.1:6443", "authorization": token.clone(), "tls_config": tls.clone()});
+    let discovery = json!({"role": role, "api_server": "https://127.0.0.1:6443", "authorization": token.clone(), "tls_config": tls.clone()});
     json!({"job_name": name, "scheme": scheme, "metrics_path": path, "authorization": token, "tls_config": tls,
         "kubernetes_sd_configs": [discovery], "relabel_configs": relabelings.to_vec()})
 }

@@ -1,11 +1,11 @@
 //! Retries the DEL of sandboxes that the runtime has forgotten, since they may still hold an address.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use coracle_cri::PodNetworkRequest;
-use coracle_tasks::Task;
+use coracle_tasks::{Task, locked};
 
 use super::attachment::{Attachment, SHORT_TIMEOUT};
 use super::store::Store;
@@ -99,7 +99,7 @@ impl Orphans {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 }
 

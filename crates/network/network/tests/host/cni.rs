@@ -27,11 +27,16 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let fixture = Self { dir: TempDir::new().expect("a directory"), pod: Namespace::new() };
-        let plugins = [json!({"type": "first"}), json!({"type": "second", "capabilities": {"cgroupPath": true, "dns": true}})];
-        fixture.write("10.conflist", &json!({"cniVersion": "1.1.0", "name": "pods", "plugins": plugins.to_vec()}).to_string());
+        let plugins =
+            [json!({"type": "first"}), json!({"type": "second", "capabilities": {"cgroupPath": true, "dns": true}})];
+        fixture.write(
+            "10.conflist",
+            &json!({"cniVersion": "1.1.0", "name": "pods", "plugins": plugins.to_vec()}).to_string(),
+        );
         for name in ["first", "second"] {
             fixture.write(name, PLUGIN);
-            std::fs::set_permissions(fixture.dir.path().join(name), std::fs::Permissions::from_mode(0o755)).expect("chmod");
+            std::fs::set_permissions(fixture.dir.path().join(name), std::fs::Permissions::from_mode(0o755))
+                .expect("chmod");
         }
         fixture
     }
@@ -43,7 +48,12 @@ impl Fixture {
 
     fn request(&self, sandbox: &str, pod: &str) -> PodNetworkRequest {
         let netns_path = self.pod.path().display().to_string();
-        PodNetworkRequest { sandbox_id: sandbox.into(), pod_uid: pod.into(), netns_path, ..PodNetworkRequest::default() }
+        PodNetworkRequest {
+            sandbox_id: sandbox.into(),
+            pod_uid: pod.into(),
+            netns_path,
+            ..PodNetworkRequest::default()
+        }
     }
 
     fn write(&self, name: &str, text: &str) {
