@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle_json::json;
-use coracle_testkit::{Kubectl, wait_for};
+use coracle_testkit::wait_for;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::no_node::{Running, TestDir};
@@ -87,11 +87,13 @@ fn a_stuck_loop_fails_liveness_but_not_readiness() {
 #[test]
 fn a_controller_whose_writes_fail_warns_and_records_an_event() {
     let up = Logged::start("", &[]);
-    let kubectl = Kubectl { kubeconfig: up.dir.path("kubeconfig"), namespace: "default".to_owned() };
     let apply = |kind: &str, spec| {
         let group = if kind == "Service" { "v1" } else { "admissionregistration.k8s.io/v1" };
         let object = json!({"apiVersion": group, "kind": kind, "metadata": {"name": "blocked"}, "spec": spec});
-        kubectl.apply(&object.to_string());
+        let file = up.dir.path("object.json");
+        std::fs::write(&file, object.to_string()).expect("write the manifest");
+        let output = up.dir.kubectl(&["apply", "-f", &file.to_string_lossy()]);
+        assert!(output.contains("created"), "{output}");
     };
     let rule =
         json!({"apiGroups": ["*"], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["endpointslices"]});
@@ -101,7 +103,10 @@ fn a_controller_whose_writes_fail_warns_and_records_an_event() {
     apply("ValidatingAdmissionPolicyBinding", json!({"policyName": "blocked", "validationActions": ["Deny"]}));
     apply("Service", json!({"selector": {"app": "a"}, "ports": [{"port": 80}]}));
 
-    kubectl.wait_described("service/blocked", &["FailedToUpdateEndpointSlices", "no-slices"], WAIT_MAX);
+    wait_for("the event", WAIT_MAX, || {
+        let events = up.dir.kubectl(&["get", "events"]);
+        events.lines().any(|line| line.contains("FailedToUpdateEndpointSlices") && line.contains("no-slices"))
+    });
     let warning = up.wait_for_log("reconcile keeps failing");
     assert!(["WARN", "default/blocked", "no-slices"].iter().all(|part| warning.contains(part)), "{warning}");
 }

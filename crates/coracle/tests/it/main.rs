@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod bench;
+mod failures;
 mod memory;
 #[path = "../no_node/mod.rs"]
 mod no_node;
