@@ -1,11 +1,11 @@
 //! Forwards queries for names outside the cluster to the upstream servers.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use coracle_resolve::{Query, ResolvConf, Resolver};
-use coracle_tasks::Task;
+use coracle_tasks::{Task, locked};
 use hickory_proto::op::Message;
 use tokio::sync::watch;
 
@@ -35,10 +35,6 @@ enum Outcome {
     Waiting,
     Answer(Arc<Sections>),
     Failed,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Forwarder {

@@ -3,9 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use coracle_tasks::locked;
 use tokio::time::Instant;
-
-use crate::locked;
 
 /// A connection outlives its requests by this much, so that their timeouts can be reported.
 const CONNECTION_MARGIN: Duration = Duration::from_secs(15);

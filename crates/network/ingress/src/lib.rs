@@ -24,9 +24,3 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod worker;
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_tasks::Task;
+use coracle_tasks::{Task, locked};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, TRANSFER_ENCODING};
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode, Version};
@@ -22,7 +22,7 @@ use crate::deadline::Progress;
 use crate::pool::{BoxError, Pool};
 use crate::server::Connection;
 use crate::table::{Backend, Table};
-use crate::{headers, locked, metrics};
+use crate::{headers, metrics};
 
 const ATTEMPTS_MAX: usize = 3;
 /// Time for new endpoints to arrive, once all known ones have failed.

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use coracle_cri::{CgroupDriver, ContainerStatus, Error, Result, RuntimeEvent};
 use coracle_grpc::Connection;
+use coracle_tasks::locked;
 use prost::Message;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, broadcast};
 
 use crate::convert::status_to_error;
-use crate::lock;
 use crate::messages::{self as m, MESSAGE_BYTES_MAX};
 
 /// Capacity of the event channel. A receiver that falls further behind must relist.
@@ -113,7 +113,7 @@ struct Channel {
 
 impl Channel {
     async fn connect(&self) -> Result<Connection> {
-        if let Some(connection) = lock(&self.connection).clone().filter(|connection| !connection.is_closed()) {
+        if let Some(connection) = locked(&self.connection).clone().filter(|connection| !connection.is_closed()) {
             return Ok(connection);
         }
         let stream = UnixStream::connect(&self.socket).await;
@@ -122,7 +122,7 @@ impl Channel {
         let connection = Connection::handshake(stream, http::Uri::from_static("http://localhost")).await;
         let connection =
             connection.map_err(|status| status_to_error(&status))?.with_response_bytes_max(MESSAGE_BYTES_MAX);
-        Ok(lock(&self.connection).insert(connection).clone())
+        Ok(locked(&self.connection).insert(connection).clone())
     }
 
     async fn call<Q: Message + 'static, R: Message + Default + 'static>(
@@ -143,7 +143,7 @@ impl Channel {
         };
         let Ok(result) = tokio::time::timeout(timeout, call).await else {
             // A new process may serve the socket by now. Calls in progress keep their connection.
-            lock(&self.connection).take();
+            locked(&self.connection).take();
             let method = path.rsplit('/').next().unwrap_or(path);
             return Err(Error::Unavailable(format!(
                 "{} did not respond to {method} within {timeout:?}",

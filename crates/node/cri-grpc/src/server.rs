@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use coracle_cri::{Error, ImageService, Result, RuntimeService};
-use coracle_tasks::Task;
+use coracle_tasks::{Task, locked};
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt as _};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -25,7 +25,6 @@ use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use crate::convert::{error_to_status, state};
-use crate::lock;
 use crate::messages::{self as m, Labels, MESSAGE_BYTES_MAX};
 
 const CONNECTIONS_MAX: usize = 1024;
@@ -176,7 +175,7 @@ impl Server {
 
     /// Keeps a retried request from creating a second sandbox or container while the first is not listed yet.
     fn reserve(&self, name: String) -> Result<Reservation<'_>> {
-        if !lock(&self.creating).insert(name.clone()) {
+        if !locked(&self.creating).insert(name.clone()) {
             return Err(Error::AlreadyExists(format!("{name} is being created")));
         }
         Ok(Reservation { server: self, name })
@@ -190,7 +189,7 @@ struct Reservation<'a> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        lock(&self.server.creating).remove(&self.name);
+        locked(&self.server.creating).remove(&self.name);
     }
 }
 

@@ -1,8 +1,9 @@
 //! One asynchronous lock per name, so that a slow plugin delays only its own users.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
+use coracle_tasks::locked;
 use tokio::sync::OwnedMutexGuard;
 
 #[derive(Default)]
@@ -19,8 +20,4 @@ impl Locks {
         };
         lock.lock_owned().await
     }
-}
-
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

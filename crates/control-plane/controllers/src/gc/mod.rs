@@ -3,7 +3,7 @@
 mod monitor;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -11,12 +11,12 @@ use coracle_api_meta::{GroupVersion, Gvr, ObjectKey, Status};
 use coracle_client::{Client, DynamicApi, Error};
 use coracle_driver::{Failure, PlanExecutor, Queue, Reconcile, Request};
 use coracle_plan_controllers::gc::{Graph, Item, OwnerState, Work};
-use coracle_tasks::Task;
+use coracle_tasks::{Task, locked};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use monitor::Monitors;
 
 use crate::Context;
 use crate::discovery::Resource;
-use monitor::Monitors;
 
 const WORKERS: usize = 20;
 /// Size of the cache of owners known to be absent.
@@ -101,10 +101,6 @@ struct Shared {
     listener: Arc<Mutex<Option<Listener>>>,
     queue: Queue<Work>,
     executor: PlanExecutor,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shared {

@@ -9,14 +9,14 @@ use coracle_backoff::Backoff;
 use coracle_client::{Client, DynamicApi, Error, ListParams, Result, WatchEvent, WatchFailures};
 use coracle_json::value::RawValue;
 use coracle_plan_controllers::gc::Item;
-use coracle_tasks::{Task, Warning, warn_failing};
+use coracle_tasks::{Task, Warning, locked, warn_failing};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde::Deserialize;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::{Shared, locked};
+use super::Shared;
 use crate::Context;
 use crate::discovery::{self, Resource};
 

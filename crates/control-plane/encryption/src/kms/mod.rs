@@ -11,7 +11,7 @@ mod seed;
 
 use std::collections::HashMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use coracle_api_meta::names;
@@ -21,14 +21,14 @@ use coracle_grpc::kms::{
     StatusResponse,
 };
 use coracle_store::SealId;
-use coracle_tasks::spawn_thread;
+use coracle_tasks::{locked, spawn_thread};
+use grpc::{CallError, Plugin};
+use metrics::{Direction, Metrics};
+use seed::{Dek, SEED_BYTES};
 
 use crate::KeyIds;
 use crate::config::Kms as KmsConfig;
-use grpc::{CallError, Plugin};
-use metrics::{Direction, Metrics};
 pub(crate) use metrics::{MetricFamilies, hash, now_seconds};
-use seed::{Dek, SEED_BYTES};
 
 const PREFIX: &str = "k8s:enc:kms:v2:";
 /// Source: `kmsv2PluginHealthzPositiveInterval` and related constants.
@@ -85,10 +85,6 @@ pub(crate) struct Kms {
     timeout: Duration,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Kms {
     pub(crate) fn start(config: &KmsConfig, key_ids: &Arc<KeyIds>) -> std::io::Result<Self> {
         let shared = Arc::new(Shared {
@@ -116,14 +112,14 @@ impl Kms {
     /// Returns the ID of the key used for writes, or the default if the plugin has not responded yet.
     pub(crate) fn current(&self) -> SealId {
         self.wait_for_first_probe();
-        lock(&self.shared.state).as_ref().map_or_else(SealId::default, |state| state.id)
+        locked(&self.shared.state).as_ref().map_or_else(SealId::default, |state| state.id)
     }
 
     pub(crate) fn seal(&self, value: &[u8], path: &[u8]) -> Result<(Vec<u8>, SealId), String> {
         self.wait_for_first_probe();
-        let state = lock(&self.shared.state).clone();
+        let state = locked(&self.shared.state).clone();
         let Some(state) = state else {
-            let reason = lock(&self.shared.health).as_ref().and_then(|health| health.result.clone().err());
+            let reason = locked(&self.shared.health).as_ref().and_then(|health| health.result.clone().err());
             return Err(reason.unwrap_or_else(|| format!("kmsv2 Provider {} has not responded yet", self.shared.name)));
         };
         if Instant::now() > state.expires {
@@ -151,7 +147,7 @@ impl Kms {
 
     fn dek(&self, object: &Object) -> Result<Arc<Dek>, String> {
         let key = cache_key(object);
-        if let Some(dek) = lock(&self.shared.deks).get(&key) {
+        if let Some(dek) = locked(&self.shared.deks).get(&key) {
             return Ok(Arc::clone(dek));
         }
         let header = Object { data: Vec::new(), ..object.clone() };
@@ -178,17 +174,17 @@ impl Kms {
 
     fn request<T>(&self, request: impl FnOnce(SyncSender<T>) -> Request) -> Option<T> {
         let (reply, response) = sync_channel(1);
-        lock(&self.requests).send(request(reply)).ok()?;
+        locked(&self.requests).send(request(reply)).ok()?;
         // Other requests may be queued first, and a probe makes up to two calls.
         response.recv_timeout(self.timeout * 4).ok()
     }
 
     fn was_ever_healthy(&self) -> bool {
-        lock(&self.shared.state).is_some()
+        locked(&self.shared.state).is_some()
     }
 
     fn wait_for_first_probe(&self) {
-        let health = lock(&self.shared.health);
+        let health = locked(&self.shared.health);
         let _ = self.shared.probed.wait_timeout_while(health, self.timeout * 3, |health| health.is_none());
     }
 
@@ -199,10 +195,10 @@ impl Kms {
             health.at.elapsed() < ttl
         };
         self.wait_for_first_probe();
-        if !lock(&self.shared.health).as_ref().is_some_and(fresh) {
+        if !locked(&self.shared.health).as_ref().is_some_and(fresh) {
             self.probe();
         }
-        let health = lock(&self.shared.health);
+        let health = locked(&self.shared.health);
         health.as_ref().map_or_else(|| Err("the plugin is not responding".to_owned()), |health| health.result.clone())
     }
 
@@ -212,7 +208,7 @@ impl Kms {
     }
 
     pub(crate) fn render(&self, out: &mut MetricFamilies) {
-        let deks = lock(&self.shared.deks).len();
+        let deks = locked(&self.shared.deks).len();
         self.shared.metrics.render(out, &self.shared.name, deks);
     }
 }
@@ -223,7 +219,7 @@ impl Shared {
     }
 
     fn cache_dek(&self, key: Vec<u8>, dek: &Arc<Dek>) {
-        let mut deks = lock(&self.deks);
+        let mut deks = locked(&self.deks);
         if deks.len() >= DEKS_MAX {
             deks.clear();
         }
@@ -342,7 +338,7 @@ impl Worker {
             tracing::warn!(%reason, "kms plugin failed health check probe");
         }
         let interval = if result.is_ok() { POSITIVE_INTERVAL } else { NEGATIVE_INTERVAL };
-        *lock(&self.shared.health) = Some(Health { result, at: Instant::now() });
+        *locked(&self.shared.health) = Some(Health { result, at: Instant::now() });
         self.shared.probed.notify_all();
         interval
     }
@@ -383,7 +379,7 @@ impl Worker {
     /// Extends the current seed's lifetime, or generates a new seed if the plugin's key changed.
     fn rotate(&mut self, key_id: &str) -> Result<(), String> {
         let (expires, expires_at) = (Instant::now() + WRITE_TTL, SystemTime::now() + WRITE_TTL);
-        let current = lock(&self.shared.state).clone();
+        let current = locked(&self.shared.state).clone();
         if let Some(current) = current.filter(|current| current.head.key_id == key_id) {
             let state = State {
                 head: current.head.clone(),
@@ -392,7 +388,7 @@ impl Worker {
                 expires,
                 expires_at,
             };
-            *lock(&self.shared.state) = Some(Arc::new(state));
+            *locked(&self.shared.state) = Some(Arc::new(state));
             return Ok(());
         }
         let failed = |reason: String, encrypt: &str| {
@@ -408,7 +404,7 @@ impl Worker {
         }
         let id = self.shared.id(&head);
         self.shared.cache_dek(cache_key(&head), &dek);
-        *lock(&self.shared.state) = Some(Arc::new(State { head, dek, id, expires, expires_at }));
+        *locked(&self.shared.state) = Some(Arc::new(State { head, dek, id, expires, expires_at }));
         Ok(())
     }
 

@@ -10,10 +10,10 @@ use coracle_cri::{
 };
 use coracle_json::Value;
 use coracle_streams::remote::RemoteOptions;
+use coracle_tasks::locked;
 
 use super::{RemoteRuntime, streaming};
 use crate::convert::{container, sandbox, state, stats};
-use crate::lock;
 use crate::messages::{self as m, Text};
 
 macro_rules! runtime {
@@ -85,7 +85,7 @@ impl RuntimeService for RemoteRuntime {
             sandbox_config: Some(sandbox::encode_config(pod)),
         };
         let created: Text = self.change(runtime!("CreateContainer"), request, Duration::ZERO).await?;
-        id.clone_into(&mut lock(&self.containers).entry(created.value.clone()).or_default().sandbox_id);
+        id.clone_into(&mut locked(&self.containers).entry(created.value.clone()).or_default().sandbox_id);
         Ok(created.value)
     }
 
@@ -106,7 +106,7 @@ impl RuntimeService for RemoteRuntime {
         let response: m::ContainerStatusResponse = self.call(runtime!("ContainerStatus"), Text::from(id)).await?;
         let status = response.status.filter(|status| status.id == id).ok_or_else(|| no_status(id))?;
         let status = state::decode_container(status, self.sandbox_of(id).await?);
-        if let Some(known) = lock(&self.containers).get_mut(id) {
+        if let Some(known) = locked(&self.containers).get_mut(id) {
             known.status = Some(status.clone());
         }
         Ok(status)
@@ -115,7 +115,7 @@ impl RuntimeService for RemoteRuntime {
     async fn list_containers(&self) -> Result<Vec<ContainerStatus>> {
         let mut all = Vec::new();
         for item in self.container_items().await? {
-            let known = lock(&self.containers).get(&item.id).and_then(|known| known.status.clone());
+            let known = locked(&self.containers).get(&item.id).and_then(|known| known.status.clone());
             match known.filter(|status| status.state == state::decode_container_state(item.state)) {
                 Some(status) => all.push(status),
                 None => all.extend(if_found(self.container_status(&item.id).await)?),
@@ -128,7 +128,7 @@ impl RuntimeService for RemoteRuntime {
         let linux = Some(container::encode_resources(resources));
         let request = m::UpdateContainerResourcesRequest { container_id: id.to_owned(), linux };
         let result = self.call(runtime!("UpdateContainerResources"), request).await;
-        if let Some(known) = lock(&self.containers).get_mut(id) {
+        if let Some(known) = locked(&self.containers).get_mut(id) {
             known.status = None;
         }
         result
@@ -215,7 +215,7 @@ impl RemoteRuntime {
 
     pub(super) async fn container_items(&self) -> Result<Vec<m::Container>> {
         let items = self.call::<_, m::ListContainersResponse>(runtime!("ListContainers"), ()).await?.containers;
-        let mut known = lock(&self.containers);
+        let mut known = locked(&self.containers);
         let listed = items.iter().map(|item| {
             let sandbox_id = item.pod_sandbox_id.clone();
             (
@@ -229,7 +229,7 @@ impl RemoteRuntime {
 
     /// Only lists tell the sandbox of a container.
     async fn sandbox_of(&self, id: &str) -> Result<String> {
-        if let Some(known) = lock(&self.containers).get(id) {
+        if let Some(known) = locked(&self.containers).get(id) {
             return Ok(known.sandbox_id.clone());
         }
         let item = self.container_items().await?.into_iter().find(|item| item.id == id);
@@ -240,7 +240,7 @@ impl RemoteRuntime {
     async fn complete(&self, usage: m::ContainerStats) -> Result<ContainerStats> {
         let mut usage = stats::decode_container(usage);
         usage.sandbox_id = self.sandbox_of(&usage.id).await?;
-        let known = lock(&self.containers).get(&usage.id).and_then(|known| known.cgroup.clone());
+        let known = locked(&self.containers).get(&usage.id).and_then(|known| known.cgroup.clone());
         usage.cgroup = match known {
             Some(cgroup) => cgroup,
             None => {
@@ -249,7 +249,7 @@ impl RemoteRuntime {
                 cgroup_in(&response.info).unwrap_or_default()
             }
         };
-        if let Some(known) = lock(&self.containers).get_mut(&usage.id) {
+        if let Some(known) = locked(&self.containers).get_mut(&usage.id) {
             known.cgroup = Some(usage.cgroup.clone());
         }
         Ok(usage)

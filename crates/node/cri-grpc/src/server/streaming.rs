@@ -14,7 +14,7 @@ use coracle_cri::{
 };
 use coracle_streams::port_forward;
 use coracle_streams::remote::{self, RemoteOptions, RemoteStreams, RemoteUpgrade};
-use coracle_tasks::Task;
+use coracle_tasks::{Task, locked};
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -25,7 +25,6 @@ use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::ACCEPT_RETRY_DELAY;
-use crate::lock;
 use crate::messages::Text;
 
 /// How long a URL stays valid.
@@ -81,7 +80,7 @@ impl Streams {
         });
         let (address, _) = listening.await.map_err(|error| Error::Internal(format!("listen for streams: {error}")))?;
         let path = format!("/{}/{}", session.verb(), uuid::Uuid::new_v4().simple());
-        let mut pending = lock(&self.shared.pending);
+        let mut pending = locked(&self.shared.pending);
         pending.retain(|_, (issued, ..)| issued.elapsed() < URL_AGE_MAX);
         if pending.len() >= URLS_MAX {
             return Err(Error::ResourceExhausted("maximum number of in-flight requests exceeded".to_owned()));
@@ -134,7 +133,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
 
 impl Shared {
     fn respond(&self, mut request: Request<Incoming>) -> Response<String> {
-        let found = lock(&self.pending).remove(request.uri().path());
+        let found = locked(&self.pending).remove(request.uri().path());
         let Some((_, id, session)) = found.filter(|(issued, ..)| issued.elapsed() < URL_AGE_MAX) else {
             return text(StatusCode::NOT_FOUND, "404 page not found\n".to_owned());
         };

@@ -8,13 +8,12 @@ use async_trait::async_trait;
 use coracle_client::{Api, DeleteParams, ListParams};
 use coracle_plugins::dra::{Device, HealthList, VERSIONS, Version, WATCH_HEALTH};
 use coracle_plugins::{Connection, Handler, Plugin, Refused, Status, call_stream, connect};
-use coracle_tasks::warn_limited;
+use coracle_tasks::{locked, warn_limited};
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::DraManager;
-use crate::locks::locked;
 
 /// How long a driver may be gone, as during an update, before its slices are deleted. Source: `defaultWipingDelay`.
 const ABSENCE_MAX: Duration = Duration::from_secs(30);

@@ -13,13 +13,14 @@ use coracle_plan_core::devices::{allocated_devices, claim_name, claim_names, is_
 use coracle_plan_core::owner::is_controlled_by;
 use coracle_plugins::dra::{Claim, Claims, Device, PrepareResponse, UnprepareResponse};
 use coracle_plugins::{call, describe};
+use coracle_tasks::locked;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use serde::{Deserialize, Serialize};
 
 use self::drivers::Driver;
 use crate::checkpoint::Checkpoint;
-use crate::locks::{Locks, locked};
+use crate::locks::Locks;
 use crate::{Error, Shared};
 
 /// Source: `defaultClientCallTimeout`.

@@ -11,10 +11,10 @@ use coracle_plugins::device::{
     PRE_START_CONTAINER, PreferenceRequest,
 };
 use coracle_plugins::{call, describe};
+use coracle_tasks::locked;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::{Allocation, Endpoint, PluginManager};
-use crate::locks::locked;
 use crate::reuse::{containers, pass_on};
 
 /// Source: `KubeletPreStartContainerRPCTimeoutInSecs`. Upstream has no limit for the other calls.

@@ -11,12 +11,13 @@ use coracle_api_types::Object;
 use coracle_cri::ContainerConfig;
 use coracle_plugins::device::{ContainerEdits, Device, HEALTHY, Options};
 use coracle_plugins::pod_resources::Devices;
+use coracle_tasks::locked;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use crate::checkpoint::Checkpoint;
-use crate::locks::{Locks, locked};
+use crate::locks::Locks;
 use crate::{Error, Shared};
 
 /// The number of devices of an extended resource.

@@ -9,12 +9,12 @@ use async_trait::async_trait;
 use coracle_api_meta::names::is_qualified_name;
 use coracle_plugins::device::{DeviceList, GET_OPTIONS, LIST_AND_WATCH, Options, REGISTER, RegisterRequest, VERSION};
 use coracle_plugins::{Code, Handler, Plugin, Refused, Service, Status, call, call_stream, connect, describe};
+use coracle_tasks::locked;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{Endpoint, PluginManager, Resource, State};
 use crate::Error;
-use crate::locks::locked;
 
 /// How long a plugin may take to answer after it has asked to be registered.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(10);
