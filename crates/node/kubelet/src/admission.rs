@@ -45,6 +45,7 @@ struct State {
     deferred: BTreeSet<String>,
     /// TCP addresses on which the node's own components listen.
     host_sockets: Vec<SocketAddr>,
+    unsafe_sysctls: Vec<crate::SysctlPattern>,
 }
 
 /// The outcome of allocating a pod's desired resources.
@@ -64,11 +65,12 @@ impl Admission {
         node: Informer<Node>,
         initial_node: Node,
         workers: Workers,
-        host_sockets: Vec<SocketAddr>,
+        config: &crate::Config,
         devices: Devices,
     ) -> Self {
         let (pressure, releases) = (watch::Sender::default(), watch::Sender::default());
-        let state = Mutex::new(State { host_sockets, ..State::default() });
+        let (host_sockets, unsafe_sysctls) = (config.host_sockets.clone(), config.unsafe_sysctls.clone());
+        let state = Mutex::new(State { host_sockets, unsafe_sysctls, ..State::default() });
         Self { node, initial_node, workers, devices, closed: CancellationToken::new(), state, pressure, releases }
     }
 
@@ -234,6 +236,7 @@ impl State {
                 pressure,
                 host_sockets: &self.host_sockets,
                 apparmor: is_apparmor_enabled(),
+                unsafe_sysctls: &self.unsafe_sysctls,
             },
         )
     }
@@ -248,6 +251,7 @@ impl State {
                 pressure,
                 host_sockets: &self.host_sockets,
                 apparmor: is_apparmor_enabled(),
+                unsafe_sysctls: &self.unsafe_sysctls,
             },
         )
     }

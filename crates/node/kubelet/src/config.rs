@@ -50,6 +50,8 @@ pub struct Config {
     pub taints: Vec<Taint>,
     pub cloud: crate::Cloud,
     pub pods_max: u32,
+    /// The sysctls that pods may set beyond the safe ones.
+    pub unsafe_sysctls: Vec<crate::SysctlPattern>,
     /// Sum of `--kube-reserved` and `--system-reserved`.
     pub reserved: Reserved,
     pub cpu_policy: crate::CpuPolicy,
@@ -105,6 +107,7 @@ impl Default for Config {
             taints: Vec::new(),
             cloud: crate::Cloud::default(),
             pods_max: 110,
+            unsafe_sysctls: Vec::new(),
             reserved: Reserved::default(),
             cpu_policy: crate::CpuPolicy::None,
             shutdown_periods: BTreeMap::new(),
@@ -133,11 +136,11 @@ impl Config {
     }
 
     /// Maps a path below `/var/lib/kubelet` to this kubelet's root. On a host with several nodes, a plugin's unchanged
-    /// manifest would otherwise register it with the first.
+    /// manifest would otherwise register it with the first. The same goes for `/var/log` and log collectors.
     pub(crate) fn host_path(&self, path: &Path) -> PathBuf {
         match path.strip_prefix(STANDARD_ROOT) {
             Ok(inner) if !path.starts_with(&self.root_dir) && !self.has_standard_root() => self.root_dir.join(inner),
-            _ => path.to_owned(),
+            _ => self.logs.host_path(path),
         }
     }
 

@@ -15,6 +15,7 @@ use coracle_cri::{ContainerState, ContainerStatus};
 use k8s_openapi::api::core::v1::Pod;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
+const STANDARD_ROOT: &str = "/var/log";
 const OWNER_FILE: &str = ".coracle";
 /// Source: `NAME_MAX`; kubelet `logSymlink`.
 const FILE_NAME_BYTES_MAX: usize = 255;
@@ -43,6 +44,26 @@ impl LogDirs {
             former_pods: None,
             owner: owner.to_owned(),
         }
+    }
+
+    /// Returns the directory that stands in for `/var/log`: another one that holds `pods` and `containers`.
+    fn own_root(&self) -> Option<&Path> {
+        let is_laid_out = |root: &&Path| self.pods == root.join("pods") && self.containers == root.join("containers");
+        self.pods.parent().filter(is_laid_out).filter(|root| *root != Path::new(STANDARD_ROOT))
+    }
+
+    /// Maps a pod's `hostPath` in `/var/log` to the directory that stands in for it.
+    pub(crate) fn host_path(&self, path: &Path) -> PathBuf {
+        match (self.own_root(), path.strip_prefix(STANDARD_ROOT)) {
+            (Some(root), Ok(inner)) if !path.starts_with(root) => root.join(inner).components().collect(),
+            _ => path.to_owned(),
+        }
+    }
+
+    /// Returns what a link to `log` holds. A collector has the stand-in mounted elsewhere, so links in it are relative.
+    fn link_target(&self, log: &Path) -> PathBuf {
+        let inner = self.own_root().and_then(|root| log.strip_prefix(root).ok());
+        inner.map_or_else(|| log.to_owned(), |inner| Path::new("..").join(inner))
     }
 
     /// Returns whether either directory holds something that no Coracle cluster wrote.
@@ -150,7 +171,7 @@ impl LogLinks {
             let link = dirs.containers.join(link_name(pod, name, &container.id));
             let log = dirs.pod_dir(pod).join(name).join(format!("{}.log", container.metadata.attempt));
             if log.exists()
-                && let Err(error) = std::os::unix::fs::symlink(&log, &link)
+                && let Err(error) = std::os::unix::fs::symlink(dirs.link_target(&log), &link)
                 && error.kind() != io::ErrorKind::AlreadyExists
             {
                 tracing::warn!(%error, path = %link.display(), "failed to link a container log");
@@ -174,7 +195,12 @@ fn link_name(pod: &Pod, container: &str, id: &str) -> String {
 }
 
 fn linked_pod_dir(link: &Path) -> Option<PathBuf> {
-    Some(std::fs::read_link(link).ok()?.parent()?.parent()?.to_owned())
+    let target = std::fs::read_link(link).ok()?;
+    let dir = target.parent()?.parent()?;
+    match dir.strip_prefix("..") {
+        Ok(inner) => Some(link.parent()?.parent()?.join(inner)),
+        Err(_) => Some(dir.to_owned()),
+    }
 }
 
 fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
@@ -236,6 +262,23 @@ mod tests {
         assert!(dirs.remove_where(|uid| uid == "uid").is_empty());
         let left: Vec<_> = entries(&dirs.pods).chain(entries(&dirs.containers)).collect();
         assert_eq!(left, [dirs.pods.join("ns_foreign_uid"), dirs.containers.join("foreign")]);
+    }
+
+    #[test]
+    fn another_root_stands_in_for_var_log() {
+        let root = tempfile::tempdir().expect("directory");
+        let (dirs, web) = (dirs(root.path()), pod("web"));
+        let mapped = ["/var/log", "/var/log/pods/", "/var/logs"].map(|path| dirs.host_path(Path::new(path)));
+        assert_eq!(mapped, [root.path(), dirs.pods.as_path(), Path::new("/var/logs")]);
+        assert_eq!(LogDirs::standard("ours").host_path(Path::new("/var/log/a")), Path::new("/var/log/a"));
+
+        dirs.prepare().expect("prepare");
+        let (log, link) = (dirs.pod_dir(&web).join("main/0.log"), dirs.containers.join("web"));
+        write(&log);
+        assert_eq!(dirs.link_target(&log), Path::new("../pods/ns_web_uid/main/0.log"));
+        std::os::unix::fs::symlink(dirs.link_target(&log), &link).expect("link");
+        dirs.remove_pod(&web).expect("remove");
+        assert!(!link.is_symlink());
     }
 
     #[test]

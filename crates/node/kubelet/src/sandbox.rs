@@ -110,7 +110,7 @@ pub(crate) async fn remove_cgroup(ctx: &Context, uid: &str) {
 /// Returns the pod's sysctls with their names normalized to dots.
 fn sysctls(spec: &PodSpec) -> BTreeMap<String, String> {
     let listed = spec.security_context.iter().flat_map(|context| context.sysctls.iter().flatten());
-    listed.map(|sysctl| (coracle_plan_pods::admission::sysctl_name(&sysctl.name), sysctl.value.clone())).collect()
+    listed.map(|sysctl| (coracle_plan_pods::sysctls::sysctl_name(&sysctl.name), sysctl.value.clone())).collect()
 }
 
 fn port_mappings(spec: &PodSpec) -> Vec<PortMapping> {

@@ -2,7 +2,7 @@
 //!
 //! The scheduler makes the same checks before binding. Pods bound manually or by another scheduler, and static pods,
 //! are checked only here. Reasons and messages match upstream's. Source: kubelet `lifecycle/predicate.go`,
-//! `sysctl/allowlist.go`, `eviction_manager.go` (`Admit`).
+//! `eviction_manager.go` (`Admit`).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,32 +15,11 @@ use k8s_openapi::api::core::v1::{AppArmorProfile, Container, ContainerPort, Node
 use crate::is_sidecar;
 use crate::qos::{QosClass, qos_class};
 use crate::resources::{ResourceList, pod_requests};
+use crate::sysctls::{self, SysctlPattern};
 
 /// Pods with at least this priority are admitted despite node pressure. Source: `SystemCriticalPriority`.
 const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 const MEMORY_PRESSURE_TAINT: &str = "node.kubernetes.io/memory-pressure";
-
-/// Sysctls that affect only one pod, with the namespace that isolates each. Source: kubelet `safe_sysctls.go`.
-const SAFE_SYSCTLS: [(&str, SysctlNamespace); 12] = [
-    ("kernel.shm_rmid_forced", SysctlNamespace::Ipc),
-    ("net.ipv4.ip_local_port_range", SysctlNamespace::Net),
-    ("net.ipv4.tcp_syncookies", SysctlNamespace::Net),
-    ("net.ipv4.ping_group_range", SysctlNamespace::Net),
-    ("net.ipv4.ip_unprivileged_port_start", SysctlNamespace::Net),
-    ("net.ipv4.ip_local_reserved_ports", SysctlNamespace::Net),
-    ("net.ipv4.tcp_keepalive_time", SysctlNamespace::Net),
-    ("net.ipv4.tcp_fin_timeout", SysctlNamespace::Net),
-    ("net.ipv4.tcp_keepalive_intvl", SysctlNamespace::Net),
-    ("net.ipv4.tcp_keepalive_probes", SysctlNamespace::Net),
-    ("net.ipv4.tcp_rmem", SysctlNamespace::Net),
-    ("net.ipv4.tcp_wmem", SysctlNamespace::Net),
-];
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SysctlNamespace {
-    Ipc,
-    Net,
-}
 
 /// Why a pod was not admitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,6 +40,8 @@ pub struct NodeState<'a> {
     pub host_sockets: &'a [SocketAddr],
     /// Whether the node's kernel enforces AppArmor.
     pub apparmor: bool,
+    /// The sysctls that pods may set beyond the safe ones.
+    pub unsafe_sysctls: &'a [SysctlPattern],
 }
 
 /// Runs the admission checks in upstream's order.
@@ -71,7 +52,9 @@ pub fn admit(pod: &Pod, node_state: &NodeState<'_>) -> Result<(), Rejection> {
     let default = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&default);
     check_pressure(pod, spec, node_state.pressure)?;
-    check_sysctls(spec)?;
+    if let Some(reason) = sysctls::forbidden(spec, node_state.unsafe_sysctls) {
+        return Err(rejection("SysctlForbidden", format!("forbidden sysctl: {reason}")));
+    }
     check_os(pod, spec)?;
     check_resources(pod, node_state)?;
     if !affinity_allows(spec, node_state.node) {
@@ -174,40 +157,6 @@ fn check_pressure(pod: &Pod, spec: &PodSpec, pressure: &[&str]) -> Result<(), Re
         }
     }
     Err(rejection("Evicted", format!("The node had condition: [{}]. ", pressure.join(" "))))
-}
-
-fn check_sysctls(spec: &PodSpec) -> Result<(), Rejection> {
-    let listed = spec.security_context.iter().flat_map(|context| context.sysctls.iter().flatten());
-    for sysctl in listed {
-        let name = sysctl_name(&sysctl.name);
-        let namespace = SAFE_SYSCTLS.iter().find(|(safe, _)| *safe == name).map(|(_, namespace)| *namespace);
-        let reason = match namespace {
-            None => format!("{name:?} not allowlisted"),
-            Some(SysctlNamespace::Ipc) if spec.host_ipc == Some(true) => {
-                format!("{name:?} not allowed with host IPC enabled")
-            }
-            Some(SysctlNamespace::Net) if spec.host_network == Some(true) => {
-                format!("{name:?} not allowed with host Net enabled")
-            }
-            Some(_) => continue,
-        };
-        return Err(rejection("SysctlForbidden", format!("forbidden sysctl: {reason}")));
-    }
-    Ok(())
-}
-
-/// Normalizes a sysctl name to dots. If its first separator is a slash, slashes and dots are swapped.
-#[must_use]
-pub fn sysctl_name(name: &str) -> String {
-    if name.find(['.', '/']).is_none_or(|at| name[at..].starts_with('.')) {
-        return name.to_owned();
-    }
-    let swapped = name.chars().map(|character| match character {
-        '.' => '/',
-        '/' => '.',
-        other => other,
-    });
-    swapped.collect()
 }
 
 fn check_os(pod: &Pod, spec: &PodSpec) -> Result<(), Rejection> {
@@ -366,8 +315,14 @@ mod tests {
         );
         let others = [&other, &ports];
         let host_sockets = [([127, 0, 0, 1], 6443), ([0, 0, 0, 0], 10256)].map(SocketAddr::from);
-        let node_state =
-            NodeState { node: &node, others: &others, pressure, host_sockets: &host_sockets, apparmor: false };
+        let node_state = NodeState {
+            node: &node,
+            others: &others,
+            pressure,
+            host_sockets: &host_sockets,
+            apparmor: false,
+            unsafe_sysctls: &[],
+        };
         let text = match admit(&pod("p", &tolerant(spec.clone())), &node_state) {
             Ok(()) => "admitted".to_owned(),
             Err(Rejection { reason, message }) => format!("{reason}: {message}"),
@@ -402,7 +357,14 @@ mod tests {
         let node = Node::from_value(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"},
             "status": {"allocatable": {"pods": "0"}}}))
         .expect("node");
-        let node_state = NodeState { node: &node, others: &[], pressure: &[], host_sockets: &[], apparmor: false };
+        let node_state = NodeState {
+            node: &node,
+            others: &[],
+            pressure: &[],
+            host_sockets: &[],
+            apparmor: false,
+            unsafe_sysctls: &[],
+        };
         let full = admit(&pod("p", &json!({"containers": []})), &node_state);
         assert_eq!(
             full.map_err(|rejection| rejection.message),
@@ -502,7 +464,14 @@ mod tests {
         let large = named("large", &requests("1200m", "1Mi"));
         let idle = named("idle", &json!({"containers": [{"name": "c"}]}));
         let others = [&small, &large, &idle];
-        let node_state = NodeState { node: &node, others: &others, pressure: &[], host_sockets: &[], apparmor: false };
+        let node_state = NodeState {
+            node: &node,
+            others: &others,
+            pressure: &[],
+            host_sockets: &[],
+            apparmor: false,
+            unsafe_sysctls: &[],
+        };
         let critical = |cpu: &str| {
             let mut spec = requests(cpu, "1Mi");
             spec["priority"] = json!(2_000_001_000);
@@ -532,7 +501,14 @@ mod tests {
         let mut pod = pod("p", &json!({"containers": [{"name": "c"}]}));
         let key = "container.apparmor.security.beta.kubernetes.io/c";
         pod.metadata.annotations = Some([(key.to_owned(), "localhost/custom".to_owned())].into());
-        let node_state = |apparmor| NodeState { node: &node, others: &[], pressure: &[], host_sockets: &[], apparmor };
+        let node_state = |apparmor| NodeState {
+            node: &node,
+            others: &[],
+            pressure: &[],
+            host_sockets: &[],
+            apparmor,
+            unsafe_sysctls: &[],
+        };
         assert_eq!([true, false].map(|apparmor| admit(&pod, &node_state(apparmor)).is_ok()), [true, false]);
     }
 }

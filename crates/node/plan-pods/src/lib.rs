@@ -23,6 +23,7 @@ pub mod resize;
 pub mod resources;
 mod restart;
 mod status;
+pub mod sysctls;
 mod view;
 
 pub use backoff::{Backoff, CONTAINER_BACKOFF_FIRST, CONTAINER_BACKOFF_MAX};

@@ -201,7 +201,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
             node,
             register::placeholder_node(&config, &machine),
             workers.clone(),
-            config.host_sockets.clone(),
+            &config,
             devices.clone(),
         ),
         devices,
