@@ -12,8 +12,8 @@ use coracle_plan_core::{Action, EventKind, Plan, pod};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 
-/// A node without a heartbeat for this long is marked `Unknown`, by default.
-pub const GRACE_PERIOD: Duration = Duration::from_secs(40);
+/// A node without a heartbeat for this long is marked `Unknown`, by default. Source: `--node-monitor-grace-period`.
+pub const GRACE_PERIOD: Duration = Duration::from_secs(50);
 /// The grace period for a node that has never posted its status.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
@@ -389,12 +389,12 @@ mod tests {
         check(
             &node("True", &json!([])),
             0,
-            30,
+            40,
             &expect_test::expect![[r"
             again after 10.01s
         "]],
         );
-        let text = plan(&view(&node("True", &json!([])), at(0)), at(41)).to_string();
+        let text = plan(&view(&node("True", &json!([])), at(0)), at(51)).to_string();
         assert!(text.contains("Kubelet stopped posting node status.") && text.contains("NodeNotReady"), "{text}");
         check(
             &node("Unknown", &json!([])),
@@ -413,7 +413,7 @@ mod tests {
             1,
             &expect_test::expect![[r#"
             patch nodes n  {"metadata":{"resourceVersion":"7"},"spec":{"taints":[{"effect":"NoSchedule","key":"mine"}]}}
-            again after 39.01s
+            again after 49.01s
             because change taints: conditions of the node changed
         "#]],
         );
