@@ -1,58 +1,60 @@
-//! `--feature-gates`: exactly the features that Kubernetes 1.36 enables by default are enabled. The flag accepts only
-//! values that match those defaults.
+//! `--feature-gates`: the features that Kubernetes 1.36 enables by default are enabled, if Coracle has them. The flag
+//! accepts only values that describe this.
 //! Source: `pkg/features/kube_features.go` and the feature gates of `k8s.io/apiserver`, `client-go` and
 //! `component-base`.
 
-/// Enabled features.
+/// Enabled features. Some name a way in which upstream implements a behavior that Coracle has too.
 const ON: &str = "\
-    APIResponseCompression APIServerIdentity APIServerTracing AggregatedDiscoveryRemoveBetaType \
-    AllowParsingUserUIDFromCertAuth AllowServiceExternalIPs AnonymousAuthConfigurableEndpoints \
-    AnyVolumeDataSource AtomicFIFO AuthorizeNodeWithSelectors AuthorizePodWebsocketUpgradeCreatePermission \
-    AuthorizeWithSelectors BtreeWatchCache CPUManagerPolicyBetaOptions CPUManagerPolicyOptions \
-    CRDObservedGenerationTracking CRDValidationRatcheting CSIServiceAccountTokenSecrets \
-    ClearingNominatedNodeNameAfterBinding ClientsAllowCARotation ClientsAllowTLSCacheGC ComponentFlagz \
-    ComponentStatusz ConsistentListFromCache ConstrainedImpersonation ContainerCheckpoint ContainerRestartRules \
-    ContextualLogging CustomCPUCFSQuotaPeriod CustomResourceFieldSelectors DRAAdminAccess DRAConsumableCapacity \
+    APIResponseCompression APIServerIdentity AggregatedDiscoveryRemoveBetaType AllowParsingUserUIDFromCertAuth \
+    AllowServiceExternalIPs AnonymousAuthConfigurableEndpoints AnyVolumeDataSource AtomicFIFO \
+    AuthorizeNodeWithSelectors AuthorizePodWebsocketUpgradeCreatePermission AuthorizeWithSelectors BtreeWatchCache \
+    CPUManagerPolicyOptions CRDValidationRatcheting CSIServiceAccountTokenSecrets \
+    ClearingNominatedNodeNameAfterBinding ComponentFlagz ComponentStatusz ConsistentListFromCache \
+    ConstrainedImpersonation ContainerRestartRules CustomResourceFieldSelectors DRAAdminAccess DRAConsumableCapacity \
     DRADeviceBindingConditions DRADeviceTaints DRAExtendedResource DRAPartitionableDevices DRAPrioritizedList \
     DRAResourceClaimDeviceStatus DRAResourceClaimGranularStatusAuthorization DRASchedulerFilterTimeout \
     DeclarativeValidation DeclarativeValidationBeta DeploymentReplicaSetTerminatingReplicas \
-    DetectCacheInconsistency DisableAllocatorDualWrite DisableCPUQuotaWithExclusiveCPUs \
-    DisableNodeKubeProxyVersion DynamicResourceAllocation EnvFiles ExecProbeTimeout ExtendWebSocketsToKubelet \
-    ExternalServiceAccountTokenSigner GracefulNodeShutdown GracefulNodeShutdownBasedOnPodPriority \
-    HPAConfigurableTolerance HostnameOverride ImageMaximumGCAge ImageVolume InOrderInformers \
-    InOrderInformersBatchProcess InPlacePodLevelResourcesVerticalScaling InPlacePodVerticalScaling \
-    InPlacePodVerticalScalingInitContainers InformerResourceVersion JobBackoffLimitPerIndex JobManagedBy \
-    JobPodReplacementPolicy JobSuccessPolicy KubeletCgroupDriverFromCRI KubeletCrashLoopBackOffMax \
-    KubeletEnsureSecretPulledImages KubeletFineGrainedAuthz KubeletPSI KubeletPodResourcesDynamicResources \
-    KubeletPodResourcesGet KubeletPodResourcesListUseActivePods KubeletSeparateDiskGC \
-    KubeletServiceAccountTokenForCredentialProviders KubeletTracing ListFromCacheSnapshot LogarithmicScaleDown \
-    LoggingBetaOptions MatchLabelKeysInPodAffinity MatchLabelKeysInPodTopologySpread \
-    MatchLabelKeysInPodTopologySpreadSelectorMerge MultiCIDRServiceAllocator MutableCSINodeAllocatableCount \
-    MutablePodResourcesForSuspendedJobs MutableSchedulingDirectivesForSuspendedJobs MutatingAdmissionPolicy \
-    NFTablesProxyMode NodeDeclaredFeatures NodeInclusionPolicyInPodTopologySpread NodeLogQuery NodeSwap \
-    NominatedNodeNameForExpectation OpenAPIEnums OpportunisticBatching OrderedNamespaceDeletion \
-    PLEGOnDemandRelist PodDeletionCost PodLevelResources PodLifecycleSleepAction \
+    DisableAllocatorDualWrite DisableNodeKubeProxyVersion DynamicResourceAllocation EnvFiles ExecProbeTimeout \
+    ExtendWebSocketsToKubelet GracefulNodeShutdown GracefulNodeShutdownBasedOnPodPriority HPAConfigurableTolerance \
+    HostnameOverride ImageMaximumGCAge ImageVolume InOrderInformers InOrderInformersBatchProcess \
+    InPlacePodLevelResourcesVerticalScaling InPlacePodVerticalScaling InPlacePodVerticalScalingInitContainers \
+    InformerResourceVersion JobBackoffLimitPerIndex JobManagedBy JobPodReplacementPolicy JobSuccessPolicy \
+    KubeletCgroupDriverFromCRI KubeletEnsureSecretPulledImages KubeletFineGrainedAuthz \
+    KubeletPodResourcesDynamicResources KubeletPodResourcesGet KubeletPodResourcesListUseActivePods \
+    KubeletServiceAccountTokenForCredentialProviders ListFromCacheSnapshot LogarithmicScaleDown \
+    MatchLabelKeysInPodAffinity MatchLabelKeysInPodTopologySpread MatchLabelKeysInPodTopologySpreadSelectorMerge \
+    MultiCIDRServiceAllocator MutableCSINodeAllocatableCount MutablePodResourcesForSuspendedJobs \
+    MutableSchedulingDirectivesForSuspendedJobs MutatingAdmissionPolicy NFTablesProxyMode NodeDeclaredFeatures \
+    NodeInclusionPolicyInPodTopologySpread NominatedNodeNameForExpectation OpenAPIEnums OpportunisticBatching \
+    OrderedNamespaceDeletion PLEGOnDemandRelist PodDeletionCost PodLevelResources PodLifecycleSleepAction \
     PodLifecycleSleepActionAllowZero PodObservedGenerationTracking PodReadyToStartContainersCondition \
     PodSchedulingReadiness PodTopologyLabelsAdmission PortForwardWebsockets PreferSameTrafficDistribution \
     PreventStaticPodAPIReferences ProcMountType RecoverVolumeExpansionFailure RecursiveReadOnlyMounts \
     RelaxedDNSSearchValidation RelaxedEnvironmentVariableValidation RelaxedServiceNameValidation \
-    ReloadKubeletClientCAFile ReloadKubeletServerCertificateFile RemoteRequestHeaderUID \
-    ResilientWatchCacheInitialization ResourceHealthStatus ResourceHealthStatusMessage \
-    RestartAllContainersOnContainerExits RetryGenerateName RotateKubeletServerCertificate SELinuxChangePolicy \
-    SELinuxMountReadWriteOncePod SchedulerAsyncPreemption SchedulerPopFromBackoffQ SchedulerQueueingHints \
+    ReloadKubeletServerCertificateFile RemoteRequestHeaderUID ResilientWatchCacheInitialization ResourceHealthStatus \
+    ResourceHealthStatusMessage RestartAllContainersOnContainerExits RetryGenerateName \
+    RotateKubeletServerCertificate SchedulerAsyncPreemption SchedulerPopFromBackoffQ SchedulerQueueingHints \
     SeparateCacheWatchRPC SeparateTaintEvictionController ServiceAccountNodeAudienceRestriction \
     ServiceAccountTokenJTI ServiceAccountTokenNodeBinding ServiceAccountTokenNodeBindingValidation \
     ServiceAccountTokenPodNodeInfo ServiceCIDRStatusFieldWiping SidecarContainers SizeBasedListCostEstimate \
     StaleControllerConsistencyDaemonSet StaleControllerConsistencyJob StaleControllerConsistencyReplicaSet \
     StaleControllerConsistencyStatefulSet StatefulSetSemanticRevisionComparison StorageNamespaceIndex \
     StorageVersionHash StreamingCollectionEncodingToJSON StreamingCollectionEncodingToProtobuf \
-    StrictIPCIDRValidation StructuredAuthenticationConfiguration \
-    StructuredAuthenticationConfigurationEgressSelector StructuredAuthenticationConfigurationJWKSMetrics \
-    SupplementalGroupsPolicy SystemdWatchdog TokenRequestServiceAccountUIDValidation \
-    TopologyManagerPolicyBetaOptions TopologyManagerPolicyOptions TranslateStreamCloseWebsocketRequests \
-    UnauthenticatedHTTP2DOSMitigation UnknownVersionInteroperabilityProxy UnlockWhileProcessingFIFO \
-    UserNamespacesSupport VolumeAttributesClass WatchCacheInitializationPostStartHook WatchList WatchListClient \
-    WinDSR WinOverlay WindowsGracefulNodeShutdown";
+    StrictIPCIDRValidation StructuredAuthenticationConfiguration SupplementalGroupsPolicy \
+    TokenRequestServiceAccountUIDValidation TranslateStreamCloseWebsocketRequests UnauthenticatedHTTP2DOSMitigation \
+    UnlockWhileProcessingFIFO UserNamespacesSupport VolumeAttributesClass WatchCacheInitializationPostStartHook \
+    WatchList";
+
+/// Features that upstream enables and Coracle does not have.
+const ABSENT: &str = "\
+    APIServerTracing CPUManagerPolicyBetaOptions CRDObservedGenerationTracking ClientsAllowCARotation \
+    ClientsAllowTLSCacheGC ContainerCheckpoint ContextualLogging CustomCPUCFSQuotaPeriod DetectCacheInconsistency \
+    DisableCPUQuotaWithExclusiveCPUs ExternalServiceAccountTokenSigner KubeletCrashLoopBackOffMax KubeletPSI \
+    KubeletSeparateDiskGC KubeletTracing LoggingBetaOptions NodeLogQuery NodeSwap ReloadKubeletClientCAFile \
+    SELinuxChangePolicy SELinuxMountReadWriteOncePod StructuredAuthenticationConfigurationEgressSelector \
+    StructuredAuthenticationConfigurationJWKSMetrics SystemdWatchdog TopologyManagerPolicyBetaOptions \
+    TopologyManagerPolicyOptions UnknownVersionInteroperabilityProxy WatchListClient WinDSR WinOverlay \
+    WindowsGracefulNodeShutdown";
 
 /// Disabled features.
 const OFF: &str = "\
@@ -88,7 +90,10 @@ pub fn check(text: &str) -> Result<(), String> {
         };
         let has = |list: &str| list.split_whitespace().any(|own| own == name.trim());
         let is_on = has(ON);
-        if !is_on && !has(OFF) {
+        if requested && has(ABSENT) {
+            return Err(format!("--feature-gates {name}={value} is not supported: Coracle does not have this feature"));
+        }
+        if !is_on && !has(OFF) && !has(ABSENT) {
             return Err(format!("--feature-gates: unrecognized feature gate: {name}"));
         }
         if is_on != requested {
@@ -103,6 +108,14 @@ pub fn check(text: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn absent_features_can_only_be_disabled() {
+        for name in ABSENT.split_whitespace() {
+            assert_eq!(check(&format!("{name}=false")), Ok(()));
+            assert!(check(&format!("{name}=true")).is_err_and(|error| error.contains("does not have")), "{name}");
+        }
+    }
 
     #[test]
     fn defaults_may_be_said() {

@@ -181,7 +181,7 @@ pub fn help() -> String {
     for (name, value) in FIXED {
         let _ = writeln!(text, "      --{name}={value}");
     }
-    text.push_str("      --feature-gates=... (with the defaults of 1.36)\n");
+    text.push_str("      --feature-gates=... (with the defaults of 1.36, and false for features that Coracle lacks)\n");
     text.push_str("\nFlags of kube-apiserver that are rejected:\n");
     for (reason, names) in REJECTED {
         let _ = writeln!(text, "      --{}\n          {reason}", names.join(", --"));
