@@ -156,7 +156,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Checks and removes the flags of kube-apiserver that `up`, `init` and `service install` accept but have no use for.
+/// Checks and removes the flags of kube-apiserver and the kubelet that `up`, `init` and `join` accept but have no use for.
 fn strip_upstream_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> {
     if let [_, command, flags @ ..] = arguments.as_slice()
         && let Some(translated) = components::translate(command, flags)
@@ -169,11 +169,15 @@ fn strip_upstream_flags(mut arguments: Vec<String>) -> Result<Vec<String>, Strin
     join_control_plane::select(&mut arguments);
     let first_flag = match arguments.as_slice() {
         [_, command, ..] if ["up", "init", join_control_plane::COMMAND].contains(&command.as_str()) => 2,
+        [_, command, ..] if command == "join" => 2,
         [_, command, verb, ..] if command == "service" && verb == "install" => 3,
         _ => return Ok(arguments),
     };
-    let flags = arguments.split_off(first_flag);
-    arguments.extend(flags::upstream::strip(&flags)?);
+    let mut flags = arguments.split_off(first_flag);
+    let warnings = components::strip_agent_kubelet_flags(&mut flags)?;
+    warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
+    let is_worker = arguments.last().is_some_and(|command| command == "join");
+    arguments.extend(if is_worker { flags } else { flags::upstream::strip(&flags)? });
     Ok(arguments)
 }
 
@@ -231,7 +235,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::Node(command) => node::run(command).await,
             Command::Token(command) => token::run(command).await,
             Command::Certs(command) => certs::run(command).await,
-            Command::Service(command) => service::run(&command, matches),
+            Command::Service(command) => service::run(command, matches),
             Command::Net(command) => net::run(command).await,
             Command::Component(command) => components::run(command).await,
             Command::Doctor(options) => doctor::run(options).await,

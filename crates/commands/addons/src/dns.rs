@@ -8,7 +8,7 @@ use anyhow::Result;
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_client::{Client, Informer};
-use coracle_dns::DnsService;
+use coracle_dns::{Backends, DnsService};
 use coracle_instance::names::gateway_of;
 use coracle_instance::nodes::{AGENT_ANNOTATION, DNS_MONITOR_PORT, DNS_PORT, pod_cidr_of};
 
@@ -30,29 +30,25 @@ pub(crate) struct Endpoints {
 }
 
 impl Endpoints {
-    pub async fn ensure_local(&self) -> Result<()> {
-        match &self.local {
-            Some((node_name, address)) => self.ensure(node_name, *address).await,
-            None => Ok(()),
+    /// Creates or repairs the Service, and the endpoint of this process's node if the Service is to lead there.
+    pub async fn ensure_local(&self) -> Result<Backends> {
+        let backends = self.service().ensure(&self.client).await?;
+        if let (Backends::BuiltIn, Some((node_name, address))) = (&backends, &self.local) {
+            self.service().ensure_slice(&self.client, node_name, *address).await?;
         }
+        Ok(backends)
     }
 
-    async fn ensure(&self, node_name: &str, address: IpAddr) -> Result<()> {
-        let service = DnsService {
-            cluster_ip: self.cluster_ip,
-            endpoints: vec![address],
-            endpoint_port: DNS_PORT,
-            monitor_port: DNS_MONITOR_PORT,
-            node_name: node_name.to_owned(),
-        };
-        Ok(coracle_dns::ensure_service(&self.client, &service).await?)
+    fn service(&self) -> DnsService {
+        DnsService { cluster_ip: self.cluster_ip, endpoint_port: DNS_PORT, monitor_port: DNS_MONITOR_PORT }
     }
 
     pub async fn run(self, nodes: Informer<Node>) {
         nodes.wait_synced().await;
         let mut changes = nodes.subscribe();
         let mut batch = changes.take();
-        let (mut desired, mut written) = (Servers::new(), None);
+        let (mut desired, mut written, mut backends) = (Servers::new(), None, Backends::BuiltIn);
+        let mut is_due = true;
         let every = |period| tokio::time::interval_at(tokio::time::Instant::now() + period, period);
         let (mut reconcile, mut resync) = (every(RECONCILE_INTERVAL), every(RESYNC_INTERVAL));
         loop {
@@ -64,32 +60,46 @@ impl Endpoints {
                 };
             }
             desired.extend(self.local.clone());
-            if written.as_ref() != Some(&desired) {
-                match self.write(&desired, written.as_ref()).await {
-                    Ok(()) => written = Some(desired.clone()),
+            if !desired.is_empty() && std::mem::take(&mut is_due) {
+                self.check_service(&mut backends).await;
+            }
+            let published = if backends == Backends::BuiltIn { &desired } else { &Servers::new() };
+            if written.as_ref() != Some(published) {
+                match self.write(published, written.as_ref()).await {
+                    Ok(()) => written = Some(published.clone()),
                     Err(error) => tracing::warn!("failed to update the endpoints of cluster DNS: {error:#}"),
                 }
             }
             tokio::select! {
                 next = changes.next() => batch = next,
                 _ = resync.tick() => written = None,
-                _ = reconcile.tick() => if let Err(error) = self.ensure_local().await {
-                    tracing::warn!(%error, "failed to reconcile the cluster DNS Service");
-                },
+                _ = reconcile.tick() => is_due = true,
             }
+        }
+    }
+
+    /// Repairs the Service, and updates `backends` to whose servers it leads to.
+    async fn check_service(&self, backends: &mut Backends) {
+        match self.ensure_local().await {
+            Ok(Backends::Others(reason)) if *backends == Backends::BuiltIn => {
+                tracing::warn!("the built-in DNS gets no queries, and `--disable dns` would stop it: {reason}");
+                *backends = Backends::Others(reason);
+            }
+            Ok(found) => *backends = found,
+            Err(error) => tracing::warn!("failed to reconcile the cluster DNS Service: {error:#}"),
         }
     }
 
     async fn write(&self, desired: &Servers, written: Option<&Servers>) -> Result<()> {
         for (node_name, address) in desired {
             if written.and_then(|written| written.get(node_name)) != Some(address) {
-                self.ensure(node_name, *address).await?;
+                self.service().ensure_slice(&self.client, node_name, *address).await?;
             }
         }
         if written.is_none_or(|written| written.keys().any(|name| !desired.contains_key(name))) {
-            coracle_dns::prune_endpoints(&self.client, |name| desired.contains_key(name)).await?;
+            coracle_dns::prune_slices(&self.client, |name| desired.contains_key(name)).await?;
         }
-        Ok(())
+        Ok(self.service().ensure_endpoints(&self.client, desired).await?)
     }
 }
 

@@ -10,12 +10,13 @@ use anyhow::{Context as _, Result};
 use coracle_api_meta::{Gvr, Value};
 
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
-use coracle_bootstrap::{ClusterSettings, DataDir};
+use coracle_bootstrap::{Addon, ClusterSettings, DataDir};
 use coracle_client::{Api, Client, DynamicApi, Informer, ListParams, Patch, PatchParams, WriteParams};
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::{Names, Scope};
 
 const FIELD_MANAGER: &str = "coracle-addons";
+const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The group of an agent that runs in the API server's process.
 pub const LOCAL_AGENT_GROUP: &str = "system:coracle:local-agent";
@@ -33,21 +34,37 @@ pub struct Config {
     pub node: bool,
 }
 
-/// Creates what the local agent needs, and keeps the endpoints of cluster DNS current. Returns the informer of the Nodes.
+/// Creates what the local agent needs, removes the objects of the parts that are turned off, and keeps the endpoints of
+/// cluster DNS current. Returns the informer of the Nodes.
 pub async fn start(config: &Config, admin: &Client, scope: &Scope) -> Result<Informer<Node>> {
     let names = &config.names;
-    let dns = dns::Endpoints {
+    let dns = config.settings.runs(Addon::Dns).then(|| dns::Endpoints {
         client: admin.with_user_agent("coracle-dns"),
         cluster_ip: names.dns,
         local: config.node.then(|| (config.settings.node_name.clone(), names.gateway)),
         shared_address: names.cni_cidrs.as_ref().map(|_| names.gateway),
-    };
+    });
     if config.node {
         let [role, binding] = rbac::local_agent();
-        tokio::try_join!(dns.ensure_local(), ensure_storage_class(admin), apply(admin, role), apply(admin, binding))?;
+        let service = async { if let Some(dns) = &dns { dns.ensure_local().await.map(drop) } else { Ok(()) } };
+        tokio::try_join!(service, ensure_storage_class(config, admin), apply(admin, role), apply(admin, binding))?;
+    }
+    // An admission webhook may reject this until pods are running.
+    if remove_disabled(&config.settings, admin).await.is_err() {
+        let (settings, admin) = (config.settings.clone(), admin.clone());
+        scope.spawn_once("removal of disabled add-ons", async move {
+            while let Err(error) = remove_disabled(&settings, &admin).await {
+                tracing::warn!("failed to remove the objects of a disabled add-on: {error:#}");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        });
     }
     let nodes = Informer::<Node>::start(Api::all(admin), ListParams::default(), scope.stop.clone());
-    scope.spawn("DNS Service", dns.run(nodes.clone()));
+    if let Some(dns) = dns {
+        scope.spawn("DNS Service", dns.run(nodes.clone()));
+    }
+    let orphans = coracle_provisioner::release_orphans(admin.with_user_agent("local-path-provisioner"), nodes.clone());
+    scope.spawn("volumes of deleted nodes", orphans);
     scope.spawn_once("monitoring Services", monitoring::create_services(admin.clone()));
     Ok(nodes)
 }
@@ -68,8 +85,21 @@ pub async fn start_for_workers(
     Ok(())
 }
 
-async fn ensure_storage_class(admin: &Client) -> Result<()> {
-    coracle_provisioner::ensure_class(admin).await.context("create the StorageClass")
+async fn ensure_storage_class(config: &Config, admin: &Client) -> Result<()> {
+    if config.settings.runs(Addon::LocalPath) {
+        coracle_provisioner::ensure_class(admin).await.context("create the StorageClass")?;
+    }
+    Ok(())
+}
+
+async fn remove_disabled(settings: &ClusterSettings, admin: &Client) -> Result<()> {
+    if !settings.runs(Addon::Dns) {
+        coracle_dns::remove_service(admin).await?;
+    }
+    if !settings.runs(Addon::LocalPath) {
+        coracle_provisioner::remove_class(admin).await.context("delete the StorageClass")?;
+    }
+    Ok(())
 }
 
 /// Applies an object of a built-in kind on the server side.

@@ -186,6 +186,7 @@ mod tests {
             secondary: None,
             domain: "cluster.local".to_owned(),
             overlay: Default::default(),
+            disabled: Default::default(),
         };
         let request = RequestInfo {
             common_name: format!("system:node:{name}"),

@@ -1,7 +1,5 @@
 //! The add-ons that workers need. A cluster gets them with `init`, its first bootstrap token or its first worker.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result};
 use coracle_api_meta::Value;
 use coracle_api_types::Object as _;
@@ -14,9 +12,8 @@ use coracle_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::serving_certificates::Approver;
-use crate::{Config, apply, create_if_missing, ensure_storage_class, rbac};
+use crate::{Config, RETRY_DELAY, apply, create_if_missing, ensure_storage_class, rbac};
 
-const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The ConfigMaps in `kube-system` that a machine reads before it has a certificate.
 pub(crate) const JOIN_CONFIG_MAPS: [&str; 3] = [CONFIG_MAP, "kubeadm-config", "kubelet-config"];
 
@@ -70,7 +67,7 @@ impl Workers {
 
     /// The settings go last, because a joining machine waits for them.
     async fn create_objects(&self) -> Result<()> {
-        ensure_storage_class(&self.admin).await?;
+        ensure_storage_class(&self.config, &self.admin).await?;
         for object in rbac::workers() {
             apply(&self.admin, object).await?;
         }

@@ -4,6 +4,7 @@
 //! preparation step is idempotent and writes by atomic rename, so an interrupted start can be rerun. This crate starts
 //! no component.
 
+mod addon;
 mod backup;
 mod certificate_key;
 pub mod control;
@@ -20,6 +21,7 @@ mod stacked;
 mod user;
 mod validity;
 
+pub use addon::Addon;
 pub use backup::copy_settings;
 pub use certificate_key::{CertificateKey, InvalidCertificateKey};
 pub use credentials::{Credentials, is_renewal_due, prepare, prepare_admin, prepare_encryption_key, prepare_etcd};

@@ -1,5 +1,6 @@
 //! Settings that are chosen when a cluster is created, stored in `cluster.json`.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::credentials::RESTORE_HINT;
 use crate::files::{read, write};
-use crate::{DataDir, Error, Result};
+use crate::{Addon, DataDir, Error, Result};
 
 /// Version of the data directory's format. A directory with a higher version is rejected.
 pub const FORMAT_VERSION: u32 = 1;
@@ -54,6 +55,23 @@ pub struct ClusterSettings {
     /// On a worker, the UID of the Node that it has registered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_uid: Option<String>,
+    /// The names of the [`Addon`]s that are turned off. A worker keeps them for a start without the API server.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub disabled: BTreeSet<String>,
+}
+
+impl ClusterSettings {
+    /// Returns whether the cluster uses the built-in part.
+    #[must_use]
+    pub fn runs(&self, addon: Addon) -> bool {
+        !self.disabled.contains(addon.name())
+    }
+
+    /// Returns whether this is a control plane whose first start after `join --control-plane` has yet to succeed.
+    #[must_use]
+    pub fn is_joining(&self) -> bool {
+        self.init.as_ref().is_some_and(|init| init.joining)
+    }
 }
 
 /// The second IP family's counterparts of the fields of [`ClusterSettings`].

@@ -16,7 +16,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 const IMAGE: &str = "coracle.local/demo:1";
-const NAME: &str = "demo.default.svc.cluster.local";
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Size limit of the demo's response.
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
@@ -25,15 +24,16 @@ const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 #[derive(Debug, Clone)]
 pub struct DemoResult {
     /// The DNS name of its Service.
-    pub name: &'static str,
+    pub name: String,
     /// The body of the application's response.
     pub response: String,
     /// Each step and its duration in milliseconds.
     pub timings: Vec<(&'static str, u128)>,
 }
 
-/// Stores the image in the node's `images`, deploys the demo, and calls it through cluster DNS at `dns`.
-pub async fn deploy(client: &Client, images: ImageStore, dns: IpAddr) -> Result<DemoResult> {
+/// Stores the image in the node's `images`, deploys the demo, and calls it through cluster DNS at `dns`, which serves
+/// `domain`.
+pub async fn deploy(client: &Client, images: ImageStore, dns: IpAddr, domain: &str) -> Result<DemoResult> {
     let mut timings = Vec::new();
     let mut lap = Lap(Instant::now());
 
@@ -44,10 +44,10 @@ pub async fn deploy(client: &Client, images: ImageStore, dns: IpAddr) -> Result<
     timings.push(("Deployment and Service applied", lap.millis()));
     wait_available(client).await?;
     timings.push(("two replicas available", lap.millis()));
-    let server = SocketAddr::new(dns, 53);
-    let response = tokio::time::timeout(STEP_TIMEOUT, call(server)).await.context("call the demo")??;
+    let (server, name) = (SocketAddr::new(dns, 53), format!("demo.default.svc.{domain}"));
+    let response = tokio::time::timeout(STEP_TIMEOUT, call(server, &name)).await.context("call the demo")??;
     timings.push(("called through DNS and Service", lap.millis()));
-    Ok(DemoResult { name: NAME, response, timings })
+    Ok(DemoResult { name, response, timings })
 }
 
 struct Lap(Instant);
@@ -108,11 +108,11 @@ async fn wait_available(client: &Client) -> Result<()> {
     tokio::time::timeout(STEP_TIMEOUT, wait).await.context("wait for the replicas")?
 }
 
-async fn call(dns: SocketAddr) -> Result<String> {
+async fn call(dns: SocketAddr, name: &str) -> Result<String> {
     let mut last_error = None;
     // The proxy rules of a new Service appear shortly after the Service.
     for _ in 0..50 {
-        match call_once(dns).await {
+        match call_once(dns, name).await {
             Ok(response) => return Ok(response),
             Err(error) => last_error = Some(error),
         }
@@ -121,10 +121,10 @@ async fn call(dns: SocketAddr) -> Result<String> {
     Err(last_error.unwrap_or_else(|| anyhow::anyhow!("no response")))
 }
 
-async fn call_once(dns: SocketAddr) -> Result<String> {
-    let address = resolve(dns, NAME).await?;
+async fn call_once(dns: SocketAddr, name: &str) -> Result<String> {
+    let address = resolve(dns, name).await?;
     let mut stream = TcpStream::connect((address, 80)).await.with_context(|| format!("connect to {address}"))?;
-    stream.write_all(format!("GET / HTTP/1.0\r\nHost: {NAME}\r\n\r\n").as_bytes()).await?;
+    stream.write_all(format!("GET / HTTP/1.0\r\nHost: {name}\r\n\r\n").as_bytes()).await?;
     let mut response = String::new();
     stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut response).await?;
     let (_, body) = response.split_once("\r\n\r\n").context("not an HTTP response")?;

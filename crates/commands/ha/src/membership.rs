@@ -95,7 +95,7 @@ pub async fn enroll(data_dir: &DataDir, joining: &Joining) -> Result<()> {
 /// Returns whether the data directory has enrolled as a control plane, which has not started yet.
 #[must_use]
 pub fn is_joining(data_dir: &DataDir) -> bool {
-    coracle_bootstrap::load_settings(data_dir).is_ok_and(|settings| settings.init.is_some_and(|init| init.joining))
+    coracle_bootstrap::load_settings(data_dir).is_ok_and(|settings| settings.is_joining())
 }
 
 /// Gives the Node of `init` its role, which a kubelet may not set, and records that a join is complete.

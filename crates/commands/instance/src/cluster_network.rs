@@ -1,6 +1,6 @@
 //! The network settings that all nodes share, and the ConfigMap from which workers read them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -31,6 +31,8 @@ pub struct ClusterNetwork {
     pub domain: String,
     /// How pods on different nodes reach each other.
     pub overlay: NetworkSettings,
+    /// The names of the built-in parts that are turned off.
+    pub disabled: BTreeSet<String>,
 }
 
 impl ClusterNetwork {
@@ -48,6 +50,7 @@ impl ClusterNetwork {
             service_cidr: parse("service CIDR", &settings.service_cidr)?,
             domain: settings.cluster_domain.clone(),
             overlay: settings.network.clone(),
+            disabled: settings.disabled.clone(),
         })
     }
 
@@ -73,6 +76,7 @@ impl ClusterNetwork {
         });
         settings.cluster_domain.clone_from(&self.domain);
         settings.network.clone_from(&self.overlay);
+        settings.disabled.clone_from(&self.disabled);
     }
 
     /// Returns the data of [`CONFIG_MAP`].
@@ -82,6 +86,7 @@ impl ClusterNetwork {
             ("clusterCIDRs", comma_separated(&self.cluster_cidrs())),
             ("serviceCIDRs", comma_separated(&self.service_cidrs())),
             ("clusterDomain", self.domain.clone()),
+            ("disabled", Vec::from_iter(self.disabled.iter().cloned()).join(",")),
             ("network", backend),
             ("networkCrossSubnet", self.overlay.cross_subnet.to_string()),
         ];
@@ -93,6 +98,8 @@ impl ClusterNetwork {
         let get = |key: &str| data.get(key).with_context(|| format!("ConfigMap kube-system/{CONFIG_MAP} has no {key}"));
         let (cluster_cidr, secondary_pods) = parse_pair("cluster CIDR", get("clusterCIDRs")?)?;
         let (service_cidr, secondary_services) = parse_pair("service CIDR", get("serviceCIDRs")?)?;
+        // Earlier releases do not publish it.
+        let disabled = data.get("disabled").into_iter().flat_map(|names| names.split(','));
         Ok(Self {
             cluster_cidr,
             service_cidr,
@@ -102,6 +109,7 @@ impl ClusterNetwork {
                 backend: Some(get("network")?.clone()),
                 cross_subnet: get("networkCrossSubnet")? == "true",
             },
+            disabled: disabled.filter(|name| !name.is_empty()).map(str::to_owned).collect(),
         })
     }
 
@@ -268,6 +276,19 @@ mod tests {
         assert_eq!((read.overlay.backend.as_deref(), read.nodes_max()), (Some("vxlan"), 4));
         let error = read.check_addresses(&["10.8.2.7".parse().expect("address")]).expect_err("overlap");
         assert!(error.to_string().contains("10.8.0.0/22 overlaps this machine's address 10.8.2.7"), "{error}");
+    }
+
+    #[test]
+    fn workers_learn_what_is_disabled() {
+        let mut cluster = settings("10.8.0.0/24", None);
+        cluster.disabled = ["dns", "proxy"].map(str::to_owned).into();
+        let mut data = ClusterNetwork::of(&cluster).expect("network").to_config_map();
+        let mut worker = ClusterSettings::default();
+        ClusterNetwork::from_config_map(&data).expect("ConfigMap").store_in(&mut worker);
+        assert_eq!(worker.disabled, cluster.disabled);
+        data.remove("disabled");
+        ClusterNetwork::from_config_map(&data).expect("that of an earlier release").store_in(&mut worker);
+        assert!(worker.disabled.is_empty());
     }
 
     #[test]

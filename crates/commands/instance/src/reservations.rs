@@ -99,6 +99,19 @@ impl Reservations {
         })
     }
 
+    /// Moves the kubelet's socket to the address and the port that the user has chosen, if any.
+    pub fn listen_on(self, ip: Option<IpAddr>, port: Option<u16>) -> Result<Self> {
+        let current = self.kubelet_listener.local_addr()?;
+        let chosen = std::net::SocketAddr::new(ip.unwrap_or(current.ip()), port.unwrap_or(current.port()));
+        if chosen == current {
+            return Ok(self);
+        }
+        drop(self.kubelet_listener);
+        let listener = TcpListener::bind(chosen)
+            .with_context(|| format!("listen on {chosen} (see --kubelet-address and --kubelet-port)"))?;
+        Ok(Self { kubelet_listener: Arc::new(listener), kubelet_root: self.kubelet_root, logs: self.logs })
+    }
+
     /// Completes the claim on the kubelet's root once that directory exists in the data directory.
     pub async fn expose_root(&self, data_dir: &DataDir) -> Result<()> {
         let host = HostPaths::standard();
@@ -118,6 +131,12 @@ pub fn kubelet_dir(data_dir: &DataDir) -> PathBuf {
 
 fn private_logs(data_dir: &DataDir, instance: &str) -> LogDirs {
     let (pods, containers) = (data_dir.node().join("logs"), data_dir.node().join("container-logs"));
+    if crate::names::cluster_of(data_dir).is_some() {
+        // With this layout, the pods of an added node get the directory in place of `/var/log`.
+        let (root, former_pods) = (data_dir.node().join("var-log"), Some(pods));
+        let (pods, containers) = (root.join("pods"), root.join("containers"));
+        return LogDirs { pods, containers, former_pods, owner: instance.to_owned() };
+    }
     LogDirs { pods, containers, former_pods: None, owner: instance.to_owned() }
 }
 

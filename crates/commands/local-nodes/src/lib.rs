@@ -61,6 +61,15 @@ impl Options {
             settings.init.is_none(),
             "other machines cannot reach the nodes of --nodes, so a cluster of `coracle init` cannot have any: omit the flag, and remove existing ones with `coracle node rm`"
         );
+        let uses_cni = |settings: &ClusterSettings| settings.network.backend.as_deref() == Some("cni");
+        if uses_cni(settings) {
+            let problem = "the nodes of --nodes share the host's files, so the CNI plugins of one would overwrite the configuration and the addresses of the others";
+            // Earlier releases accepted this, and such a cluster must start for its nodes to be removed.
+            let had_both =
+                uses_cni(&coracle_bootstrap::load_settings(data_dir)?) && !NodeDir::list(data_dir)?.is_empty();
+            ensure!(had_both, "--network cni: {problem}: choose another --network, or run a single node");
+            tracing::warn!("{problem}: remove them with `coracle node rm`");
+        }
         Ok(())
     }
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_api_types::k8s_openapi::api::networking::v1::ServiceCIDR;
-use coracle_bootstrap::{ClusterSettings, DataDir};
+use coracle_bootstrap::{Addon, ClusterSettings, DataDir};
 use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_controllers::stand_ins;
 use coracle_host_net::Kernel;
@@ -127,22 +127,30 @@ pub(crate) async fn sync_service_cidrs(network: Arc<Network>, client: Client, st
 fn host_sockets(config: &AgentConfig, names: &Names) -> Vec<SocketAddr> {
     let api = config.api.into_iter().flat_map(|api| [api, SocketAddr::new(names.gateway, api.port())]);
     let api = api.chain(config.control_plane_sockets.iter().map(|(_, socket)| *socket));
-    api.chain([config.options.proxy.healthz, config.options.proxy.metrics]).chain(names.kubelet).collect()
+    let proxy =
+        config.settings.runs(Addon::Proxy).then_some([config.options.proxy.healthz, config.options.proxy.metrics]);
+    let kubelet = names.kubelet.into_iter().chain(config.options.kubelet_addresses.healthz);
+    api.chain(proxy.into_iter().flatten()).chain(kubelet).collect()
 }
 
 /// Returns the sockets that are exempt from DNAT. A pod may use the DNS ports, except on the bridge's address.
 fn guarded_sockets(config: &AgentConfig, names: &Names) -> Vec<(Proto, SocketAddr)> {
-    let [dns, monitor] = [DNS_PORT, DNS_MONITOR_PORT].map(|port| SocketAddr::new(names.gateway, port));
-    let tcp = host_sockets(config, names).into_iter().chain([dns, monitor]);
-    tcp.map(|socket| (Proto::Tcp, socket)).chain([(Proto::Udp, dns)]).collect()
+    let mut sockets: Vec<_> = host_sockets(config, names).into_iter().map(|socket| (Proto::Tcp, socket)).collect();
+    if config.settings.runs(Addon::Dns) {
+        let [dns, monitor] = [DNS_PORT, DNS_MONITOR_PORT].map(|port| SocketAddr::new(names.gateway, port));
+        sockets.extend([(Proto::Tcp, dns), (Proto::Tcp, monitor), (Proto::Udp, dns)]);
+    }
+    sockets
 }
 
 /// Returns where the components of this process serve their metrics.
 fn metrics_sockets(config: &AgentConfig, names: &Names) -> Vec<(stand_ins::Component, SocketAddr)> {
     let mut sockets = config.control_plane_sockets.clone();
-    sockets.push((stand_ins::PROXY, config.options.proxy.metrics));
+    if config.settings.runs(Addon::Proxy) {
+        sockets.push((stand_ins::PROXY, config.options.proxy.metrics));
+    }
     // With CNI plugins, the servers of all nodes have the same address.
-    if names.cni_cidrs.is_none() {
+    if config.settings.runs(Addon::Dns) && names.cni_cidrs.is_none() {
         sockets.push((stand_ins::DNS, SocketAddr::new(names.gateway, DNS_MONITOR_PORT)));
     }
     sockets
@@ -169,6 +177,7 @@ impl Agent {
     ) -> Result<Self> {
         // Usually absent. If removal fails, `reset` refuses to run, which is harmless.
         let _ = std::fs::remove_file(coracle_instance::host_resources::released_marker(&config.data_dir));
+        remove_disabled(config, names).await?;
         let images =
             open_images(&config.data_dir, config.options.registries.clone()).await.context("open the images")?;
         if let Err(error) = images.save_registries() {
@@ -178,8 +187,11 @@ impl Agent {
         let pod_network = if names.cni_cidrs.is_some() {
             network_policy::hand_over(&names.host).await?;
             coracle_instance::configs::cni_plugins(&config.options.cni, names.pod_cidrs(), &config.data_dir)
-        } else {
+        } else if config.settings.runs(Addon::NetworkPolicy) {
             network_policy::start(node_name, &names.host, host.network.clone(), client, scope)?
+        } else {
+            network_policy::hand_over(&names.host).await?;
+            host.network.clone()
         };
         let (options, data_dir, shim) = (&config.options.runtime, &config.data_dir, config.options.shim.as_path());
         let setup = RuntimeSetup { options, data_dir, shim, names: &names.host, images, network: pod_network.clone() };
@@ -206,6 +218,10 @@ impl Agent {
             let is_ready = is_ready.with_context(|| format!("the node is not ready after {READY_TIMEOUT:?}"))?;
             ensure!(is_ready, "the kubelet stopped before it was ready");
         }
+        if !config.settings.runs(Addon::Dns) {
+            let servers = coracle_instance::names::comma_separated(&cluster_dns(config, names));
+            return Ok(Step::done("DNS", format!("disabled; pods ask {servers} for {domain}")));
+        }
         let (server, name) = (SocketAddr::new(names.gateway, DNS_PORT), format!("kubernetes.default.svc.{domain}"));
         let resolves = async {
             while let Err(error) = coracle_instance::dns_probe::resolve(server, &name).await {
@@ -219,13 +235,42 @@ impl Agent {
     }
 }
 
+/// Removes the process and the rules that an earlier start has left of the parts that are turned off now.
+async fn remove_disabled(config: &AgentConfig, names: &Names) -> Result<()> {
+    if !config.settings.runs(Addon::Dns) {
+        let host = names.host.clone();
+        tokio::task::spawn_blocking(move || dns::remove(&host)).await?.context("stop the DNS server")?;
+    }
+    if !config.settings.runs(Addon::Proxy) {
+        if config.options.proxy_backend.mode != coracle_proxy::Mode::default() {
+            tracing::warn!("--proxy-mode has no effect: the cluster runs with --disable proxy");
+        }
+        let (proxy, kernel) = (proxy_config(&config.settings.node_name, names), Kernel::new().context("open netlink")?);
+        coracle_proxy::reset(&proxy, &kernel).await.context("remove the Service rules")?;
+    }
+    Ok(())
+}
+
+/// Returns the name servers of pods.
+fn cluster_dns(config: &AgentConfig, names: &Names) -> Vec<IpAddr> {
+    let chosen = &config.options.kubelet.cluster_dns;
+    if chosen.is_empty() { vec![names.dns] } else { chosen.clone() }
+}
+
 /// Starts the components that run on every node beside the kubelet.
 async fn start_components(context: &AgentContext<'_>) -> Result<()> {
     start_overlay(context)?;
-    start_proxy(context).await?;
+    let AgentContext { config, host, clients, scope, .. } = *context;
+    let client = clients.client(Identity::Agent, "coracle-network");
+    scope.spawn("service CIDR routes", sync_service_cidrs(host.network.clone(), client, scope.stop.clone()));
+    if config.settings.runs(Addon::Proxy) {
+        start_proxy(context).await?;
+    }
     start_provisioner(context);
     crate::ingress::start_proxy(context);
-    start_dns(context).await?;
+    if config.settings.runs(Addon::Dns) {
+        start_dns(context).await?;
+    }
     control::serve(&context.config.settings.instance, context.runtime, context.scope)
 }
 
@@ -234,13 +279,16 @@ async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, t
     let root_dir = coracle_instance::reservations::kubelet_dir(&config.data_dir);
     std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;
     host.reservations.expose_root(&config.data_dir).await?;
-    let (options, defaults) = (&config.options, coracle_kubelet::Config::default());
+    let options = &config.options;
+    if let Some(address) = options.kubelet_addresses.healthz {
+        crate::standalone::serve_kubelet_healthz(address, "--kubelet-healthz-port", scope).await?;
+    }
     let settings = coracle_kubelet::Config {
         node_name: config.settings.node_name.clone(),
         node_ips: host.ips.clone(),
         root_dir,
         logs: host.reservations.logs.clone(),
-        static_pod_dir: Some(config.data_dir.manifests()),
+        static_pod_dir: options.kubelet.static_pod_dir.clone().or_else(|| Some(config.data_dir.manifests())),
         listener: Some(host.reservations.kubelet_listener.clone()),
         host_sockets: host_sockets(config, names),
         tls: Some(tls),
@@ -248,20 +296,11 @@ async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, t
         cgroup_driver: node_runtime.cgroup_driver(),
         node_credentials: options.registries.node_credentials.clone(),
         credential_providers: options.registries.credential_providers.clone(),
-        cluster_dns: vec![names.dns],
-        resolv_conf: options.resolv_conf.clone(),
+        cluster_dns: cluster_dns(config, names),
         cluster_domain: config.settings.cluster_domain.clone(),
         version: coracle_instance::KUBERNETES_VERSION.to_owned(),
-        pod_pids_max: options.pod_pids_max,
-        pods_max: options.node.max_pods.unwrap_or(defaults.pods_max),
-        labels: options.node.labels.clone(),
         annotations: node_annotations(config, names),
-        taints: options.node.taints.clone(),
-        cloud: options.node.cloud.clone(),
-        reserved: options.node.reserved,
-        cpu_policy: options.node.cpu_policy.clone(),
-        shutdown_periods: options.node.shutdown_periods.clone(),
-        ..defaults
+        ..options.kubelet.clone()
     };
     let client = clients.client(Identity::Kubelet, "kubelet");
     let (runtime, images) = node_runtime.services(coracle_local_nodes::image_service(&config.data_dir, runtime)?);
@@ -290,7 +329,7 @@ fn start_overlay(context: &AgentContext<'_>) -> Result<()> {
 }
 
 async fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
-    let AgentContext { config, names, host, clients, scope, .. } = *context;
+    let AgentContext { config, names, clients, scope, .. } = *context;
     let proxy = coracle_proxy::Config {
         host_sockets: guarded_sockets(config, names),
         mode: config.options.proxy_backend.mode,
@@ -301,8 +340,6 @@ async fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
     };
     coracle_proxy::preflight(&proxy).await?;
     config.options.proxy_backend.tune_conntrack(&names.host, scope)?;
-    let client = clients.client(Identity::Agent, "coracle-network");
-    scope.spawn("service CIDR routes", sync_service_cidrs(host.network.clone(), client, scope.stop.clone()));
     let client = clients.client(Identity::Proxy, "kube-proxy");
     scope.run("service rules", coracle_proxy::run(proxy, client, scope.stop.clone()));
     Ok(())
@@ -312,7 +349,7 @@ async fn start_dns(context: &AgentContext<'_>) -> Result<()> {
     let AgentContext { config, names, clients, scope, .. } = *context;
     let dns = coracle_dns::Config {
         listen: vec![SocketAddr::new(names.gateway, DNS_PORT)],
-        upstreams: coracle_dns::Upstreams::ResolvConf(config.options.resolv_conf.clone()),
+        upstreams: coracle_dns::Upstreams::ResolvConf(config.options.kubelet.resolv_conf.clone()),
         cluster_domain: config.settings.cluster_domain.clone(),
         ..coracle_dns::Config::default()
     };
@@ -332,6 +369,7 @@ fn start_provisioner(context: &AgentContext<'_>) {
         node_name: config.settings.node_name.clone(),
         volumes_dir: config.data_dir.volumes(),
         reclaim_manual_volumes: config.api.is_some(),
+        provision: config.settings.runs(Addon::LocalPath),
     };
     let client = clients.client(Identity::Provisioner, "local-path-provisioner");
     let nodes = coracle_client::Api::all(&clients.client(Identity::Kubelet, "local-path-provisioner"));

@@ -174,6 +174,8 @@ impl Cluster {
         let mut host = None;
         if config.node {
             let reservations = Reservations::acquire(&config.data_dir, &config.settings.instance, ipv6).await?;
+            let reservations =
+                reservations.listen_on(config.agent.kubelet_addresses.ip, config.agent.kubelet_addresses.port)?;
             host =
                 Some(NodeHost::prepare(&agent_config, &mut names, reservations, addresses.node.clone(), &scope).await?);
             steps.push(Step::done("network", names.describe_networks()));
@@ -219,7 +221,7 @@ impl Cluster {
                 data_dir: self.config.data_dir.clone(),
                 settings: self.config.settings.clone(),
                 options: self.config.local_nodes.clone(),
-                resolv_conf: self.config.agent.resolv_conf.clone(),
+                resolv_conf: self.config.agent.kubelet.resolv_conf.clone(),
             };
             let (nodes, steps) = LocalNodes::start(&config, switch, self.admin(), port, ca_pem, &self.scope).await?;
             self.local_nodes = Some(nodes);
@@ -248,7 +250,13 @@ impl Cluster {
     pub async fn deploy_demo(&self) -> Result<coracle_demo::DemoResult> {
         let runtime = &self.agent.as_ref().context("the cluster has no node")?.runtime;
         anyhow::ensure!(runtime.cgroup_driver().is_none(), "its image can only be made for the built-in runtime");
-        coracle_demo::deploy(&self.admin(), runtime.builtin.images().clone(), self.names.dns).await
+        coracle_demo::deploy(
+            &self.admin(),
+            runtime.builtin.images().clone(),
+            self.names.dns,
+            &self.config.settings.cluster_domain,
+        )
+        .await
     }
 
     /// Returns a client with administrator permissions.

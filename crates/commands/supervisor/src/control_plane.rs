@@ -20,7 +20,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::UserInfo;
 use coracle_apiserver::{DirectDialer, FrontProxy, Server, ServingOptions};
-use coracle_bootstrap::Credentials;
+use coracle_bootstrap::{Addon, Credentials};
 use coracle_client::{Client, Pool};
 use coracle_driver::LeaderElection;
 use coracle_ha::virtual_ip::VirtualIp;
@@ -102,12 +102,13 @@ impl ControlPlane {
                 event_ttl: config.api.event_ttl.unwrap_or(EVENT_TTL),
                 nodes: kubelets.clone(),
                 pods: Arc::new(DirectDialer),
-                metrics: Some(metrics.clone()),
+                metrics: config.settings.runs(Addon::Metrics).then(|| metrics.clone() as _),
                 options: ServingOptions {
                     tls: config
                         .api
                         .certificates
                         .tls(config.node.then_some(names.gateway).into_iter().chain(nodes_gateway).collect())?,
+                    omitted_roles: omitted_roles(config),
                     ..config.api.serving.clone()
                 },
                 encryption: Some(Arc::new(EncryptionStatus(encryption.clone()))),
@@ -131,7 +132,9 @@ impl ControlPlane {
         {
             plane.serve(listen(address).await?, scope);
         }
-        plane.start_metrics(&metrics, scope);
+        if config.settings.runs(Addon::Metrics) {
+            plane.start_metrics(&metrics, scope);
+        }
         plane.start_components(config, names, credentials, scope).await?;
         plane.start_failover(config, addresses, scope);
         Ok(plane)
@@ -261,6 +264,16 @@ impl ControlPlane {
         }
         self.server.shut_down().await;
     }
+}
+
+/// Returns the default roles of the parts that are turned off. Their replacements bring roles of the same names.
+fn omitted_roles(config: &Config) -> Vec<&'static str> {
+    let roles = [
+        (Addon::Dns, "system:coredns"),
+        (Addon::Metrics, "system:aggregated-metrics-reader"),
+        (Addon::Metrics, "system:coracle:metrics"),
+    ];
+    roles.into_iter().filter(|(addon, _)| !config.settings.runs(*addon)).map(|(_, role)| role).collect()
 }
 
 /// Returns the election for a component, if other instances of it may run: under `init`, and on a shared store.

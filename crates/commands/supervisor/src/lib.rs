@@ -44,7 +44,9 @@ pub use coracle_instance::{
 pub use coracle_join::{
     Discovery, enroll, is_member, is_pinned, rejoin, renew_worker_certificates, tokens, write_node_kubeconfig,
 };
-pub use coracle_kubelet::{Cloud, CpuPolicy, CpuSet, Reserved, StaticPolicy};
+pub use coracle_kubelet::{
+    Cloud, Config as KubeletSettings, CpuPolicy, CpuSet, EvictionPolicy, Reserved, StaticPolicy, SysctlPattern,
+};
 pub use coracle_load_balancer::Range as LoadBalancerRange;
 pub use coracle_local_nodes as local_nodes;
 pub use coracle_net_trace::{self as network_trace, network_status};
@@ -59,7 +61,7 @@ pub use coracle_storage::{StorageOptions, copy_store, move_to_etcd, restore_to_e
 pub use load_balancer::LoadBalancer;
 pub use options::accounts::ServiceAccountOptions;
 pub use options::admission::AdmissionOptions;
-pub use options::agent::{AgentOptions, ProxyAddresses, ProxyBackend};
+pub use options::agent::{AgentOptions, KubeletAddresses, ProxyAddresses, ProxyBackend};
 pub use options::api::{ApiOptions, AuditWebhookOptions, OidcOptions};
 pub use options::history::HistoryOptions;
 pub use options::tls::{CertificateOptions, NamedFiles};

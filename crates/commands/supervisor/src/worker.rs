@@ -3,6 +3,8 @@
 //! A worker that has joined starts even if the API server is unreachable, from the settings that it stored. Its pods, the
 //! Service rules and the previous DNS process then keep working until the link is back.
 
+mod settings;
+
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -21,6 +23,7 @@ use coracle_join::{Membership, api_servers, leave, registration};
 use coracle_kubelet::Updater;
 use ipnet::IpNet;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::AgentOptions;
 use crate::agent::clients::Clients;
@@ -46,6 +49,7 @@ pub struct WorkerConfig {
 pub struct Worker {
     steps: Vec<Step>,
     is_ready: bool,
+    outdated: CancellationToken,
     scope: ProcessScope,
     _agent: Agent,
 }
@@ -90,6 +94,7 @@ impl Worker {
         let ips = registration::node_ips(&options.node, &network, &[]).await?;
         let ipv6 = ips.iter().chain(&options.node.ips).any(IpAddr::is_ipv6);
         let reservations = Reservations::acquire(data_dir, &member.settings.instance, ipv6).await?;
+        let reservations = reservations.listen_on(options.kubelet_addresses.ip, options.kubelet_addresses.port)?;
         let mut steps = Vec::new();
         if is_online {
             register(config, &mut member, &client, &ips, reservations.kubelet_listener.local_addr()?.port()).await?;
@@ -128,7 +133,8 @@ impl Worker {
             steps.push(agent.wait_ready(&agent_config, &names).await?);
         }
         scope.spawn("memory release", crate::memory::release_when_idle());
-        Ok(Self { steps, is_ready: is_online, scope, _agent: agent })
+        let outdated = settings::follow(&client, data_dir.clone(), member.settings, &scope);
+        Ok(Self { steps, is_ready: is_online, outdated, scope, _agent: agent })
     }
 
     #[must_use]
@@ -140,6 +146,11 @@ impl Worker {
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.is_ready
+    }
+
+    /// Waits until the control plane has changed the cluster's domain, or has turned a part of the node on or off.
+    pub async fn needs_restart(&self) {
+        self.outdated.cancelled().await;
     }
 
     /// Waits until a component fails, and returns its error message.

@@ -37,6 +37,8 @@ pub struct ServingOptions {
     /// The API versions that are served.
     pub runtime_config: RuntimeConfig,
     pub tls: TlsOptions,
+    /// Names of default ClusterRoles that are not created, and are deleted with their bindings unless others manage them.
+    pub omitted_roles: Vec<&'static str>,
 }
 
 /// Upper limit of [`ServingOptions::goaway_chance`]. Source: `--goaway-chance`.
@@ -60,6 +62,7 @@ impl Default for ServingOptions {
             allowed_origins: AllowedOrigins::default(),
             runtime_config: RuntimeConfig::default(),
             tls: TlsOptions::default(),
+            omitted_roles: Vec::new(),
         }
     }
 }

@@ -89,7 +89,8 @@ impl VirtualIp {
     }
 }
 
-pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
+pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode> {
+    options.up.read_kubelet_config(matches)?;
     options.init.validate()?;
     ensure!(
         !options.init.upload_certs || options.init.stacked_etcd || options.up.uses_etcd()?,

@@ -1,6 +1,7 @@
 //! `coracle join`: makes this machine a worker of a cluster.
 
-use std::path::PathBuf;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ use coracle_supervisor::{Discovery, Endpoint, Worker, WorkerConfig};
 
 use crate::signals::Signals;
 
+const FOREGROUND: &str = "--foreground";
 const API_PORT: u16 = 6443;
 const SHA256_HEX_DIGITS: usize = 64;
 /// The IDs of the arguments that only the first join needs. The service's unit does not get them.
@@ -86,7 +88,7 @@ fn ca_hash(text: &str) -> Result<String, String> {
 
 impl DiscoveryFlags {
     /// Returns whether the CA in a file has the given hash, or none is given.
-    pub fn matches_ca(&self, path: &std::path::Path) -> Result<bool> {
+    pub fn matches_ca(&self, path: &Path) -> Result<bool> {
         let pem = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
         coracle_supervisor::is_pinned(&pem, &self.discovery_token_ca_cert_hash)
     }
@@ -120,6 +122,12 @@ impl Options {
 
     fn worker_config(&self, data_dir: &DataDir) -> Result<WorkerConfig> {
         let settings = coracle_bootstrap::load_settings(data_dir)?;
+        if let Some(domain) = self.agent.cluster_domain().filter(|domain| *domain != settings.cluster_domain) {
+            let problem = format!("--cluster-domain {domain}: the cluster's domain is {}", settings.cluster_domain);
+            // A member stays one when the control plane changes the domain.
+            ensure!(settings.begun, "{problem}");
+            tracing::warn!("{problem}, and this node uses that");
+        }
         // All workers' ranges have the same size.
         let pod_cidr = match (settings.pod_cidr.as_str(), &settings.cluster_cidr) {
             ("", Some(cluster_cidr)) => coracle_supervisor::first_node_cidr(cluster_cidr.parse()?)?.to_string(),
@@ -130,13 +138,14 @@ impl Options {
     }
 }
 
-pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
+pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode> {
     let started_at = Instant::now();
     ensure!(coracle_supervisor::is_root(), "running pods needs root: run this as root");
     crate::commands::up::prepare_process(&options.log, true)?;
     let mut signals = Signals::new()?;
     let data_dir = DataDir::new(&crate::commands::up::absolute(&options.data_dir)?);
     let discovery = options.discovery.discovery()?;
+    options.agent.read_kubelet_config(matches)?;
     options.agent.options(&data_dir, None)?;
     options.kubeconfig.as_deref().map_or(Ok(()), coracle_bootstrap::check_kubeconfig)?;
     let is_member = coracle_supervisor::is_member(&data_dir, options.node_name.as_deref())?;
@@ -168,7 +177,7 @@ pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
         return install(&options, matches, &data_dir, lock).await;
     }
     let lock = lock.map_or_else(|| data_dir.lock(), Ok)?;
-    run_worker(&options, &data_dir, lock, signals, started_at).await
+    run_worker(&options, matches, &data_dir, lock, signals, started_at).await
 }
 
 /// Removes what a first join has stored, and returns `result`.
@@ -190,9 +199,7 @@ async fn install(
         return undo(lock, Err(error));
     }
     drop(lock);
-    let mut flags = crate::commands::service::flags_of::<Options>(matches, &DISCOVERY_IDS)?;
-    flags.push("--foreground".to_owned());
-    let installed = crate::commands::service::activate("join", &flags, data_dir);
+    let installed = crate::commands::service::activate("join", &member_flags(matches)?, data_dir);
     if installed.is_err() && is_first {
         let _lock = data_dir.lock().context("clean up after the failed start")?;
         if let Err(error) = coracle_supervisor::leave(data_dir).await {
@@ -209,12 +216,15 @@ async fn install(
 
 async fn run_worker(
     options: &Options,
+    matches: &ArgMatches,
     data_dir: &DataDir,
     lock: DataDirLock,
     mut signals: Signals,
     started_at: Instant,
 ) -> Result<ExitCode> {
     crate::commands::up::print_banner(data_dir);
+    // Later the file may have been replaced, and this path is that of its successor.
+    let binary = std::env::current_exe().context("find this binary")?;
     let mut code = ExitCode::SUCCESS;
     let started = match options.worker_config(data_dir) {
         Ok(config) => Worker::start(config, async { code = signals.received().await }).await,
@@ -243,13 +253,32 @@ async fn run_worker(
         "\nCtrl-C stops Coracle and leaves the pods running; `coracle join` adopts them again; `coracle reset` leaves the cluster."
     );
     let code = tokio::select! {
-        _ = signals.received() => ExitCode::SUCCESS,
+        _ = signals.received() => Some(ExitCode::SUCCESS),
         reason = worker.failed() => {
             eprintln!("coracle: {reason}");
-            ExitCode::FAILURE
+            Some(ExitCode::FAILURE)
         }
+        () = worker.needs_restart() => None,
     };
     worker.stop().await;
     drop(lock);
-    Ok(code)
+    code.map_or_else(|| restart(&binary, matches), Ok)
+}
+
+/// Returns the flags with which a machine that has joined starts again.
+fn member_flags(matches: &ArgMatches) -> Result<Vec<String>> {
+    let mut flags = crate::commands::service::flags_of::<Options>(matches, &DISCOVERY_IDS)?;
+    flags.retain(|flag| flag != FOREGROUND);
+    flags.push(FOREGROUND.to_owned());
+    Ok(flags)
+}
+
+/// Replaces this process with a new worker, which adopts the pods.
+fn restart(binary: &Path, matches: &ArgMatches) -> Result<ExitCode> {
+    // The cluster's process starts a local node again.
+    if std::env::args_os().nth(1).is_some_and(|command| command == coracle_supervisor::local_nodes::COMMAND) {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let error = std::process::Command::new(binary).arg("join").args(member_flags(matches)?).exec();
+    Err(error).with_context(|| format!("restart {}", binary.display()))
 }

@@ -57,12 +57,13 @@ pub fn select(arguments: &mut Vec<String>) {
     }
 }
 
-pub async fn run(options: Options, matches: &ArgMatches) -> Result<ExitCode> {
+pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode> {
     ensure!(coracle_supervisor::is_root(), "running pods needs root: run this as root");
     let mut flags = crate::commands::service::flags_of::<crate::commands::up::Options>(matches, &[])?;
     if let Some(flag) = flags.iter().filter_map(|flag| flag.split('=').next()).find(|flag| INHERITED.contains(flag)) {
         anyhow::bail!("{flag} cannot be chosen when joining, because the cluster determines it: omit the flag");
     }
+    options.up.read_kubelet_config(matches)?;
     options.up.validate()?;
     let data_dir = options.up.data_dir()?;
     if data_dir.exists() {

@@ -8,8 +8,16 @@ use clap::{ArgMatches, Args, Subcommand};
 use coracle_supervisor::local_nodes::control::{self, NodeRow, Request};
 use coracle_supervisor::local_nodes::{self, NODES_MAX};
 
+use crate::flags::agent::AgentFlags;
+use crate::flags::agent_kubelet::name_of;
+
 /// The IDs of the agent's flags that apply to the first node only.
-const FIRST_NODE_IDS: [&str; 10] = [
+const FIRST_NODE_IDS: [&str; 14] = [
+    "pod_manifest_path",
+    "kubelet_address",
+    "kubelet_healthz_bind_address",
+    // The others learn it from the control plane.
+    "cluster_domain",
     "provider_id",
     "node_ip",
     "node_labels",
@@ -37,10 +45,12 @@ pub struct LocalNodeFlags {
 }
 
 impl LocalNodeFlags {
-    /// Takes the flags for the added nodes from the command line of `up`.
-    pub fn inherit(&mut self, matches: &ArgMatches) -> Result<()> {
-        self.inherited =
-            crate::commands::service::flags_of::<crate::flags::agent::AgentFlags>(matches, &FIRST_NODE_IDS)?;
+    /// Takes the flags for the added nodes from the command line of `up`, and from those that stand for the fields of its
+    /// `--kubelet-config`.
+    pub fn inherit(&mut self, matches: &ArgMatches, from_file: &[String]) -> Result<()> {
+        self.inherited = crate::commands::service::flags_of::<AgentFlags>(matches, &["kubelet_config"])?;
+        self.inherited.extend_from_slice(from_file);
+        self.inherited.retain(|flag| !FIRST_NODE_IDS.contains(&name_of(flag).replace('-', "_").as_str()));
         let Some((_, up)) = matches.subcommand() else { return Ok(()) };
         for id in ["log", "ignore_preflight_errors"] {
             let flag = |value: &std::ffi::OsStr| format!("--{}={}", id.replace('_', "-"), value.to_string_lossy());

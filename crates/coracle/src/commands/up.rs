@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{ArgMatches, Args};
-use coracle_bootstrap::{ClusterSettings, DataDir, FORMAT_VERSION, RequestedSettings};
+use coracle_bootstrap::{Addon, ClusterSettings, DataDir, FORMAT_VERSION, RequestedSettings};
 use coracle_supervisor::{ApiOptions, Cluster, Components, Config, Defaults, SecurePorts, ServingOptions, Step};
 
 use crate::commands::components::scheduler_config;
@@ -50,7 +50,7 @@ pub struct Options {
     #[command(flatten)]
     local_nodes: crate::commands::node::LocalNodeFlags,
     /// Runs only the control plane, which does not need root.
-    #[arg(long, conflicts_with_all = crate::flags::node::IDS)]
+    #[arg(long, conflicts_with_all = crate::flags::agent_kubelet::node_ids())]
     no_node: bool,
     /// Disables the scheduler, for use with an external one.
     #[arg(long)]
@@ -61,14 +61,13 @@ pub struct Options {
     /// Disables the controllers, for use with an external kube-controller-manager.
     #[arg(long)]
     no_controllers: bool,
-    /// Built-in add-ons to turn off in the whole cluster.
-    #[arg(long, value_name = "ADD-ONS", value_delimiter = ',', value_parser = ["ingress", "load-balancer"])]
-    disable: Vec<String>,
+    #[command(flatten)]
+    disable: crate::flags::disable::DisableFlag,
     /// Addresses of which each LoadBalancer Service gets one, as CIDRs or FIRST-LAST. Nodes announce them by ARP or NDP,
     /// and with `--network bgp` or `ipip` also by BGP [default: Services get the nodes' addresses].
     #[arg(long, value_name = "RANGE,...", value_delimiter = ',')]
     load_balancer_range: Vec<coracle_supervisor::LoadBalancerRange>,
-    /// How long a node may send no heartbeat before it is NotReady and tainted; at least 15s [default: 40s].
+    /// How long a node may send no heartbeat before it is NotReady and tainted; at least 15s [default: 50s].
     #[arg(long, value_name = "DURATION", value_parser = crate::commands::node::grace_period, conflicts_with = "no_controllers")]
     node_monitor_grace_period: Option<Duration>,
     /// HTTPS port of the scheduler's health checks and metrics; 0 for none. If it is in use, a free one is taken.
@@ -118,6 +117,21 @@ impl Options {
         Ok(DataDir::new(&absolute(&self.data_dir.clone().unwrap_or_else(default))?))
     }
 
+    /// Adds the fields of `--kubelet-config` to the flags, which were parsed from `matches`, and warns about flags that
+    /// have no effect.
+    pub fn read_kubelet_config(&mut self, matches: &ArgMatches) -> Result<()> {
+        let shared = ["cluster_domain", "cloud_provider"];
+        if self.no_node {
+            for flag in crate::commands::service::flags_of::<crate::flags::agent::AgentFlags>(matches, &shared)? {
+                eprintln!(
+                    "coracle: warning: --{} has no effect with --no-node",
+                    crate::flags::agent_kubelet::name_of(&flag)
+                );
+            }
+        }
+        self.agent.read_kubelet_config(matches)
+    }
+
     /// Checks that the host can run pods, if it is to.
     pub fn preflight(&self, data_dir: &DataDir) -> Result<()> {
         if self.no_node {
@@ -151,7 +165,7 @@ impl Options {
 
     fn load_balancer(&self, agent: &coracle_supervisor::AgentOptions) -> Result<coracle_supervisor::LoadBalancer> {
         use coracle_supervisor::LoadBalancer;
-        let is_disabled = self.disable.iter().any(|name| name == "load-balancer");
+        let is_disabled = self.disable.has_load_balancer();
         match (is_disabled, agent.node.cloud.is_external, self.load_balancer_range.as_slice()) {
             (false, false, ranges) => Ok(LoadBalancer::BuiltIn(ranges.to_vec())),
             (true, _, []) => Ok(LoadBalancer::Disabled),
@@ -199,7 +213,8 @@ pub fn print_steps(steps: &[Step], started_at: Instant) {
 }
 
 pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode> {
-    options.local_nodes.inherit(matches)?;
+    options.read_kubelet_config(matches)?;
+    options.local_nodes.inherit(matches, &options.agent.kubelet.from_file)?;
     run_with(options, None).await
 }
 
@@ -318,7 +333,7 @@ async fn start(
         parts: Components {
             scheduler: !options.no_scheduler,
             controllers: !options.no_controllers,
-            ingress: !options.disable.iter().any(|name| name == "ingress"),
+            ingress: !options.disable.has_ingress(),
             load_balancer,
             node_monitor_grace_period: options.node_monitor_grace_period,
             secure_ports: SecurePorts {
@@ -330,6 +345,7 @@ async fn start(
         scheduler: scheduler_config::load_embedded(options.scheduler_config.as_deref())?,
         accept_data_loss: options.accept_data_loss,
     };
+    config.api.accounts.use_domain(&config.settings.cluster_domain);
     if let Some(init) = init {
         init.configure_storage(&mut config.api.storage);
     }
@@ -370,6 +386,8 @@ pub fn address(text: &str) -> Result<SocketAddr> {
 
 fn check_settings(options: &Options) -> Result<()> {
     requested_families(options, None)?;
+    let lacks_services = options.disable.has(Addon::Dns) || options.disable.has(Addon::Proxy);
+    ensure!(!options.demo || !lacks_services, "--demo needs the built-in dns and proxy, which --disable turns off");
     options.node_name.as_deref().map_or(Ok(()), check_node_name)?;
     if let Some(listen) = &options.listen {
         address(listen)?;
@@ -407,13 +425,14 @@ async fn resolve_settings(
     defaults: &Defaults,
 ) -> Result<ClusterSettings> {
     check_settings(options)?;
+    options.agent.kubelet.settings.settings(None)?;
     let text = |value: &Option<String>, fallback: &str| value.clone().unwrap_or_else(|| fallback.to_owned());
     let fresh = ClusterSettings {
         format_version: FORMAT_VERSION,
         node_name: text(&options.node_name, &coracle_supervisor::default_node_name()),
         pod_cidr: primary(&options.pod_cidr).map_or_else(|| defaults.pod_cidr.to_string(), str::to_owned),
         service_cidr: primary(&options.service_cidr).map_or_else(|| defaults.service_cidr.to_string(), str::to_owned),
-        cluster_domain: "cluster.local".to_owned(),
+        cluster_domain: options.agent.cluster_domain().unwrap_or("cluster.local").to_owned(),
         listen: text(&options.listen, &defaults.listen.to_string()),
         instance: coracle_supervisor::instance_name(data_dir.root()),
         ..ClusterSettings::default()
@@ -426,6 +445,8 @@ async fn resolve_settings(
     };
     let mut settings = coracle_bootstrap::load_or_create_settings(data_dir, &requested, fresh)?;
     options.overlay.apply(&mut settings.network);
+    options.disable.apply(&mut settings)?;
+    change_domain(options.agent.cluster_domain(), &mut settings)?;
     let families = requested_families(options, init)?;
     let second = match families.is_dual_stack() {
         true => Some(Defaults::cidrs(data_dir, !options.no_node, settings.pod_cidr.contains(':')).await?),
@@ -441,6 +462,16 @@ async fn resolve_settings(
     check_disjoint(&settings.pod_cidr, &settings.service_cidr)?;
     coracle_bootstrap::save_settings(data_dir, &settings)?;
     Ok(settings)
+}
+
+fn change_domain(requested: Option<&str>, settings: &mut ClusterSettings) -> Result<()> {
+    let Some(domain) = requested.filter(|domain| *domain != settings.cluster_domain) else { return Ok(()) };
+    let previous = std::mem::replace(&mut settings.cluster_domain, domain.to_owned());
+    ensure!(!settings.is_joining(), "--cluster-domain {domain}: the cluster's domain is {previous}");
+    tracing::warn!(
+        "the cluster's domain changes to {domain}: recreate the running pods, which still search {previous}"
+    );
+    Ok(())
 }
 
 /// Checks that the pod and service CIDRs are of one family and do not overlap.

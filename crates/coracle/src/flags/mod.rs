@@ -2,15 +2,19 @@
 
 pub mod admission;
 pub mod agent;
+pub mod agent_kubelet;
 pub mod api;
 pub mod conntrack;
+pub mod disable;
 pub mod feature_gates;
 pub mod ip_families;
 pub mod kubeconfigs;
+pub mod kubelet;
 pub mod node;
 pub mod node_policy;
 pub mod overlay;
 pub mod proxy;
+pub mod reclaim;
 pub mod registries;
 pub mod runtime;
 pub mod serving;

@@ -63,8 +63,9 @@ pub struct NodeFlags {
 }
 
 impl NodeFlags {
-    /// Parses and validates the flags.
-    pub fn options(&self, pod_cidr: &str) -> Result<NodeOptions> {
+    /// Parses and validates the flags. A `pod_cidr` that is not known yet is assumed to be large.
+    pub fn options(&self, pod_cidr: Option<&str>) -> Result<NodeOptions> {
+        let pod_cidr = pod_cidr.unwrap_or("10.0.0.0/8");
         let mut reserved = Reserved::default();
         add_reserved(&self.kube_reserved, &mut reserved).context("--kube-reserved")?;
         add_reserved(&self.system_reserved, &mut reserved).context("--system-reserved")?;
@@ -215,7 +216,7 @@ mod tests {
     }
 
     fn parse(arguments: &str) -> Result<NodeOptions> {
-        Command::try_parse_from(["up"].into_iter().chain(arguments.split(' ')))?.node.options("10.244.0.0/24")
+        Command::try_parse_from(["up"].into_iter().chain(arguments.split(' ')))?.node.options(Some("10.244.0.0/24"))
     }
 
     #[test]

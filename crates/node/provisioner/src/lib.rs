@@ -9,13 +9,15 @@
 
 mod class;
 mod dirs;
+mod orphans;
 mod quota;
 mod run;
 mod volume;
 
 use std::path::PathBuf;
 
-pub use class::ensure_class;
+pub use class::{ensure_class, remove_class};
+pub use orphans::release_orphans;
 pub use run::run;
 
 /// The value of `provisioner` in StorageClasses.
@@ -29,4 +31,6 @@ pub struct Config {
     pub volumes_dir: PathBuf,
     /// Whether to reclaim the PVs that users created, as kube-controller-manager does on its own machine.
     pub reclaim_manual_volumes: bool,
+    /// Whether to create volumes. Those that exist are reclaimed and expanded regardless.
+    pub provision: bool,
 }

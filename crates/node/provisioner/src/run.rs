@@ -239,18 +239,20 @@ impl Volumes {
 
     /// Removes the provisioner's finalizer.
     async fn remove_finalizer(&self, volume: &PersistentVolume) -> Result<Option<Duration>, Failure> {
-        let kept: Vec<&String> =
-            volume.metadata.finalizers.iter().flatten().filter(|finalizer| *finalizer != FINALIZER).collect();
-        if kept.len() == volume.metadata.finalizers.as_ref().map_or(0, Vec::len) {
-            return Ok(None);
-        }
-        let api = Api::<PersistentVolume>::all(&self.0.client);
-        // Name only this finalizer, because others may have changed concurrently.
-        let patch = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}});
-        match api.patch(volume.name(), &Patch::Strategic(patch), &PatchParams::default()).await {
-            Err(error) if !error.is_not_found() => Err(Failure::new("patch", "persistentvolumes", &error)),
-            _ => Ok(None),
-        }
+        let removed = remove_finalizer(&self.0.client, volume).await;
+        removed.map(|()| None).map_err(|error| Failure::new("patch", "persistentvolumes", &error))
+    }
+}
+
+pub(crate) async fn remove_finalizer(client: &Client, volume: &PersistentVolume) -> coracle_client::Result<()> {
+    if volume.metadata.finalizers.iter().flatten().all(|finalizer| finalizer != FINALIZER) {
+        return Ok(());
+    }
+    // Name only this finalizer, because others may have changed concurrently.
+    let patch = Patch::Strategic(json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}}));
+    match Api::<PersistentVolume>::all(client).patch(volume.name(), &patch, &PatchParams::default()).await {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
     }
 }
 

@@ -45,7 +45,7 @@ pub(crate) fn plan_provision(
         None => !waits,
     };
     let is_ours = class.provisioner == PROVISIONER && claim.annotation(STORAGE_PROVISIONER) == Some(PROVISIONER);
-    if claim.is_deleting() || is_bound || !is_selected || !is_ours {
+    if !config.provision || claim.is_deleting() || is_bound || !is_selected || !is_ours {
         return Provision::Skip;
     }
     if let Some(reason) = unsupported_reason(claim) {
@@ -199,11 +199,28 @@ fn plan_host_path_reclaim(volume: &PersistentVolume, has_claim: bool) -> Reclaim
     }
 }
 
+/// Returns the nodes of a PV whose deletion waits only for the provisioner there.
+pub(crate) fn awaited_nodes(volume: &PersistentVolume) -> Vec<&str> {
+    let is_bound = volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
+    let has_finalizer = volume.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER);
+    let is_ours = volume.annotation(PROVISIONED_BY) == Some(PROVISIONER);
+    if is_ours && has_finalizer && volume.is_deleting() && !is_bound {
+        node_names(volume).collect()
+    } else {
+        Vec::new()
+    }
+}
+
 pub(crate) fn is_on_node(volume: &PersistentVolume, node_name: &str) -> bool {
-    let terms = || Some(&volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?.node_selector_terms);
-    let expressions = terms().into_iter().flatten().filter_map(|term| term.match_expressions.as_ref()).flatten();
-    let names = |values: &Option<Vec<String>>| values.iter().flatten().any(|value| value == node_name);
-    expressions.into_iter().any(|expression| expression.key == HOST_NAME && names(&expression.values))
+    node_names(volume).any(|name| name == node_name)
+}
+
+fn node_names(volume: &PersistentVolume) -> impl Iterator<Item = &str> {
+    let required = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
+    let terms = required.into_iter().flat_map(|required| &required.node_selector_terms);
+    let expressions = terms.flat_map(|term| term.match_expressions.iter().flatten());
+    let host_names = expressions.filter(|expression| expression.key == HOST_NAME);
+    host_names.flat_map(|expression| expression.values.iter().flatten()).map(String::as_str)
 }
 
 /// Returns the PV's path if it is directly inside the volumes directory and named after the PV.
@@ -225,7 +242,12 @@ mod tests {
     }
 
     fn config() -> Config {
-        Config { node_name: "n1".to_owned(), volumes_dir: "/data/volumes".into(), reclaim_manual_volumes: true }
+        Config {
+            node_name: "n1".to_owned(),
+            volumes_dir: "/data/volumes".into(),
+            reclaim_manual_volumes: true,
+            provision: true,
+        }
     }
 
     fn class(mode: &str) -> StorageClass {
@@ -247,6 +269,22 @@ mod tests {
     }
 
     #[test]
+    fn only_a_deleted_volume_without_a_claim_waits_for_its_node() {
+        let awaited = |provisioner: &str, deleted: Option<&str>, phase: &str| {
+            let mut volume = object("v", Path::new("/v"), &claim(None, json!({})), &class("Immediate"), &config());
+            volume["metadata"]["annotations"][PROVISIONED_BY] = provisioner.into();
+            volume["metadata"]["deletionTimestamp"] = json!(deleted);
+            volume["status"] = json!({"phase": phase});
+            awaited_nodes(&read(volume)).join(",")
+        };
+        let deleted = Some("2026-01-01T00:00:00Z");
+        assert_eq!(awaited(PROVISIONER, deleted, "Released"), "n1");
+        assert_eq!(awaited(PROVISIONER, deleted, "Bound"), "");
+        assert_eq!(awaited(PROVISIONER, None, "Released"), "");
+        assert_eq!(awaited("rancher.io/local-path", deleted, "Released"), "");
+    }
+
+    #[test]
     fn provisions_on_the_selected_node() {
         let waits = class("WaitForFirstConsumer");
         let plan = |node, class: &StorageClass| plan_provision(&claim(node, json!({})), Some(class), &config());
@@ -255,6 +293,8 @@ mod tests {
         assert!(matches!(plan(None, &class("Immediate")), Provision::Volume { .. }));
         let bound = claim(Some("n1"), json!({"volumeName": "v"}));
         assert_eq!(plan_provision(&bound, Some(&waits), &config()), Provision::Skip);
+        let disabled = Config { provision: false, ..config() };
+        assert_eq!(plan_provision(&claim(Some("n1"), json!({})), Some(&waits), &disabled), Provision::Skip);
         let Provision::Volume { name, path, object } = plan(Some("n1"), &waits) else { panic!("no volume") };
         assert_eq!((name.as_str(), path.to_str()), ("pvc-u1", Some("/data/volumes/pvc-u1_a_c")));
         expect![[r#"{"accessModes":["ReadWriteOnce"],"capacity":{"storage":"1Gi"},"claimRef":{"apiVersion":"v1","kind":"PersistentVolumeClaim","name":"c","namespace":"a","resourceVersion":"7","uid":"u1"},"local":{"path":"/data/volumes/pvc-u1_a_c"},"nodeAffinity":{"required":{"nodeSelectorTerms":[{"matchExpressions":[{"key":"kubernetes.io/hostname","operator":"In","values":["n1"]}]}]}},"persistentVolumeReclaimPolicy":"Delete","storageClassName":"local-path","volumeMode":"Filesystem"}"#]]

@@ -112,7 +112,7 @@ async fn spawn_supervisor(
     Ok(first_result)
 }
 
-/// Kills the DNS process and removes its cgroup and socket, after a first start that failed.
+/// Kills the DNS process and removes its cgroup and socket, after a first start that failed or for `--disable dns`.
 pub(crate) fn remove(names: &HostNames) -> Result<()> {
     let cgroups = Cgroups::discover()?;
     cgroups.group(&cgroup_path(names))?.remove()?;

@@ -31,7 +31,7 @@ pub(crate) fn start(
     Ok(Arc::new(gate))
 }
 
-/// Removes the rules of an earlier start, because a CNI plugin enforces the policies now.
+/// Removes the rules of an earlier start, because another program enforces the policies now.
 pub(crate) async fn hand_over(names: &HostNames) -> Result<()> {
     coracle_instance::host_resources::remove_policy_rules(names, &Kernel::new().context("open netlink")?)
         .await

@@ -1,11 +1,16 @@
 //! The addresses under which the control plane is reached.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use coracle_instance::Names;
 use coracle_instance::host_address::{detect_ip, node_addresses};
+use tokio::time::Instant;
 
 use crate::cluster::Config;
+
+/// How long an address stays published after the host has lost it without getting another, as when a cable is replugged.
+const LOSS_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 /// The addresses under which the cluster is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,5 +60,60 @@ impl HostAddresses {
         };
         let external = if self.api.is_loopback() { advertised } else { self.api };
         (SocketAddr::new(advertised, port), SocketAddr::new(external, port))
+    }
+}
+
+/// Delays the withdrawal of an address that nothing has replaced.
+#[derive(Debug, Default)]
+pub(crate) struct AddressLoss {
+    /// When the addresses must be detected again, while a lost one is kept.
+    pub deadline: Option<Instant>,
+}
+
+impl AddressLoss {
+    /// Returns the addresses to publish. `gateway` is what is detected on a host without an address.
+    pub fn choose(
+        &mut self,
+        current: &HostAddresses,
+        detected: HostAddresses,
+        gateway: IpAddr,
+        now: Instant,
+    ) -> HostAddresses {
+        let of_host =
+            |addresses: &HostAddresses| Vec::from_iter(addresses.node.iter().copied().filter(|ip| *ip != gateway));
+        let (had, has) = (of_host(current), of_host(&detected));
+        let is_loss = has.len() < had.len() && has.iter().all(|ip| had.contains(ip));
+        self.deadline = is_loss.then(|| self.deadline.unwrap_or(now + LOSS_GRACE_PERIOD)).filter(|at| now < *at);
+        if self.deadline.is_some() { current.clone() } else { detected }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_address_is_kept_for_a_while_unless_another_comes() {
+        let addresses = |text: &str| {
+            let node: Vec<IpAddr> = text.split(',').map(|ip| ip.parse().expect("address")).collect();
+            HostAddresses { api: node[0], node }
+        };
+        let (start, gateway, mut loss) = (Instant::now(), "10.244.0.1", AddressLoss::default());
+        let mut current = addresses("192.0.2.1,fd00::1");
+        for (seconds, detected, published) in [
+            (0, gateway, "192.0.2.1,fd00::1"),
+            (4, "192.0.2.1", "192.0.2.1,fd00::1"),
+            (5, "192.0.2.1,fd00::1", "192.0.2.1,fd00::1"),
+            (100, gateway, "192.0.2.1,fd00::1"),
+            (101, "192.0.2.2", "192.0.2.2"),
+            (200, gateway, "192.0.2.2"),
+            (219, gateway, "192.0.2.2"),
+            (220, gateway, gateway),
+            (221, "192.0.2.3", "192.0.2.3"),
+        ] {
+            let now = start + Duration::from_secs(seconds);
+            current = loss.choose(&current, addresses(detected), addresses(gateway).api, now);
+            assert_eq!(current, addresses(published), "after {seconds} s");
+        }
     }
 }

@@ -89,12 +89,13 @@ impl Refresher {
             .inspect_err(|error| tracing::warn!(%error, "failed to watch the host's addresses; polling instead"))
             .ok();
         let mut retry_at = None;
-        let mut missing = Vec::new();
+        let (mut missing, mut loss) = (Vec::new(), super::addresses::AddressLoss::default());
         loop {
-            let addresses = HostAddresses::detect(&self.config, &self.names, Some(&self.addresses)).await;
+            let detected = HostAddresses::detect(&self.config, &self.names, Some(&self.addresses)).await;
+            let now = tokio::time::Instant::now();
+            let addresses = loss.choose(&self.addresses, detected, self.names.gateway, now);
             let previous = std::mem::replace(&mut self.addresses, addresses);
             let changed = previous != self.addresses;
-            let now = tokio::time::Instant::now();
             // Certificates first, so that they are valid for an address by the time it is published.
             if changed
                 || retry_at
@@ -110,7 +111,7 @@ impl Refresher {
                 self.publish_addresses().await;
             }
             missing = self.warn_about_missing_addresses(&missing);
-            let timer = tokio::time::sleep(CHECK_INTERVAL);
+            let timer = tokio::time::sleep_until(loss.deadline.unwrap_or(now + CHECK_INTERVAL));
             match &events {
                 Some(events) => tokio::select! { () = events.changed() => {}, () = timer => {} },
                 None => timer.await,

@@ -30,6 +30,14 @@ pub struct ServiceAccountOptions {
 }
 
 impl ServiceAccountOptions {
+    /// Makes the default issuer a name that resolves in `domain`, as kubeadm does. Tokens of the usual one stay valid.
+    pub fn use_domain(&mut self, domain: &str) {
+        let issuer = format!("https://kubernetes.default.svc.{domain}");
+        if self.issuers.is_empty() && issuer != ISSUER {
+            self.issuers = vec![issuer, ISSUER.to_owned()];
+        }
+    }
+
     /// Returns the accepted issuers. The first is used for new tokens.
     pub(crate) fn issuers(&self) -> Vec<String> {
         if self.issuers.is_empty() { vec![ISSUER.to_owned()] } else { self.issuers.clone() }

@@ -1,6 +1,6 @@
 //! Settings of a node that come from the command line.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use coracle_instance::{HostNames, NodeOptions, Registries, Scope};
@@ -12,15 +12,15 @@ pub struct AgentOptions {
     /// The binary that runs as the container shim.
     pub shim: PathBuf,
     pub runtime: crate::RuntimeOptions,
-    /// The resolver configuration of pods and of cluster DNS.
-    pub resolv_conf: PathBuf,
+    /// The kubelet's settings. The agent sets its name, addresses, directories and domain.
+    pub kubelet: coracle_kubelet::Config,
+    /// Where the kubelet listens.
+    pub kubelet_addresses: KubeletAddresses,
     pub registries: Registries,
     /// The plugins of `--network cni`.
     pub cni: crate::CniOptions,
     pub proxy: ProxyAddresses,
     pub proxy_backend: ProxyBackend,
-    /// PID limit per pod; `None` for the kubelet's default.
-    pub pod_pids_max: Option<u64>,
 }
 
 impl AgentOptions {
@@ -29,6 +29,17 @@ impl AgentOptions {
         coracle_host::cgroup::Cgroups::discover()?;
         coracle_instance::host_address::validate_node_ips(&self.node.ips)
     }
+}
+
+/// Where the kubelet listens, as far as the user has chosen it.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct KubeletAddresses {
+    /// The address of its API. `None` for all.
+    pub ip: Option<IpAddr>,
+    /// The port of its API. `None` for the one that the cluster has reserved.
+    pub port: Option<u16>,
+    /// The unauthenticated `/healthz`, if there is to be one.
+    pub healthz: Option<SocketAddr>,
 }
 
 /// How the service proxy programs the kernel.

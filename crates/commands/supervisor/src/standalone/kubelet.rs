@@ -67,11 +67,7 @@ pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result
     // Before the credentials, whose files may be below the kubelet's root.
     let settings = claim_host(&config, &instance, &names).await?;
     if let Some(address) = config.healthz {
-        let respond = |path: &str| if path == "/healthz" { Response::liveness("ok") } else { Response::not_found() };
-        scope.spawn(
-            "kubelet health server",
-            coracle_monitor::serve(super::bind(address, "--healthz-port").await?, respond),
-        );
+        serve_kubelet_healthz(address, "--healthz-port", scope).await?;
     }
     let connection = kubelet_credentials::prepare(&config, &certificates).await?;
     let client_ca = client_ca.map(String::into_bytes).or_else(|| connection.ca_pem.clone());
@@ -106,7 +102,18 @@ pub(super) async fn start(config: KubeletConfig, scope: &ProcessScope) -> Result
     Ok(Running { _kubelet: kubelet, _lock: lock })
 }
 
-/// Reservations the kubelet's directories and port, and returns the settings with them.
+/// Serves the kubelet's unauthenticated `/healthz`. `flag` is what chose the address.
+pub(crate) async fn serve_kubelet_healthz(
+    address: SocketAddr,
+    flag: &str,
+    scope: &coracle_instance::Scope,
+) -> Result<()> {
+    let respond = |path: &str| if path == "/healthz" { Response::liveness("ok") } else { Response::not_found() };
+    scope.spawn("kubelet health server", coracle_monitor::serve(super::bind(address, flag).await?, respond));
+    Ok(())
+}
+
+/// Reserves the kubelet's directories and port, and returns the settings with them.
 async fn claim_host(config: &KubeletConfig, instance: &str, names: &HostNames) -> Result<coracle_kubelet::Config> {
     let reservations = Reservations::acquire(&config.data_dir, instance, config.listen.is_ipv6()).await?;
     let root_dir = coracle_instance::reservations::kubelet_dir(&config.data_dir);

@@ -39,6 +39,8 @@ pub struct ControllerManagerConfig {
     pub service_account_private_key_file: Option<PathBuf>,
     pub use_service_account_credentials: bool,
     pub node_ipam: NodeIpam,
+    /// How long a node may be silent before it is marked `Unknown`. `None` for the default.
+    pub node_monitor_grace_period: Option<std::time::Duration>,
 }
 
 pub(super) async fn start_scheduler(config: SchedulerConfig, scope: &Scope) -> Result<()> {
@@ -83,7 +85,11 @@ fn controller_settings(
     kubeconfig_ca: Option<&[u8]>,
 ) -> Result<coracle_controllers::Config> {
     config.node_ipam.validate()?;
-    let mut settings = coracle_controllers::Config { node_ipam: config.node_ipam.clone(), ..Default::default() };
+    let mut settings = coracle_controllers::Config {
+        node_ipam: config.node_ipam.clone(),
+        node_monitor_grace_period: config.node_monitor_grace_period,
+        ..Default::default()
+    };
     settings.root_ca_pem = match &config.root_ca_file {
         Some(path) => super::certificates::read_ca_bundle("--root-ca-file", path)?,
         None => String::from_utf8_lossy(kubeconfig_ca.unwrap_or_default()).into_owned(),

@@ -50,13 +50,33 @@ pub(crate) fn built_in_services(server: &Server) -> Vec<Value> {
 pub(crate) async fn register_built_in(ctx: &Ctx) -> Result<(), Status> {
     let each = built_in_services(&ctx.server).into_iter().map(|desired| ensure_api_service(ctx, desired));
     futures::future::try_join_all(each).await?;
-    if ctx.server.config.metrics.is_some() {
-        // Not automanaged, so that installing metrics-server can replace it.
-        let mut service = api_service(computed::GROUP, "v1beta1", METRICS, "");
-        service["metadata"].as_object_mut().map(|meta| meta.shift_remove("labels"));
-        ensure(ctx, service).await?;
-    }
+    register_metrics(ctx).await?;
     reconcile(&ctx.server).await
+}
+
+/// Creates the APIService of the built-in `metrics.k8s.io`, or deletes it if that is not served. One that leads to another
+/// server stays as it is.
+async fn register_metrics(ctx: &Ctx) -> Result<(), Status> {
+    let mut service = api_service(computed::GROUP, "v1beta1", METRICS, "");
+    // Not automanaged, so that installing metrics-server can replace it.
+    service["metadata"]["labels"] = json!({"k8s-app": "metrics-server"});
+    if ctx.server.config.metrics.is_some() {
+        return ensure(ctx, service).await;
+    }
+    let present = ctx.server.aggregation.services(&*ctx.server.store);
+    match present.all().iter().find(|found| found.name == service.name() && found.destination.is_none()) {
+        Some(local) => remove(ctx, local).await,
+        None => Ok(()),
+    }
+}
+
+async fn remove(ctx: &Ctx, service: &ApiService) -> Result<(), Status> {
+    let delete_options = DeleteOptions { uid: Some(service.uid.clone()), ..DeleteOptions::default() };
+    let target = target_of(&ctx.server, &api_service(&service.group, &service.version, priorities::CUSTOM, "true"))?;
+    match delete::delete_object(ctx, &target, &delete_options).await {
+        Err(status) if !matches!(status.code, 404 | 409) => Err(status),
+        _ => Ok(()),
+    }
 }
 
 /// Creates an APIService, or restores the spec of an automanaged one.
@@ -98,13 +118,7 @@ async fn reconcile(server: &Arc<Server>) -> Result<(), Status> {
     for service in
         present.all().iter().filter(|service| service.is_for_crd && !desired.contains(&group_version(service)))
     {
-        let delete_options = DeleteOptions { uid: Some(service.uid.clone()), ..DeleteOptions::default() };
-        let named = api_service(&service.group, &service.version, priorities::CUSTOM, "true");
-        let target = target_of(server, &named)?;
-        match delete::delete_object(&ctx, &target, &delete_options).await {
-            Err(status) if matches!(status.code, 404 | 409) => {}
-            other => drop(other?),
-        }
+        remove(&ctx, service).await?;
     }
     let services = server.aggregation.services(&*server.store);
     for service in services.all().iter().filter(|service| service.destination.is_none() && !service.available) {

@@ -39,13 +39,18 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) async fn run(server: &Arc<Server>) -> Result<(), StartError> {
     let ctx = Ctx::internal(Arc::clone(server));
     let failed = |status: Status| StartError::Bootstrap(status.message);
-    let (roles, join_objects) = (policy::objects(), node_join::objects(server));
+    let is_omitted = |object: &Value| server.config.options.omitted_roles.contains(&object.name());
+    let (omitted, roles): (Vec<Value>, Vec<Value>) = policy::objects().into_iter().partition(is_omitted);
+    let join_objects = node_join::objects(server);
     let others = static_objects(server).into_iter().chain(flow::objects());
     check_served(server, roles.iter().chain(&join_objects).chain(&others.collect::<Vec<_>>()))?;
     ensure_namespaces(&ctx).await.map_err(failed)?;
     // Concurrently, so that the store commits them as one batch.
     let roles = roles.into_iter().map(|object| policy::ensure(&ctx, object));
     futures::future::try_join_all(roles).await.map_err(failed)?;
+    for object in &omitted {
+        policy::remove(&ctx, object).await.map_err(failed)?;
+    }
     let join_objects = join_objects.into_iter().map(|object| ensure(&ctx, object));
     futures::future::try_join_all(join_objects).await.map_err(failed)?;
     if let Err(error) = node_join::update_cluster_info(&ctx).await {

@@ -195,12 +195,3 @@ pub fn cidr(text: &str) -> Result<ipnet::IpNet, String> {
         Err(_) => Err("not a network such as 10.244.0.0/16".to_owned()),
     }
 }
-
-/// Validates `--cluster-domain` and removes a final dot.
-pub fn cluster_domain(text: &str) -> Result<String> {
-    let domain = text.strip_suffix('.').unwrap_or(text);
-    if let Some(reason) = coracle_api_meta::names::is_dns1123_subdomain(domain).first() {
-        bail!("--cluster-domain {text:?}: {reason}");
-    }
-    Ok(domain.to_owned())
-}

@@ -59,6 +59,39 @@ impl Compat {
             translated.flags.retain(|field| flags.iter().all(|flag| flag.name != field.name));
             flags.splice(0..0, std::mem::take(&mut translated.flags));
         }
+        self.check(flags, translated)
+    }
+
+    /// Returns the flags that stand for the fields of a configuration file.
+    pub fn translate_file(&self, path: &Path) -> Result<Translated, String> {
+        let mut translated = self.config_file.ok_or("takes no configuration file")?.load(path)?;
+        self.check(std::mem::take(&mut translated.flags), translated)
+    }
+
+    /// Checks and removes the unsupported flags of a command line that has others too. Returns the warnings.
+    pub fn strip(&self, arguments: &mut Vec<String>) -> Result<Vec<String>, String> {
+        let mut flags = Vec::new();
+        let mut rest = std::mem::take(arguments).into_iter().peekable();
+        while let Some(argument) = rest.next() {
+            let text = argument.strip_prefix("--").unwrap_or_default();
+            let (name, value) =
+                text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value.to_owned())));
+            let rule = self.rules().find(|rule| rule.flags.contains(&name));
+            if rule.is_none() && name != "feature-gates" {
+                arguments.push(argument);
+                continue;
+            }
+            let is_bool = |text: &str| matches!(text, "true" | "false");
+            let takes_bool = rule.is_some_and(|rule| rule.accepted.iter().any(|value| is_bool(value)));
+            let value =
+                value.or_else(|| rest.next_if(|next| !next.starts_with("--") && (!takes_bool || is_bool(next))));
+            flags.push(Flag { name: name.to_owned(), value, origin: format!("--{name}") });
+        }
+        Ok(self.check(flags, Translated::default())?.warnings)
+    }
+
+    /// Adds each flag that is implemented to `translated`.
+    fn check(&self, flags: Vec<Flag>, mut translated: Translated) -> Result<Translated, String> {
         for flag in flags {
             let value = flag.value.as_deref().unwrap_or("true");
             match self.rules().find(|rule| rule.flags.contains(&flag.name.as_str())) {

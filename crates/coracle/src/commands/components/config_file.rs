@@ -8,6 +8,7 @@ use coracle_api_meta::{Value, yaml};
 use super::compat::{Flag, Translated};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
+const EMPTY_MEANS_NONE: [&str; 3] = ["enforceNodeAllocatable", "evictionHard", "resolvConf"];
 
 /// The format of a configuration file.
 pub struct ConfigFile {
@@ -59,9 +60,10 @@ impl ConfigFile {
 
     fn visit(&self, field: &str, value: &Value, file: &Path, out: &mut Translated) -> Result<(), String> {
         let origin = format!("{}: {field}", file.display());
-        // An empty `resolvConf` disables the file, and a TCP timeout of 0s leaves the host's. Other zero values select the default.
-        let is_meant = field == "resolvConf" || (field.starts_with("conntrack.tcp") && value.as_str() == Some("0s"));
-        if is_zero(value) && !(is_meant && value.as_str().is_some()) {
+        // Most zero values select the default. A TCP timeout of 0s leaves the host's.
+        let is_meant =
+            EMPTY_MEANS_NONE.contains(&field) || (field.starts_with("conntrack.tcp") && value.as_str() == Some("0s"));
+        if is_zero(value) && (value.is_null() || !is_meant) {
             return Ok(());
         }
         if let Some((_, flag)) = self.fields().find(|(known, _)| *known == field) {

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
@@ -134,6 +135,9 @@ pub struct ControllerManagerFlags {
     /// Prefix length of a Node's IPv6 range [default: 64].
     #[arg(long, value_name = "BITS")]
     node_cidr_mask_size_ipv6: Option<u8>,
+    /// How long a node may send no heartbeat before it is NotReady and tainted [default: 50s].
+    #[arg(long, value_name = "DURATION", value_parser = crate::flags::api::duration)]
+    node_monitor_grace_period: Option<Duration>,
     #[command(flatten)]
     pub log: LogFlags,
     #[command(flatten)]
@@ -144,7 +148,9 @@ pub struct ControllerManagerFlags {
 
 impl ControllerManagerFlags {
     pub fn config(self) -> Result<ControllerManagerConfig> {
+        ensure!(self.node_monitor_grace_period != Some(Duration::ZERO), "--node-monitor-grace-period must be positive");
         Ok(ControllerManagerConfig {
+            node_monitor_grace_period: self.node_monitor_grace_period,
             node_ipam: self.node_ipam()?,
             connection: self.connection.connection(),
             election: self.election.election("kube-controller-manager")?,

@@ -14,6 +14,7 @@ mod tables;
 mod tests;
 
 use std::io::IsTerminal as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
@@ -86,6 +87,18 @@ pub fn translate(command: &str, arguments: &[String]) -> Option<Result<CommandLi
         }
         Ok(CommandLine { arguments, warnings: translated.warnings })
     }))
+}
+
+/// Reads the KubeletConfiguration of `up`, `init` or `join` as flags of `coracle kubelet`.
+pub fn read_agent_kubelet_config(path: &Path) -> Result<CommandLine, String> {
+    let translated = tables::AGENT_KUBELET_FILE.translate_file(path)?;
+    let arguments = translated.flags.iter().map(compat::Flag::to_argument).collect();
+    Ok(CommandLine { arguments, warnings: translated.warnings })
+}
+
+/// Checks and removes the kubelet's flags that `up`, `init` and `join` do not implement. Returns the warnings.
+pub fn strip_agent_kubelet_flags(arguments: &mut Vec<String>) -> Result<Vec<String>, String> {
+    tables::AGENT_KUBELET.strip(arguments)
 }
 
 pub async fn run(command: Command) -> Result<ExitCode> {

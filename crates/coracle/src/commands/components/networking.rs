@@ -64,7 +64,7 @@ pub struct DnsFlags {
     #[arg(long, value_name = "PORT", default_value_t = 53, value_parser = clap::value_parser!(u16).range(1..))]
     dns_port: u16,
     /// Domain of the cluster.
-    #[arg(long, value_name = "DOMAIN", default_value = "cluster.local")]
+    #[arg(long, value_name = "DOMAIN", default_value = "cluster.local", value_parser = crate::flags::kubelet::cluster_domain)]
     cluster_domain: String,
     /// Resolver configuration with the servers for other domains; "" for none.
     #[arg(long, value_name = "FILE", default_value = crate::commands::dns::HOST_RESOLV_CONF)]
@@ -84,7 +84,7 @@ impl DnsFlags {
             address: self.bind_address,
             port: self.dns_port,
             metrics: socket_address("--metrics-bind-address", &self.metrics_bind_address, 9153)?,
-            cluster_domain: super::common::cluster_domain(&self.cluster_domain)?,
+            cluster_domain: self.cluster_domain,
             resolv_conf: crate::commands::dns::resolv_conf(&self.resolv_conf)?,
         })
     }

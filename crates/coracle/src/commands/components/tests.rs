@@ -67,6 +67,38 @@ fn reads_the_scheduler_configuration() {
 }
 
 #[test]
+fn the_controller_manager_takes_the_node_grace_period() {
+    let parsed = parse("controller-manager --node-monitor-grace-period 20s", "").expect("valid");
+    let (Component::ControllerManager(manager), warnings) = parsed else { panic!("another component") };
+    assert_eq!((manager.node_monitor_grace_period, warnings), (Some(std::time::Duration::from_secs(20)), Vec::new()));
+}
+
+#[test]
+fn agents_check_the_kubelet_flags_that_they_do_not_implement() {
+    let strip = |line: &str| {
+        let mut arguments = line.split(' ').map(str::to_owned).collect();
+        strip_agent_kubelet_flags(&mut arguments).map(|warnings| (arguments.join(" "), warnings.len()))
+    };
+    let line =
+        "--fail-swap-on false --hairpin-mode none --register-node host:1 --feature-gates ImageVolume=true --log a";
+    assert_eq!(strip(line), Ok(("host:1 --log a".to_owned(), 1)));
+    assert!(strip("--register-node=false").is_err_and(|error| error.contains("always registers")));
+}
+
+#[test]
+fn every_field_of_the_kubelet_is_a_flag_of_agents_or_unsupported() {
+    let command =
+        <crate::flags::agent_kubelet::AgentKubeletFlags as clap::Args>::augment_args(clap::Command::new("up"));
+    let compat = tables::AGENT_KUBELET_FILE;
+    for (field, flag) in compat.config_file.expect("a file").fields().filter(|(_, flag)| *flag != "feature-gates") {
+        let mut names = command.get_arguments().filter_map(clap::Arg::get_long);
+        let is_flag = names.any(|name| name.trim_start_matches("kubelet-") == flag);
+        let is_unsupported = compat.unsupported.iter().copied().flatten().any(|rule| rule.flags.contains(&flag));
+        assert!(is_flag != is_unsupported, "{field}");
+    }
+}
+
+#[test]
 fn rejects_by_name() {
     let anonymous = format!("{KUBELET}authentication: {{anonymous: {{enabled: true}}}}");
     let plugins = format!("{SCHEDULER}profiles: [{{plugins: {{score: {{enabled: [{{name: Coscheduling}}]}}}}}}]");
@@ -75,7 +107,7 @@ fn rejects_by_name() {
         ("kubelet --config FILE", SCHEDULER, "expected apiVersion kubelet.config.k8s.io/v1beta1"),
         ("kubelet --config FILE", "a: 1\na: 2", "already set"),
         ("kubelet --config DIR/missing", "", "--config missing: No such file"),
-        ("kubelet --data-dir DIR --eviction-hard memory.available<5%", "", "instead of a percentage"),
+        ("kubelet --data-dir DIR --eviction-hard memory.available<x", "", "--eviction-hard"),
         ("kubelet --no-such-flag=1", "", "--no-such-flag"),
         (
             "scheduler --config FILE",

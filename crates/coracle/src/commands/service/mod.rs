@@ -27,10 +27,11 @@ pub enum Command {
 }
 
 /// Runs the command; `matches` are those that it was parsed from, with the flags as the user wrote them.
-pub fn run(command: &Command, matches: &ArgMatches) -> Result<ExitCode> {
+pub fn run(command: Command, matches: &ArgMatches) -> Result<ExitCode> {
     match command {
-        Command::Install(options) => {
-            install_cluster("up", options, flags_of::<crate::commands::up::Options>(matches, &[])?)?;
+        Command::Install(mut options) => {
+            options.read_kubelet_config(matches)?;
+            install_cluster("up", &options, flags_of::<crate::commands::up::Options>(matches, &[])?)?;
         }
         Command::Uninstall => install::uninstall()?,
     }

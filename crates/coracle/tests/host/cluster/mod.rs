@@ -3,6 +3,7 @@
 mod bad_input;
 pub mod host;
 mod kubeadm;
+mod settings;
 mod workloads;
 
 use anyhow::{Result, ensure};

@@ -5,6 +5,7 @@ mod workloads;
 
 use anyhow::{Result, anyhow, ensure};
 use cluster::{CORACLE, Cluster, IMAGE};
+use coracle_json::json;
 use coracle_testkit::{Lab, Machine, busybox_files, write_layout};
 
 const NODES: [&str; 3] = ["first", "node-2", "node-3"];
@@ -47,13 +48,16 @@ fn three_nodes_survive_an_update_and_a_power_cut() -> Result<()> {
 
 fn lifecycle(cluster: &mut Cluster<'_>) -> Result<()> {
     let untouched = cluster.sh(HOST_STATE)?;
-    cluster.up("--nodes 3 --node-monitor-grace-period 25s --max-pods 20")?;
+    cluster.sh("echo '{apiVersion: kubelet.config.k8s.io/v1beta1, kind: KubeletConfiguration, maxPods: 20, providerID: a}' >kubelet.yaml")?;
+    cluster.up("--nodes 3 --node-monitor-grace-period 25s --kubelet-config kubelet.yaml")?;
     cluster.has_nodes(ALL_READY)?;
     cluster.prints("kubectl get nodes -o jsonpath='{.items[*].status.capacity.pods}'", "20 20 20")?;
+    cluster.prints("kubectl get nodes -o jsonpath='{.items[*].spec.providerID}'", "a")?;
     cluster.prints("coracle token list | wc -l", "1")?;
     load_image(cluster)?;
     workloads::run_servers(cluster, &NODES)?;
     workloads::reach_each_other(cluster, &NODES)?;
+    collector_reads_the_logs_of_its_own_node(cluster)?;
     // The switch has no route to the nodes or their pods.
     cluster.prints("kubectl exec node-3 -- ping -c 1 -W 5 192.0.2.1 >/dev/null", "")?;
     cluster.prints("kubectl exec node-3 -- nslookup -type=a outside.test. | grep -o 192.0.2.99", "192.0.2.99")?;
@@ -71,6 +75,17 @@ fn lifecycle(cluster: &mut Cluster<'_>) -> Result<()> {
     ensure!(cluster.stop("TERM")?, "Coracle failed to stop");
     cluster.sh("coracle reset --data-dir one --yes")?;
     cluster.prints(HOST_STATE, &untouched)
+}
+
+fn collector_reads_the_logs_of_its_own_node(cluster: &Cluster<'_>) -> Result<()> {
+    let container = json!({"name": "main", "image": IMAGE, "command": ["sleep", "3600"],
+        "volumeMounts": [{"name": "logs", "mountPath": "/var/log"}]});
+    cluster.apply(&[json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "collector"}, "spec": {
+        "nodeName": "node-2", "terminationGracePeriodSeconds": 0, "containers": [container],
+        "volumes": [{"name": "logs", "hostPath": {"path": "/var/log"}}]}})])?;
+    let read = "cd /var/log/containers && cat * >/dev/null && ls | cut -d_ -f1";
+    cluster.prints(&format!("kubectl exec collector -- sh -c '{read}'"), "collector\nnode-2")?;
+    cluster.sh("kubectl delete pod collector").map(drop)
 }
 
 fn restart_keeps_pods(cluster: &mut Cluster<'_>) -> Result<()> {
@@ -97,6 +112,7 @@ fn side_by_side(one: &mut Cluster<'_>, two: &mut Cluster<'_>) -> Result<()> {
     let untouched = one.sh(HOST_STATE)?;
     one.fails("coracle up --data-dir one --nodes 33", "33 is not in 1..=32")?;
     one.fails("coracle up --data-dir one --node-monitor-grace-period 5s", "must be at least 15s")?;
+    one.fails("coracle up --data-dir one --nodes 3 --network cni", "choose another --network")?;
     one.fails("coracle init --foreground --data-dir one --nodes 2", "a cluster of `coracle init` cannot have any")?;
     // The second cluster has images and a pod before it gets further nodes.
     two.up("")?;

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use coracle_dns::{Config, DnsService, Feed, FeedReader, Server, Sockets, Upstreams, ensure_service};
+use coracle_dns::{Backends, Config, DnsService, Feed, FeedReader, Server, Sockets, Upstreams};
 use coracle_fake_api::FakeApi;
 use coracle_json::json;
 use coracle_testkit::wait_for_async;
@@ -121,22 +121,21 @@ async fn the_config_map_sets_stub_domains_upstreams_and_hosts() {
 #[tokio::test]
 async fn ensure_service_creates_and_updates() {
     let api = FakeApi::default();
-    let mut expected = DnsService {
-        cluster_ip: Ipv4Addr::new(10, 96, 0, 10).into(),
-        endpoints: vec![Ipv4Addr::new(10, 244, 0, 1).into()],
-        endpoint_port: 53,
-        monitor_port: 9153,
-        node_name: "node-1".to_owned(),
-    };
-    ensure_service(&api.client(), &expected).await.expect("created");
-    let service = api.get(SERVICES, "kube-system", "kube-dns").expect("the Service");
+    let (client, node) = (api.client(), "node-1");
+    let dns = DnsService { cluster_ip: Ipv4Addr::new(10, 96, 0, 10).into(), endpoint_port: 53, monitor_port: 9153 };
+    assert_eq!(dns.ensure(&client).await.expect("created"), Backends::BuiltIn);
+    let mut service = api.get(SERVICES, "kube-system", "kube-dns").expect("the Service");
     assert_eq!(service["spec"]["clusterIP"], "10.96.0.10");
-    let slice = api.get(SLICES, "kube-system", "kube-dns-node-1").expect("the slice");
-    assert_eq!(slice["endpoints"][0]["addresses"], json!(["10.244.0.1"]));
-    ensure_service(&api.client(), &expected).await.expect("no-op");
-    assert_eq!(api.get(SERVICES, "kube-system", "kube-dns"), Some(service), "the Service is not rewritten");
-    expected.endpoints = vec![Ipv4Addr::new(10, 244, 7, 1).into()];
-    ensure_service(&api.client(), &expected).await.expect("changed");
-    let slice = api.get(SLICES, "kube-system", "kube-dns-node-1").expect("the slice");
-    assert_eq!(slice["endpoints"][0]["addresses"], json!(["10.244.7.1"]));
+    dns.ensure(&client).await.expect("no-op");
+    assert_eq!(api.get(SERVICES, "kube-system", "kube-dns").as_ref(), Some(&service), "the Service is not rewritten");
+    for address in ["10.244.0.1", "10.244.7.1"] {
+        dns.ensure_slice(&client, node, address.parse().expect("address")).await.expect("written");
+        let slice = api.get(SLICES, "kube-system", "kube-dns-node-1").expect("the slice");
+        assert_eq!(slice["endpoints"][0]["addresses"], json!([address]));
+    }
+
+    service["spec"] = json!({"selector": {"app": "own"}, "ports": [{"name": "udp-53", "port": 53}]});
+    api.put(SERVICES, service.clone());
+    assert_ne!(dns.ensure(&client).await.expect("left alone"), Backends::BuiltIn);
+    assert_eq!(api.get(SERVICES, "kube-system", "kube-dns").expect("the Service")["spec"], service["spec"]);
 }
