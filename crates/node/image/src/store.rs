@@ -209,11 +209,11 @@ impl ImageStore {
         Ok((digest, writer.bytes))
     }
 
-    /// Stores a document while the index is locked; returns its digest.
+    /// Stores a document, or repairs it, while the index is locked; returns its digest.
     fn put_blob(&self, content: &[u8]) -> Result<Digest> {
         let digest = Digest::of(content);
         let path = self.blob_path(&digest);
-        if !path.exists() {
+        if !std::fs::read(&path).is_ok_and(|stored| stored == content) {
             host_fs::replace(&path, content, true)?;
         }
         Ok(digest)

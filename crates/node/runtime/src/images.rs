@@ -43,7 +43,19 @@ impl ImageService for Runtime {
     }
 
     async fn image_status(&self, name: &str) -> Result<Option<Image>> {
-        Ok(self.images.find(name).as_ref().map(image))
+        let (images, name) = (self.images.clone(), name.to_owned());
+        blocking(move || {
+            let Some(record) = images.find(&name) else { return Ok(None) };
+            let error = match images.image_config(&record.id) {
+                Err(error @ coracle_image::Error::Corrupt(_)) => error.to_string(),
+                Err(coracle_image::Error::Host(error)) if error.is_not_found() => error.to_string(),
+                _ => return Ok(Some(image(&record))),
+            };
+            // It counts as absent, so that the kubelet pulls it, which repairs it.
+            coracle_tasks::warn_limited!(error, image = name, "the image is damaged and must be pulled or loaded again");
+            Ok(None)
+        })
+        .await
     }
 
     async fn pull_image(&self, name: &str, auth: Option<&AuthConfig>) -> Result<String> {

@@ -122,6 +122,17 @@ fn a_damaged_index_is_restored_from_its_copy_or_set_aside() {
 }
 
 #[test]
+fn adding_an_image_again_repairs_its_configuration() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let id = import(&store, "app:1", &["file"]).id;
+    std::fs::write(store.dir().join("blobs/sha256").join(id.hex()), "{").unwrap();
+    assert!(matches!(store.image_config(&id), Err(Error::Corrupt(_))));
+    import(&store, "app:1", &["file"]);
+    store.image_config(&id).unwrap();
+}
+
+#[test]
 fn images_can_be_removed_from_a_full_disk() {
     let dir = tempfile::tempdir().unwrap();
     let options = ["-t", "tmpfs", "-o", "size=1m,nr_inodes=100", "coracle-test"];
