@@ -185,6 +185,8 @@ pub fn prepare_process(log: &str, node: bool) -> Result<()> {
     tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::try_new(log).context("--log")?)
         .with_writer(std::io::stderr)
+        // Otherwise a log file on a full disk makes the task that logs panic.
+        .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
         .init();
     coracle_host::process::disable_transparent_huge_pages();

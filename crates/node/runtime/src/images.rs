@@ -52,7 +52,11 @@ impl ImageService for Runtime {
                 _ => return Ok(Some(image(&record))),
             };
             // It counts as absent, so that the kubelet pulls it, which repairs it.
-            coracle_tasks::warn_limited!(error, image = name, "the image is damaged and must be pulled or loaded again");
+            coracle_tasks::warn_limited!(
+                error,
+                image = name,
+                "the image is damaged and must be pulled or loaded again"
+            );
             Ok(None)
         })
         .await

@@ -105,6 +105,8 @@ pub async fn run(command: Command) -> Result<ExitCode> {
     tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::try_new(command.log().filter()).context("--log")?)
         .with_writer(std::io::stderr)
+        // Otherwise a log file on a full disk makes the task that logs panic.
+        .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
         .init();
     let mut signals = crate::signals::Signals::new()?;
