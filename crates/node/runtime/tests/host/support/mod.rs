@@ -85,6 +85,8 @@ pub fn rootfs() -> Vec<NewFile> {
 }
 
 pub fn options(dir: &Path, cgroup: &str) -> Config {
+    // Without that program the runtime would start this one as its shim, which would run tests that do the same.
+    assert!(Path::new(env!("CARGO_BIN_EXE_coracle-shim-test")).exists(), "the shim is not built");
     Config {
         shim_exe: env!("CARGO_BIN_EXE_coracle-shim-test").into(),
         shim_cgroup: format!("{cgroup}/shims"),
