@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coracle_tasks::locked;
 use serde::{Deserialize, Serialize};
 
 use crate::locks::{Key, Locks};
-use crate::store::lock;
 use crate::{Digest, Error, ImageStore, Reference, Result};
 
 /// Version of the on-disk layout; newer versions are rejected.
@@ -149,12 +149,12 @@ impl ImageStore {
     fn index(&self) -> Arc<Index> {
         self.current_index().unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to read the image index");
-            lock(&self.inner.index).index.clone()
+            locked(&self.inner.index).index.clone()
         })
     }
 
     pub(crate) fn current_index(&self) -> Result<Arc<Index>> {
-        let mut cached = lock(&self.inner.index);
+        let mut cached = locked(&self.inner.index);
         cached.refresh(self.dir())?;
         Ok(cached.index.clone())
     }
