@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_api_types::Object as _;
 use coracle_client::{Api, Client, EventRecorder, Informer, ListParams, Result, reference_to};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use tokio_util::sync::CancellationToken;
