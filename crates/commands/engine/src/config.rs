@@ -367,3 +367,23 @@ pub enum Seccomp {
     /// The absolute path of a profile.
     File(String),
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_commands_grace_period_overrides_the_containers() {
+        for (of_command, of_container, expected) in [
+            (None, None, Some(10)),
+            (None, Some(3), Some(3)),
+            (Some(0), Some(3), Some(0)),
+            (None, Some(-1), None),
+            (Some(5), Some(-1), Some(5)),
+            (Some(-1), None, None),
+        ] {
+            let config = Config { stop_timeout: of_container, ..Config::default() };
+            assert_eq!(config.stop_seconds(of_command), expected, "{of_command:?} {of_container:?}");
+        }
+    }
+}

@@ -76,3 +76,34 @@ pub(crate) fn suggestions(id: &str) -> impl Iterator<Item = String> {
     let base = format!("{}_{}", ADJECTIVES[digit(0)], NOUNS[digit(1)]);
     (2..id.len()).map(move |end| format!("{base}{}", &id[2..end]))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_one_harmless_file_name() {
+        for name in ["a", "0", "web_1.old-2", &"a".repeat(255)] {
+            assert!(is_valid(name), "{name}");
+        }
+        for name in ["", ".", "..", "-a", "_a", "a/b", "a b", "é", &"a".repeat(256)] {
+            assert!(!is_valid(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn suggestions_grow_by_the_digits_of_the_id() {
+        assert_eq!(suggestions("0f1ab").collect::<Vec<_>>(), ["brave_tern", "brave_tern1", "brave_tern1a"]);
+    }
+
+    /// A new release must find the bridge and cgroups of containers that an older one started.
+    #[test]
+    fn host_names_are_stable() {
+        let names = |dir| {
+            let names = HostNames::of(Path::new(dir));
+            format!("{} {}", names.instance, names.bridge)
+        };
+        assert_eq!(names("/var/lib/coracle"), "coracle-engine ceng0");
+        assert_eq!(names("foobar"), "coracle-engine-bf9cf968 cengbf9cf968");
+    }
+}

@@ -242,3 +242,6 @@ pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     let damaged = |error| Error::Failed(format!("{} is damaged ({error}): delete that file", path.display()));
     coracle_json::from_slice(&bytes).map(Some).map_err(damaged)
 }
+
+#[cfg(test)]
+mod tests;

@@ -144,4 +144,43 @@ mod tests {
         let swap = m::LinuxContainerResources { memory_swap_limit_in_bytes: 9, ..Default::default() };
         assert!(container::decode_limits(swap).is_err());
     }
+
+    /// The kubelet tears nothing down after `Unavailable`, so no other failure may look like it, nor the reverse.
+    #[test]
+    fn errors_keep_their_kind_across_the_wire() {
+        use tonic::{Code, Status};
+
+        use super::{error_to_status, status_to_error};
+
+        let kinds: [fn(String) -> Error; 10] = [
+            Error::NotFound,
+            Error::AlreadyExists,
+            Error::InvalidArgument,
+            Error::FailedPrecondition,
+            Error::DeadlineExceeded,
+            Error::ResourceExhausted,
+            Error::PermissionDenied,
+            Error::Unavailable,
+            Error::Unimplemented,
+            Error::Internal,
+        ];
+        for kind in kinds {
+            assert_eq!(status_to_error(&error_to_status(kind("why".into()))), kind("why".into()));
+        }
+        let of_code = |code| status_to_error(&Status::new(code, "why"));
+        assert_eq!(of_code(Code::Cancelled), Error::Unavailable("why".into()));
+        assert_eq!(of_code(Code::Unauthenticated), Error::PermissionDenied("why".into()));
+        assert_eq!(of_code(Code::Aborted), Error::Internal("why".into()));
+        let broken = Status::from_error(Box::new(std::io::Error::from(std::io::ErrorKind::BrokenPipe)));
+        assert!(matches!(status_to_error(&broken), Error::Unavailable(_)));
+    }
+
+    #[test]
+    fn what_a_kubelet_sends_for_nothing_means_nothing() {
+        let mut message = sandbox::encode_config(&pod());
+        message.dns_config = Some(m::DnsConfig::default());
+        message.port_mappings.push(m::PortMapping { container_port: 80, ..Default::default() });
+        let config = sandbox::decode_config(message).expect("valid");
+        assert_eq!((config.dns_config, config.port_mappings), (None, pod().port_mappings));
+    }
 }

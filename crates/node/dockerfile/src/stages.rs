@@ -80,3 +80,38 @@ impl Dockerfile {
         self.stages.iter().position(|stage| stage.name.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(name)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(text: &str) -> Result<Dockerfile> {
+        Dockerfile::parse("f", text.as_bytes())
+    }
+
+    #[test]
+    fn instructions_belong_to_the_stage_before_them() {
+        let file = parsed("ARG A\nFROM $A As Build\nARG B\nRUN a\nFROM build\nCMD b").unwrap();
+        let stages: Vec<_> = file.stages.iter().map(|stage| (stage.base.as_str(), stage.instructions.len())).collect();
+        assert_eq!((file.global_args.len(), stages), (1, vec![("$A", 2), ("build", 1)]));
+        assert_eq!(["BUILD", "other", ""].map(|name| file.find_stage(name)), [Some(0), None, None]);
+    }
+
+    #[test]
+    fn rejects_invalid_stages() {
+        assert!(parsed(&"FROM a\n".repeat(STAGES_MAX)).is_ok());
+        for (text, expected) in [
+            ("ARG A", "f has no FROM instruction"),
+            ("ENV A=1\nFROM a", "f:1: ENV must follow a FROM instruction"),
+            ("FROM a b", "f:1: FROM takes IMAGE or IMAGE AS NAME"),
+            // `--from=0` means the first stage.
+            ("FROM a AS 0", "f:1: invalid stage name \"0\""),
+            ("FROM a AS b/c", "f:1: invalid stage name \"b/c\""),
+            ("FROM a AS x\nFROM b AS X", "f:2: duplicate stage name \"x\""),
+            (&"FROM a\n".repeat(STAGES_MAX + 1), "f:201: more than 200 stages"),
+        ] {
+            let error = parsed(text).unwrap_err().to_string();
+            assert!(error.starts_with(expected), "{error}");
+        }
+    }
+}

@@ -171,4 +171,49 @@ mod tests {
             assert!(error.contains(expected), "{error}");
         }
     }
+
+    fn check(change: fn(&mut Config)) -> std::result::Result<(), String> {
+        let mut changed = Config { command: vec!["true".into()], ..Config::default() };
+        change(&mut changed);
+        config(&changed, &Machine { cpus: 2, ..Machine::default() }).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn limits_are_accepted_up_to_their_bounds() {
+        type Change = fn(&mut Config);
+        let cases: [(Change, Change, &str); 8] = [
+            (|it| it.resources.memory = 6 << 20, |it| it.resources.memory = (6 << 20) - 1, "6MB"),
+            (|it| it.resources.nano_cpus = 2_000_000_000, |it| it.resources.nano_cpus = 2_000_000_001, "--cpus"),
+            (|it| it.resources.nano_cpus = 10_000_000, |it| it.resources.nano_cpus = 9_999_999, "--cpus"),
+            (|it| it.resources.cpu_quota = -1, |it| it.resources.cpu_quota = -2, "--cpu-quota"),
+            (|it| it.resources.cpu_quota = 1000, |it| it.resources.cpu_quota = 999, "--cpu-quota"),
+            (|it| it.resources.cpu_shares = 2, |it| it.resources.cpu_shares = 1, "--cpu-shares"),
+            (|it| it.resources.oom_score_adj = -1000, |it| it.resources.oom_score_adj = -1001, "--oom-score-adj"),
+            (|it| it.hostname = "a".repeat(64), |it| it.hostname = "a".repeat(65), "longer than 64"),
+        ];
+        for (inside, outside, expected) in cases {
+            assert_eq!(check(inside), Ok(()), "{expected}");
+            let error = check(outside).expect_err(expected);
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_sysctls_of_the_containers_own_namespaces_are_allowed() {
+        let shared = || NetworkMode::Container("other".into());
+        for (name, network, host_ipc, is_allowed) in [
+            ("net.core.somaxconn", NetworkMode::Bridge, true, true),
+            ("net.core.somaxconn", NetworkMode::None, false, true),
+            ("net.core.somaxconn", NetworkMode::Host, false, false),
+            ("net.core.somaxconn", shared(), false, false),
+            ("kernel.shmmax", NetworkMode::Host, false, true),
+            ("kernel.shmmax", NetworkMode::Bridge, true, false),
+            ("fs.mqueue.msg_max", shared(), false, true),
+            ("fs.file-max", NetworkMode::Bridge, false, false),
+        ] {
+            let mut config = Config { sysctls: [(name.into(), "1".into())].into(), network, ..Config::default() };
+            config.security.host_ipc = host_ipc;
+            assert_eq!(sysctls(&config).is_ok(), is_allowed, "{name} on {} with {host_ipc}", config.network);
+        }
+    }
 }

@@ -93,3 +93,28 @@ fn security_context(security: &Security) -> cri::ContainerSecurityContext {
         ..cri::ContainerSecurityContext::default()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_privileged_container_sees_the_masked_paths() {
+        let confined = security_context(&Security::default());
+        assert!(confined.masked_paths.iter().any(|path| path == "/proc/kcore"));
+        assert!(confined.readonly_paths.iter().any(|path| path == "/proc/sys"));
+        assert_eq!(confined.seccomp, SecurityProfile::RuntimeDefault);
+        let privileged = security_context(&Security { privileged: true, ..Security::default() });
+        assert!(privileged.masked_paths.is_empty() && privileged.readonly_paths.is_empty());
+    }
+
+    #[test]
+    fn each_host_namespace_is_shared_separately() {
+        let modes = |host_pid, host_ipc| {
+            let namespaces = security_context(&Security { host_pid, host_ipc, ..Security::default() }).namespaces;
+            (namespaces.pid, namespaces.ipc)
+        };
+        assert_eq!(modes(true, false), (NamespaceMode::Node, NamespaceMode::Container));
+        assert_eq!(modes(false, true), (NamespaceMode::Container, NamespaceMode::Node));
+    }
+}

@@ -71,3 +71,34 @@ pub(super) async fn delete_udp_flows(host: &Kernel, ports: &[PortBinding]) -> Re
     host.delete_udp_flows(&flows).await?;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn binding(host_ip: Ipv4Addr, host_port: u16, protocol: Protocol) -> PortBinding {
+        PortBinding { container_port: 80, protocol, host_ip, host_port }
+    }
+
+    #[test]
+    fn a_port_on_loopback_is_not_forwarded_for_other_machines() {
+        let ports =
+            [(Ipv4Addr::LOCALHOST, 1), (Ipv4Addr::UNSPECIFIED, 2)].map(|(ip, port)| binding(ip, port, Protocol::Tcp));
+        let parts = table(Ipv4Addr::new(192, 0, 2, 2), &ports);
+        let forwards = |chain: &str, port| {
+            parts.chains[chain].rules.iter().any(|rule| rule.exprs.contains(&Expr::DestinationPort(port)))
+        };
+        assert_eq!([forwards("prerouting", 1), forwards("prerouting", 2)], [false, true]);
+        assert_eq!([forwards("output", 1), forwards("output", 2)], [true, true]);
+    }
+
+    #[test]
+    fn a_chosen_port_stays_reserved() {
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let (chosen, _sockets) = reserve(&[binding(Ipv4Addr::LOCALHOST, 0, protocol)]).expect("a free port");
+            assert_ne!(chosen[0].host_port, 0);
+            let error = reserve(&chosen).expect_err("the port is taken").to_string();
+            assert!(error.contains("address already in use"), "{error}");
+        }
+    }
+}

@@ -187,3 +187,73 @@ pub fn decode_resources(resources: m::LinuxContainerResources) -> LinuxContainer
         unified: resources.unified,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_needs_a_name_an_image_and_valid_values() {
+        let decode = |change: fn(&mut m::ContainerConfig)| {
+            let metadata = Some(m::ContainerMetadata { name: "c".into(), attempt: 0 });
+            let mut config = m::ContainerConfig { metadata, image: Some(image_spec("i")), ..Default::default() };
+            change(&mut config);
+            decode_config(config).map(|config| config.stop_signal).map_err(|error| error.to_string())
+        };
+        assert_eq!(decode(|_| {}), Ok(None));
+        assert_eq!(decode(|it| it.stop_signal = 65), Ok(Some("SIGRTMAX".to_owned())));
+        let cases: [(fn(&mut m::ContainerConfig), &str); 4] = [
+            (|it| it.metadata = Some(m::ContainerMetadata::default()), "config.metadata.name is required"),
+            (|it| it.image = Some(image_spec("")), "config.image is required"),
+            (|it| it.stop_signal = 66, "stop_signal: 66 is out of range"),
+            (
+                |it| it.envs.push(m::KeyValue { key: "A".into(), value: vec![0xff] }),
+                "the value of the environment variable \"A\" is not UTF-8",
+            ),
+        ];
+        for (change, expected) in cases {
+            assert_eq!(decode(change), Err(expected.to_owned()));
+        }
+    }
+
+    #[test]
+    fn a_recursive_read_only_mount_must_be_read_only_and_private() {
+        for (readonly, propagation, is_valid) in
+            [(true, 0, true), (false, 0, false), (true, 1, false), (true, 2, false)]
+        {
+            let mount = m::Mount { recursive_read_only: true, readonly, propagation, ..Default::default() };
+            assert_eq!(decode_mount(mount).is_ok(), is_valid, "{readonly} {propagation}");
+        }
+    }
+
+    #[test]
+    fn an_image_volume_is_always_read_only() {
+        let is_read_only = |image| encode_mount(Mount { image, ..Mount::default() }, None).readonly;
+        assert_eq!([is_read_only(None), is_read_only(Some("sha256:1".to_owned()))], [false, true]);
+    }
+
+    #[test]
+    fn limits_allow_no_swap_and_omit_unused_page_sizes() {
+        for (swap, oom_score_adj, is_valid) in [
+            (0, 0, true),
+            (100, -1000, true),
+            (100, 1000, true),
+            (200, 0, false),
+            (-1, 0, false),
+            (0, 1001, false),
+            (0, 1 << 32, false),
+        ] {
+            let limits = m::LinuxContainerResources {
+                memory_limit_in_bytes: 100,
+                memory_swap_limit_in_bytes: swap,
+                oom_score_adj,
+                ..Default::default()
+            };
+            assert_eq!(decode_limits(limits).is_ok(), is_valid, "{swap} {oom_score_adj}");
+        }
+        let pages =
+            [("1GB", 0), ("2MB", 4 << 20)].map(|(size, limit)| m::HugepageLimit { page_size: size.into(), limit });
+        let limits = decode_limits(m::LinuxContainerResources { hugepage_limits: pages.into(), ..Default::default() });
+        assert_eq!(limits.expect("valid").hugepage_limits, [("2MB".to_owned(), 4 << 20)]);
+    }
+}

@@ -185,3 +185,104 @@ pub fn decode_container(context: m::LinuxContainerSecurityContext) -> Result<Con
         namespaces: decode_namespaces(context.namespace_options)?,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_profile_comes_from_the_new_field_or_else_the_deprecated_one() {
+        use SecurityProfile::{Localhost, RuntimeDefault, Unconfined};
+
+        let local = || Ok(Some(Localhost("p".to_owned())));
+        for (profile, legacy, expected) in [
+            (None, "", Ok(None)),
+            (None, "runtime/default", Ok(Some(RuntimeDefault))),
+            (None, "docker/default", Ok(Some(RuntimeDefault))),
+            (None, "unconfined", Ok(Some(Unconfined))),
+            (None, "localhost/p", local()),
+            (None, "p", Err(())),
+            (Some((0, "")), "unconfined", Ok(Some(RuntimeDefault))),
+            (Some((1, "")), "runtime/default", Ok(Some(Unconfined))),
+            (Some((2, "p")), "", local()),
+            (Some((2, "localhost/p")), "", local()),
+            (Some((2, "")), "unconfined", Err(())),
+            (Some((0, "p")), "", Err(())),
+            (Some((3, "")), "", Err(())),
+        ] {
+            let message = profile.map(|(profile_type, name): (i32, &str)| m::SecurityProfile {
+                profile_type,
+                localhost_ref: name.to_owned(),
+            });
+            assert_eq!(decode_profile(message, legacy).map_err(drop), expected, "{profile:?} {legacy}");
+        }
+    }
+
+    #[test]
+    fn a_user_namespace_needs_one_mapping_that_includes_root() {
+        const POD: i32 = 0;
+        const CONTAINER: i32 = 1;
+        const NODE: i32 = 2;
+        let range = |container_id, length| m::IdMapping { host_id: 100_000, container_id, length };
+        for (mode, uids, gids, expected) in [
+            (NODE, vec![], vec![], Ok(false)),
+            (POD, vec![range(0, 1)], vec![range(0, 1)], Ok(true)),
+            (NODE, vec![range(0, 1)], vec![range(0, 1)], Err(())),
+            (POD, vec![], vec![], Err(())),
+            (POD, vec![range(0, 1)], vec![], Err(())),
+            (POD, vec![range(1, 1)], vec![range(0, 1)], Err(())),
+            (POD, vec![range(0, 0)], vec![range(0, 1)], Err(())),
+            (POD, vec![range(0, 1), range(1, 1)], vec![range(0, 1)], Err(())),
+            (CONTAINER, vec![range(0, 1)], vec![range(0, 1)], Err(())),
+        ] {
+            let options = m::NamespaceOption {
+                userns_options: Some(m::UserNamespace { mode, uids, gids }),
+                ..Default::default()
+            };
+            let decoded = decode_namespaces(Some(options.clone())).map(|decoded| decoded.user.is_some());
+            assert_eq!(decoded.map_err(drop), expected, "{options:?}");
+        }
+    }
+
+    #[test]
+    fn a_group_is_never_sent_without_a_user() {
+        for (run_as_user, name, run_as_group, sent) in [
+            (None, None, None, None),
+            (None, None, Some(5), Some(0)),
+            (Some(7), None, Some(5), Some(7)),
+            (None, Some("app".to_owned()), Some(5), None),
+        ] {
+            let context =
+                ContainerSecurityContext { run_as_user, run_as_group, run_as_username: name, ..Default::default() };
+            let decoded = decode_container(encode_container(&context, None)).expect("a valid request");
+            assert_eq!((decoded.run_as_user, decoded.run_as_group), (sent, run_as_group), "{context:?}");
+        }
+        let of_sandbox = |run_as_user| {
+            encode_sandbox(&SandboxSecurityContext { run_as_user, run_as_group: Some(5), ..Default::default() })
+                .run_as_group
+        };
+        assert_eq!([of_sandbox(None), of_sandbox(Some(0))], [None, encode_id(Some(5))]);
+    }
+
+    #[test]
+    fn settings_that_cannot_be_honored_are_rejected() {
+        let error = |change: fn(&mut m::LinuxContainerSecurityContext)| {
+            let mut context = m::LinuxContainerSecurityContext::default();
+            change(&mut context);
+            decode_container(context).expect_err("invalid").to_string()
+        };
+        assert_eq!(
+            error(|it| it.run_as_group = encode_id(Some(5))),
+            "run_as_group requires run_as_user or run_as_username"
+        );
+        assert_eq!(error(|it| it.supplemental_groups_policy = 2), "supplemental_groups_policy: 2 is out of range");
+        assert_eq!(
+            error(|it| it.capabilities.get_or_insert_default().add_ambient_capabilities.push("CHOWN".into())),
+            "add_ambient_capabilities is not supported"
+        );
+        assert_eq!(
+            error(|it| it.namespace_options.get_or_insert_default().pid = -1),
+            "namespace_options.pid: -1 is out of range"
+        );
+    }
+}

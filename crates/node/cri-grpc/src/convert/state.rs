@@ -196,3 +196,61 @@ pub fn decode_image(image: m::Image) -> Image {
     let m::Image { id, repo_tags, repo_digests, size, uid, username, pinned, .. } = image;
     Image { id, repo_tags, repo_digests, size, uid: uid.map(|uid| uid.value), username, pinned }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_runtime_is_ready_only_if_it_says_so() {
+        let silent = decode_runtime(m::StatusResponse::default());
+        assert_eq!(silent.runtime_ready, Err("the runtime reports no condition RuntimeReady".to_owned()));
+        let network_ready = Err("Network plugin returns error: no configuration".to_owned());
+        let status = decode_runtime(encode_runtime(RuntimeStatus { runtime_ready: Ok(()), network_ready, ..silent }));
+        assert_eq!((status.runtime_ready, status.network_ready), (Ok(()), Err("no configuration".to_owned())));
+    }
+
+    #[test]
+    fn the_order_of_handlers_does_not_matter() {
+        let handlers = ["runc", "", "crun"].map(|name| m::RuntimeHandler { name: name.into(), features: None });
+        let status = decode_runtime(m::StatusResponse { runtime_handlers: handlers.into(), ..Default::default() });
+        assert_eq!(status.handlers.iter().map(|handler| &handler.name).collect::<Vec<_>>(), ["", "crun", "runc"]);
+    }
+
+    #[test]
+    fn states_have_the_numbers_of_the_cri_and_unknown_ones_are_not_healthy() {
+        use ContainerState::{Created, Exited, Running, Unknown};
+        use SandboxState::{NotReady, Ready};
+
+        assert_eq!(
+            [0, 1, 2, 3, 4, -1].map(decode_container_state),
+            [Created, Running, Exited, Unknown, Unknown, Unknown]
+        );
+        assert_eq!([0, 1, 2, -1].map(decode_sandbox_state), [Ready, NotReady, NotReady, NotReady]);
+    }
+
+    #[test]
+    fn the_primary_address_stays_first() {
+        for ips in [vec![], vec!["192.0.2.1"], vec!["2001:db8::1", "192.0.2.1"]] {
+            let mut status = decode_sandbox(m::PodSandboxStatus::default());
+            status.ips = ips.iter().map(ToString::to_string).collect();
+            let message = encode_sandbox(status);
+            assert_eq!(message.network.as_ref().expect("a network").ip, ips.first().copied().unwrap_or_default());
+            assert_eq!(decode_sandbox(message).ips, ips);
+        }
+    }
+
+    #[test]
+    fn fields_that_older_runtimes_lack_have_fallbacks() {
+        let names = |user_specified_image: &str, image_id: &str| {
+            let image =
+                Some(m::ImageSpec { image: "resolved".into(), user_specified_image: user_specified_image.into() });
+            let message =
+                m::ContainerStatus { image, image_ref: "ref".into(), image_id: image_id.into(), ..Default::default() };
+            let status = decode_container(message, String::new());
+            [status.image, status.image_id]
+        };
+        assert_eq!(names("app:1", "id"), ["app:1", "id"]);
+        assert_eq!(names("", ""), ["resolved", "ref"]);
+    }
+}

@@ -120,3 +120,25 @@ pub fn decode_sandbox(stats: m::PodSandboxStats) -> PodSandboxStats {
         cgroup: String::new(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eth0_is_the_default_interface_and_directions_are_kept() {
+        let traffic = |bytes| TrafficStats { bytes, errors: bytes + 1, ..TrafficStats::default() };
+        let interface = |name: &str, bytes| InterfaceStats {
+            name: name.into(),
+            receive: traffic(bytes),
+            transmit: traffic(bytes * 2),
+        };
+        let status = crate::convert::state::decode_sandbox(m::PodSandboxStatus::default());
+        let mut stats = decode_sandbox(m::PodSandboxStats::default());
+        stats.interfaces = vec![interface("net1", 10), interface("eth0", 100)];
+        let message = encode_sandbox(stats, &status, Vec::new());
+        let default = message.linux.clone().and_then(|linux| linux.network?.default_interface).expect("an interface");
+        assert_eq!((default.name.as_str(), unwrap(default.rx_bytes), unwrap(default.tx_bytes)), ("eth0", 100, 200));
+        assert_eq!(decode_sandbox(message).interfaces, [interface("eth0", 100), interface("net1", 10)]);
+    }
+}

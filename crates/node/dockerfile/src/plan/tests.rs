@@ -67,3 +67,85 @@ fn rejects_invalid_and_unsupported_arguments() {
     }
     assert!(apply_changes(&mut ImageConfig::default(), &["RUN a".into()]).is_err());
 }
+
+fn last_step(text: &str) -> Step {
+    plan_all(text, &[]).unwrap().1.pop().unwrap()
+}
+
+#[test]
+fn the_destination_of_a_copy_is_cleaned_but_stays_a_directory() {
+    for (written, destination, into_dir) in [
+        ("b", "srv/b", false),
+        ("b/", "srv/b", true),
+        (".", "srv", true),
+        ("b/..", "srv", true),
+        ("/b.", "b.", false),
+        ("../../../etc", "etc", false),
+    ] {
+        let Step::Copy(step) = last_step(&format!("WORKDIR /srv\nCOPY a {written}")) else { panic!("{written}") };
+        assert_eq!((step.destination, step.into_dir), (destination.into(), into_dir), "{written}");
+    }
+}
+
+#[test]
+fn a_quoted_heredoc_is_copied_without_expansion() {
+    let Step::Copy(step) = last_step("ARG A=1\nCOPY <<a <<'b' c /\n$A\na\n$A\nb") else { panic!("not a copy") };
+    let heredoc = |name: &str, content: &str| Source::Heredoc { name: name.into(), content: content.into() };
+    assert_eq!(step.sources, [heredoc("a", "1\n"), heredoc("b", "$A\n"), Source::Path("c".into())]);
+    assert!(!step.extracts);
+}
+
+#[test]
+fn a_heredoc_runs_as_a_program_only_with_a_shebang() {
+    for (text, arguments, mounts) in [
+        ("RUN <<E\n#!/bin/awk\nE", vec!["/.heredoc"], 1),
+        ("RUN <<E\ntrue\nE", vec!["/bin/sh", "-c", "true\n"], 0),
+        ("RUN cat <<E\n#!/bin/awk\nE", vec!["/bin/sh", "-c", "cat <<E\n#!/bin/awk\nE"], 0),
+    ] {
+        let Step::Run(step) = last_step(text) else { panic!("{text}") };
+        assert_eq!(step.arguments, arguments);
+        assert_eq!(step.mounts.len(), mounts, "{text}");
+    }
+}
+
+#[test]
+fn each_type_of_mount_has_its_own_defaults() {
+    let mode = |mode| Permissions { uid: 0, gid: 0, mode };
+    let bind = || MountKind::Bind { from: None, source: String::new() };
+    let cache = |id: &str, is_exclusive| MountKind::Cache { id: id.into(), is_exclusive, permissions: mode(0o755) };
+    let secret = |id: &str, variable: Option<&str>| MountKind::Secret {
+        id: id.into(),
+        variable: variable.map(Into::into),
+        is_required: false,
+        permissions: mode(0o400),
+    };
+    for (options, kind, target, read_only) in [
+        ("target=src", bind(), Some("/srv/src"), true),
+        ("dst=/a,rw", bind(), Some("/a"), false),
+        ("type=cache,target=/a/", cache("/a", false), Some("/a"), false),
+        ("type=cache,target=/a,id=b,sharing=locked,ro", cache("b", true), Some("/a"), true),
+        ("type=secret,id=a/key", secret("a/key", None), Some("/run/secrets/key"), true),
+        ("type=secret,target=/a/key", secret("key", None), Some("/a/key"), true),
+        ("type=secret,id=key,env=KEY", secret("key", Some("KEY")), None, true),
+        ("type=tmpfs,target=/a,size=2MiB", MountKind::Tmpfs { size: Some(2 << 20) }, Some("/a"), false),
+    ] {
+        let Step::Run(step) = last_step(&format!("WORKDIR /srv\nRUN --mount={options} a")) else { panic!("{options}") };
+        assert_eq!(step.mounts, [MountSpec { kind, target: target.map(Into::into), read_only }], "{options}");
+    }
+    for options in ["target=/a/..", "type=secret", "type=tmpfs,target=/a,size=99999999t", "target=/a,ro=maybe"] {
+        assert!(plan_all(&format!("RUN --mount={options} a"), &[]).is_err(), "{options}");
+    }
+}
+
+#[test]
+fn a_global_argument_reaches_only_stages_that_declare_it() {
+    let given = ["GIVEN", "TYPO", "https_proxy"].map(|name| (name.to_owned(), "given".to_owned()));
+    let mut args = BuildArgs::new(given.into_iter().collect(), "arm64");
+    args.declare_global(&parse("f", "ARG A=global B=global GIVEN=default").unwrap()[0]).unwrap();
+    let (mut image, mut scope) = (ImageConfig::default(), Scope::default());
+    for instruction in parse("f", "ARG A GIVEN\nENV V=$A,$B,$GIVEN").unwrap() {
+        scope.plan(&instruction, &mut image, &mut args).unwrap();
+    }
+    assert_eq!(image.config.env, ["V=global,,given"]);
+    assert_eq!(args.unused(), ["TYPO"]);
+}

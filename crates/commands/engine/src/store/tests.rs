@@ -1,0 +1,83 @@
+//! Tests of lookup and of volumes, on an engine whose containers are only records.
+
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::names::HostNames;
+use crate::{Config, Mount, MountSource};
+
+fn engine() -> (tempfile::TempDir, Engine) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = Engine { names: HostNames::of(dir.path()), data_dir: dir.path().to_owned() };
+    engine.lock().expect("the engine's directories");
+    (dir, engine)
+}
+
+fn mounting(volumes: &[&str]) -> Config {
+    let mount = |name: &&str| Mount {
+        source: MountSource::Volume { name: (*name).to_owned(), populate: false },
+        target: Path::new("/").join(name),
+        read_only: false,
+    };
+    Config { mounts: volumes.iter().map(mount).collect(), ..Config::default() }
+}
+
+fn add(engine: &Engine, id: &str, name: &str, config: Config) {
+    create_private_dir(&engine.container_dir(id)).expect("a directory");
+    std::os::unix::fs::symlink(id, engine.name_link(name)).expect("a link");
+    engine.save_record(&Record { id: id.to_owned(), config, ..Record::default() }).expect("a record");
+}
+
+#[test]
+fn an_id_comes_before_a_name_and_a_name_before_a_prefix() {
+    let (_dir, engine) = engine();
+    for (id, name) in [("aa11", "web"), ("aa22", "bb"), ("bb33", "aa11")] {
+        add(&engine, id, name, Config::default());
+    }
+    for (reference, expected) in [
+        ("aa11", "aa11"),
+        ("bb", "aa22"),
+        ("/web", "aa11"),
+        ("bb3", "bb33"),
+        ("aa", "several container IDs start with aa: use a longer prefix"),
+        ("cc", "No such container: cc"),
+        ("", "No such container: "),
+        ("../names", "No such container: ../names"),
+    ] {
+        let found = engine.container(reference).map_or_else(|error| error.to_string(), |found| found.record.id);
+        assert_eq!(found, expected, "{reference}");
+    }
+}
+
+#[test]
+fn an_interrupted_removal_frees_the_name() {
+    let (_dir, engine) = engine();
+    add(&engine, "aa11", "web", Config::default());
+    std::fs::remove_file(engine.container_dir("aa11").join(CONFIG_FILE)).expect("a record");
+    assert_eq!(engine.id_named("web"), None);
+    assert_eq!(engine.container("aa1").expect_err("it is gone").to_string(), "No such container: aa1");
+}
+
+#[test]
+fn a_lost_status_counts_as_a_run_whose_monitor_died() {
+    let (_dir, engine) = engine();
+    add(&engine, "aa11", "web", Config::default());
+    assert!(!is_abandoned(&engine.read("aa11").expect("never started")));
+    std::fs::write(engine.container_dir("aa11").join(STATUS_FILE), "").expect("an empty file");
+    let container = engine.read("aa11").expect("still readable");
+    assert!(is_abandoned(&container));
+    let _monitor = unix::listen(&container.dir.join(MONITOR_SOCKET)).expect("a socket");
+    assert!(!is_abandoned(&container));
+}
+
+#[test]
+fn only_unused_anonymous_volumes_go_with_a_container() {
+    let (_dir, engine) = engine();
+    let create = |name| engine.create_volume(name, BTreeMap::new()).expect("a volume").name;
+    let (named, shared, own) = (create("data"), create(""), create(""));
+    add(&engine, "aa11", "other", mounting(&[&shared]));
+    engine.remove_anonymous_volumes(&mounting(&[&named, &shared, &own])).expect("a removal");
+    assert_eq!([&named, &shared, &own].map(|name| engine.volume_path(name).exists()), [true, true, false]);
+    let error = engine.remove_volume(&shared).expect_err("it is mounted").to_string();
+    assert!(error.ends_with("volume is in use - [aa11]"), "{error}");
+}
