@@ -88,3 +88,6 @@ pub fn services_near(services: &Informer<Service>, pod: &Pod) -> Vec<Arc<Service
     let labels = label_values(pod.namespace(), pod.metadata.labels.as_ref());
     labels.iter().flat_map(|label| services.list_indexed(&index, label)).collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -13,6 +13,8 @@ mod devices;
 mod discovery;
 mod endpoints;
 mod failures;
+#[cfg(test)]
+mod fixtures;
 mod gc;
 mod indexes;
 mod informers;

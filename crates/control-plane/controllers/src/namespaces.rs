@@ -203,3 +203,6 @@ impl Deletion {
         Ok((!items.is_empty()).then(|| Remaining { gvr: resource.gvr.clone(), count: items.len(), finalizers }))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -206,3 +206,6 @@ fn create_failure(failure: Option<&Failure>) -> Option<deployment::CreateFailure
         name_taken: failure.reason == coracle_api_meta::reason::ALREADY_EXISTS,
     })
 }
+
+#[cfg(test)]
+mod tests;

@@ -165,3 +165,6 @@ impl Extender {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

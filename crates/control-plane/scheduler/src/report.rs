@@ -123,3 +123,6 @@ async fn evict(
     recorder.normal(&reference_to(&**pod), "Preempted", &message);
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

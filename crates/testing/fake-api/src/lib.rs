@@ -1,4 +1,6 @@
-//! A minimal fake API server: objects by path, lists and watches.
+//! Fake API servers: [`FakeApi`] has objects by path, lists and watches, and [`Script`] has prepared responses.
+
+mod script;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -10,6 +12,8 @@ use coracle_json::{Value, json};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use tokio::sync::mpsc;
+
+pub use script::Script;
 
 type Frame = Result<http_body::Frame<Bytes>, BoxError>;
 

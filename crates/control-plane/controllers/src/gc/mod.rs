@@ -256,3 +256,6 @@ impl Collector {
         OwnerState::Absent
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,73 @@
+//! When an owner counts as absent, which lets its dependents be deleted.
+
+use coracle_fake_api::Script;
+use coracle_json::json;
+
+use super::*;
+use crate::fixtures::{object, with};
+
+const GET: &str = "GET /apis/apps/v1/namespaces/ns/deployments/web";
+
+fn collector(server: &Script) -> Collector {
+    let (gvr, kind) = (Gvr::new("apps", "v1", "deployments"), "Deployment".to_owned());
+    let resource = Resource { gvr, kind: kind.clone(), namespaced: true, verbs: Vec::new() };
+    let shared = Shared {
+        graph: Arc::default(),
+        resources: Arc::new(Mutex::new([(("apps".to_owned(), kind), resource)].into())),
+        listener: Arc::default(),
+        queue: Queue::new(),
+        executor: PlanExecutor::new(&server.client(), "test", Arc::default()),
+    };
+    Collector { shared, absent: Mutex::default(), client: server.client() }
+}
+
+fn reference(kind: &str, uid: &str) -> OwnerReference {
+    let (api_version, name) = ("apps/v1".to_owned(), "web".to_owned());
+    OwnerReference { api_version, kind: kind.to_owned(), name, uid: uid.to_owned(), ..OwnerReference::default() }
+}
+
+#[tokio::test]
+async fn an_owner_is_absent_only_if_the_server_says_so() {
+    type Prepare = fn(&Script) -> &Script;
+    let cases: [(&str, Prepare, Option<OwnerState>); 7] = [
+        ("it exists", |server| server.respond(GET, object("web")), Some(OwnerState::Present)),
+        (
+            "it is deleted in the foreground",
+            |server| {
+                let deleting = with(object("web"), "metadata.deletionTimestamp", json!("2026-01-01T00:00:00Z"));
+                server.respond(GET, with(deleting, "metadata.finalizers", json!(["foregroundDeletion"])))
+            },
+            Some(OwnerState::Waiting),
+        ),
+        ("another has its name", |server| server.respond(GET, object("newer")), Some(OwnerState::Absent)),
+        ("it is not found", |server| server.fail(GET, 404, "NotFound"), Some(OwnerState::Absent)),
+        ("its version is not served", |server| server, None),
+        ("it may not be read", |server| server.fail(GET, 403, "Forbidden"), None),
+        ("it cannot be read at all", |server| server.fail(GET, 405, "MethodNotAllowed"), Some(OwnerState::Present)),
+    ];
+    for (case, prepare, expected) in cases {
+        let state = collector(prepare(&Script::default())).owner_state(&reference("Deployment", "web"), "ns").await;
+        assert_eq!(state.ok(), expected, "{case}");
+    }
+}
+
+#[tokio::test]
+async fn references_that_cannot_be_checked_keep_their_object() {
+    let server = Script::default();
+    let collector = collector(server.fail(GET, 404, "NotFound"));
+    assert!(collector.owner_state(&reference("Unknown", "web"), "ns").await.is_err());
+    assert_eq!(collector.owner_state(&reference("Deployment", "web"), "").await.ok(), Some(OwnerState::Present));
+    assert!(server.calls().is_empty());
+}
+
+#[tokio::test]
+async fn an_absent_owner_is_remembered_by_its_uid() {
+    let server = Script::default();
+    let collector = collector(server.respond(GET, object("web")));
+    for (uid, expected, calls) in
+        [("older", OwnerState::Absent, 1), ("older", OwnerState::Absent, 1), ("web", OwnerState::Present, 2)]
+    {
+        let state = collector.owner_state(&reference("Deployment", uid), "ns").await;
+        assert_eq!((state.ok(), server.calls().len()), (Some(expected), calls), "{uid}");
+    }
+}

@@ -1,0 +1,66 @@
+//! An indexed lookup must find what a scan of the namespace would.
+
+use coracle_json::{Value, json};
+
+use super::*;
+use crate::fixtures::{informers, object, owned, typed, with};
+
+const PODS: &str = "/api/v1/pods";
+
+fn names<K: Object>(objects: &[Arc<K>]) -> String {
+    objects.iter().map(|object| object.name()).collect::<Vec<_>>().join(" ")
+}
+
+fn labeled_pod(name: &str, labels: Value) -> Value {
+    with(object(name), "metadata.labels", labels)
+}
+
+#[tokio::test]
+async fn a_controller_may_claim_its_own_pods_and_the_orphans_of_its_namespace() {
+    let pods = [
+        object("a-orphan"),
+        owned("b-own", "ReplicaSet", "web"),
+        owned("c-other-name", "ReplicaSet", "db"),
+        owned("d-other-kind", "StatefulSet", "web"),
+        with(object("e-elsewhere"), "metadata.namespace", json!("other")),
+    ];
+    let cached = informers(&pods.map(|pod| (PODS, pod))).await;
+    assert_eq!(names(&claimable(&cached.pods, "ns", "ReplicaSet", "web")), "a-orphan b-own");
+    assert_eq!(names(&controlled_by(&cached.pods, "ns", "ReplicaSet", "web")), "b-own");
+}
+
+#[tokio::test]
+async fn every_term_of_a_selector_applies() {
+    let pods = [
+        labeled_pod("a", json!({"app": "web", "tier": "front"})),
+        labeled_pod("b", json!({"app": "web"})),
+        labeled_pod("c", json!({"app": "db", "tier": "front"})),
+        with(labeled_pod("d", json!({"app": "web"})), "metadata.namespace", json!("other")),
+    ];
+    let cached = informers(&pods.map(|pod| (PODS, pod))).await;
+    for (selector, expected) in [
+        ("app=web", "a b"),
+        ("app=web,tier=front", "a"),
+        ("app=web,!tier", "b"),
+        ("app!=web", "c"),
+        ("app=web,tier=back", ""),
+        ("", "a b c"),
+    ] {
+        let parsed = LabelSelector::parse(selector).expect("a selector");
+        assert_eq!(names(&selected(&cached.pods, "ns", &parsed)), expected, "{selector}");
+    }
+}
+
+#[tokio::test]
+async fn each_service_that_selects_a_pod_is_found_once() {
+    let service = |name, selector| ("/api/v1/services", with(object(name), "spec.selector", selector));
+    let cached = informers(&[
+        service("both", json!({"app": "web", "tier": "front"})),
+        service("second", json!({"tier": "front"})),
+        service("other", json!({"app": "db"})),
+        service("headless", json!({})),
+    ])
+    .await;
+    let pod = typed(&labeled_pod("a", json!({"app": "web", "tier": "front"})));
+    assert_eq!(names(&services_near(&cached.services, &pod)), "both second");
+}

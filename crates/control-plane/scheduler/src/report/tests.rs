@@ -1,0 +1,63 @@
+//! What is written to pending pods and to the victims of preemption.
+
+use std::sync::Arc;
+
+use coracle_fake_api::Script;
+
+use super::*;
+
+const PATCH: &str = "PATCH /api/v1/namespaces/ns/pods/p/status";
+const DELETE: &str = "DELETE /api/v1/namespaces/ns/pods/p";
+const EARLIER: &str = "2020-01-01T00:00:00Z";
+
+fn pod(status: Value) -> Pod {
+    Pod::from_value(&json!({"metadata": {"namespace": "ns", "name": "p", "uid": "u"}, "status": status}))
+        .expect("a Pod")
+}
+
+#[tokio::test]
+async fn a_pending_pod_is_patched_only_if_something_changed() {
+    for (message, nominated, nomination, is_patched) in [
+        ("no room", "a", Nomination::Keep, false),
+        ("no room", "", Nomination::Clear, false),
+        ("no room", "a", Nomination::Clear, true),
+        ("no nodes", "a", Nomination::Keep, true),
+    ] {
+        let condition = json!({"type": "PodScheduled", "status": "False", "reason": "Unschedulable",
+            "message": "no room", "lastTransitionTime": EARLIER});
+        let pod = pod(json!({"conditions": [condition], "nominatedNodeName": nominated}));
+        let server = Script::default();
+        server.respond(PATCH, pod.to_value());
+        set_unscheduled(&server.client(), &pod, "Unschedulable", message, &nomination).await.expect("a report");
+        let patches = server.bodies(PATCH);
+        assert_eq!(patches.len(), usize::from(is_patched), "{message}, {nominated:?}");
+        for patch in patches {
+            assert_eq!(patch["status"]["conditions"][0]["lastTransitionTime"], json!(EARLIER));
+            let clears = patch["status"].get("nominatedNodeName") == Some(&Value::Null);
+            assert_eq!(clears, matches!(nomination, Nomination::Clear), "{patch}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_victim_is_marked_before_it_is_deleted_and_may_be_gone_already() {
+    for (failure, succeeds, calls) in [
+        (None, true, vec![PATCH, DELETE]),
+        (Some((DELETE, 404, "NotFound")), true, vec![PATCH, DELETE]),
+        (Some((DELETE, 409, "Conflict")), true, vec![PATCH, DELETE]),
+        (Some((DELETE, 403, "Forbidden")), false, vec![PATCH, DELETE]),
+        (Some((PATCH, 403, "Forbidden")), false, vec![PATCH]),
+    ] {
+        let (server, victim) = (Script::default(), PodInfo::new(Arc::new(pod(json!({})))));
+        if let Some((call, code, reason)) = failure {
+            server.fail(call, code, reason);
+        }
+        server.respond(PATCH, victim.pod.to_value()).respond(DELETE, json!({}));
+        let recorder = EventRecorder::new(&Script::default().client(), "test", "");
+        let result = evict(&server.client(), &recorder, "test", &Pod::default(), "a", &victim).await;
+        assert_eq!(result.is_ok(), succeeds, "{failure:?}");
+        assert_eq!(server.calls(), calls, "{failure:?}");
+        assert_eq!(server.bodies(PATCH)[0]["status"]["conditions"][0]["type"], json!("DisruptionTarget"));
+        assert!(server.bodies(DELETE).iter().all(|options| options["preconditions"]["uid"] == json!("u")));
+    }
+}
