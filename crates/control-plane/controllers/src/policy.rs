@@ -36,13 +36,15 @@ fn scale_of(informers: &Informers, namespace: &str, owner: &OwnerReference) -> O
         "ReplicaSet" => {
             let set = informers.replica_sets.get(namespace, &owner.name).filter(|set| set.uid() == owner.uid)?;
             if let Some(parent) = controller_of(&set.metadata).filter(|parent| parent.kind == "Deployment") {
-                let deployment = informers.deployments.get(namespace, &parent.name)?;
+                let deployment =
+                    informers.deployments.get(namespace, &parent.name).filter(|own| own.uid() == parent.uid)?;
                 return Some((deployment.uid().to_owned(), desired(deployment.spec.as_ref()?.replicas)));
             }
             Some((set.uid().to_owned(), desired(set.spec.as_ref()?.replicas)))
         }
         "ReplicationController" => {
-            let controller = informers.replication_controllers.get(namespace, &owner.name)?;
+            let controller =
+                informers.replication_controllers.get(namespace, &owner.name).filter(|own| own.uid() == owner.uid)?;
             Some((controller.uid().to_owned(), desired(controller.spec.as_ref()?.replicas)))
         }
         "StatefulSet" => {
@@ -292,3 +294,6 @@ impl Reconcile for QuotaController {
         Ok(plan.requeue_after)
     }
 }
+
+#[cfg(test)]
+mod tests;
