@@ -25,6 +25,7 @@ impl CertificateKey {
         Ok(Self(key))
     }
 
+    /// Parses the key from hexadecimal digits. The error does not repeat the text.
     pub fn parse(text: &str) -> std::result::Result<Self, InvalidCertificateKey> {
         let digits: Option<Vec<u32>> = text.chars().map(|digit| digit.to_digit(16)).collect();
         let digits = digits.filter(|digits| digits.len() == 2 * KEY_BYTES);

@@ -20,12 +20,15 @@ const RENEW_BEFORE: SignedDuration = SignedDuration::from_hours(24 * 120);
 /// The cluster's keys and certificates, in PEM.
 #[derive(Debug, Clone)]
 pub struct Credentials {
+    /// The cluster's CA, which clients trust.
     pub ca_cert_pem: String,
+    /// Signs the certificates of servers, nodes and users.
     pub ca_key_pem: String,
     /// Signs service-account tokens.
     pub service_account_key_pem: String,
     /// Encrypts secrets in the store: 32 bytes in base64.
     pub encryption_key: String,
+    /// The API server's serving certificate.
     pub apiserver: Issued,
     /// The kubelet's serving certificate.
     pub kubelet: Issued,

@@ -17,12 +17,15 @@ pub const FORMAT_VERSION: u32 = 1;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterSettings {
+    /// The format of the data directory. A version that does not know it refuses to start.
     pub format_version: u32,
+    /// The name of this machine's Node object.
     pub node_name: String,
     /// This node's range, such as `10.244.0.0/24`. Empty on a worker that has not been assigned one yet.
     pub pod_cidr: String,
     /// Such as `10.96.0.0/16`.
     pub service_cidr: String,
+    /// The DNS suffix of Services, such as `cluster.local`.
     pub cluster_domain: String,
     /// Address of the API server, such as `127.0.0.1:6443`. May change between starts.
     pub listen: String,
@@ -78,8 +81,11 @@ impl ClusterSettings {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SecondaryFamily {
+    /// This node's range of pod addresses.
     pub pod_cidr: String,
+    /// The range of ClusterIPs.
     pub service_cidr: String,
+    /// The range from which nodes get their pod CIDRs.
     pub cluster_cidr: Option<String>,
     /// Whether the cluster has started with these ranges. Until then they can be replaced.
     pub begun: bool,
@@ -263,9 +269,13 @@ fn is_instance(name: &str) -> bool {
 /// Settings given on the command line; `None` for an absent flag.
 #[derive(Debug, Clone, Default)]
 pub struct RequestedSettings<'a> {
+    /// `--node-name`.
     pub node_name: Option<&'a str>,
+    /// `--pod-cidr`.
     pub pod_cidr: Option<&'a str>,
+    /// `--service-cidr`.
     pub service_cidr: Option<&'a str>,
+    /// `--listen`.
     pub listen: Option<&'a str>,
 }
 

@@ -27,6 +27,7 @@ use routes::Dashboard;
 const CONNECTIONS_MAX: usize = 256;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The flags of `coracle dashboard`.
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Port on 127.0.0.1 [default: any free port].

@@ -11,6 +11,7 @@ pub struct UnknownCheck;
 /// How much a finding matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
+    /// The check found nothing wrong.
     Ok,
     /// Worth knowing, but common and mostly harmless. `up` does not print it.
     Note,
@@ -23,15 +24,25 @@ pub enum Severity {
 /// What a finding is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
+    /// Whether the process may do what a node needs.
     Privileges,
+    /// The kernel's version.
     Kernel,
+    /// The kernel's optional features that containers and their network use.
     Features,
+    /// The cgroup hierarchy and its controllers.
     Cgroups,
+    /// Whether the host uses swap.
     Swap,
+    /// Kernel settings.
     Sysctls,
+    /// The data directory and its file system.
     DataDir,
+    /// Whether the cluster's ports are free.
     Ports,
+    /// The system clock.
     Clock,
+    /// Firewalls that may drop the traffic of pods.
     Firewall,
 }
 
@@ -100,8 +111,11 @@ impl FromStr for Check {
 /// One result, displayed as one line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
+    /// The check that found it.
     pub check: Check,
+    /// Whether it stops the cluster from working.
     pub severity: Severity,
+    /// What was found, for the user.
     pub message: String,
 }
 

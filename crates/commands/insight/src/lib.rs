@@ -21,6 +21,7 @@ pub use why::{Finding, Report, explain};
 pub enum Command {
     /// Explains why an object is not working, and what would help.
     Why {
+        /// The object, and the cluster that it is in.
         #[command(flatten)]
         object: ObjectArguments,
         /// Output format.
@@ -31,6 +32,7 @@ pub enum Command {
     WhatIf(what_if::Options),
     /// Reverts the last change to an object, or restores it if it was deleted.
     Undo {
+        /// The object, and the cluster that it is in.
         #[command(flatten)]
         object: ObjectArguments,
         /// Reverts the change with this revision in `coracle history` instead.

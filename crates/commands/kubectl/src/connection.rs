@@ -7,6 +7,7 @@ use clap::Args;
 use coracle_bootstrap::DataDir;
 use coracle_client::{Client, ClientConfig, Error, Kubeconfig};
 
+/// The flags that select a cluster and a namespace.
 #[derive(Debug, Clone, Args)]
 pub struct Flags {
     /// Kubeconfig file [default: $KUBECONFIG, ~/.kube/config, or that of --data-dir].
@@ -36,6 +37,7 @@ pub struct Connection {
 }
 
 impl Flags {
+    /// Returns the files to load: that of `--kubeconfig`, that of `--data-dir`, or the default ones.
     pub fn kubeconfig_paths(&self) -> Vec<PathBuf> {
         match (&self.kubeconfig, &self.data_dir) {
             (Some(path), _) => vec![path.clone()],
@@ -46,6 +48,7 @@ impl Flags {
 }
 
 impl Connection {
+    /// Loads the kubeconfig and prepares a client. It sends no request.
     pub fn open(flags: &Flags) -> Result<Self> {
         let kubeconfig = Kubeconfig::load_all(&flags.kubeconfig_paths())?;
         let config = kubeconfig.client_config(flags.context.as_deref(), Path::new("/"))?;

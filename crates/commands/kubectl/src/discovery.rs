@@ -13,7 +13,9 @@ const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGrou
 /// An API resource.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Resource {
+    /// The group, version and plural name.
     pub gvr: Gvr,
+    /// The kind of its objects.
     pub kind: String,
     /// The lower-case name of one object.
     pub singular: String,

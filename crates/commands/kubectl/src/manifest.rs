@@ -15,6 +15,7 @@ const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 /// One document.
 #[derive(Debug)]
 pub struct Document {
+    /// The document's content.
     pub object: Value,
     /// The source of the document, for messages.
     pub origin: String,

@@ -7,7 +7,9 @@ use super::discovery::{Discovery, Resource};
 /// A resource and the selected object names; no names means all objects.
 #[derive(Debug)]
 pub struct Selected<'a> {
+    /// The resource that the argument names.
     pub resource: &'a Resource,
+    /// In the order of the arguments.
     pub names: Vec<String>,
 }
 

@@ -26,16 +26,25 @@ use crate::scope::ProcessScope;
 /// Configuration of a cluster.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// Holds all state, and is locked while the process runs.
     pub data_dir: DataDir,
+    /// What was chosen when the cluster was created.
     pub settings: ClusterSettings,
+    /// The address on which the API server listens.
     pub listen: SocketAddr,
     /// Whether to run a node.
     pub node: bool,
+    /// The options of this machine's node.
     pub agent: AgentOptions,
+    /// The further nodes of `up --nodes`, in namespaces on this machine.
     pub local_nodes: coracle_local_nodes::Options,
+    /// Nodes that run no containers, if any are wanted.
     pub simulated_nodes: Option<crate::SimulatedNodes>,
+    /// Which components run beside the API server.
     pub parts: Components,
+    /// The scheduler's profiles and extenders.
     pub scheduler: coracle_scheduler::Config,
+    /// Authentication, authorization, admission, audit and storage.
     pub api: ApiOptions,
     /// Start with the readable part of a damaged store, or without the objects that a lost key encrypted.
     pub accept_data_loss: bool,
@@ -92,10 +101,13 @@ impl Config {
 /// The control plane components that run in this process. The user must run the others separately.
 #[derive(Debug, Clone)]
 pub struct Components {
+    /// Whether pods are scheduled by this process.
     pub scheduler: bool,
+    /// Whether the built-in controllers run.
     pub controllers: bool,
     /// Whether nodes serve the IngressClass `coracle`.
     pub ingress: bool,
+    /// What serves Services of type LoadBalancer.
     pub load_balancer: crate::LoadBalancer,
     /// `None` for the controllers' default.
     pub node_monitor_grace_period: Option<Duration>,
@@ -236,11 +248,13 @@ impl Cluster {
         Ok(self)
     }
 
+    /// Returns the steps of the start, for the summary that is printed.
     #[must_use]
     pub fn steps(&self) -> &[Step] {
         &self.steps
     }
 
+    /// Returns the names of the cluster's bridge, tables and other resources on the host.
     #[must_use]
     pub fn names(&self) -> &Names {
         &self.names

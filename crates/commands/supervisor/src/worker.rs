@@ -39,7 +39,9 @@ const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Configuration of a worker, apart from what [`coracle_join::enroll`] has stored.
 #[derive(Debug, Clone)]
 pub struct WorkerConfig {
+    /// Holds all state, and is locked while the process runs.
     pub data_dir: DataDir,
+    /// The options of this machine's node.
     pub agent: AgentOptions,
     /// Whether the first start fails if the control plane cannot connect to the kubelet.
     pub check_kubelet_port: bool,
@@ -137,6 +139,7 @@ impl Worker {
         Ok(Self { steps, is_ready: is_online, outdated, scope, _agent: agent })
     }
 
+    /// Returns the steps of the start, for the summary that is printed.
     #[must_use]
     pub fn steps(&self) -> &[Step] {
         &self.steps

@@ -40,6 +40,7 @@ impl Client {
         Ok(Self::new(Arc::new(HttpTransport::new(config)?), user_agent))
     }
 
+    /// Returns the transport, for example to wrap it in another.
     #[must_use]
     pub fn transport(&self) -> &Arc<dyn Transport> {
         &self.transport
@@ -112,10 +113,12 @@ impl Client {
         self.request(build(method, path, content_type, body)?).await
     }
 
+    /// Returns the body of a GET for any path and query. An error status becomes an error.
     pub async fn get(&self, path: &str) -> Result<Bytes> {
         self.call(Method::GET, path, "", Vec::new()).await
     }
 
+    /// Like [`Self::get`], and parses the body.
     pub async fn get_json(&self, path: &str) -> Result<coracle_json::Value> {
         Ok(coracle_json::from_slice(&self.get(path).await?)?)
     }

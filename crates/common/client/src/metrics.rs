@@ -19,19 +19,25 @@ const SOURCES_MAX: usize = 128;
 /// A snapshot of a queue's metrics.
 #[derive(Debug, Clone)]
 pub struct QueueCounts {
+    /// Keys added since the start.
     pub adds: u64,
+    /// Keys requeued after a failure, since the start.
     pub retries: u64,
     /// Number of waiting keys.
     pub depth: usize,
     /// Total and longest processing time of the keys in progress.
     pub unfinished: Duration,
+    /// The longest processing time so far among the keys in progress.
     pub longest: Duration,
+    /// Seconds from adding a key until a worker took it.
     pub waited: Histogram,
+    /// Seconds that workers spent on a key.
     pub worked: Histogram,
 }
 
 /// A queue that reports metrics.
 pub trait CountedQueue: Send + Sync {
+    /// Returns the current values. It is called at each scrape.
     fn counts(&self) -> QueueCounts;
 }
 

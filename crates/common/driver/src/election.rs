@@ -23,9 +23,9 @@
 //! The timestamps in the Lease are never compared with a clock, so only the rates of the clocks must agree, not their
 //! times.
 //!
-//! This is not fencing. The API server does not check who the leader is, so a request that was sent during a term may
-//! be applied after it, and a process that was paused learns only on waking that its term is over. Work must stop with
-//! the token, and its writes should carry preconditions.
+//! The API server does not check who the leader is. A request that was sent during a term may be applied after it, and
+//! a process that was paused learns only on waking that its term is over. So work must stop with the token, send through
+//! [`Client::until`], which refuses requests once the token is cancelled, and give its writes preconditions.
 //!
 //! # Failures
 //!

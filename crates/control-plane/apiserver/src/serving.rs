@@ -13,6 +13,7 @@ pub struct ServingOptions {
     pub http2_max_streams_per_connection: u32,
     /// Added to [`Self::max_mutating_requests_inflight`] to give the seats of API Priority and Fairness.
     pub max_requests_inflight: u32,
+    /// See [`Self::max_requests_inflight`]. Only the sum of the two matters.
     pub max_mutating_requests_inflight: u32,
     /// Timeout of requests that are not long-running.
     pub request_timeout: Duration,
@@ -36,6 +37,7 @@ pub struct ServingOptions {
     pub allowed_origins: AllowedOrigins,
     /// The API versions that are served.
     pub runtime_config: RuntimeConfig,
+    /// Further certificates, and the cipher suites.
     pub tls: TlsOptions,
     /// Names of default ClusterRoles that are not created, and are deleted with their bindings unless others manage them.
     pub omitted_roles: Vec<&'static str>,

@@ -45,6 +45,7 @@ const SECONDARY_EVICTION_INTERVAL: Duration = Duration::from_secs(100);
 /// How pods are evicted from a node that is not ready. Source: `handleDisruption`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EvictionMode {
+    /// Failed nodes are tainted at the normal rate.
     Normal,
     /// Most nodes of a large zone are not ready.
     Slow,
@@ -88,8 +89,11 @@ pub fn counts_for_disruption(node: &Node) -> bool {
 /// Numbers of nodes for which [`counts_for_disruption`] holds.
 #[derive(Debug, Clone, Copy)]
 pub struct ZoneHealth {
+    /// The ready nodes of the zone.
     pub ready: usize,
+    /// The nodes of the zone that are not ready.
     pub failed: usize,
+    /// The ready nodes of all zones.
     pub ready_in_cluster: usize,
 }
 
@@ -110,6 +114,7 @@ pub fn evictions(health: ZoneHealth) -> EvictionMode {
 /// The state relevant to one node.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
+    /// The Node to plan for.
     pub node: &'a Node,
     /// When its lease or its heartbeat was last seen to change.
     pub last_heartbeat: Timestamp,
@@ -117,6 +122,7 @@ pub struct View<'a> {
     pub grace_period: Duration,
     /// Pods on the node.
     pub pods: &'a [Arc<Pod>],
+    /// Follows from the health of the node's zone.
     pub evictions: EvictionMode,
 }
 
@@ -128,6 +134,7 @@ fn status<'a>(node: &'a Node, kind: &str) -> &'a str {
     condition(node, kind).map_or("", |condition| &condition.status)
 }
 
+/// Marks a node whose heartbeats have stopped as unknown, and makes its taints match its conditions.
 #[must_use]
 pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let mut plan = Plan::nothing();
@@ -269,6 +276,7 @@ fn mark_pods(view: &View<'_>, now: Timestamp, plan: &mut Plan) {
 /// How long a pod tolerates a node's `NoExecute` taints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tolerated {
+    /// The pod is never evicted for these taints.
     Forever,
     /// Measured from when the taints were first observed.
     For(Duration),

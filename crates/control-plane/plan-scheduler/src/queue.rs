@@ -117,6 +117,7 @@ impl Default for Queue {
 }
 
 impl Queue {
+    /// Creates an empty queue.
     #[must_use]
     pub fn new(backoff: Backoff) -> Self {
         Self {
@@ -132,11 +133,13 @@ impl Queue {
         }
     }
 
+    /// Returns the number of pods, in any state.
     #[must_use]
     pub fn len(&self) -> usize {
         self.pods.len()
     }
 
+    /// Returns whether there is no pod in any state.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.pods.is_empty()
@@ -194,6 +197,7 @@ impl Queue {
         }
     }
 
+    /// Drops a pod from whatever state it is in. An unknown UID is ignored.
     pub fn remove(&mut self, uid: &str) {
         if let Some(ticket) = self.tickets.remove(uid) {
             self.index(ticket, false);
@@ -274,6 +278,7 @@ impl Queue {
         });
     }
 
+    /// Activates the pods that were waiting for the objects of `source` to be loaded.
     pub fn unpark(&mut self, source: Source) {
         for ticket in self.parked.remove(&source).unwrap_or_default() {
             self.update(ticket, |queued| queued.state = PodState::Active);

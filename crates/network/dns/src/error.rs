@@ -26,6 +26,7 @@ pub enum Error {
     Service {
         /// The name of the Service.
         name: String,
+        /// The API server's response, or why none arrived.
         source: coracle_client::Error,
     },
 }

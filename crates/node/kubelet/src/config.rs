@@ -18,11 +18,13 @@ const STANDARD_ROOT: &str = "/var/lib/kubelet";
 /// The configuration of a kubelet.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// The name of the Node object.
     pub node_name: String,
     /// Initial addresses of the node, the primary one first. See [`crate::Updater::set_node_ips`].
     pub node_ips: Vec<IpAddr>,
     /// Holds the volumes and other files of pods.
     pub root_dir: PathBuf,
+    /// Where containers' logs are written and linked.
     pub logs: LogDirs,
     /// The directory of static pod manifests.
     pub static_pod_dir: Option<PathBuf>,
@@ -36,6 +38,7 @@ pub struct Config {
     pub cgroup_root: String,
     /// Set for a runtime in another process, which leaves the cgroups of pods to the kubelet.
     pub cgroup_driver: Option<coracle_cri::CgroupDriver>,
+    /// The name servers of pods with the DNS policy `ClusterFirst`.
     pub cluster_dns: Vec<IpAddr>,
     /// For example, `cluster.local`.
     pub cluster_domain: String,
@@ -43,29 +46,36 @@ pub struct Config {
     pub resolv_conf: PathBuf,
     /// For example, `v1.36.2`.
     pub version: String,
+    /// Labels for the Node, besides the well-known ones.
     pub labels: BTreeMap<String, String>,
     /// Annotations to set on the Node at every start.
     pub annotations: BTreeMap<String, String>,
     /// Taints to register the node with.
     pub taints: Vec<Taint>,
+    /// What is left to a cloud controller manager.
     pub cloud: crate::Cloud,
+    /// The Node's capacity for pods.
     pub pods_max: u32,
     /// The sysctls that pods may set beyond the safe ones.
     pub unsafe_sysctls: Vec<crate::SysctlPattern>,
     /// Sum of `--kube-reserved` and `--system-reserved`.
     pub reserved: Reserved,
+    /// Whether containers can get exclusive CPUs.
     pub cpu_policy: crate::CpuPolicy,
     /// Grace periods at a shutdown of the node, by the lowest pod priority that they apply to. See [`crate::Shutdown`].
     pub shutdown_periods: BTreeMap<i32, Duration>,
     /// The limit of processes and threads per pod. If `None`, it is 90% of the host's limit, so that a fork bomb leaves
     /// PIDs for other pods. Source: `podPidsLimit`.
     pub pod_pids_max: Option<u64>,
+    /// How many images are pulled at once.
     pub image_pulls_parallel_max: usize,
     /// Docker configuration files whose credentials every pod may use.
     pub node_credentials: coracle_keyring::ConfigFiles,
     /// Source: `--image-credential-provider-config`.
     pub credential_providers: Vec<coracle_keyring::ProviderConfig>,
+    /// The size at which a container's log is rotated.
     pub container_log_bytes_max: u64,
+    /// How many log files a container keeps, including the current one. Less than 2 counts as 2.
     pub container_log_files_max: usize,
     /// When unused images are removed.
     pub image_gc: ImageGcPolicy,
@@ -81,6 +91,7 @@ pub struct Config {
     pub monitor_interval: Duration,
     /// The wall clock, which a test can make jump.
     pub clock: coracle_tasks::Clock,
+    /// The duration of the Node's Lease, which is its heartbeat.
     pub lease_duration: Duration,
 }
 
@@ -160,18 +171,22 @@ impl Config {
 /// Resources that pods cannot use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reserved {
+    /// Millicores.
     pub cpu_millis: u64,
     /// Bytes.
     pub memory: u64,
     /// Bytes.
     pub ephemeral_storage: u64,
+    /// Process IDs.
     pub pids: u64,
 }
 
 /// The kubelet's serving certificate and client CA.
 #[derive(Clone)]
 pub struct ServingTls {
+    /// The server's certificate, followed by any intermediates.
     pub cert_chain_pem: Vec<u8>,
+    /// The private key of the first certificate.
     pub key_pem: Vec<u8>,
     /// The CA that signs client certificates, including the API server's.
     pub client_ca_pem: Vec<u8>,
@@ -188,6 +203,8 @@ impl std::fmt::Debug for ServingTls {
 pub struct Deps {
     /// Authenticates as the node.
     pub client: Client,
+    /// Runs sandboxes and containers.
     pub runtime: Arc<dyn RuntimeService>,
+    /// Pulls and removes the images of `runtime`.
     pub images: Arc<dyn ImageService>,
 }

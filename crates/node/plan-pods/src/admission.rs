@@ -24,13 +24,16 @@ const MEMORY_PRESSURE_TAINT: &str = "node.kubernetes.io/memory-pressure";
 /// Why a pod was not admitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
+    /// The pod's `status.reason`, such as `OutOfcpu`.
     pub reason: String,
+    /// The pod's `status.message`.
     pub message: String,
 }
 
 /// The node and the pods that it has already admitted.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeState<'a> {
+    /// Has the allocatable resources, labels and taints.
     pub node: &'a Node,
     /// The other pods that hold resources, with their allocations.
     pub others: &'a [&'a Pod],

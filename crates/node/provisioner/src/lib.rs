@@ -26,6 +26,7 @@ pub const PROVISIONER: &str = "coracle.local/local-path";
 /// Configuration of the provisioner.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// The name of this node's Node object.
     pub node_name: String,
     /// Holds one directory per volume.
     pub volumes_dir: PathBuf,

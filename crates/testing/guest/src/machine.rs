@@ -44,9 +44,13 @@ impl System {
 /// Configuration of a guest.
 #[derive(Debug, Clone)]
 pub struct Options {
+    /// The distribution and kernel to boot.
     pub system: System,
+    /// The guest's RAM.
     pub memory_mib: u32,
+    /// The size of the guest's disk.
     pub disk_mib: u32,
+    /// Files to put into the guest.
     pub files: Vec<File>,
     /// The guest's address, in 10.0.2.0/24.
     pub address: Ipv4Addr,

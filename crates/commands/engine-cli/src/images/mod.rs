@@ -36,6 +36,7 @@ pub(crate) use transfer::pull;
 /// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// The commands that exist both at the top level and below `image`.
     #[command(flatten)]
     Shared(SharedCommand),
     /// Lists images.
@@ -74,6 +75,7 @@ pub enum SharedCommand {
 /// The commands below `image` that have Docker's flags and output.
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
+    /// The commands that exist both at the top level and below `image`.
     #[command(flatten)]
     Shared(SharedCommand),
     /// Shows the steps that made an image.
@@ -84,6 +86,7 @@ pub enum ImageCommand {
     Prune(remove::PruneOptions),
 }
 
+/// The commands below `builder`.
 #[derive(Debug, Subcommand)]
 pub enum BuilderCommand {
     /// Removes the build cache.

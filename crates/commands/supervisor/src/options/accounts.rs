@@ -21,11 +21,17 @@ const EXPIRATION_MAX: Duration = Duration::from_secs(1 << 32);
 /// Service account token options. Unset fields use the cluster's key and defaults.
 #[derive(Debug, Clone, Default)]
 pub struct ServiceAccountOptions {
+    /// `--service-account-key-file`: keys that verify tokens.
     pub key_files: Vec<PathBuf>,
+    /// `--service-account-signing-key-file`: the private key that signs new tokens.
     pub signing_key_file: Option<PathBuf>,
+    /// `--service-account-issuer`. The first goes into new tokens, and all are accepted.
     pub issuers: Vec<String>,
+    /// `--service-account-jwks-uri`: where the discovery document says that the public keys are.
     pub jwks_uri: Option<String>,
+    /// `--service-account-max-token-expiration`: longer requests are shortened to it.
     pub max_token_expiration: Option<Duration>,
+    /// `--service-account-extend-token-expiration`: whether pods' projected tokens outlive their requested time.
     pub extend_token_expiration: Option<bool>,
 }
 

@@ -13,12 +13,17 @@ const CONFIG: &str = "--admission-control-config-file";
 /// Admission options, under upstream's names.
 #[derive(Debug, Clone, Default)]
 pub struct AdmissionOptions {
+    /// `--enable-admission-plugins`: plugins to run besides the defaults.
     pub enable: Vec<String>,
+    /// `--disable-admission-plugins`: default plugins to leave out.
     pub disable: Vec<String>,
     /// The deprecated `--admission-control`: exactly these plugins.
     pub only: Vec<String>,
+    /// `--admission-control-config-file`: the settings of the plugins.
     pub config_file: Option<PathBuf>,
+    /// `--default-not-ready-toleration-seconds`.
     pub not_ready_seconds: Option<i64>,
+    /// `--default-unreachable-toleration-seconds`.
     pub unreachable_seconds: Option<i64>,
 }
 

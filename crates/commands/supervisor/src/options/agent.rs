@@ -8,18 +8,23 @@ use coracle_instance::{HostNames, NodeOptions, Registries, Scope};
 /// Options of the components of a node.
 #[derive(Debug, Clone, Default)]
 pub struct AgentOptions {
+    /// What the Node registers with, and the kubelet's settings.
     pub node: NodeOptions,
     /// The binary that runs as the container shim.
     pub shim: PathBuf,
+    /// Which container runtime is used, and its handlers.
     pub runtime: crate::RuntimeOptions,
     /// The kubelet's settings. The agent sets its name, addresses, directories and domain.
     pub kubelet: coracle_kubelet::Config,
     /// Where the kubelet listens.
     pub kubelet_addresses: KubeletAddresses,
+    /// How registries are reached.
     pub registries: Registries,
     /// The plugins of `--network cni`.
     pub cni: crate::CniOptions,
+    /// Where the service proxy serves its health checks and metrics.
     pub proxy: ProxyAddresses,
+    /// How the service proxy programs the kernel.
     pub proxy_backend: ProxyBackend,
 }
 
@@ -45,7 +50,9 @@ pub struct KubeletAddresses {
 /// How the service proxy programs the kernel.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyBackend {
+    /// nftables, iptables or IPVS.
     pub mode: coracle_proxy::Mode,
+    /// The algorithm that picks an endpoint in IPVS mode, such as `rr`.
     pub ipvs_scheduler: String,
     /// The size and the timeouts of connection tracking.
     pub conntrack: crate::ConntrackSettings,

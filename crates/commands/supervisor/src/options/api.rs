@@ -37,57 +37,94 @@ const STATIC_TOKENS_MAX: usize = 10_000;
 /// API server options, under upstream's names. Unset fields use the flag's default.
 #[derive(Debug, Clone, Default)]
 pub struct ApiOptions {
+    /// How much of the history of objects is kept.
     pub history: crate::HistoryOptions,
+    /// The EncryptionConfiguration: which resources are encrypted at rest, and with which keys.
     pub encryption_provider_config: Option<PathBuf>,
     /// The file is reloaded on change unless this is `false`.
     pub encryption_provider_config_automatic_reload: Option<bool>,
+    /// The AuthenticationConfiguration, with JWT issuers and anonymous access.
     pub authentication_config: Option<PathBuf>,
+    /// The kubeconfig of a webhook that reviews bearer tokens.
     pub authentication_token_webhook_config_file: Option<PathBuf>,
+    /// The version of its TokenReviews: `v1` or `v1beta1`.
     pub authentication_token_webhook_version: Option<String>,
+    /// How long its responses are cached.
     pub authentication_token_webhook_cache_ttl: Option<Duration>,
+    /// A CSV file of static tokens and their users.
     pub token_auth_file: Option<PathBuf>,
+    /// Whether requests without credentials are served as `system:anonymous`.
     pub anonymous_auth: Option<bool>,
+    /// A token must have one of these audiences. Empty means the service account issuers.
     pub api_audiences: Vec<String>,
+    /// The keys, issuers and lifetimes of service account tokens.
     pub accounts: ServiceAccountOptions,
+    /// One JWT issuer, as an alternative to `authentication_config`.
     pub oidc: OidcOptions,
+    /// The CAs of front proxies that may name the user in headers.
     pub requestheader_client_ca_file: Option<PathBuf>,
+    /// The common names that such a proxy may have. Empty allows any.
     pub requestheader_allowed_names: Vec<String>,
+    /// The AuthorizationConfiguration, as an alternative to `authorization_mode`.
     pub authorization_config: Option<PathBuf>,
+    /// The authorizers in order, such as `Node` and `RBAC`.
     pub authorization_mode: Vec<String>,
+    /// The kubeconfig of the authorizer `Webhook`.
     pub authorization_webhook_config_file: Option<PathBuf>,
+    /// The version of its SubjectAccessReviews: `v1` or `v1beta1`.
     pub authorization_webhook_version: Option<String>,
+    /// How long its decisions to allow are cached.
     pub authorization_webhook_cache_authorized_ttl: Option<Duration>,
+    /// How long its other decisions are cached.
     pub authorization_webhook_cache_unauthorized_ttl: Option<Duration>,
+    /// The Policy that says which requests are audited, and in how much detail.
     pub audit_policy_file: Option<PathBuf>,
+    /// The audit log's file; `-` is standard output.
     pub audit_log_path: Option<PathBuf>,
     /// Days.
     pub audit_log_maxage: Option<u32>,
+    /// How many rotated audit logs are kept.
     pub audit_log_maxbackup: Option<usize>,
     /// Megabytes.
     pub audit_log_maxsize: Option<u64>,
+    /// The CAs that kubelets' serving certificates are verified against.
     pub kubelet_certificate_authority: Option<PathBuf>,
+    /// How long after its last write an Event is deleted.
     pub event_ttl: Option<Duration>,
+    /// `--service-node-port-range`.
     pub node_ports: Option<RangeInclusive<u16>>,
     /// Timeouts, limits and other serving options.
     pub serving: ServingOptions,
+    /// A webhook that also receives the audit events.
     pub audit_webhook: AuditWebhookOptions,
+    /// The admission plugins and their settings.
     pub admission: AdmissionOptions,
+    /// Certificates to serve and to trust besides the cluster's own.
     pub certificates: CertificateOptions,
+    /// Whether the data is in the embedded store or in etcd, and where.
     pub storage: coracle_storage::StorageOptions,
 }
 
 /// Options of the audit webhook backend.
 #[derive(Debug, Clone, Default)]
 pub struct AuditWebhookOptions {
+    /// The webhook's kubeconfig, which turns the backend on.
     pub config_file: Option<PathBuf>,
     /// `batch`, `blocking` or `blocking-strict`.
     pub mode: Option<String>,
+    /// Delay before the first retry of a failed delivery.
     pub initial_backoff: Option<Duration>,
+    /// How many events may wait. Further ones are dropped.
     pub batch_buffer_size: Option<usize>,
+    /// Maximum number of events in one call.
     pub batch_max_size: Option<usize>,
+    /// How long an incomplete batch waits for more events.
     pub batch_max_wait: Option<Duration>,
+    /// Whether the rate of calls is limited.
     pub batch_throttle_enable: Option<bool>,
+    /// The average number of calls per second, if it is limited.
     pub batch_throttle_qps: Option<f64>,
+    /// How many calls may exceed that rate at once.
     pub batch_throttle_burst: Option<u32>,
 }
 
@@ -150,13 +187,21 @@ impl StorageEncryption for EncryptionStatus {
 /// The `--oidc-*` flags.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OidcOptions {
+    /// Must equal the `iss` claim. The issuer's keys are discovered below it.
     pub issuer_url: Option<String>,
+    /// The audience that tokens must have.
     pub client_id: Option<String>,
+    /// The CAs of the issuer's server. `None` selects the system's.
     pub ca_file: Option<PathBuf>,
+    /// The claim that holds the user's name.
     pub username_claim: Option<String>,
+    /// Prepended to user names; `-` means none.
     pub username_prefix: Option<String>,
+    /// The claim that holds the groups.
     pub groups_claim: Option<String>,
+    /// Prepended to group names.
     pub groups_prefix: Option<String>,
+    /// The accepted signature algorithms. Empty means `RS256`.
     pub signing_algs: Vec<String>,
     /// `key=value`
     pub required_claims: Vec<String>,

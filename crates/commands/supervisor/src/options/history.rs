@@ -13,7 +13,9 @@ const MEBIBYTES_DEFAULT: u32 = 64;
 /// Limits of the history. Unset fields use the flag's default, and a zero turns it off.
 #[derive(Debug, Clone, Default)]
 pub struct HistoryOptions {
+    /// Older history is deleted.
     pub age_max: Option<Duration>,
+    /// Beyond this total size, the oldest history is deleted.
     pub mebibytes_max: Option<u32>,
 }
 

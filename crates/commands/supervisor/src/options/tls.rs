@@ -18,18 +18,26 @@ const CLIENTS: &str = "--client-ca-file";
 /// The API server's certificate options, under upstream's names.
 #[derive(Debug, Clone, Default)]
 pub struct CertificateOptions {
+    /// `--tls-cert-file`: the default serving certificate, with any intermediates.
     pub cert_file: Option<PathBuf>,
+    /// The key of `cert_file`.
     pub private_key_file: Option<PathBuf>,
+    /// Certificates that are selected by the name that a client asks for.
     pub named: Vec<NamedFiles>,
+    /// `--client-ca-file`: CAs whose client certificates authenticate users.
     pub client_ca_file: Option<PathBuf>,
+    /// The suites that clients may negotiate.
     pub cipher_suites: CipherSuites,
 }
 
 /// One value of `--tls-sni-cert-key`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedFiles {
+    /// The certificate in PEM, followed by any intermediates.
     pub cert_file: PathBuf,
+    /// The key of `cert_file`.
     pub private_key_file: PathBuf,
+    /// The names to serve it for. Empty means those in the certificate.
     pub names: Vec<String>,
 }
 

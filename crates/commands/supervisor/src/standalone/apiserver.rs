@@ -29,16 +29,23 @@ const STORE_MARKER: &str = "store-created";
 
 /// Configuration of `coracle apiserver`.
 pub struct ApiServerConfig {
+    /// Holds the store.
     pub data_dir: DataDir,
+    /// The address on which the API server listens.
     pub listen: SocketAddr,
     /// `None` selects the address of `listen`, or else that of the default route.
     pub advertise: Option<IpAddr>,
+    /// The range of ClusterIPs, in the primary IP family.
     pub service_cidr: IpNet,
+    /// The range of the other IP family, in a dual-stack cluster.
     pub secondary_service_cidr: Option<IpNet>,
     /// `None` uses the serving certificate.
     pub kubelet_client: Option<KeyPairFiles>,
+    /// The client certificate with which aggregated API servers are called.
     pub proxy_client: Option<KeyPairFiles>,
+    /// Starts with the readable part of a damaged store.
     pub accept_data_loss: bool,
+    /// Authentication, authorization, admission, audit and storage.
     pub api: ApiOptions,
 }
 

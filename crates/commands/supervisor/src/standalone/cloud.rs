@@ -15,10 +15,15 @@ const MANAGER: &str = "cloud-controller-manager";
 /// Configuration of `coracle cloud-controller-manager`.
 #[derive(Debug, Clone)]
 pub struct CloudControllerManagerConfig {
+    /// How the API server is reached, and as whom.
     pub connection: Connection,
+    /// Serves health checks and metrics.
     pub secure_port: SecurePort,
+    /// With `None`, this instance is always active.
     pub election: Option<LeaderElection>,
+    /// The periods of the controllers, and the networks whose routes they own.
     pub controllers: coracle_cloud::Config,
+    /// The addresses that the built-in load balancer gives to Services.
     pub load_balancer_ranges: Vec<Range>,
 }
 

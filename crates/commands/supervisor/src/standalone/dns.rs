@@ -15,14 +15,19 @@ const FEED_BUFFER_BYTES: usize = 64 << 10;
 /// Configuration of `coracle dns`.
 #[derive(Debug, Clone)]
 pub struct DnsConfig {
+    /// How the API server is reached, and as whom.
     pub connection: Connection,
     /// The pods of this node get outside names with their first query.
     pub node_name: String,
     /// `None` selects the address of the default route.
     pub address: Option<IpAddr>,
+    /// The UDP and TCP port on which queries are answered.
     pub port: u16,
+    /// The address on which metrics are served.
     pub metrics: SocketAddr,
+    /// The DNS suffix of Services, such as `cluster.local`.
     pub cluster_domain: String,
+    /// The file whose name servers resolve names outside the cluster.
     pub resolv_conf: PathBuf,
 }
 

@@ -23,19 +23,29 @@ use crate::scope::ProcessScope;
 
 /// Configuration of `coracle kubelet`.
 pub struct KubeletConfig {
+    /// How the API server is reached, and as whom.
     pub connection: Connection,
+    /// Holds the images and the state of pods.
     pub data_dir: DataDir,
     /// Its directories, sockets, certificate and registry credentials are filled in from the other fields.
     pub settings: coracle_kubelet::Config,
+    /// How registries are reached.
     pub registries: Registries,
     /// The binary that runs as the container shim.
     pub shim: PathBuf,
+    /// Which container runtime is used, and its handlers.
     pub runtime: crate::RuntimeOptions,
+    /// The address of the kubelet's HTTPS API.
     pub listen: SocketAddr,
+    /// The address of the plain HTTP health check; `None` disables it.
     pub healthz: Option<SocketAddr>,
+    /// Credentials with which a client certificate is requested if there is none yet.
     pub bootstrap_kubeconfig: Option<PathBuf>,
+    /// Renews the client certificate through CSRs before it expires.
     pub rotate_certificates: bool,
+    /// Obtains and renews the serving certificate through CSRs.
     pub rotate_server_certificates: bool,
+    /// Holds the certificates that the kubelet obtains or generates.
     pub cert_dir: PathBuf,
     /// The serving certificate. `None` generates a self-signed one.
     pub certificate: Option<KeyPairFiles>,

@@ -20,24 +20,34 @@ const MANAGER: &str = "kube-controller-manager";
 /// Configuration of `coracle scheduler`.
 #[derive(Debug, Clone)]
 pub struct SchedulerConfig {
+    /// How the API server is reached, and as whom.
     pub connection: Connection,
+    /// Serves health checks and metrics.
     pub secure_port: SecurePort,
+    /// With `None`, this instance is always active.
     pub election: Option<LeaderElection>,
+    /// The scheduler's profiles and extenders.
     pub settings: coracle_scheduler::Config,
 }
 
 /// Configuration of `coracle controller-manager`.
 #[derive(Clone)]
 pub struct ControllerManagerConfig {
+    /// How the API server is reached, and as whom.
     pub connection: Connection,
+    /// Serves health checks and metrics.
     pub secure_port: SecurePort,
+    /// With `None`, this instance is always active.
     pub election: Option<LeaderElection>,
     /// `None` publishes the kubeconfig's CA to pods.
     pub root_ca_file: Option<PathBuf>,
     /// The CA that signs CSRs. Without it they are neither approved nor signed.
     pub signer: Option<KeyPairFiles>,
+    /// The key that signs the tokens in ServiceAccount token Secrets.
     pub service_account_private_key_file: Option<PathBuf>,
+    /// Runs each controller as a service account of its own.
     pub use_service_account_credentials: bool,
+    /// How Nodes get their pod CIDRs.
     pub node_ipam: NodeIpam,
     /// How long a node may be silent before it is marked `Unknown`. `None` for the default.
     pub node_monitor_grace_period: Option<std::time::Duration>,

@@ -42,14 +42,23 @@ pub use secure_port::SecurePort;
 
 /// A component and its configuration.
 pub enum Component {
+    /// `coracle apiserver`.
     ApiServer(Box<ApiServerConfig>),
+    /// `coracle controller-manager`.
     ControllerManager(Box<ControllerManagerConfig>),
+    /// `coracle cloud-controller-manager`.
     CloudControllerManager(Box<CloudControllerManagerConfig>),
+    /// `coracle scheduler`.
     Scheduler(Box<SchedulerConfig>),
+    /// `coracle kubelet`.
     Kubelet(Box<KubeletConfig>),
+    /// `coracle runtime`.
     Runtime(Box<RuntimeServerConfig>),
+    /// `coracle proxy`.
     Proxy(ProxyConfig),
+    /// `coracle dns`.
     Dns(DnsConfig),
+    /// `coracle network`.
     Network(NetworkConfig),
 }
 
@@ -65,7 +74,9 @@ pub struct Connection {
 /// A certificate chain and its private key.
 #[derive(Debug, Clone)]
 pub struct KeyPairFiles {
+    /// The certificate in PEM, followed by any intermediates.
     pub cert: PathBuf,
+    /// The private key in PEM.
     pub key: PathBuf,
 }
 

@@ -19,11 +19,15 @@ use crate::agent::network_socket;
 /// Configuration of `coracle network`.
 #[derive(Clone)]
 pub struct NetworkConfig {
+    /// How the API server is reached, and as whom.
     pub connection: Connection,
     /// The kubelet's, after which the bridge, the nftables table and the socket are named.
     pub data_dir: DataDir,
+    /// The node's name, and how pod traffic reaches other nodes.
     pub overlay: overlay::Config,
+    /// Where the plugins are, if the network is made by CNI plugins.
     pub cni: crate::CniOptions,
+    /// The address on which metrics are served.
     pub metrics: SocketAddr,
 }
 

@@ -15,13 +15,19 @@ use super::Connection;
 /// Configuration of `coracle proxy`.
 #[derive(Debug, Clone)]
 pub struct ProxyConfig {
+    /// How the API server is reached, and as whom.
     pub connection: Connection,
     /// The kubelet's, after which the nftables table is named.
     pub data_dir: DataDir,
+    /// The name of this node's Node object.
     pub node_name: String,
+    /// The pod networks. Traffic to a ClusterIP from outside them is masqueraded.
     pub cluster_cidrs: Vec<IpNet>,
+    /// How the service proxy programs the kernel.
     pub backend: crate::ProxyBackend,
+    /// The address of `/healthz` and `/livez`.
     pub healthz: SocketAddr,
+    /// The address on which metrics are served.
     pub metrics: SocketAddr,
 }
 

@@ -19,10 +19,13 @@ use crate::agent::network_socket::{self, RemoteNetwork};
 
 /// Configuration of `coracle runtime`.
 pub struct RuntimeServerConfig {
+    /// Holds the images and the state of pods.
     pub data_dir: DataDir,
     /// `None` selects `cri.sock` in the run directory.
     pub socket: Option<PathBuf>,
+    /// What connects the sandboxes to a network.
     pub network: RuntimeNetwork,
+    /// How registries are reached.
     pub registries: Registries,
     /// The binary that runs as the container shim.
     pub shim: PathBuf,
