@@ -130,6 +130,7 @@ impl Queue {
             by_event: BTreeMap::new(),
             parked: BTreeMap::new(),
             preemptors: HashMap::default(),
+            pending: PendingPods::default(),
         }
     }
 
