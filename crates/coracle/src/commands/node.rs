@@ -50,7 +50,7 @@ impl LocalNodeFlags {
     pub fn inherit(&mut self, matches: &ArgMatches, from_file: &[String]) -> Result<()> {
         self.inherited = crate::commands::service::flags_of::<AgentFlags>(matches, &["kubelet_config"])?;
         self.inherited.extend_from_slice(from_file);
-        self.inherited.retain(|flag| !FIRST_NODE_IDS.contains(&name_of(flag).replace('-', "_").as_str()));
+        self.inherited.retain(|flag| is_inherited(flag));
         let Some((_, up)) = matches.subcommand() else { return Ok(()) };
         for id in ["log", "ignore_preflight_errors"] {
             let flag = |value: &std::ffi::OsStr| format!("--{}={}", id.replace('_', "-"), value.to_string_lossy());
@@ -62,6 +62,14 @@ impl LocalNodeFlags {
     pub fn options(&self) -> local_nodes::Options {
         local_nodes::Options { count: self.nodes, flags: self.inherited.clone() }
     }
+}
+
+/// Whether the added nodes get a flag, given as `--name=value`. A metrics address that stands for all addresses fits them too.
+fn is_inherited(flag: &str) -> bool {
+    let metrics =
+        flag.strip_prefix("--metrics-bind-address=").and_then(|value| value.parse::<std::net::SocketAddr>().ok());
+    metrics.is_some_and(|address| address.ip().is_unspecified())
+        || !FIRST_NODE_IDS.contains(&name_of(flag).replace('-', "_").as_str())
 }
 
 /// Parses `--node-monitor-grace-period`.
@@ -153,5 +161,16 @@ pub fn enter_if_local_node(arguments: Vec<String>) -> Result<Vec<String>, String
             local_nodes::enter(rest).map_err(|error| format!("{error:#}"))
         }
         _ => Ok(arguments),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn added_nodes_get_a_metrics_address_only_if_it_names_no_interface() {
+        assert!(is_inherited("--metrics-bind-address=0.0.0.0:10249") && is_inherited("--max-pods=5"));
+        assert!(!is_inherited("--metrics-bind-address=192.0.2.1:10249") && !is_inherited("--node-ip=0.0.0.0"));
     }
 }
