@@ -70,7 +70,7 @@ fn a_panic_in_a_request_fails_only_that_request() {
     let up = Logged::begin(TestDir::new(), "panic:API request", &["--no-controllers", "--no-scheduler"]);
     wait_for("a list that fails", WAIT_MAX, || up.dir.kubectl(&["get", "namespaces"]).contains("InternalError"));
     up.wait_for_log("a task panicked");
-    assert_eq!(up.dir.kubectl(&["get", "--raw", "/livez"]).trim(), "ok");
+    assert!(up.dir.kubectl(&["get", "--raw", "/api/v1/namespaces/default"]).contains("Active"));
 }
 
 #[test]
