@@ -413,7 +413,7 @@ mod tests {
             assert!(error.starts_with(&format!("{path} is damaged: ")) && error.contains("put it back"), "{error}");
             std::fs::write(data_dir.pki(file), good).expect("write");
         }
-        let other = Authority::create("other", now, CA_VALIDITY).expect("authority").1;
+        let other = create_authority("other", now).expect("authority").1;
         std::fs::write(data_dir.pki("ca.key"), other.key_pem).expect("write");
         let error = prepare(&data_dir, "n1", &[], &[], now, false).expect_err("another key").to_string();
         assert!(error.contains("it is not the key of ca.crt"), "{error}");
