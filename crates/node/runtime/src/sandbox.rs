@@ -417,7 +417,7 @@ pub(crate) fn network_request(record: &SandboxRecord) -> Option<PodNetworkReques
         port_mappings: record.config.port_mappings.clone(),
         ips: record.ips.clone(),
         annotations: record.config.annotations.clone(),
-        cgroup_parent: record.config.cgroup_parent.clone(),
+        cgroup_parent: record.config.linux.cgroup_parent.clone(),
         dns_config: record.config.dns_config.clone(),
     })
 }
