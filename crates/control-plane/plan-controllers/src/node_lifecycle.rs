@@ -406,7 +406,7 @@ mod tests {
         assert!(text.contains("Kubelet stopped posting node status.") && text.contains("NodeNotReady"), "{text}");
         check(
             &node("Unknown", &json!([])),
-            0,
+            -10,
             41,
             &expect_test::expect![[r#"
             patch nodes n  {"metadata":{"resourceVersion":"7"},"spec":{"taints":[{"effect":"NoSchedule","key":"node.kubernetes.io/unreachable","timeAdded":"2026-01-01T00:00:41Z"},{"effect":"NoExecute","key":"node.kubernetes.io/unreachable","timeAdded":"2026-01-01T00:00:41Z"}]}}

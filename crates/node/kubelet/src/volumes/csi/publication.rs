@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use coracle_backoff::Backoff;
 use coracle_host::info::FsStat;
 use coracle_plugins::csi::{self, PublishRequest, Stats, StatsRequest, Strings, VolumePath, capability, unit};
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
@@ -25,8 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// Source: kubelet `volumeStatsAggPeriod`.
 const STATS_INTERVAL: Duration = Duration::from_secs(60);
 /// Upstream republishes at every sync of the pod: a few times while it starts, then once a minute.
-const REPUBLISH_FIRST: Duration = Duration::from_millis(500);
-const REPUBLISH_MAX: Duration = Duration::from_secs(60);
+const REPUBLISH: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 
 /// One pod's use of a volume.
 pub(super) struct Publication {
@@ -84,7 +84,7 @@ pub(super) async fn run(ctx: Ctx, publication: Arc<Publication>, progress: Progr
         publication: publication.clone(),
         progress,
         expander: Expander::default(),
-        republish: (Instant::now(), REPUBLISH_FIRST),
+        republish: (Instant::now(), REPUBLISH.first),
         stats_due: Instant::now(),
     };
     task.serve().await;
@@ -152,7 +152,7 @@ impl Task {
         if !publication.is_ready() || republishes && self.republish.0 <= Instant::now() {
             request.check_lifecycle(spec.as_ref()).map_err(|error| (SET_UP, error))?;
             self.mount(request, &driver, &spec.unwrap_or_default()).await?;
-            self.republish = (Instant::now() + self.republish.1, (self.republish.1 * 2).min(REPUBLISH_MAX));
+            self.republish = (Instant::now() + self.republish.1, REPUBLISH.after(self.republish.1));
         }
         if self.progress != Progress::Done {
             return Ok(Duration::ZERO);
