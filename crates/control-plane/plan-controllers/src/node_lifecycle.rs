@@ -406,10 +406,10 @@ mod tests {
         assert!(text.contains("Kubelet stopped posting node status.") && text.contains("NodeNotReady"), "{text}");
         check(
             &node("Unknown", &json!([])),
-            -10,
-            41,
+            0,
+            51,
             &expect_test::expect![[r#"
-            patch nodes n  {"metadata":{"resourceVersion":"7"},"spec":{"taints":[{"effect":"NoSchedule","key":"node.kubernetes.io/unreachable","timeAdded":"2026-01-01T00:00:41Z"},{"effect":"NoExecute","key":"node.kubernetes.io/unreachable","timeAdded":"2026-01-01T00:00:41Z"}]}}
+            patch nodes n  {"metadata":{"resourceVersion":"7"},"spec":{"taints":[{"effect":"NoSchedule","key":"node.kubernetes.io/unreachable","timeAdded":"2026-01-01T00:00:51Z"},{"effect":"NoExecute","key":"node.kubernetes.io/unreachable","timeAdded":"2026-01-01T00:00:51Z"}]}}
             because change taints: conditions of the node changed
         "#]],
         );
