@@ -225,14 +225,10 @@ fn sub_path_of(mount: &VolumeMount, environment: &Environment) -> Result<String>
         return Ok(mount.sub_path.clone().unwrap_or_default());
     };
     let lookup = |name: &str| environment.get(name).filter(|value| !value.is_empty()).cloned();
-    let (text, unknown) = expand_with(expression, lookup);
-    match unknown.first() {
-        Some(_) => Err(Error::message(format!(
-            "missing value for {}",
-            unknown.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ")
-        ))),
-        None => Ok(text),
-    }
+    let (text, mut unknown) = expand_with(expression, lookup);
+    unknown.sort();
+    unknown.dedup();
+    if unknown.is_empty() { Ok(text) } else { Err(Error::message(format!("missing value for {}", unknown.join(", ")))) }
 }
 
 /// Returns the ID of the container whose PID namespace an ephemeral container joins. Source: `targetContainerName`.
@@ -289,5 +285,17 @@ mod tests {
         let (container_path, host_path) = ("/dev/x".to_owned(), "/dev/vdb".to_owned());
         let device = Device { container_path, host_path, permissions: "r".to_owned() };
         assert_eq!(devices(&container, &volumes).expect("devices"), [device]);
+    }
+
+    #[test]
+    fn a_sub_path_expression_needs_values() {
+        let environment: Environment =
+            [("A", "a"), ("EMPTY", "")].map(|(name, value)| (name.into(), value.into())).into();
+        let expand = |expression: &str| {
+            let mount = VolumeMount { sub_path_expr: Some(expression.to_owned()), ..VolumeMount::default() };
+            sub_path_of(&mount, &environment).map_err(|error| error.to_string())
+        };
+        assert_eq!(expand("logs/$(A)"), Ok("logs/a".to_owned()));
+        assert_eq!(expand("$(X)/$(EMPTY)/$(X)"), Err("missing value for EMPTY, X".to_owned()));
     }
 }

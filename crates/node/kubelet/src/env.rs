@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 
 use coracle_api_types::Object;
 use coracle_host::fs as host_fs;
+use coracle_plan_pods::admission::is_static;
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, FileKeySelector, Pod, Service};
 
 use crate::context::Context;
@@ -14,6 +16,8 @@ use crate::{Error, Result, env_file};
 
 /// The size limit of an env file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+/// How long a container of a static pod waits for the first list of Services.
+const STATIC_POD_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Environment variables by name.
 pub(crate) type Environment = BTreeMap<String, String>;
@@ -27,7 +31,7 @@ pub(crate) async fn environment(
     volumes: &Volumes,
 ) -> Result<Environment> {
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
-    ctx.services.wait_synced().await;
+    wait_for_services(pod, ctx.services.wait_synced(), STATIC_POD_WAIT_MAX).await;
     let services = service_environment(&ctx.services.list(), pod.namespace(), links);
     let mut variables = Environment::new();
     for source in container.env_from.iter().flatten() {
@@ -60,6 +64,15 @@ pub(crate) async fn environment(
         variables.entry(name).or_insert(value);
     }
     Ok(variables)
+}
+
+/// Waits until the Services are known. A static pod must start without the API server, so it waits only for `limit`.
+async fn wait_for_services(pod: &Pod, synced: impl Future<Output = ()>, limit: Duration) {
+    if is_static(pod) {
+        let _ = tokio::time::timeout(limit, synced).await;
+    } else {
+        synced.await;
+    }
 }
 
 /// Reads a `fileKeyRef`. Another container wrote the file, so its path is resolved inside the volume.
@@ -270,5 +283,20 @@ mod tests {
             FOO_SVC_SERVICE_PORT=80
             FOO_SVC_SERVICE_PORT_WEB=80"#]]
         .assert_eq(&lines.join("\n"));
+    }
+
+    #[tokio::test]
+    async fn only_static_pods_start_without_the_services() {
+        let pod = |source: &str| {
+            let mut pod = Pod::default();
+            pod.metadata.annotations = Some([("kubernetes.io/config.source".to_owned(), source.to_owned())].into());
+            pod
+        };
+        let (from_api, from_file) = (pod("api"), pod("file"));
+        tokio::select! {
+            biased;
+            () = wait_for_services(&from_api, std::future::pending(), Duration::ZERO) => panic!("it must wait"),
+            () = wait_for_services(&from_file, std::future::pending(), Duration::from_millis(5)) => {}
+        }
     }
 }

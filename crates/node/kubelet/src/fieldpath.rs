@@ -80,15 +80,22 @@ pub(crate) fn resource(
     };
     let quantity = match declared.and_then(|quantity| Quantity::parse(&quantity.0).ok()) {
         Some(quantity) if !(list == "limits" && quantity.is_zero()) => quantity,
-        _ if list == "limits" => default_limit(name, downward_values),
+        _ if list == "limits" => default_limit(pod, name, downward_values),
         _ => Quantity::ZERO,
     };
     let divisor = selector.divisor.as_ref().and_then(|divisor| Quantity::parse(&divisor.0).ok());
     Ok(divide_up(name, &quantity, divisor).to_string())
 }
 
-fn default_limit(name: &str, downward_values: &DownwardApiValues) -> Quantity {
-    quantity(Some(&downward_values.allocatable), name).unwrap_or(Quantity::ZERO)
+/// Returns the limit of a container that has none: the pod's, or else what the node can allocate. Huge pages have no
+/// default. Source: kubelet `defaultPodLimitsForDownwardAPI`.
+fn default_limit(pod: &Pod, name: &str, downward_values: &DownwardApiValues) -> Quantity {
+    if name.starts_with("hugepages-") {
+        return Quantity::ZERO;
+    }
+    let pod_limits = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.limits.as_ref());
+    let of_pod = quantity(pod_limits, name).filter(|limit| !limit.is_zero());
+    of_pod.or_else(|| quantity(Some(&downward_values.allocatable), name)).unwrap_or(Quantity::ZERO)
 }
 
 fn divide_up(name: &str, quantity: &Quantity, divisor: Option<Quantity>) -> i64 {
@@ -120,5 +127,21 @@ mod tests {
         assert_eq!(divide_up("cpu", &cpu, None), 2);
         assert_eq!(divide_up("cpu", &cpu, Quantity::parse("1m").ok()), 1250);
         assert_eq!(divide_up("memory", &Quantity::parse("64Mi").expect("quantity"), Quantity::parse("1Mi").ok()), 64);
+    }
+
+    #[test]
+    fn a_missing_limit_is_that_of_the_pod_or_the_node() {
+        let pod = coracle_json::json!({"apiVersion": "v1", "kind": "Pod", "metadata": {},
+            "spec": {"containers": [], "resources": {"limits": {"memory": "1Ki"}}}});
+        let pod = Pod::from_value(&pod).expect("pod");
+        let allocatable = [("cpu", "4"), ("memory", "8Gi"), ("hugepages-2Mi", "1Gi")].map(|(name, amount)| {
+            (name.to_owned(), k8s_openapi::apimachinery::pkg::api::resource::Quantity(amount.to_owned()))
+        });
+        let values = DownwardApiValues { allocatable: allocatable.into(), ..DownwardApiValues::default() };
+        let limit = |name: &str| {
+            let selector = ResourceFieldSelector { resource: format!("limits.{name}"), ..Default::default() };
+            resource(&pod, &Container::default(), &selector, &values).expect("value")
+        };
+        assert_eq!(["memory", "cpu", "hugepages-2Mi"].map(limit), ["1024", "4", "0"]);
     }
 }

@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
 use crate::context::Context;
 use crate::probes::http::{self, Target};
 
-/// The timeout of an HTTP hook. Source: kubelet's hook client.
-const HTTP_WAIT_MAX: Duration = Duration::from_secs(30);
+/// As upstream, an HTTP hook has no timeout that matters: one that drains connections may use the whole grace period.
+const HTTP_WAIT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Runs a hook to completion. The error is a message for the pod's status.
 pub(crate) async fn run(
@@ -46,10 +46,40 @@ pub(crate) async fn run(
             format!("HTTP lifecycle hook ({path}) for Container {name:?} in Pod {text:?} failed - error: {error}")
         };
         let target = Target::of(get, container, pod_ip).map_err(failed)?;
-        return http::get(&target, HTTP_WAIT_MAX).await.map(drop).map_err(failed);
+        return call(&target).await.map_err(failed);
     }
     if let Some(sleep) = &handler.sleep {
         tokio::time::sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0))).await;
     }
     Ok(())
+}
+
+/// Sends the request of an HTTP hook. Any response is a success.
+async fn call(target: &Target) -> Result<(), String> {
+    http::get(target, HTTP_WAIT_MAX).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_http_hook_may_take_long() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
+        let port = listener.local_addr().expect("address").port();
+        let (host, path) = ("127.0.0.1".to_owned(), "/drain".to_owned());
+        let target = Target { secure: false, host, port, path, headers: Vec::new() };
+        let server = async {
+            let (mut tcp, _) = listener.accept().await.expect("accept");
+            assert_ne!(tcp.read(&mut [0; 1024]).await.expect("request"), 0);
+            tokio::time::pause();
+            tokio::time::sleep(Duration::from_secs(3600)).await;
+            tokio::time::resume();
+            tcp.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.expect("respond");
+            tcp
+        };
+        assert_eq!(tokio::join!(call(&target), server).0, Ok(()));
+    }
 }

@@ -135,8 +135,8 @@ pub fn preemption_victims(pod: &Pod, node_state: &NodeState<'_>) -> Option<Vec<S
 
 /// Source: kubelet `types.Preemptable`.
 fn can_preempt(pod: &Pod, other: &Pod) -> bool {
-    let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or_default();
-    !is_critical(other) || (!is_static(other) && is_static(pod)) || priority(pod) > priority(other)
+    let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority);
+    !is_critical(other) || priority(pod).zip(priority(other)).is_some_and(|(own, other)| own > other)
 }
 
 fn class_rank(pod: &Pod) -> u8 {
@@ -484,6 +484,19 @@ mod tests {
         assert_eq!(preemption_victims(&critical("1"), &node_state), Some(vec!["idle".to_owned(), "large".to_owned()]));
         assert_eq!(preemption_victims(&critical("3"), &node_state), None);
         assert_eq!(preemption_victims(&named("plain", &requests("1", "1Mi")), &node_state), None);
+    }
+
+    #[test]
+    fn a_critical_pod_yields_only_to_a_higher_priority() {
+        let with_priority = |priority: i32| pod("p", &json!({"containers": [], "priority": priority}));
+        let (cluster_critical, node_critical) = (with_priority(2_000_000_000), with_priority(2_000_001_000));
+        let mut from_file = pod("static", &json!({"containers": []}));
+        from_file.metadata.annotations = Some([("kubernetes.io/config.source".to_owned(), "file".to_owned())].into());
+        assert!(can_preempt(&node_critical, &cluster_critical));
+        assert!(can_preempt(&from_file, &with_priority(1000)));
+        assert!(!can_preempt(&cluster_critical, &node_critical));
+        assert!(!can_preempt(&from_file, &cluster_critical));
+        assert!(!can_preempt(&node_critical, &from_file));
     }
 
     #[test]

@@ -270,23 +270,32 @@ fn condition<'a>(status: &'a NodeStatus, kind: &str) -> Option<&'a NodeCondition
 /// Emits an event if the machine has booted since the `old` status. Source: `nodestatus.MachineInfo`.
 fn record_reboot(ctx: &Context, old: &NodeStatus) {
     let boot_id = &ctx.machine.boot_id;
-    if old.node_info.as_ref().is_some_and(|old| !old.boot_id.is_empty() && old.boot_id != *boot_id) {
+    if has_rebooted(old, boot_id) {
         let message = format!("Node {} has been rebooted, boot id: {boot_id}", ctx.config.node_name);
         ctx.events.warning(&ctx.node_reference(), "Rebooted", &message);
     }
 }
 
+fn has_rebooted(old: &NodeStatus, boot_id: &str) -> bool {
+    old.node_info.as_ref().is_some_and(|old| !old.boot_id.is_empty() && old.boot_id != boot_id)
+}
+
 /// Emits an event if the node was cordoned or uncordoned. Source: kubelet `recordNodeSchedulableEvent`.
 fn record_cordon(ctx: &Context, was_cordoned: &mut bool) {
-    let is_cordoned = ctx.admission.node().spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
-    if std::mem::replace(was_cordoned, is_cordoned) != is_cordoned {
-        let reason = if is_cordoned { "NodeNotSchedulable" } else { "NodeSchedulable" };
+    if let Some(reason) = cordon_change(&ctx.admission.node(), was_cordoned) {
         ctx.events.normal(
             &ctx.node_reference(),
             reason,
             &format!("Node {} status is now: {reason}", ctx.config.node_name),
         );
     }
+}
+
+/// Updates `was_cordoned`, and returns the reason of the event if it changed.
+fn cordon_change(node: &Node, was_cordoned: &mut bool) -> Option<&'static str> {
+    let is_cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
+    let reason = if is_cordoned { "NodeNotSchedulable" } else { "NodeSchedulable" };
+    (std::mem::replace(was_cordoned, is_cordoned) != is_cordoned).then_some(reason)
 }
 
 /// Emits an event for each condition whose status changed.
@@ -430,5 +439,26 @@ mod tests {
         assert_eq!(changes(json!({"cpu": "2", "a.b/c": "4"}), json!({"cpu": "1", "a.b/c": "4"})), None);
         let offered = changes(json!({"a.b/c": "4", "a.b/d": "1"}), json!({"a.b/d": "2", "a.b/e": "1"}));
         assert_eq!(offered, Some(json!({"allocatable": {"a.b/c": "4", "a.b/d": "1", "a.b/e": null}})));
+    }
+
+    #[test]
+    fn a_reboot_is_a_change_of_a_known_boot_id() {
+        let status = |boot_id: &str| NodeStatus {
+            node_info: Some(NodeSystemInfo { boot_id: boot_id.to_owned(), ..NodeSystemInfo::default() }),
+            ..NodeStatus::default()
+        };
+        let old = [NodeStatus::default(), status(""), status("now"), status("before")];
+        assert_eq!(old.map(|old| has_rebooted(&old, "now")), [false, false, false, true]);
+    }
+
+    #[test]
+    fn cordoning_and_uncordoning_are_reported_once() {
+        let mut was_cordoned = false;
+        let reasons = [None, Some(true), Some(true), Some(false), None].map(|unschedulable| {
+            let mut node = Node::default();
+            node.spec.get_or_insert_default().unschedulable = unschedulable;
+            cordon_change(&node, &mut was_cordoned)
+        });
+        assert_eq!(reasons, [None, Some("NodeNotSchedulable"), None, Some("NodeSchedulable"), None]);
     }
 }

@@ -29,7 +29,7 @@ async fn check(host: &str, port: u16, service: &str, limit: Duration) -> Result<
     let origin =
         format!("http://{address}").parse().map_err(|error: http::uri::InvalidUri| failed(error.to_string()))?;
     let response = async {
-        let connection = Connection::handshake(tcp, origin).await?;
+        let connection = Connection::handshake(tcp, origin).await?.with_deadline(limit);
         let user_agent = HeaderValue::from_static("kube-probe/1.36 grpc-go/1.0");
         health::check(&connection.with_metadata("user-agent", user_agent), service).await
     };
@@ -59,6 +59,7 @@ mod tests {
     /// Reports the service `good` as serving, `bad` as not serving, and others as not found.
     async fn serve_health(request: http::Request<Incoming>) -> Result<http::Response<ResponseBody>, Infallible> {
         assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
+        assert_eq!(request.headers()["grpc-timeout"], "10000000u", "the probe's timeout of 10 s");
         let body = request.into_body().collect().await.expect("body").to_bytes();
         let (data, status) = match body.get(7..) {
             Some(b"good") => (vec![0, 0, 0, 0, 2, 8, 1], "0"),

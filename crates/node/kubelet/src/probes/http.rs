@@ -133,9 +133,13 @@ where
 }
 
 fn request(target: &Target) -> Result<http::Request<Empty<Bytes>>, String> {
-    let mut builder = http::Request::get(&target.path);
-    let has = |name: &str| target.headers.iter().any(|(other, _)| other.eq_ignore_ascii_case(name));
-    for (name, value) in &target.headers {
+    let mut builder = http::Request::get(escaped(&target.path));
+    // As upstream, an empty `Accept` or `User-Agent` removes the header, and an empty `Host` is the default.
+    let is_any_of = |name: &str, names: &[&str]| names.iter().any(|other| other.eq_ignore_ascii_case(name));
+    let given = target.headers.iter().filter(|(name, value)| !(value.is_empty() && is_any_of(name, &["Host"])));
+    let has = |name: &str| given.clone().any(|(other, _)| other.eq_ignore_ascii_case(name));
+    let sent = given.clone().filter(|(name, value)| !(value.is_empty() && is_any_of(name, &["Accept", "User-Agent"])));
+    for (name, value) in sent {
         builder = builder.header(name, value);
     }
     for (name, value) in [
@@ -149,6 +153,19 @@ fn request(target: &Target) -> Result<http::Request<Empty<Bytes>>, String> {
         }
     }
     builder.body(Empty::new()).map_err(|error| error.to_string())
+}
+
+/// Percent-encodes the bytes that a request line cannot hold.
+fn escaped(path: &str) -> String {
+    let mut text = String::with_capacity(path.len());
+    for byte in path.bytes() {
+        if byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
+            text.push(char::from(byte));
+        } else {
+            text.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    text
 }
 
 struct AbortOnDrop(tokio::task::JoinHandle<()>);
@@ -228,5 +245,18 @@ mod tests {
         assert_eq!(fetch("/away").await, (302, String::new()));
         assert_eq!(fetch("/bad").await, (503, "not yet".to_owned()));
         server.abort();
+    }
+
+    #[test]
+    fn escapes_the_path_and_drops_empty_headers() {
+        let headers = ["accept", "User-Agent", "Host", "X-Empty"].map(|name| (name.to_owned(), String::new())).into();
+        let path = "/a b/%2F\u{e9}?query=SELECT 1".to_owned();
+        let request =
+            request(&Target { secure: false, host: "pod".to_owned(), port: 80, path, headers }).expect("request");
+        assert_eq!(request.uri(), "/a%20b/%2F%C3%A9?query=SELECT%201");
+        let sent = request.headers().iter().map(|(name, value)| format!("{name}={value:?}"));
+        let mut sent: Vec<String> = sent.collect();
+        sent.sort();
+        assert_eq!(sent, [r#"connection="close""#, r#"host="pod:80""#, r#"x-empty="""#]);
     }
 }

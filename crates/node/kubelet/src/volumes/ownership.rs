@@ -1,5 +1,6 @@
 //! Applies a pod's `fsGroup` to its volumes. Source: upstream `SetVolumeOwnership`.
 
+use std::io::ErrorKind;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -75,13 +76,24 @@ fn set_group(file: &OwnedFd, path: &Path, group: u32, access: Access) -> Result<
     let stat = fstat(file).map_err(std::io::Error::from).context(|| format!("stat {}", path.display()))?;
     let kind = FileType::from_raw_mode(stat.st_mode);
     let owned = chownat(file, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH);
-    owned.map_err(std::io::Error::from).context(|| format!("chown {}", path.display()))?;
-    if kind != FileType::Symlink {
+    let mut changed = owned.map_err(std::io::Error::from);
+    if changed.is_ok() && kind != FileType::Symlink {
         let mode = stat.st_mode & 0o7777 | access.bits(kind == FileType::Directory);
-        std::fs::set_permissions(proc_path(file), std::fs::Permissions::from_mode(mode))
-            .context(|| format!("set the mode of {}", path.display()))?;
+        changed = std::fs::set_permissions(proc_path(file), std::fs::Permissions::from_mode(mode));
+    }
+    match changed {
+        // As upstream, the pod starts anyway: the file may be immutable, in a snapshot, or on NFS with `root_squash`.
+        Err(error) if is_refusal(&error) => {
+            coracle_tasks::warn_limited!(%error, path = %path.display(), "failed to apply fsGroup to a file");
+        }
+        changed => changed.context(|| format!("set the group and mode of {}", path.display()))?,
     }
     Ok(kind)
+}
+
+/// Returns whether another attempt would fail too.
+fn is_refusal(error: &std::io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem | ErrorKind::Unsupported)
 }
 
 #[cfg(test)]
@@ -108,5 +120,15 @@ mod tests {
         apply(root, group, Access::ReadWrite).expect("apply ownership");
         assert!(belongs_to(root, group));
         assert_eq!([mode(&root.join("a/b")), mode(outside.path())], [0o660, 0o600]);
+    }
+
+    #[test]
+    fn skips_a_file_that_cannot_be_changed() {
+        // Not even root may change the mode of a process's own files.
+        let path = Path::new("/proc/self/status");
+        let file = std::fs::File::open(path).expect("open");
+        let group = file.metadata().expect("stat").gid();
+        assert_eq!(set_group(&file.into(), path, group, Access::ReadWrite).expect("skipped"), FileType::RegularFile);
+        assert_eq!(path.metadata().expect("stat").mode() & 0o777, 0o444);
     }
 }
