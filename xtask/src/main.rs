@@ -5,6 +5,8 @@ mod dist;
 mod gen_schema;
 mod protobuf;
 #[cfg(test)]
+mod profiles;
+#[cfg(test)]
 mod test_layout;
 mod typed_errors;
 

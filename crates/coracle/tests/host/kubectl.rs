@@ -2,6 +2,7 @@
 
 use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
+use std::time::Duration;
 
 use crate::no_node::TestDir;
 
@@ -118,35 +119,20 @@ impl Clients<'_> {
     /// Asserts that both print the same output, ignoring ages and changes caused by the commands themselves.
     fn assert_same_output(&self, line: &str) {
         let arguments: Vec<&str> = line.split(' ').collect();
-        let mut report = String::new();
-        let lines = |bytes: &[u8]| {
-            let mut lines: Vec<String> = normalize(bytes).lines().map(str::to_owned).collect();
+        let comparable = |output: Output| {
+            let mut lines: Vec<String> = normalize(&output.stdout).lines().map(str::to_owned).collect();
             // kubectl prints ConfigMap data in an unspecified order.
             if line.starts_with("describe cm") {
                 lines.sort();
             }
-            lines
+            format!("{}\n{}\n{}", output.status, lines.join("\n"), normalize(&output.stderr))
         };
-        // Retry, because an object may change between the two commands.
-        for _ in 0..5 {
-            let (stock, coracle) = (self.stock(&arguments), self.coracle(&arguments));
-            let same = lines(&stock.stdout) == lines(&coracle.stdout)
-                && normalize(&stock.stderr) == normalize(&coracle.stderr)
-                && stock.status.code() == coracle.status.code();
-            if same {
-                return;
-            }
-            report = format!(
-                "{line}: {:?} and {:?}\n--- kubectl\n{}{}\n--- coracle\n{}{}",
-                stock.status.code(),
-                coracle.status.code(),
-                normalize(&stock.stdout),
-                normalize(&stock.stderr),
-                normalize(&coracle.stdout),
-                normalize(&coracle.stderr)
-            );
-        }
-        panic!("{report}");
+        // Controllers change objects too. A difference counts if kubectl saw the same before and after Coracle's turn.
+        let (stock, coracle) = coracle_testkit::wait_for("the objects to settle", Duration::from_secs(60), || {
+            let (stock, coracle) = (comparable(self.stock(&arguments)), comparable(self.coracle(&arguments)));
+            (stock == coracle || stock == comparable(self.stock(&arguments))).then_some((stock, coracle))
+        });
+        assert!(stock == coracle, "{line}\n--- kubectl\n{stock}\n--- coracle\n{coracle}");
     }
 }
 

@@ -145,22 +145,14 @@ impl TestNode {
 
     /// Waits until the object at `path`, which is null if it is absent, meets the condition.
     pub async fn wait_until(&self, path: &str, description: &str, condition: impl Fn(&Value) -> bool) {
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        loop {
+        let probe = async || {
             let object = match self.client.call(Method::GET, path, "application/json", Vec::new()).await {
                 Err(error) if error.is_not_found() => Value::Null,
                 response => coracle_json::from_slice(&response.expect(path)).expect("JSON"),
             };
-            if condition(&object) {
-                return;
-            }
-            assert!(
-                tokio::time::Instant::now() < deadline,
-                "timed out waiting for {description}: {}",
-                object["status"]
-            );
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+            if condition(&object) { Ok(()) } else { Err(object["status"].to_string()) }
+        };
+        coracle_testkit::wait_for_async(description, TIMEOUT, probe).await;
     }
 
     /// Waits until a field of the pod's status, given as a JSON pointer, has the value.
