@@ -33,7 +33,7 @@ macro_rules! api_objects {
         /// An object of a kind that affects scheduling.
         #[derive(Debug, Clone)]
         pub enum ApiObject {
-            $($kind(Arc<$kind>)),*
+            $(#[doc = concat!("An object of kind `", stringify!($kind), "`.")] $kind(Arc<$kind>)),*
         }
 
         $(impl From<Arc<$kind>> for ApiObject {

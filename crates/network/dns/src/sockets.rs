@@ -62,7 +62,7 @@ impl Sockets {
         let udp = tokio::net::UdpSocket::from_std(self.udp.try_clone()?)?;
         let tcp = register(&self.tcp)?;
         if let Some(listener) = &self.monitor {
-            Task::until("DNS health server", &stop, monitor(server.clone(), register(listener)?)).spawn();
+            Task::until("DNS health server", stop, monitor(server.clone(), register(listener)?)).spawn();
         }
         let stopping = async {
             stop.cancelled().await;

@@ -136,7 +136,7 @@ fn listen(
     handler: impl Fn(&str) -> Response + Send + Sync + 'static,
 ) {
     let Some(address) = address else { return };
-    Task::until("proxy health server", &stop, async move { serve(bind(address).await, handler).await }).spawn();
+    Task::until("proxy health server", stop, async move { serve(bind(address).await, handler).await }).spawn();
 }
 
 async fn bind(address: SocketAddr) -> TcpListener {

@@ -96,10 +96,14 @@ impl From<Digest> for String {
     }
 }
 
+/// Computes a digest with one of the algorithms that OCI digests may name.
 #[derive(Clone)]
 pub enum Hasher {
+    /// `sha256`, the default.
     Sha256(Sha256),
+    /// `sha384`.
     Sha384(Sha384),
+    /// `sha512`.
     Sha512(Sha512),
 }
 
@@ -110,6 +114,7 @@ impl Default for Hasher {
 }
 
 impl Hasher {
+    /// Adds the next bytes of the content.
     pub fn update(&mut self, bytes: &[u8]) {
         match self {
             Self::Sha256(hasher) => hasher.update(bytes),
@@ -118,6 +123,7 @@ impl Hasher {
         }
     }
 
+    /// Returns the digest of all that was added.
     pub fn finish(self) -> Digest {
         let (algorithm, bytes) = match self {
             Self::Sha256(hasher) => ("sha256", hasher.finalize().to_vec()),

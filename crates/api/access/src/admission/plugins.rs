@@ -12,7 +12,7 @@ macro_rules! plugins {
     ($($name:ident: $enabled:literal,)*) => {
         /// An admission plugin, named as upstream.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum Plugin { $($name,)* }
+        pub enum Plugin { $(#[doc = concat!("Upstream's plugin `", stringify!($name), "`.")] $name,)* }
 
         /// All plugins in execution order, with their names and whether they are enabled by default.
         const ALL: &[(Plugin, &str, bool)] = &[$((Plugin::$name, stringify!($name), $enabled),)*];
@@ -76,11 +76,13 @@ const NO_OP_PLUGINS: [&str; 4] =
     ["PodGroupProtection", "ClusterTrustBundleAttest", "PodGroupWorkloadExists", "JobValidation"];
 
 impl Plugin {
+    /// Looks a plugin up by the name that flags use.
     #[must_use]
     pub fn find(name: &str) -> Option<Self> {
         ALL.iter().find(|(_, item, _)| *item == name).map(|(plugin, _, _)| *plugin)
     }
 
+    /// Returns the name that flags and metrics use.
     #[must_use]
     pub fn name(self) -> &'static str {
         ALL.iter().find(|(plugin, _, _)| *plugin == self).map_or("", |(_, name, _)| *name)

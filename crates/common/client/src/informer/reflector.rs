@@ -51,7 +51,7 @@ pub(super) fn start(
     let (synced, version) = (watch::Sender::new(false), watch::Sender::new(0));
     let progress = Progress { synced: synced.subscribe(), version: version.subscribe() };
     let reflector = Reflector { kind, api, params, cache, synced, version };
-    Task::until(format!("{} informer", reflector.kind.name), &stop, reflector.run()).spawn();
+    Task::until(format!("{} informer", reflector.kind.name), stop, reflector.run()).spawn();
     progress
 }
 

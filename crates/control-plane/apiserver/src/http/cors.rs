@@ -84,7 +84,7 @@ mod tests {
             ("^https://(", "unclosed group"),
             ("", "empty value in --cors-allowed-origins"),
         ] {
-            let error = allowed(pattern).expect_err("rejected");
+            let error = allowed(pattern).expect_err("rejected").to_string();
             assert!(error.contains(message) || pattern == "^https://(", "{error}");
         }
     }

@@ -142,6 +142,7 @@ fn hostname_error(presented: &[String], name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
+    use rustls::pki_types::{ServerName, UnixTime};
 
     use super::*;
 
@@ -152,7 +153,7 @@ mod tests {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().expect("key");
         let root = params.self_signed(&key).expect("signed").der().clone();
-        let (issuer, verifier) = (Issuer::new(params, key), Verifier::new(Some(vec![root])).expect("a verifier"));
+        let (issuer, verifier) = (Issuer::new(params, key), trusting(vec![root]));
         let verify = |usage: ExtendedKeyUsagePurpose| {
             let mut params = CertificateParams::new(["hook.example".to_owned()]).expect("params");
             params.extended_key_usages = vec![usage];

@@ -1,5 +1,6 @@
 //! A per-test API server with its own CAs, store and address.
 #![allow(dead_code)]
+#![allow(clippy::disallowed_methods, reason = "a test's tasks end with it")]
 
 pub mod tls;
 

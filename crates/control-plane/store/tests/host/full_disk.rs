@@ -109,7 +109,7 @@ async fn writes_continue_while_another_process_keeps_the_disk_full() {
     let dir = tempfile::tempdir().expect("directory");
     let disk = SmallDisk::mount(&dir.path().join("disk"));
     let limits = Limits { reserve_bytes: RESERVE_BYTES, log_headroom_bytes: RESERVE_BYTES, ..Limits::default() };
-    let open = || Embedded::open(&disk.0, Options { limits: limits.clone(), ..Options::default() }).expect("store");
+    let open = || Embedded::open(&disk.0, Options { limits, ..Options::default() }).expect("store");
     let store = open();
     for number in 0..12 {
         fill(&disk.0.join(format!("filler{number}")));

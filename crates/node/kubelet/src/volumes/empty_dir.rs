@@ -15,6 +15,7 @@ use crate::{Error, Result};
 /// What backs an `emptyDir`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Medium {
+    /// A directory on the kubelet's file system.
     Disk,
     /// A tmpfs of this many bytes.
     Memory(u64),

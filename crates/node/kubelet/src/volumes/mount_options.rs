@@ -22,6 +22,7 @@ const GENERIC: [(&str, &str, Flags); 13] = [
 /// Options that only concern `fstab` and that mount(8) does not pass to the kernel either.
 const USERSPACE: [&str; 8] = ["", "defaults", "auto", "noauto", "nofail", "nouser", "_netdev", "bind"];
 
+/// A PV's `mountOptions`, split as mount(2) takes them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountOptions {
     pub(super) flags: Flags,

@@ -9,10 +9,15 @@ pub const X32_BIT: u32 = 0x4000_0000;
 /// A system call interface, in the order of the columns of `syscalls.txt`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Abi {
+    /// 64-bit x86.
     X86_64,
+    /// i386.
     X86,
+    /// 64-bit x86 with 32-bit pointers.
     X32,
+    /// AArch64.
     Arm64,
+    /// 32-bit Arm with the EABI.
     Arm,
 }
 
