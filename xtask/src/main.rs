@@ -3,9 +3,9 @@
 mod architecture;
 mod dist;
 mod gen_schema;
-mod protobuf;
 #[cfg(test)]
 mod profiles;
+mod protobuf;
 #[cfg(test)]
 mod test_layout;
 mod typed_errors;
