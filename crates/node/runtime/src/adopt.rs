@@ -69,6 +69,7 @@ impl Runtime {
         self.remove_stale_run_dirs().await;
         self.remove_stale_netns();
         self.drop_orphans().await;
+        self.remove_unrecorded_containers().await;
         let runtime = self.clone();
         let collect = move || runtime.images.collect(|| runtime.layers_in_use()).map_err(internal);
         if let Err(error) = crate::runtime::blocking(collect).await {

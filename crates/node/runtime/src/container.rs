@@ -230,8 +230,11 @@ impl Runtime {
             let on_disk = blocking(move || Ok(dirs.run_state(&name))).await.unwrap_or_default();
             if on_disk.finished_at != 0 {
                 self.container_exited(&id, on_disk);
-            } else if on_disk.pid != 0 || container.is_running() {
-                self.kill_leftovers(&container.record.cgroup).await;
+                continue;
+            }
+            // Also if it seems never to have started: its state file may be damaged or missing.
+            self.kill_leftovers(&container.record.cgroup).await;
+            if on_disk.pid != 0 || container.is_running() {
                 let run = RunState { finished_at: info::now_nanos(), exit_code: UNKNOWN_EXIT_CODE, ..on_disk };
                 self.record_exit(&id, run).await;
             }

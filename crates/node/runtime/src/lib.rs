@@ -39,6 +39,7 @@ mod spec;
 pub mod standalone;
 mod stats;
 mod streams;
+mod unrecorded;
 mod users;
 
 pub use adopt::remove_leftovers;

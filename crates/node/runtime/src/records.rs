@@ -130,8 +130,10 @@ impl Directories {
         load_all(&self.sandboxes())
     }
 
+    /// Loads the readable container records. The other directories stay, because processes may still use them.
     pub fn load_containers(&self) -> Vec<ContainerRecord> {
-        load_all(&self.containers())
+        let entries = std::fs::read_dir(self.containers()).into_iter().flatten().flatten();
+        entries.filter_map(|entry| load(&entry.path().join(RECORD_FILE))).collect()
     }
 
     /// Loads the state of a container as its shim last saved it.

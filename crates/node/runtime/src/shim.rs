@@ -43,6 +43,8 @@
 //! | The host, in order | The shim gets SIGTERM, and gives each container its stop signal and grace period ([`termination`]) |
 //! | The host, abruptly | No shim answers at the next start, as if each had died |
 //!
+//! A container whose record is damaged or missing is killed and removed at that start ([`crate::unrecorded`]).
+//!
 //! The shim of a container outside of pods differs: it belongs to one owner process, shuts down when that exits, and
 //! writes no state.
 

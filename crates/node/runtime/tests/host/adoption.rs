@@ -113,6 +113,57 @@ async fn removes_partially_created_sandboxes() {
     fixture.end().await;
 }
 
+/// The kubelet would start a second instance beside each.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kills_containers_without_a_record() {
+    let mut fixture = Fixture::new().await;
+    let pod = fixture.pod("damaged").await;
+    let intact = fixture.start(&pod, "intact", "exec sleep 1000").await;
+    let containers = fixture.dir.path().join("runtime/containers");
+    let mut pids = Vec::new();
+    for damage in ["empty", "no-record", "no-directory"] {
+        let id = fixture.start(&pod, damage, "exec sleep 1000").await;
+        pids.push(fixture.status(&id).await.pid.unwrap());
+        let dir = containers.join(&id);
+        match damage {
+            "empty" => std::fs::write(dir.join("record.json"), "").unwrap(),
+            "no-record" => std::fs::remove_file(dir.join("record.json")).unwrap(),
+            _ => std::fs::remove_dir_all(&dir).unwrap(),
+        }
+    }
+    fixture.restart().await;
+    for pid in pids {
+        assert!(!std::path::Path::new(&format!("/proc/{pid}")).exists(), "process {pid} still exists");
+    }
+    let cgroups = coracle_host::cgroup::Cgroups::discover().unwrap();
+    assert_eq!(cgroups.group(&pod.config.linux.cgroup_parent).unwrap().children(), [intact.as_str()]);
+    assert_eq!(std::fs::read_dir(&containers).unwrap().count(), 1);
+    assert_eq!(fixture.status(&intact).await.state, ContainerState::Running);
+    fixture.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kills_containers_with_damaged_files_and_no_shim() {
+    let (mut fixture, other) = (Fixture::new().await, Fixture::new().await);
+    let pod = fixture.pod("damaged").await;
+    let mut files = Vec::new();
+    for name in ["record", "state"] {
+        let id = fixture.start(&pod, name, "exec sleep 1000").await;
+        files.push(fixture.dir.path().join(format!("runtime/containers/{id}/{name}.json")));
+    }
+    // Drops the runtime, which would otherwise notice that the shim exits.
+    fixture.runtime = other.runtime.clone();
+    let cgroups = coracle_host::cgroup::Cgroups::discover().unwrap();
+    cgroups.group(&format!("{}/shims", fixture.cgroup)).unwrap().remove().unwrap();
+    for file in files {
+        std::fs::write(file, "").unwrap();
+    }
+    fixture.restart().await;
+    fixture.wait_for("the pod to end", || cgroups.group(&fixture.cgroup).unwrap().pids().is_empty()).await;
+    fixture.end().await;
+    other.end().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reconnects_to_the_shim() {
     let fixture = Fixture::new().await;
