@@ -20,6 +20,8 @@ pub(crate) struct Log {
     bytes: u64,
     /// How many bytes to keep allocated beyond that length.
     headroom: u64,
+    /// The disk had no space for the headroom, so each append tries again.
+    lacks_headroom: bool,
     /// A write failed and left the file in an unknown state, so the next frame must go to a new log.
     corrupt: bool,
 }
@@ -36,8 +38,16 @@ impl Log {
     /// Reopens a log for appending at `end`, discarding the unacknowledged data after it.
     pub(crate) fn reopen(dir: &Path, generation: u64, salt: u64, end: End) -> io::Result<Self> {
         let path = files::log(dir, generation);
-        std::fs::File::options().write(true).open(&path)?.set_len(end.bytes)?;
-        Self::open(path, salt, end)
+        let rest = std::fs::metadata(&path)?.len().saturating_sub(end.bytes);
+        let mut log = Self::open(path, salt, end)?;
+        if rest > 0 {
+            // Zeros are written over it, because truncating also frees the headroom, which another process may take.
+            match usize::try_from(rest).map_err(io::Error::other).and_then(|rest| log.blocks.write(&[], rest)) {
+                Ok(length) => log.bytes = length,
+                Err(_) => std::fs::File::options().write(true).open(&log.path)?.set_len(end.bytes)?,
+            }
+        }
+        Ok(log)
     }
 
     fn open(path: PathBuf, salt: u64, end: End) -> io::Result<Self> {
@@ -48,6 +58,7 @@ impl Log {
             end,
             bytes: end.bytes,
             headroom: 0,
+            lacks_headroom: false,
             corrupt: false,
         })
     }
@@ -63,10 +74,12 @@ impl Log {
     }
 
     /// Leaves the last free space to snapshots and deletions. A file system that cannot allocate ahead has no headroom.
-    fn allocate_headroom(&self) {
-        if self.headroom > 0 && crate::snapshot::free_bytes(&self.path).is_some_and(|free| free > 2 * self.headroom) {
-            let _ = self.blocks.allocate(self.bytes, self.headroom);
-        }
+    fn allocate_headroom(&mut self) {
+        self.lacks_headroom = self.headroom > 0
+            && crate::snapshot::free_bytes(&self.path).is_some_and(|free| {
+                free <= 2 * self.headroom
+                    || self.blocks.allocate(self.bytes, self.headroom).is_err_and(|error| files::is_full(&error))
+            });
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -99,7 +112,7 @@ impl Log {
                 self.blocks.advance(bytes);
                 self.bytes = self.bytes.max(length);
                 self.end = end;
-                if padding > 0 {
+                if padding > 0 || self.lacks_headroom {
                     self.allocate_headroom();
                 }
                 Ok(())

@@ -1,6 +1,7 @@
 //! On a full disk, writes fail with a clear error, deletions succeed, and the store recovers once space is freed.
 
 use std::io::Write as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -59,6 +60,11 @@ fn open_with(disk: &SmallDisk, limits: Limits) -> Embedded {
     Embedded::open(&disk.0, Options { limits, ..Options::default() }).expect("store")
 }
 
+fn open_with_headroom(disk: &SmallDisk) -> Embedded {
+    let limits = Limits { reserve_bytes: RESERVE_BYTES, log_headroom_bytes: RESERVE_BYTES, ..Limits::default() };
+    Embedded::open(&disk.0, Options { limits, ..Options::default() }).expect("store")
+}
+
 /// Writes a file that takes all free space.
 fn fill(path: &Path) {
     let mut file = std::fs::File::create(path).expect("file");
@@ -108,16 +114,51 @@ async fn deletes_succeed_on_full_disk() {
 async fn writes_continue_while_another_process_keeps_the_disk_full() {
     let dir = tempfile::tempdir().expect("directory");
     let disk = SmallDisk::mount(&dir.path().join("disk"));
-    let limits = Limits { reserve_bytes: RESERVE_BYTES, log_headroom_bytes: RESERVE_BYTES, ..Limits::default() };
-    let open = || Embedded::open(&disk.0, Options { limits, ..Options::default() }).expect("store");
-    let store = open();
+    let store = open_with_headroom(&disk);
     for number in 0..12 {
         fill(&disk.0.join(format!("filler{number}")));
         store.commit(put(&format!("n{number}"), VALUE_BYTES)).await.expect("space in the log");
     }
     assert!(store.write_error().is_none());
     store.close().await;
-    assert_eq!(open().local_count("things"), 12);
+    assert_eq!(open_with_headroom(&disk).local_count("things"), 12);
+}
+
+#[tokio::test]
+async fn headroom_survives_a_start_on_a_full_disk() {
+    let dir = tempfile::tempdir().expect("directory");
+    let disk = SmallDisk::mount(&dir.path().join("disk"));
+    open_with_headroom(&disk).close().await;
+    // A torn write, which must still be discarded.
+    let (torn, at) = ([7; 64], 100_000);
+    let log = std::fs::File::options().read(true).write(true).open(disk.0.join("log-1")).expect("log");
+    log.write_all_at(&torn, at).expect("written");
+    fill(&disk.0.join("filler"));
+    let store = open_with_headroom(&disk);
+    let mut found = torn;
+    log.read_exact_at(&mut found, at).expect("read");
+    assert_eq!(found, [0; 64]);
+    fill(&disk.0.join("greedy"));
+    for number in 0..12 {
+        store.commit(put(&format!("n{number}"), VALUE_BYTES)).await.expect("space in the log");
+    }
+    store.close().await;
+    assert_eq!(open_with_headroom(&disk).local_count("things"), 12);
+}
+
+#[tokio::test]
+async fn headroom_returns_with_the_first_commit_after_space_is_freed() {
+    let dir = tempfile::tempdir().expect("directory");
+    let disk = SmallDisk::mount(&dir.path().join("disk"));
+    let filler = disk.0.join("filler");
+    // Leaves space for the reserve, but not for the headroom.
+    std::fs::write(&filler, vec![7; 17 << 20]).expect("written");
+    let store = open_with_headroom(&disk);
+    std::fs::remove_file(&filler).expect("removed");
+    store.commit(put("small", 10)).await.expect("space available");
+    fill(&filler);
+    store.commit(put("large", LARGE_BYTES)).await.expect("space in the log");
+    store.close().await;
 }
 
 #[tokio::test]
