@@ -118,9 +118,15 @@ impl Reconcile for Claims {
         if self.0.volumes.get("", &name).is_some() {
             return Ok(None);
         }
+        let report = |failure: Failure| {
+            let class = named.unwrap_or_default();
+            let message = format!("failed to provision volume with StorageClass {class:?}: {}", failure.message);
+            recorder.warning(&reference, "ProvisioningFailed", &message);
+            failure
+        };
         if let Some(class) = class.as_ref().filter(|class| class.allowed_topologies.is_some()) {
             let node = self.0.nodes.get(&config.node_name).await;
-            if !allows(class, &node.map_err(|error| Failure::read("nodes", &error))?) {
+            if !allows(class, &node.map_err(|error| report(Failure::read("nodes", &error)))?) {
                 return Ok(Some(TOPOLOGY_RETRY_DELAY));
             }
         }
@@ -133,11 +139,7 @@ impl Reconcile for Claims {
         }
         let message = format!("External provisioner is provisioning volume for claim \"{}\"", request.key);
         recorder.normal(&reference, "Provisioning", &message);
-        create_dir(path.clone(), requested(&claim).map_or(0, bytes)).await.inspect_err(|failure| {
-            let class = class.as_ref().map_or("", |class| class.name());
-            let message = format!("failed to provision volume with StorageClass {class:?}: {}", failure.message);
-            recorder.warning(&reference, "ProvisioningFailed", &message);
-        })?;
+        create_dir(path.clone(), requested(&claim).map_or(0, bytes)).await.map_err(report)?;
         let api = Api::<PersistentVolume>::all(client);
         match api.dynamic().create(object.to_string().into_bytes(), &WriteParams::default()).await {
             Ok(_) => {
@@ -148,14 +150,14 @@ impl Reconcile for Claims {
             Err(error) if error.is_already_exists() => {
                 // With immediate binding every node tries. A node may list PVs, but get only those of its pods.
                 let found = api.list(&ListParams::default().fields(&format!("metadata.name={name}"))).await;
-                let found = found.map_err(|error| Failure::read("persistentvolumes", &error))?;
+                let found = found.map_err(|error| report(Failure::read("persistentvolumes", &error)))?;
                 if found.items.iter().any(|volume| !is_on_node(volume, &config.node_name)) {
                     let _ =
                         tokio::task::spawn_blocking(move || (quota::set(&path, 0), std::fs::remove_dir(&path))).await;
                 }
                 Ok(None)
             }
-            Err(error) => Err(Failure::new("create", "persistentvolumes", &error)),
+            Err(error) => Err(report(Failure::new("create", "persistentvolumes", &error))),
         }
     }
 }

@@ -25,6 +25,7 @@ fn csi_and_local_path_volumes() -> Result<()> {
         volumes::pods_share_a_volume(cluster)?;
         volumes::inline_and_block_volumes(cluster)?;
         volumes::local_path_grows(cluster)?;
+        volumes::local_path_reports_a_denied_volume(cluster)?;
         faults::driver_misbehaves(cluster)?;
         faults::kubelet_and_driver_disappear(cluster)?;
         volumes::republish_and_limit(cluster)?;

@@ -111,3 +111,27 @@ pub fn local_path_grows(cluster: &Cluster<'_>) -> Result<()> {
     wait_event(cluster, "takes no parameters: .nodePath. has no effect")?;
     cluster.prints("find one -path '*/volumes/pvc-*' | wc -l", "1")
 }
+
+/// Uses the StorageClass of [`local_path_grows`].
+pub fn local_path_reports_a_denied_volume(cluster: &Cluster<'_>) -> Result<()> {
+    const API_VERSION: &str = "admissionregistration.k8s.io/v1";
+    let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "resources": ["persistentvolumes"],
+        "operations": ["CREATE"]});
+    let policy = json!({"apiVersion": API_VERSION, "kind": "ValidatingAdmissionPolicy", "metadata": {"name": "no-pv"},
+        "spec": {"matchConstraints": {"resourceRules": [rule]},
+            "validations": [{"expression": "false", "message": "no new volumes"}]}});
+    let binding = json!({"apiVersion": API_VERSION, "kind": "ValidatingAdmissionPolicyBinding",
+        "metadata": {"name": "no-pv"}, "spec": {"policyName": "no-pv", "validationActions": ["Deny"]}});
+    cluster.apply(&[policy, binding])?;
+    let probe = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "probe"},
+        "spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/probe"}}});
+    let create = format!("echo '{probe}' | kubectl create --dry-run=server -f - 2>&1");
+    cluster.prints(&format!("({create} || true) | grep -c 'no new volumes'"), "1")?;
+    let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "denied"}, "spec": {
+        "storageClassName": "now", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
+    cluster.apply(&[claim])?;
+    wait_event(cluster, "failed to provision volume with StorageClass .now.: .*no new volumes")?;
+    cluster.sh("kubectl delete validatingadmissionpolicybinding/no-pv validatingadmissionpolicy/no-pv")?;
+    cluster.prints("kubectl get pvc denied -o jsonpath='{.status.phase}'", "Bound")?;
+    cluster.sh("kubectl delete pvc denied").map(drop)
+}
