@@ -30,10 +30,12 @@ pub(crate) use usage::{Files, measure_files};
 const CLEANUP_WAIT_MAX: Duration = Duration::from_secs(30);
 /// The pause after an eviction. Some file systems free the space of deleted files in the background.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// How many checks in a row may put off an eviction because the usage of a pod is unknown.
+const PARTIAL_CHECKS_MAX: u32 = 2;
 
 pub(crate) async fn run(ctx: Ctx) {
     let monitor = Monitor::new(&ctx.config.eviction, ctx.config.enforce_node_allocatable);
-    let mut manager = Manager { ctx, monitor, evicted: BTreeSet::new() };
+    let mut manager = Manager { ctx, monitor, evicted: BTreeSet::new(), partial_checks: 0 };
     loop {
         let interval = manager.ctx.config.monitor_interval;
         let has_evicted = manager.synchronize().await;
@@ -46,6 +48,8 @@ struct Manager {
     monitor: Monitor,
     /// The UIDs of evicted pods that are still terminating.
     evicted: BTreeSet<String>,
+    /// The consecutive checks under pressure at which the usage of a pod was unknown.
+    partial_checks: u32,
 }
 
 /// A pod with its usage.
@@ -76,7 +80,10 @@ impl Manager {
         }
         match shortages.first() {
             Some(shortage) => self.reclaim(shortage.signal).await,
-            None => false,
+            None => {
+                self.partial_checks = 0;
+                false
+            }
         }
     }
 
@@ -112,11 +119,14 @@ impl Manager {
         let message = format!("Attempting to reclaim {}", signal.resource());
         ctx.events.warning(&ctx.node_reference(), "EvictionThresholdMet", &message);
         // Measured first: a pod that terminates from here on either has its files freed below or is still a candidate.
-        let mut measured = Vec::new();
+        let (mut measured, mut is_partial) = (Vec::new(), false);
         for (uid, snapshot) in ctx.workers.snapshots() {
+            // A worker publishes its pod only once it has read the runtime's state, which is after `is_complete`.
+            is_partial |= snapshot.pod.is_none();
             let (Some(pod), is_active) = (snapshot.pod, ctx.admission.holds(&uid)) else { continue };
             if is_active || (signal.is_disk() && !snapshot.runtime.containers.is_empty()) {
                 let usage = usage::measure(&ctx, &pod, &snapshot.runtime, Some(signal)).await;
+                is_partial |= usage.is_partial;
                 measured.push(Measured { pod, usage, is_active });
             }
         }
@@ -126,9 +136,18 @@ impl Manager {
         let Some(shortage) = self.shortages().await.into_iter().find(|shortage| shortage.signal == signal) else {
             return false;
         };
+        // The pod that is unknown may be the cause. One that stays unknown must not leave the node unprotected.
+        self.partial_checks = if is_partial { self.partial_checks.saturating_add(1) } else { 0 };
+        if (1..=PARTIAL_CHECKS_MAX).contains(&self.partial_checks) {
+            return false;
+        }
         let candidates: Vec<_> = measured.iter().map(Measured::candidate).collect();
         let Some((uid, ended)) = choose(&shortage, &candidates) else {
-            warn_limited!(%signal, "the node is under pressure, but no pod can be evicted to relieve it");
+            if signal.is_disk() {
+                warn_limited!(%signal, "the disk is low, but evicting pods would free too little: the space is held by persistent volumes, hostPath volumes, critical pods or the host");
+            } else {
+                warn_limited!(%signal, "the node is under pressure, but no pod can be evicted to relieve it");
+            }
             return false;
         };
         let Some(chosen) = measured.iter().find(|each| each.pod.uid() == uid) else { return false };

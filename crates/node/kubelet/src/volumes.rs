@@ -29,6 +29,7 @@ use crate::metrics::STORAGE_OPERATION_DURATION;
 use crate::{Error, Result};
 
 pub(crate) use atomic::{create_mount_point, sub_path as sub_path_of_files};
+pub(crate) use claims::capacity_of;
 pub(crate) use sub_path::{check as check_sub_path, detach as detach_sub_path, prepare as prepare_sub_path};
 
 /// The directory of `emptyDir` volumes in that of a pod.
@@ -84,6 +85,18 @@ pub(crate) struct VolumeInfo {
     pub(crate) plugin: &'static str,
     pub(crate) mounted: bool,
     pub(crate) claim: Option<MountedClaim>,
+    /// Set for a provisioned `local` PV, such as one of `local-path`, that the pod can write to.
+    pub(crate) provisioned: Option<ProvisionedDir>,
+}
+
+/// The directory of a provisioned PV. Nothing may keep it within its capacity.
+#[derive(Debug, Clone)]
+pub(crate) struct ProvisionedDir {
+    /// The name of the PV.
+    pub(crate) volume: String,
+    pub(crate) path: PathBuf,
+    /// In bytes, when the volume was last set up.
+    pub(crate) capacity: u64,
 }
 
 /// A PVC whose file system can be measured.
@@ -137,7 +150,7 @@ pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiVa
             continue;
         }
         let mut info =
-            VolumeInfo { name: volume.name.clone(), plugin: plugin_name(volume), mounted: false, claim: None };
+            VolumeInfo { name: volume.name.clone(), plugin: plugin_name(volume), mounted: false, claim: None, provisioned: None };
         let started = Instant::now();
         let result = set_up_one(ctx, pod, volume, is_device, downward_values, &mut volumes.refresh, &mut info).await;
         info.mounted = result.is_ok();

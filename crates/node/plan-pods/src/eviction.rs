@@ -26,6 +26,12 @@ pub const EVICTED: &str = "Evicted";
 const GRACE_SECONDS: i64 = 1;
 /// A pod is not evicted for disk pressure while another one uses this many times as much.
 const NEGLIGIBLE_FACTOR: u64 = 100;
+/// Evictions for disk pressure must be able to free what is missing, divided by this.
+const RELIEF_DIVISOR: u64 = 10;
+/// The bytes that an idle pod may hold, and those that are always worth freeing.
+const RELIEF_BYTES: (u64, u64) = (256 << 10, 256 << 20);
+/// The same in inodes.
+const RELIEF_INODES: (u64, u64) = (64, 10_000);
 
 /// The resource usage of one pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -42,6 +48,10 @@ pub struct PodUsage {
     pub containers: Vec<ContainerUsage>,
     /// Bytes by volume.
     pub volumes: BTreeMap<String, u64>,
+    /// Bytes by which its PVCs on the node's disk exceed their capacity. An eviction stops their growth, but frees none.
+    pub claim_excess: u64,
+    /// A container could not be measured, so the pod may use more.
+    pub is_partial: bool,
 }
 
 /// The resource usage of one container.
@@ -69,16 +79,17 @@ pub struct Candidate<'a> {
 /// Returns the UID of the pod to evict, and its termination reason. Critical pods are never evicted.
 ///
 /// Unlike upstream, this passes over pods whose disk usage is negligible beside that of another pod. Evicting them would
-/// free nothing, so one pod of high priority could otherwise get all others evicted before itself.
+/// free nothing, so one pod of high priority could otherwise get all others evicted before itself. It also passes
+/// over idle pods, and over all whose PVCs are within their capacity if evictions cannot relieve the disk.
 #[must_use]
 pub fn choose(shortage: &Shortage, candidates: &[Candidate<'_>]) -> Option<(String, Ended)> {
     let signal = shortage.signal;
-    let largest = candidates.iter().map(|candidate| used(signal, candidate.usage)).max().unwrap_or(0);
-    let evictable = candidates.iter().filter(|candidate| {
-        let is_negligible = signal.is_disk() && used(signal, candidate.usage) < largest / NEGLIGIBLE_FACTOR;
-        candidate.is_active && !is_critical(candidate.pod) && !is_negligible
-    });
-    let chosen = evictable.min_by_key(|candidate| rank(signal, candidate))?;
+    let evictable: Vec<_> = if signal.is_disk() {
+        worth_evicting_for_disk(shortage, candidates)
+    } else {
+        candidates.iter().copied().filter(is_evictable).collect()
+    };
+    let chosen = evictable.iter().min_by_key(|candidate| rank(signal, candidate))?;
     let own_grace = chosen.pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
     let grace_seconds = match shortage.pod_grace_seconds_max {
         None => Some(GRACE_SECONDS),
@@ -90,7 +101,35 @@ pub fn choose(shortage: &Shortage, candidates: &[Candidate<'_>]) -> Option<(Stri
     Some((chosen.pod.uid().to_owned(), ended))
 }
 
+fn is_evictable(candidate: &Candidate<'_>) -> bool {
+    candidate.is_active && !is_critical(candidate.pod)
+}
+
+/// Returns the pods whose eviction helps a disk, by freeing space or by stopping the writer of an overfull PVC.
+fn worth_evicting_for_disk<'a>(shortage: &Shortage, candidates: &[Candidate<'a>]) -> Vec<Candidate<'a>> {
+    let signal = shortage.signal;
+    let (idle, plenty) = if signal.resource() == EPHEMERAL_STORAGE { RELIEF_BYTES } else { RELIEF_INODES };
+    // The PVC of a pod that stays must not shield the others.
+    let sizes =
+        candidates.iter().map(|each| if is_evictable(each) { used(signal, each.usage) } else { own(signal, each.usage) });
+    let negligible = idle.max(sizes.max().unwrap_or(0) / NEGLIGIBLE_FACTOR);
+    let mut pods: Vec<_> = candidates.iter().copied().filter(is_evictable).collect();
+    pods.retain(|each| used(signal, each.usage) >= negligible);
+    let relief: u64 = pods.iter().map(|each| own(signal, each.usage)).sum();
+    let missing = shortage.threshold.saturating_sub(shortage.available);
+    if relief < (missing / RELIEF_DIVISOR).min(plenty) {
+        pods.retain(|each| used(signal, each.usage) > own(signal, each.usage));
+    }
+    pods
+}
+
+/// Returns the usage that ranks a pod.
 fn used(signal: Signal, usage: &PodUsage) -> u64 {
+    own(signal, usage) + if signal.resource() == EPHEMERAL_STORAGE { usage.claim_excess } else { 0 }
+}
+
+/// Returns the usage that ends with a pod.
+fn own(signal: Signal, usage: &PodUsage) -> u64 {
     match signal.resource() {
         "memory" => usage.memory,
         "pids" => usage.processes,
@@ -136,6 +175,10 @@ fn message(shortage: &Shortage, candidate: &Candidate<'_>) -> String {
                 signal.text(used)
             ));
         }
+    }
+    if resource == EPHEMERAL_STORAGE && candidate.usage.claim_excess > 0 {
+        let excess = signal.text(candidate.usage.claim_excess);
+        text.push_str(&format!("The pod's PVCs exceed their capacity by {excess}. "));
     }
     text
 }
@@ -233,7 +276,7 @@ mod tests {
 
     fn usage(memory: u64, disk: u64, processes: u64) -> PodUsage {
         let containers = vec![ContainerUsage { name: "c".into(), memory, disk }];
-        PodUsage { memory, disk, inodes: disk / 10, processes, containers, volumes: BTreeMap::new() }
+        PodUsage { memory, disk, inodes: disk / 10, processes, containers, ..PodUsage::default() }
     }
 
     fn check(observation: (Signal, u64, u64), expected: Expect) {
@@ -295,6 +338,29 @@ mod tests {
             };
             assert_eq!([chosen(true), chosen(false)], [Some("filler".to_owned()), None]);
         }
+    }
+
+    #[test]
+    fn evicts_for_disk_pressure_only_where_it_helps() {
+        let pods = [pod("first", 0, "0", &json!({})), pod("second", 1000, "0", &json!({}))];
+        // The pods' own bytes and the excess of their PVCs, on a disk with nothing left.
+        let chosen = |threshold: u64, sizes: [(u64, u64); 2]| {
+            let usages = sizes.map(|(disk, claim_excess)| PodUsage { claim_excess, ..usage(0, disk, 0) });
+            let candidates: Vec<_> =
+                pods.iter().zip(&usages).map(|(pod, usage)| Candidate { pod, usage, is_active: true }).collect();
+            let signal = Signal::NodeFsAvailable;
+            let shortage = Shortage { signal, threshold, available: 0, pod_grace_seconds_max: None };
+            choose(&shortage, &candidates).map_or_else(|| "none".to_owned(), |(uid, _)| uid)
+        };
+        let idle = (9 << 10, 0);
+        assert_eq!(chosen(20 * MIB, [idle, (9 << 10, 150 * MIB)]), "second");
+        assert_eq!(chosen(20 * MIB, [idle, (150 * MIB, 0)]), "second");
+        assert_eq!(chosen(20 * MIB, [idle, idle]), "none");
+        assert_eq!(chosen(1, [idle, idle]), "none");
+        assert_eq!(chosen(2048 * MIB, [(50 * MIB, 0), (50 * MIB, 0)]), "none");
+        assert_eq!(chosen(2048 * MIB, [(50 * MIB, 0), (0, 900 * MIB)]), "second");
+        assert_eq!(chosen(2048 * MIB, [(150 * MIB, 0), (150 * MIB, 0)]), "first");
+        assert_eq!(chosen(1 << 60, [idle, (1024 * MIB, 0)]), "second");
     }
 
     #[test]

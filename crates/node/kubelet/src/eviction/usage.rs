@@ -4,19 +4,24 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_client::Api;
 use coracle_cri::{ContainerState, ContainerStats};
 use coracle_host::cgroup::Cgroups;
 use coracle_host::fs::{disk_usage, same_file_system};
 use coracle_plan_pods::RuntimePod;
 use coracle_plan_pods::eviction::{ContainerUsage, PodUsage, Signal};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 
 use super::{observe, open_files};
 use crate::container::{CONTAINERS_DIR, HOSTS_FILE};
 use crate::context::{Context, Ctx, blocking};
-use crate::volumes::EMPTY_DIRS;
+use crate::volumes::{EMPTY_DIRS, capacity_of};
+
+/// How long to wait for the API server to tell a PV's current capacity.
+const CAPACITY_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The bytes and inodes of the files that the kubelet keeps for a pod.
 #[derive(Debug, Default)]
@@ -46,13 +51,21 @@ pub(crate) fn measure_files(ctx: &Context, pod: &Pod) -> Files {
 /// Measures what counts for `signal`, or without one what counts toward the pod's ephemeral storage limits.
 pub(super) async fn measure(ctx: &Ctx, pod: &Arc<Pod>, runtime: &RuntimePod, signal: Option<Signal>) -> PodUsage {
     let is_disk = signal.is_none_or(Signal::is_disk);
-    let mut containers = Vec::new();
+    let (mut containers, mut is_partial) = (Vec::new(), false);
     for status in runtime.containers.iter().filter(|status| is_disk || status.state == ContainerState::Running) {
-        containers.extend(ctx.runtime.container_stats(&status.id).await.ok());
+        match ctx.runtime.container_stats(&status.id).await {
+            Ok(stats) => containers.push(stats),
+            Err(coracle_cri::Error::NotFound(_)) => {}
+            Err(_) => is_partial = true,
+        }
     }
     let disks = match signal {
         Some(signal) if is_disk => Some(observe::file_systems(ctx, signal).await),
         _ => None,
+    };
+    let claim_excess = match &disks {
+        Some((measured, _)) => measure_claim_excess(ctx, pod.uid(), measured).await,
+        None => 0,
     };
     let (ctx, pod) = (ctx.clone(), pod.clone());
     blocking(move || {
@@ -65,7 +78,7 @@ pub(super) async fn measure(ctx: &Ctx, pod: &Arc<Pod>, runtime: &RuntimePod, sig
         if !counts(&ctx.config.root_dir) {
             files = Files { logs: files.logs, ..Files::default() };
         }
-        let mut usage = add_up(&containers, has_layers, files);
+        let mut usage = PodUsage { claim_excess, is_partial, ..add_up(&containers, has_layers, files) };
         let groups = signal.and_then(|_| Cgroups::discover().ok());
         let path = crate::sandbox::cgroup_parent(&ctx, &pod);
         let Some(group) = groups.as_ref().and_then(|groups| groups.group(&path).ok()) else { return usage };
@@ -78,6 +91,26 @@ pub(super) async fn measure(ctx: &Ctx, pod: &Arc<Pod>, runtime: &RuntimePod, sig
         usage
     })
     .await
+}
+
+/// Returns the bytes by which a pod's provisioned directories on the file system of `disk` exceed their capacity.
+async fn measure_claim_excess(ctx: &Ctx, uid: &str, disk: &Path) -> u64 {
+    let mut excess = 0;
+    for info in ctx.metrics.volumes().remove(uid).unwrap_or_default() {
+        let Some(dir) = info.provisioned else { continue };
+        let (path, disk) = (dir.path.clone(), disk.to_owned());
+        let used = blocking(move || if same_file_system(&path, &disk) { disk_usage(&path).0 } else { 0 }).await;
+        if used > dir.capacity {
+            // The PV may have been expanded since it was mounted.
+            let api = Api::<PersistentVolume>::all(&ctx.client);
+            let capacity = match tokio::time::timeout(CAPACITY_WAIT_MAX, api.get(&dir.volume)).await {
+                Ok(Ok(volume)) => capacity_of(&volume),
+                _ => None,
+            };
+            excess += used.saturating_sub(capacity.unwrap_or(dir.capacity));
+        }
+    }
+    excess
 }
 
 /// `containers` may hold several runs of one container.

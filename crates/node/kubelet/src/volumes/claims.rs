@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_client::Api;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 
 use super::mount_options::MountOptions;
 use super::{
-    HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, Usage, VolumeInfo, blocking, csi, host_path, local, nfs,
+    HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, ProvisionedDir, Usage, VolumeInfo, blocking, csi, host_path, local, nfs,
     unsupported,
 };
 use crate::context::Ctx;
@@ -16,6 +17,7 @@ use crate::{Error, Result};
 
 const PROTECTION: &str = "kubernetes.io/pvc-protection";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 
 /// Sets up a PVC or generic ephemeral volume, and returns `None` for other types. `is_device` means that containers use
 /// it as a raw block device.
@@ -45,6 +47,7 @@ pub(super) async fn set_up(
     let found = Api::<PersistentVolume>::all(&ctx.client).get(&bound_to).await;
     let found = found.map_err(|error| failed(format!("failed to fetch PV {bound_to} from API server: {error}")))?;
     check_owner(&found, &claim).map_err(failed)?;
+    let capacity = found.annotation(PROVISIONED_BY).and_then(|_| capacity_of(&found));
     let spec = found.spec.unwrap_or_default();
     check_mode(&volume.name, spec.volume_mode.as_deref(), is_device).map_err(Error::message)?;
     if spec.csi.is_some() {
@@ -79,8 +82,16 @@ pub(super) async fn set_up(
     let options = MountOptions::parse(mount_options, readonly);
     let readonly = options.is_read_only();
     let path = local::set_up(ctx, pod, &volume.name, &name, source, options).await?;
+    info.provisioned =
+        capacity.filter(|_| !readonly).map(|capacity| ProvisionedDir { volume: bound_to, path: path.clone(), capacity });
     info.claim = Some(MountedClaim { namespace: pod.namespace().to_owned(), name, usage: Usage::Of(path.clone()) });
     Ok(Some(PreparedVolume::Directory { path, readonly }))
+}
+
+/// Returns the capacity of a PV in bytes.
+pub(crate) fn capacity_of(volume: &PersistentVolume) -> Option<u64> {
+    let size = volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?;
+    u64::try_from(Quantity::parse(&size.0).ok()?.value()).ok()
 }
 
 fn check_mode(volume: &str, mode: Option<&str>, is_device: bool) -> std::result::Result<(), String> {
