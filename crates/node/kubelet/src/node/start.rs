@@ -1,6 +1,8 @@
 //! Starts a kubelet.
 
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::sync::Arc;
 
 use coracle_api_types::Object;
@@ -158,10 +160,17 @@ impl InProcessConnector {
 fn prepare(config: &Config) -> Result<()> {
     config.validate().map_err(|error| crate::Error::message(error.to_string()))?;
     for dir in ["pods", "plugins", "plugins_registry"].map(|name| config.root_dir.join(name)) {
-        std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()))?;
+        create_private_dir(&dir).context(|| format!("create {}", dir.display()))?;
     }
     config.logs.prepare().context(|| format!("create {}", config.logs.pods.display()))?;
     Capacity::read(&config.root_dir, &coracle_host::info::machine()).validate(&config.reserved)
+}
+
+/// Creates a directory, or closes an existing one, so that the host's users cannot reach the volumes and sockets in it.
+/// Source: kubelet `setupDataDirs`.
+fn create_private_dir(dir: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o750))
 }
 
 async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result<Ctx> {
@@ -222,4 +231,17 @@ async fn node_loop(ctx: Ctx, port: u16, ready: watch::Sender<bool>) {
     let node = register::register(&ctx, port).await;
     tracing::debug!(node = node.name(), "node registered");
     status::report(&ctx, node, port, ready).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_open_directory_is_closed_to_other_users() {
+        let dir = tempfile::tempdir().expect("create directory");
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).expect("set the mode");
+        create_private_dir(dir.path()).expect("close");
+        assert_eq!(dir.path().metadata().expect("stat").permissions().mode() & 0o777, 0o750);
+    }
 }
