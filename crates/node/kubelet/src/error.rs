@@ -27,6 +27,9 @@ pub enum Error {
     /// A volume is being set up in the background, which reports its own failures.
     #[error("the volume is not set up yet")]
     VolumePending,
+    /// The node affinity of the PV with this name excludes the node.
+    #[error("MountVolume.NodeAffinity check failed for volume {0:?} : no matching NodeSelectorTerms")]
+    NodeAffinity(String),
     /// A message that is shown to users verbatim.
     #[error("{0}")]
     Message(String),

@@ -464,7 +464,10 @@ impl Worker {
             return Ok(Ok(()));
         }
         for failure in failures.iter().filter(|failure| !matches!(failure.error, crate::Error::VolumePending)) {
-            let message = format!("MountVolume.SetUp failed for volume {:?} : {}", failure.volume, failure.error);
+            let message = match &failure.error {
+                error @ crate::Error::NodeAffinity(_) => error.to_string(),
+                error => format!("MountVolume.SetUp failed for volume {:?} : {error}", failure.volume),
+            };
             self.ctx.warning(&self.pod, None, "FailedMount", &message);
         }
         self.volume_backoff.raise("", now, now);

@@ -28,6 +28,7 @@ mod view;
 
 pub use backoff::{Backoff, CONTAINER_BACKOFF_FIRST, CONTAINER_BACKOFF_MAX};
 pub use conditions::{is_kubelet_condition, merge_conditions};
+pub use coracle_plan_core::node::selector_matches;
 pub use kill::{KillReason, MINIMUM_GRACE_SECONDS, StopGroup, grace_seconds, stop_order};
 pub use names::{pod_reference, pod_text};
 pub use plan::{ContainerKind, Kill, Plan, Start, Update, plan, spec_hash};

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_client::Api;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use coracle_plan_pods::selector_matches;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 
 use super::mount_options::MountOptions;
 use super::{
@@ -47,6 +48,9 @@ pub(super) async fn set_up(
     let found = Api::<PersistentVolume>::all(&ctx.client).get(&bound_to).await;
     let found = found.map_err(|error| failed(format!("failed to fetch PV {bound_to} from API server: {error}")))?;
     check_owner(&found, &claim).map_err(failed)?;
+    if !allows_node(&found, &ctx.admission.node()) && !is_set_up(ctx, pod, &volume.name) {
+        return Err(Error::NodeAffinity(bound_to));
+    }
     let capacity = found.annotation(PROVISIONED_BY).and_then(|_| capacity_of(&found));
     let spec = found.spec.unwrap_or_default();
     check_mode(&volume.name, spec.volume_mode.as_deref(), is_device).map_err(Error::message)?;
@@ -81,7 +85,8 @@ pub(super) async fn set_up(
     }
     let options = MountOptions::parse(mount_options, readonly);
     let readonly = options.is_read_only();
-    let path = local::set_up(ctx, pod, &volume.name, &name, source, options).await?;
+    let is_exclusive = spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteOncePod");
+    let path = local::set_up(ctx, pod, &volume.name, &name, source, options, is_exclusive).await?;
     info.provisioned =
         capacity.filter(|_| !readonly).map(|capacity| ProvisionedDir { volume: bound_to, path: path.clone(), capacity });
     info.claim = Some(MountedClaim { namespace: pod.namespace().to_owned(), name, usage: Usage::Of(path.clone()) });
@@ -92,6 +97,17 @@ pub(super) async fn set_up(
 pub(crate) fn capacity_of(volume: &PersistentVolume) -> Option<u64> {
     let size = volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?;
     u64::try_from(Quantity::parse(&size.0).ok()?.value()).ok()
+}
+
+/// Source: `volume.CheckNodeAffinity`.
+fn allows_node(volume: &PersistentVolume, node: &Node) -> bool {
+    let required = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
+    required.is_none_or(|selector| selector_matches(selector, node))
+}
+
+/// Returns whether the pod has the volume already. It keeps it when the node's labels change.
+fn is_set_up(ctx: &Ctx, pod: &Pod, name: &str) -> bool {
+    ctx.metrics.volumes().get(pod.uid()).is_some_and(|all| all.iter().any(|each| each.name == name && each.mounted))
 }
 
 fn check_mode(volume: &str, mode: Option<&str>, is_device: bool) -> std::result::Result<(), String> {
@@ -155,6 +171,19 @@ mod tests {
         assert_eq!(check_mode("v", None, true).unwrap_err(), message);
         let message = "volume v has volumeMode Block, but is specified in volumeMounts";
         assert_eq!(check_mode("v", Some("Block"), false).unwrap_err(), message);
+    }
+
+    #[test]
+    fn node_affinity_must_match_the_node() {
+        let node = json!({"metadata": {"name": "a", "labels": {"kubernetes.io/hostname": "a"}}});
+        let node = Node::from_value(&node).expect("node");
+        let allows = |host: &str| {
+            let term = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [host]});
+            let affinity = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [term]}]}});
+            let value = json!({"metadata": {"name": "v"}, "spec": {"nodeAffinity": affinity}});
+            allows_node(&PersistentVolume::from_value(&value).expect("volume"), &node)
+        };
+        assert!(allows("a") && !allows("b") && allows_node(&PersistentVolume::default(), &node));
     }
 
     #[test]

@@ -3,32 +3,44 @@
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
 use coracle_api_types::Object;
 use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod};
 
 use super::mount_options::MountOptions;
 use super::{blocking, device, fs_group, ownership, volume_dir};
-use crate::context::Context;
+use crate::context::{Context, Ctx};
 use crate::error::IoContext;
 use crate::{Error, Result};
 
 const PLUGIN_DIR: &str = "kubernetes.io~local-volume";
 
+/// Keeps two pods from both finding a `ReadWriteOncePod` volume unused.
+static TAKING_EXCLUSIVE: Mutex<()> = Mutex::new(());
+
 /// Prepares the pod's volume `name`, which uses the PVC `claim`. Returns the directory that containers mount.
+/// With `is_exclusive`, this fails while another pod has the volume.
 pub(super) async fn set_up(
-    ctx: &Context,
+    ctx: &Ctx,
     pod: &Pod,
     name: &str,
     claim: &str,
     source: LocalVolumeSource,
     options: MountOptions,
+    is_exclusive: bool,
 ) -> Result<PathBuf> {
     let group = fs_group(pod).filter(|_| !options.is_read_only());
     let on_root_mismatch = super::changes_group_on_root_mismatch(pod);
-    let shared = is_used_by_another_pod(ctx, pod, claim);
+    let (context, user, claim) = (ctx.clone(), pod.clone(), claim.to_owned());
     let (target, marker) = (volume_dir(ctx, pod, PLUGIN_DIR, name), ready_marker(ctx, pod, name));
     let (path, other_group) = blocking(move || {
+        let is_taking = is_exclusive && !marker.exists();
+        let _taking = is_taking.then(|| coracle_tasks::locked(&TAKING_EXCLUSIVE));
+        let shared = is_used_by_another_pod(&context, &user, &claim);
+        if is_taking && shared {
+            return Err(Error::message("volume uses the ReadWriteOncePod access mode and is already in use by another pod"));
+        }
         let path = mount(&source, target, &options)?;
         if marker.exists() {
             return Ok((path, None));
@@ -93,6 +105,8 @@ fn ready_marker(ctx: &Context, pod: &Pod, volume: &str) -> PathBuf {
 
 fn is_used_by_another_pod(ctx: &Context, pod: &Pod, claim: &str) -> bool {
     let others = ctx.workers.snapshots().into_values().filter_map(|snapshot| snapshot.pod);
+    // Just after a start, running pods are admitted but not published yet.
+    let others = others.chain(ctx.admission.pods());
     let mut others = others.filter(|other| other.uid() != pod.uid() && other.namespace() == pod.namespace());
     others.any(|other| {
         other.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| {
