@@ -24,7 +24,8 @@ pub(crate) fn prepare(volume: &Path, sub_path: &str, target: &Path) -> Result<Pa
     } else {
         std::fs::File::create(target).context(|| format!("create {}", target.display()))?;
     }
-    let tree = coracle_host::mount::clone_tree_of(&found, true)?;
+    // Not recursive, as upstream: unmounting the copy of a shared mount would unmount the host's too.
+    let tree = coracle_host::mount::clone_tree_of(&found, false)?;
     coracle_host::mount::attach_at(&tree, target)?;
     Ok(target.to_owned())
 }
