@@ -298,6 +298,8 @@ impl Worker {
             Resized::Allocated => {
                 let in_progress = Some(InProgress { generation, since, error: None });
                 self.resize = Resize { pending: None, in_progress, pod_cgroup_stale: true };
+                // Downward API volumes show the allocated resources.
+                self.volumes_stale = true;
                 let message = format!("Pod resize started: {}", summary(&self.pod, generation, ""));
                 self.ctx.normal(&self.pod, None, "ResizeStarted", &message);
             }

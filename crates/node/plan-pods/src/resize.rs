@@ -114,6 +114,10 @@ pub fn with_reported_resources(pod: &Pod) -> Pod {
     let lists = [&status.container_statuses, &status.init_container_statuses];
     let mut allocated = pod.clone();
     let Some(spec) = &mut allocated.spec else { return allocated };
+    if let (Some(resources), Some(reported)) = (&mut spec.resources, &status.resources) {
+        resources.requests.clone_from(&reported.requests);
+        resources.limits.clone_from(&reported.limits);
+    }
     for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
         let mut reported = lists.iter().flat_map(|list| list.iter().flatten());
         let Some(current) = reported.find(|status| status.name == container.name) else { continue };
@@ -200,6 +204,17 @@ mod tests {
         let (old, new) = (pod("1"), pod("2"));
         assert!(!same_resources(&old, &new));
         assert!(same_resources(&with_resources_of(&new, &old), &old));
+    }
+
+    #[test]
+    fn pod_level_resources_are_recovered_from_the_status() {
+        let pod = |cpu: &str| {
+            Pod::from_value(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"},
+                "spec": {"resources": {"requests": {"cpu": cpu}}, "containers": [{"name": "c"}]},
+                "status": {"resources": {"requests": {"cpu": "1"}}}}))
+            .expect("pod")
+        };
+        assert!(same_resources(&with_reported_resources(&pod("2")), &pod("1")));
     }
 
     #[test]
