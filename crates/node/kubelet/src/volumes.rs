@@ -149,8 +149,13 @@ pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiVa
         if !is_device && !mounted.contains(volume.name.as_str()) {
             continue;
         }
-        let mut info =
-            VolumeInfo { name: volume.name.clone(), plugin: plugin_name(volume), mounted: false, claim: None, provisioned: None };
+        let mut info = VolumeInfo {
+            name: volume.name.clone(),
+            plugin: plugin_name(volume),
+            mounted: false,
+            claim: None,
+            provisioned: None,
+        };
         let started = Instant::now();
         let result = set_up_one(ctx, pod, volume, is_device, downward_values, &mut volumes.refresh, &mut info).await;
         info.mounted = result.is_ok();

@@ -110,8 +110,9 @@ fn worth_evicting_for_disk<'a>(shortage: &Shortage, candidates: &[Candidate<'a>]
     let signal = shortage.signal;
     let (idle, plenty) = if signal.resource() == EPHEMERAL_STORAGE { RELIEF_BYTES } else { RELIEF_INODES };
     // The PVC of a pod that stays must not shield the others.
-    let sizes =
-        candidates.iter().map(|each| if is_evictable(each) { used(signal, each.usage) } else { own(signal, each.usage) });
+    let sizes = candidates
+        .iter()
+        .map(|each| if is_evictable(each) { used(signal, each.usage) } else { own(signal, each.usage) });
     let negligible = idle.max(sizes.max().unwrap_or(0) / NEGLIGIBLE_FACTOR);
     let mut pods: Vec<_> = candidates.iter().copied().filter(is_evictable).collect();
     pods.retain(|each| used(signal, each.usage) >= negligible);

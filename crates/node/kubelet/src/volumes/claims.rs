@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 
 use super::mount_options::MountOptions;
 use super::{
-    HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, ProvisionedDir, Usage, VolumeInfo, blocking, csi, host_path, local, nfs,
-    unsupported,
+    HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, ProvisionedDir, Usage, VolumeInfo, blocking, csi, host_path, local,
+    nfs, unsupported,
 };
 use crate::context::Ctx;
 use crate::{Error, Result};
@@ -87,8 +87,8 @@ pub(super) async fn set_up(
     let readonly = options.is_read_only();
     let is_exclusive = spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteOncePod");
     let path = local::set_up(ctx, pod, &volume.name, &name, source, options, is_exclusive).await?;
-    info.provisioned =
-        capacity.filter(|_| !readonly).map(|capacity| ProvisionedDir { volume: bound_to, path: path.clone(), capacity });
+    let dir = |capacity| ProvisionedDir { volume: bound_to, path: path.clone(), capacity };
+    info.provisioned = capacity.filter(|_| !readonly).map(dir);
     info.claim = Some(MountedClaim { namespace: pod.namespace().to_owned(), name, usage: Usage::Of(path.clone()) });
     Ok(Some(PreparedVolume::Directory { path, readonly }))
 }

@@ -39,7 +39,9 @@ pub(super) async fn set_up(
         let _taking = is_taking.then(|| coracle_tasks::locked(&TAKING_EXCLUSIVE));
         let shared = is_used_by_another_pod(&context, &user, &claim);
         if is_taking && shared {
-            return Err(Error::message("volume uses the ReadWriteOncePod access mode and is already in use by another pod"));
+            return Err(Error::message(
+                "volume uses the ReadWriteOncePod access mode and is already in use by another pod",
+            ));
         }
         let path = mount(&source, target, &options)?;
         if marker.exists() {
