@@ -9,8 +9,10 @@ install_packages() {
     dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'ok installed' && continue
     missing+=("$package")
     # These packages would start a service that changes this machine's firewall, addresses or open ports.
+    [ -d /run/systemd/system ] || continue
     case $package in
-      firewalld | keepalived | nginx) if [ -d /run/systemd/system ]; then systemctl mask "$package.service"; fi ;;
+      docker-registry | firewalld | keepalived | nginx) systemctl mask "$package.service" ;;
+      bird2) systemctl mask bird.service ;;
     esac
   done
   if [ ${#missing[@]} = 0 ]; then return; fi
