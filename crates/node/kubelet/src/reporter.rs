@@ -128,7 +128,8 @@ impl Sender {
                     warn_failing!(warning, namespace, pod, %error, "failed to update pod status; retrying");
                     tokio::time::sleep(retry).await;
                     retry = RETRY.after(retry);
-                    if desired.has_changed().is_err() && snapshot.can_give_up(retry) {
+                    // A deletion may have been requested during the pause.
+                    if desired.has_changed().is_err() && desired.borrow().can_give_up(retry) {
                         return;
                     }
                 }
