@@ -178,7 +178,13 @@ fn table_cell(text: &str) -> String {
 #[test]
 fn reference_page_is_current() {
     let page = render(&crate::Arguments::command()).expect("write to a string");
-    expect_test::expect_file![concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference.md")].assert_eq(&page);
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference.md");
+    if std::env::var_os("UPDATE_EXPECT").is_some() {
+        std::fs::write(path, &page).expect(path);
+    }
+    // Not `expect_file!`: its diff of a page this long can take most of an hour.
+    let is_current = std::fs::read_to_string(path).expect(path) == page;
+    assert!(is_current, "run `UPDATE_EXPECT=1 cargo test -p coracle --bin coracle reference`");
 }
 
 #[test]
