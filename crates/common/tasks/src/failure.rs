@@ -30,7 +30,7 @@ pub(crate) fn returned(name: &str) -> ! {
     std::panic::resume_unwind(Box::new(format!("task \"{name}\" ended unexpectedly")))
 }
 
-/// Logs the panic of a request, and passes it on to whoever awaits the task.
+/// Logs the panic of a request, and passes it on to the caller that awaits the task.
 pub(crate) fn request_panicked(name: &str, panic: Box<dyn Any + Send>) -> ! {
     tracing::error!(task = name, panic = message(&*panic), "a task panicked; others are not affected");
     std::panic::resume_unwind(panic)
