@@ -258,9 +258,8 @@ impl EnvironmentFlags {
     pub fn entries(&self) -> Result<Vec<String>> {
         let mut lines = Vec::new();
         for path in &self.env_file {
-            let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-            let trimmed = text.trim_start_matches('\u{feff}').lines().map(str::trim_start);
-            lines.extend(trimmed.filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned));
+            let read = || env_lines(std::fs::read(path)?);
+            lines.extend(read().with_context(|| format!("read {}", path.display()))?);
         }
         let mut entries: Vec<String> = Vec::new();
         for entry in lines.iter().chain(&self.env) {
@@ -276,6 +275,13 @@ impl EnvironmentFlags {
         }
         Ok(entries)
     }
+}
+
+/// Returns the lines of an `--env-file` that are neither empty nor comments.
+fn env_lines(file: Vec<u8>) -> Result<Vec<String>> {
+    let text = coracle_api_meta::text::decode(file)?;
+    let trimmed = text.lines().map(str::trim_start);
+    Ok(trimmed.filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect())
 }
 
 impl SecurityFlags {
@@ -343,5 +349,15 @@ mod tests {
             let config = config(&format!("{flags} busybox"));
             assert_eq!((config.security.user_namespace, config.image.as_str()), (expected, "busybox"), "{flags}");
         }
+    }
+
+    #[test]
+    fn reads_an_env_file_as_windows_saves_it() -> Result<()> {
+        let text = "\u{feff}A=é\r\n\r\n# comment\r\n  B=2\r\n";
+        for file in [text.into(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+            assert_eq!(env_lines(file)?, ["A=é", "B=2"]);
+        }
+        assert!(env_lines(b"A=1\nB=\xe9".to_vec()).is_err_and(|error| error.to_string().contains("line 2")));
+        Ok(())
     }
 }

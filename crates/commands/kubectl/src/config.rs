@@ -256,7 +256,7 @@ fn set(paths: &[PathBuf], kind: &str, name: &str, mut fields: Value, embed: bool
 }
 
 fn embedded(path: &std::path::Path) -> Result<String> {
-    Ok(base64::engine::general_purpose::STANDARD.encode(super::generate::read(path)?))
+    Ok(base64::engine::general_purpose::STANDARD.encode(super::generate::read_pem(path)?))
 }
 
 fn delete(paths: &[PathBuf], mut merged: Kubeconfig, kind: &str, name: &str) -> Result<()> {

@@ -201,6 +201,12 @@ pub fn read(path: &Path) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Reads a PEM file that is to be embedded. UTF-16 becomes UTF-8, which is all that other programs read.
+pub fn read_pem(path: &Path) -> Result<Vec<u8>> {
+    let bytes = read(path)?;
+    Ok(coracle_api_meta::text::decode(bytes.clone()).map_or(bytes, String::into_bytes))
+}
+
 impl Data {
     fn entries(&self) -> Result<Vec<(String, Vec<u8>)>> {
         let mut entries = Vec::new();
@@ -246,7 +252,7 @@ impl Secret {
         let (name, kind, entries) = match self {
             Self::Generic { data, kind } => (&data.name, kind.as_str(), data.entries()?),
             Self::Tls { name, cert, key } => {
-                let (cert, key) = (read(cert)?, read(key)?);
+                let (cert, key) = (read_pem(cert)?, read_pem(key)?);
                 let has = |pem: &[u8], label: &str| String::from_utf8_lossy(pem).contains(label);
                 ensure!(
                     has(&cert, "BEGIN CERTIFICATE-"),

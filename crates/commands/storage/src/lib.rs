@@ -274,11 +274,16 @@ async fn import(source: &DataDir, location: &EtcdLocation, replace: bool) -> Res
     Ok(count)
 }
 
+/// Reads a file that a user may have written.
+fn read_text(path: &Path) -> Result<String> {
+    let read = || anyhow::Ok(coracle_api_meta::text::decode(std::fs::read(path)?)?);
+    read().with_context(|| format!("read {}", path.display()))
+}
+
 /// Returns the options for a command that is not the server, with the keys in `data_dir`.
 fn offline_options(data_dir: &DataDir, location: &EtcdLocation) -> Result<EtcdOptions> {
-    let read = |path: &Path| std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
-    let key = read(&data_dir.pki("encryption.key"))?;
-    let configuration = location.encryption_provider_config.as_deref().map(read).transpose()?;
+    let key = read_text(&data_dir.pki("encryption.key"))?;
+    let configuration = location.encryption_provider_config.as_deref().map(read_text).transpose()?;
     let encryption =
         Encryption::new(&ClusterKey::parse(&key).context("pki/encryption.key")?, configuration.as_deref())?;
     Ok(etcd_options(location, &key, Arc::new(encryption)))

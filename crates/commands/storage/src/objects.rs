@@ -30,9 +30,8 @@ pub struct Keys(Arc<dyn Encryptor>);
 impl Keys {
     /// `cluster_key` is the content of `pki/encryption.key`, and `config` the file of `--encryption-provider-config`.
     pub fn load(cluster_key: &str, config: Option<&Path>) -> Result<Self> {
-        let read = |path: &Path| std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
         let key = ClusterKey::parse(cluster_key).context("pki/encryption.key")?;
-        Ok(Self(Arc::new(Encryption::new(&key, config.map(read).transpose()?.as_deref())?)))
+        Ok(Self(Arc::new(Encryption::new(&key, config.map(crate::read_text).transpose()?.as_deref())?)))
     }
 
     /// Replaces the value of an object with its plaintext.

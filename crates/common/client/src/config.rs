@@ -73,9 +73,9 @@ impl ClientConfig {
     #[must_use]
     pub fn bearer_token(&self) -> Option<String> {
         if let Some(path) = &self.token_file
-            && let Ok(token) = std::fs::read_to_string(path)
+            && let Ok(Ok(token)) = std::fs::read(path).map(coracle_api_meta::text::decode)
         {
-            return Some(token.trim_start_matches('\u{feff}').trim().to_owned());
+            return Some(token.trim().to_owned());
         }
         self.token.clone()
     }

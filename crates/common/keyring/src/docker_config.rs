@@ -163,9 +163,11 @@ fn read_file(path: &Path) -> Result<DockerConfig> {
             Ok(DockerConfig::default())
         }
         Err(error) => Err(Error::Config(error.to_string())),
-        Ok(_) if content.trim_ascii().is_empty() => Ok(DockerConfig::default()),
-        Ok(_) if path.ends_with(".dockercfg") => DockerConfig::parse_legacy(&content),
-        Ok(_) => DockerConfig::parse(&content),
+        Ok(_) => match coracle_api_meta::text::decode(content).map_err(|error| Error::Config(error.to_string()))? {
+            text if text.trim().is_empty() => Ok(DockerConfig::default()),
+            text if path.ends_with(".dockercfg") => DockerConfig::parse_legacy(text.as_bytes()),
+            text => DockerConfig::parse(text.as_bytes()),
+        },
     }
 }
 
@@ -193,6 +195,18 @@ mod tests {
         assert_eq!(parse_entry(r#"{"identitytoken": "t"}"#).unwrap()[0].identity_token, "t");
         assert_eq!(parse_entry("{}").unwrap(), []);
         assert!(parse_entry(r#"{"auth": "bWU="}"#).unwrap_err().to_string().contains("base64(username:password)"));
+    }
+
+    #[test]
+    fn reads_a_file_as_windows_saves_it() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (text, entries) in [("\u{feff}{\"auths\": {\"r.test\": {\"auth\": \"YTpi\"}}}\r\n", 1), ("\u{feff}\r\n", 0)]
+        {
+            for content in [text.into(), text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()] {
+                std::fs::write(file.path(), content).unwrap();
+                assert_eq!(read_file(file.path()).unwrap().auths.len(), entries);
+            }
+        }
     }
 
     #[tokio::test]

@@ -37,7 +37,8 @@ struct Block {
 }
 
 fn blocks(pem: &[u8]) -> Vec<Block> {
-    let text = String::from_utf8_lossy(pem);
+    // The text between blocks may be in any encoding.
+    let text = coracle_api_meta::text::decode(pem.to_vec()).unwrap_or_else(|_| String::from_utf8_lossy(pem).into());
     let (mut found, mut label, mut base64, mut is_encrypted) = (Vec::new(), None, String::new(), false);
     // Concatenated files have a byte order mark each.
     for line in text.lines().map(|line| line.trim_start_matches('\u{feff}').trim()) {
@@ -87,5 +88,14 @@ mod tests {
             assert!(key(encrypted).is_err_and(|error| error.contains("is encrypted")));
         }
         assert!(key(block("CERTIFICATE", "Ag==")).is_err());
+    }
+
+    #[test]
+    fn reads_utf_16_and_skips_other_encodings() {
+        let text = format!("\u{feff}{}{}", block("CERTIFICATE", "AQ=="), block("PRIVATE KEY", "Ag=="));
+        let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+        for pem in [utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), [b"caf\xe9\n", text.as_bytes()].concat()] {
+            assert_eq!((certificate_blocks(&pem), private_key_block(&pem).ok()), (vec![vec![1]], Some(vec![2])));
+        }
     }
 }

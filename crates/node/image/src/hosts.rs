@@ -122,11 +122,12 @@ fn find_host_dir(roots: &[PathBuf], host: &str, use_default: bool) -> Option<Pat
 /// Returns the mirrors that a host directory names, followed by the server.
 fn load_host_dir(dir: &Path) -> Result<Vec<Endpoint>> {
     let path = dir.join("hosts.toml");
-    let text = match std::fs::read_to_string(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+    let bytes = match std::fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         result => result.context(|| format!("read {}", path.display()))?,
     };
-    let text = text.trim_start_matches('\u{feff}').to_owned();
+    let text =
+        coracle_api_meta::text::decode(bytes).map_err(|error| Error::Config(format!("{}: {error}", path.display())))?;
     if text.trim().is_empty() {
         return Ok(vec![Endpoint { tls: certificate_files(dir)?, ..Endpoint::unnamed() }]);
     }

@@ -40,7 +40,8 @@ fn read(path: &str) -> coracle_host::Result<Vec<u8>> {
     let mut text = Vec::new();
     let file = std::fs::File::open(path).context(operation)?;
     file.take(PROFILE_BYTES_MAX).read_to_end(&mut text).context(operation)?;
-    Ok(text)
+    // What is no text is left for the JSON parser to report.
+    Ok(coracle_api_meta::text::decode(text.clone()).map_or(text, String::into_bytes))
 }
 
 /// The result of a filter for a system call.

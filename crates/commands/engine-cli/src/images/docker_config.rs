@@ -46,10 +46,7 @@ impl DockerConfig {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             result => result.with_context(action)?,
         };
-        let is_empty = bytes.trim_ascii().is_empty();
-        let content: Value =
-            if is_empty { json!({}) } else { coracle_json::from_slice(&bytes).with_context(action)? };
-        ensure!(content.is_object(), "{}: not a JSON object", action());
+        let content = parse(bytes).with_context(action)?;
         Ok(Self { path, content })
     }
 
@@ -125,4 +122,27 @@ fn run_helper(program: &str, verb: &str, input: &str) -> Result<()> {
         bail!("{program} {verb}: {}: {}", output.status, String::from_utf8_lossy(&output.stdout).trim());
     }
     Ok(())
+}
+
+/// An empty file is an empty configuration.
+fn parse(bytes: Vec<u8>) -> Result<Value> {
+    let text = coracle_api_meta::text::decode(bytes)?;
+    let content: Value = if text.trim().is_empty() { json!({}) } else { coracle_json::from_str(&text)? };
+    ensure!(content.is_object(), "not a JSON object");
+    Ok(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_a_file_as_windows_saves_it() -> Result<()> {
+        for (text, expected) in [("\u{feff}{\"a\": 1}\r\n", json!({"a": 1})), ("\u{feff}\r\n", json!({}))] {
+            assert_eq!(parse(text.into())?, expected);
+            assert_eq!(parse(text.encode_utf16().flat_map(u16::to_le_bytes).collect())?, expected);
+        }
+        assert!(parse("[]".into()).is_err());
+        Ok(())
+    }
 }

@@ -102,7 +102,8 @@ fn read(path: &Path) -> Result<Value, String> {
         return Err(format!("it is larger than {FILE_BYTES_MAX} bytes"));
     }
     let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
-    coracle_json::from_slice(&bytes).map_err(|error| error.to_string())
+    let text = coracle_api_meta::text::decode(bytes).map_err(|error| error.to_string())?;
+    coracle_json::from_str(&text).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -130,5 +131,13 @@ mod tests {
         ] {
             assert!(NetworkList::parse(&config).is_err(), "{config}");
         }
+    }
+
+    #[test]
+    fn reads_a_file_in_utf_16() -> std::io::Result<()> {
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(file.path(), "\u{feff}{}\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>())?;
+        assert_eq!(read(file.path()), Ok(json!({})));
+        Ok(())
     }
 }
