@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced by the network benchmarks, whose first argument is the binary. Restarts the script in namespaces of its own, with
+# Sourced by most benchmarks, whose first argument is the binary. Restarts the script in namespaces of its own, with
 # the address 192.0.2.2, in a temporary directory. Its processes end with it. First installs `programs`, a list of
 # PROGRAM=PACKAGE.
 if [ $# -lt 1 ] || [ ! -x "$1" ]; then
@@ -14,6 +14,8 @@ if [ -z "${CORACLE_BENCH_ISOLATED:-}" ]; then
 fi
 
 shopt -s inherit_errexit
+# shellcheck source=scripts/bench/figures.sh
+. "$(dirname "$0")/figures.sh"
 coracle=$(realpath "$1")
 work=$(mktemp -d)
 cluster=
@@ -59,10 +61,4 @@ build_image() {
   cp "$(command -v busybox)" context/busybox
   printf 'FROM scratch\nCOPY busybox /\nCMD ["/busybox", "sleep", "3600"]\n' >context/Dockerfile
   "$coracle" build --data-dir data -t "$1" context >/dev/null 2>&1
-}
-
-# usage: report WHAT PEER CORACLE-FIGURE PEER-FIGURE
-report() {
-  awk -v what="$1" -v peer="$2" -v ours="$3" -v theirs="$4" \
-    'BEGIN { printf "%s: coracle %g, %s %g, ratio %.3f\n", what, ours, peer, theirs, ours / theirs }'
 }

@@ -11,6 +11,8 @@ if [ $$ != 1 ]; then
   exec unshare --net --mount --uts --pid --mount-proc --kill-child "$0" "$coracle"
 fi
 
+# shellcheck source=scripts/bench/figures.sh
+. "$(dirname "$0")/figures.sh"
 rounds=${ROUNDS:-3} policies=${POLICIES:-5000} connections=10000 up=
 work=$(mktemp -d)
 trap 'stop_cluster; rm -rf "$work"' EXIT
@@ -112,26 +114,26 @@ stream() {
   wait $!
 }
 
-# Rounds alternate between the two, and the best of each counts.
+# Rounds alternate between the two.
 compare_throughput() {
-  truncate -s 0 ours theirs
   case $1 in vxlan | host-gw | bgp | ipip) link_by_hand "$1" ;; esac
   for ((round = 0; round < rounds; round++)); do
-    stream "$client" "$server" "$server_ip" >>ours
-    if [ -e /run/netns/pod1 ]; then stream pod1 pod2 10.1.2.2 >>theirs; fi
+    figure "Pod to pod, \`$1\`" "$(stream "$client" "$server" "$server_ip")" Mbit/s
+    if [ -e /run/netns/pod1 ]; then figure "Pod to pod, \`$1\`" "$(stream pod1 pod2 10.1.2.2)" Mbit/s 'by hand'; fi
   done
   if [ -e /run/netns/pod1 ]; then unlink_by_hand; fi
-  awk -v "name=$1" -v "ours=$(sort -n ours | tail -n 1)" -v "theirs=$(sort -n theirs | tail -n 1)" \
-    'BEGIN { printf "%-8s %14d %14s %6s\n", name, ours, theirs ? theirs : "-", theirs ? sprintf("%.2f", ours / theirs) : "-" }'
 }
 
-# Prints the microseconds of a connection attempt to a closed port: the only part of a connection that policies see.
-attempt_time() {
+# Measures a connection attempt to a closed port: the only part of a connection that policies see.
+# usage: measure_attempts [PEER]
+measure_attempts() {
   for ((round = 0; round < 2 * rounds; round++)); do
     # shellcheck disable=SC2016
     inside "$client" bash -c 'start=${EPOCHREALTIME/./}; for ((i = 0; i < $1; i++)); do : </dev/tcp/$0/10000; done 2>/dev/null
       echo $((${EPOCHREALTIME/./} - start))' "$server_ip" $connections
-  done | sort -n | awk -v "n=$connections" 'NR == 1 { printf "%.1f", $1 / n }'
+  done | while read -r total; do
+    figure "A connection attempt with $policies policies" "$(awk "BEGIN { print $total / $connections }")" µs "$@"
+  done
 }
 
 is_refused() { { inside "$client" timeout 1 bash -c ": </dev/tcp/$server_ip/$1" 2>&1 || true; } | grep -q refused; }
@@ -139,8 +141,7 @@ is_dropped() { ! is_refused "$1"; }
 
 # Each policy selects the server, and allows the client on a port of its own.
 compare_policies() {
-  local without with
-  without=$(attempt_time)
+  measure_attempts 'no policies'
   for ((n = 0; n < policies; n++)); do
     echo '---
 {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "port-'$n'"}, "spec": {
@@ -150,22 +151,18 @@ compare_policies() {
   kubectl apply -f policies.yaml >/dev/null
   soon is_dropped 9999
   soon is_refused $((10000 + 2 * (policies - 1)))
-  with=$(attempt_time)
-  awk -v "a=$without" -v "b=$with" -v "n=$policies" -v "name=$1" \
-    'BEGIN { printf "\nA connection attempt over %s: %s us without policies, %s us with %d: ratio %.2f\n", name, a, b, n, b / a }' >cost
+  measure_attempts
 }
 
 mkdir context
 cp "$(command -v busybox)" context/busybox
 printf 'FROM scratch\nCOPY busybox /\nCMD ["/busybox", "sleep", "3600"]\n' >context/Dockerfile
-printf '%-8s %14s %14s %6s\n' BACKEND 'CORACLE Mbit/s' 'BY HAND Mbit/s' RATIO
 for backend in ${BACKENDS:-vxlan host-gw bgp ipip mesh udp}; do
   if start_cluster "$backend"; then
     compare_throughput "$backend"
-    if [ ! -e cost ]; then compare_policies "$backend"; fi
+    if [ ! -e policies.yaml ]; then compare_policies; fi
   else
-    printf '%-8s skipped: %s\n' "$backend" "$(tail -n 1 up.log)"
+    echo "$backend is skipped: $(tail -n 1 up.log)" >&2
   fi
   stop_cluster
 done
-cat cost

@@ -1,0 +1,34 @@
+# shellcheck shell=bash
+# Sourced by the benchmarks. They print samples, of which `cargo xtask bench` makes medians, ranges and ratios.
+
+# Prints one sample of Coracle, or of the peer that is named. In a unit that ends in "/s", more is better.
+# usage: figure NAME VALUE UNIT [PEER]
+figure() {
+  if [ -z "$2" ]; then
+    echo "no value for \"$1\"" >&2
+    return 1
+  fi
+  printf '%s\t%s\t%s%s\n' "$1" "$2" "$3" "${4:+$'\t'$4}"
+}
+
+# Prints the milliseconds since an earlier value of $EPOCHREALTIME.
+milliseconds_since() { awk "BEGIN { print 1000 * ($EPOCHREALTIME - $1) }"; }
+
+# Prints the milliseconds that a command takes, and its output only if it fails.
+took() {
+  local begin=$EPOCHREALTIME
+  "$@" >output 2>&1 || { cat output >&2 && return 1; }
+  milliseconds_since "$begin"
+}
+
+# Prints the user and system time of processes, in hundredths of a second. usage: cpu_ticks PID...
+cpu_ticks() {
+  for pid; do sed 's/.*) //' "/proc/$pid/stat"; done | awk '{ sum += $12 + $13 } END { print sum }'
+}
+
+# Makes programs start as after a reboot. A file that was just written is cached in large pages, which count whole once
+# a byte of them is used.
+evict() {
+  sync "$@"
+  for file in "$@"; do dd if="$file" iflag=nocache count=0 status=none; done
+}
