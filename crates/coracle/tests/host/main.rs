@@ -35,6 +35,7 @@ mod nodes;
 mod pods;
 mod policy;
 mod scheduler;
+mod soak;
 mod startup_errors;
 mod storage;
 mod systemd;

@@ -1,5 +1,6 @@
 //! A machine that runs Coracle.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -7,24 +8,29 @@ use coracle_testkit::{ImageSpec, Lab, Machine, Process, busybox_files, wait_for_
 
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 pub const IMAGE: &str = "images.test/busybox:1.0";
-const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
+pub const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
 const LOG_LINES: usize = 12;
 
 pub struct Host {
     /// Declared first, so that it is dropped before its machine.
     process: Option<Process>,
     pub machine: Machine,
+    binary: PathBuf,
 }
 
 impl Host {
     pub fn new(lab: &Lab, name: &str) -> Result<Self> {
+        Self::with_binary(lab, name, Path::new(CORACLE))
+    }
+
+    pub fn with_binary(lab: &Lab, name: &str, binary: &Path) -> Result<Self> {
         let machine = lab.machine(name)?;
         // With this command, the image also serves as containerd's `pause` image.
         let image = ImageSpec { cmd: vec!["sleep".to_owned(), "3600".to_owned()], ..busybox_files()? };
         write_layout(&machine.dir().join("image"), "1.0", &image)?;
         std::fs::create_dir(machine.dir().join("bin"))?;
-        std::os::unix::fs::symlink(CORACLE, machine.dir().join("bin/coracle"))?;
-        Ok(Self { process: None, machine })
+        std::os::unix::fs::symlink(binary, machine.dir().join("bin/coracle"))?;
+        Ok(Self { process: None, machine, binary: binary.to_owned() })
     }
 
     /// Starts `coracle` with the arguments, and returns its output once that contains `marker`.
@@ -33,7 +39,7 @@ impl Host {
     }
 
     pub fn spawn(&mut self, arguments: &str) -> Result<&mut Process> {
-        let mut command = self.machine.command(CORACLE);
+        let mut command = self.machine.command(&self.binary);
         command.args(arguments.split_whitespace()).args(["--data-dir=data", "--resolv-conf="]);
         Ok(self.process.insert(self.machine.spawn("coracle", &mut command)?))
     }
