@@ -25,7 +25,7 @@ use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcomm
 
 use crate::commands::{
     about, backup, certs, components, demo, detached, doctor, etcd, history, init, join, join_control_plane, net, node,
-    recover, reset, service, status, token, up,
+    recover, reset, rootless, service, status, token, up,
 };
 use crate::config::Kind;
 
@@ -124,6 +124,9 @@ fn main() -> ExitCode {
     }
     if arguments.get(1).is_some_and(|command| command == coracle_backup::THAW_COMMAND) {
         return coracle_backup::thaw_main(arguments.get(2));
+    }
+    if let Some(code) = coracle_rootless::run_internal_command(&arguments) {
+        return code;
     }
     if let Some(code) = coracle_engine_cli::main(&arguments) {
         return code;
@@ -249,6 +252,8 @@ fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode {
 const WORKER_THREADS_MAX: usize = 32;
 
 fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
+    rootless::enter(&arguments.command, matches)?;
+    let leaves_nothing = matches!(arguments.command, Command::Reset(_) | Command::Doctor(_));
     let threads = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).clamp(2, WORKER_THREADS_MAX);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     let result = runtime.block_on(async {
@@ -284,5 +289,8 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         }
     });
     coracle_tasks::stop_supervising();
+    if leaves_nothing {
+        coracle_rootless::leave();
+    }
     result
 }

@@ -48,6 +48,13 @@ impl Compose {
         Err(command.exec()).with_context(|| format!("run {}", program.display()))
     }
 
+    /// Returns whether no data directory is chosen, and root's service admits this user.
+    pub(crate) fn may_use_service(&self) -> bool {
+        let ClusterLocation { data_dir, kubeconfig, context } = &self.location;
+        let is_default = data_dir.is_none() && kubeconfig.is_none() && context.is_none();
+        is_default && rustix::fs::access(DEFAULT_SOCKET, rustix::fs::Access::WRITE_OK).is_ok()
+    }
+
     /// Root gets a service of its own, for as long as Compose runs. Other users need one that admits them.
     fn docker_host(&self) -> Result<String> {
         if !rustix::process::geteuid().is_root() {

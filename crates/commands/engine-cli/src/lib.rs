@@ -166,7 +166,14 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
     }
     let is_network_verb = arguments.get(2).is_some_and(|verb| NetworkCommand::has_subcommand(verb));
     arguments.get(1).filter(|name| Command::has_subcommand(name) || (*name == "network" && is_network_verb))?;
-    Some(match parse(arguments.to_vec()) {
+    let parsed = parse(arguments.to_vec());
+    if let Ok((selected, location)) = &parsed
+        && let Err(error) = enter_namespaces(selected, location)
+    {
+        report(&error);
+        return Some(ExitCode::from(ENGINE_ERROR_CODE));
+    }
+    Some(match parsed.map(|(selected, _)| selected) {
         Ok(Selected::Own(command)) => run(*command),
         Ok(Selected::Network(command)) => command.run().inspect_err(report).unwrap_or(ExitCode::FAILURE),
         Err(error) => {
@@ -179,7 +186,28 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
     })
 }
 
-fn parse(mut arguments: Vec<String>) -> Result<Selected, clap::Error> {
+/// Makes an ordinary user root in that user's namespaces.
+fn enter_namespaces(selected: &Selected, location: &ClusterLocation) -> Result<()> {
+    let command = if let Selected::Own(command) = selected { Some(&**command) } else { None };
+    let uses_service = matches!(command, Some(Command::Compose(compose)) if compose.may_use_service());
+    if rustix::process::geteuid().is_root() || uses_service {
+        return Ok(());
+    }
+    location.enter_namespaces(coracle_rootless::Reach::Containers)?;
+    if matches!(command, Some(Command::Run(_) | Command::Create(_))) {
+        warn_of_lacks();
+    }
+    Ok(())
+}
+
+/// Tells an ordinary user what new containers will lack. A limit that is not enforced is reported where it is set.
+pub fn warn_of_lacks() {
+    for lack in coracle_rootless::lacks().iter().filter(|lack| lack.topic != coracle_rootless::Topic::Cgroups) {
+        writeln!(std::io::stderr(), "coracle: warning: {}", lack.message).ok();
+    }
+}
+
+fn parse(mut arguments: Vec<String>) -> Result<(Selected, ClusterLocation), clap::Error> {
     if let [_, group, verb, ..] = arguments.as_mut_slice()
         && group == "container"
     {
@@ -194,18 +222,16 @@ fn parse(mut arguments: Vec<String>) -> Result<Selected, clap::Error> {
     }
     let try_parse = |arguments: &[String]| {
         let matches = Arguments::command().try_get_matches_from(arguments);
-        Arguments::from_arg_matches(
-            &matches.or_else(|error| retry_with_boolean_values(Arguments::command(), arguments, error))?,
-        )
+        let matches = matches.or_else(|error| retry_with_boolean_values(Arguments::command(), arguments, error))?;
+        Arguments::from_arg_matches(&matches).map(|parsed| (parsed.command, ClusterLocation::of_command(&matches)))
     };
-    let parsed = try_parse(&arguments).or_else(|error| {
+    try_parse(&arguments).or_else(|error| {
         // A bare `--userns` is told from `--userns MODE` only by what follows it.
         let lacks_mode = error.kind() == ErrorKind::InvalidValue && error.to_string().contains("--userns");
         let flag = arguments.iter_mut().find(|argument| *argument == "--userns").filter(|_| lacks_mode).ok_or(error)?;
         flag.push_str("=auto");
         try_parse(&arguments)
-    });
-    Ok(parsed?.command)
+    })
 }
 
 /// Runs one command and prints its error.
@@ -302,7 +328,7 @@ mod tests {
     use super::*;
 
     pub(crate) fn parse_line(line: &str) -> Result<Command, clap::Error> {
-        let Selected::Own(command) = parse(line.split(' ').map(str::to_owned).collect())? else { panic!("{line}") };
+        let Selected::Own(command) = parse(line.split(' ').map(str::to_owned).collect())?.0 else { panic!("{line}") };
         Ok(*command)
     }
 

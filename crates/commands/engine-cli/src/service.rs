@@ -39,7 +39,10 @@ impl Service {
                 ensure!(!is_configured, "systemd has passed a socket: set its path and group in the socket's unit");
                 socket
             }
-            None => Socket::bind(self.socket.as_deref().unwrap_or(DEFAULT_SOCKET.as_ref()), self.group.as_deref())?,
+            None => {
+                let path = coracle_rootless::shared_socket(self.socket.as_deref().unwrap_or(DEFAULT_SOCKET.as_ref()));
+                Socket::bind(&path, self.group.as_deref())?
+            }
         };
         eprintln!("Serving the Docker API. Use it with: export DOCKER_HOST={}", socket.docker_host());
         coracle_engine_api::serve(socket, data_dir.root(), idle_time)?;

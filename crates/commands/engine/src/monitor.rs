@@ -105,6 +105,9 @@ fn detach() -> coracle_host::Result<Option<OwnedFd>> {
     if process::clone_process(&[])? != Cloned::Child {
         return Ok(None);
     }
+    if let Some(netns) = coracle_rootless::netns() {
+        coracle_host::netns::enter(coracle_host::netns::open(netns)?)?;
+    }
     process::set_name("coracle-monitor");
     process::set_umask(0o022);
     process::raise_open_files();

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use clap::Args;
+use clap::{ArgMatches, Args};
 use coracle_bootstrap::{DataDir, data_dir_of};
 use coracle_client::Kubeconfig;
+use coracle_rootless::Reach;
 
 /// The data directory of a cluster, given directly or found through the context that `coracle up` wrote.
 #[derive(Debug, Clone, Default, Args)]
@@ -22,7 +23,33 @@ pub struct ClusterLocation {
     pub context: Option<String>,
 }
 
+/// Returns the default data directory. That of an ordinary user stays the same where the user is root in a namespace.
+#[must_use]
+pub fn default_data_dir(is_root: bool) -> PathBuf {
+    DataDir::default_path(is_root && !coracle_rootless::is_inside())
+}
+
 impl ClusterLocation {
+    /// Returns the location that the innermost subcommand of a command line has.
+    #[must_use]
+    pub fn of_command(mut matches: &ArgMatches) -> Self {
+        while let Some((_, inner)) = matches.subcommand() {
+            matches = inner;
+        }
+        let path = |id| matches.try_get_one::<PathBuf>(id).ok().flatten().cloned();
+        let context = matches.try_get_one::<String>("context").ok().flatten().cloned();
+        Self { data_dir: path("data_dir"), kubeconfig: path("kubeconfig"), context }
+    }
+
+    /// Makes an ordinary user's process root in that user's namespaces, unless the data directory is somebody else's: the
+    /// command then says that it needs root. No thread may have been started before.
+    pub fn enter_namespaces(&self, reach: Reach) -> Result<()> {
+        match self.data_dir(false) {
+            Ok(data_dir) if coracle_rootless::may_own(data_dir.root()) => coracle_rootless::enter(reach),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the data directory. A missing kubeconfig or context is an error only if it was specified explicitly.
     pub fn data_dir(&self, is_root: bool) -> Result<DataDir> {
         if let Some(data_dir) = &self.data_dir {
@@ -44,7 +71,7 @@ impl ClusterLocation {
                     "{location} does not exist or does not refer to a cluster on this host: specify the directory with --data-dir"
                 )
             }
-            None => Ok(DataDir::new(&std::path::absolute(DataDir::default_path(is_root))?)),
+            None => Ok(DataDir::new(&std::path::absolute(default_data_dir(is_root))?)),
         }
     }
 }

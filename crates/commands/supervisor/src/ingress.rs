@@ -4,6 +4,7 @@ pub(crate) mod proxy;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -11,10 +12,12 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::Addon;
 use coracle_client::{Client, Informer};
+use coracle_http_proxy::Model;
 use coracle_ingress::{agent, control_plane};
 use coracle_instance::Scope;
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::nodes::{AGENT_ANNOTATION, DNS_MONITOR_PORT, DNS_PORT, is_ready};
+use coracle_rootless::{Forward, Protocol, Publisher};
 use tokio::sync::watch;
 
 use crate::agent::clients::Identity;
@@ -39,10 +42,38 @@ pub(crate) fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
     let agent_config = agent::Config { node_name, unreachable_nodes: host.network.unreachable_nodes() };
     let client = clients.client(Identity::Agent, "coracle-ingress");
     scope.spawn("Ingress routes", agent::run(agent_config, client, model_sender, unbound_receiver));
+    // Local nodes have network namespaces of their own.
+    if coracle_rootless::is_inside() && coracle_instance::names::cluster_of(&config.data_dir).is_none() {
+        scope.spawn(
+            "Ingress ports",
+            forward_from_localhost(Publisher::new(&names.host.run_dir, "ingress"), models.clone()),
+        );
+    }
     let (server, network, tasks) = (proxy::server(&names.host), host.network.clone(), scope.tasks.clone());
     let supervisor = proxy::Supervisor { config: proxy_config(context)?, server, models, unbound, network, tasks };
     scope.spawn("Ingress proxy", supervisor.run());
     Ok(())
+}
+
+/// Makes the proxy of an ordinary user's cluster reachable from the host.
+async fn forward_from_localhost(mut publisher: Publisher, mut models: watch::Receiver<Option<Arc<Model>>>) {
+    let forward = |port: &u16| {
+        let forward = Forward::from_localhost(Protocol::Tcp, (Ipv4Addr::LOCALHOST, *port).into());
+        (forward, format!("Port {port} of the Ingress proxy"))
+    };
+    loop {
+        let forwards = models.borrow_and_update().as_ref().map(|model| model.listeners.keys().map(forward).collect());
+        let keep = async {
+            match forwards {
+                Some(forwards) => publisher.keep(forwards).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = keep => {}
+            Ok(()) = models.changed() => {}
+        }
+    }
 }
 
 fn proxy_config(context: &AgentContext<'_>) -> Result<coracle_http_proxy::Config> {

@@ -12,6 +12,8 @@ use coracle_bootstrap::DataDir;
 use coracle_doctor::{Check, Finding, Port, PortUse, Protocol, Request, Severity};
 use coracle_supervisor::ProxyAddresses;
 
+use crate::commands::rootless;
+
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 6443);
 const KUBELET_PORT: u16 = 10250;
 const DNS_PORT: u16 = 53;
@@ -34,21 +36,42 @@ pub struct Options {
     security: bool,
 }
 
+impl Options {
+    /// Returns whether the host is checked for running pods.
+    pub fn checks_node(&self) -> bool {
+        !self.no_node && !self.security
+    }
+
+    /// Returns the data directory, with an absolute path.
+    pub fn data_dir(&self) -> Result<DataDir> {
+        let default = || coracle_location::default_data_dir(coracle_supervisor::is_root());
+        Ok(DataDir::new(&crate::commands::up::absolute(&self.data_dir.clone().unwrap_or_else(default))?))
+    }
+}
+
 /// Prints all findings; fails if one of them is an error.
 pub async fn run(options: Options) -> Result<ExitCode> {
     if options.security {
         let location = coracle_location::ClusterLocation { data_dir: options.data_dir, ..Default::default() };
         return security::run(&location.data_dir(coracle_supervisor::is_root())?).await;
     }
-    let default = || DataDir::default_path(coracle_supervisor::is_root());
-    let data_dir = DataDir::new(&crate::commands::up::absolute(&options.data_dir.clone().unwrap_or_else(default))?);
+    let data_dir = options.data_dir()?;
+    let ports = ports(&options, &data_dir);
     let mut findings = coracle_doctor::examine(&Request {
         data_dir: data_dir.root(),
         node: !options.no_node,
-        ports: &ports(&options, &data_dir),
+        ports: &ports,
         running_pid: data_dir.lock_holder(),
         thorough: true,
     });
+    rootless::amend(&mut findings);
+    // The first port is the API's, which an ordinary user needs outside the namespaces too.
+    if let Some(api) = ports.first().filter(|_| data_dir.lock_holder().is_none())
+        && let Err(error) = rootless::forward_api(api.address)
+    {
+        findings.retain(|finding| finding.check != Check::Ports || finding.severity != Severity::Ok);
+        findings.push(Check::Ports.finding(api.usage.severity, format!("{error:#}: {}", api.usage.remedy)));
+    }
     if !options.no_node && coracle_supervisor::is_root() {
         findings.extend(check_firewall().await);
     }
@@ -68,6 +91,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
 pub fn preflight(data_dir: &Path, ignored: &[Check]) -> Result<()> {
     let request = Request { data_dir, node: true, ports: &[], running_pid: None, thorough: false };
     let mut problems = coracle_doctor::examine(&request);
+    rootless::amend(&mut problems);
     problems.retain(|finding| finding.severity >= Severity::Warning);
     let mut failed = Vec::new();
     for problem in problems {

@@ -20,6 +20,7 @@ pub mod node;
 pub mod recover;
 pub mod reset;
 pub mod restore;
+pub mod rootless;
 pub mod service;
 pub mod status;
 pub mod token;

@@ -14,7 +14,7 @@ pub struct Options {
     location: coracle_location::ClusterLocation,
     /// Removes every stopped cluster on this host, including those whose data directory was deleted.
     #[arg(long, conflicts_with_all = ["data_dir", "kubeconfig", "context"])]
-    all: bool,
+    pub all: bool,
     /// Stops the pods and frees the cluster's networks, ports and paths for a copy of it. Keeps the data directory.
     #[arg(long, conflicts_with = "all")]
     keep_data: bool,

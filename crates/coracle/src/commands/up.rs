@@ -13,6 +13,7 @@ use coracle_supervisor::{ApiOptions, Cluster, Components, Config, Defaults, Secu
 
 use crate::commands::components::scheduler_config;
 use crate::commands::init::InitFlags;
+use crate::commands::rootless;
 use crate::flags::ip_families::{self, IpFamily, primary};
 use crate::signals::Signals;
 
@@ -117,9 +118,14 @@ pub struct ApiServerFlags {
 }
 
 impl Options {
+    /// Returns whether the cluster is to run pods.
+    pub fn has_node(&self) -> bool {
+        !self.no_node
+    }
+
     /// Returns the data directory, with an absolute path.
     pub fn data_dir(&self) -> Result<DataDir> {
-        let default = || DataDir::default_path(coracle_supervisor::is_root());
+        let default = || coracle_location::default_data_dir(coracle_supervisor::is_root());
         Ok(DataDir::new(&absolute(&self.data_dir.clone().unwrap_or_else(default))?))
     }
 
@@ -282,7 +288,7 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
     crate::config::record(&data_dir);
     let mut code = ExitCode::SUCCESS;
     let interrupted = async { code = signals.received().await };
-    let started = match start(&options, init, &data_dir, interrupted).await {
+    let (started, _api_forward) = match start(&options, init, &data_dir, interrupted).await {
         Ok(Some(started)) => started,
         failed => {
             if let Err(error) = lock.undo_first_start() {
@@ -302,6 +308,7 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
         kubeconfig_path.display()
     );
     say!();
+    rootless::print_addresses(!options.disable.has_ingress());
     if !options.kubeconfigs.is_found_by_kubectl(&kubeconfig_path) {
         say!("  export KUBECONFIG={}", shell_word(&kubeconfig_path.to_string_lossy()));
     }
@@ -332,6 +339,10 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
             ExitCode::FAILURE
         }
         () = crate::flags::docker_socket::serve(docker_socket, &data_dir) => ExitCode::FAILURE,
+        error = rootless::forward_services(&started, &data_dir) => {
+            eprintln!("coracle: {error:#}");
+            ExitCode::FAILURE
+        }
         _ = signals.received() => ExitCode::SUCCESS,
         reason = started.failed() => {
             eprintln!("coracle: {reason}");
@@ -349,16 +360,18 @@ fn shell_word(text: &str) -> String {
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
-/// Starts the cluster. Returns `None` if it was interrupted.
+/// Starts the cluster, and for an ordinary user the forward of its API. Returns `None` if it was interrupted.
 async fn start(
     options: &Options,
     init: Option<&InitFlags>,
     data_dir: &DataDir,
     interrupted: impl Future<Output = ()>,
-) -> Result<Option<Cluster>> {
+) -> Result<Option<(Cluster, Option<coracle_rootless::Held>)>> {
     // Held until the cluster has taken its port and networks.
     let defaults = find_defaults(options, init, data_dir).await?;
     let mut settings = resolve_settings(options, init, data_dir, &defaults).await?;
+    let listen = address(&settings.listen)?;
+    let forward = rootless::forward_api(listen)?;
     coracle_bootstrap::save_settings(data_dir, &settings)?;
     let local_nodes = options.local_nodes.options();
     if !options.no_node {
@@ -368,7 +381,7 @@ async fn start(
     let agent = options.agent.options(data_dir, Some(&settings.pod_cidr))?;
     let load_balancer = options.load_balancer(&agent)?;
     let mut config = Config {
-        listen: address(&settings.listen)?,
+        listen: forward.as_ref().map_or(listen, |held| held.address),
         data_dir: data_dir.clone(),
         agent,
         settings,
@@ -394,7 +407,7 @@ async fn start(
     if let Some(init) = init {
         init.configure_storage(&mut config.api.storage);
     }
-    Cluster::start(config, interrupted).await
+    Ok(Cluster::start(config, interrupted).await?.map(|cluster| (cluster, forward)))
 }
 
 async fn find_defaults(options: &Options, init: Option<&InitFlags>, data_dir: &DataDir) -> Result<Defaults> {
@@ -403,6 +416,9 @@ async fn find_defaults(options: &Options, init: Option<&InitFlags>, data_dir: &D
         true => Defaults::find(data_dir, !options.no_node).await?,
         false => Defaults::default(),
     };
+    if !data_dir.store().exists() && options.listen.is_none() {
+        defaults.listen = rootless::free_api_address(defaults.listen);
+    }
     if options.ip_families.first() == Some(&IpFamily::Ipv6) {
         [defaults.pod_cidr, defaults.service_cidr] = Defaults::cidrs(data_dir, !options.no_node, false).await?;
     }

@@ -21,7 +21,7 @@ impl DockerSocketFlags {
     pub fn bind(&self) -> Result<Option<Socket>> {
         let Some(path) = &self.docker_socket else { return Ok(None) };
         let path = coracle_engine_cli::socket_path(&path.to_string_lossy())?;
-        Ok(Some(Socket::bind(&path, self.docker_socket_group.as_deref())?))
+        Ok(Some(Socket::bind(&coracle_rootless::shared_socket(&path), self.docker_socket_group.as_deref())?))
     }
 }
 

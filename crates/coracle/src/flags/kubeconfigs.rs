@@ -70,6 +70,8 @@ impl Options {
 
     /// Returns the user other than root for whom the kubeconfig is written.
     fn user(&self) -> Result<Option<User>> {
+        let is_refused = self.kubeconfig_user.is_some() && coracle_rootless::is_inside();
+        anyhow::ensure!(!is_refused, "--kubeconfig-user needs root");
         let user = match &self.kubeconfig_user {
             Some(key) => match User::find(key) {
                 // The service must start even if the user was deleted or the directory server is down.
@@ -79,7 +81,9 @@ impl Options {
                 }
                 user => Some(user.with_context(|| format!("--kubeconfig-user {key:?}: no such user"))?),
             },
-            None if coracle_supervisor::is_root() => std::env::var("SUDO_UID").ok().and_then(|uid| User::find(&uid)),
+            None if coracle_supervisor::is_root() && !coracle_rootless::is_inside() => {
+                std::env::var("SUDO_UID").ok().and_then(|uid| User::find(&uid))
+            }
             None => None,
         };
         Ok(user.filter(|user| user.owner.uid != 0 && user.home.is_absolute()))

@@ -92,6 +92,18 @@ pub enum BuilderCommand {
     Prune(remove::PruneCacheOptions),
 }
 
+impl Command {
+    /// Returns whether this is `build`, the only one that runs containers.
+    #[must_use]
+    pub fn is_build(&self) -> bool {
+        use image::Command::Direct;
+        matches!(
+            self,
+            Self::Shared(SharedCommand::Build(_)) | Self::Image(Direct(ImageCommand::Shared(SharedCommand::Build(_))))
+        )
+    }
+}
+
 /// Runs one command.
 pub async fn run(command: Command) -> Result<ExitCode> {
     match command {

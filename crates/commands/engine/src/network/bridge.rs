@@ -22,9 +22,9 @@ pub(super) fn create(
     names: &HostNames,
     network: &mut Network,
     others: &[Network],
-    save: impl FnOnce(&Network) -> Result<()>,
+    save: impl FnOnce(&Network) -> Result<()> + Send,
 ) -> Result<()> {
-    with_kernel(async |host| {
+    with_host_kernel(async |host| {
         subnets::complete(network, others, &host.routes().await?)?;
         let pool = Pool::of(names, network);
         let _lock = pool.lock()?;
@@ -51,7 +51,7 @@ pub(super) fn remove(names: &HostNames, network: &Network, forget: impl FnOnce()
         let name = &network.config.name;
         return Err(Error::Forbidden(format!("network {name} has active endpoints: {}", users.join(", "))));
     }
-    with_kernel(async |host| {
+    with_host_kernel(async |host| {
         pool.release_abandoned(&host).await?;
         delete(&host, &pool).await
     })?;
@@ -109,7 +109,9 @@ pub(super) async fn ensure_default(names: &HostNames, host: &Arc<Kernel>, networ
 
 /// Returns the subnet that the default bridge has or would get, if there is one.
 pub(super) fn default_subnets(names: &HostNames, networks: &[Network]) -> Result<Vec<Subnet>> {
-    with_kernel(async |host| Ok(Vec::from_iter(subnets::choose_default(names, networks, &host.routes().await?).ok())))
+    with_host_kernel(async |host| {
+        Ok(Vec::from_iter(subnets::choose_default(names, networks, &host.routes().await?).ok()))
+    })
 }
 
 pub(super) async fn mtu(host: &Kernel, network: &Network) -> Result<u32> {
@@ -142,7 +144,7 @@ fn network_config(pool: &Pool) -> coracle_network::Config {
 
 /// Removes the links and rules of containers whose monitor was killed.
 pub(crate) fn release_abandoned(names: &HostNames) -> Result<()> {
-    with_kernel(async |host| {
+    with_host_kernel(async |host| {
         for pool in Pool::user_defined(names)?.into_iter().chain([Pool::of_default(names)]) {
             match pool.release_abandoned(&host).await {
                 // The network was removed meanwhile.
@@ -178,4 +180,12 @@ pub(super) fn with_kernel<T>(work: impl AsyncFnOnce(Arc<Kernel>) -> Result<T>) -
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context(|| "start an async runtime".to_owned())?;
     runtime.block_on(async { work(Arc::new(Kernel::new()?)).await })
+}
+
+/// Like [`with_kernel`], for commands. Those of an ordinary user are outside the network namespace that has the bridges.
+fn with_host_kernel<T: Send>(work: impl AsyncFnOnce(Arc<Kernel>) -> Result<T> + Send) -> Result<T> {
+    match coracle_rootless::netns() {
+        Some(netns) => coracle_host::netns::run_in(netns, || with_kernel(work))?,
+        None => with_kernel(work),
+    }
 }

@@ -18,6 +18,9 @@ const PRIORITY_SOURCE_NAT: i32 = 100;
 /// Binds the host ports, so that no other program can take them. Returns the bindings with the ports that the kernel chose.
 pub(super) fn reserve(ports: &[PortBinding]) -> Result<(Vec<PortBinding>, Vec<OwnedFd>)> {
     let reserve_exactly = |port: &PortBinding| -> Result<(PortBinding, OwnedFd)> {
+        if coracle_rootless::is_inside() {
+            return reserve_outside(port);
+        }
         let address = SocketAddrV4::new(port.host_ip, port.host_port);
         let bound = match port.protocol {
             Protocol::Tcp => TcpListener::bind(address).and_then(|socket| Ok((socket.local_addr()?, socket.into()))),
@@ -39,6 +42,18 @@ pub(super) fn reserve(ports: &[PortBinding]) -> Result<(Vec<PortBinding>, Vec<Ow
         earlier.map_or_else(|| at(port.host_port.max(port.host_port_last)), Ok)
     };
     ports.iter().map(reserve_one).collect()
+}
+
+/// Without root, the rules are in a network namespace of the user, to which the port of the host is relayed.
+fn reserve_outside(port: &PortBinding) -> Result<(PortBinding, OwnedFd)> {
+    use coracle_rootless::{Forward, NODE_IP, Protocol as Relayed};
+    let protocol = if port.protocol == Protocol::Tcp { Relayed::Tcp } else { Relayed::Udp };
+    let target = if port.host_ip.is_unspecified() { NODE_IP } else { port.host_ip };
+    let forward = Forward { protocol, listen: (port.host_ip, port.host_port).into(), target: (target, 0).into() };
+    let held = coracle_rootless::hold(forward);
+    let held =
+        held.map_err(|error| Error::Conflict(format!("failed to bind {} host port {error:#}", port.protocol)))?;
+    Ok((PortBinding { host_port: held.address.port(), host_port_last: 0, ..*port }, held.connection))
 }
 
 /// Binds the ports without a host address for IPv6 too, and returns those that were free. The sockets do not listen, so a

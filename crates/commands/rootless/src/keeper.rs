@@ -1,0 +1,137 @@
+//! The start of the keeper: it creates the namespaces, or takes over those of a keeper that was killed.
+//!
+//! It is in all of them but the network namespace, so it can open sockets on both sides.
+
+mod mounts;
+mod processes;
+mod relay;
+mod server;
+mod uplink;
+
+use std::os::unix::fs::{OpenOptionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result};
+use coracle_host::process::{self, Cloned, Namespace};
+use coracle_host::{netns, unix};
+use serde::{Deserialize, Serialize};
+
+use crate::cgroup::Delegated;
+use crate::state::{NETNS, RUN_DIR, STATE_LINK, StateDir};
+use crate::{Lack, ids, read};
+
+/// The hidden subcommand of the keeper.
+pub(crate) const COMMAND: &str = "rootless-keeper";
+/// Its argument if systemd has started it in a scope.
+pub(crate) const IN_SCOPE: &str = "scope";
+/// Holds the state directory, which `systemd-run` could alter if it were an argument.
+pub(crate) const STATE_VARIABLE: &str = "CORACLE_STATE_DIR";
+/// A symlink to the token of the [`Record`].
+const TOKEN_LINK: &str = "/run/coracle-rootless/token";
+
+/// Describes the namespaces.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    /// A secret that tells their processes from all others. Namespace IDs alone are reused.
+    token: PathBuf,
+    /// The ID of the mount namespace.
+    mounts: PathBuf,
+    cgroup: Option<Delegated>,
+    single_id: Option<Lack>,
+}
+
+/// Runs the internal subcommand that `arguments` (starting with the program name) select. Returns `None` for any other command
+/// line. Must be called before any thread is started.
+#[must_use]
+pub fn run_internal_command(arguments: &[String]) -> Option<ExitCode> {
+    let result = match arguments {
+        [_, command, mode] if command == COMMAND => run(mode == IN_SCOPE),
+        [_, command, program] if command == uplink::COMMAND => Err(uplink::exec_pasta(program)),
+        _ => return None,
+    };
+    Some(result.inspect_err(|error| eprintln!("{error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
+}
+
+fn run(is_in_scope: bool) -> Result<()> {
+    let state = StateDir(std::env::var_os(STATE_VARIABLE).context("this command is internal")?.into());
+    process::close_inherited()?;
+    process::new_session()?;
+    process::change_dir(Path::new("/"))?;
+    process::set_umask(0o022);
+    process::raise_open_files();
+    // Both ways fork, so that the keeper is no child of the command.
+    let record = match adopt(&state)? {
+        Some(record) => (process::clone_process(&[])? == Cloned::Child).then_some(record),
+        None => create(&state, is_in_scope)?,
+    };
+    let Some(record) = record else { return Ok(()) };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let listener = unix::listen(&state.socket())?;
+    process::set_standard_stream(std::fs::File::options().write(true).open("/dev/null")?, 2)?;
+    runtime.block_on(server::serve(listener, state, record))
+}
+
+/// Returns `None` in the parent, which stays outside to write the ID maps.
+fn create(state: &StateDir, is_in_scope: bool) -> Result<Option<Record>> {
+    let cgroup = Delegated::claim(state, is_in_scope);
+    let (parent, child) = unix::pair()?;
+    if let Cloned::Parent(pid) = process::clone_process(&[Namespace::User])? {
+        unix::send(&parent, &coracle_json::to_vec(&ids::map(pid)?)?, &[])?;
+        return Ok(None);
+    }
+    drop(parent);
+    // Without a message the parent has failed, and said why.
+    let Some(message) = unix::receive(&child)? else { return Ok(None) };
+    process::unshare(&[Namespace::Mount])?;
+    mounts::make_private_dirs(state)?;
+    std::fs::create_dir(RUN_DIR).with_context(|| format!("create {RUN_DIR}"))?;
+    netns::create_at(Path::new(NETNS))?;
+    netns::run_in(Path::new(NETNS), netns::set_loopback_up)??;
+    mounts::mount_sys(cgroup.is_some())?;
+    mounts::share_all()?;
+    let record = Record {
+        token: read("/proc/sys/kernel/random/uuid").into(),
+        mounts: std::fs::read_link("/proc/self/ns/mnt")?,
+        cgroup,
+        single_id: coracle_json::from_slice(&message.bytes)?,
+    };
+    symlink(&state.0, STATE_LINK)?;
+    symlink(&record.token, TOKEN_LINK)?;
+    let file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(state.record());
+    let bytes = coracle_json::to_vec(&record)?;
+    // Only a takeover needs the record, and `reset` must work on a full disk.
+    let _ = file.and_then(|mut file| std::io::Write::write_all(&mut file, &bytes));
+    Ok(Some(record))
+}
+
+/// Joins the namespaces of a killed keeper, if a process has kept them alive.
+fn adopt(state: &StateDir) -> Result<Option<Record>> {
+    let record = std::fs::read(state.record()).ok().and_then(|bytes| coracle_json::from_slice::<Record>(&bytes).ok());
+    let Some(record) = record else { return Ok(None) };
+    let has_token =
+        |pid: &i32| std::fs::read_link(format!("/proc/{pid}/root{TOKEN_LINK}")).is_ok_and(|it| it == record.token);
+    let survivors: Vec<i32> = processes::all().filter(has_token).collect();
+    for pid in &survivors {
+        let namespaces =
+            [Namespace::User, Namespace::Mount, Namespace::Cgroup].map(|kind| process::namespace_of(*pid, kind));
+        let [Ok(user), Ok(mounts), Ok(cgroups)] = namespaces else { continue };
+        // A command that needs only the files is not in the cgroup namespace.
+        let is_complete = record.cgroup.is_none()
+            || processes::namespace(*pid, Namespace::Cgroup) != std::fs::read_link("/proc/self/ns/cgroup").ok();
+        if !is_complete || processes::namespace(*pid, Namespace::Mount).as_ref() != Some(&record.mounts) {
+            continue;
+        }
+        record.cgroup.as_ref().map(Delegated::join).transpose()?;
+        process::enter(user, Namespace::User)?;
+        process::enter(mounts, Namespace::Mount)?;
+        if record.cgroup.is_some() {
+            process::enter(cgroups, Namespace::Cgroup)?;
+        }
+        return Ok(Some(record));
+    }
+    // Only pods are left, which nothing could reach any more. They start again in the new namespaces.
+    survivors.into_iter().for_each(processes::kill_user_namespace_of);
+    Ok(None)
+}

@@ -1,0 +1,170 @@
+//! Relays TCP connections and UDP flows between the host's network and the user's.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_tasks::Task;
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::sync::{Notify, Semaphore};
+use tokio::task::JoinSet;
+
+use crate::state::NETNS;
+use crate::{Forward, Protocol};
+
+/// Of one port. Further clients wait in the listen queue.
+const CONNECTIONS_MAX: usize = 4096;
+/// Of one port. A further flow replaces the oldest.
+const FLOWS_MAX: usize = 512;
+const DATAGRAM_BYTES_MAX: usize = 1 << 16;
+const FLOW_IDLE_TIME_MAX: Duration = Duration::from_secs(120);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const ERROR_DELAY: Duration = Duration::from_millis(100);
+
+/// A network namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Host,
+    Inside,
+}
+
+impl Side {
+    /// Runs `create` there. Its socket stays in that namespace.
+    fn open<T: Send>(self, create: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        match self {
+            Self::Host => create(),
+            Self::Inside => coracle_host::netns::run_in(Path::new(NETNS), create).map_err(io::Error::other)?,
+        }
+    }
+
+    fn bind_udp(self, address: SocketAddr) -> io::Result<UdpSocket> {
+        let socket = self.open(|| std::net::UdpSocket::bind(address))?;
+        socket.set_nonblocking(true)?;
+        UdpSocket::from_std(socket)
+    }
+}
+
+/// One port. Dropping it closes the port, but not its TCP connections.
+pub(super) struct Relay {
+    pub address: SocketAddr,
+    _task: JoinSet<()>,
+}
+
+impl Relay {
+    /// Listens on the side `from`, and connects on the other.
+    pub fn start(forward: Forward, from: Side) -> io::Result<Self> {
+        let Forward { protocol, listen, target } = forward;
+        let to = if from == Side::Host { Side::Inside } else { Side::Host };
+        let target_for =
+            |bound: SocketAddr| if target.port() == 0 { (target.ip(), bound.port()).into() } else { target };
+        let mut task = JoinSet::new();
+        let address = match protocol {
+            Protocol::Tcp => {
+                let listener = from.open(|| std::net::TcpListener::bind(listen))?;
+                listener.set_nonblocking(true)?;
+                let (address, listener) = (listener.local_addr()?, TcpListener::from_std(listener)?);
+                Task::endless("TCP relay", relay_tcp(listener, to, target_for(address))).spawn_in(&mut task);
+                address
+            }
+            Protocol::Udp => {
+                let socket = from.bind_udp(listen)?;
+                let address = socket.local_addr()?;
+                Task::endless("UDP relay", relay_udp(Arc::new(socket), to, target_for(address))).spawn_in(&mut task);
+                address
+            }
+        };
+        Ok(Self { address, _task: task })
+    }
+}
+
+async fn relay_tcp(listener: TcpListener, to: Side, target: SocketAddr) {
+    let seats = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    while let Ok(seat) = seats.clone().acquire_owned().await {
+        let Ok((client, _)) = listener.accept().await else {
+            tokio::time::sleep(ERROR_DELAY).await;
+            continue;
+        };
+        Task::request("relayed connection", async move {
+            let mut client = client;
+            if relay_connection(&mut client, to, target).await.is_err() {
+                // Resets the connection, so that the client does not take a failure for the end of a response.
+                let _ = rustix::net::sockopt::set_socket_linger(&client, Some(Duration::ZERO));
+            }
+            drop(seat);
+        })
+        .spawn();
+    }
+}
+
+async fn relay_connection(client: &mut TcpStream, to: Side, target: SocketAddr) -> io::Result<()> {
+    let socket = to.open(|| if target.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() })?;
+    socket.set_keepalive(true)?;
+    let mut server = tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(target)).await??;
+    server.set_nodelay(true)?;
+    client.set_nodelay(true)?;
+    rustix::net::sockopt::set_socket_keepalive(&*client, true)?;
+    tokio::io::copy_bidirectional(client, &mut server).await.map(drop)
+}
+
+/// The datagrams of one client.
+struct Flow {
+    server: Arc<UdpSocket>,
+    used: Arc<Notify>,
+    task: tokio::task::AbortHandle,
+    number: u64,
+}
+
+async fn relay_udp(socket: Arc<UdpSocket>, to: Side, target: SocketAddr) {
+    let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let (mut flows, mut tasks) = (HashMap::<SocketAddr, Flow>::new(), JoinSet::new());
+    let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+    for number in 0_u64.. {
+        let Ok((size, client)) = socket.recv_from(&mut buffer).await else {
+            tokio::time::sleep(ERROR_DELAY).await;
+            continue;
+        };
+        while tasks.try_join_next().is_some() {
+            flows.retain(|_, flow| !flow.task.is_finished());
+        }
+        if !flows.contains_key(&client) {
+            let Ok(server) = to.bind_udp((any, 0).into()) else { continue };
+            if server.connect(target).await.is_err() {
+                continue;
+            }
+            if flows.len() >= FLOWS_MAX
+                && let Some(oldest) = flows.values().min_by_key(|flow| flow.number)
+            {
+                oldest.task.abort();
+            }
+            let (server, used) = (Arc::new(server), Arc::new(Notify::new()));
+            let replies = relay_replies(server.clone(), socket.clone(), client, used.clone());
+            let task = Task::request("relayed flow", replies).spawn_in(&mut tasks);
+            flows.insert(client, Flow { server, used, task, number });
+        }
+        if let Some(flow) = flows.get(&client) {
+            flow.used.notify_one();
+            // A datagram may get lost.
+            let _ = flow.server.send(&buffer[..size]).await;
+        }
+    }
+}
+
+/// Ends when the flow is idle or refused.
+async fn relay_replies(server: Arc<UdpSocket>, socket: Arc<UdpSocket>, client: SocketAddr, used: Arc<Notify>) {
+    let mut buffer = Vec::with_capacity(DATAGRAM_BYTES_MAX);
+    loop {
+        buffer.clear();
+        tokio::select! {
+            received = server.recv_buf(&mut buffer) => {
+                if received.is_err() || socket.send_to(&buffer, client).await.is_err() {
+                    return;
+                }
+            }
+            () = used.notified() => {}
+            () = tokio::time::sleep(FLOW_IDLE_TIME_MAX) => return,
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Forwards the node ports and the LoadBalancers of a cluster from localhost.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use coracle_api_types::k8s_openapi::api::core::v1::{Node, Service};
+use coracle_client::{Api, Client, Informer, ListParams};
+use tokio_util::sync::CancellationToken;
+
+use crate::{Forward, Protocol, Publisher};
+
+/// Follows the Services, whose node ports are reached through the node `node_name`. The forwards last as long as the
+/// cluster's `run_dir`. Never returns.
+pub async fn publish_services(client: &Client, node_name: &str, run_dir: &Path) {
+    let stop = CancellationToken::new();
+    let _stop_on_drop = stop.clone().drop_guard();
+    let services = Informer::<Service>::start(Api::all(client), ListParams::default(), stop.clone());
+    let own_node = ListParams::default().fields(&format!("metadata.name={node_name}"));
+    let nodes = Informer::<Node>::start(Api::all(client), own_node, stop);
+    let (mut service_changes, mut node_changes) = (services.subscribe(), nodes.subscribe());
+    tokio::join!(services.wait_synced(), nodes.wait_synced());
+    let mut publisher = Publisher::new(run_dir, "services");
+    loop {
+        let node_ips = nodes.get("", node_name).map(|node| internal_ips(&node)).unwrap_or_default();
+        let forwards = services.list().iter().flat_map(|service| plan(service, &node_ips)).collect();
+        tokio::select! {
+            () = publisher.keep(forwards) => {}
+            _ = service_changes.next() => {}
+            _ = node_changes.next() => {}
+        }
+    }
+}
+
+fn internal_ips(node: &Node) -> Vec<IpAddr> {
+    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    addresses.filter(|address| address.type_ == "InternalIP").filter_map(|it| it.address.parse().ok()).collect()
+}
+
+/// Returns the forwards of one Service, each with its description.
+fn plan(service: &Service, node_ips: &[IpAddr]) -> BTreeMap<Forward, String> {
+    let mut forwards = BTreeMap::new();
+    let Some(spec) = &service.spec else { return forwards };
+    let is_ipv6 = spec.cluster_ip.as_ref().is_some_and(|ip| ip.contains(':'));
+    let node_ip = node_ips.iter().copied().find(|ip| ip.is_ipv6() == is_ipv6);
+    let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    let status = status.filter(|_| spec.type_.as_deref() == Some("LoadBalancer"));
+    let mut ingresses = status.into_iter().flat_map(|status| status.ingress.iter().flatten());
+    let balancer_ip = ingresses.find_map(|ingress| ingress.ip.as_ref()?.parse::<IpAddr>().ok());
+    let [namespace, name] = [&service.metadata.namespace, &service.metadata.name].map(|it| it.as_deref().unwrap_or(""));
+    for port in spec.ports.iter().flatten() {
+        let (protocol, protocol_name) = match port.protocol.as_deref() {
+            None | Some("TCP") => (Protocol::Tcp, "TCP"),
+            Some("UDP") => (Protocol::Udp, "UDP"),
+            Some(_) => continue,
+        };
+        for (kind, ip, number) in [("Node port", node_ip, port.node_port), ("Port", balancer_ip, Some(port.port))] {
+            if let (Some(ip), Some(Ok(number @ 1..))) = (ip, number.map(u16::try_from)) {
+                let forward = Forward::from_localhost(protocol, SocketAddr::new(ip, number));
+                forwards.insert(forward, format!("{kind} {number}/{protocol_name} of Service {namespace}/{name}"));
+            }
+        }
+    }
+    forwards
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_api_types::Object as _;
+
+    use super::*;
+
+    #[test]
+    fn forwards_node_ports_and_assigned_load_balancers() {
+        let targets = |kind: &str, ingress: &str| {
+            let text = format!(
+                r#"{{"apiVersion": "v1", "kind": "Service", "metadata": {{"name": "web"}}, "spec": {{"type": "{kind}", "ports": [
+                {{"port": 80, "nodePort": 30080}}, {{"port": 53, "protocol": "UDP"}}, {{"port": 9, "protocol": "SCTP"}}]}},
+                "status": {{"loadBalancer": {{"ingress": [{ingress}]}}}}}}"#
+            );
+            let forwards = plan(&Service::from_slice(text.as_bytes()).expect("a Service"), &[crate::NODE_IP.into()]);
+            assert!(forwards.keys().all(|forward| forward.listen.ip().is_loopback()));
+            forwards.keys().map(|it| format!("{:?} {}", it.protocol, it.target)).collect::<Vec<_>>().join(", ")
+        };
+        let assigned = r#"{"hostname": "a"}, {"ip": "192.0.2.7"}"#;
+        assert_eq!(targets("LoadBalancer", assigned), "Tcp 192.0.2.7:80, Tcp 10.254.254.2:30080, Udp 192.0.2.7:53");
+        assert_eq!(targets("LoadBalancer", ""), "Tcp 10.254.254.2:30080");
+        assert_eq!(targets("NodePort", assigned), "Tcp 10.254.254.2:30080");
+    }
+}
