@@ -12,6 +12,7 @@ mod data_dir;
 mod features;
 mod finding;
 mod kernel;
+mod pages;
 mod ports;
 mod sysctls;
 
@@ -41,6 +42,7 @@ pub fn examine(request: &Request<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     if request.node {
         findings.extend(kernel::check(&kernel::probe()));
+        findings.extend(pages::check(pages::probe()));
         findings.extend(features::check(&features::probe()));
         findings.extend(cgroups::check(&cgroups::probe()));
         findings.extend(sysctls::check(&sysctls::probe()));
