@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_api_meta::{Gvr, Value};
 use coracle_client::{Client, DynamicApi, ListParams, Patch, PatchParams, WatchEvent};
-use coracle_image::ImageStore;
+use coracle_image::{ImageStore, Platform};
 use coracle_instance::dns_probe::resolve;
 use coracle_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -61,6 +61,8 @@ impl Lap {
 }
 
 async fn apply(client: &Client) -> Result<()> {
+    // The image holds this binary, which a node of another architecture cannot run.
+    let nodes = json!({"kubernetes.io/arch": Platform::native().architecture});
     let deployment = json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "demo"},
         "spec": {
@@ -68,7 +70,7 @@ async fn apply(client: &Client) -> Result<()> {
             "selector": {"matchLabels": {"app": "demo"}},
             "template": {
                 "metadata": {"labels": {"app": "demo"}},
-                "spec": {"terminationGracePeriodSeconds": 1, "containers": [{
+                "spec": {"nodeSelector": nodes, "terminationGracePeriodSeconds": 1, "containers": [{
                     "name": "web", "image": IMAGE, "imagePullPolicy": "Never",
                     "ports": [{"containerPort": 8080, "name": "http"}],
                     "env": [{"name": "POD_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
