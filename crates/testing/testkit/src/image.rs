@@ -9,6 +9,8 @@ use sha2::{Digest as _, Sha256};
 
 /// Debian's `busybox-static`.
 pub const BUSYBOX: &str = "/bin/busybox";
+const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 
 /// The contents of an image.
 #[derive(Debug, Clone, Default)]
@@ -52,30 +54,53 @@ pub fn busybox_files() -> Result<ImageSpec> {
 
 /// Writes one image as an OCI layout. `name` is the value of `org.opencontainers.image.ref.name`.
 pub fn write_layout(dir: &Path, name: &str, spec: &ImageSpec) -> Result<PathBuf> {
+    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    name_layout(dir, name, manifest(dir, spec, &platform(architecture))?)
+}
+
+/// Like [`write_layout`], for an index of images. Each has a platform such as `amd64` or `arm/v7`.
+pub fn write_index(dir: &Path, name: &str, images: &[(&str, ImageSpec)]) -> Result<PathBuf> {
+    let mut manifests = Vec::new();
+    for (platform_name, spec) in images {
+        let mut entry = manifest(dir, spec, &platform(platform_name))?;
+        entry["platform"] = platform(platform_name);
+        manifests.push(entry);
+    }
+    let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": manifests});
+    name_layout(dir, name, descriptor(dir, INDEX, index.to_string().as_bytes())?)
+}
+
+fn platform(name: &str) -> Value {
+    match name.split_once('/') {
+        Some((architecture, variant)) => json!({"os": "linux", "architecture": architecture, "variant": variant}),
+        None => json!({"os": "linux", "architecture": name}),
+    }
+}
+
+/// Writes the blobs of an image and returns the descriptor of its manifest.
+fn manifest(dir: &Path, spec: &ImageSpec, platform: &Value) -> Result<Value> {
     fs::create_dir_all(dir.join("blobs/sha256"))?;
-    let layer = layer(spec)?;
-    let layer_digest = blob(dir, &layer)?;
-    let config = json!({
-        "architecture": "amd64", "os": "linux", "created": "2026-01-01T00:00:00Z",
-        "config": {"Entrypoint": spec.entrypoint, "Cmd": spec.cmd, "Env": spec.env},
-        "rootfs": {"type": "layers", "diff_ids": [layer_digest]},
-    });
-    let config = config.to_string().into_bytes();
-    let config_digest = blob(dir, &config)?;
-    let manifest = json!({
-        "schemaVersion": 2, "mediaType": "application/vnd.oci.image.manifest.v1+json",
-        "config": {"mediaType": "application/vnd.oci.image.config.v1+json", "digest": config_digest, "size": config.len()},
-        "layers": [{"mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": layer_digest, "size": layer.len()}],
-    });
-    let manifest = manifest.to_string().into_bytes();
-    let digest = blob(dir, &manifest)?;
-    let index: Value = json!({"schemaVersion": 2, "manifests": [{
-        "mediaType": "application/vnd.oci.image.manifest.v1+json", "digest": digest, "size": manifest.len(),
-        "annotations": {"org.opencontainers.image.ref.name": name},
-    }]});
-    fs::write(dir.join("index.json"), index.to_string())?;
+    let layer = descriptor(dir, "application/vnd.oci.image.layer.v1.tar", &layer(spec)?)?;
+    let mut config = platform.clone();
+    config["created"] = json!("2026-01-01T00:00:00Z");
+    config["config"] = json!({"Entrypoint": spec.entrypoint, "Cmd": spec.cmd, "Env": spec.env});
+    config["rootfs"] = json!({"type": "layers", "diff_ids": [layer["digest"].clone()]});
+    let config = descriptor(dir, "application/vnd.oci.image.config.v1+json", config.to_string().as_bytes())?;
+    let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer]});
+    descriptor(dir, MANIFEST, manifest.to_string().as_bytes())
+}
+
+/// Completes a layout whose only entry is `entry`.
+fn name_layout(dir: &Path, name: &str, mut entry: Value) -> Result<PathBuf> {
+    entry["annotations"] = json!({"org.opencontainers.image.ref.name": name});
+    fs::write(dir.join("index.json"), json!({"schemaVersion": 2, "manifests": [entry]}).to_string())?;
     fs::write(dir.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#)?;
     Ok(dir.to_owned())
+}
+
+/// Writes a blob and returns its descriptor.
+fn descriptor(dir: &Path, media_type: &str, bytes: &[u8]) -> Result<Value> {
+    Ok(json!({"mediaType": media_type, "digest": blob(dir, bytes)?, "size": bytes.len()}))
 }
 
 fn blob(dir: &Path, bytes: &[u8]) -> Result<String> {

@@ -14,7 +14,7 @@ mod wait;
 
 pub use cluster::{Cluster, Options};
 pub use etcd::{EtcdServer, Slowdown, etcd_program};
-pub use image::{BUSYBOX, ImageSpec, busybox_files, write_layout};
+pub use image::{BUSYBOX, ImageSpec, busybox_files, write_index, write_layout};
 pub use kubectl::Kubectl;
 pub use lab::{Lab, Machine, enter_private_host};
 pub use process::{Process, send_signal};

@@ -79,16 +79,22 @@ impl Registry {
         Ok(registry)
     }
 
+    /// Returns its port on 127.0.0.1.
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
     /// `127.0.0.1:<port>/<name>`
     #[must_use]
     pub fn image(&self, name: &str) -> String {
         format!("127.0.0.1:{}/{name}", self.port)
     }
 
-    /// Pushes an image from an OCI layout, using skopeo.
+    /// Pushes an image or a whole index from an OCI layout, using skopeo.
     pub fn push(&self, layout: &Path, reference: &str, name: &str) -> Result<()> {
         let output = Command::new("skopeo")
-            .args(["copy", "--dest-tls-verify=false", "--insecure-policy", "--dest-creds", USER])
+            .args(["copy", "--all", "--dest-tls-verify=false", "--insecure-policy", "--dest-creds", USER])
             .arg(format!("oci:{}:{reference}", layout.display()))
             .arg(format!("docker://{}", self.image(name)))
             .output()
