@@ -9,9 +9,6 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::{Options, System};
 
-/// From Debian's `busybox-static`.
-pub(crate) const BUSYBOX: &str = "/bin/busybox";
-
 /// Path, mode and contents of a file.
 type Entry = (&'static str, u32, &'static str);
 
@@ -51,7 +48,7 @@ pub struct File {
 pub(crate) fn write(image: &Path, options: &Options, scratch: &Path) -> Result<()> {
     let root = scratch.join("root");
     match options.system {
-        System::Busybox => populate_busybox(&root)?,
+        System::Busybox | System::Arm64 => populate_busybox(&root, options.system)?,
         System::Debian12 => populate_debian(&root)?,
     }
     write_files(&root, &COMMON_FILES)?;
@@ -66,14 +63,20 @@ pub(crate) fn write(image: &Path, options: &Options, scratch: &Path) -> Result<(
     Ok(())
 }
 
-fn populate_busybox(root: &Path) -> Result<()> {
+fn populate_busybox(root: &Path, system: System) -> Result<()> {
     for dir in BUSYBOX_DIRS {
         fs::create_dir_all(root.join(dir))?;
     }
     fs::set_permissions(root.join("tmp"), fs::Permissions::from_mode(0o1777))?;
     write_files(root, &BUSYBOX_FILES)?;
-    fs::copy(BUSYBOX, root.join("bin/busybox")).with_context(|| format!("{BUSYBOX}: run scripts/setup"))?;
-    let applets = Command::new(BUSYBOX).arg("--list").output()?;
+    let busybox = system.busybox();
+    fs::copy(&busybox, root.join("bin/busybox"))
+        .with_context(|| format!("{}: run scripts/setup", busybox.display()))?;
+    let applets = match system {
+        System::Arm64 => Command::new("qemu-aarch64").arg(&busybox).arg("--list").output(),
+        _ => Command::new(&busybox).arg("--list").output(),
+    };
+    let applets = applets.context("list the applets of busybox")?;
     for applet in String::from_utf8(applets.stdout)?.lines().filter(|applet| *applet != "busybox") {
         symlink("busybox", root.join("bin").join(applet))?;
     }

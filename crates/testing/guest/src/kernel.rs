@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::System;
 use crate::cpio::Archive;
-use crate::disk::BUSYBOX;
 
 const INIT: &str = include_str!("files/initramfs-init.sh");
 
@@ -14,13 +13,15 @@ const INIT: &str = include_str!("files/initramfs-init.sh");
 #[derive(Debug, Clone)]
 pub(crate) struct Kernel {
     dir: PathBuf,
+    busybox: PathBuf,
 }
 
 impl Kernel {
     /// Returns the kernel of `system`; fails if `scripts/setup` has not fetched it.
     pub fn find(system: System) -> Result<Self> {
-        let kernel = Self { dir: system.cache_dir() };
-        ensure!(kernel.image().exists(), "{} is missing: run scripts/setup", kernel.image().display());
+        let kernel = Self { dir: system.cache_dir(), busybox: system.busybox() };
+        let flag = if system == System::Busybox { "" } else { " --slow" };
+        ensure!(kernel.image().exists(), "{} is missing: run scripts/setup{flag}", kernel.image().display());
         Ok(kernel)
     }
 
@@ -40,7 +41,8 @@ impl Kernel {
             archive.directory(dir);
         }
         archive.character_device("dev/console", 5, 1);
-        let busybox = std::fs::read(BUSYBOX).with_context(|| format!("{BUSYBOX}: run scripts/setup"))?;
+        let busybox = std::fs::read(&self.busybox);
+        let busybox = busybox.with_context(|| format!("{}: run scripts/setup", self.busybox.display()))?;
         archive.file("bin/busybox", 0o755, &busybox);
         archive.file("init", 0o755, INIT.as_bytes());
         let dir = self.dir.join("boot");

@@ -1,7 +1,7 @@
 //! Emulated machines for tests that need what the test host lacks: cgroup v2 with all controllers, IPVS, IPIP, WireGuard,
-//! netem, dummy links, high resource limits, an older kernel, systemd or a reboot.
+//! netem, dummy links, high resource limits, an older kernel, arm64, systemd or a reboot.
 //!
-//! [`Guest::start`] boots one of Debian's cloud kernels in QEMU, on a disk with the chosen [`System`] and
+//! [`Guest::start`] boots one of Debian's kernels in QEMU, on a disk with the chosen [`System`] and
 //! [`Options::files`]. [`Guest::run`] runs a shell script in the guest and returns its exit code and output. Kernel modules
 //! load on demand or with `modprobe`.
 //!

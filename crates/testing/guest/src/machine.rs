@@ -28,14 +28,27 @@ pub enum System {
     Busybox,
     /// A minimal Debian 12 on its own kernel (6.1), with systemd, AppArmor and sudo.
     Debian12,
+    /// [`Self::Busybox`] on arm64, with the CPU and the 16 KiB pages of a Raspberry Pi 5. Needs `scripts/setup --slow`.
+    Arm64,
 }
 
 impl System {
+    /// Returns the static busybox that runs on this system.
+    #[must_use]
+    pub fn busybox(self) -> PathBuf {
+        match self {
+            // From Debian's `busybox-static`.
+            Self::Busybox | Self::Debian12 => PathBuf::from("/bin/busybox"),
+            Self::Arm64 => self.cache_dir().join("busybox"),
+        }
+    }
+
     /// Returns the directory in which `scripts/setup` stores the system's files.
     pub(crate) fn cache_dir(self) -> PathBuf {
         let name = match self {
             Self::Busybox => "guest-kernel",
             Self::Debian12 => "guest-debian12",
+            Self::Arm64 => "guest-arm64",
         };
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target").join(name)
     }

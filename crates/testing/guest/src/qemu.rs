@@ -24,11 +24,15 @@ pub(crate) struct Qemu(Child);
 impl Qemu {
     /// Boots the disk and initramfs in `dir`. QEMU exits when the guest powers off or reboots.
     pub fn spawn(kernel: &Kernel, options: &Options, forwards: &[Forward], dir: &Path) -> Result<Self> {
-        let mut command = Command::new("qemu-system-x86_64");
-        command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-machine", "q35"]);
+        let (program, machine, cpu) = match options.system {
+            System::Busybox | System::Debian12 => ("qemu-system-x86_64", "q35", "max,la57=off"),
+            System::Arm64 => ("qemu-system-aarch64", "virt", "cortex-a76"),
+        };
+        let mut command = Command::new(program);
+        command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-machine", machine]);
         // With a thread for each of several CPUs, QEMU can abort in `iotlb_to_section` when one CPU changes the memory map
         // while another uses it. One CPU also spares the emulator its memory barriers, and leaves a core to other tests.
-        command.args(["-accel", "tcg,thread=single,tb-size=512", "-cpu", "max,la57=off"]);
+        command.args(["-accel", "tcg,thread=single,tb-size=512", "-cpu", cpu]);
         command.args(["-m", &options.memory_mib.to_string(), "-smp", "1"]);
         command.arg("-kernel").arg(kernel.image()).arg("-initrd").arg(dir.join("initramfs"));
         command.arg("-append").arg(kernel_command_line(options));
@@ -42,7 +46,7 @@ impl Qemu {
         command.args(["-device", "virtserialport,chardev=agent,name=agent"]);
         command.arg("-serial").arg(format!("file:{}", dir.join("console.log").display()));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(std::fs::File::create(dir.join("qemu.log"))?);
-        command.spawn().map(Self).context("qemu-system-x86_64: run scripts/setup")
+        command.spawn().map(Self).with_context(|| format!("{program}: run scripts/setup"))
     }
 
     /// Sends SIGKILL and waits.
@@ -72,12 +76,13 @@ impl Drop for Qemu {
 
 fn kernel_command_line(options: &Options) -> String {
     let system = match options.system {
-        System::Busybox => "cgroup_no_v1=all",
+        System::Busybox => "console=ttyS0 cgroup_no_v1=all",
+        System::Arm64 => "console=ttyAMA0 cgroup_no_v1=all",
         // Without udev, the getty would wait for its device forever.
-        System::Debian12 => "systemd.getty_auto=no systemd.default_timeout_start_sec=600",
+        System::Debian12 => "console=ttyS0 systemd.getty_auto=no systemd.default_timeout_start_sec=600",
     };
     format!(
-        "console=ttyS0 quiet loglevel=4 panic=-1 mitigations=off random.trust_cpu=on no_timer_check {system} guest_address={} {}",
+        "quiet loglevel=4 panic=-1 mitigations=off random.trust_cpu=on no_timer_check {system} guest_address={} {}",
         options.address, options.kernel_arguments
     )
 }
