@@ -65,7 +65,7 @@ impl<'a> Frozen<'a> {
         for pod in &running {
             let group = groups.group(&pod.cgroup)?;
             // A pod may end meanwhile. On cgroup v1, repeating the write also reaches processes that were busy.
-            while group.exists() && !(group.is_frozen() && has_stopped(&group)) {
+            while group.exists() && !(group.is_frozen() && group.has_stopped()) {
                 ensure!(Instant::now() < deadline, "pod {} cannot be frozen within {FREEZE_TIME_MAX:?}", pod.name);
                 group.freeze(true).or_else(|error| if group.exists() { Err(error) } else { Ok(()) })?;
                 std::thread::sleep(POLL_INTERVAL);
@@ -99,13 +99,4 @@ impl Drop for Frozen<'_> {
 fn users(pods: &Pods, claims: &[String]) -> Result<Vec<(ClaimUser, bool)>> {
     let groups = Cgroups::discover()?;
     pods.using(claims).into_iter().map(|pod| Ok((pod.clone(), groups.group(&pod.cgroup)?.exists()))).collect()
-}
-
-/// Freezing is asynchronous. Returns whether it has reached every process.
-fn has_stopped(group: &Cgroup<'_>) -> bool {
-    let has_line = |procs: &PathBuf, file: &str, line: &str| {
-        std::fs::read_to_string(procs.with_file_name(file)).is_ok_and(|text| text.lines().any(|found| found == line))
-    };
-    let files = group.procs_files();
-    files.iter().any(|procs| has_line(procs, "freezer.state", "FROZEN") || has_line(procs, "cgroup.events", "frozen 1"))
 }

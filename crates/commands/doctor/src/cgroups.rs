@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use rustix::fs::Access;
+
 use crate::{Check, Finding, is_read_only, read};
 
 /// Controllers without which pods fail to start or run without their limits, and their kernel options.
@@ -15,6 +17,8 @@ pub(crate) struct Cgroups {
     version: Option<u8>,
     controllers: Vec<String>,
     read_only: bool,
+    /// In a user namespace, the controllers whose limits are skipped.
+    skipped: Vec<&'static str>,
     kernel_command_line: String,
     cmdline_file: Option<&'static str>,
     swap_bytes: u64,
@@ -23,7 +27,12 @@ pub(crate) struct Cgroups {
 pub(crate) fn probe() -> Cgroups {
     let mut mounts = coracle_host::mount::mounts().unwrap_or_default();
     mounts.retain(|mount| mount.root == Path::new("/"));
-    let v1 = coracle_host::cgroup::Cgroups::discover().map(|cgroups| cgroups.hierarchies()).unwrap_or_default();
+    let found = coracle_host::cgroup::Cgroups::discover().unwrap_or_default();
+    let v1 = found.hierarchies();
+    if coracle_host::rootless::is_active() {
+        // The host's own mounts are still listed.
+        mounts.retain(|mount| rustix::fs::access(mount.target.join("cgroup.procs"), Access::WRITE_OK).is_ok());
+    }
     let fs_type = if v1.is_empty() { "cgroup2" } else { "cgroup" };
     let mount = mounts.iter().find(|mount| mount.fs_type == fs_type);
     let controllers = match mount {
@@ -34,6 +43,7 @@ pub(crate) fn probe() -> Cgroups {
         version: mount.map(|_| if v1.is_empty() { 2 } else { 1 }),
         controllers: controllers.trim().split([' ', ',']).map(str::to_owned).collect(),
         read_only: mount.is_some_and(|mount| is_read_only(&mount.target)),
+        skipped: REQUIRED.iter().map(|(name, _)| *name).filter(|name| found.skips(name)).collect(),
         kernel_command_line: read("/proc/cmdline"),
         cmdline_file: CMDLINE_FILES.into_iter().find(|file| Path::new(file).exists()),
         swap_bytes: coracle_host::info::machine().swap,
@@ -52,6 +62,11 @@ pub(crate) fn check(cgroups: &Cgroups) -> Vec<Finding> {
 }
 
 fn check_controllers(cgroups: &Cgroups) -> Vec<Finding> {
+    if !cgroups.skipped.is_empty() {
+        let names = cgroups.skipped.join(", ");
+        let message = format!("limits are not enforced for {names}: this user has no cgroup with those controllers");
+        return vec![Check::Cgroups.warning(message)];
+    }
     let Some(version) = cgroups.version else {
         return vec![Check::Cgroups.error(
             "no cgroup hierarchy is mounted: run `mount -t cgroup2 none /sys/fs/cgroup`, or replace `ip netns exec NAME`, \
@@ -125,6 +140,14 @@ mod tests {
             error   cgroups    the memory controller is missing: add `cgroup_enable=memory cgroup_memory=1` to the kernel command line and reboot; in a container, delegate it
             error   cgroups    the pids controller is missing: remove `cgroup_disable=pids` from the kernel command line and reboot
         "#]].assert_eq(&lines(hosts.iter().flat_map(check_controllers)));
+    }
+
+    #[test]
+    fn without_root_a_missing_controller_is_a_warning() {
+        let undelegated = Cgroups { skipped: vec!["cpu", "memory"], ..Cgroups::default() };
+        expect![[r#"
+            warning cgroups    limits are not enforced for cpu, memory: this user has no cgroup with those controllers
+        "#]].assert_eq(&lines(check_controllers(&undelegated)));
     }
 
     #[test]

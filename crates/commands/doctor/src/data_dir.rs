@@ -77,7 +77,8 @@ fn try_overlay(dir: &Path) -> Option<String> {
         ["lower", "upper", "work"].map(|name| format!("/proc/self/fd/{}/{name}", handle.as_raw_fd()));
     [&lower, &upper, &work].into_iter().try_for_each(std::fs::create_dir).ok()?;
     // Without `volatile`, unmounting would sync the whole file system.
-    let options = [("lowerdir", lower.as_str()), ("upperdir", &upper), ("workdir", &work), ("volatile", "")];
+    let mut options = vec![("lowerdir", lower.as_str()), ("upperdir", &upper), ("workdir", &work), ("volatile", "")];
+    options.extend(coracle_host::rootless::is_active().then_some(("userxattr", "")));
     let errno = match mount::filesystem("overlay", &options, NewAttributes::default()) {
         Ok(root) => {
             rustix::fs::openat(&root, "file", OFlags::CREATE | OFlags::CLOEXEC, Mode::RUSR).err()?.raw_os_error()

@@ -4,14 +4,21 @@
 //! v1 controller and, if mounted, the unified one. On a hybrid host the unified hierarchy usually has no controllers,
 //! but can still kill, freeze and report emptiness. Nothing outside the given path is written, except
 //! `cgroup.subtree_control` of v2 ancestors and the cpusets of v1 ancestors.
+//!
+//! In a user namespace only writable hierarchies count, and limits without a controller are skipped: callers report
+//! [`Cgroups::unenforced`]. With no such hierarchy, `tracked` stands in for one.
 
 mod io;
 mod limits;
+mod processes;
 pub mod stats;
+mod tracked;
 mod usage;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+
+use rustix::fs::Access;
 
 use crate::{Context, Error, Result};
 
@@ -32,14 +39,20 @@ pub struct Cgroups {
     /// Controllers and mount points, one entry for each mount.
     v1: Vec<(Vec<String>, PathBuf)>,
     unified: Option<PathBuf>,
+    /// The directory of [`tracked`] groups, if there is no hierarchy.
+    tracked: Option<PathBuf>,
+    is_rootless: bool,
 }
 
 impl Cgroups {
     /// Reads the hierarchies from the mount table.
     pub fn discover() -> Result<Self> {
-        let mut found = Self::default();
+        let is_rootless = crate::rootless::is_active();
+        let mut found = Self { is_rootless, ..Self::default() };
+        let is_writable = |dir: &Path| rustix::fs::access(dir.join("cgroup.procs"), Access::WRITE_OK).is_ok();
         for info in crate::mount::mounts()?.into_iter().filter(|info| info.root == Path::new("/")) {
             match info.fs_type.as_str() {
+                "cgroup" | "cgroup2" if is_rootless && !is_writable(&info.target) => {}
                 "cgroup2" if found.unified.is_none() => found.unified = Some(info.target),
                 "cgroup" => {
                     let is_supported = |option: &&str| CONTROLLERS.contains(option);
@@ -52,10 +65,25 @@ impl Cgroups {
             }
         }
         if found.v1.is_empty() && found.unified.is_none() {
+            if is_rootless {
+                return Ok(Self { tracked: Some(tracked::ROOT.into()), ..found });
+            }
             let operation = "find a mounted cgroup hierarchy (`ip netns exec NAME` hides them, `nsenter --net=/run/netns/NAME` does not)";
             return Err(Error::new(operation, libc::ENOENT));
         }
         Ok(found)
+    }
+
+    /// Returns whether groups are cgroups of the kernel. Otherwise they only keep track of processes.
+    #[must_use]
+    pub fn has_hierarchy(&self) -> bool {
+        self.tracked.is_none()
+    }
+
+    /// Returns whether limits of this controller are skipped. With real root they fail instead.
+    #[must_use]
+    pub fn skips(&self, controller: &str) -> bool {
+        self.is_rootless && !self.has_controller(controller)
     }
 
     /// Returns whether the host uses cgroup v2 only.
@@ -84,7 +112,7 @@ impl Cgroups {
     /// Returns the names of the top-level cgroups of all hierarchies.
     #[must_use]
     pub fn top_level_names(&self) -> Vec<String> {
-        let mounts = self.v1.iter().map(|(_, path)| path).chain(&self.unified);
+        let mounts = self.v1.iter().map(|(_, path)| path).chain(&self.unified).chain(&self.tracked);
         let entries = mounts.filter_map(|mount| std::fs::read_dir(mount).ok()).flatten().flatten();
         let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
         let names = dirs.map(|entry| entry.file_name().to_string_lossy().into_owned());
@@ -115,6 +143,9 @@ pub struct Cgroup<'a> {
 impl Cgroup<'_> {
     /// Creates the cgroup and its ancestors.
     pub fn create(&self) -> Result<()> {
+        if let Some(dir) = self.tracked_dir() {
+            return std::fs::create_dir_all(&dir).context(|| format!("create {}", dir.display()));
+        }
         for (names, mount) in &self.all.v1 {
             let cpuset = names.iter().any(|name| name == "cpuset");
             for dir in path_prefixes(mount, &self.path) {
@@ -137,6 +168,11 @@ impl Cgroup<'_> {
         Ok(())
     }
 
+    /// Without a hierarchy, creates a cgroup namespace whose processes are members of the group, and returns its path.
+    pub fn create_namespace(&self) -> Result<Option<PathBuf>> {
+        self.tracked_dir().map(|dir| tracked::create_namespace(&dir)).transpose()
+    }
+
     /// Enables the controllers of the unified hierarchy in every ancestor of the group.
     fn enable_unified_controllers(&self) {
         let Some(mount) = &self.all.unified else { return };
@@ -146,11 +182,15 @@ impl Cgroup<'_> {
     /// Returns the `cgroup.procs` file of each hierarchy.
     #[must_use]
     pub fn procs_files(&self) -> Vec<PathBuf> {
-        self.dirs().into_iter().map(|dir| dir.join("cgroup.procs")).collect()
+        let dirs = self.dirs().into_iter().filter(|_| self.all.has_hierarchy());
+        dirs.map(|dir| dir.join("cgroup.procs")).collect()
     }
 
     /// Moves a process into the cgroup. PID 0 is the caller.
     pub fn add(&self, pid: i32) -> Result<()> {
+        if let Some(dir) = self.tracked_dir() {
+            return tracked::add(&dir, pid);
+        }
         for file in self.procs_files() {
             write(&file, &pid.to_string())?;
         }
@@ -166,6 +206,9 @@ impl Cgroup<'_> {
     /// Returns the processes of the cgroup and its descendants.
     #[must_use]
     pub fn pids(&self) -> Vec<i32> {
+        if let Some(dir) = self.tracked_dir() {
+            return tracked::pids(&dir);
+        }
         let mut pids = std::collections::BTreeSet::new();
         for dir in self.dirs() {
             for below in subtree(&dir) {
@@ -178,6 +221,9 @@ impl Cgroup<'_> {
 
     /// Kills every process of the cgroup and its descendants, without waiting for them to exit.
     pub fn kill(&self) -> Result<()> {
+        if let Some(dir) = self.tracked_dir() {
+            return tracked::signal(&dir, libc::SIGKILL);
+        }
         if let Some(mount) = &self.all.unified {
             let file = mount.join(&self.path).join("cgroup.kill");
             if file.exists() {
@@ -194,6 +240,9 @@ impl Cgroup<'_> {
 
     /// Freezes or thaws every process of the cgroup.
     pub fn freeze(&self, frozen: bool) -> Result<()> {
+        if let Some(dir) = self.tracked_dir() {
+            return tracked::freeze(&dir, frozen);
+        }
         if let Some(mount) = self.all.v1_mount("freezer") {
             return write(&mount.join(&self.path).join("freezer.state"), if frozen { "FROZEN" } else { "THAWED" });
         }
@@ -209,9 +258,21 @@ impl Cgroup<'_> {
         let file = match (self.all.v1_mount("freezer"), &self.all.unified) {
             (Some(mount), _) => mount.join(&self.path).join("freezer.self_freezing"),
             (None, Some(mount)) => mount.join(&self.path).join("cgroup.freeze"),
-            (None, None) => return false,
+            (None, None) => return self.tracked_dir().is_some_and(|dir| tracked::is_frozen(&dir)),
         };
         read(&file).is_ok_and(|state| state.trim() == "1")
+    }
+
+    /// Returns whether [`Self::freeze`], which is asynchronous, has reached every process.
+    #[must_use]
+    pub fn has_stopped(&self) -> bool {
+        if let Some(dir) = self.tracked_dir() {
+            return tracked::has_stopped(&dir);
+        }
+        let has_line = |file: PathBuf, line: &str| read(&file).is_ok_and(|text| text.lines().any(|found| found == line));
+        self.dirs()
+            .iter()
+            .any(|dir| has_line(dir.join("freezer.state"), "FROZEN") || has_line(dir.join("cgroup.events"), "frozen 1"))
     }
 
     /// On cgroup v1 a frozen process cannot be killed.
@@ -243,6 +304,12 @@ impl Cgroup<'_> {
         let mut last_error = None;
         for dir in self.dirs() {
             for below in subtree(&dir).into_iter().rev() {
+                if !self.all.has_hierarchy()
+                    && let Err(error) = tracked::clear(&below)
+                {
+                    last_error = Some(error);
+                    continue;
+                }
                 match std::fs::remove_dir(&below) {
                     Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                         last_error = Err::<(), _>(error).context(|| format!("remove cgroup {}", below.display())).err();
@@ -265,6 +332,9 @@ impl Cgroup<'_> {
 
     /// Removes the cgroup if it has neither processes nor children.
     pub fn remove_if_unused(&self) {
+        if let Some(dir) = self.tracked_dir().filter(|_| self.children().is_empty()) {
+            tracked::clear(&dir).ok();
+        }
         for dir in self.dirs() {
             std::fs::remove_dir(dir).ok();
         }
@@ -279,8 +349,12 @@ impl Cgroup<'_> {
         Some(mount.join(&self.path))
     }
 
+    fn tracked_dir(&self) -> Option<PathBuf> {
+        Some(self.all.tracked.as_ref()?.join(&self.path))
+    }
+
     fn dirs(&self) -> Vec<PathBuf> {
-        let mounts = self.all.v1.iter().map(|(_, path)| path).chain(&self.all.unified);
+        let mounts = self.all.v1.iter().map(|(_, path)| path).chain(&self.all.unified).chain(&self.all.tracked);
         mounts.map(|mount| mount.join(&self.path)).collect()
     }
 }
@@ -363,7 +437,7 @@ mod tests {
     #[test]
     fn writes_limits_in_v2_format() {
         let dir = tempfile::tempdir().unwrap();
-        let all = Cgroups { v1: Vec::new(), unified: Some(dir.path().into()) };
+        let all = Cgroups { unified: Some(dir.path().into()), ..Cgroups::default() };
         std::fs::write(dir.path().join("cgroup.controllers"), "cpu memory pids").unwrap();
         std::fs::write(dir.path().join("cgroup.subtree_control"), "").unwrap();
         let group = all.group("/a/b").unwrap();
@@ -398,7 +472,7 @@ mod tests {
     #[test]
     fn missing_controller_fails_only_limits_that_need_it() {
         let dir = tempfile::tempdir().unwrap();
-        let all = Cgroups { v1: Vec::new(), unified: Some(dir.path().into()) };
+        let all = Cgroups { unified: Some(dir.path().into()), ..Cgroups::default() };
         std::fs::write(dir.path().join("cgroup.controllers"), "cpuset io").unwrap();
         let group = all.group("/pod").unwrap();
         group.create().unwrap();
@@ -414,10 +488,26 @@ mod tests {
     }
 
     #[test]
+    fn without_root_limits_without_a_controller_are_named_and_skipped() {
+        let dir = tempfile::tempdir().unwrap();
+        let all = Cgroups { unified: Some(dir.path().into()), is_rootless: true, ..Cgroups::default() };
+        std::fs::write(dir.path().join("cgroup.controllers"), "memory pids").unwrap();
+        let group = all.group("/pod").unwrap();
+        group.create().unwrap();
+        let unified = vec![("cpu.idle".into(), "1".into())];
+        let limits = Limits { memory: 5, cpu_quota: 1000, cpuset_cpus: "0".into(), unified, ..Limits::default() };
+        assert_eq!(all.unenforced(&limits), ["cpu", "cpuset"]);
+        group.set(&limits).unwrap();
+        group.set_devices(&DeviceRule::defaults()).unwrap();
+        let written: Vec<_> = std::fs::read_dir(dir.path().join("pod")).unwrap().flatten().collect();
+        assert_eq!(written.iter().map(std::fs::DirEntry::file_name).collect::<Vec<_>>(), ["memory.max"]);
+    }
+
+    #[test]
     fn containers_get_only_the_huge_pages_they_request() {
         let dir = tempfile::tempdir().unwrap();
         let v1 = vec![(vec!["memory".to_owned()], dir.path().join("memory"))];
-        let all = Cgroups { v1, unified: Some(dir.path().into()) };
+        let all = Cgroups { v1, unified: Some(dir.path().into()), ..Cgroups::default() };
         std::fs::write(dir.path().join("cgroup.controllers"), "hugetlb").unwrap();
         std::fs::create_dir(dir.path().join("c")).unwrap();
         let files = ["2MB.max", "2MB.rsvd.max", "1GB.max"].map(|name| dir.path().join(format!("c/hugetlb.{name}")));

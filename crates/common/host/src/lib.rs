@@ -9,6 +9,7 @@
 //! - [`process`]: forking single-threaded processes, waiting, signals, start times
 //! - [`caps`], [`seccomp`], [`lsm`]: capabilities, system call filters, AppArmor and SELinux
 //! - [`netns`], [`userns`]: named network namespaces, user namespaces
+//! - [`rootless`]: what differs for the root of a user namespace
 //! - [`pty`], [`unix`]: pseudo-terminals, and sockets that pass descriptors
 //! - [`tun`], [`ethernet`]: TUN devices, raw frames
 //! - [`quota`]: project quotas
@@ -35,6 +36,7 @@ pub mod netns;
 pub mod process;
 pub mod pty;
 pub mod quota;
+pub mod rootless;
 pub mod seccomp;
 pub mod tun;
 pub mod unix;

@@ -7,11 +7,12 @@ use crate::{Context, Result};
 
 const APPARMOR_DIR: &str = "/sys/kernel/security/apparmor";
 
-/// Returns whether the kernel enforces AppArmor. Source: runc `libcontainer/apparmor` `isEnabled`.
+/// Returns whether the kernel enforces AppArmor, and this process may manage profiles. Source: runc
+/// `libcontainer/apparmor` `isEnabled`.
 #[must_use]
 pub fn is_apparmor_enabled() -> bool {
     let enabled = std::fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with(b"Y"));
-    enabled && Path::new(APPARMOR_DIR).exists()
+    enabled && Path::new(APPARMOR_DIR).exists() && !crate::rootless::is_active()
 }
 
 /// Returns whether SELinux is enabled, in enforcing or permissive mode.

@@ -342,15 +342,18 @@ pub fn start_time(pid: i32) -> Option<u64> {
 }
 
 /// Sets the supplementary groups, the group and the user of the calling thread, in this order. For capabilities see
-/// [`crate::caps`].
+/// [`crate::caps`]. The supplementary groups stay in a user namespace that forbids changing them.
 pub fn set_identity(uid: u32, gid: u32, groups: &[u32]) -> Result<()> {
     use rustix::process::{Gid, Uid};
     if uid == u32::MAX || gid == u32::MAX {
         // The kernel treats -1 as "leave unchanged".
         return Err(Error::new(format!("set UID {uid} and GID {gid}"), libc::EINVAL));
     }
+    crate::rootless::require_ids(&[uid], &[&[gid], groups].concat())?;
     let groups = groups.iter().map(|group| Gid::from_raw(*group)).collect::<Vec<_>>();
-    rustix::thread::set_thread_groups(&groups).context(|| "set the groups".to_owned())?;
+    if crate::rootless::current().is_none_or(crate::rootless::Rootless::can_set_groups) {
+        rustix::thread::set_thread_groups(&groups).context(|| "set the groups".to_owned())?;
+    }
     let gid = Gid::from_raw(gid);
     rustix::thread::set_thread_res_gid(gid, gid, gid).context(|| format!("set the group {gid}"))?;
     let uid = Uid::from_raw(uid);

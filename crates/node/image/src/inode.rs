@@ -7,19 +7,19 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use coracle_host::{Context, Result, fs as host_fs};
+use coracle_host::{Context, Result, fs as host_fs, rootless};
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 
 use crate::archive::Metadata;
+use crate::owner::{self, OWNER_XATTR};
 
 /// Source: linux/limits.h `XATTR_SIZE_MAX` and `XATTR_LIST_MAX`.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 /// How many names of skipped attributes are kept for the log.
 const SKIPPED_XATTRS_MAX: usize = 16;
-/// The namespace that controls overlayfs. Images must not set it. Source: containerd `setxattr`.
+/// The namespace that controls overlayfs for real root. Source: containerd `setxattr`.
 const TRUSTED_PREFIX: &[u8] = b"trusted.";
-const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 
 /// A name in a directory of a layer.
 #[derive(Clone, Copy)]
@@ -35,6 +35,17 @@ pub(crate) fn file_type(stat: &Stat) -> FileType {
 /// Overlayfs represents a deleted file by a character device 0:0.
 pub(crate) fn is_whiteout(stat: &Stat) -> bool {
     file_type(stat) == FileType::CharacterDevice && stat.st_rdev == 0
+}
+
+fn overlay_xattr(name: &str) -> String {
+    format!("{}{name}", rootless::overlay_xattr_prefix())
+}
+
+/// Returns whether an attribute describes the layer on disk. Images must not set it.
+fn is_reserved(name: &[u8]) -> bool {
+    name.starts_with(TRUSTED_PREFIX)
+        || name.starts_with(rootless::overlay_xattr_prefix().as_bytes())
+        || (rootless::is_active() && name == OWNER_XATTR.as_bytes())
 }
 
 impl Node<'_> {
@@ -86,7 +97,12 @@ impl Node<'_> {
         rustix::fs::symlinkat(target, self.parent, self.name).context(|| "symlink".into())
     }
 
+    /// In a user namespace, which can create no device but a whiteout, an empty file takes the place of one.
     pub fn create_special(&self, file_type: FileType, device: u64) -> Result<()> {
+        let is_device = file_type == FileType::BlockDevice || (file_type == FileType::CharacterDevice && device != 0);
+        if is_device && rootless::is_active() {
+            return self.create_file().map(drop);
+        }
         rustix::fs::mknodat(self.parent, self.name, file_type, Mode::empty(), device).context(|| "mknod".into())
     }
 
@@ -97,18 +113,18 @@ impl Node<'_> {
 
     /// Makes a directory hide the directories of the same path in lower layers.
     pub fn set_opaque(&self) -> Result<()> {
-        rustix::fs::lsetxattr(self.proc_path(), OPAQUE_XATTR, b"y", XattrFlags::empty())
-            .context(|| format!("set attribute {OPAQUE_XATTR}"))
+        let name = overlay_xattr("opaque");
+        rustix::fs::lsetxattr(self.proc_path(), &name, b"y", XattrFlags::empty()).context(|| format!("set attribute {name}"))
     }
 
     /// Whether overlayfs keeps part of this file under another name or in a lower layer.
     pub fn is_redirected(&self) -> bool {
-        let has = |name: &str| rustix::fs::lgetxattr(self.proc_path(), name, &mut [0_u8; 0][..]).is_ok();
-        has("trusted.overlay.redirect") || has("trusted.overlay.metacopy")
+        let has = |name: &str| rustix::fs::lgetxattr(self.proc_path(), overlay_xattr(name), &mut [0_u8; 0][..]).is_ok();
+        has("redirect") || has("metacopy")
     }
 
     pub fn is_opaque(&self) -> bool {
-        rustix::fs::lgetxattr(self.proc_path(), OPAQUE_XATTR, &mut [0_u8; 1][..]).is_ok()
+        rustix::fs::lgetxattr(self.proc_path(), overlay_xattr("opaque"), &mut [0_u8; 1][..]).is_ok()
     }
 
     pub fn set_mtime(&self, mtime: Timespec) -> Result<()> {
@@ -125,6 +141,12 @@ impl Node<'_> {
     /// Applies owner, extended attributes, mode and time. Adds the attributes that cannot be set to `skipped`.
     pub fn apply(&self, metadata: &Metadata, skipped: &mut BTreeSet<String>) -> Result<()> {
         let stat = self.stat()?.ok_or(Errno::NOENT).context(|| "stat".into())?;
+        let substitute = rootless::current().and_then(|rootless| owner::substitute(metadata, rootless));
+        if let Some((_, original)) = &substitute {
+            // Not every file can have attributes.
+            rustix::fs::lsetxattr(self.proc_path(), OWNER_XATTR, original.as_bytes(), XattrFlags::empty()).ok();
+        }
+        let metadata = substitute.as_ref().map_or(metadata, |(metadata, _)| metadata);
         // First, and only if needed, because it clears the setuid bit and file capabilities.
         if (stat.st_uid, stat.st_gid) != (metadata.uid, metadata.gid) {
             let uid = (metadata.uid != u32::MAX).then(|| Uid::from_raw(metadata.uid));
@@ -146,11 +168,13 @@ impl Node<'_> {
     /// Returns `false` if images, this file system or this type of file cannot have the attribute.
     fn set_xattr(&self, name: &[u8], value: &[u8], file_type: FileType) -> Result<bool> {
         let takes_user_xattrs = matches!(file_type, FileType::RegularFile | FileType::Directory);
-        if name.starts_with(TRUSTED_PREFIX) || (name.starts_with(b"user.") && !takes_user_xattrs) {
+        if is_reserved(name) || (name.starts_with(b"user.") && !takes_user_xattrs) {
             return Ok(false);
         }
         match rustix::fs::lsetxattr(self.proc_path(), name, value, XattrFlags::empty()) {
             Err(Errno::NOTSUP) => Ok(false),
+            // Security labels, and ACLs or capabilities with IDs that are not mapped.
+            Err(Errno::PERM | Errno::INVAL) if rootless::is_active() => Ok(false),
             result => result.map(|()| true).context(|| format!("set attribute {}", String::from_utf8_lossy(name))),
         }
     }
@@ -163,13 +187,19 @@ impl Node<'_> {
             result => buffer[..result.context(|| "list attributes".into())?].to_vec(),
         };
         let mut xattrs = Vec::new();
-        for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && !name.starts_with(TRUSTED_PREFIX))
+        for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && !is_reserved(name))
         {
             let length = rustix::fs::lgetxattr(&path, name, &mut buffer[..]).context(|| "read an attribute".into())?;
             xattrs.push((name.to_vec(), buffer[..length].to_vec()));
         }
         let mtime = Timespec { tv_sec: stat.st_mtime, tv_nsec: stat.st_mtime_nsec.try_into().unwrap_or(0) };
-        Ok(Metadata { uid: stat.st_uid, gid: stat.st_gid, mode: stat.st_mode & 0o7777, mtime, xattrs })
+        let mut metadata = Metadata { uid: stat.st_uid, gid: stat.st_gid, mode: stat.st_mode & 0o7777, mtime, xattrs };
+        if let Some(rootless) = rootless::current()
+            && let Ok(length) = rustix::fs::lgetxattr(&path, OWNER_XATTR, &mut buffer[..])
+        {
+            owner::restore(&mut metadata, &String::from_utf8_lossy(&buffer[..length]), rootless);
+        }
+        Ok(metadata)
     }
 }
 

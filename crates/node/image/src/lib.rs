@@ -38,6 +38,7 @@ mod load;
 mod locks;
 mod manifest;
 mod naming;
+mod owner;
 mod payload;
 mod platform;
 mod progress;

@@ -6,8 +6,10 @@ use coracle_cri::{CgroupDriver, LinuxContainerResources};
 use coracle_host::Result;
 use coracle_host::cgroup::{Cgroups, Limits};
 use coracle_plan_pods::qos::QosClass;
+use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::Config;
+use crate::context::Context;
 
 /// The cgroups below a kubelet's root.
 #[derive(Debug, Clone)]
@@ -89,6 +91,24 @@ pub(crate) fn pod_limits(resources: &LinuxContainerResources) -> Limits {
         pids: resources.pids_limit,
         hugepages: resources.hugepage_limits.clone(),
         ..Limits::default()
+    }
+}
+
+/// Emits an event if the container runs without some of its limits, for lack of a delegated cgroup controller.
+pub(crate) fn warn_of_unenforced_limits(
+    ctx: &Context,
+    pod: &Pod,
+    container: &Container,
+    resources: &LinuxContainerResources,
+) {
+    let Some(Ok(groups)) = coracle_host::rootless::is_active().then(Cgroups::discover) else { return };
+    let limits = Limits { cpuset_cpus: resources.cpuset_cpus.clone(), ..pod_limits(resources) };
+    let names = groups.unenforced(&limits).join(", ");
+    if !names.is_empty() {
+        let message = format!(
+            "Limits are not enforced for {names}: the node runs without root and has no cgroup with those controllers"
+        );
+        ctx.warning(pod, Some(container), "LimitsNotEnforced", &message);
     }
 }
 

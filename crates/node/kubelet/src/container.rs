@@ -65,6 +65,7 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
         list.iter().flatten().map(|argument| expand(argument, &[&environment])).collect()
     };
     let resources = resources::container_resources(pod, container, ctx.node.memory_capacity);
+    crate::cgroups::warn_of_unenforced_limits(ctx, pod, container, &resources);
     let mut labels = labels(pod);
     labels.insert(LABEL_CONTAINER_NAME.to_owned(), container.name.clone());
     Ok(ContainerConfig {

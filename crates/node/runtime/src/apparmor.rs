@@ -22,6 +22,8 @@ pub(crate) fn profile_for(context: &ContainerSecurityContext, instance: &str) ->
     let parser = PARSER_PATHS.into_iter().find(|path| Path::new(path).exists());
     let support = if lsm::is_apparmor_enabled() {
         parser.ok_or("apparmor_parser is not installed")
+    } else if coracle_host::rootless::is_active() {
+        Err("profiles cannot be loaded without root")
     } else {
         Err("the kernel has it disabled")
     };

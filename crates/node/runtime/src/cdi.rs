@@ -204,7 +204,7 @@ fn device(node: &DeviceNode, uid: u32, gid: u32) -> Result<DeviceSpec, String> {
     };
     let mode = node.file_mode.or(host.map(|host| host.mode)).unwrap_or(0o666) & 0o777;
     let (path, uid, gid) = (Path::new("/").join(&node.path), node.uid.unwrap_or(uid), node.gid.unwrap_or(gid));
-    Ok(DeviceSpec { path, character, major, minor, mode, uid, gid })
+    Ok(DeviceSpec { path, host_path: host_path.clone(), character, major, minor, mode, uid, gid })
 }
 
 fn mount_spec(mount: &Mount) -> Result<MountSpec, String> {

@@ -103,6 +103,7 @@ impl Runtime {
         prepared.spec.oci = program.map(|program| crate::oci::spec(program, &config, &prepared)).transpose()?;
         prepared.spec.cgroup = cgroup.clone();
         prepared.spec.cgroup_procs = group.procs_files();
+        prepared.spec.cgroup_namespace = group.create_namespace().map_err(internal)?;
         prepared.spec.hierarchies = self.cgroups.hierarchies();
         prepared.spec.log_path.clone_from(&log_path);
         save(&dir.join(SPEC_FILE), &prepared.spec).map_err(internal)?;
@@ -369,7 +370,7 @@ impl Runtime {
         }
     }
 
-    /// Returns the limits from the cgroup, or the configured ones if the container has exited.
+    /// Returns the limits from the cgroup, or the configured ones if the container has exited or the controller is skipped.
     fn resources_of(&self, record: &ContainerRecord, state: ContainerState) -> LinuxContainerResources {
         let configured = record.config.linux.resources.clone();
         let Ok(group) = self.cgroups.group(&record.cgroup) else { return configured };
@@ -377,13 +378,15 @@ impl Runtime {
             return configured;
         }
         let limits = group.limits_with_shares(configured.cpu_shares);
-        LinuxContainerResources {
-            cpu_period: limits.cpu_period,
-            cpu_quota: limits.cpu_quota,
-            cpu_shares: limits.cpu_shares,
-            memory_limit: limits.memory,
-            ..configured
+        let mut resources = configured;
+        if !self.cgroups.skips("cpu") {
+            (resources.cpu_period, resources.cpu_quota) = (limits.cpu_period, limits.cpu_quota);
+            resources.cpu_shares = limits.cpu_shares;
         }
+        if !self.cgroups.skips("memory") {
+            resources.memory_limit = limits.memory;
+        }
+        resources
     }
 }
 

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use coracle_host::caps::{self, Caps};
 use coracle_host::mount::{self, Attributes, Propagation};
 use coracle_host::process::{self, Cloned, Namespace};
-use coracle_host::{fs as host_fs, lsm, pty, unix};
+use coracle_host::{Context as _, fs as host_fs, lsm, pty, rootless, unix};
 
 use self::cgroups::CgroupFiles;
 pub(crate) use self::identity::enter_user_namespace;
@@ -111,10 +111,8 @@ fn start_container(
     let init_failed = |error: coracle_host::Error| format!("error during container init: {error}");
     process::new_session().map_err(init_failed)?;
     CgroupFiles::open(spec)?.add(0)?;
+    enter_cgroup_namespace(spec).map_err(init_failed)?;
     set_process_attributes(&spec.process).map_err(init_failed)?;
-    if spec.has_cgroup_namespace() {
-        process::unshare(&[Namespace::Cgroup]).map_err(init_failed)?;
-    }
     set_streams(&streams, spec, &spec.process)?;
     drop(streams);
     rootfs::enter(spec, users, shared_pids.as_ref())
@@ -147,11 +145,23 @@ fn start_container(
     identity::exec_program(&spec.process)
 }
 
-/// The namespaces of a running container that an exec joins.
+fn enter_cgroup_namespace(spec: &ContainerSpec) -> coracle_host::Result<()> {
+    match &spec.cgroup_namespace {
+        Some(path) => {
+            let namespace = File::open(path).context(|| format!("open {}", path.display()))?;
+            process::enter(namespace, Namespace::Cgroup)
+        }
+        None if spec.has_cgroup_namespace() => process::unshare(&[Namespace::Cgroup]),
+        None => Ok(()),
+    }
+}
+
+/// The namespaces of a running container that an exec joins. One that is the shim's own is `None`: the root of a user
+/// namespace may not join those of the host, even from inside them.
 pub(crate) struct Namespaces {
     mount: OwnedFd,
-    cgroup: OwnedFd,
-    pid: OwnedFd,
+    cgroup: Option<OwnedFd>,
+    pid: Option<OwnedFd>,
 }
 
 /// The container that an exec runs in.
@@ -165,7 +175,13 @@ pub(crate) struct ExecTarget<'a> {
 impl Namespaces {
     pub fn of(pid: i32) -> coracle_host::Result<Self> {
         let of = |kind| process::namespace_of(pid, kind);
-        Ok(Self { mount: of(Namespace::Mount)?, cgroup: of(Namespace::Cgroup)?, pid: of(Namespace::Pid)? })
+        let unless_own = |kind: Namespace| {
+            let (theirs, own) = (of(kind)?, rustix::fs::stat(format!("/proc/self/ns/{}", kind.name())).ok());
+            let is_own = rustix::fs::fstat(&theirs).ok().zip(own).is_some_and(|(theirs, own)| theirs.st_ino == own.st_ino);
+            coracle_host::Result::Ok((!is_own).then_some(theirs))
+        };
+        let (cgroup, pids) = (unless_own(Namespace::Cgroup)?, unless_own(Namespace::Pid)?);
+        Ok(Self { mount: of(Namespace::Mount)?, cgroup, pid: pids })
     }
 }
 
@@ -181,9 +197,10 @@ fn start_command(
     set_process_attributes(process).map_err(init_failed)?;
     set_streams(&streams, spec, process)?;
     drop(streams);
-    process::enter(&namespaces.cgroup, Namespace::Cgroup).map_err(init_failed)?;
-    process::enter(&namespaces.mount, Namespace::Mount).map_err(init_failed)?;
-    process::enter(&namespaces.pid, Namespace::Pid).map_err(init_failed)?;
+    let enter = |namespace: Option<&OwnedFd>, kind| namespace.map_or(Ok(()), |file| process::enter(file, kind));
+    enter(namespaces.cgroup.as_ref(), Namespace::Cgroup).map_err(init_failed)?;
+    enter(Some(&namespaces.mount), Namespace::Mount).map_err(init_failed)?;
+    enter(namespaces.pid.as_ref(), Namespace::Pid).map_err(init_failed)?;
     drop(namespaces);
     fork_into_pid_namespace(process, users, None, cgroups, socket)?;
     if process.tty {
@@ -269,7 +286,9 @@ pub(crate) fn confine() -> coracle_host::Result<()> {
     mount::set_attributes(host_fs::open_dir(empty)?, Attributes { readonly: true, ..Attributes::default() })?;
     process::pivot_root(empty)?;
     caps::limit_bounding(Caps::default())?;
-    process::set_identity(NOBODY, NOBODY, &[])?;
+    if rootless::require_ids(&[NOBODY], &[NOBODY]).is_ok() {
+        process::set_identity(NOBODY, NOBODY, &[])?;
+    }
     caps::apply(Caps::default())
 }
 

@@ -7,7 +7,7 @@ use coracle_cri::{ContainerConfig, Error, NamespaceMode, PodSandboxConfig, Resul
 use coracle_host::caps::Caps;
 use coracle_host::cgroup::{DeviceRule, Limits};
 use coracle_host::userns::{IdMap, IdRange};
-use coracle_host::{Context, fs as host_fs};
+use coracle_host::{Context, fs as host_fs, rootless};
 use coracle_image::{ImageConfig, ImageRecord, ImageStore};
 
 use crate::records::Directories;
@@ -145,6 +145,8 @@ pub(crate) fn process(
     host: ProcessHost<'_>,
 ) -> Result<ProcessSpec> {
     let context = &config.linux.security_context;
+    rootless::require_ids(&[user.uid], &[&[user.gid], user.groups.as_slice()].concat())
+        .map_err(|error| Error::InvalidArgument(error.to_string()))?;
     let seccomp = if context.privileged { &cri::SecurityProfile::Unconfined } else { &context.seccomp };
     let caps = privileges::capabilities(context, host.own_caps);
     let working_dir = [&config.working_dir, &image.config.working_dir].into_iter().find(|dir| !dir.is_empty());
@@ -344,6 +346,7 @@ fn device_spec(host_path: &Path, container_path: &Path) -> Option<DeviceSpec> {
     let node = host_fs::device_node(host_path)?;
     Some(DeviceSpec {
         path: container_path.to_owned(),
+        host_path: host_path.to_owned(),
         character: node.character,
         major: node.major,
         minor: node.minor,

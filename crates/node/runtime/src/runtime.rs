@@ -115,6 +115,10 @@ impl Runtime {
         let (cgroups, own_caps) =
             (Cgroups::discover().map_err(internal)?, coracle_host::caps::effective().map_err(internal)?);
         for controller in ["cpu", "memory", "pids"].into_iter().filter(|name| !cgroups.has_controller(name)) {
+            if cgroups.skips(controller) {
+                // The checks of the host report it once, with the cure.
+                continue;
+            }
             tracing::warn!("this node has no {controller} cgroup controller and cannot enforce such limits");
         }
         let shim_program = read_only(&config.shim_exe)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use coracle_cri::{
     Error, NamespaceMode, PodNetworkRequest, PodSandboxConfig, PodSandboxStatus, Result, RuntimeEvent, SandboxState,
 };
-use coracle_host::{Context, fs as host_fs, info, mount, netns, unix};
+use coracle_host::{Context, fs as host_fs, info, mount, netns, rootless, unix};
 use tokio::sync::mpsc;
 
 use crate::client::{ShimClient, ShimEvent};
@@ -25,10 +25,6 @@ const NETNS_ID_LENGTH: usize = 24;
 const SHIM_START_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 /// Size of a pod's `/dev/shm` in bytes. Source: containerd `defaultShmSize`.
 const SHM_BYTES: u64 = 64 << 20;
-/// Default sysctls of a pod's network namespace, which let unprivileged programs bind low ports and ping. Source:
-/// containerd `enable_unprivileged_ports` and `enable_unprivileged_icmp`, on by default since 2.0.
-pub(crate) const NETWORK_SYSCTLS: [(&str, &str); 2] =
-    [("net.ipv4.ip_unprivileged_port_start", "0"), ("net.ipv4.ping_group_range", "0 2147483647")];
 
 impl Runtime {
     pub(crate) async fn run_sandbox(self: &Arc<Self>, config: &PodSandboxConfig, handler: &str) -> Result<String> {
@@ -132,7 +128,7 @@ impl Runtime {
         }
         let mut sysctls = Vec::new();
         if record.netns.is_some() {
-            sysctls.extend(NETWORK_SYSCTLS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            sysctls.extend(network_sysctls());
         }
         sysctls.extend(config.linux.sysctls.iter().map(|(name, value)| (name.clone(), value.clone())));
         let spec = ShimSpec {
@@ -145,6 +141,7 @@ impl Runtime {
             users,
             socket: self.dirs.socket(&record.id),
             cgroup_procs: shims.procs_files(),
+            tracked_group: (!self.cgroups.has_hierarchy()).then(|| self.config.shim_cgroup.clone()),
             containers: self.dirs.containers(),
             standalone: None,
         };
@@ -385,6 +382,17 @@ impl Runtime {
             namespaces: record.config.linux.security_context.namespaces.clone(),
         }
     }
+}
+
+/// Returns the default sysctls of a pod's network namespace, which let unprivileged programs bind low ports and ping.
+/// Source: containerd `enable_unprivileged_ports` and `enable_unprivileged_icmp`, on by default since 2.0.
+pub(crate) fn network_sysctls() -> [(String, String); 2] {
+    // The kernel rejects a group that the user namespace does not have.
+    let last_group = rootless::current().map_or(u32::MAX, rootless::Rootless::highest_gid).min(i32::MAX.cast_unsigned());
+    [
+        ("net.ipv4.ip_unprivileged_port_start".to_owned(), "0".to_owned()),
+        ("net.ipv4.ping_group_range".to_owned(), format!("0 {last_group}")),
+    ]
 }
 
 /// Returns whether `name` has the format of [`new_id`].

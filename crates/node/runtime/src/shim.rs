@@ -142,6 +142,7 @@ fn background(spec: ShimSpec, status_pipe: OwnedFd) -> Result<(), Failure> {
 }
 
 fn prepare(spec: ShimSpec) -> Result<Shim, Failure> {
+    coracle_host::rootless::detect();
     process::new_session()?;
     process::ignore_termination_signals();
     process::become_subreaper()?;
@@ -154,6 +155,9 @@ fn prepare(spec: ShimSpec) -> Result<Shim, Failure> {
     }
     for file in &spec.cgroup_procs {
         std::fs::write(file, "0").context(|| format!("join {}", file.display()))?;
+    }
+    if let Some(group) = &spec.tracked_group {
+        coracle_host::cgroup::Cgroups::discover()?.group(group)?.add(0)?;
     }
     // Without CAP_SYS_RESOURCE the score cannot be lowered, and the shim is as likely to be killed as the runtime.
     for score in ["-998", "0"] {

@@ -35,6 +35,9 @@ pub(crate) struct ShimSpec {
     pub socket: PathBuf,
     /// The `cgroup.procs` files of the shims' cgroup.
     pub cgroup_procs: Vec<PathBuf>,
+    /// The shims' group, if the host has no cgroups for this user.
+    #[serde(default)]
+    pub tracked_group: Option<String>,
     /// The parent of all container directories.
     pub containers: PathBuf,
     /// Set if the shim runs a standalone container instead of a pod.
@@ -95,6 +98,9 @@ pub(crate) struct ContainerSpec {
     pub process: ProcessSpec,
     pub cgroup: String,
     pub cgroup_procs: Vec<PathBuf>,
+    /// Set if the host has no cgroups for this user. The processes of this namespace then count as those of `cgroup`.
+    #[serde(default)]
+    pub cgroup_namespace: Option<PathBuf>,
     /// The v1 hierarchies to mount in `/sys/fs/cgroup`, as controllers and directory name. Empty on cgroup v2.
     pub hierarchies: Vec<(String, String)>,
     /// `None` discards the output.
@@ -251,6 +257,9 @@ pub(crate) struct MountSpec {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct DeviceSpec {
     pub path: PathBuf,
+    /// The node that is mounted where none can be created.
+    #[serde(default)]
+    pub host_path: PathBuf,
     pub character: bool,
     pub major: u32,
     pub minor: u32,

@@ -21,7 +21,7 @@ pub use self::root::{Mount, MountSource, Root, enter_running};
 use crate::prepare::{self, ProcessHost};
 use crate::records::{SOCKET_FILE, save};
 use crate::runtime::{internal, read_only};
-use crate::sandbox::{NETWORK_SYSCTLS, SHIM_ENVIRONMENT};
+use crate::sandbox::{SHIM_ENVIRONMENT, network_sysctls};
 pub use crate::signals::number as signal_number;
 use crate::spec::{ContainerSpec, PidMode, SHIM_FILE, SPEC_FILE, ShimSpec, StandaloneSpec, StopSpec};
 pub use crate::ulimits::Ulimit;
@@ -127,6 +127,7 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> Result<ContainerS
         process,
         cgroup: container.cgroup.clone(),
         cgroup_procs: group.procs_files(),
+        cgroup_namespace: group.create_namespace().map_err(internal)?,
         hierarchies: cgroups.hierarchies(),
         log_path: (!config.log_path.is_empty()).then(|| config.log_path.clone().into()),
         stdin: config.stdin,
@@ -140,8 +141,7 @@ fn shim_spec(container: &Container) -> ShimSpec {
     let (dir, own_network) = (&container.root.dir, container.network == Network::New);
     let has_users = container.root.users.is_some();
     // The default range of groups that may ping has IDs that a user namespace does not map.
-    let defaults = NETWORK_SYSCTLS.iter().filter(|(name, _)| own_network && !(has_users && name.contains("ping")));
-    let defaults = defaults.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    let defaults = network_sysctls().into_iter().filter(|(name, _)| own_network && !(has_users && name.contains("ping")));
     ShimSpec {
         sandbox_id: id_of(dir),
         netns: if let Network::Existing(path) = &container.network { Some(path.clone()) } else { None },
@@ -152,6 +152,7 @@ fn shim_spec(container: &Container) -> ShimSpec {
         users: container.root.users.clone(),
         socket: dir.join(SOCKET_FILE),
         cgroup_procs: Vec::new(),
+        tracked_group: None,
         containers: dir.parent().unwrap_or(dir).to_owned(),
         standalone: Some(StandaloneSpec {
             owner_pid: rustix::process::getpid().as_raw_pid(),

@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use coracle_cri::ContainerSecurityContext;
-use coracle_host::{fs as host_fs, mount};
+use coracle_host::{fs as host_fs, mount, rootless};
 
 /// Maximum bytes read from `/etc/passwd` or `/etc/group`.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -63,7 +63,8 @@ impl Tables {
         } else if let (Some(group), None) = (image_group, context.run_as_user) {
             user.gid = self.group(group)?;
         }
-        if !context.supplemental_groups_strict {
+        // With a single ID, root runs without the groups that many images list it in.
+        if !context.supplemental_groups_strict && rootless::current().is_none_or(rootless::Rootless::can_set_groups) {
             user.groups = self.groups_of(&name, user.uid);
         }
         for group in &context.supplemental_groups {

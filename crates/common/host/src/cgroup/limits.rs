@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Cgroup, read, write};
+use super::{Cgroup, Cgroups, read, write};
 use crate::{Error, Result};
 
 /// Resource limits of a cgroup. Zero or empty fields are unset.
@@ -74,6 +74,21 @@ impl DeviceRule {
     }
 }
 
+impl Cgroups {
+    /// Returns the missing controllers that `limits` need. CPU shares and the PID limit, which every pod has, need none.
+    #[must_use]
+    pub fn unenforced(&self, limits: &Limits) -> Vec<&'static str> {
+        let required = [
+            ("memory", limits.memory > 0),
+            ("cpu", limits.cpu_quota > 0),
+            ("cpuset", !limits.cpuset_cpus.is_empty() || !limits.cpuset_mems.is_empty()),
+            ("hugetlb", limits.hugepages.iter().any(|(_, bytes)| *bytes > 0)),
+        ];
+        let missing = required.into_iter().filter(|(name, is_required)| *is_required && !self.has_controller(name));
+        missing.map(|(name, _)| name).collect()
+    }
+}
+
 impl Cgroup<'_> {
     /// Applies the limits. Unset fields keep their current value.
     pub fn set(&self, limits: &Limits) -> Result<()> {
@@ -82,13 +97,14 @@ impl Cgroup<'_> {
         self.set_memory(limits.memory)?;
         self.set_number("pids", "pids.max", limits.pids)?;
         for (file, value) in [("cpuset.cpus", &limits.cpuset_cpus), ("cpuset.mems", &limits.cpuset_mems)] {
-            if let (false, Some(dir)) = (value.is_empty(), self.dir_of("cpuset")) {
+            if let (false, Some(dir)) = (value.is_empty(), self.controller_dir("cpuset")) {
                 write(&dir.join(file), value)?;
             }
         }
         self.set_hugepages(&limits.hugepages)?;
         if let (true, Some(mount)) = (self.all.is_v2(), &self.all.unified) {
-            for (file, value) in limits.unified.iter().filter(|(file, _)| !file.contains('/')) {
+            let is_skipped = |file: &str| file.split('.').next().is_some_and(|name| name != "cgroup" && self.all.skips(name));
+            for (file, value) in limits.unified.iter().filter(|(file, _)| !file.contains('/') && !is_skipped(file)) {
                 write(&mount.join(&self.path).join(file), value)?;
             }
         }
@@ -114,17 +130,11 @@ impl Cgroup<'_> {
         Ok(())
     }
 
-    /// Fails if a limit cannot be enforced. CPU shares and the PID limit, which every pod has, are skipped instead.
+    /// With real root, fails if a limit cannot be enforced.
     fn require_controllers(&self, limits: &Limits) -> Result<()> {
-        let required = [
-            ("memory", limits.memory > 0),
-            ("cpu", limits.cpu_quota > 0),
-            ("cpuset", !limits.cpuset_cpus.is_empty() || !limits.cpuset_mems.is_empty()),
-            ("hugetlb", limits.hugepages.iter().any(|(_, bytes)| *bytes > 0)),
-        ];
-        let missing = required.iter().find(|(name, is_required)| *is_required && !self.all.has_controller(name));
-        let Some((name, _)) = missing else { return Ok(()) };
-        let hint = if *name == "memory" { " (boot with cgroup_enable=memory)" } else { "" };
+        let missing = self.all.unenforced(limits).into_iter().find(|_| !self.all.is_rootless);
+        let Some(name) = missing else { return Ok(()) };
+        let hint = if name == "memory" { " (boot with cgroup_enable=memory)" } else { "" };
         let operation = format!("cannot enforce the {name} limit: this node has no {name} cgroup controller{hint}");
         Err(Error::new(operation, libc::EOPNOTSUPP))
     }
@@ -138,7 +148,7 @@ impl Cgroup<'_> {
     }
 
     fn set_hugepages(&self, limits: &[(String, u64)]) -> Result<()> {
-        let Some((dir, suffix)) = self.hugetlb_files() else { return Ok(()) };
+        let Some((dir, suffix)) = self.hugetlb_files().filter(|_| !self.all.skips("hugetlb")) else { return Ok(()) };
         for (size, bytes) in limits {
             let limit = dir.join(format!("hugetlb.{size}.{suffix}"));
             if *bytes == 0 {
@@ -247,9 +257,10 @@ impl Cgroup<'_> {
         }
     }
 
-    /// Restricts the cgroup to the devices that `rules` allow.
+    /// Restricts the cgroup to the devices that `rules` allow. In a user namespace that is neither possible nor needed:
+    /// no device node can be created there, so a container has only those that are mounted into it.
     pub fn set_devices(&self, rules: &[DeviceRule]) -> Result<()> {
-        if rules.iter().any(|rule| rule.kind == 'a') {
+        if self.all.is_rootless || rules.iter().any(|rule| rule.kind == 'a') {
             return Ok(());
         }
         if let Some(mount) = self.all.v1_mount("devices") {

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{Cgroup, Cgroups};
+use super::{Cgroup, Cgroups, processes, tracked};
 
 /// The unit of `cpuacct.stat`: `USER_HZ` is 100 on every supported architecture.
-const TICK_MILLIS: u64 = 10;
+pub(super) const TICK_MILLIS: u64 = 10;
 
 /// The counters of a cgroup, including its descendants.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -119,9 +119,21 @@ impl Cgroups {
 }
 
 impl Cgroup<'_> {
-    /// Reads the counters of this cgroup.
+    /// Reads the counters of this cgroup. Without root, its processes are added up where a controller is missing.
     #[must_use]
     pub fn stats(&self) -> Stats {
+        if let Some(dir) = self.tracked_dir() {
+            return if dir.exists() { processes::measure(&tracked::recent_pids(&dir)) } else { Stats::default() };
+        }
+        let mut stats = self.kernel_stats();
+        if self.all.skips("memory") && self.exists() {
+            let sum = processes::measure(&self.pids());
+            (stats.memory, stats.threads) = (sum.memory, stats.threads.or(sum.threads));
+        }
+        stats
+    }
+
+    fn kernel_stats(&self) -> Stats {
         let read = |controller: &str, file: &str| {
             let path = self.dir_of(controller).map(|dir| dir.join(file));
             path.and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default()

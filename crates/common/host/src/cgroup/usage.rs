@@ -21,6 +21,16 @@ impl Cgroup<'_> {
     /// Reads the usage. Counters that the kernel does not provide are zero.
     #[must_use]
     pub fn usage(&self) -> Usage {
+        if self.all.skips("memory") {
+            let stats = self.stats();
+            return Usage {
+                cpu: stats.cpu.total.and_then(|time| u64::try_from(time.as_nanos()).ok()).unwrap_or(0),
+                memory: stats.memory.usage.unwrap_or(0),
+                memory_working_set: stats.memory.working_set().unwrap_or(0),
+                memory_rss: stats.memory.rss.unwrap_or(0),
+                pids: stats.threads.unwrap_or(0),
+            };
+        }
         let v2 = self.all.is_v2();
         let text = |controller: &str, file: &str| {
             self.dir_of(controller).and_then(|dir| read(&dir.join(file)).ok()).unwrap_or_default()

@@ -85,7 +85,8 @@ fn copy_xattrs(source: &Path, target: &Path) -> io::Result<()> {
     };
     names.truncate(length);
     // Overlayfs' markers and SELinux labels describe the layer on disk, not the image.
-    let is_content = |name: &&[u8]| !name.starts_with(b"trusted.overlay.") && *name != b"security.selinux";
+    let overlay = crate::rootless::overlay_xattr_prefix().as_bytes();
+    let is_content = |name: &&[u8]| !name.starts_with(overlay) && *name != b"security.selinux";
     for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty()).filter(is_content) {
         let mut value = vec![0_u8; XATTR_BYTES_MAX];
         let length = rustix::fs::lgetxattr(source, name, value.as_mut_slice())?;

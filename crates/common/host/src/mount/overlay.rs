@@ -16,7 +16,7 @@ use rustix::thread::UnshareFlags;
 
 use super::{Attributes, Propagation, attach_at, clone_tree, mount, set_attributes, set_propagation};
 use crate::fs::open_dir;
-use crate::{Context, Error, Result, info, netns};
+use crate::{Context, Error, Result, info, netns, rootless};
 
 /// The first kernel with `lowerdir+`.
 const LOWERDIR_APPEND_SINCE: (u32, u32) = (6, 8);
@@ -90,19 +90,27 @@ fn create_with_fsconfig(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>) -> 
         fsconfig_set_string(&context, "lowerdir+", layer.as_path())
             .context(|| format!("add layer {} to an overlay", layer.display()))?;
     }
-    if let Some(OverlayUpper { upper, work, options }) = upper {
+    if let Some(OverlayUpper { upper, work, .. }) = upper {
         fsconfig_set_string(&context, "upperdir", escaped(upper).as_str()).context(operation)?;
         fsconfig_set_string(&context, "workdir", escaped(work).as_str()).context(operation)?;
         fsconfig_set_string(&context, "index", "off").context(operation)?;
-        for option in options {
-            match option.split_once('=') {
-                Some((name, value)) => fsconfig_set_string(&context, name, value).context(operation)?,
-                None => fsconfig_set_flag(&context, option.as_str()).context(operation)?,
-            }
+    }
+    for option in options(upper, rootless::is_active()) {
+        match option.split_once('=') {
+            Some((name, value)) => fsconfig_set_string(&context, name, value).context(operation)?,
+            None => fsconfig_set_flag(&context, option).context(operation)?,
         }
     }
     fsconfig_create(&context).context(operation)?;
     fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty()).context(operation)
+}
+
+/// In a user namespace overlayfs keeps its markers in `user.overlay.*`. That turns `redirect_dir` and `metacopy` off, and
+/// some kernels reject the former beside it even as `off`.
+fn options(upper: Option<OverlayUpper<'_>>, is_rootless: bool) -> Vec<&str> {
+    let requested = upper.into_iter().flat_map(|upper| upper.options).map(String::as_str);
+    let is_implied = |option: &&str| is_rootless && matches!(*option, "redirect_dir=off" | "metacopy=off");
+    requested.filter(|option| !is_implied(option)).chain(is_rootless.then_some("userxattr")).collect()
 }
 
 /// The kernel unescapes backslashes in these paths. Source: `ovl_unescape` of Linux' `fs/overlayfs/params.c`.
@@ -121,10 +129,10 @@ pub fn mount_legacy(layers: &[PathBuf], upper: Option<OverlayUpper<'_>>, target:
     };
     let lowers = layers.iter().rev().map(|layer| short_name(layer)).collect::<Result<Vec<_>>>()?;
     let mut data = format!("lowerdir={}", lowers.join(":"));
-    if let Some(OverlayUpper { upper, work, options }) = upper {
+    if let Some(OverlayUpper { upper, work, .. }) = upper {
         data += &format!(",upperdir={},workdir={},index=off", short_name(upper)?, short_name(work)?);
-        data.extend(options.iter().map(|option| format!(",{option}")));
     }
+    data.extend(options(upper, rootless::is_active()).iter().map(|option| format!(",{option}")));
     if data.len() > MOUNT_DATA_BYTES_MAX {
         return Err(Error::new(format!("mount an overlay of {} layers", layers.len()), libc::E2BIG));
     }
@@ -140,4 +148,18 @@ pub fn create_detached_legacy(layers: &[PathBuf], upper: Option<OverlayUpper<'_>
         mount_legacy(layers, upper, target)?;
         clone_tree(target, false)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_overlays_without_root_use_user_attributes() {
+        let requested = ["redirect_dir=off".to_owned(), "volatile".to_owned()];
+        let upper = Some(OverlayUpper { upper: Path::new("u"), work: Path::new("w"), options: &requested });
+        assert_eq!(options(upper, false), ["redirect_dir=off", "volatile"]);
+        assert_eq!(options(upper, true), ["volatile", "userxattr"]);
+        assert_eq!(options(None, true), ["userxattr"]);
+    }
 }

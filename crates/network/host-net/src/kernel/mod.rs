@@ -54,7 +54,13 @@ impl Kernel {
         let route = Connection::<Route>::new().context(|| "open a route netlink socket".to_owned())?;
         let nftables = Connection::<Nftables>::new().context(|| "open an nftables netlink socket".to_owned())?;
         let conntrack = Connection::<Netfilter>::new().context(|| "open a conntrack netlink socket".to_owned())?;
-        setsockopt(nftables.socket(), sockopt::SndBufForce, &TRANSACTION_BYTES_MAX).map_err(|errno| Error::Io {
+        let enlarged = if coracle_host::rootless::is_active() {
+            // The kernel caps this at `net.core.wmem_max`.
+            setsockopt(nftables.socket(), sockopt::SndBuf, &TRANSACTION_BYTES_MAX)
+        } else {
+            setsockopt(nftables.socket(), sockopt::SndBufForce, &TRANSACTION_BYTES_MAX)
+        };
+        enlarged.map_err(|errno| Error::Io {
             what: "enlarge the nftables send buffer, which takes CAP_NET_ADMIN on the host: run as its root".to_owned(),
             source: errno.into(),
         })?;

@@ -291,6 +291,7 @@ fn write_file(path: PathBuf, content: &[u8], permissions: Permissions) -> Result
 }
 
 fn set_permissions(path: &Path, Permissions { uid, gid, mode }: Permissions) -> std::io::Result<()> {
+    coracle_host::rootless::require_ids(&[uid], &[gid])?;
     std::os::unix::fs::chown(path, Some(uid), Some(gid))?;
     std::fs::set_permissions(path, PermissionsExt::from_mode(mode))
 }

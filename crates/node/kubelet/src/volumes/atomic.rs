@@ -167,6 +167,7 @@ fn write_file(dir: &Path, path: &str, file: &File) -> Result<()> {
     std::fs::set_permissions(&target, std::fs::Permissions::from_mode(file.mode))
         .context(|| format!("set the mode of {}", target.display()))?;
     if let Some(user) = file.user {
+        coracle_host::rootless::require_ids(&[user], &[]).map_err(|error| crate::Error::message(error.to_string()))?;
         std::os::unix::fs::chown(&target, Some(user), None).context(|| format!("chown {}", target.display()))?;
     }
     Ok(())

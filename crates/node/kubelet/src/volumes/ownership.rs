@@ -6,10 +6,11 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use coracle_host::fs::{OFlags, open_dir, open_in_root};
+use coracle_host::rootless;
 use rustix::fs::{AtFlags, FileType, Gid, chownat, fstat};
 
-use crate::Result;
 use crate::error::IoContext;
+use crate::{Error, Result};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
@@ -41,6 +42,7 @@ pub(crate) fn belongs_to(root: &Path, group: Option<u32>) -> bool {
 /// symlink cannot redirect the change to a host file.
 pub(crate) fn apply(root: &Path, group: Option<u32>, access: Access) -> Result<()> {
     let Some(group) = group else { return Ok(()) };
+    rootless::require_ids(&[], &[group]).map_err(|error| Error::message(format!("fsGroup: {error}")))?;
     let root_dir = open_dir(root)?;
     // Keep one open directory per level, because the names of all files may not fit in memory.
     let mut stack = vec![(PathBuf::new(), entries(&root_dir, root)?)];

@@ -4,7 +4,9 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
 use coracle_host::mount::{self, NewAttributes};
-use coracle_host::{Context, Result, fs as host_fs, process};
+use coracle_host::{Context, Result, fs as host_fs, process, rootless};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 
 use crate::spec::{ContainerSpec, DeviceSpec};
 
@@ -27,6 +29,7 @@ pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>
         Some(map) => (map.uid(0), map.gid(0), map.gid(5)),
         None => (0, 0, 5),
     };
+    let tty = if rootless::require_ids(&[], &[tty]).is_ok() { tty } else { gid };
     let (uid, gid, tty) = (uid.to_string(), gid.to_string(), tty.to_string());
     let options = [("mode", "755"), ("size", "65536k"), ("uid", &uid), ("gid", &gid)];
     attach_dir(&root, "/dev", &mount::filesystem("tmpfs", &options, nosuid)?)?;
@@ -38,12 +41,20 @@ pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>
         None => mount::filesystem("tmpfs", &[("mode", "1777"), ("size", "65536k")], restricted)?,
     };
     attach_dir(&root, "/dev/shm", &shm)?;
-    attach_dir(&root, "/dev/mqueue", &mount::filesystem("mqueue", &[], restricted)?)?;
-    let dev = host_fs::open_in_root(&root, Path::new("/dev"), rustix::fs::OFlags::PATH, 0)?;
+    match super::rootfs::new_or_of_host("mqueue", "/dev/mqueue", restricted) {
+        // The host has not mounted its own either.
+        Err(error) if error.is_not_found() => {}
+        tree => attach_dir(&root, "/dev/mqueue", &tree?)?,
+    }
+    let dev = host_fs::open_in_root(&root, Path::new("/dev"), OFlags::PATH, 0)?;
     // The umask would clear mode bits of the nodes, and a later chmod could follow a symlink from the image.
     process::set_umask(0);
     for (name, major, minor) in NODES {
-        host_fs::mknod(&dev, Path::new(name), true, (major, minor), 0o666)?;
+        if rootless::is_active() {
+            bind_node(&dev, Path::new(name), &Path::new("/dev").join(name))?;
+        } else {
+            host_fs::mknod(&dev, Path::new(name), true, (major, minor), 0o666)?;
+        }
     }
     for (name, target) in LINKS {
         rustix::fs::symlinkat(target, &dev, name).context(|| format!("link /dev/{name}"))?;
@@ -60,10 +71,24 @@ fn add(root: impl AsFd, device: &DeviceSpec) -> Result<()> {
     let (Some(parent), Some(name)) = (device.path.parent(), device.path.file_name()) else { return Ok(()) };
     let dir = host_fs::mkdir_all_in_root(root, parent, 0o755)?;
     let name = Path::new(name);
+    if rootless::is_active() {
+        return bind_node(&dir, name, &device.host_path);
+    }
     host_fs::mknod(&dir, name, device.character, (device.major, device.minor), device.mode)?;
     let (uid, gid) = (rustix::fs::Uid::from_raw(device.uid), rustix::fs::Gid::from_raw(device.gid));
     rustix::fs::chownat(&dir, name, Some(uid), Some(gid), rustix::fs::AtFlags::SYMLINK_NOFOLLOW)
         .context(|| format!("chown {}", device.path.display()))
+}
+
+/// Mounts a node of the host, which keeps its owner and mode: a user namespace cannot create any. Succeeds if the name
+/// exists.
+fn bind_node(dir: &OwnedFd, name: &Path, host_path: &Path) -> Result<()> {
+    let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+    let target = match rustix::fs::openat(dir, name, flags, Mode::empty()) {
+        Err(Errno::EXIST) => return Ok(()),
+        other => other.context(|| format!("create the mount point of {}", host_path.display()))?,
+    };
+    mount::attach(mount::clone_tree(host_path, false)?, target)
 }
 
 /// Bind-mounts the terminal at `/dev/console`.

@@ -4,12 +4,12 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use coracle_host::mount::{self, Attributes, NewAttributes, OverlayUpper};
-use coracle_host::{Context, Error, Result, fs as host_fs, process};
+use coracle_host::{Context, Error, Result, fs as host_fs, process, rootless};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::{Failure, SharedPidNamespace, dev};
-use crate::spec::{ContainerSpec, MountSource, MountSpec, Propagation};
+use crate::spec::{ContainerSpec, MountSource, MountSpec, PidMode, Propagation};
 
 const RESTRICTED: NewAttributes = NewAttributes { readonly: false, nosuid: true, nodev: true, noexec: true };
 
@@ -23,7 +23,12 @@ pub(super) fn enter(
     // Host paths are cloned first, while the mounts of this namespace are still peers of the host's.
     let host_trees = open_host_trees(spec, users)?;
     let shm = spec.shm.as_deref().map(|path| mount::clone_tree(path, false)).transpose().map_err(to_failure)?;
-    let proc = shared_pids.map_or_else(own_proc, proc_of).map_err(to_failure)?;
+    let proc = match shared_pids {
+        None if spec.pid == PidMode::Host => new_or_of_host("proc", "/proc", RESTRICTED),
+        None => own_proc(),
+        Some(shared_pids) => proc_of(shared_pids),
+    };
+    let proc = proc.map_err(to_failure)?;
     mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true).map_err(to_failure)?;
     let volumes = open_volumes(spec, users, host_trees)?;
     let upper = OverlayUpper { upper: &spec.upper, work: &spec.work, options: &spec.overlay_options };
@@ -173,6 +178,19 @@ pub(super) fn own_proc() -> Result<OwnedFd> {
     mount::filesystem("proc", &[], RESTRICTED)
 }
 
+/// Returns a new mount of a file system that shows a namespace. A user namespace may not mount one for a namespace of the
+/// host, or if parts of the host's own are hidden. It then gets a copy of the mounts at `host_path`.
+pub(super) fn new_or_of_host(fs_type: &str, host_path: &str, attributes: NewAttributes) -> Result<OwnedFd> {
+    match mount::filesystem(fs_type, &[], attributes) {
+        Err(error) if error.errno() == libc::EPERM && rootless::is_active() => {}
+        result => return result,
+    }
+    let tree = mount::clone_tree(Path::new(host_path), true)?;
+    let propagation = Some(mount::Propagation::Private);
+    mount::set_attributes(&tree, Attributes { readonly: attributes.readonly, recursive: true, propagation })?;
+    Ok(tree)
+}
+
 fn proc_of(shared_pids: &SharedPidNamespace) -> Result<OwnedFd> {
     let clone = || mount::clone_tree(&shared_pids.proc, false);
     let tree = match &shared_pids.mounts {
@@ -196,8 +214,8 @@ fn mount_system_file_systems(root: &OwnedFd, spec: &ContainerSpec, shm: Option<O
     attach_below(root, "proc", proc)?;
     dev::set_up(root, spec, shm)?;
     let sys = NewAttributes { readonly: !spec.privileged, ..RESTRICTED };
-    attach_below(root, "sys", &mount::filesystem("sysfs", &[], sys)?)?;
-    cgroups(root, spec)
+    attach_below(root, "sys", &new_or_of_host("sysfs", "/sys", sys)?)?;
+    if spec.cgroup_namespace.is_some() { Ok(()) } else { cgroups(root, spec) }
 }
 
 /// Mounts on a top-level directory, rejecting symlinks. A symlink from the image could resolve differently once volumes

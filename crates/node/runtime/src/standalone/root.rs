@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use coracle_cri::{MountPropagation, Result};
 use coracle_host::process::{self, Namespace};
 use coracle_host::userns::{self, IdMap};
-use coracle_host::{fs as host_fs, mount};
+use coracle_host::{fs as host_fs, mount, rootless};
 
 use crate::records::create_public_dir;
 use crate::runtime::internal;
@@ -76,6 +76,7 @@ impl Root {
     /// Makes the files of a stopped container the root of this process, as the container's root user sees them. The
     /// process must have one thread.
     pub fn enter(&self) -> Result<()> {
+        rootless::detect();
         let spec = self.prepare()?;
         let users = self.users.as_ref().map(|map| userns::create(map, &[])).transpose().map_err(internal)?;
         let users = users.map(|owned| owned.user);
@@ -144,6 +145,7 @@ impl Root {
 
 /// Like [`Root::enter`], for the running container whose first process is `pid`.
 pub fn enter_running(pid: i32, has_user_namespace: bool) -> Result<()> {
+    rootless::detect();
     let users =
         has_user_namespace.then(|| process::namespace_of(pid, Namespace::User)).transpose().map_err(internal)?;
     let mounts = process::namespace_of(pid, Namespace::Mount).map_err(internal)?;
