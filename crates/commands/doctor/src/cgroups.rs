@@ -147,7 +147,8 @@ mod tests {
         let undelegated = Cgroups { skipped: vec!["cpu", "memory"], ..Cgroups::default() };
         expect![[r#"
             warning cgroups    limits are not enforced for cpu, memory: this user has no cgroup with those controllers
-        "#]].assert_eq(&lines(check_controllers(&undelegated)));
+        "#]]
+        .assert_eq(&lines(check_controllers(&undelegated)));
     }
 
     #[test]

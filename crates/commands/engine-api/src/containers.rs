@@ -92,7 +92,7 @@ pub(crate) fn rename(service: &Service, request: &mut Request, name: &str) -> Re
 pub(crate) fn update(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
     // The fields of an update are some of those of a host configuration.
     let (container, host) = (service.container(name)?, decode::<HostConfig>(&request.json()?)?);
-    let warnings = settings::check_supported(&host)?;
+    let warnings = settings::warnings(&service.engine, &host)?;
     service.engine.update(&container, settings::resources(&host)?, settings::restart_policy(&host)?)?;
     Ok(Response::json(200, &json!({"Warnings": warnings})))
 }

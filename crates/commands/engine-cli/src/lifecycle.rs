@@ -124,7 +124,12 @@ impl Update {
         let resources = self.limits.into_resources();
         let is_given = self.restart.is_some() || resources != Resources::default();
         ensure!(is_given, "nothing to update: pass a limit or --restart");
-        self.targets.apply(|engine, container| engine.update(container, resources.clone(), self.restart))
+        self.targets.apply(|engine, container| {
+            if let Some(warning) = engine.limits_warning(&resources)? {
+                eprintln!("coracle: warning: {warning}");
+            }
+            engine.update(container, resources.clone(), self.restart)
+        })
     }
 }
 

@@ -143,6 +143,9 @@ fn create_container(options: Create, adjust: impl FnOnce(&mut Config) -> Result<
         std::fs::remove_file(path).ok();
     }
     let container = created?;
+    if let Some(warning) = engine.limits_warning(&container.config().resources)? {
+        eprintln!("coracle: warning: {warning}");
+    }
     if let Some(mut file) = id_file {
         file.write_all(container.id().as_bytes()).context("write --cidfile")?;
     }

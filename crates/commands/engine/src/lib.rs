@@ -23,6 +23,7 @@ pub mod images;
 mod inspect;
 mod journal;
 mod layers;
+mod limits;
 mod log;
 mod log_records;
 mod monitor;

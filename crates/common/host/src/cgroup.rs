@@ -269,7 +269,8 @@ impl Cgroup<'_> {
         if let Some(dir) = self.tracked_dir() {
             return tracked::has_stopped(&dir);
         }
-        let has_line = |file: PathBuf, line: &str| read(&file).is_ok_and(|text| text.lines().any(|found| found == line));
+        let has_line =
+            |file: PathBuf, line: &str| read(&file).is_ok_and(|text| text.lines().any(|found| found == line));
         self.dirs()
             .iter()
             .any(|dir| has_line(dir.join("freezer.state"), "FROZEN") || has_line(dir.join("cgroup.events"), "frozen 1"))

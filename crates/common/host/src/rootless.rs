@@ -80,13 +80,19 @@ impl Rootless {
     /// Returns whether root is the only user, because there are no subordinate IDs.
     #[must_use]
     pub fn is_single_id(&self) -> bool {
-        highest(&self.map.uids) == 0
+        self.highest_uid() == 0
     }
 
     /// Returns the UID that root has outside.
     #[must_use]
     pub fn host_uid(&self) -> u32 {
         self.map.uid(0)
+    }
+
+    /// Returns the highest UID that exists in the namespace.
+    #[must_use]
+    pub fn highest_uid(&self) -> u32 {
+        highest(&self.map.uids)
     }
 
     /// Returns the highest GID that exists in the namespace.
@@ -99,12 +105,6 @@ impl Rootless {
     #[must_use]
     pub fn can_set_groups(&self) -> bool {
         self.can_set_groups
-    }
-
-    /// Returns the mappings, which decide who owns the files that this process creates.
-    #[must_use]
-    pub fn id_map(&self) -> &IdMap {
-        &self.map
     }
 
     /// Fails with the first user or group that does not exist in the namespace.

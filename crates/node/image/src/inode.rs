@@ -114,7 +114,8 @@ impl Node<'_> {
     /// Makes a directory hide the directories of the same path in lower layers.
     pub fn set_opaque(&self) -> Result<()> {
         let name = overlay_xattr("opaque");
-        rustix::fs::lsetxattr(self.proc_path(), &name, b"y", XattrFlags::empty()).context(|| format!("set attribute {name}"))
+        rustix::fs::lsetxattr(self.proc_path(), &name, b"y", XattrFlags::empty())
+            .context(|| format!("set attribute {name}"))
     }
 
     /// Whether overlayfs keeps part of this file under another name or in a lower layer.
@@ -187,19 +188,25 @@ impl Node<'_> {
             result => buffer[..result.context(|| "list attributes".into())?].to_vec(),
         };
         let mut xattrs = Vec::new();
-        for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && !is_reserved(name))
-        {
+        for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && !is_reserved(name)) {
             let length = rustix::fs::lgetxattr(&path, name, &mut buffer[..]).context(|| "read an attribute".into())?;
             xattrs.push((name.to_vec(), buffer[..length].to_vec()));
         }
         let mtime = Timespec { tv_sec: stat.st_mtime, tv_nsec: stat.st_mtime_nsec.try_into().unwrap_or(0) };
         let mut metadata = Metadata { uid: stat.st_uid, gid: stat.st_gid, mode: stat.st_mode & 0o7777, mtime, xattrs };
         if let Some(rootless) = rootless::current()
-            && let Ok(length) = rustix::fs::lgetxattr(&path, OWNER_XATTR, &mut buffer[..])
+            && let Some(original) = self.original_owner()
         {
-            owner::restore(&mut metadata, &String::from_utf8_lossy(&buffer[..length]), rootless);
+            owner::restore(&mut metadata, &original, |uid| !rootless.maps_uid(uid), |gid| !rootless.maps_gid(gid));
         }
         Ok(metadata)
+    }
+
+    /// Returns the value of [`OWNER_XATTR`].
+    pub fn original_owner(&self) -> Option<String> {
+        let mut value = [0_u8; 32];
+        let length = rustix::fs::lgetxattr(self.proc_path(), OWNER_XATTR, &mut value[..]).ok()?;
+        Some(String::from_utf8_lossy(&value[..length]).into_owned())
     }
 }
 

@@ -95,6 +95,7 @@ impl ImageStore {
             let path = config.dir.join(name);
             std::fs::create_dir_all(&path).context(|| format!("create {}", path.display()))?;
         }
+        crate::owner::prepare_store(&config.dir)?;
         let (owner, owner_lock) = (format!("{:016x}", RandomState::new().hash_one(())), Locks::new(&config.dir)?);
         owner_lock.share(Key::Temporary(&owner))?;
         let inner = Inner {

@@ -75,7 +75,11 @@ impl Worker {
                 tracing::warn!(%error, container = update.name, "failed to resize container");
                 return Err(format!("failed to update resources for container {:?}: {error}", update.name));
             }
-            let mut containers = self.pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+            let mut containers = self
+                .pod
+                .spec
+                .iter()
+                .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
             if let Some(container) = containers.find(|container| container.name == update.name) {
                 crate::cgroups::warn_of_unenforced_limits(&self.ctx, &self.pod, container, &update.resources);
             }

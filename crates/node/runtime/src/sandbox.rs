@@ -29,6 +29,11 @@ const SHM_BYTES: u64 = 64 << 20;
 impl Runtime {
     pub(crate) async fn run_sandbox(self: &Arc<Self>, config: &PodSandboxConfig, handler: &str) -> Result<String> {
         let oci_runtime = self.oci_runtime_for(handler, config)?;
+        let needs_root =
+            [(oci_runtime.is_some(), "an OCI runtime"), (prepare::users(config).is_some(), "hostUsers: false")];
+        if let Some((_, feature)) = needs_root.iter().find(|(is_used, _)| *is_used && rootless::is_active()) {
+            return Err(Error::FailedPrecondition(format!("{feature} needs a node that runs as root")));
+        }
         let id = new_id()?;
         let mut config = config.clone();
         if config.linux.cgroup_parent.is_empty() {
@@ -388,7 +393,8 @@ impl Runtime {
 /// Source: containerd `enable_unprivileged_ports` and `enable_unprivileged_icmp`, on by default since 2.0.
 pub(crate) fn network_sysctls() -> [(String, String); 2] {
     // The kernel rejects a group that the user namespace does not have.
-    let last_group = rootless::current().map_or(u32::MAX, rootless::Rootless::highest_gid).min(i32::MAX.cast_unsigned());
+    let last_group =
+        rootless::current().map_or(u32::MAX, rootless::Rootless::highest_gid).min(i32::MAX.cast_unsigned());
     [
         ("net.ipv4.ip_unprivileged_port_start".to_owned(), "0".to_owned()),
         ("net.ipv4.ping_group_range".to_owned(), format!("0 {last_group}")),

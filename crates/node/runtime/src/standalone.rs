@@ -141,7 +141,8 @@ fn shim_spec(container: &Container) -> ShimSpec {
     let (dir, own_network) = (&container.root.dir, container.network == Network::New);
     let has_users = container.root.users.is_some();
     // The default range of groups that may ping has IDs that a user namespace does not map.
-    let defaults = network_sysctls().into_iter().filter(|(name, _)| own_network && !(has_users && name.contains("ping")));
+    let defaults =
+        network_sysctls().into_iter().filter(|(name, _)| own_network && !(has_users && name.contains("ping")));
     ShimSpec {
         sandbox_id: id_of(dir),
         netns: if let Network::Existing(path) = &container.network { Some(path.clone()) } else { None },

@@ -88,6 +88,7 @@ impl Unpacker<'_> {
         if entry.shared > 0 {
             std::fs::hard_link(path, self.links.join(entry.shared.to_string()))?;
         }
+        coracle_host::rootless::require_ids(&[entry.uid], &[entry.gid])?;
         std::os::unix::fs::lchown(path, Some(entry.uid), Some(entry.gid))?;
         for (name, value) in &entry.xattrs {
             match xattr::set(path, OsStr::from_bytes(name), value) {

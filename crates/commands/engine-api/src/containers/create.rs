@@ -37,7 +37,7 @@ pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Resul
     let mut body: ContainerCreateBody = decode(&json)?;
     let host = body.host_config.take().unwrap_or_default();
     images::check_platform(&request.query)?;
-    let warnings = settings::check_supported(&host)?;
+    let warnings = settings::warnings(&service.engine, &host)?;
     let mounts = Mounts::of(&host, body.volumes.as_deref().unwrap_or_default())?;
     let (mut config, seccomp_profile) = settings::config(body, host, json["MacAddress"].as_str().unwrap_or_default())?;
     request.query.text("name").clone_into(&mut config.name);

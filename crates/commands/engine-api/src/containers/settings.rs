@@ -15,6 +15,12 @@ use coracle_image::Healthcheck;
 use crate::error::{Error, Result, reject_settings};
 use crate::networks::endpoints;
 
+/// Returns a warning for each setting that has no effect. Fails for those that are not supported.
+pub(super) fn warnings(engine: &coracle_engine::Engine, host: &HostConfig) -> Result<Vec<String>> {
+    let discarded = check_supported(host)?.into_iter().map(str::to_owned);
+    Ok(discarded.chain(engine.limits_warning(&resources(host)?)?).collect())
+}
+
 /// Returns the warnings for settings that Docker too discards where the kernel lacks them.
 pub(super) fn check_supported(host: &HostConfig) -> Result<Vec<&'static str>> {
     let is_none_of = |text: &Option<String>, known: &[&str]| !known.contains(&text.as_deref().unwrap_or_default());

@@ -154,7 +154,9 @@ impl Unpack {
 
     fn set_metadata(self, header: &Header, path: &Path) -> io::Result<()> {
         if self.keep_owners {
-            lchown(path, u32::try_from(header.uid()?).ok(), u32::try_from(header.gid()?).ok())?;
+            let (uid, gid) = (u32::try_from(header.uid()?).ok(), u32::try_from(header.gid()?).ok());
+            coracle_host::rootless::require_ids(uid.as_slice(), gid.as_slice())?;
+            lchown(path, uid, gid)?;
         }
         if header.entry_type().is_symlink() {
             return Ok(());

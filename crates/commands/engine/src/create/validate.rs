@@ -39,6 +39,10 @@ pub(super) fn config(config: &Config, machine: &Machine) -> Result<()> {
             "--uts host conflicts with --hostname and --domainname",
         ),
         (!has_stop_signal, &format!("invalid stop signal {:?}", config.stop_signal)),
+        (
+            security.user_namespace && coracle_host::rootless::is_active(),
+            "--userns needs root: without it, every container is in a user namespace already",
+        ),
         (security.user_namespace && security.privileged, "conflicting options: --userns and --privileged"),
         (
             security.user_namespace && shares_namespace,

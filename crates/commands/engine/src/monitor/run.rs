@@ -170,6 +170,7 @@ fn network_of(engine: &Engine, container: &Container) -> Result<(Network, Option
 }
 
 fn set_up_cgroup(cgroups: &Cgroups, group: &Cgroup<'_>, resources: &Resources) -> Result<()> {
+    let (resources, _) = &crate::limits::enforceable(resources, |controller| cgroups.skips(controller));
     if resources.pids > 0 && !cgroups.has_controller("pids") {
         return Err(Error::Invalid("cannot enforce --pids-limit: this host has no pids cgroup controller".into()));
     }

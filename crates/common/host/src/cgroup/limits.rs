@@ -103,7 +103,8 @@ impl Cgroup<'_> {
         }
         self.set_hugepages(&limits.hugepages)?;
         if let (true, Some(mount)) = (self.all.is_v2(), &self.all.unified) {
-            let is_skipped = |file: &str| file.split('.').next().is_some_and(|name| name != "cgroup" && self.all.skips(name));
+            let is_skipped =
+                |file: &str| file.split('.').next().is_some_and(|name| name != "cgroup" && self.all.skips(name));
             for (file, value) in limits.unified.iter().filter(|(file, _)| !file.contains('/') && !is_skipped(file)) {
                 write(&mount.join(&self.path).join(file), value)?;
             }

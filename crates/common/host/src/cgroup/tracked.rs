@@ -162,7 +162,6 @@ fn state(pid: i32) -> Option<char> {
 #[cfg(test)]
 mod tests {
     use super::super::Cgroups;
-    use super::*;
 
     #[test]
     fn added_processes_are_listed_stopped_measured_and_killed() {

@@ -1,8 +1,10 @@
 //! Transactions on nftables.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use coracle_nft::{ChainHook, ChainType, Change, Data, Expr, Family, Hook, Key, Rule, Set, SetData, Type, Value};
+use nix::errno::Errno;
 use nlink::netlink::nftables::{
     self as nl, BaseChain, Chain, NFT_MSG_NEWSET, NFT_MSG_NEWSETELEM, NFT_MSG_NEWTABLE, Priority, RawMessage,
     SetDataType, SetElement, SetKeyType, Transaction,
@@ -33,11 +35,53 @@ pub(super) async fn apply(
         return Ok(());
     }
     let what = || format!("change nftables table {family} {table}");
+    let mut parts = vec![Cow::Borrowed(changes)];
+    while let Some(part) = parts.pop() {
+        let result = commit(connection, family, table, &part).await;
+        let errno = result.as_ref().err().and_then(nlink::Error::errno);
+        let is_too_large = errno == Some(Errno::EMSGSIZE as i32) && coracle_host::rootless::is_active();
+        match is_too_large.then(|| halves(&part)).flatten() {
+            Some([first, second]) => {
+                coracle_tasks::warn_limited!(
+                    table,
+                    "changing nftables in several steps, between which some rules are missing: raise the host's sysctl net.core.wmem_max"
+                );
+                parts.extend([Cow::Owned(second), Cow::Owned(first)]);
+            }
+            None => result.context(what)?,
+        }
+    }
+    Ok(())
+}
+
+async fn commit(
+    connection: &Connection<Nftables>,
+    family: Family,
+    table: &str,
+    changes: &[Change],
+) -> nlink::Result<()> {
     let mut builder = Builder { family, table, maps: ANONYMOUS_MAP_ID_MIN, transaction: connection.transaction() };
     for change in changes {
-        builder = builder.add(change).context(what)?;
+        builder = builder.add(change)?;
     }
-    builder.transaction.commit(connection).await.context(what)
+    builder.transaction.commit(connection).await
+}
+
+/// Splits a transaction that exceeds the send buffer, which only the host's root can enlarge.
+fn halves(changes: &[Change]) -> Option<[Vec<Change>; 2]> {
+    fn split<T: Clone>(items: &[T]) -> Option<[Vec<T>; 2]> {
+        let (first, second) = items.split_at(items.len() / 2);
+        (!first.is_empty()).then(|| [first.to_vec(), second.to_vec()])
+    }
+    match changes {
+        [Change::AddElements { set, elements }] => {
+            Some(split(elements)?.map(|elements| vec![Change::AddElements { set: set.clone(), elements }]))
+        }
+        [Change::DeleteElements { set, keys }] => {
+            Some(split(keys)?.map(|keys| vec![Change::DeleteElements { set: set.clone(), keys }]))
+        }
+        _ => split(changes),
+    }
 }
 
 pub(super) async fn names(connection: &Connection<Nftables>, family: Family) -> Result<Vec<String>> {
@@ -294,4 +338,19 @@ fn add_anonymous_map(transaction: Transaction, family: Family, table: &str, id: 
         filled = filled.raw(RawMessage::new(NFT_MSG_NEWSETELEM, family).flags(NLM_F_CREATE).attrs(attrs.finish()));
     }
     filled
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn halves_keep_the_order_and_end_at_one_element() {
+        let chain = |name: &str| Change::DeleteChain(name.into());
+        assert_eq!(halves(&["a", "b", "c"].map(chain)), Some([vec![chain("a")], vec![chain("b"), chain("c")]]));
+        assert_eq!(halves(&[chain("a")]), None);
+        let delete = |count| vec![Change::DeleteElements { set: "s".into(), keys: vec![Key::default(); count] }];
+        assert_eq!(halves(&delete(3)), Some([delete(1), delete(2)]));
+        assert_eq!(halves(&delete(1)), None);
+    }
 }
