@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::{Api, Client, Patch, PatchParams};
+use crate::{Api, Client, Patch, PatchParams, WriteParams};
 use correlator::{Correlator, Decision, PendingEvent};
 
 /// Maximum number of queued events; further ones are dropped.
@@ -144,8 +144,9 @@ impl Writer {
     }
 
     async fn create(&mut self, pending: &PendingEvent, message: &str) {
-        match self.api(pending).create(&self.event_of(pending, message)).await {
-            Ok(event) => self.correlator.stored(pending, &event),
+        let event = self.event_of(pending, message);
+        match self.api(pending).dynamic().create(event.to_vec(), &WriteParams::default()).await {
+            Ok(_) => self.correlator.stored(pending, &event),
             Err(error) => log_failure(&error, pending),
         }
     }

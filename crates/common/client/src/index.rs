@@ -1,10 +1,11 @@
 //! Secondary indexes of an informer's cache.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use coracle_api_types::AnyObject;
+
+use crate::cached::{ByKey, Cached};
 
 /// Declares an index. An informer builds it on the first lookup and maintains it from then on.
 pub struct Index<K> {
@@ -29,12 +30,12 @@ impl Buckets {
         Self { name, values, buckets: HashMap::new() }
     }
 
-    pub(crate) fn replace(&mut self, old: Option<&Arc<dyn AnyObject>>, new: Option<&Arc<dyn AnyObject>>) {
-        let values = new.map(|new| (self.values)(&**new)).unwrap_or_default();
+    pub(crate) fn replace(&mut self, old: Option<&Arc<Cached>>, new: Option<&Arc<Cached>>) {
+        let values = new.map(|new| (self.values)(&*new.object())).unwrap_or_default();
         if let Some(old) = old {
-            for value in (self.values)(&**old).into_iter().filter(|value| !values.contains(value)) {
+            for value in (self.values)(&*old.object()).into_iter().filter(|value| !values.contains(value)) {
                 let Some(bucket) = self.buckets.get_mut(&value) else { continue };
-                bucket.remove(&ByKey(old.clone()));
+                bucket.remove(&old.key);
                 if bucket.is_empty() {
                     self.buckets.remove(&value);
                 }
@@ -47,7 +48,7 @@ impl Buckets {
     }
 
     /// Sorted by namespace and name.
-    pub(crate) fn list(&self, value: &str) -> Vec<Arc<dyn AnyObject>> {
+    pub(crate) fn list(&self, value: &str) -> Vec<Arc<Cached>> {
         self.buckets.get(value).into_iter().flatten().map(|object| object.0.clone()).collect()
     }
 
@@ -55,29 +56,6 @@ impl Buckets {
         self.buckets.get(value).map_or(0, BTreeSet::len)
     }
 }
-
-/// Orders objects by namespace and name, without a copy of either.
-struct ByKey(Arc<dyn AnyObject>);
-
-impl Ord for ByKey {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.0.key().cmp(&other.0.key())
-    }
-}
-
-impl PartialOrd for ByKey {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for ByKey {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for ByKey {}
 
 #[cfg(test)]
 mod tests {
@@ -91,13 +69,13 @@ mod tests {
     fn follows_updates_and_deletions() {
         let pod = |name: &str, version: &str, app: &str| {
             let metadata = json!({"name": name, "resourceVersion": version, "labels": {"app": app}});
-            Pod::decode_for_cache(json!({"metadata": metadata}).to_string().as_bytes()).expect("a pod")
+            Cached::decoded(Pod::decode_for_cache(json!({"metadata": metadata}).to_string().as_bytes()).expect("a pod"))
         };
         let labels =
             |pod: &dyn AnyObject| pod.any_metadata().labels.iter().flat_map(|all| all.values().cloned()).collect();
         let mut buckets = Buckets::new("app", Box::new(labels));
         let listed = |buckets: &Buckets, app| -> Vec<String> {
-            buckets.list(app).iter().map(|pod| format!("{}{}", pod.key().1, pod.resource_version())).collect()
+            buckets.list(app).iter().map(|pod| format!("{}{}", pod.key.name, pod.resource_version)).collect()
         };
         let (b1, a2, b3, a4) = (pod("b", "1", "x"), pod("a", "2", "x"), pod("b", "3", "x"), pod("a", "4", "y"));
         buckets.replace(None, Some(&b1));

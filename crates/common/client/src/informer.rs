@@ -5,22 +5,31 @@
 
 mod cache;
 mod reflector;
+mod summaries;
+#[cfg(test)]
+mod tests;
 
-use std::any::{Any, TypeId};
+use std::any::Any;
+use std::collections::BTreeSet;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
 use coracle_api_meta::ObjectKey;
-use coracle_api_types::{AnyObject, Object};
+use coracle_api_types::Object;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::cache::{Cache, Mailbox};
+use self::cache::{Cache, Filler, Mailbox, Versions};
 use self::reflector::{Kind, Progress};
+pub use self::summaries::{Summaries, SummaryChange};
+use crate::cached::Cached;
 use crate::index::{Index, Values};
 use crate::{Api, ListParams};
 
 /// Lists, then watches, until its token is cancelled. Clones share the cache. `managedFields` is stripped from objects.
+///
+/// Of many pods, those that have not been read for some seconds are kept as JSON and decoded on the next read. So use
+/// an [`Index`] instead of listing all pods, and a [`Handle`] instead of holding one for long.
 pub struct Informer<K> {
     cache: Arc<Cache>,
     progress: Progress,
@@ -47,17 +56,30 @@ pub struct Change<K> {
 /// A subscription. It holds at most one change per object, so a slow reader costs no more than the cache itself.
 pub struct Changes<K> {
     mailbox: Arc<Mailbox>,
-    typed: fn(Arc<dyn AnyObject>) -> Arc<K>,
+    typed: fn(&Arc<Cached>) -> Arc<K>,
+}
+
+/// One version of an object, which is not kept decoded for the holder's sake.
+pub struct Handle<K> {
+    object: Arc<Cached>,
+    kind: PhantomData<fn() -> K>,
+}
+
+impl<K: Object> Handle<K> {
+    /// Returns the object, even if the cache has another version by now.
+    #[must_use]
+    pub fn get(&self) -> Arc<K> {
+        typed(&self.object)
+    }
 }
 
 impl<K: Object> Informer<K> {
     /// Starts the informer. The selectors in `params` apply to every request.
     #[must_use]
     pub fn start(api: Api<K>, params: ListParams, stop: CancellationToken) -> Self {
-        let kind =
-            Kind { name: K::KIND, id: TypeId::of::<K>(), namespaced: K::NAMESPACED, decode: K::decode_for_cache };
         let cache = Arc::<Cache>::default();
-        let progress = reflector::start(kind, api.dynamic().clone(), params, cache.clone(), &stop);
+        let sink = Box::new(Filler { cache: cache.clone(), listed: BTreeSet::new() });
+        let progress = reflector::start(Kind::of::<K>(), api.dynamic().clone(), params, sink, &stop);
         Self { cache, progress, kind: PhantomData }
     }
 
@@ -88,7 +110,14 @@ impl<K: Object> Informer<K> {
     /// Returns the cached object with this key.
     #[must_use]
     pub fn get_key(&self, key: &ObjectKey) -> Option<Arc<K>> {
-        self.cache.get(key).map(typed)
+        self.cache.get(key).as_ref().map(typed)
+    }
+
+    /// Returns a handle of `object`, unless the cache has another version by now.
+    #[must_use]
+    pub fn handle(&self, object: &K) -> Option<Handle<K>> {
+        let cached = self.cache.get(&ObjectKey::new(object.namespace(), object.name()))?;
+        (*cached.resource_version == *object.resource_version()).then(|| Handle { object: cached, kind: PhantomData })
     }
 
     /// Returns all objects, sorted by namespace and name.
@@ -101,6 +130,11 @@ impl<K: Object> Informer<K> {
     #[must_use]
     pub fn list_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
         all_typed(self.cache.list_namespace(namespace))
+    }
+
+    /// Builds an index now instead of on the first lookup, which would have to read every object.
+    pub fn add_index(&self, index: &Index<K>) {
+        self.cache.count_indexed(index.name, &|| values_of(index), "");
     }
 
     /// Returns the objects that have `value` in the index, sorted by namespace and name.
@@ -134,22 +168,23 @@ impl<K> Changes<K> {
     pub fn take(&self) -> Vec<Change<K>> {
         let taken = self.mailbox.take();
         let mut changes = Vec::with_capacity(taken.len());
-        for (key, (old, new)) in taken {
-            changes.push(Change { key, old: old.map(self.typed), new: new.map(self.typed) });
+        for Versions { any, old, new } in taken {
+            let (old, new) = (old.as_ref().map(self.typed), new.as_ref().map(self.typed));
+            changes.push(Change { key: any.key.clone(), old, new });
         }
         changes
     }
 }
 
-fn typed<K: Object>(object: Arc<dyn AnyObject>) -> Arc<K> {
-    let object: Arc<dyn Any + Send + Sync> = object;
+fn typed<K: Object>(object: &Arc<Cached>) -> Arc<K> {
+    let object: Arc<dyn Any + Send + Sync> = object.object();
     object.downcast().unwrap_or_else(|_| unreachable!("a cache holds one kind"))
 }
 
-fn all_typed<K: Object>(objects: Vec<Arc<dyn AnyObject>>) -> Vec<Arc<K>> {
+fn all_typed<K: Object>(objects: Vec<Arc<Cached>>) -> Vec<Arc<K>> {
     let mut list = Vec::with_capacity(objects.len());
     for object in objects {
-        list.push(typed(object));
+        list.push(typed(&object));
     }
     list
 }
@@ -157,73 +192,4 @@ fn all_typed<K: Object>(objects: Vec<Arc<dyn AnyObject>>) -> Vec<Arc<K>> {
 fn values_of<K: Object>(index: &Index<K>) -> Values {
     let values = index.values;
     Box::new(move |object| (object as &dyn Any).downcast_ref().map(values).unwrap_or_default())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use bytes::Bytes;
-    use http::{Request, Response};
-    use k8s_openapi::api::core::v1::Pod;
-
-    use super::*;
-    use crate::{Body, Client, Transport, TransportError, full_body};
-
-    struct Unresponsive;
-
-    #[async_trait::async_trait]
-    impl Transport for Unresponsive {
-        async fn send(&self, _: Request<Bytes>) -> std::result::Result<Response<Body>, TransportError> {
-            std::future::pending().await
-        }
-    }
-
-    #[tokio::test]
-    async fn stopping_ends_waits() {
-        let stop = CancellationToken::new();
-        let client = Client::new(Arc::new(Unresponsive), "test");
-        let informer = Informer::<Pod>::start(Api::all(&client), ListParams::default(), stop.clone());
-        let mut version = informer.version();
-        stop.cancel();
-        informer.wait_synced().await;
-        version.wait_for(|current| *current >= 1).await.expect_err("the informer has stopped");
-    }
-
-    /// Serves two pods: one is undecodable from the start, the other after an update.
-    struct Undecodable;
-
-    #[async_trait::async_trait]
-    impl Transport for Undecodable {
-        async fn send(&self, request: Request<Bytes>) -> std::result::Result<Response<Body>, TransportError> {
-            let pod = |name: &str, version: u8, spec: &str| {
-                format!(
-                    r#"{{"metadata":{{"name":"{name}","namespace":"x","uid":"{name}","resourceVersion":"{version}"}},"spec":{spec}}}"#
-                )
-            };
-            let query = request.uri().query().unwrap_or_default();
-            let body = if query.contains("resourceVersion=7") {
-                format!("{{\"type\":\"MODIFIED\",\"object\":{}}}\n", pod("good", 8, "7"))
-            } else if query.contains("watch=true") {
-                return std::future::pending().await;
-            } else {
-                let (odd, good) = (pod("odd", 5, "7"), pod("good", 6, r#"{"containers":[]}"#));
-                format!(r#"{{"metadata":{{"resourceVersion":"7"}},"items":[{odd},{good}]}}"#)
-            };
-            Ok(Response::new(full_body(body)))
-        }
-    }
-
-    #[tokio::test]
-    async fn skips_undecodable_objects() {
-        let stop = CancellationToken::new();
-        let _guard = stop.clone().drop_guard();
-        let client = Client::new(Arc::new(Undecodable), "test");
-        let informer = Informer::<Pod>::start(Api::all(&client), ListParams::default(), stop);
-        let mut version = informer.version();
-        let current = tokio::time::timeout(Duration::from_secs(30), version.wait_for(|current| *current >= 8)).await;
-        current.expect("the version advances").expect("the informer runs");
-        let cached: Vec<_> = informer.list().iter().map(|pod| pod.resource_version().to_owned()).collect();
-        assert_eq!(cached, ["6"]);
-    }
 }

@@ -8,6 +8,7 @@
 
 mod api;
 mod backoff;
+mod cached;
 mod client;
 mod config;
 mod error;
@@ -33,7 +34,7 @@ pub use error::{Error, Result};
 pub use events::{EventRecorder, reference_to};
 pub use http_transport::HttpTransport;
 pub use index::Index;
-pub use informer::{Change, Changes, Informer};
+pub use informer::{Change, Changes, Handle, Informer, Summaries, SummaryChange};
 pub use params::{DeleteParams, ListParams, Patch, PatchParams, Preconditions, WriteParams};
 pub use pool::Pool;
 pub use servers::Servers;

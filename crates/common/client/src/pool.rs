@@ -1,10 +1,13 @@
-//! Shares decoded objects between the caches of a process, so that each version is stored once.
+//! Shares objects between the caches of a process, so that each version is decoded and stored once.
 
 use std::any::TypeId;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
-use coracle_api_types::AnyObject;
+use coracle_api_meta::fnv;
+use coracle_tasks::locked;
+
+use crate::cached::{Cached, Copies};
 
 /// Minimum number of entries before dead ones are swept.
 const SWEEP_ENTRIES_MIN: usize = 256;
@@ -14,12 +17,13 @@ const SWEEP_ENTRIES_MIN: usize = 256;
 #[derive(Clone, Default)]
 pub struct Pool {
     entries: Arc<Mutex<Entries>>,
+    pub(crate) copies: Arc<Copies>,
 }
 
 #[derive(Default)]
 struct Entries {
-    /// The latest version seen, by type and UID.
-    latest: HashMap<TypeId, HashMap<String, Weak<dyn AnyObject>>>,
+    /// By type and the hash of UID and resource version. An informer that lags must not displace a newer version.
+    versions: HashMap<TypeId, HashMap<u64, Weak<Cached>>>,
     /// Entries left by the last sweep plus insertions since.
     count: usize,
     sweep_at: usize,
@@ -27,40 +31,45 @@ struct Entries {
 
 impl Pool {
     /// Returns the shared copy of this object version, adding `object` if there is none.
-    pub(crate) fn share(&self, kind: TypeId, object: Arc<dyn AnyObject>) -> Arc<dyn AnyObject> {
-        if object.uid().is_empty() {
+    pub(crate) fn share(&self, kind: TypeId, object: Arc<Cached>) -> Arc<Cached> {
+        if object.uid.is_empty() {
             return object;
         }
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(shared) = entries.find(kind, object.uid(), object.resource_version()) {
+        let mut entries = locked(&self.entries);
+        if let Some(shared) = entries.find(kind, &object.uid, &object.resource_version) {
             return shared;
         }
-        entries.latest.entry(kind).or_default().insert(object.uid().to_owned(), Arc::downgrade(&object));
+        let hash = hash(&object.uid, &object.resource_version);
+        entries.versions.entry(kind).or_default().insert(hash, Arc::downgrade(&object));
         entries.count += 1;
         entries.sweep();
         object
     }
 
     /// Returns this version of the object if it is still referenced.
-    pub(crate) fn find(&self, kind: TypeId, uid: &str, resource_version: &str) -> Option<Arc<dyn AnyObject>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner).find(kind, uid, resource_version)
+    pub(crate) fn find(&self, kind: TypeId, uid: &str, resource_version: &str) -> Option<Arc<Cached>> {
+        locked(&self.entries).find(kind, uid, resource_version)
     }
 }
 
 impl Entries {
-    fn find(&self, kind: TypeId, uid: &str, resource_version: &str) -> Option<Arc<dyn AnyObject>> {
-        let shared = self.latest.get(&kind)?.get(uid)?.upgrade()?;
-        (shared.resource_version() == resource_version).then_some(shared)
+    fn find(&self, kind: TypeId, uid: &str, resource_version: &str) -> Option<Arc<Cached>> {
+        let shared = self.versions.get(&kind)?.get(&hash(uid, resource_version))?.upgrade()?;
+        (*shared.uid == *uid && *shared.resource_version == *resource_version).then_some(shared)
     }
 
     /// Removes dead entries, since a weak reference keeps its allocation alive. Amortized constant cost per insertion.
     fn sweep(&mut self) {
         if self.count > self.sweep_at.max(SWEEP_ENTRIES_MIN) {
-            self.latest.values_mut().for_each(|of_type| of_type.retain(|_, shared| shared.strong_count() > 0));
-            self.count = self.latest.values().map(HashMap::len).sum();
-            self.sweep_at = self.count * 2;
+            self.versions.values_mut().for_each(|of_type| of_type.retain(|_, shared| shared.strong_count() > 0));
+            self.count = self.versions.values().map(HashMap::len).sum();
+            self.sweep_at = self.count + self.count / 2;
         }
     }
+}
+
+fn hash(uid: &str, resource_version: &str) -> u64 {
+    fnv::hash64(&[uid.as_bytes(), resource_version.as_bytes()])
 }
 
 #[cfg(test)]
@@ -71,9 +80,9 @@ mod tests {
 
     use super::*;
 
-    fn share<K: Object>(pool: &Pool, uid: &str, version: &str) -> Arc<dyn AnyObject> {
+    fn share<K: Object>(pool: &Pool, uid: &str, version: &str) -> Arc<Cached> {
         let object = json!({"metadata": {"name": "a", "uid": uid, "resourceVersion": version}}).to_string();
-        pool.share(TypeId::of::<K>(), K::decode_for_cache(object.as_bytes()).expect("an object"))
+        pool.share(TypeId::of::<K>(), Cached::decoded(K::decode_for_cache(object.as_bytes()).expect("an object")))
     }
 
     #[test]
@@ -85,7 +94,15 @@ mod tests {
         let _other_kind = share::<Secret>(&pool, "u", "1");
         let second = share::<ConfigMap>(&pool, "u", "2");
         assert!(Arc::ptr_eq(&second, &share::<ConfigMap>(&pool, "u", "2")));
-        assert_eq!(share::<ConfigMap>(&pool, "", "2").uid(), "");
+        assert_eq!(&*share::<ConfigMap>(&pool, "", "2").uid, "");
+    }
+
+    #[test]
+    fn a_lagging_informer_ends_with_the_shared_version() {
+        let pool = Pool::default();
+        let latest = share::<ConfigMap>(&pool, "u", "2");
+        let _older = share::<ConfigMap>(&pool, "u", "1");
+        assert!(Arc::ptr_eq(&latest, &share::<ConfigMap>(&pool, "u", "2")));
     }
 
     #[test]
@@ -96,7 +113,7 @@ mod tests {
             drop(share::<ConfigMap>(&pool, &format!("gone-{n}"), "1"));
         }
         let entries = pool.entries.lock().expect("lock");
-        let kept: usize = entries.latest.values().map(HashMap::len).sum();
+        let kept: usize = entries.versions.values().map(HashMap::len).sum();
         assert!(kept <= SWEEP_ENTRIES_MIN + 1, "{kept}");
         assert_eq!(shared.iter().filter(|shared| Arc::weak_count(shared) == 1).count(), 10);
     }

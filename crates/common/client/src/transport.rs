@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use coracle_api_meta::Gvr;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
 use tokio_util::sync::CancellationToken;
@@ -56,6 +57,12 @@ pub trait Transport: Send + Sync + 'static {
     /// several.
     fn fail_over(&self) {}
 
+    /// Returns the server's own buffer of an object that it has sent as `json`, if the server is in this process and still
+    /// has that version. A cache keeps it instead of a copy. It may have `kind` and `apiVersion` where `json` lacks them.
+    fn stored(&self, _gvr: &Gvr, _namespace: &str, _name: &str, _json: &[u8]) -> Option<Bytes> {
+        None
+    }
+
     /// Sends a protocol upgrade request. A 101 response carries `hyper::upgrade::OnUpgrade` in its extensions.
     async fn send_upgrade(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError> {
         self.send(request).await
@@ -83,5 +90,9 @@ impl Transport for Fenced {
 
     fn fail_over(&self) {
         self.inner.fail_over();
+    }
+
+    fn stored(&self, gvr: &Gvr, namespace: &str, name: &str, json: &[u8]) -> Option<Bytes> {
+        self.inner.stored(gvr, namespace, name, json)
     }
 }

@@ -2,7 +2,8 @@
 //! Source: client-go `tools/record` `EventCorrelator`: spam filter, aggregation of similar messages, counting of
 //! duplicates.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, Hash, RandomState};
 
 use coracle_api_types::Object;
 use k8s_openapi::api::core::v1::{Event, ObjectReference};
@@ -45,15 +46,17 @@ pub(super) enum Decision {
     Drop,
 }
 
-type ObjectId = [String; 5];
-type SimilarKey = (ObjectId, String, String);
-
+/// Keys are hashes, because a recorder remembers thousands of objects.
 #[derive(Default)]
 pub(super) struct Correlator {
+    /// Has a random key, so that nobody can choose names that collide.
+    hasher: RandomState,
     /// Keyed by object and type, so that a flood of warnings does not suppress normal events.
-    buckets: LruMap<(ObjectId, String), Bucket>,
-    similar: LruMap<SimilarKey, Similar>,
-    written: LruMap<(SimilarKey, String), Written>,
+    buckets: LruMap<Bucket>,
+    /// Keyed by object, type and reason.
+    similar: LruMap<Similar>,
+    /// Keyed by those and the message.
+    written: LruMap<Written>,
 }
 
 struct Bucket {
@@ -62,7 +65,8 @@ struct Bucket {
 }
 
 struct Similar {
-    messages: BTreeMap<String, ()>,
+    /// Hashes.
+    messages: Vec<u64>,
     at: Timestamp,
 }
 
@@ -77,7 +81,7 @@ impl Correlator {
             return Decision::Drop;
         }
         let (key, message) = self.key_of(pending);
-        match self.written.get(&key) {
+        match self.written.get(key) {
             Some(written) => {
                 written.count = written.count.saturating_add(1);
                 Decision::Count { name: written.name.clone(), count: written.count, message }
@@ -95,11 +99,11 @@ impl Correlator {
     /// Forgets an event that was deleted from the server.
     pub(super) fn forget(&mut self, pending: &PendingEvent) {
         let (key, _) = self.key_of(pending);
-        self.written.remove(&key);
+        self.written.remove(key);
     }
 
     fn take_token(&mut self, pending: &PendingEvent) -> bool {
-        let key = (object_id(&pending.object), pending.type_.clone());
+        let key = self.hasher.hash_one((object_id(&pending.object), &pending.type_));
         let bucket = self.buckets.get_or_insert(key, || Bucket { tokens: BURST_MAX, at: pending.at });
         let seconds = (pending.at.as_second() - bucket.at.as_second()).max(0);
         #[allow(clippy::cast_precision_loss)]
@@ -114,54 +118,54 @@ impl Correlator {
     }
 
     /// Returns the deduplication key and the message to record.
-    fn key_of(&mut self, pending: &PendingEvent) -> ((SimilarKey, String), String) {
-        let similar_key = (object_id(&pending.object), pending.type_.clone(), pending.reason.clone());
-        let fresh = || Similar { messages: BTreeMap::new(), at: pending.at };
-        let similar = self.similar.get_or_insert(similar_key.clone(), fresh);
+    fn key_of(&mut self, pending: &PendingEvent) -> (u64, String) {
+        let similar_key = self.hasher.hash_one((object_id(&pending.object), &pending.type_, &pending.reason));
+        let key = self.hasher.hash_one((similar_key, &pending.message));
+        let fresh = || Similar { messages: Vec::new(), at: pending.at };
+        let similar = self.similar.get_or_insert(similar_key, fresh);
         if pending.at.as_second() - similar.at.as_second() > SIMILAR_SECONDS_MAX {
             similar.messages.clear();
         }
         similar.at = pending.at;
-        if similar.messages.len() <= SIMILAR_MESSAGES_MAX {
-            similar.messages.insert(pending.message.clone(), ());
+        if similar.messages.len() <= SIMILAR_MESSAGES_MAX && !similar.messages.contains(&key) {
+            similar.messages.push(key);
         }
         if similar.messages.len() < SIMILAR_MESSAGES_MAX {
-            return ((similar_key, pending.message.clone()), pending.message.clone());
+            return (key, pending.message.clone());
         }
         let message = format!("(combined from similar events): {}", pending.message);
-        ((similar_key, String::new()), message)
+        (similar_key, message)
     }
 }
 
-fn object_id(object: &ObjectReference) -> ObjectId {
-    let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    let path = format!("{}#{}", text(&object.uid), text(&object.field_path));
-    [text(&object.api_version), text(&object.kind), text(&object.namespace), text(&object.name), path]
+fn object_id(object: &ObjectReference) -> impl Hash {
+    let ObjectReference { api_version, kind, namespace, name, uid, field_path, .. } = object;
+    [api_version, kind, namespace, name, uid, field_path].map(|text| text.as_deref().unwrap_or_default())
 }
 
 /// A size-limited map.
-struct LruMap<K, V> {
-    entries: HashMap<K, (u64, V)>,
+struct LruMap<V> {
+    entries: HashMap<u64, (u64, V)>,
     clock: u64,
 }
 
-impl<K, V> Default for LruMap<K, V> {
+impl<V> Default for LruMap<V> {
     fn default() -> Self {
         Self { entries: HashMap::new(), clock: 0 }
     }
 }
 
-impl<K: Clone + Eq + std::hash::Hash, V> LruMap<K, V> {
-    fn get(&mut self, key: &K) -> Option<&mut V> {
+impl<V> LruMap<V> {
+    fn get(&mut self, key: u64) -> Option<&mut V> {
         self.clock += 1;
         let clock = self.clock;
-        self.entries.get_mut(key).map(|(seen, value)| {
+        self.entries.get_mut(&key).map(|(seen, value)| {
             *seen = clock;
             value
         })
     }
 
-    fn get_or_insert(&mut self, key: K, make: impl FnOnce() -> V) -> &mut V {
+    fn get_or_insert(&mut self, key: u64, make: impl FnOnce() -> V) -> &mut V {
         if !self.entries.contains_key(&key) {
             self.evict_if_full();
         }
@@ -171,14 +175,14 @@ impl<K: Clone + Eq + std::hash::Hash, V> LruMap<K, V> {
         &mut entry.1
     }
 
-    fn insert(&mut self, key: K, value: V) {
+    fn insert(&mut self, key: u64, value: V) {
         self.evict_if_full();
         self.clock += 1;
         self.entries.insert(key, (self.clock, value));
     }
 
-    fn remove(&mut self, key: &K) {
-        self.entries.remove(key);
+    fn remove(&mut self, key: u64) {
+        self.entries.remove(&key);
     }
 
     /// Evicts the older half when full.

@@ -1,17 +1,23 @@
 //! An informer's objects, their indexes, and the pending changes of its subscribers.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, Weak};
 
 use coracle_api_meta::ObjectKey;
-use coracle_api_types::AnyObject;
+use coracle_tasks::locked;
 use tokio::sync::Notify;
 
+use super::reflector::{Sink, Undecodable};
+use crate::cached::{ByKey, Cached};
 use crate::index::{Buckets, Values};
 
-type Cached = Arc<dyn AnyObject>;
 /// The version that a subscriber last saw, and the current one.
-type Versions = (Option<Cached>, Option<Cached>);
+pub(super) struct Versions {
+    /// Any version, for its key.
+    pub any: Arc<Cached>,
+    pub old: Option<Arc<Cached>>,
+    pub new: Option<Arc<Cached>>,
+}
 
 /// Objects of one kind.
 #[derive(Default)]
@@ -21,7 +27,7 @@ pub(super) struct Cache {
 
 #[derive(Default)]
 struct State {
-    objects: BTreeMap<ObjectKey, Cached>,
+    objects: BTreeSet<ByKey>,
     indexes: Vec<Buckets>,
     subscribers: Vec<Weak<Mailbox>>,
 }
@@ -35,26 +41,35 @@ pub(super) struct Mailbox {
 
 #[derive(Default)]
 struct Pending {
-    order: Vec<ObjectKey>,
-    changes: HashMap<ObjectKey, Versions>,
+    /// Oldest first.
+    changes: Vec<Versions>,
+    /// Positions in `changes`, by the address of their `new` version. The next change of that object has it as `old`.
+    present: HashMap<usize, usize>,
+    /// The positions of the deletions.
+    deleted: HashMap<ObjectKey, usize>,
 }
 
 impl Cache {
-    pub(super) fn get(&self, key: &ObjectKey) -> Option<Cached> {
-        locked(&self.state).objects.get(key).cloned()
+    pub(super) fn get(&self, key: &ObjectKey) -> Option<Arc<Cached>> {
+        locked(&self.state).objects.get(key).map(|object| object.0.clone())
     }
 
-    pub(super) fn list(&self) -> Vec<Cached> {
-        locked(&self.state).objects.values().cloned().collect()
+    pub(super) fn list(&self) -> Vec<Arc<Cached>> {
+        locked(&self.state).objects.iter().map(|object| object.0.clone()).collect()
     }
 
-    pub(super) fn list_namespace(&self, namespace: &str) -> Vec<Cached> {
+    pub(super) fn list_namespace(&self, namespace: &str) -> Vec<Arc<Cached>> {
         let state = locked(&self.state);
-        let objects = state.objects.range(ObjectKey::new(namespace, "")..);
-        objects.take_while(|(key, _)| key.namespace == namespace).map(|(_, object)| object.clone()).collect()
+        let objects = state.objects.range::<ObjectKey, _>(ObjectKey::new(namespace, "")..).map(|object| &object.0);
+        objects.take_while(|object| object.key.namespace == namespace).cloned().collect()
     }
 
-    pub(super) fn list_indexed(&self, name: &'static str, values: &dyn Fn() -> Values, value: &str) -> Vec<Cached> {
+    pub(super) fn list_indexed(
+        &self,
+        name: &'static str,
+        values: &dyn Fn() -> Values,
+        value: &str,
+    ) -> Vec<Arc<Cached>> {
         locked(&self.state).buckets(name, values).list(value)
     }
 
@@ -64,52 +79,66 @@ impl Cache {
 
     pub(super) fn subscribe(&self) -> Arc<Mailbox> {
         let mut state = locked(&self.state);
-        let order = state.objects.keys().cloned().collect();
-        let changes = state.objects.iter().map(|(key, object)| (key.clone(), (None, Some(object.clone())))).collect();
-        let mailbox = Arc::new(Mailbox { pending: Mutex::new(Pending { order, changes }), wake: Notify::new() });
+        let mut pending = Pending::default();
+        state.objects.iter().for_each(|ByKey(object)| pending.add(object, None, Some(object)));
+        let mailbox = Arc::new(Mailbox { pending: Mutex::new(pending), wake: Notify::new() });
         state.subscribers.push(Arc::downgrade(&mailbox));
         mailbox
     }
 
-    pub(super) fn insert(&self, object: Cached) {
-        self.set(key_of(&*object), Some(object));
-    }
-
-    pub(super) fn set(&self, key: ObjectKey, new: Option<Cached>) {
+    fn set(&self, key: &ObjectKey, new: Option<&Arc<Cached>>) {
         let mut state = locked(&self.state);
-        let old = match &new {
-            Some(object) => state.objects.insert(key.clone(), object.clone()),
-            None => state.objects.remove(&key),
+        let old = match new {
+            Some(object) => state.objects.replace(ByKey(object.clone())),
+            None => state.objects.take(key),
         };
-        if old.is_none() && new.is_none() {
-            return;
-        }
-        state.indexes.iter_mut().for_each(|index| index.replace(old.as_ref(), new.as_ref()));
-        state.subscribers.retain(|subscriber| match subscriber.upgrade() {
-            Some(mailbox) => {
-                mailbox.post(&key, old.clone(), new.clone());
-                true
-            }
-            None => false,
+        let old = old.as_ref().map(|object| &object.0);
+        let Some(any) = new.or(old) else { return };
+        state.indexes.iter_mut().for_each(|index| index.replace(old, new));
+        state.subscribers.retain(|subscriber| {
+            let Some(mailbox) = subscriber.upgrade() else { return false };
+            locked(&mailbox.pending).add(any, old, new);
+            mailbox.wake.notify_one();
+            true
         });
     }
+}
 
-    /// Replaces the contents with a list. Keeps the cached version of undecodable objects, identified by UID.
-    pub(super) fn replace(&self, items: Vec<Cached>, undecodable: &HashSet<String>) {
-        let fresh: BTreeMap<ObjectKey, Cached> = items.into_iter().map(|object| (key_of(&*object), object)).collect();
-        let removed: Vec<ObjectKey> = {
-            let state = locked(&self.state);
-            let removed = state.objects.iter().filter(|(key, _)| !fresh.contains_key(*key));
-            removed.filter(|(_, old)| !undecodable.contains(old.uid())).map(|(key, _)| key.clone()).collect()
-        };
-        for key in removed {
-            self.set(key, None);
-        }
-        for (key, object) in fresh {
-            if self.get(&key).is_none_or(|cached| cached.resource_version() != object.resource_version()) {
-                self.set(key, Some(object));
+/// Fills a cache. A list reaches it only when it is complete.
+pub(super) struct Filler {
+    pub cache: Arc<Cache>,
+    pub listed: BTreeSet<ByKey>,
+}
+
+impl Sink for Filler {
+    fn keeps_objects(&self) -> bool {
+        true
+    }
+
+    fn begin_list(&mut self) {
+        self.listed.clear();
+    }
+
+    fn add_listed(&mut self, object: Arc<Cached>) {
+        self.listed.replace(ByKey(object));
+    }
+
+    fn end_list(&mut self, undecodable: &Undecodable) {
+        let (cache, listed) = (&self.cache, std::mem::take(&mut self.listed));
+        for old in cache.list() {
+            if !listed.contains(&old.key) && undecodable.get(&old.key).is_none_or(|uid| **uid != *old.uid) {
+                cache.set(&old.key, None);
             }
         }
+        for ByKey(object) in listed {
+            if cache.get(&object.key).is_none_or(|cached| cached.resource_version != object.resource_version) {
+                cache.set(&object.key, Some(&object));
+            }
+        }
+    }
+
+    fn set(&mut self, key: &ObjectKey, object: Option<&Arc<Cached>>) {
+        self.cache.set(key, object);
     }
 }
 
@@ -118,7 +147,7 @@ impl State {
     fn buckets(&mut self, name: &'static str, values: &dyn Fn() -> Values) -> &Buckets {
         let position = self.indexes.iter().position(|buckets| buckets.name == name).unwrap_or_else(|| {
             let mut buckets = Buckets::new(name, values());
-            self.objects.values().for_each(|object| buckets.replace(None, Some(object)));
+            self.objects.iter().for_each(|object| buckets.replace(None, Some(&object.0)));
             self.indexes.push(buckets);
             self.indexes.len() - 1
         });
@@ -129,35 +158,36 @@ impl State {
 impl Mailbox {
     /// Waits until a change is pending. Cancel safe.
     pub(super) async fn wait(&self) {
-        while locked(&self.pending).order.is_empty() {
+        while locked(&self.pending).changes.is_empty() {
             self.wake.notified().await;
         }
     }
 
     /// Removes the pending changes and returns them, oldest first.
-    pub(super) fn take(&self) -> Vec<(ObjectKey, Versions)> {
-        let Pending { order, mut changes } = std::mem::take(&mut *locked(&self.pending));
-        order.into_iter().filter_map(|key| changes.remove_entry(&key)).collect()
-    }
-
-    fn post(&self, key: &ObjectKey, old: Option<Cached>, new: Option<Cached>) {
-        let mut pending = locked(&self.pending);
-        if let Some((_, latest)) = pending.changes.get_mut(key) {
-            *latest = new;
-        } else {
-            pending.order.push(key.clone());
-            pending.changes.insert(key.clone(), (old, new));
-        }
-        drop(pending);
-        self.wake.notify_one();
+    pub(super) fn take(&self) -> Vec<Versions> {
+        let pending = std::mem::take(&mut *locked(&self.pending));
+        pending.changes
     }
 }
 
-pub(super) fn key_of(object: &dyn AnyObject) -> ObjectKey {
-    let (namespace, name) = object.key();
-    ObjectKey::new(namespace, name)
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+impl Pending {
+    /// Adds a change, or merges it into the pending one of its object.
+    fn add(&mut self, any: &Arc<Cached>, old: Option<&Arc<Cached>>, new: Option<&Arc<Cached>>) {
+        let address = |object: &Arc<Cached>| Arc::as_ptr(object).addr();
+        let known = match old {
+            Some(old) => self.present.remove(&address(old)),
+            None if self.deleted.is_empty() => None,
+            None => self.deleted.remove(&any.key),
+        };
+        let position = known.unwrap_or_else(|| {
+            self.changes.push(Versions { any: any.clone(), old: old.cloned(), new: None });
+            self.changes.len() - 1
+        });
+        let change = &mut self.changes[position];
+        (change.any, change.new) = (any.clone(), new.cloned());
+        match new {
+            Some(new) => self.present.insert(address(new), position),
+            None => self.deleted.insert(any.key.clone(), position),
+        };
+    }
 }
