@@ -7,6 +7,7 @@
 
 pub mod devices;
 pub mod hash;
+pub mod intern;
 pub mod node;
 pub mod owner;
 mod plan;

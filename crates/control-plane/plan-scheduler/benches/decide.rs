@@ -152,7 +152,7 @@ fn measure(mut planner: Planner, workload: &str, nodes: usize, pods: usize) -> f
                 }
                 Step::Fail(failure) => {
                     let Nomination::Preempt(preemption) = failure.nomination else { continue };
-                    preemption.victims.iter().for_each(|victim| planner.remove(&victim.pod.clone().into(), now));
+                    preemption.victims.iter().for_each(|victim| planner.remove(&victim.pod().clone().into(), now));
                     now += Duration::from_secs(1);
                 }
                 Step::Extend(_) => unreachable!("there are no extenders"),

@@ -1,5 +1,6 @@
 //! Pods and nodes in the form that plugins use, parsed once per change.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -8,6 +9,7 @@ use coracle_api_types::Object;
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, NodeAffinity, Pod, PodSpec, Toleration, Volume};
 
 use crate::cluster::query::{self, AffinityTerm, TermKind};
+use crate::held_pod::HeldPod;
 use crate::resources::{Resources, pod_nonzero_requests, pod_requests};
 
 /// The Node annotation that lists, separated by commas, the TCP addresses on which the node's own components listen. Pods
@@ -40,7 +42,7 @@ impl HostPort {
 #[derive(Debug, Clone)]
 pub struct PodInfo {
     /// The object that the other fields are derived from.
-    pub pod: Arc<Pod>,
+    pub(crate) held: HeldPod,
     /// What the pod needs of a node, for filters.
     pub requests: Resources,
     /// The requests with defaults for missing CPU and memory, for scores.
@@ -82,14 +84,50 @@ impl PodInfo {
             priority: pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or_default(),
             start_time: start_time.map_or(i64::MAX, |time| time.0.as_second()),
             terms,
-            pod,
+            held: HeldPod::Whole(pod),
         }
+    }
+
+    /// Returns the whole object. That of a pod on a node may have to be loaded, and then stays in memory, so code that
+    /// visits many of those uses only the fields, the UID, name, namespace, labels, [`Self::is_deleting`] and [`Self::disks`].
+    #[must_use]
+    pub fn pod(&self) -> &Arc<Pod> {
+        self.held.whole()
+    }
+
+    /// Returns `metadata.namespace`.
+    #[must_use]
+    pub fn namespace(&self) -> &str {
+        self.held.namespace()
+    }
+
+    /// Returns `metadata.name`.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.held.name()
+    }
+
+    /// Returns `metadata.labels`.
+    #[must_use]
+    pub fn labels(&self) -> Option<&BTreeMap<String, String>> {
+        self.held.labels()
+    }
+
+    /// Returns whether the pod has a deletion timestamp.
+    #[must_use]
+    pub fn is_deleting(&self) -> bool {
+        self.held.is_deleting()
+    }
+
+    /// Returns the inline volumes that name a disk, which two pods on a node may be unable to share.
+    pub fn disks(&self) -> impl Iterator<Item = &Volume> {
+        self.held.disks()
     }
 
     /// Returns the UID, by which the cache and the queue know the pod.
     #[must_use]
     pub fn uid(&self) -> &str {
-        self.pod.uid()
+        self.held.uid()
     }
 
     /// Returns `spec.priority`. Higher ones are scheduled first and may preempt lower ones.
@@ -101,7 +139,7 @@ impl PodInfo {
     /// Returns the pod's spec, which a valid pod always has.
     #[must_use]
     pub fn spec(&self) -> Option<&PodSpec> {
-        self.pod.spec.as_ref()
+        self.pod().spec.as_ref()
     }
 
     /// Returns the name of the pod's profile, which is the default one if the pod names none.
@@ -119,7 +157,7 @@ impl PodInfo {
     /// Whether a ResourceClaim is yet to be made from a template. Source: `DynamicResources.PreEnqueue`.
     #[must_use]
     pub fn awaits_generated_claims(&self) -> bool {
-        let statuses = self.pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_deref());
+        let statuses = self.pod().status.as_ref().and_then(|status| status.resource_claim_statuses.as_deref());
         self.spec().iter().flat_map(|spec| spec.resource_claims.iter().flatten()).any(|claim| {
             claim.resource_claim_template_name.is_some()
                 && statuses.unwrap_or_default().iter().all(|status| status.name != claim.name)

@@ -11,6 +11,7 @@ pub mod cluster;
 pub mod config;
 mod cycle;
 mod explain;
+mod held_pod;
 pub mod info;
 mod node_cache;
 mod object;
@@ -27,6 +28,7 @@ mod step;
 
 pub use cluster::{Cluster, NodeId};
 pub use config::Config;
+pub use held_pod::LoadPod;
 pub use info::{HOST_SOCKETS_ANNOTATION, PodInfo};
 pub use object::{ApiObject, Source};
 pub use planner::Planner;

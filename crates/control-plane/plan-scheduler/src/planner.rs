@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_api_types::Object;
+use coracle_plan_core::intern::Interner;
 use coracle_plan_core::pod::{is_finished, node_name};
 use coracle_plan_core::rng::Rng;
 use jiff::Timestamp;
@@ -13,6 +14,7 @@ use crate::cluster::{Cluster, NodeId};
 use crate::config::{Config, Profile};
 use crate::cycle::Cycle;
 use crate::explain::{self, Diagnosis};
+use crate::held_pod::{HeldPod, Labels, LoadPod};
 use crate::info::PodInfo;
 use crate::node_cache::{NodeCache, Signature};
 use crate::object::{ApiObject, Source};
@@ -35,6 +37,7 @@ pub struct Planner {
     wanted: BTreeSet<Source>,
     synced: BTreeSet<Source>,
     rng: Rng,
+    labels: Interner<Labels>,
 }
 
 /// A cycle's outcome, before it is recorded.
@@ -57,6 +60,7 @@ impl Planner {
             wanted: BTreeSet::new(),
             synced: BTreeSet::new(),
             rng: Rng::new(seed),
+            labels: Interner::default(),
             config,
         }
     }
@@ -88,6 +92,17 @@ impl Planner {
     /// Adds or updates an object. If it replaces one with another UID, remove that first.
     pub fn set(&mut self, object: &ApiObject, now: Timestamp) {
         self.apply(object, true, now);
+    }
+
+    /// Like [`Self::set`], but keeps only a summary of a pod that has a node. `load` must return the same version.
+    pub fn set_loadable(&mut self, pod: &Arc<Pod>, load: LoadPod, now: Timestamp) {
+        let node = node_name(pod);
+        if node.is_empty() || is_finished(pod) {
+            return self.apply_pod(pod, true, now);
+        }
+        let mut info = PodInfo::new(pod.clone());
+        info.held = HeldPod::summary(pod, load, &mut self.labels);
+        self.set_assigned(Arc::new(info), node, now);
     }
 
     /// Removes an object, given its last known version.
@@ -152,7 +167,7 @@ impl Planner {
         let nominated = match self.queue.get(pod.uid()) {
             Some(_) => self.cluster.nominated_node(pod.uid()),
             None => {
-                let name = pod.pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
+                let name = pod.pod().status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
                 name.and_then(|name| self.cluster.node_id(name))
             }
         };
@@ -169,9 +184,8 @@ impl Planner {
     fn set_assigned(&mut self, pod: Arc<PodInfo>, node: &str, now: Timestamp) {
         let was_pending = self.queue.get(pod.uid()).is_some();
         let old = self.cluster.pod(pod.uid());
-        let is_relabeled = old.is_none_or(|(old, _)| {
-            old.pod.metadata.labels != pod.pod.metadata.labels || old.pod.is_deleting() != pod.pod.is_deleting()
-        });
+        let is_relabeled =
+            old.is_none_or(|(old, _)| old.labels() != pod.labels() || old.is_deleting() != pod.is_deleting());
         let frees = old.is_some_and(|(old, id)| old.requests != pod.requests || self.cluster[id].name() != node)
             || self.cluster.nominated_node(pod.uid()).is_some();
         self.queue.remove(pod.uid());

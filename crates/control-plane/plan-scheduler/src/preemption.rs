@@ -71,8 +71,8 @@ fn ineligibility(cluster: &Cluster, pod: &PodInfo, diagnosis: &Diagnosis) -> Opt
     let (_, rejection) = diagnosis.nodes.iter().find(|(id, _)| *id == node)?;
     let is_terminating = |victim: &Arc<PodInfo>| {
         victim.priority() < pod.priority()
-            && victim.pod.is_deleting()
-            && condition(&victim.pod, "DisruptionTarget").is_some_and(|target| {
+            && victim.is_deleting()
+            && condition(victim.pod(), "DisruptionTarget").is_some_and(|target| {
                 target.status == "True" && target.reason.as_deref() == Some("PreemptionByScheduler")
             })
     };
@@ -190,13 +190,13 @@ fn dry_run(cycle: &Cycle<'_>, id: NodeId) -> Result<Arc<Candidate>, Rejection> {
 fn split_by_budget(cluster: &Cluster, pods: Vec<Arc<PodInfo>>) -> (Vec<Arc<PodInfo>>, Vec<Arc<PodInfo>>) {
     let covers = |budget: &Budget, pod: &PodInfo| {
         let disrupted = budget.object.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
-        select::matches(&budget.selector, pod.pod.metadata.labels.as_ref())
-            && disrupted.is_none_or(|disrupted| !disrupted.contains_key(pod.pod.name()))
+        select::matches(&budget.selector, pod.labels())
+            && disrupted.is_none_or(|disrupted| !disrupted.contains_key(pod.name()))
     };
     let mut allowed: BTreeMap<(&str, &str), i32> = BTreeMap::new();
     pods.into_iter().partition(|pod| {
         let mut violates = false;
-        for Budget { object, .. } in cluster.budgets(pod.pod.namespace()).filter(|budget| covers(budget, pod)) {
+        for Budget { object, .. } in cluster.budgets(pod.namespace()).filter(|budget| covers(budget, pod)) {
             let start = object.status.as_ref().and_then(|status| status.disruptions_allowed).unwrap_or_default();
             let remaining = allowed.entry((object.namespace(), object.name())).or_insert(start);
             *remaining -= 1;

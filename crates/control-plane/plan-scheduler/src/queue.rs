@@ -96,10 +96,8 @@ pub struct Queue {
 }
 
 fn affects_scheduling(before: &PodInfo, after: &PodInfo) -> bool {
-    let claims = |pod: &PodInfo| pod.pod.status.as_ref().and_then(|status| status.resource_claim_statuses.clone());
-    before.pod.spec != after.pod.spec
-        || before.pod.metadata.labels != after.pod.metadata.labels
-        || claims(before) != claims(after)
+    let claims = |pod: &PodInfo| pod.pod().status.as_ref().and_then(|status| status.resource_claim_statuses.clone());
+    before.pod().spec != after.pod().spec || before.labels() != after.labels() || claims(before) != claims(after)
 }
 
 fn toggle<T: Ord>(set: &mut BTreeSet<T>, entry: T, exists: bool) {

@@ -154,7 +154,7 @@ impl Simulation {
         let mut step = self.planner.schedule(profile, &pod, NOW);
         let mut victims = Vec::new();
         if let Step::Fail(Failure { nomination: Nomination::Preempt(preemption), .. }) = &step {
-            victims.extend(preemption.victims.iter().map(|victim| victim.pod.clone()));
+            victims.extend(preemption.victims.iter().map(|victim| victim.pod().clone()));
             victims.iter().for_each(|victim| self.planner.remove(&victim.clone().into(), NOW));
             step = self.planner.schedule(profile, &pod, NOW);
         }

@@ -81,7 +81,7 @@ impl Executor {
             match shared.bind(&binding, watches, *timeout, slot).await {
                 Ok(()) => {
                     shared.metrics.bound(binding.pod.scheduler_name(), attempt);
-                    let (pod, node) = (&*binding.pod.pod, &binding.node);
+                    let (pod, node) = (&**binding.pod.pod(), &binding.node);
                     let message = format!("Successfully assigned {}/{} to {node}", pod.namespace(), pod.name());
                     recorder.normal(&reference_to(pod), "Scheduled", &message);
                 }
@@ -137,7 +137,7 @@ impl Shared {
         timeout: Duration,
         mut slot: Slot,
     ) -> Result<(), BindError> {
-        let (pod, node) = (&*binding.pod.pod, binding.node.as_str());
+        let (pod, node) = (&**binding.pod.pod(), binding.node.as_str());
         if !watches.is_empty() {
             slot = self.bind_volumes(binding, watches, timeout, slot).await?;
         }
@@ -162,7 +162,7 @@ impl Shared {
 
     /// Gives up the slot if it has to wait for drivers, and returns a new one.
     async fn bind_devices(&self, binding: &Binding, slot: Slot) -> Result<Slot, BindError> {
-        let (pod, mut waiting) = (&*binding.pod.pod, Vec::new());
+        let (pod, mut waiting) = (&**binding.pod.pod(), Vec::new());
         for write in &binding.writes {
             if let Write::Devices(write) = write {
                 devices::write(&self.client, pod, write).await.map_err(BindError::Failed)?;

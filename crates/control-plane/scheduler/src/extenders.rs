@@ -47,7 +47,7 @@ fn pem(data: Option<ByteString>, file: Option<String>) -> Result<Option<Vec<u8>>
 /// cannot filter.
 pub(crate) async fn judge(extenders: &[Extender], shortlist: &Shortlist) -> Result<ExtenderVerdict, String> {
     let interested: Vec<&Extender> = extenders.iter().filter(|own| own.config.is_interested(&shortlist.pod)).collect();
-    let (pod, mut nodes, mut verdict) = (&*shortlist.pod.pod, shortlist.nodes.clone(), ExtenderVerdict::default());
+    let (pod, mut nodes, mut verdict) = (&**shortlist.pod.pod(), shortlist.nodes.clone(), ExtenderVerdict::default());
     for extender in &interested {
         if extender.config.filter_verb.is_empty() || nodes.is_empty() {
             continue;

@@ -217,11 +217,15 @@ impl Scheduler {
         let now = self.clock.steady();
         match input {
             Input::Updates(updates) => {
-                for Update { object, exists } in updates {
+                for Update { object, exists, load } in updates {
                     if let ApiObject::PersistentVolumeClaim(claim) = &object {
                         self.executor.waiters.notify(claim, exists);
                     }
-                    if exists { self.planner.set(&object, now) } else { self.planner.remove(&object, now) }
+                    match (&object, load) {
+                        (ApiObject::Pod(pod), Some(load)) => self.planner.set_loadable(pod, load, now),
+                        _ if exists => self.planner.set(&object, now),
+                        _ => self.planner.remove(&object, now),
+                    }
                 }
             }
             Input::Synced(None) => self.is_synced = true,

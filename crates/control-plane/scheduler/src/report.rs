@@ -14,7 +14,7 @@ use crate::devices;
 
 /// Returns whether the writes and evictions that the pod waits for succeeded.
 pub async fn report(client: &Client, recorder: &EventRecorder, failure: &Failure) -> bool {
-    let pod = &*failure.pod.pod;
+    let pod = &**failure.pod.pod();
     recorder.warning(&reference_to(pod), "FailedScheduling", &failure.message);
     if let Err(error) = set_unscheduled(client, pod, failure.reason, &failure.message, &failure.nomination).await {
         warn_limited!(%error, pod = pod.name(), "failed to update the PodScheduled condition");
@@ -31,13 +31,13 @@ pub async fn report(client: &Client, recorder: &EventRecorder, failure: &Failure
     let Nomination::Preempt(preemption) = &failure.nomination else { return is_done };
     for victim in &preemption.victims {
         if let Err(error) = evict(client, recorder, failure.pod.scheduler_name(), pod, &preemption.node, victim).await {
-            warn_limited!(%error, pod = victim.pod.name(), "failed to preempt pod");
+            warn_limited!(%error, pod = victim.name(), "failed to preempt pod");
             is_done = false;
         }
     }
     for other in &preemption.displaced {
-        if let Err(error) = patch_status(client, &other.pod, json!({"nominatedNodeName": null})).await {
-            warn_limited!(%error, pod = other.pod.name(), "failed to clear the nominated node");
+        if let Err(error) = patch_status(client, other.pod(), json!({"nominatedNodeName": null})).await {
+            warn_limited!(%error, pod = other.name(), "failed to clear the nominated node");
         }
     }
     is_done
@@ -100,7 +100,7 @@ async fn evict(
     node: &str,
     victim: &PodInfo,
 ) -> Result<()> {
-    let pod = &victim.pod;
+    let pod = victim.pod();
     if pod.is_deleting() {
         return Ok(());
     }

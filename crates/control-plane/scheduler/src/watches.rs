@@ -1,11 +1,13 @@
 //! Runs the informers of a source and forwards their changes to the scheduler loop.
 
+use std::any::Any;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, Client, Informer, ListParams};
-use coracle_plan_scheduler::{ApiObject, Source};
+use coracle_plan_core::pod::node_name;
+use coracle_plan_scheduler::{ApiObject, LoadPod, Source};
 use coracle_tasks::Task;
 use k8s_openapi::api::{apps, core, policy, resource, storage};
 use tokio::sync::mpsc;
@@ -20,6 +22,8 @@ const UPDATES_PER_INPUT_MAX: usize = 256;
 pub struct Update {
     pub object: ApiObject,
     pub exists: bool,
+    /// For a pod that has a node.
+    pub load: Option<LoadPod>,
 }
 
 /// Starts informers.
@@ -100,11 +104,11 @@ impl Watches {
             let mut existing = changes.take();
             // Pods that waited for a scheduler are queued in the order of their creation.
             existing.sort_by_key(|change| Some(change.new.as_ref()?.metadata().creation_timestamp.as_ref()?.0));
-            send(&inputs, updates(existing)).await;
+            send(&inputs, updates(&informer, existing)).await;
             Task::until("scheduler watch", &stop, async move {
                 loop {
                     let changed = changes.next().await;
-                    send(&inputs, updates(changed)).await;
+                    send(&inputs, updates(&informer, changed)).await;
                 }
             })
             .spawn();
@@ -112,17 +116,24 @@ impl Watches {
     }
 }
 
-fn updates<K: Object>(changes: Vec<Change<K>>) -> Vec<Update>
+fn updates<K: Object>(informer: &Informer<K>, changes: Vec<Change<K>>) -> Vec<Update>
 where
     ApiObject: From<Arc<K>>,
 {
     let mut updates = Vec::with_capacity(changes.len());
     for Change { old, new, .. } in changes {
         let removed = old.filter(|old| new.as_ref().is_none_or(|new| new.uid() != old.uid()));
-        updates.extend(removed.map(|old| Update { object: old.into(), exists: false }));
-        updates.extend(new.map(|new| Update { object: new.into(), exists: true }));
+        updates.extend(removed.map(|old| Update { object: old.into(), exists: false, load: None }));
+        updates.extend(new.map(|new| Update { load: loader(informer, &*new), object: new.into(), exists: true }));
     }
     updates
+}
+
+/// Returns what loads a pod that has a node. There is nothing for an outdated version, which is about to be replaced.
+fn loader(informer: &dyn Any, object: &dyn Any) -> Option<LoadPod> {
+    let pod = object.downcast_ref::<core::v1::Pod>().filter(|pod| !node_name(pod).is_empty())?;
+    let handle = informer.downcast_ref::<Informer<core::v1::Pod>>()?.handle(pod)?;
+    Some(Arc::new(move || handle.get()))
 }
 
 async fn send(inputs: &mpsc::Sender<Input>, updates: Vec<Update>) {

@@ -78,7 +78,7 @@ impl Scheduler {
     }
 
     fn bind(&mut self, api: &mut Api, binding: &Binding, conflicts: bool) -> Result<(), String> {
-        let (target, node) = (Target::of(&*binding.pod.pod), binding.node.as_str());
+        let (target, node) = (Target::of(&**binding.pod.pod()), binding.node.as_str());
         let current = api.find_uid(binding.pod.uid()).map(|(_, stored)| stored.value.clone());
         if let Some(bound) = current.as_ref().and_then(|pod| pod["spec"]["nodeName"].as_str()) {
             return Err(format!("pod {} is on {bound} and was bound again, to {node}", target.key));
@@ -106,10 +106,10 @@ fn nominate(api: &mut Api, failure: &Failure) {
     };
     match &failure.nomination {
         Nomination::Keep => {}
-        Nomination::Clear => set(api, &failure.pod.pod, None),
+        Nomination::Clear => set(api, failure.pod.pod(), None),
         Nomination::Preempt(preemption) => {
-            set(api, &failure.pod.pod, Some(&preemption.node));
-            preemption.displaced.iter().for_each(|displaced| set(api, &displaced.pod, None));
+            set(api, failure.pod.pod(), Some(&preemption.node));
+            preemption.displaced.iter().for_each(|displaced| set(api, displaced.pod(), None));
             for victim in &preemption.victims {
                 if let Some(target) = api.find_uid(victim.uid()).map(|(target, _)| target.clone()) {
                     api.note(&format!("preempt {}", target.key));

@@ -36,8 +36,8 @@ impl Subject {
     #[must_use]
     pub fn weight(&self, pod: &PodInfo, namespaces: &NamespaceLabels) -> i32 {
         match self {
-            Self::Matching(queries) => queries.iter().all(|query| query.matches(&pod.pod, namespaces)).into(),
-            Self::Live(query) => (!pod.pod.is_deleting() && query.matches(&pod.pod, namespaces)).into(),
+            Self::Matching(queries) => queries.iter().all(|query| query.matches(pod, namespaces)).into(),
+            Self::Live(query) => (!pod.is_deleting() && query.matches(pod, namespaces)).into(),
             Self::Term(term) => pod.terms.iter().filter(|own| *own == term).count() as i32,
         }
     }

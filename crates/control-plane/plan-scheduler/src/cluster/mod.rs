@@ -208,7 +208,7 @@ impl Cluster {
 
     /// Returns the distinct affinity terms of pods on nodes that select `pod`.
     pub fn terms_selecting<'a>(&'a self, pod: &'a PodInfo) -> impl Iterator<Item = &'a Arc<AffinityTerm>> {
-        self.pods.candidate_terms(pod).into_iter().filter(|term| term.query.matches(&pod.pod, &self.namespaces))
+        self.pods.candidate_terms(pod).into_iter().filter(|term| term.query.matches(pod, &self.namespaces))
     }
 
     /// Returns how many pods on nodes mount the PVC.
@@ -344,8 +344,8 @@ impl Cluster {
         self.clear_nomination(pod.uid());
         let node = self.node_id(node_name);
         let is_indexed_alike = |old: &PodInfo| {
-            old.pod.metadata.labels == pod.pod.metadata.labels
-                && old.pod.is_deleting() == pod.pod.is_deleting()
+            old.labels() == pod.labels()
+                && old.is_deleting() == pod.is_deleting()
                 && (old.requests == pod.requests && old.nonzero == pod.nonzero)
         };
         if let Some(placed) = self.pods.get_mut(pod.uid())

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use coracle_api_meta::ObjectKey;
-use coracle_api_types::Object;
 
 use super::NodeId;
 use super::query::{AffinityTerm, label_hashes, namespace_hash};
@@ -33,7 +32,7 @@ pub struct PodIndex {
 fn hashes(pod: &PodInfo) -> impl Iterator<Item = u64> {
     let claims = pod.claims.iter().map(|claim| claim_hash(&claim.key));
     let terms = pod.terms.iter().map(|term| term.hash);
-    label_hashes(&pod.pod).chain([namespace_hash(pod.pod.namespace())]).chain(claims).chain(terms)
+    label_hashes(pod.labels()).chain([namespace_hash(pod.namespace())]).chain(claims).chain(terms)
 }
 
 fn claim_hash(key: &ObjectKey) -> u64 {
@@ -117,8 +116,8 @@ impl PodIndex {
         if self.terms.is_empty() {
             return Vec::new();
         }
-        let namespace = namespace_hash(pod.pod.namespace());
-        let anchors = label_hashes(&pod.pod).chain([0]).flat_map(|label| [(namespace, label), (0, label)]);
+        let namespace = namespace_hash(pod.namespace());
+        let anchors = label_hashes(pod.labels()).chain([0]).flat_map(|label| [(namespace, label), (0, label)]);
         anchors.filter_map(|anchor| self.terms.get(&anchor)).flatten().map(|(term, _)| term).collect()
     }
 }

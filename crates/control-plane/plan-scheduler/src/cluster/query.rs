@@ -9,6 +9,7 @@ use coracle_plan_core::select::{self, LabelSelector};
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, WeightedPodAffinityTerm};
 
 use crate::hash_of;
+use crate::info::PodInfo;
 
 /// Labels by namespace name.
 pub type NamespaceLabels = BTreeMap<String, BTreeMap<String, String>>;
@@ -27,10 +28,10 @@ pub struct PodQuery {
 impl PodQuery {
     /// Returns whether the pod has matching labels and is in a listed or selected namespace.
     #[must_use]
-    pub fn matches(&self, pod: &Pod, namespaces: &NamespaceLabels) -> bool {
+    pub fn matches(&self, pod: &PodInfo, namespaces: &NamespaceLabels) -> bool {
         let namespace = pod.namespace();
         let is_selected = |selector| select::matches(selector, namespaces.get(namespace));
-        select::matches(&self.selector, pod.metadata.labels.as_ref())
+        select::matches(&self.selector, pod.labels())
             && (self.namespaces.iter().any(|name| name == namespace)
                 || self.namespace_selector.as_ref().is_some_and(is_selected))
     }
@@ -151,8 +152,8 @@ pub(crate) fn namespace_hash(name: &str) -> u64 {
     hash_of(name)
 }
 
-pub(crate) fn label_hashes(pod: &Pod) -> impl Iterator<Item = u64> {
-    pod.metadata.labels.iter().flatten().map(|(key, value)| label_hash(key, value))
+pub(crate) fn label_hashes(labels: Option<&BTreeMap<String, String>>) -> impl Iterator<Item = u64> {
+    labels.into_iter().flatten().map(|(key, value)| label_hash(key, value))
 }
 
 /// Sets two bits of a Bloom filter for each hash.
@@ -161,9 +162,9 @@ pub(crate) fn bloom(hashes: impl Iterator<Item = u64>) -> u64 {
 }
 
 pub(crate) fn label_bits(labels: Option<&BTreeMap<String, String>>) -> u64 {
-    bloom(labels.into_iter().flatten().map(|(key, value)| label_hash(key, value)))
+    bloom(label_hashes(labels))
 }
 
 pub(crate) fn bits_of(pod: &Pod, terms: &[Arc<AffinityTerm>]) -> u64 {
-    bloom(label_hashes(pod).chain(terms.iter().map(|term| term.hash)))
+    bloom(label_hashes(pod.metadata.labels.as_ref()).chain(terms.iter().map(|term| term.hash)))
 }

@@ -74,7 +74,8 @@ impl Workloads {
     #[must_use]
     pub fn default_selector(&self, pod: &Pod) -> Option<LabelSelector> {
         let namespace = namespace_hash(pod.namespace());
-        let candidates = label_hashes(pod).filter_map(|label| self.services.get(&(namespace, label)));
+        let candidates =
+            label_hashes(pod.metadata.labels.as_ref()).filter_map(|label| self.services.get(&(namespace, label)));
         let mut selector = LabelSelector::everything();
         for labels in candidates.flat_map(BTreeMap::values).filter_map(|service| selector_of(service)) {
             if labels.iter().all(|(key, value)| pod.label(key) == Some(value)) {

@@ -106,7 +106,7 @@ impl Plugin for DynamicResources {
             return PostFilter { message: "no new claims to deallocate".to_owned(), writes: Vec::new() };
         }
         let nodes = cluster.search_order().iter().map(|id| &*cluster[*id].node);
-        let (message, write) = match claims_to_release(&pod.pod, &cluster.devices.inventory, nodes) {
+        let (message, write) = match claims_to_release(pod.pod(), &cluster.devices.inventory, nodes) {
             (Some(claim), _) => ("deallocation of ResourceClaim completed", Some(DeviceWrite::Deallocate(claim))),
             (None, Some(claim)) => ("deletion of ResourceClaim completed", Some(DeviceWrite::Delete(claim))),
             (None, None) if claims_of(cluster, pod).is_ok_and(|claims| claims.is_some()) => {
@@ -185,7 +185,7 @@ fn claims_of<'a>(cluster: &Cluster, pod: &'a PodInfo) -> Result<Option<PodClaims
     if !may_need_devices(pod) {
         return Ok(None);
     }
-    PodClaims::new(&pod.pod, &cluster.devices.inventory).map_err(rejection)
+    PodClaims::new(pod.pod(), &cluster.devices.inventory).map_err(rejection)
 }
 
 /// Preempting a pod does not free its devices at once, so it is never tried.

@@ -40,7 +40,7 @@ impl Plugin for InterPodAffinity {
             cluster,
             pod,
             affinity: pod.terms_of(TermKind::Affinity).map(matching_all).collect(),
-            matches_itself: queries.iter().all(|query| query.matches(&pod.pod, cluster.namespaces())),
+            matches_itself: queries.iter().all(|query| query.matches(pod, cluster.namespaces())),
             anti_affinity: pod.terms_of(TermKind::AntiAffinity).map(|term| selected_by(cluster, term)).collect(),
             existing: repelling.map(|term| users_of(cluster, term)).collect(),
         };
@@ -122,8 +122,7 @@ impl Counts<'_> {
         let mut nominated = node.added.iter().flat_map(|other| other.terms_of(TermKind::AntiAffinity));
         self.existing.iter().any(|counter| self.is_occupied(counter, node))
             || nominated.any(|term| {
-                node.info.label(&term.topology_key).is_some()
-                    && term.query.matches(&self.pod.pod, self.cluster.namespaces())
+                node.info.label(&term.topology_key).is_some() && term.query.matches(self.pod, self.cluster.namespaces())
             })
     }
 }

@@ -20,7 +20,7 @@ impl Plugin for NodeName {
     }
 
     fn pre_filter<'a>(&'a self, _cluster: &'a Cluster, pod: &'a PodInfo) -> PreFilter<'a> {
-        let requested = coracle_plan_core::pod::node_name(&pod.pod);
+        let requested = coracle_plan_core::pod::node_name(pod.pod());
         if requested.is_empty() {
             return Ok(None);
         }

@@ -43,7 +43,7 @@ impl Plugin for TopologySpread {
     }
 
     fn needs(&self, pod: &PodInfo) -> Option<Source> {
-        let has_labels = pod.pod.metadata.labels.as_ref().is_some_and(|labels| !labels.is_empty());
+        let has_labels = pod.labels().is_some_and(|labels| !labels.is_empty());
         (has_labels && specified(pod).is_empty() && !self.defaults.is_empty()).then_some(Source::Workloads)
     }
 
@@ -85,7 +85,7 @@ fn own_selector(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> LabelSe
     for key in constraint.match_label_keys.iter().flatten() {
         selector
             .requirements
-            .extend(pod.pod.label(key).map(|value| Requirement::Equals(key.clone(), value.to_owned())));
+            .extend(pod.pod().label(key).map(|value| Requirement::Equals(key.clone(), value.to_owned())));
     }
     selector
 }
@@ -114,17 +114,17 @@ impl TopologySpread {
         let all = if is_default { &self.defaults } else { specified(pod) };
         let specs = || all.iter().filter(|spec| spec.when_unsatisfiable == action);
         let default_selector = match is_default && specs().next().is_some() {
-            true => cluster.workloads.default_selector(&pod.pod),
+            true => cluster.workloads.default_selector(pod.pod()),
             false => None,
         };
         let build = |spec: &'a TopologySpreadConstraint| {
             let selector = if is_default { default_selector.clone()? } else { own_selector(spec, pod) };
-            let matches_itself = matches(&selector, pod.pod.metadata.labels.as_ref());
+            let matches_itself = matches(&selector, pod.labels());
             // Upstream counts no pods for an empty selector.
             let is_void = selector.requirements.is_empty();
             let (selector, namespaces) = match is_void {
                 true => (LabelSelector::nothing(), Vec::new()),
-                false => (selector, vec![pod.pod.namespace().to_owned()]),
+                false => (selector, vec![pod.namespace().to_owned()]),
             };
             let mut topology = Topology::of_key(&spec.topology_key);
             if self.requires_keys(pod) {

@@ -166,7 +166,7 @@ fn usable_claim<'a>(
         return Err(reject(format!("persistentvolumeclaim {name:?} is being deleted")));
     }
     if mounted.is_ephemeral && controller_of(&claim.metadata).is_none_or(|owner| owner.uid != pod.uid()) {
-        let pod = pod.pod.name();
+        let pod = pod.name();
         return Err(reject(format!(
             "PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"
         )));

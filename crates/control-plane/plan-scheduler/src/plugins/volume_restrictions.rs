@@ -39,13 +39,13 @@ impl Plugin for VolumeRestrictions {
             modes.into_iter().flatten().any(|mode| mode == "ReadWriteOncePod")
         };
         let exclusive: Vec<&ObjectKey> = pod.claims.iter().map(|claim| &claim.key).filter(is_exclusive).collect();
-        let disks: Vec<&Volume> = pod.volumes().iter().filter(is_disk).collect();
+        let disks: Vec<&Volume> = pod.disks().collect();
         if exclusive.is_empty() && disks.is_empty() {
             return Ok(None);
         }
         let uses = exclusive.iter().map(|key| cluster.users_of_claim(key)).sum::<usize>() as i64;
         Ok(filter(move |node| {
-            let is_taken = |disk: &&Volume| node.pods().flat_map(|pod| pod.volumes()).any(|used| conflicts(disk, used));
+            let is_taken = |disk: &&Volume| node.pods().flat_map(|pod| pod.disks()).any(|used| conflicts(disk, used));
             if disks.iter().any(is_taken) {
                 return Err(Rejection::unschedulable(VOLUME_RESTRICTIONS, "node(s) had no available disk"));
             }
@@ -76,11 +76,4 @@ fn conflicts(a: &Volume, b: &Volume) -> bool {
     let is_same =
         a.pool == b.pool && a.image == b.image && a.monitors.iter().any(|monitor| b.monitors.contains(monitor));
     is_same && writes(a.read_only, b.read_only)
-}
-
-fn is_disk(volume: &&Volume) -> bool {
-    volume.gce_persistent_disk.is_some()
-        || volume.aws_elastic_block_store.is_some()
-        || volume.iscsi.is_some()
-        || volume.rbd.is_some()
 }

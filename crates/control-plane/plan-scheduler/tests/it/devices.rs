@@ -44,7 +44,7 @@ fn a_device_is_held_until_its_allocation_is_known_not_to_exist() {
         if let ([Write::Devices(DeviceWrite::Reserve(_, version))], true) = (first.writes.as_slice(), is_written) {
             version.get_or_init(|| 2);
         }
-        planner.remove(&first.pod.pod.clone().into(), at(5));
+        planner.remove(&first.pod.pod().clone().into(), at(5));
         planner.binding_failed(&first, "refused".to_owned(), at(5));
         if is_written {
             failed(planner.next(at(5)));

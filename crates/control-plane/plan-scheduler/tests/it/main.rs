@@ -73,7 +73,7 @@ fn cluster(nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> Simulation {
 fn decide(cluster: &Simulation, pod: &Arc<Pod>) -> String {
     let explanation = cluster.explain(pod);
     if let Some(preemption) = explanation.preemption {
-        let names: Vec<&str> = preemption.victims.iter().map(|victim| victim.pod.name()).collect();
+        let names: Vec<&str> = preemption.victims.iter().map(|victim| victim.name()).collect();
         return format!(
             "{} [evict {} on {}]",
             explanation.message.unwrap_or_default(),
@@ -278,7 +278,7 @@ fn preempts_lowest_priority_pods() {
         cluster.set(&pod(name, &extra).into());
     }
     let preemption = cluster.explain(&high).preemption.expect("a preemption");
-    let displaced: Vec<&str> = preemption.displaced.iter().map(|pod| pod.pod.name()).collect();
+    let displaced: Vec<&str> = preemption.displaced.iter().map(|pod| pod.name()).collect();
     assert_eq!((preemption.node.as_str(), displaced), ("a", vec!["less"]));
 }
 
@@ -431,7 +431,7 @@ fn queue_orders_by_priority_and_requeues_on_relevant_events() {
     queue.set(info("low", 0), false, at(0));
     queue.set(info("high", 9), false, at(1));
     queue.set(info("gated", 0), true, at(0));
-    let pop = |queue: &mut Queue, now| queue.pop(now).map(|pod| pod.pod.name().to_owned());
+    let pop = |queue: &mut Queue, now| queue.pop(now).map(|pod| pod.name().to_owned());
     assert_eq!(pop(&mut queue, at(2)).as_deref(), Some("high"));
     queue.failed("high", [ClusterEvent::Node, ClusterEvent::PodRemoved].into(), at(2));
     assert_eq!(pop(&mut queue, at(2)).as_deref(), Some("low"));

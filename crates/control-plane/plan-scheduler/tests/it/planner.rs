@@ -113,3 +113,31 @@ fn extender_verdicts_filter_score_and_fail() {
     let scores = [("a".to_owned(), 0), ("c".to_owned(), 10)].into();
     assert_eq!(bound(answer(3, Ok(ExtenderVerdict { scores, ..ExtenderVerdict::default() }))).node, "c");
 }
+
+#[test]
+fn pods_on_nodes_are_not_kept_and_only_loaded_for_their_disks() {
+    let mut planner = planner(Config::default(), &objects(&["a", "b"].map(|name| node(name, &json!({}))), &[]));
+    let disk = json!({"spec": {"volumes": [{"name": "v", "iscsi": {"iqn": "i", "lun": 0, "targetPortal": "t"}}]}});
+    let loaded = Arc::new(std::sync::Mutex::new(Vec::new()));
+    for (name, extra) in [("web-1", on("a", &cpu("1"))), ("db-1", on("b", &disk))] {
+        let (assigned, loaded) = (pod(name, &extra), loaded.clone());
+        let load = move || {
+            loaded.lock().expect("lock").push(name);
+            pod(name, &extra)
+        };
+        planner.set_loadable(&assigned, Arc::new(load), at(0));
+        assert_eq!(Arc::strong_count(&assigned), 1);
+    }
+    let term = json!({"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "db"}}});
+    let apart = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+    let mut high = cpu("2");
+    (high["spec"]["priority"], high["spec"]["affinity"]) = (json!(9), apart);
+    planner.set(&pod("high", &high).into(), at(0));
+    assert!(matches!(failed(planner.next(at(0))).nomination, Nomination::Preempt(_)));
+    assert!(loaded.lock().expect("lock").is_empty());
+
+    planner.remove(&pod("high", &high).into(), at(0));
+    planner.set(&pod("db-2", &disk).into(), at(0));
+    assert_eq!(bound(planner.next(at(0))).node, "a");
+    assert_eq!(*loaded.lock().expect("lock"), ["db-1"]);
+}

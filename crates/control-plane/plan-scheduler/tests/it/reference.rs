@@ -32,7 +32,7 @@ impl Plain {
     }
 
     fn selects(&self, term: &AffinityTerm, pod: &PodInfo) -> bool {
-        term.query.matches(&pod.pod, &self.namespaces)
+        term.query.matches(pod, &self.namespaces)
     }
 
     /// Returns the pods in the node's domain of the term's topology.
@@ -79,9 +79,9 @@ impl Plain {
     fn constraints(&self, pod: &PodInfo, action: &str) -> Vec<(TopologySpreadConstraint, LabelSelector)> {
         let with_selector = |own: &TopologySpreadConstraint| (own.clone(), compile_opt(own.label_selector.as_ref()));
         let mut all: Vec<_> = specified(pod).iter().map(with_selector).collect();
-        let services = self.services.values().filter(|service| service.namespace() == pod.pod.namespace());
+        let services = self.services.values().filter(|service| service.namespace() == pod.namespace());
         let selectors = services.filter_map(|service| service.spec.as_ref()?.selector.clone());
-        let own = selectors.filter(|labels| matches(&from_map(labels), pod.pod.metadata.labels.as_ref()));
+        let own = selectors.filter(|labels| matches(&from_map(labels), pod.labels()));
         let labels: BTreeMap<String, String> = own.flatten().collect();
         if all.is_empty() && !labels.is_empty() {
             for (key, skew) in [(HOST, 3), ("topology.kubernetes.io/zone", 5)] {
@@ -96,10 +96,10 @@ impl Plain {
     fn matching_on(&self, node: &Node, pod: &PodInfo, selector: &LabelSelector) -> i64 {
         let counts = |(host, other): &(&Node, &PodInfo)| {
             host.name() == node.name()
-                && other.pod.namespace() == pod.pod.namespace()
-                && !other.pod.is_deleting()
+                && other.namespace() == pod.namespace()
+                && !other.is_deleting()
                 && !selector.is_everything()
-                && matches(selector, other.pod.metadata.labels.as_ref())
+                && matches(selector, other.labels())
         };
         self.placed().filter(counts).count() as i64
     }
@@ -125,7 +125,7 @@ impl Plain {
             let domains = self.domains(pod, own, selector);
             let is_enough = domains.len() >= own.min_domains.unwrap_or(1) as usize;
             let minimum = domains.values().copied().min().filter(|_| is_enough).unwrap_or(0);
-            let itself = i64::from(matches(selector, pod.pod.metadata.labels.as_ref()));
+            let itself = i64::from(matches(selector, pod.labels()));
             let skew = |value| domains.get(value).copied().unwrap_or(0) + itself - minimum;
             node.label(&own.topology_key).is_some_and(|value| skew(value) <= own.max_skew.into())
         })
@@ -285,10 +285,10 @@ impl Run {
             }
             (4 | 5, Some((_, pod))) => {
                 self.plain.pods.remove(pod.uid());
-                return self.fast.remove(&pod.pod.into());
+                return self.fast.remove(&pod.pod().clone().into());
             }
             (choice @ (6..=8), Some((_, pod))) => {
-                let mut pod = pod.pod.to_value();
+                let mut pod = pod.pod().to_value();
                 match choice {
                     6 => pod["metadata"]["deletionTimestamp"] = json!("2030-01-01T00:00:00Z"),
                     7 => pod["metadata"]["labels"] = self.random.labels(),

@@ -52,7 +52,7 @@ async fn a_victim_is_marked_before_it_is_deleted_and_may_be_gone_already() {
         if let Some((call, code, reason)) = failure {
             server.fail(call, code, reason);
         }
-        server.respond(PATCH, victim.pod.to_value()).respond(DELETE, json!({}));
+        server.respond(PATCH, victim.pod().to_value()).respond(DELETE, json!({}));
         let recorder = EventRecorder::new(&Script::default().client(), "test", "");
         let result = evict(&server.client(), &recorder, "test", &Pod::default(), "a", &victim).await;
         assert_eq!(result.is_ok(), succeeds, "{failure:?}");
