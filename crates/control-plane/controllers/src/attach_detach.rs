@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::Context;
+use crate::indexes::{pods_on, pods_with_pvc};
 use crate::informers::Informers;
 
 const NAME: &str = "attachdetach-controller";
@@ -114,7 +115,7 @@ impl Controller {
             |node: &Node| (is_ready(node), node::taints(node).to_vec(), VolumeId::on(node).collect::<Vec<_>>());
         let mut ids: BTreeSet<VolumeId> = changed(change, relevant).flat_map(VolumeId::on).collect();
         if change.old.is_none() || change.new.is_none() {
-            let pods = self.informers.pods.list().into_iter().filter(|pod| pod::node_name(pod) == change.key.name);
+            let pods = pods_on(&self.informers.pods, &change.key.name).into_iter();
             ids.extend(pods.flat_map(|pod| self.of_pod(&pod)));
         }
         ids.into_iter().collect()
@@ -149,8 +150,7 @@ impl Controller {
             is_mutual.then_some(claim)
         });
         let Some(claim) = claim else { return Vec::new() };
-        let pods = self.informers.pods.list_namespace(claim.namespace()).into_iter();
-        let pods = pods.filter(|pod| claims_of(pod).iter().any(|name| name == claim.name()));
+        let pods = pods_with_pvc(&self.informers.pods, claim.namespace(), claim.name()).into_iter();
         pods.map(|pod| User { pod, volume: volume.clone() }).collect()
     }
 }

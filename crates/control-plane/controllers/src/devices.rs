@@ -17,6 +17,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
 use crate::Context;
+use crate::indexes::{has_resource_claims, pods_with_resource_claims};
 use crate::informers::Informers;
 
 const CLAIMS: &str = "resource-claim-controller";
@@ -33,13 +34,8 @@ fn key_of<K: Object>(object: &K) -> ObjectKey {
     ObjectKey::new(object.namespace(), object.name())
 }
 
-fn has_claims(pod: &Pod) -> bool {
-    let entries = pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_ref());
-    entries.is_some_and(|entries| !entries.is_empty()) || claim_names(pod).next().is_some()
-}
-
 fn pod_with_claims(change: &Change<Pod>) -> Vec<ObjectKey> {
-    change.new.iter().filter(|pod| has_claims(pod)).map(|_| change.key.clone()).collect()
+    change.new.iter().filter(|pod| has_resource_claims(pod)).map(|_| change.key.clone()).collect()
 }
 
 fn pods_of(claim: &ResourceClaim) -> impl Iterator<Item = ObjectKey> {
@@ -53,7 +49,7 @@ fn start_pods(context: &Context) {
         let pods = informers.pods.clone();
         move |change| {
             let owners = change.old.iter().chain(&change.new).flat_map(|claim| pods_of(claim));
-            let pods = pods.list_namespace(&change.key.namespace);
+            let pods = pods_with_resource_claims(&pods, &change.key.namespace);
             let bound = pods.iter().filter(|pod| !node_name(pod).is_empty());
             let users = bound.filter(|pod| claim_names(pod).any(|name| name == change.key.name));
             owners.chain(users.map(|pod| key_of(&**pod))).collect()
@@ -62,8 +58,8 @@ fn start_pods(context: &Context) {
     enqueue_mapped(&context.tasks, &context.stop, &informers.claim_templates, &queue, {
         let pods = informers.pods.clone();
         move |change| {
-            let pods = pods.list_namespace(&change.key.namespace);
-            pods.iter().filter(|pod| has_claims(pod)).map(|pod| key_of(&**pod)).collect()
+            let pods = pods_with_resource_claims(&pods, &change.key.namespace);
+            pods.iter().map(|pod| key_of(&**pod)).collect()
         }
     });
     let plan = move |request: &Request<ObjectKey>| {

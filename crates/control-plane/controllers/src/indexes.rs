@@ -6,8 +6,10 @@ use std::sync::Arc;
 use coracle_api_meta::selector::Requirement;
 use coracle_api_types::Object;
 use coracle_client::{Index, Informer};
+use coracle_plan_controllers::volumes::claims_of;
+use coracle_plan_core::devices::claim_names;
 use coracle_plan_core::owner::controller_of;
-use coracle_plan_core::pod::node_name;
+use coracle_plan_core::pod::{is_finished, node_name};
 use coracle_plan_core::select::{LabelSelector, matches};
 use k8s_openapi::api::core::v1::{Pod, Service};
 
@@ -72,8 +74,48 @@ pub fn selected<K: Object>(informer: &Informer<K>, namespace: &str, selector: &L
     objects
 }
 
+const BY_NODE: Index<Pod> = Index { name: "node", values: |pod| vec![node_name(pod).to_owned()] };
+const FINISHED: &str = "finished";
+
+/// The traits that few pods have.
+const BY_TRAIT: Index<Pod> = Index {
+    name: "trait",
+    values: |pod| {
+        let namespace = pod.namespace();
+        let mut values: Vec<String> = claims_of(pod).iter().map(|name| format!("{namespace}/pvc/{name}")).collect();
+        values.extend(has_resource_claims(pod).then(|| format!("{namespace}/devices")));
+        values.extend(is_finished(pod).then(|| FINISHED.to_owned()));
+        values
+    },
+};
+
+/// Builds all indexes of pods while they arrive, because most of them are no longer decoded later.
+pub fn index_pods(pods: &Informer<Pod>) {
+    [by_controller(), by_label(), BY_NODE, BY_TRAIT].iter().for_each(|index| pods.add_index(index));
+}
+
 pub fn pods_on(pods: &Informer<Pod>, node: &str) -> Vec<Arc<Pod>> {
-    pods.list_indexed(&Index { name: "node", values: |pod| vec![node_name(pod).to_owned()] }, node)
+    pods.list_indexed(&BY_NODE, node)
+}
+
+/// Returns the pods that name a PVC, directly or as an ephemeral volume.
+pub fn pods_with_pvc(pods: &Informer<Pod>, namespace: &str, name: &str) -> Vec<Arc<Pod>> {
+    pods.list_indexed(&BY_TRAIT, &format!("{namespace}/pvc/{name}"))
+}
+
+pub fn has_resource_claims(pod: &Pod) -> bool {
+    let entries = pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_ref());
+    entries.is_some_and(|entries| !entries.is_empty()) || claim_names(pod).next().is_some()
+}
+
+pub fn pods_with_resource_claims(pods: &Informer<Pod>, namespace: &str) -> Vec<Arc<Pod>> {
+    pods.list_indexed(&BY_TRAIT, &format!("{namespace}/devices"))
+}
+
+/// Returns the pods that have succeeded or failed, or none if there are at most `count_min`.
+pub fn finished_pods_above(pods: &Informer<Pod>, count_min: usize) -> Vec<Arc<Pod>> {
+    let are_many = pods.count_indexed(&BY_TRAIT, FINISHED) > count_min;
+    if are_many { pods.list_indexed(&BY_TRAIT, FINISHED) } else { Vec::new() }
 }
 
 /// Returns the Services whose selector starts with one of the pod's labels: all that select it, and maybe others.

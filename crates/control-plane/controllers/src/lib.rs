@@ -124,6 +124,7 @@ pub(crate) struct Context {
 impl Context {
     fn new(config: Config, clients: Clients, stop: CancellationToken) -> Self {
         let informers = Informers::new(&clients.manager, &stop);
+        indexes::index_pods(&informers.pods);
         let caches = Arc::new(informers.caches());
         let fixed = ClusterCa {
             roots_pem: config.root_ca_pem.clone(),

@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::Context;
-use crate::indexes::pods_on;
+use crate::indexes::{finished_pods_above, pods_on};
 use crate::informers::Informers;
 
 const WORKERS: usize = 5;
@@ -336,7 +336,7 @@ fn start_finished_gc(context: &Context) {
             Vec::new()
         }
     });
-    let plan = move |_: &Request<String>| pod_gc::plan_finished(&pods.list());
+    let plan = move |_: &Request<String>| pod_gc::plan_finished(&finished_pods_above(&pods, pod_gc::FINISHED_MAX));
     context.spawn(Planned::new(POD_GC, context.executor(POD_GC), plan), &queue, 1);
 }
 

@@ -13,6 +13,7 @@ use coracle_plan_core::Plan;
 use coracle_plan_core::volume::class_of_claim;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
+use crate::indexes::pods_with_pvc;
 use crate::informers::Informers;
 use crate::{Context, failures};
 
@@ -110,7 +111,8 @@ impl Reconcile for Binder {
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let Some(claim) = self.informers.claims.get_key(&request.key) else { return Ok(None) };
         let namespace = claim.namespace();
-        let pods = if claim.is_deleting() { self.informers.pods.list_namespace(namespace) } else { Vec::new() };
+        let pods =
+            if claim.is_deleting() { pods_with_pvc(&self.informers.pods, namespace, claim.name()) } else { Vec::new() };
         let mut plan = self.plan(&claim, &pods);
         if claim.is_deleting() && !plan.is_empty() {
             // Confirm with the server: the cache may lack a just scheduled pod, whose data would be lost.

@@ -4,6 +4,7 @@
 //! the action for each is decided from its latest state and that of its owners.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use coracle_api_meta::{Gvr, ObjectKey};
 use coracle_json::json;
@@ -105,15 +106,16 @@ pub enum OwnerState {
 /// The ownership graph.
 #[derive(Debug, Clone, Default)]
 pub struct Graph {
-    items: BTreeMap<String, Item>,
-    dependents: BTreeMap<String, BTreeSet<String>>,
+    /// Boxed, because the nodes of the tree are half empty.
+    items: BTreeMap<Arc<str>, Box<Item>>,
+    dependents: BTreeMap<String, BTreeSet<Arc<str>>>,
 }
 
 impl Graph {
     /// Looks up an object by UID. `None` does not prove that it is gone, since the graph may lag.
     #[must_use]
     pub fn get(&self, uid: &str) -> Option<&Item> {
-        self.items.get(uid)
+        self.items.get(uid).map(Box::as_ref)
     }
 
     /// Returns the number of objects.
@@ -141,18 +143,18 @@ impl Graph {
     }
 
     fn dependents(&self, uid: &str) -> impl Iterator<Item = &Item> {
-        self.dependents.get(uid).into_iter().flatten().filter_map(|uid| self.items.get(uid))
+        self.dependents.get(uid).into_iter().flatten().filter_map(|uid| self.get(uid))
     }
 
     /// Returns warnings for cross-namespace owner references, once per pair of objects. Call it before
     /// [`set`](Self::set).
     #[must_use]
     pub fn cross_namespace_warnings(&self, item: &Item) -> Vec<EventPlan> {
-        let before = self.items.get(&item.uid);
+        let before = self.get(&item.uid);
         let is_new = |owner: &&OwnerReference| before.is_none_or(|before| before.owner(&owner.uid).is_none());
         let other = item.owners.iter().filter(is_new);
         let mut events: Vec<EventPlan> =
-            other.filter_map(|owner| cross_namespace_warning(item, owner, self.items.get(&owner.uid)?)).collect();
+            other.filter_map(|owner| cross_namespace_warning(item, owner, self.get(&owner.uid)?)).collect();
         if before.is_none() {
             let warning = |other: &Item| cross_namespace_warning(other, other.owner(&item.uid)?, item);
             events.extend(self.dependents(&item.uid).filter_map(warning));
@@ -162,31 +164,41 @@ impl Graph {
 
     /// Returns whether an owner may be missing, terminating, or not the object that the reference names.
     fn needs_check(&self, owner: &OwnerReference, namespace: &str) -> bool {
-        let existing = self.items.get(&owner.uid);
+        let existing = self.get(&owner.uid);
         existing.is_none_or(|existing| existing.waits_for_dependents() || !existing.matches_reference(owner, namespace))
     }
 
     /// Adds or updates an object and returns the resulting work.
-    pub fn set(&mut self, item: Item) -> Vec<Work> {
+    pub fn set(&mut self, mut item: Item) -> Vec<Work> {
+        if let Some(known) = self.items.get_mut(item.uid.as_str())
+            && known.gvr == item.gvr
+            && (known.deleting, &known.finalizers, &known.owners) == (item.deleting, &item.finalizers, &item.owners)
+        {
+            known.resource_version = item.resource_version;
+            return Vec::new();
+        }
         let mut work = Vec::new();
         let uid = item.uid.clone();
-        let before = self.items.get(&uid).cloned();
+        let (key, before) = match self.items.get_key_value(uid.as_str()) {
+            Some((key, before)) => (key.clone(), Some(Item::clone(before))),
+            None => (Arc::from(uid.as_str()), None),
+        };
         for owner in before.iter().flat_map(|before| &before.owners) {
             let now = item.owner(&owner.uid);
             if now.is_none()
                 && let Some(dependents) = self.dependents.get_mut(&owner.uid)
             {
-                dependents.remove(&uid);
+                dependents.remove(&key);
             }
             let unblocked = owner.block_owner_deletion == Some(true)
                 && now.is_none_or(|now| now.block_owner_deletion != Some(true));
-            if unblocked && self.items.get(&owner.uid).is_some_and(Item::waits_for_dependents) {
+            if unblocked && self.get(&owner.uid).is_some_and(Item::waits_for_dependents) {
                 work.push(Work::AttemptDelete(owner.uid.clone()));
             }
         }
         let mut suspect = false;
         for owner in &item.owners {
-            self.dependents.entry(owner.uid.clone()).or_default().insert(uid.clone());
+            self.dependents.entry(owner.uid.clone()).or_default().insert(key.clone());
             let existing = before.as_ref().is_some_and(|before| before.owner(&owner.uid).is_some());
             suspect |= !existing && self.needs_check(owner, &item.key.namespace);
         }
@@ -194,7 +206,8 @@ impl Graph {
         let began_waiting = waits && before.as_ref().is_none_or(|before| !before.waits_for_dependents());
         let orphaning =
             item.waits_for_orphaning() && before.as_ref().is_none_or(|before| !before.waits_for_orphaning());
-        self.items.insert(uid.clone(), item);
+        item.owners.shrink_to_fit();
+        self.items.insert(key, Box::new(item));
         if orphaning {
             work.push(Work::Orphan(uid.clone()));
         }
@@ -219,7 +232,7 @@ impl Graph {
                     self.dependents.remove(&owner.uid);
                 }
             }
-            if self.items.get(&owner.uid).is_some_and(Item::waits_for_dependents) {
+            if self.get(&owner.uid).is_some_and(Item::waits_for_dependents) {
                 work.push(Work::AttemptDelete(owner.uid.clone()));
             }
         }

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 const QUARANTINE: Duration = Duration::from_secs(40);
 
 /// Maximum number of finished pods. Source: `--terminated-pod-gc-threshold`.
-const FINISHED_MAX: usize = 12_500;
+pub const FINISHED_MAX: usize = 12_500;
 pub(crate) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Returns whether the node is not ready and has the out-of-service taint.

@@ -64,3 +64,19 @@ async fn each_service_that_selects_a_pod_is_found_once() {
     let pod = typed(&labeled_pod("a", json!({"app": "web", "tier": "front"})));
     assert_eq!(names(&services_near(&cached.services, &pod)), "both second");
 }
+
+#[tokio::test]
+async fn pods_are_found_by_their_claims_and_their_end() {
+    let spec =
+        |name: &str, field: &str, value: Value| with(object(name), "spec", json!({"containers": [], field: value}));
+    let pods = [
+        spec("a", "volumes", json!([{"name": "v", "persistentVolumeClaim": {"claimName": "b-v"}}])),
+        spec("b", "volumes", json!([{"name": "v", "ephemeral": {}}])),
+        spec("c", "resourceClaims", json!([{"name": "gpu", "resourceClaimTemplateName": "t"}])),
+        with(object("d"), "status", json!({"phase": "Failed"})),
+    ];
+    let cached = informers(&pods.map(|pod| (PODS, pod))).await.pods;
+    assert_eq!(["ns", "other"].map(|namespace| names(&pods_with_pvc(&cached, namespace, "b-v"))), ["a b", ""]);
+    assert_eq!(names(&pods_with_resource_claims(&cached, "ns")), "c");
+    assert_eq!([0, 1].map(|count| names(&finished_pods_above(&cached, count))), ["d", ""]);
+}
