@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_api_meta::UserInfo;
+use coracle_api_meta::{Gvr, UserInfo};
 use coracle_client::{Body, Transport, TransportError, full_body};
 use coracle_store::Store;
 use coracle_tasks::{Task, warn_limited};
@@ -32,7 +32,9 @@ use crate::http::metrics::Metrics;
 use crate::http::pipeline;
 use crate::io_threads::IoThreads;
 use crate::outgoing::{Dialers, Outgoing};
+use crate::registry::resources::object_key;
 use crate::registry::resources::{CRDS, Resources};
+use crate::registry::storage;
 use crate::subresources::crd_finalizer;
 use crate::{aggregation, bootstrap, connection, tls};
 
@@ -277,5 +279,16 @@ impl Transport for InProcess {
         let mut request = request.map(full_body);
         request.extensions_mut().insert(Caller(Arc::clone(&self.user)));
         Ok(self.server.handle(request).await)
+    }
+
+    /// Needs no authorization, because the caller has the content already.
+    fn stored(&self, gvr: &Gvr, namespace: &str, name: &str, json: &[u8]) -> Option<Bytes> {
+        let resource = self.server.resources().find(&gvr.group, &gvr.version, &gvr.resource)?;
+        let entry = self.server.store.local_get(&storage::key(&resource, &object_key(namespace, name)))?;
+        // The items of a list lack only the `kind` and `apiVersion` at the start.
+        let head = entry.value.strip_suffix(json.strip_prefix(b"{")?)?;
+        let is_type =
+            || head == format!(r#"{{"kind":"{}","apiVersion":"{}","#, resource.kind, gvr.group_version()).as_bytes();
+        (head == b"{" || is_type()).then(|| entry.value.clone())
     }
 }

@@ -17,8 +17,8 @@ use super::resources::{Custom, Resource};
 #[derive(Debug, Default)]
 pub(crate) struct EntryCache {
     labels: OnceLock<Labels>,
-    /// Values of the kind's selectable fields, in declaration order.
-    fields: OnceLock<Vec<(String, String)>>,
+    /// Values of the kind's selectable fields, without the empty ones.
+    fields: OnceLock<Box<[(&'static str, Box<str>)]>>,
     /// The selectable fields of a custom resource, in the most recently requested version.
     custom_fields: Mutex<Option<CustomFields>>,
     /// For a CRD, the resources and names that it defines.
@@ -236,10 +236,10 @@ impl EntryCache {
     pub(crate) fn field(&self, resource: &Resource, entry: &Entry, name: &str) -> &str {
         let read = || {
             let object = Value::parse_lazy(&entry.value, "").unwrap_or_default();
-            objects::selectable_values(resource, &object)
+            objects::builtin_values(resource, &object)
         };
         let fields = self.fields.get_or_init(read);
-        fields.iter().find(|(field, _)| field == name).map(|(_, value)| value.as_str()).unwrap_or_default()
+        fields.iter().find(|(field, _)| *field == name).map(|(_, value)| &**value).unwrap_or_default()
     }
 }
 

@@ -71,7 +71,7 @@ impl Selection {
     pub(crate) fn node(&self, resource: &Resource) -> Option<Indexed> {
         let is_pods = resource.group.is_empty() && resource.plural == "pods";
         let node = self.fields.required("spec.nodeName").filter(|node| is_pods && !node.is_empty())?;
-        Some(Indexed::new(node_name, node))
+        Some(on_node(node))
     }
 
     /// Keeps changes of other objects, or on other nodes, from waking a watch.
@@ -97,16 +97,16 @@ impl Selection {
             return false;
         }
         match &resource.custom {
-            Some(custom) if !self.fields.is_everything() => self.custom_fields_match(resource, custom, entry),
+            Some(custom) if !self.fields.is_everything() => self.custom_fields_match(custom, entry),
             _ => self.fields.matches_with(|field| Cow::Borrowed(cache.field(resource, entry, field))),
         }
     }
 
     /// Matches the fields in the requested version of a custom resource.
-    fn custom_fields_match(&self, resource: &Resource, custom: &Custom, entry: &Entry) -> bool {
+    fn custom_fields_match(&self, custom: &Custom, entry: &Entry) -> bool {
         let values = EntryCache::custom_fields(entry, custom, || {
             let object = conversion::served(custom, entry).and_then(|bytes| storage::parse(&bytes))?;
-            Ok(objects::selectable_values(resource, &object))
+            Ok(objects::custom_values(custom, &object))
         });
         let value = |field: &str| values.iter().find(|(name, _)| name == field).map_or("", |(_, value)| value.as_str());
         self.fields.matches_with(|field| Cow::Borrowed(value(field)))
@@ -119,6 +119,11 @@ impl Selection {
         let (namespace, name) = item.split_once('/').unwrap_or(("", item));
         self.names.matches_with(|field| Cow::Borrowed(if field == "metadata.name" { name } else { namespace }))
     }
+}
+
+/// Returns the index lookup for the pods of a node.
+pub(crate) fn on_node(node: &str) -> Indexed {
+    Indexed::new(node_name, node)
 }
 
 fn node_name(pod: &[u8]) -> String {

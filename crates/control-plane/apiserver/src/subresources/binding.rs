@@ -15,6 +15,19 @@ use crate::registry::options::WriteOptions;
 use crate::registry::{Target, create, objects, update};
 use crate::time;
 
+/// A change whose fields get no manager, as upstream writes a binding directly to its storage.
+struct Unowned<F>(F);
+
+impl<F: update::Change> update::Change for Unowned<F> {
+    fn make(&mut self, current: &Value) -> Result<Value, Status> {
+        self.0.make(current)
+    }
+
+    fn tracks_fields(&self) -> bool {
+        true
+    }
+}
+
 /// Handles a POST to `pods/<name>/binding`.
 pub(super) async fn pod(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Reply, Status> {
     let options = WriteOptions::read(ctx)?;
@@ -62,7 +75,7 @@ async fn bind(ctx: &Ctx, target: &Target, binding: &Value, options: &WriteOption
     }
     let node = binding.str_at(&["target", "name"]).to_owned();
     let conflict = |message: String| Status::conflict(&Gvr::new("", "v1", "pods/binding"), &target.name, &message);
-    let mut change = |current: &Value| {
+    let change = |current: &Value| {
         let preconditions = [
             ("UID", binding.uid(), current.uid()),
             ("ResourceVersion", binding.resource_version(), current.resource_version()),
@@ -98,7 +111,7 @@ async fn bind(ctx: &Ctx, target: &Target, binding: &Value, options: &WriteOption
         set_condition(&mut next, scheduled, &time::now_text());
         Ok(next)
     };
-    update::apply(ctx, target, objects::INTERNAL, options, &mut change).await?;
+    update::apply(ctx, target, objects::INTERNAL, options, &mut Unowned(change)).await?;
     let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
     Ok(reply::bytes(StatusCode::CREATED, "application/json", status.to_string()))
 }

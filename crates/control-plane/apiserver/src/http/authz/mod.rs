@@ -173,7 +173,6 @@ impl Authorizer {
             Link::AlwaysDeny => no_opinion("Everything is forbidden.".to_owned()),
             Link::Node => match node::node_name(attributes.user) {
                 Some(name) => {
-                    // The graph is unlocked at the end of this statement.
                     let decision = node::authorize(name, attributes, &self.graph.of(store));
                     match decision {
                         Err(error) if !self.is_for_a_route(store, name, attributes) => no_opinion(error),

@@ -1,16 +1,19 @@
-//! The Node authorizer's graph: the objects that each node reaches through pods, PVCs, PVs and VolumeAttachments. It is
-//! updated incrementally from watches.
+//! The Node authorizer's graph: the objects that each node reaches through pods, PVCs, PVs and VolumeAttachments. The
+//! pods of a node are looked up in the store's index, and only when a decision depends on them. The rest is updated
+//! incrementally from watches.
 //! Source: `plugin/pkg/auth/authorizer/node/graph.go`.
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use coracle_api_access::node::{self, NodeGraph};
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
-use coracle_store::{Entry, Revision, Store, Watch};
+use coracle_store::{Entry, Range, Revision, Store, Watch};
 
+use crate::registry::entry_cache::EntryCache;
+use crate::registry::selection::on_node;
 use crate::routes::RouteRules;
 
 /// The resource, namespace and name of an object.
@@ -58,10 +61,9 @@ struct State {
 #[derive(Default)]
 pub(super) struct Graph(Mutex<State>);
 
-/// The collections that contribute edges, with their parsers. A binding is read from the PV, because any user may write
-/// a PVC.
-const SOURCES: [(&str, fn(&Value) -> Edges); 4] = [
-    ("pods", of_pod),
+/// The collections other than pods that contribute edges, with their parsers. A binding is read from the PV, because any
+/// user may write a PVC.
+const SOURCES: [(&str, fn(&Value) -> Edges); 3] = [
     ("storage.k8s.io/volumeattachments", of_attachment),
     ("resource.k8s.io/resourceslices", of_slice),
     (VOLUMES, of_volume),
@@ -85,6 +87,7 @@ fn of_pod(pod: &Value) -> Edges {
         let claim = |volume: &Value| format!("{}-{}", pod.name(), volume.str_at(&["name"]));
         targets.extend(ephemeral.map(|volume| object_id(CLAIMS, namespace, &claim(volume))));
     }
+    targets.shrink_to_fit();
     Edges { node: pod.str_at(&["spec", "nodeName"]).to_owned(), targets, ..Edges::default() }
 }
 
@@ -123,14 +126,9 @@ fn of_volume(volume: &Value) -> Edges {
 }
 
 impl Graph {
-    /// Brings the graph up to date with the store and locks it.
-    pub(super) fn of(&self, store: &dyn Store) -> LockedGraph<'_> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let State { collections, reachability, .. } = &mut *state;
-        for (name, read) in SOURCES {
-            collections.entry(name).or_default().refresh(store, name, &read, reachability);
-        }
-        LockedGraph(state)
+    /// Returns the graph as of the store's state at each query.
+    pub(super) fn of<'a>(&'a self, store: &'a dyn Store) -> CurrentGraph<'a> {
+        CurrentGraph { graph: self, store }
     }
 
     /// Returns the Ingresses, Gateways and the like that name an object, each with its collection.
@@ -230,19 +228,32 @@ impl Reachability {
         }
     }
 
-    fn reaches(&self, node: &str, object_id: &ObjectId) -> bool {
-        let Some(reachable) = self.nodes.get(node) else { return false };
-        reachable.contains_key(object_id)
-            || self.claims.get(object_id).is_some_and(|claims| claims.keys().any(|claim| reachable.contains_key(claim)))
+    /// `pods` may include some of other nodes.
+    fn reaches(&self, node: &str, pods: &[Arc<Edges>], object_id: &ObjectId) -> bool {
+        let of_pods = pods.iter().filter(|pod| !node.is_empty() && pod.node == node).flat_map(|pod| &pod.targets);
+        let claims = self.claims.get(object_id);
+        let mut targets = of_pods.chain(self.nodes.get(node).into_iter().flat_map(HashMap::keys));
+        targets.any(|target| target == object_id || claims.is_some_and(|claims| claims.contains_key(target)))
     }
 }
 
-/// The graph, locked for queries.
-pub(super) struct LockedGraph<'a>(MutexGuard<'a, State>);
+/// Answers queries from the graph and the store.
+pub(super) struct CurrentGraph<'a> {
+    graph: &'a Graph,
+    store: &'a dyn Store,
+}
 
-impl NodeGraph for LockedGraph<'_> {
+impl NodeGraph for CurrentGraph<'_> {
     fn has_path(&self, node: &str, resource: &str, namespace: &str, name: &str) -> bool {
-        self.0.reachability.reaches(node, &object_id(resource, namespace, name))
+        let range = Range { collection: "pods".into(), indexed: Some(on_node(node)), ..Range::default() };
+        let Ok(page) = self.store.local_page(&range) else { return false };
+        let pods: Vec<Arc<Edges>> = page.entries.iter().map(|entry| EntryCache::derived(entry, of_pod)).collect();
+        let mut state = self.graph.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let State { collections, reachability, .. } = &mut *state;
+        for (name, read) in SOURCES {
+            collections.entry(name).or_default().refresh(self.store, name, &read, reachability);
+        }
+        reachability.reaches(node, &pods, &object_id(resource, namespace, name))
     }
 }
 
@@ -255,8 +266,7 @@ mod tests {
     /// No edges remain once all objects are deleted.
     #[test]
     fn edges_follow_their_objects() {
-        let (mut pods, mut volumes, mut reachability) =
-            (Collection::default(), Collection::default(), Reachability::default());
+        let (mut volumes, mut reachability) = (Collection::default(), Reachability::default());
         let pod = |name: &str, node: &str| {
             of_pod(&json!({"metadata": {"name": name, "namespace": "n"}, "spec": {"nodeName": node, "volumes": [
                 {"name": "a", "secret": {"secretName": "s"}}, {"name": "b", "secret": {"secretName": "s"}},
@@ -267,27 +277,15 @@ mod tests {
                 "csi": {"nodeStageSecretRef": {"namespace": "x", "name": "stage"}}}}))
         };
         let (secret, stage) = (object_id("secrets", "n", "s"), object_id("secrets", "x", "stage"));
-        let (one, two, pv): (Arc<str>, Arc<str>, Arc<str>) = ("n/one".into(), "n/two".into(), "v".into());
-        pods.put(&one, Revision(1), Some(pod("one", "")), &mut reachability);
-        assert!(!reachability.reaches("", &secret), "the pod is not scheduled");
-        pods.put(&one, Revision(2), Some(pod("one", "a")), &mut reachability);
-        pods.put(&two, Revision(3), Some(pod("two", "a")), &mut reachability);
+        let (pods, pv) = ([pod("one", ""), pod("two", "a")].map(Arc::new), Arc::<str>::from("v"));
         volumes.put(&pv, Revision(4), Some(volume("c")), &mut reachability);
-        assert!(
-            reachability.reaches("a", &secret)
-                && reachability.reaches("a", &stage)
-                && !reachability.reaches("b", &stage)
-        );
-        pods.put(&one, Revision(5), None, &mut reachability);
-        assert!(
-            reachability.reaches("a", &secret) && reachability.reaches("a", &stage),
-            "still reachable through the other pod"
-        );
+        assert!(!reachability.reaches("", &pods, &secret), "the pod is not scheduled");
+        assert!(reachability.reaches("a", &pods, &secret) && reachability.reaches("a", &pods, &stage));
+        assert!(!reachability.reaches("b", &pods, &stage) && !reachability.reaches("a", &[], &stage));
+        volumes.put(&pv, Revision(2), None, &mut reachability);
+        assert!(reachability.reaches("a", &pods, &stage), "stale revisions are ignored");
         volumes.put(&pv, Revision(6), Some(volume("other")), &mut reachability);
-        assert!(!reachability.reaches("a", &stage));
-        pods.put(&two, Revision(2), None, &mut reachability);
-        assert!(reachability.reaches("a", &secret), "stale revisions are ignored");
-        pods.put(&two, Revision(7), None, &mut reachability);
+        assert!(!reachability.reaches("a", &pods, &stage));
         volumes.put(&pv, Revision(8), None, &mut reachability);
         assert!(reachability.nodes.is_empty() && reachability.claims.is_empty());
     }

@@ -24,7 +24,7 @@ pub(crate) use prepare::{
 pub(crate) use protobuf::{
     has_protobuf, protobuf_frame, protobuf_item, protobuf_item_size, protobuf_list, protobuf_message, protobuf_reply,
 };
-pub(crate) use selectable::{not_selectable, selectable_field, selectable_values};
+pub(crate) use selectable::{builtin_values, custom_values, not_selectable, selectable_field};
 pub(crate) use table::{TableRows, table, table_of};
 pub(crate) use validate::{error_kind, validate_create, validate_update, warnings};
 

@@ -4,7 +4,7 @@ use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 
 use super::{rules, stored_rules};
-use crate::registry::resources::Resource;
+use crate::registry::resources::{Custom, Resource};
 
 /// Returns the storage name of a field in a selector, or `None` if it is not selectable.
 pub(crate) fn selectable_field(resource: &Resource, field: &str) -> Option<String> {
@@ -43,14 +43,17 @@ pub(crate) fn not_selectable(resource: &Resource, field: &str) -> String {
     }
 }
 
-/// Returns the selectable fields other than name and namespace, with their values.
-pub(crate) fn selectable_values(resource: &Resource, object: &Value) -> Vec<(String, String)> {
-    if let Some(custom) = &resource.custom {
-        return custom.selectable.iter().map(|field| (field.clone(), custom_value(object, field))).collect();
-    }
+/// Returns the selectable fields of a built-in kind that have a value, other than name and namespace.
+pub(crate) fn builtin_values(resource: &Resource, object: &Value) -> Box<[(&'static str, Box<str>)]> {
     let rules = stored_rules(resource);
     let fields = rules.selectable_fields().iter().filter(|field| !field.starts_with("metadata."));
-    fields.map(|field| ((*field).to_owned(), rules.field_value(object, field).into_owned())).collect()
+    let values = fields.map(|field| (*field, Box::<str>::from(rules.field_value(object, field))));
+    values.filter(|(_, value)| !value.is_empty()).collect()
+}
+
+/// Returns the selectable fields of a custom resource other than name and namespace, with their values.
+pub(crate) fn custom_values(custom: &Custom, object: &Value) -> Vec<(String, String)> {
+    custom.selectable.iter().map(|field| (field.clone(), custom_value(object, field))).collect()
 }
 
 fn custom_value(object: &Value, field: &str) -> String {

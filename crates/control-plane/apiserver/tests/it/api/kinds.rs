@@ -55,6 +55,7 @@ async fn pods_are_admitted_bound_and_deleted() {
     assert_eq!(call(&admin, Method::POST, &path, JSON, binding).await.expect_err("once").0, 409);
     let bound = call(&admin, Method::GET, &format!("{pods}/p"), "", Value::Null).await.expect("pod");
     assert_eq!(bound["spec"]["nodeName"], "n");
+    assert!(!bound["metadata"]["managedFields"].to_string().contains("f:nodeName"), "a binding has no manager");
     assert_eq!(bound["status"].get("nominatedNodeName"), None);
     assert_eq!(bound["status"]["conditions"][0]["type"], "PodScheduled");
     let status = json!({"status": {"phase": "Running"}, "spec": {"nodeName": "other"}});

@@ -66,3 +66,19 @@ async fn concurrent_watchers_lose_no_events() {
         assert_eq!(watcher.await.expect("watcher"), expected);
     }
 }
+
+#[tokio::test]
+async fn a_cache_in_the_same_process_shares_the_stored_bytes() {
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    call(&admin, Method::POST, MAPS, JSON, config_map("a", "1")).await.expect("created");
+    let gvr = coracle_api_meta::Gvr::new("", "v1", "configmaps");
+    let stored = |json: &[u8]| admin.transport().stored(&gvr, "default", "a", json).map(|bytes| bytes.as_ptr());
+    let entry = cluster.store.local_get(&coracle_store::Key::new("configmaps", "default/a")).expect("stored");
+    let list = admin.get(&format!("{MAPS}?fieldSelector=metadata.name%3Da")).await.expect("listed");
+    let item = coracle_api_types::EncodedList::from_slice(&list).expect("a list").items[0];
+    assert_eq!([stored(item), stored(&entry.value)], [Some(entry.value.as_ptr()); 2]);
+    assert_eq!(stored(b"{}"), None, "a part of the object does not yield the whole");
+    call(&admin, Method::PUT, &format!("{MAPS}/a"), JSON, config_map("a", "2")).await.expect("updated");
+    assert_eq!(stored(item), None);
+}
