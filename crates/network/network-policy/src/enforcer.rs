@@ -9,9 +9,11 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{Namespace, Pod, Service};
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_api_types::k8s_openapi::api::networking::v1::NetworkPolicy;
-use coracle_client::{Api, Change, Client, EventRecorder, Informer, ListParams, reference_to};
+use coracle_client::{
+    Api, Change, Client, EventRecorder, Informer, ListParams, Summaries, SummaryChange, reference_to,
+};
 use coracle_host_net::{HostNet as _, Kernel, RulesetEvent, RulesetEvents};
-use coracle_plan_policy::{LocalPod, Workload};
+use coracle_plan_policy::{LocalPod, RemotePod, RemotePods, Workload};
 use coracle_tasks::warn_limited;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -41,6 +43,7 @@ pub struct Enforcer {
 /// The state that exists only while the cluster has policies.
 struct Active {
     tables: Tables,
+    /// Those of this node.
     pods: Informer<Pod>,
     events: EventRecorder,
     /// The names of the policies, by namespace.
@@ -92,13 +95,14 @@ impl Enforcer {
     async fn enforce(&mut self, ruleset_events: &mut RulesetEvents) -> Option<()> {
         let stop = self.stop.child_token();
         let _stop_informers = stop.clone().drop_guard();
-        let pods = Informer::<Pod>::start(Api::all(&self.client), ListParams::default(), stop.clone());
+        let (pods, remote_pods) = self.watch_pods(&stop);
         let namespaces = Informer::<Namespace>::start(Api::all(&self.client), ListParams::default(), stop.clone());
         let of_dns = ListParams::default().labels("kubernetes.io/service-name=kube-dns");
         let slices =
             Informer::<EndpointSlice>::start(Api::namespaced(&self.client, "kube-system"), of_dns, stop.clone());
         let load_balancers = ListParams::default().fields("spec.type=LoadBalancer");
         let services = Informer::<Service>::start(Api::all(&self.client), load_balancers, stop);
+        remote_pods.wait_synced().await;
         tokio::join!(pods.wait_synced(), namespaces.wait_synced(), slices.wait_synced(), services.wait_synced());
         if self.stop.is_cancelled() {
             return None;
@@ -123,14 +127,15 @@ impl Enforcer {
                 return Some(());
             }
             active.set_namespaces(&namespace_changes.take());
-            active.set_pods(&pod_changes.take());
+            active.set_pods(&remote_pods.take());
             let result = self.sync(&mut active, &sandboxes).await;
             let synced = self.report(result);
             let mut ruleset_event = None;
             tokio::select! {
                 changed = self.sandboxes.changed() => changed.ok()?,
                 changes = policy_changes.next() => active.set_policies(changes),
-                changes = pod_changes.next() => active.set_pods(&changes),
+                changes = remote_pods.next() => active.set_pods(&changes),
+                _ = pod_changes.next() => {}
                 changes = namespace_changes.next() => active.set_namespaces(&changes),
                 _ = slice_changes.next() => active.set_dns_servers(&slices),
                 _ = service_changes.next() => active.set_sources(&self.config, &services),
@@ -145,6 +150,15 @@ impl Enforcer {
                 warn_limited!(error = error.chain(), "failed to check the network policy rules");
             }
         }
+    }
+
+    /// Watches the pods of this node, and of all others the little that policies can match.
+    fn watch_pods(&self, stop: &CancellationToken) -> (Informer<Pod>, Summaries<RemotePod>) {
+        let (api, node) = (Api::<Pod>::all(&self.client), &self.config.node_name);
+        let mut remote = RemotePods::new(node);
+        let summaries = Summaries::start(&api, ListParams::default(), stop, move |pod| remote.of(pod));
+        let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
+        (Informer::start(api, on_node, stop.clone()), summaries)
     }
 
     /// Returns the sandboxes whose rules are in place.
@@ -191,9 +205,9 @@ impl Active {
         }
     }
 
-    fn set_pods(&mut self, changes: &[Change<Pod>]) {
+    fn set_pods(&mut self, changes: &[SummaryChange<RemotePod>]) {
         for planner in self.tables.planners() {
-            changes.iter().for_each(|change| planner.set_pod(change.old.as_deref(), change.new.as_deref()));
+            changes.iter().for_each(|(old, new)| planner.set_pod(old.as_deref(), new.as_ref()));
         }
     }
 

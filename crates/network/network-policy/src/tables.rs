@@ -28,11 +28,7 @@ struct FamilyTable {
 impl Tables {
     pub(crate) fn new(config: &Config) -> Tables {
         let families = config.pod_cidrs.iter().map(|cidr| {
-            let settings = Settings {
-                family: Family::of(cidr.addr()),
-                node_name: config.node_name.clone(),
-                bridge: config.bridge.clone(),
-            };
+            let settings = Settings { family: Family::of(cidr.addr()), bridge: config.bridge.clone() };
             FamilyTable { planner: Planner::new(settings), installed: false }
         });
         Tables { name: config.table.clone(), families: families.collect(), guard: None }

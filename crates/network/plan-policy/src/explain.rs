@@ -62,8 +62,7 @@ pub fn decide(cluster: &Cluster<'_>, connection: &Connection<'_>, direction: Dir
     };
     let pods: BTreeMap<IpAddr, LocalPod> =
         [connection.source, connection.destination].into_iter().filter_map(local).collect();
-    let mut planner =
-        Planner::new(Settings { family: Family::of(address), node_name: String::new(), bridge: String::new() });
+    let mut planner = Planner::new(Settings { family: Family::of(address), bridge: String::new() });
     cluster.namespaces.iter().for_each(|namespace| planner.set_namespace(namespace.name(), Some(namespace)));
     planner.set_dns_servers(cluster.dns_servers);
     planner.set_local_pods(&pods);

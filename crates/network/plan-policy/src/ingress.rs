@@ -38,8 +38,9 @@ fn labels() -> Labels {
 }
 
 pub(crate) fn endpoint(namespace_labels: Option<Arc<Labels>>) -> Endpoint {
-    let workload = Arc::new(Workload { labels: labels(), ports: NamedPorts::new() });
-    Endpoint { namespace: SYSTEM_NAMESPACE.to_owned(), namespace_labels, workload }
+    let workload =
+        Arc::new(Workload { namespace: SYSTEM_NAMESPACE.to_owned(), labels: labels(), ports: NamedPorts::new() });
+    Endpoint { namespace_labels, workload }
 }
 
 /// The address, protocol and port of each frontend at which the built-in load balancer hides the client's address.

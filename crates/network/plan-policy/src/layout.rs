@@ -278,9 +278,8 @@ impl Builder<'_> {
     fn dns_rules(&self, profile: &Profile) -> Vec<Rule> {
         let labels = Labels::from([("k8s-app".to_owned(), "kube-dns".to_owned())]);
         let pod = Endpoint {
-            namespace: SYSTEM_NAMESPACE.to_owned(),
             namespace_labels: self.inputs.system_labels.clone(),
-            workload: Arc::new(Workload { labels, ports: NamedPorts::new() }),
+            workload: Arc::new(Workload { namespace: SYSTEM_NAMESPACE.to_owned(), labels, ports: NamedPorts::new() }),
         };
         let mut rules = Vec::new();
         for (protocol, name) in [(Proto::Udp, "dns"), (Proto::Tcp, "dns-tcp")] {

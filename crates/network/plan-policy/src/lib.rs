@@ -24,7 +24,7 @@ mod planner;
 mod policy;
 mod ranges;
 
-pub use endpoint::{LocalPod, Workload};
+pub use endpoint::{LocalPod, RemotePod, RemotePods, Workload};
 pub use ingress::{ingress_address, ingress_pod};
 pub use planner::{Planner, Warning};
 
@@ -35,8 +35,6 @@ use coracle_nft::Family;
 pub struct Settings {
     /// The IP family to plan for. A dual-stack node has a planner for each.
     pub family: Family,
-    /// The name of this node's Node object.
-    pub node_name: String,
     /// The interface behind which the node's pods are.
     pub bridge: String,
 }

@@ -5,13 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use coracle_api_meta::ObjectKey;
-use coracle_api_types::Object as _;
-use coracle_api_types::k8s_openapi::api::core::v1::{Namespace, Pod, Service};
+use coracle_api_types::k8s_openapi::api::core::v1::{Namespace, Service};
 use coracle_api_types::k8s_openapi::api::networking::v1::NetworkPolicy;
 use coracle_nft::{Change, Family, Key, Parts};
 use ipnet::IpNet;
 
-use crate::endpoint::{self, Endpoint, Labels, LocalPod, Workload};
+use crate::endpoint::{Endpoint, Labels, LocalPod, RemotePod};
 use crate::layout::{Inputs, Layout, PodSet, Policies, SYSTEM_NAMESPACE};
 use crate::policy::Policy;
 use crate::{Settings, ingress, ingress_address};
@@ -27,14 +26,6 @@ pub struct Warning {
     pub message: String,
 }
 
-/// A pod of another node whose status names an address.
-#[derive(Debug)]
-struct Claim {
-    /// The status of a deleted pod may name an address that a newer pod has taken over. The greatest rank wins.
-    rank: (bool, i64),
-    workload: Arc<Workload>,
-}
-
 /// The table of one address family.
 #[derive(Debug)]
 pub struct Planner {
@@ -48,7 +39,8 @@ pub struct Planner {
     /// The addresses of the other nodes' Ingress controllers.
     ingress_addresses: BTreeSet<IpAddr>,
     load_balancers: BTreeSet<Key>,
-    claims: BTreeMap<IpAddr, BTreeMap<ObjectKey, Claim>>,
+    /// The pods of other nodes whose status names each address.
+    claims: BTreeMap<IpAddr, Vec<Arc<RemotePod>>>,
     /// The state of the last plan.
     layout: Layout,
     endpoints: BTreeMap<IpAddr, Endpoint>,
@@ -125,33 +117,26 @@ impl Planner {
         self.layout_is_stale |= name == SYSTEM_NAMESPACE;
     }
 
-    /// Records a change of a Pod. Those of this node are ignored: [`Self::set_local_pods`] knows their addresses sooner.
-    pub fn set_pod(&mut self, old: Option<&Pod>, new: Option<&Pod>) {
-        if let Some((address, key)) = old.and_then(|pod| self.claim_of(pod))
+    /// Records a change of a pod on another node.
+    pub fn set_pod(&mut self, old: Option<&RemotePod>, new: Option<&Arc<RemotePod>>) {
+        let family = self.settings.family;
+        if let Some(old) = old
+            && let Some(address) = old.address(family)
             && let Some(claims) = self.claims.get_mut(&address)
+            && let Some(position) = claims.iter().position(|claim| **claim == *old)
         {
-            claims.remove(&key);
+            claims.swap_remove(position);
             if claims.is_empty() {
                 self.claims.remove(&address);
             }
             self.stale_addresses.insert(address);
         }
-        if let Some(pod) = new
-            && let Some((address, key)) = self.claim_of(pod)
+        if let Some(new) = new
+            && let Some(address) = new.address(family)
         {
-            let created = pod.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second());
-            let rank = (pod.metadata.deletion_timestamp.is_none(), created);
-            self.claims.entry(address).or_default().insert(key, Claim { rank, workload: Arc::new(Workload::of(pod)) });
+            self.claims.entry(address).or_insert_with(|| Vec::with_capacity(1)).push(new.clone());
             self.stale_addresses.insert(address);
         }
-    }
-
-    fn claim_of(&self, pod: &Pod) -> Option<(IpAddr, ObjectKey)> {
-        if pod.spec.as_ref()?.node_name.as_ref() == Some(&self.settings.node_name) {
-            return None;
-        }
-        let address = endpoint::addresses(pod).into_iter().find(|address| self.is_own_family(*address))?;
-        Some((address, ObjectKey::new(pod.namespace(), pod.name())))
     }
 
     /// Sets the sandboxes of this node, by address.
@@ -247,28 +232,25 @@ impl Planner {
         if self.ingress_addresses.contains(&address) {
             return Some(ingress::endpoint(self.namespaces.get(SYSTEM_NAMESPACE).cloned()));
         }
-        let (namespace, workload) = match self.local_pods.get(&address) {
-            Some(pod) => (&pod.namespace, pod.workload.as_ref()?),
-            None => {
-                let (key, claim) = self.claims.get(&address)?.iter().max_by_key(|(_, claim)| claim.rank)?;
-                (&key.namespace, &claim.workload)
-            }
+        let workload = match self.local_pods.get(&address) {
+            Some(pod) => pod.workload.as_ref()?,
+            None => &self.claims.get(&address)?.iter().max_by_key(|claim| claim.rank())?.workload,
         };
-        let namespace_labels = self.namespaces.get(namespace).cloned();
-        Some(Endpoint { namespace: namespace.clone(), namespace_labels, workload: workload.clone() })
+        let namespace_labels = self.namespaces.get(&workload.namespace).cloned();
+        Some(Endpoint { namespace_labels, workload: workload.clone() })
     }
 
     fn replace_endpoint(&mut self, address: IpAddr, new: Option<Endpoint>) {
         if let Some(old) = self.endpoints.remove(&address)
-            && let Some(addresses) = self.by_namespace.get_mut(&old.namespace)
+            && let Some(addresses) = self.by_namespace.get_mut(&old.workload.namespace)
         {
             addresses.remove(&address);
             if addresses.is_empty() {
-                self.by_namespace.remove(&old.namespace);
+                self.by_namespace.remove(&old.workload.namespace);
             }
         }
         if let Some(new) = new {
-            self.by_namespace.entry(new.namespace.clone()).or_default().insert(address);
+            self.by_namespace.entry(new.workload.namespace.clone()).or_default().insert(address);
             self.endpoints.insert(address, new);
         }
     }

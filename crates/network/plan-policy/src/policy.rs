@@ -136,7 +136,7 @@ impl Peer {
     /// Whether the peer's selectors match the pod.
     pub(crate) fn selects(&self, endpoint: &Endpoint) -> bool {
         matches!(self, Peer::Pods(_, pods) if pods.matches(&endpoint.workload.labels))
-            && self.covers_namespace(&endpoint.namespace, endpoint.namespace_labels.as_deref())
+            && self.covers_namespace(&endpoint.workload.namespace, endpoint.namespace_labels.as_deref())
     }
 
     pub(crate) fn matches(&self, address: IpAddr, endpoint: &Endpoint) -> bool {

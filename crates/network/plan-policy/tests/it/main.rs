@@ -13,11 +13,15 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Pod;
 use coracle_json::{Value, json};
 use coracle_nft::{Change, Family, Proto, Table};
-use coracle_plan_policy::{LocalPod, Planner, Settings, Workload};
+use coracle_plan_policy::{LocalPod, Planner, RemotePod, RemotePods, Settings, Workload};
 use kernel::{Kernel, Packet};
 
 const WEB: &str = "10.244.0.2";
 const REMOTE: &str = "10.244.1.2";
+
+fn remote(pod: &Pod) -> Option<Arc<RemotePod>> {
+    RemotePods::new("here").of(pod).map(Arc::new)
+}
 
 /// A planner, and the same objects for the reference.
 struct Fixture {
@@ -29,7 +33,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        let settings = Settings { family: Family::Ip, node_name: "here".to_owned(), bridge: "coracle0".to_owned() };
+        let settings = Settings { family: Family::Ip, bridge: "coracle0".to_owned() };
         let (local_pods, kernel, cluster) = Default::default();
         Fixture { planner: Planner::new(settings), local_pods, kernel, cluster }
     }
@@ -60,7 +64,7 @@ impl Fixture {
         let address = ip(address);
         let (old, new) = (self.cluster.pods.remove(&address).map(typed), object.clone().map(typed));
         self.cluster.pods.extend(object.map(|object| (address, object)));
-        self.planner.set_pod(old.as_ref(), new.as_ref());
+        self.planner.set_pod(old.as_ref().and_then(remote).as_deref(), new.as_ref().and_then(remote).as_ref());
         self.local_pods.remove(&address);
         if let Some(pod) = new.filter(|_| is_local(address)) {
             let workload = Some(Arc::new(Workload::of(&pod)));
@@ -154,7 +158,7 @@ fn only_the_current_holder_of_an_address_is_a_peer() {
     let accepts = |pods: &[Value]| {
         let mut fixture = Fixture::with_web();
         fixture.set_policy("x", "p", from_clients());
-        pods.iter().for_each(|pod| fixture.planner.set_pod(None, Some(&typed(pod.clone()))));
+        pods.iter().for_each(|pod| fixture.planner.set_pod(None, remote(&typed(pod.clone())).as_ref()));
         fixture.plan();
         fixture.accepts(REMOTE, WEB, Proto::Tcp, 80)
     };

@@ -57,7 +57,7 @@ fn network_policies_apply_to_the_endpoint() {
     for mode in modes() {
         let fixture = Fixture::new(mode);
         fixture.proxy(web(&[0]));
-        let settings = Settings { family: Family::Ip, node_name: "node-1".to_owned(), bridge: "coracle0".to_owned() };
+        let settings = Settings { family: Family::Ip, bridge: "coracle0".to_owned() };
         let mut planner = Planner::new(settings);
         let pod = LocalPod { namespace: "default".to_owned(), workload: Some(Arc::default()) };
         planner
