@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object as _;
-use coracle_client::{Api, Client, DeleteParams, Informer, ListParams, Patch, PatchParams, Result};
+use coracle_client::{Api, Client, DeleteParams, Informer, ListParams, Patch, PatchParams, Result, WriteParams};
 use coracle_json::json;
 use coracle_tasks::warn_limited;
 use jiff::Timestamp;
@@ -21,12 +21,17 @@ use crate::{Config, node};
 /// Source: the kubelet's `nodeLeaseDurationSeconds`, a quarter of which is the renewal interval.
 const LEASE_SECONDS: u64 = 40;
 const RENEW_INTERVAL: Duration = Duration::from_secs(LEASE_SECONDS / 4);
+/// This many nodes renew at the same time. A request that comes alone finds the threads asleep and the CPU's caches cold,
+/// and costs several times as much.
+const RENEWALS_TOGETHER: u32 = 100;
 
 pub(crate) struct Kubelet {
     pub name: String,
     pub index: u32,
     pub config: Arc<Config>,
     pub client: Client,
+    /// When the first kubelet started.
+    pub epoch: Instant,
     /// All simulated nodes.
     pub nodes: Informer<Node>,
 }
@@ -38,10 +43,11 @@ impl Kubelet {
         pods.wait_synced().await;
         let (mut changes, mut addresses) = (pods.subscribe(), Addresses::new(self.index));
         pods.list().iter().for_each(|pod| addresses.adopt(pod));
-        // Spreads the renewals of all nodes over the interval.
-        let first = Instant::now() + RENEW_INTERVAL * self.index / self.config.count;
+        // Spreads the groups of nodes over the interval.
+        let (group, groups) = (self.index / RENEWALS_TOGETHER, self.config.count.div_ceil(RENEWALS_TOGETHER));
+        let first = self.epoch + RENEW_INTERVAL * group / groups;
         let mut renewals = tokio::time::interval_at(first, RENEW_INTERVAL);
-        renewals.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        renewals.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut failed: Vec<ObjectKey> = Vec::new();
         loop {
             let keys = tokio::select! {
@@ -93,8 +99,10 @@ impl Kubelet {
             Err(error) if error.is_not_found() => {
                 let owner = json!({"apiVersion": "v1", "kind": "Node", "name": &self.name, "uid": node.uid()});
                 let spec = json!({"holderIdentity": &self.name, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": MicroTime(now)});
-                let lease = json!({"metadata": {"name": &self.name, "ownerReferences": [owner]}, "spec": spec});
-                leases.create(&Lease::from_value(&lease)?).await?;
+                let metadata = json!({"name": &self.name, "ownerReferences": [owner]});
+                let lease =
+                    json!({"apiVersion": Lease::API_VERSION, "kind": Lease::KIND, "metadata": metadata, "spec": spec});
+                leases.dynamic().create(lease.to_string().into_bytes(), &WriteParams::default()).await?;
             }
             renewed => drop(renewed?),
         }

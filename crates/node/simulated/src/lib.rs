@@ -86,15 +86,69 @@ pub async fn register(config: &Config, admin: &Client) -> Result<()> {
 pub async fn run(config: Config, admin: Client, client_of: impl Fn(&str) -> Client, stop: CancellationToken) {
     let nodes = Informer::<Node>::start(Api::all(&admin), selector(), stop.clone());
     nodes.wait_synced().await;
-    let config = std::sync::Arc::new(config);
+    let (config, epoch) = (std::sync::Arc::new(config), tokio::time::Instant::now());
     let mut kubelets = JoinSet::new();
     for index in 0..config.count {
         let name = node::name(index);
-        let kubelet =
-            kubelet::Kubelet { client: client_of(&name), name, index, config: config.clone(), nodes: nodes.clone() };
+        let kubelet = kubelet::Kubelet {
+            client: client_of(&name),
+            name,
+            index,
+            epoch,
+            config: config.clone(),
+            nodes: nodes.clone(),
+        };
         Task::finite("simulated kubelet", kubelet.run(stop.clone())).spawn_in(&mut kubelets);
         // Lets other requests through while thousands of kubelets list their pods.
         tokio::task::yield_now().await;
     }
     stop.cancelled().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use coracle_client::{Body, Transport, TransportError, full_body};
+    use coracle_json::{Value, json};
+    use http::{Method, Request, Response};
+    use tokio::time::Instant;
+
+    use super::*;
+
+    /// Has Nodes and no pods, and records the requests.
+    struct Server {
+        nodes: Vec<Value>,
+        requests: Mutex<Vec<(Instant, Method)>>,
+    }
+
+    #[async_trait::async_trait]
+    impl Transport for Server {
+        async fn send(&self, request: Request<Bytes>) -> std::result::Result<Response<Body>, TransportError> {
+            coracle_tasks::locked(&self.requests).push((Instant::now(), request.method().clone()));
+            if request.uri().query().is_some_and(|query| query.contains("watch=true")) {
+                return std::future::pending().await;
+            }
+            let items = if request.uri().path() == "/api/v1/nodes" { &self.nodes[..] } else { &[] };
+            Ok(Response::new(full_body(json!({"metadata": {"resourceVersion": "1"}, "items": items}).to_string())))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_nodes_only_renew_their_leases_and_do_so_in_groups() {
+        let config = Config { count: 300, ..Config::default() };
+        let status = node::status(&config, jiff::Timestamp::UNIX_EPOCH);
+        let nodes = (0..config.count).map(|index| json!({"metadata": {"name": node::name(index)}, "status": &status}));
+        let server = Arc::new(Server { nodes: nodes.collect(), requests: Mutex::default() });
+        let client = Client::new(server.clone(), "test");
+        let running = run(config, client.clone(), |_| client.clone(), CancellationToken::new());
+        let idle_since = Instant::now() + Duration::from_secs(11);
+        tokio::time::timeout(Duration::from_secs(21), running).await.expect_err("it runs until it is stopped");
+        let mut requests = std::mem::take(&mut *coracle_tasks::locked(&server.requests));
+        requests.retain(|(at, _)| *at >= idle_since);
+        assert!(requests.iter().all(|(_, method)| method == Method::PATCH));
+        assert_eq!(requests.chunk_by(|a, b| a.0 == b.0).map(<[_]>::len).collect::<Vec<_>>(), [100; 3]);
+    }
 }
