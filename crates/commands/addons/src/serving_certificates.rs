@@ -15,21 +15,23 @@ use coracle_bootstrap::DataDir;
 use coracle_client::{Api, Client, Informer, ListParams, WriteParams};
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::nodes::{addresses_of, pod_cidr_of};
-use coracle_join::certificates::{CHECK_PORT_ANNOTATION, SERVING_SIGNER};
+use coracle_join::certificates::{CHECK_PORT_ANNOTATION, SERVING_SIGNER, UNREACHABLE_REASON};
 use coracle_json::json;
 use coracle_pki::RequestInfo;
 use coracle_tasks::{Task, warn_limited};
 use tokio_util::sync::CancellationToken;
 
 const PORT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// An internal and an external one of each IP family.
+const CHECKED_ADDRESSES_MAX: usize = 4;
 /// Pending requests are reviewed at most this often.
 const REVIEW_PAUSE: Duration = Duration::from_millis(10);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Decision {
-    /// Holds the kubelet's address.
-    Approve(Option<SocketAddr>),
+    /// Holds the kubelet's addresses.
+    Approve(Vec<SocketAddr>),
     Deny(String),
     /// The Node may yet list the addresses, or an administrator may decide.
     Leave,
@@ -94,11 +96,12 @@ async fn record(admin: Client, request: Arc<CertificateSigningRequest>, decision
     let (kind, reason, message) = match decision {
         Decision::Leave => return Ok(()),
         Decision::Deny(message) => ("Denied", "AutoDenied", message),
-        Decision::Approve(Some(kubelet)) if check_port && !accepts_connections(kubelet).await => {
+        Decision::Approve(sockets) if check_port && !sockets.is_empty() && !accepts_connections(&sockets).await => {
+            let kubelet = sockets.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or ");
             let message = format!(
-                "the control plane cannot connect to the kubelet at {kubelet}, which logs, exec and metrics need: open that TCP port in the firewall, choose another address with --node-ip, or pass --skip-kubelet-port-check"
+                "the control plane cannot connect to the kubelet at {kubelet}, which logs, exec and metrics need: open that TCP port in the firewall, choose another address with --node-ip, or pass --behind-nat to have the node open the connection"
             );
-            ("Denied", "KubeletUnreachable", message)
+            ("Denied", UNREACHABLE_REASON, message)
         }
         Decision::Approve(_) => ("Approved", "AutoApproved", "The names and addresses are the node's own.".to_owned()),
     };
@@ -115,8 +118,13 @@ async fn record(admin: Client, request: Arc<CertificateSigningRequest>, decision
     }
 }
 
-async fn accepts_connections(address: SocketAddr) -> bool {
-    matches!(tokio::time::timeout(PORT_CHECK_TIMEOUT, tokio::net::TcpStream::connect(address)).await, Ok(Ok(_)))
+async fn accepts_connections(sockets: &[SocketAddr]) -> bool {
+    for socket in sockets {
+        if let Ok(Ok(_)) = tokio::time::timeout(PORT_CHECK_TIMEOUT, tokio::net::TcpStream::connect(socket)).await {
+            return true;
+        }
+    }
+    false
 }
 
 /// Decides on the request of an authenticated node. The signer checks the usages and the kinds of names. `servers`
@@ -154,7 +162,8 @@ fn decide(request: &RequestInfo, nodes: &[Arc<Node>], servers: &[String], networ
     }
     let port = node.status.as_ref().and_then(|status| status.daemon_endpoints.as_ref()?.kubelet_endpoint.as_ref());
     let port = port.and_then(|endpoint| u16::try_from(endpoint.port).ok());
-    Decision::Approve(request.ip_addresses.first().zip(port).map(|(ip, port)| SocketAddr::new(*ip, port)))
+    let checked = request.ip_addresses.iter().take(CHECKED_ADDRESSES_MAX);
+    Decision::Approve(checked.filter_map(|ip| Some(SocketAddr::new(*ip, port?))).collect())
 }
 
 fn is_reserved(ip: &IpAddr, network: &ClusterNetwork) -> bool {
@@ -197,7 +206,7 @@ mod tests {
 
     #[test]
     fn approves_only_the_nodes_own_name_and_addresses() {
-        assert_eq!(decision("a", "192.0.2.2", "a", "192.0.2.2"), Decision::Approve(None));
+        assert_eq!(decision("a", "192.0.2.2", "a", "192.0.2.2"), Decision::Approve(Vec::new()));
         assert_eq!(decision("a", "192.0.2.2", "other", "192.0.2.2"), Decision::Leave);
         assert_eq!(decision("a", "192.0.2.2", "a", "192.0.2.9"), Decision::Leave);
     }

@@ -58,6 +58,13 @@ pub struct ClusterSettings {
     /// On a worker, the UID of the Node that it has registered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_uid: Option<String>,
+    /// On a worker, whether API servers reach it through tunnels that it opens.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub behind_nat: bool,
+    /// An address on the network that the nodes share. Without `--node-ip`, the Node's address is the source of the route
+    /// to it. `None`: of the default route.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub route_target: Option<std::net::IpAddr>,
     /// The names of the [`Addon`]s that are turned off. A worker keeps them for a start without the API server.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub disabled: BTreeSet<String>,

@@ -57,7 +57,8 @@ pub async fn enroll(data_dir: &DataDir, joining: &Joining) -> Result<()> {
         "--encryption-provider-config must be given on all control planes or on none, with the same keys"
     );
     coracle_network::overlay::preflight(network.overlay_config(node_name)?.backend).await?;
-    let ips = registration::node_ips(node, &network, &[]).await?;
+    let route_target = joining.advertise_address.or(discovery.server_ip().await);
+    let ips = registration::node_ips(node, &network, route_target, &[]).await?;
     network.check_addresses(&ips)?;
     if let Some(ip) = shared.init.virtual_ip {
         crate::check_virtual_ip(ip).await?;
@@ -192,6 +193,8 @@ fn new_settings(
         instance: coracle_instance::instance_name(data_dir.root()),
         root: data_dir.root().to_owned(),
         listen: SocketAddr::new(any, shared.port).to_string(),
+        // Not the server's address, which may be a virtual IP that this machine will hold.
+        route_target: Some(address),
         // The cluster has data, so an empty etcd is an error.
         begun: true,
         init: Some(InitSettings { advertise_address: joining.advertise_address, joining: true, ..shared.init.clone() }),

@@ -121,7 +121,13 @@ impl ClusterNetwork {
             None => overlay::Backend::default(),
         };
         let (cross_subnet, cluster_cidrs) = (self.overlay.cross_subnet, self.cluster_cidrs());
-        let config = overlay::Config { node_name: node_name.to_owned(), backend, cross_subnet, cluster_cidrs };
+        let config = overlay::Config {
+            node_name: node_name.to_owned(),
+            backend,
+            cross_subnet,
+            cluster_cidrs,
+            ..Default::default()
+        };
         config.validate()?;
         Ok(config)
     }

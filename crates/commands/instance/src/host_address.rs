@@ -21,14 +21,24 @@ const DEBOUNCE: Duration = Duration::from_millis(300);
 const IPV6_SUBNET_PREFIX: u8 = 64;
 
 /// Returns the addresses of `--node-ip`, or else detects one in the family of each of the cluster's `cidrs`. Only the first
-/// is required. Those in `current` are kept where they are as good a choice as any other.
-pub async fn node_addresses(flag: &[IpAddr], cidrs: &[IpNet], current: &[IpAddr]) -> Option<Vec<IpAddr>> {
+/// is required. Those in `current` are kept where they are as good a choice as any other. In its family, the route to
+/// `route_target` decides instead of the default route, which often leads through a NAT that other nodes cannot pass.
+pub async fn node_addresses(
+    flag: &[IpAddr],
+    cidrs: &[IpNet],
+    route_target: Option<IpAddr>,
+    current: &[IpAddr],
+) -> Option<Vec<IpAddr>> {
     let ipv4 = match flag {
         [] => cidrs.first()?.addr().is_ipv4(),
         [any] if any.is_unspecified() => any.is_ipv4(),
         fixed => return Some(fixed.to_vec()),
     };
-    let detect = |ipv4: bool| detect_ip(ipv4, current.iter().copied().find(|ip| ip.is_ipv4() == ipv4));
+    let detect = |ipv4: bool| {
+        let source = route_target.filter(|target| target.is_ipv4() == ipv4).and_then(route_source);
+        let current = current.iter().copied().find(|ip| ip.is_ipv4() == ipv4);
+        detect_from(source.or_else(|| default_route_source(ipv4)), ipv4, current)
+    };
     let mut ips = vec![detect(ipv4).await?];
     if cidrs.len() > 1 {
         ips.extend(detect(!ipv4).await);
@@ -52,7 +62,10 @@ pub fn is_local(ip: IpAddr) -> bool {
 
 /// Returns an address of one IP family at which other hosts reach this one. `current` is kept if no other is better.
 pub async fn detect_ip(ipv4: bool, current: Option<IpAddr>) -> Option<IpAddr> {
-    let source = default_route_source(ipv4);
+    detect_from(default_route_source(ipv4), ipv4, current).await
+}
+
+async fn detect_from(source: Option<IpAddr>, ipv4: bool, current: Option<IpAddr>) -> Option<IpAddr> {
     if source.is_some() && (ipv4 || source == current) {
         return source;
     }
@@ -64,7 +77,7 @@ pub async fn detect_ip(ipv4: bool, current: Option<IpAddr>) -> Option<IpAddr> {
     choose(source, &candidates, current)
 }
 
-/// Prefers the source address of the default route, then the current address, then any other.
+/// Prefers the source address of the route, then the current address, then any other.
 fn choose(source: Option<IpAddr>, candidates: &[IpAddr], current: Option<IpAddr>) -> Option<IpAddr> {
     let current = current.filter(|current| candidates.contains(current));
     let subnet = |ip| IpNet::new(ip, IPV6_SUBNET_PREFIX).ok().map(|net| net.trunc());
@@ -75,13 +88,14 @@ fn choose(source: Option<IpAddr>, candidates: &[IpAddr], current: Option<IpAddr>
     }
 }
 
-/// Connecting a UDP socket sends nothing and reveals the source address. The targets are documentation addresses (RFC 5737,
-/// RFC 3849).
+/// The targets are documentation addresses (RFC 5737, RFC 3849).
 fn default_route_source(ipv4: bool) -> Option<IpAddr> {
-    let (any, target): (IpAddr, IpAddr) = match ipv4 {
-        true => (Ipv4Addr::UNSPECIFIED.into(), [192, 0, 2, 1].into()),
-        false => (Ipv6Addr::UNSPECIFIED.into(), [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1_u16].into()),
-    };
+    route_source(if ipv4 { [192, 0, 2, 1].into() } else { [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1_u16].into() })
+}
+
+/// Connecting a UDP socket sends nothing and reveals the source address.
+fn route_source(target: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect((target, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip()).filter(is_global_unicast)

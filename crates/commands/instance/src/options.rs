@@ -14,6 +14,8 @@ pub struct NodeOptions {
     pub max_pods: Option<u32>,
     /// `--node-ip`. Empty: detect an address of the pod CIDR's family. `0.0.0.0` or `::`: detect one of that family.
     pub ips: Vec<IpAddr>,
+    /// `--node-external-ip`: what 1:1 NAT translates to the node's addresses.
+    pub external_ips: Vec<IpAddr>,
     /// `--node-labels`.
     pub labels: BTreeMap<String, String>,
     /// Applied when the Node is first registered.
@@ -26,6 +28,14 @@ pub struct NodeOptions {
     pub cpu_policy: coracle_kubelet::CpuPolicy,
     /// Grace periods at a shutdown of the host, by the lowest pod priority that they apply to.
     pub shutdown_periods: BTreeMap<i32, std::time::Duration>,
+}
+
+impl NodeOptions {
+    /// Returns `ips`, followed by the external addresses: all that the Node lists and its certificate names.
+    #[must_use]
+    pub fn with_external_ips(&self, ips: &[IpAddr]) -> Vec<IpAddr> {
+        ips.iter().chain(self.external_ips.iter().filter(|ip| !ips.contains(ip))).copied().collect()
+    }
 }
 
 /// Registry settings for image pulls.

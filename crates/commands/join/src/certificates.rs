@@ -21,6 +21,8 @@ use tokio::time::Instant;
 
 /// Asks the approver to check first that the control plane can connect to the node's kubelet.
 pub const CHECK_PORT_ANNOTATION: &str = "coracle.local/check-kubelet-port";
+/// The reason with which the approver then denies the request.
+pub const UNREACHABLE_REASON: &str = "KubeletUnreachable";
 /// The signer of the kubelets' serving certificates.
 pub const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
@@ -34,6 +36,18 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// With a fast clock, or a CA that is about to expire, a new certificate is due at once.
 const ROTATION_INTERVAL_MIN: Duration = Duration::from_secs(60);
 const RETRY: Backoff = Backoff::new(CHECK_INTERVAL, Duration::from_secs(300));
+
+/// The control plane cannot connect to the node's kubelet. Holds its message.
+#[derive(Debug)]
+pub struct KubeletUnreachable(String);
+
+impl std::fmt::Display for KubeletUnreachable {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for KubeletUnreachable {}
 
 /// One of a node's two certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -316,7 +330,9 @@ async fn wait_until_issued(api: &Api<CertificateSigningRequest>, name: &str) -> 
         let status = api.get(name).await?.status.unwrap_or_default();
         let mut conditions = status.conditions.into_iter().flatten();
         if let Some(rejection) = conditions.find(|condition| matches!(condition.type_.as_str(), "Denied" | "Failed")) {
-            bail!("{}", rejection.message.or(rejection.reason).unwrap_or(rejection.type_));
+            let is_unreachable = rejection.reason.as_deref() == Some(UNREACHABLE_REASON);
+            let message = rejection.message.or(rejection.reason).unwrap_or(rejection.type_);
+            return Err(if is_unreachable { KubeletUnreachable(message).into() } else { anyhow::anyhow!(message) });
         }
         if let Some(certificate) = status.certificate.filter(|certificate| !certificate.0.is_empty()) {
             return Ok(String::from_utf8(certificate.0)?);

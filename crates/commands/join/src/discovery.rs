@@ -96,8 +96,15 @@ fn unreachable(server: &str, timeout: Duration, error: Option<anyhow::Error>) ->
         }
         _ => "check the address, and that no firewall blocks this TCP port",
     };
+    let own = server.trim_start_matches("https://").parse::<std::net::SocketAddr>().map(|address| address.ip());
+    let hint = match own {
+        Ok(ip) if !ip.is_loopback() && coracle_instance::is_local(ip) => format!(
+            ". This machine has the address {ip} too: if all get it from their NAT, run `coracle init` with another --apiserver-advertise-address"
+        ),
+        _ => String::new(),
+    };
     let cause = error.map_or_else(|| format!("no response within {timeout:?}"), |error| error.root_cause().to_string());
-    anyhow!("cannot reach the API server at {server}: {cause}: {remedy}")
+    anyhow!("cannot reach the API server at {server}: {cause}: {remedy}{hint}")
 }
 
 fn check_clock(now: Timestamp, server_time: Timestamp) -> Result<()> {

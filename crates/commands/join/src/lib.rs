@@ -8,6 +8,7 @@ pub mod cluster_info;
 mod discovery;
 mod discovery_file;
 mod membership;
+pub mod nat;
 pub mod registration;
 pub mod tokens;
 pub mod trust;
@@ -48,6 +49,14 @@ pub struct Discovery {
 impl std::fmt::Debug for Discovery {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("Discovery").field("server", &self.server).finish_non_exhaustive()
+    }
+}
+
+impl Discovery {
+    /// Returns an IP address of the server.
+    pub async fn server_ip(&self) -> Option<IpAddr> {
+        let url: http::Uri = self.server.parse().ok()?;
+        coracle_resolve::lookup(url.host()?).await.ok()?.first().copied()
     }
 }
 
@@ -98,6 +107,7 @@ pub async fn enroll(data_dir: &DataDir, discovery: &Discovery, node_name: &str, 
         instance: coracle_instance::instance_name(data_dir.root()),
         root: data_dir.root().to_owned(),
         server: Some(discovery.server.clone()),
+        route_target: discovery.server_ip().await,
         ..ClusterSettings::default()
     };
     network.store_in(&mut settings);
@@ -123,7 +133,7 @@ async fn check_network(
 ) -> Result<(ClusterNetwork, Vec<IpAddr>)> {
     let network = fetch_network(bootstrap, discovery).await?;
     coracle_network::overlay::preflight(network.overlay_config(node_name)?.backend).await?;
-    let ips = registration::node_ips(options, &network, &[]).await?;
+    let ips = registration::node_ips(options, &network, discovery.server_ip().await, &[]).await?;
     network.check_addresses(&ips)?;
     Ok((network, ips))
 }
@@ -160,7 +170,9 @@ pub async fn rejoin(data_dir: &DataDir, discovery: &Discovery) -> Result<bool> {
         }
         member.certificates.request_client(&bootstrap).await?;
     }
-    let settings = ClusterSettings { server: Some(discovery.server.clone()), ..member.settings };
+    // A node that has joined without a target keeps its address.
+    let route_target = member.settings.route_target.and(discovery.server_ip().await);
+    let settings = ClusterSettings { server: Some(discovery.server.clone()), route_target, ..member.settings };
     coracle_bootstrap::save_settings(data_dir, &settings)?;
     Ok(!has_certificate)
 }

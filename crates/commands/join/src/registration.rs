@@ -12,6 +12,7 @@ use coracle_instance::NodeOptions;
 use coracle_instance::cluster_network::{CONFIG_MAP, ClusterNetwork};
 use coracle_instance::nodes::{AGENT_ANNOTATION, addresses_of, is_ready, pod_cidr_of};
 use coracle_json::json;
+use coracle_node_tunnel::BEHIND_NAT_ANNOTATION;
 use ipnet::IpNet;
 use tokio::time::Instant;
 
@@ -29,9 +30,14 @@ pub async fn fetch_network(client: &Client) -> Result<ClusterNetwork> {
 }
 
 /// Returns the addresses that the Node publishes. `current` is kept where it is as good a choice as any other.
-pub async fn node_ips(options: &NodeOptions, network: &ClusterNetwork, current: &[IpAddr]) -> Result<Vec<IpAddr>> {
+pub async fn node_ips(
+    options: &NodeOptions,
+    network: &ClusterNetwork,
+    route_target: Option<IpAddr>,
+    current: &[IpAddr],
+) -> Result<Vec<IpAddr>> {
     let cidrs = network.cluster_cidrs();
-    let detected = coracle_instance::host_address::node_addresses(&options.ips, &cidrs, current);
+    let detected = coracle_instance::host_address::node_addresses(&options.ips, &cidrs, route_target, current);
     detected.await.context("this machine has no address in the cluster's IP family: configure one, or pass --node-ip")
 }
 
@@ -49,6 +55,16 @@ pub(crate) fn check_name_is_free(node: &Node, ips: &[IpAddr], own_uid: Option<&s
     Ok(())
 }
 
+/// Fails if the API server has left an address of `--node-external-ip` out of the registered Node.
+pub fn check_external_ips(node: &Node, options: &NodeOptions) -> Result<()> {
+    match options.external_ips.iter().find(|ip| !addresses_of(node).any(|listed| listed == **ip)) {
+        Some(ip) => bail!(
+            "--node-external-ip {ip} belongs to another node, an API server or the cluster's networks: machines that share a NAT address join with --behind-nat instead; if that node is gone, delete it"
+        ),
+        None => Ok(()),
+    }
+}
+
 /// Creates the Node, or updates the addresses of the existing one.
 pub async fn register(
     client: &Client,
@@ -59,7 +75,8 @@ pub async fn register(
 ) -> Result<Node> {
     let (api, name) = (Api::<Node>::all(client), &settings.node_name);
     let internal = ips.iter().map(|ip| json!({"type": "InternalIP", "address": ip.to_string()}));
-    let addresses: Vec<_> = internal.chain([json!({"type": "Hostname", "address": name})]).collect();
+    let external = options.external_ips.iter().map(|ip| json!({"type": "ExternalIP", "address": ip.to_string()}));
+    let addresses: Vec<_> = internal.chain(external).chain([json!({"type": "Hostname", "address": name})]).collect();
     let status = json!({"addresses": addresses, "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet_port}}});
     let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
@@ -73,16 +90,21 @@ pub async fn register(
     if let (key, Some(value)) = options.cloud.annotation() {
         node["metadata"]["annotations"][key] = value.into();
     }
+    let behind_nat = settings.behind_nat.then_some("true");
+    if let Some(value) = behind_nat {
+        node["metadata"]["annotations"][BEHIND_NAT_ANNOTATION] = value.into();
+    }
     match api.create(&Node::from_value(&node)?).await {
         Err(error) if error.is_already_exists() => {}
         created => return created.context("register the node"),
     }
     let existing = api.get(name).await?;
     check_name_is_free(&existing, ips, settings.node_uid.as_deref())?;
-    if options.cloud.is_external {
-        return Ok(existing);
+    let mut patch = json!({"metadata": {"annotations": {BEHIND_NAT_ANNOTATION: behind_nat}}});
+    if !options.cloud.is_external {
+        patch["status"] = status;
     }
-    let patch = Patch::Merge(json!({"status": status}));
+    let patch = Patch::Merge(patch);
     api.patch_status(name, &patch, &PatchParams::default()).await.context("update the node's addresses")
 }
 

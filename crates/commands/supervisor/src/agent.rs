@@ -311,6 +311,7 @@ async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, t
         shared_images: options.runtime.remote.is_none().then(|| shared_images::new(context)).transpose()?,
         node_name: config.settings.node_name.clone(),
         node_ips: host.ips.clone(),
+        external_ips: options.node.external_ips.clone(),
         root_dir,
         logs: host.reservations.logs.clone(),
         static_pod_dir: options.kubelet.static_pod_dir.clone().or_else(|| Some(config.data_dir.manifests())),
@@ -337,8 +338,9 @@ async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, t
 
 fn start_overlay(context: &AgentContext<'_>) -> Result<()> {
     let AgentContext { config, host, clients, scope, .. } = *context;
-    let overlay = coracle_instance::cluster_network::ClusterNetwork::of(&config.settings)?
+    let mut overlay = coracle_instance::cluster_network::ClusterNetwork::of(&config.settings)?
         .overlay_config(&config.settings.node_name)?;
+    overlay.external_ips.clone_from(&config.options.node.external_ips);
     let client = clients.client(Identity::Agent, "coracle-network");
     let sockets = host_sockets(config, context.names);
     crate::load_balancer::start_node(

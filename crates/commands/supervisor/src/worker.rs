@@ -3,6 +3,7 @@
 //! A worker that has joined starts even if the API server is unreachable, from the settings that it stored. Its pods, the
 //! Service rules and the previous DNS process then keep working until the link is back.
 
+mod nat;
 mod settings;
 
 use std::net::IpAddr;
@@ -45,6 +46,8 @@ pub struct WorkerConfig {
     pub agent: AgentOptions,
     /// Whether the first start fails if the control plane cannot connect to the kubelet.
     pub check_kubelet_port: bool,
+    /// `--behind-nat`. `None` keeps the stored value, which the first start detects.
+    pub behind_nat: Option<bool>,
 }
 
 /// A running worker.
@@ -94,18 +97,19 @@ impl Worker {
         let client = member.client()?;
         let is_online = update_settings(&mut member, &client).await?;
         let network = ClusterNetwork::of(&member.settings)?;
-        let ips = registration::node_ips(&options.node, &network, &[]).await?;
+        let ips = registration::node_ips(&options.node, &network, member.settings.route_target, &[]).await?;
+        member.settings.behind_nat = config.behind_nat.unwrap_or(member.settings.behind_nat);
         let ipv6 = ips.iter().chain(&options.node.ips).any(IpAddr::is_ipv6);
         let reservations = Reservations::acquire(data_dir, &member.settings.instance, ipv6).await?;
         let reservations = reservations.listen_on(options.kubelet_addresses.ip, options.kubelet_addresses.port)?;
-        let mut steps = Vec::new();
+        let (mut steps, socket) = (Vec::new(), reservations.kubelet_listener.local_addr()?);
         if is_online {
-            register(config, &mut member, &client, &ips, reservations.kubelet_listener.local_addr()?.port()).await?;
+            register(config, &mut member, &client, &ips, socket.port()).await?;
             steps.push(Step::done("API server", member.settings.server.clone().unwrap_or_default()));
         }
         let serving = match member.certificates.load(Purpose::Serving).filter(|_| member.settings.begun) {
             Some(stored) => stored,
-            None => member.certificates.request_serving(&client, &ips, config.check_kubelet_port).await?,
+            None => nat::request_serving(config, &mut member, &client, &ips, socket.port()).await?,
         };
         let mut names = Names::of(&member.settings)?;
         let agent_config = AgentConfig {
@@ -124,9 +128,13 @@ impl Worker {
         let agent = Agent::start(&agent_config, &names, &host, tls, &clients, &scope).await?;
         steps.extend(host.steps(&agent_config)?);
 
-        let (addresses, kubelet) = (watch::Sender::new(ips), agent.kubelet.updater());
+        let (addresses, kubelet) = (watch::Sender::new(options.node.with_external_ips(&ips)), agent.kubelet.updater());
         let installed = start_rotation(&member, &client, data_dir, addresses.subscribe(), kubelet.clone(), &scope);
-        scope.spawn("host addresses", follow_addresses(options.node.clone(), network, addresses, kubelet));
+        if member.settings.behind_nat {
+            steps.push(nat::start_tunnels(&member, &client, socket, addresses.subscribe(), &scope)?);
+        }
+        let target = member.settings.route_target;
+        scope.spawn("host addresses", follow_addresses(options.node.clone(), network, target, ips, addresses, kubelet));
         scope.spawn(
             "API server list",
             api_servers::follow(client.clone(), member.servers.clone(), data_dir.clone(), scope.stop.clone()),
@@ -211,6 +219,7 @@ async fn register(
     let node = registration::register(client, settings, &config.agent.node, ips, port).await?;
     settings.node_uid = Some(node.uid().to_owned());
     coracle_bootstrap::save_settings(data_dir, settings)?;
+    registration::check_external_ips(&node, &config.agent.node)?;
     let (pod_cidr, second) = registration::wait_for_pod_cidrs(client, node, &ClusterNetwork::of(settings)?).await?;
     let (pod_cidr, second) = (pod_cidr.to_string(), second.map(|cidr| cidr.to_string()).unwrap_or_default());
     let previous = settings.secondary.as_mut().map(|other| std::mem::replace(&mut other.pod_cidr, second.clone()));
@@ -250,10 +259,12 @@ fn start_rotation(
     receiver
 }
 
-/// Publishes the host's address whenever it changes.
+/// Publishes the host's address whenever it changes from `current`. `addresses` gets the external ones too.
 async fn follow_addresses(
     options: NodeOptions,
     network: ClusterNetwork,
+    route_target: Option<IpAddr>,
+    mut current: Vec<IpAddr>,
     addresses: watch::Sender<Vec<IpAddr>>,
     kubelet: Updater,
 ) {
@@ -266,13 +277,13 @@ async fn follow_addresses(
             Some(events) => tokio::select! { () = events.changed() => {}, () = timer => {} },
             None => timer.await,
         }
-        let current = addresses.borrow().clone();
         // While the host has no address, the last one stays.
-        let Ok(ips) = registration::node_ips(&options, &network, &current).await else { continue };
+        let Ok(ips) = registration::node_ips(&options, &network, route_target, &current).await else { continue };
         if ips != current {
             tracing::warn!(from = %current[0], to = %ips[0], "the host's address changed");
             kubelet.set_node_ips(&ips);
-            addresses.send_replace(ips);
+            addresses.send_replace(options.with_external_ips(&ips));
+            current = ips;
         }
     }
 }

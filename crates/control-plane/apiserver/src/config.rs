@@ -238,6 +238,11 @@ pub struct NodeTarget {
 pub trait NodeConnector: Send + Sync + 'static {
     /// Opens a new connection to the node's kubelet.
     async fn connect(&self, node: &NodeTarget) -> std::io::Result<Box<dyn ByteStream>>;
+
+    /// Like [`Self::connect`], over a connection to the kubelet's port that is open already.
+    async fn connect_through(&self, _: &NodeTarget, _: Box<dyn ByteStream>) -> std::io::Result<Box<dyn ByteStream>> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
 }
 
 /// Opens connections to pods, for the `proxy` subresources and webhooks.

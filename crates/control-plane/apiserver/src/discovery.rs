@@ -21,6 +21,9 @@ const METRICS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Handles a non-resource request.
 pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Reply, Status> {
+    if ctx.info.path == coracle_node_tunnel::PATH && ctx.method == Method::GET {
+        return crate::node_tunnels::accept(ctx, request);
+    }
     drop(request);
     let path = ctx.info.path.trim_end_matches('/');
     let parts: Vec<&str> = path.split('/').skip(1).collect();

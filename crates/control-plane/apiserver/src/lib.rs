@@ -26,6 +26,7 @@ mod driver;
 mod history;
 mod http;
 mod io_threads;
+mod node_tunnels;
 mod outgoing;
 mod reconfigure;
 mod registry;

@@ -193,6 +193,11 @@ impl InitFlags {
             let any: IpAddr = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
             settings.listen = SocketAddr::new(any, self.apiserver_bind_port.unwrap_or(listen.port())).to_string();
         }
+        // The Node of a cluster that has advertised an address before keeps its own, which workers have routes to.
+        let is_first = settings.init.as_ref().is_none_or(|init| init.advertise_address.is_none());
+        if is_first || settings.route_target.is_some() {
+            settings.route_target = self.apiserver_advertise_address.or(settings.route_target);
+        }
         let init = settings.init.get_or_insert_default();
         init.control_plane_endpoint = self.control_plane_endpoint.clone().or(init.control_plane_endpoint.take());
         init.advertise_address = self.apiserver_advertise_address.or(init.advertise_address);

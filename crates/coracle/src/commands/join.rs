@@ -56,6 +56,10 @@ pub struct Options {
     /// Joins even if the control plane cannot connect to this node's kubelet. Logs, exec and metrics then fail.
     #[arg(long)]
     skip_kubelet_port_check: bool,
+    /// Whether the control plane reaches this node through a tunnel that the node opens, and other nodes learn its address
+    /// from its packets. The node keeps the value [default: detected when it joins].
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    behind_nat: Option<bool>,
     /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel`.
     #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
     ignore_preflight_errors: Vec<coracle_doctor::Check>,
@@ -181,7 +185,8 @@ impl Options {
             _ => settings.pod_cidr,
         };
         let agent = self.agent.options(data_dir, Some(&pod_cidr))?;
-        Ok(WorkerConfig { data_dir: data_dir.clone(), agent, check_kubelet_port: !self.skip_kubelet_port_check })
+        let (check_kubelet_port, behind_nat) = (!self.skip_kubelet_port_check, self.behind_nat);
+        Ok(WorkerConfig { data_dir: data_dir.clone(), agent, check_kubelet_port, behind_nat })
     }
 }
 

@@ -12,7 +12,7 @@ use crate::flags::agent::AgentFlags;
 use crate::flags::agent_kubelet::name_of;
 
 /// The IDs of the agent's flags that apply to the first node only.
-const FIRST_NODE_IDS: [&str; 14] = [
+const FIRST_NODE_IDS: [&str; 15] = [
     "pod_manifest_path",
     "kubelet_address",
     "kubelet_healthz_bind_address",
@@ -20,6 +20,7 @@ const FIRST_NODE_IDS: [&str; 14] = [
     "cluster_domain",
     "provider_id",
     "node_ip",
+    "node_external_ip",
     "node_labels",
     "register_with_taints",
     "healthz_bind_address",

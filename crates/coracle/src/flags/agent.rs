@@ -21,6 +21,10 @@ pub struct AgentFlags {
     /// Address of the service proxy's metrics, as in kube-proxy.
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().metrics)]
     metrics_bind_address: SocketAddr,
+    /// Address that 1:1 NAT translates to this node's, or one of each IP family. The Node lists it as ExternalIP, its
+    /// certificates name it, and tunnels end there. A control plane also advertises it.
+    #[arg(long, value_name = "IP[,IP]", help_heading = "Node")]
+    node_external_ip: Option<String>,
     #[command(flatten)]
     pub kubelet: super::agent_kubelet::AgentKubeletFlags,
 }
@@ -40,8 +44,11 @@ impl AgentFlags {
     /// Parses and validates the flags. The node's `pod_cidr` is `None` if it is not known yet.
     pub fn options(&self, data_dir: &DataDir, pod_cidr: Option<&str>) -> Result<AgentOptions> {
         let kubelet = &self.kubelet.settings;
+        let mut node = kubelet.node.options(pod_cidr)?;
+        let external = self.node_external_ip.as_deref().unwrap_or_default();
+        node.external_ips = super::node::external_ips(external, &node.cloud).context("--node-external-ip")?;
         Ok(AgentOptions {
-            node: kubelet.node.options(pod_cidr)?,
+            node,
             kubelet: kubelet.settings(pod_cidr)?,
             kubelet_addresses: self.kubelet.addresses(),
             runtime: kubelet.runtime.options()?,

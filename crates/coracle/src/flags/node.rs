@@ -36,7 +36,7 @@ pub struct NodeFlags {
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
     max_pods: Option<i32>,
     /// Address that the Node publishes, or one of each IP family. 0.0.0.0 or :: selects the family only [default: the
-    /// address of the default route, following changes].
+    /// address on the way to the API server, or else of the default route, following changes].
     #[arg(long, value_name = "IP[,IP]")]
     node_ip: Option<String>,
     /// Labels to set on the Node, such as disk=ssd,topology.kubernetes.io/zone=a.
@@ -80,6 +80,7 @@ impl NodeFlags {
             shutdown_periods: self.policies.shutdown_periods()?,
             max_pods: self.max_pods.map(|count| max_pods(count, pod_cidr)).transpose()?,
             ips,
+            external_ips: Vec::new(),
             labels: labels(&self.node_labels).context("--node-labels")?,
             taints: taints(&self.register_with_taints).context("--register-with-taints")?,
             reserved,
@@ -123,6 +124,14 @@ fn node_ips(text: &str) -> Result<Vec<IpAddr>> {
     for ip in ips.iter().filter(|ip| !ip.is_unspecified()) {
         ensure!(coracle_supervisor::is_global_unicast(ip), "{ip} can't be a loopback, multicast or link-local address");
     }
+    Ok(ips)
+}
+
+/// Parses `--node-external-ip`.
+pub fn external_ips(text: &str, cloud: &Cloud) -> Result<Vec<IpAddr>> {
+    let ips = node_ips(text)?;
+    ensure!(!ips.iter().any(IpAddr::is_unspecified), "must not be 0.0.0.0 or ::");
+    ensure!(ips.is_empty() || !cloud.is_external, "with --cloud-provider external, the provider sets the addresses");
     Ok(ips)
 }
 
@@ -264,5 +273,17 @@ mod tests {
             let error = format!("{:#}", parse(arguments).expect_err(arguments));
             assert!(error.contains(message), "{arguments}: {error}");
         }
+    }
+
+    #[test]
+    fn an_external_address_is_one_that_other_machines_can_have() {
+        let count = |text, is_external| {
+            external_ips(text, &Cloud { is_external, ..Cloud::default() }).ok().map(|ips| ips.len())
+        };
+        assert_eq!([count("", true), count("198.51.100.1,2001:db8::1", false)], [Some(0), Some(2)]);
+        for text in ["0.0.0.0", "127.0.0.1", "host", "198.51.100.1,198.51.100.2"] {
+            assert_eq!(count(text, false), None, "{text}");
+        }
+        assert_eq!(count("198.51.100.1", true), None);
     }
 }

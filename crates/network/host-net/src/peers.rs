@@ -101,6 +101,10 @@ pub struct WireguardPeer {
     pub endpoint: SocketAddr,
     /// The networks that are sent to the peer, and accepted from it.
     pub allowed: BTreeSet<IpNet>,
+    /// Whether `endpoint` is only a first guess, which the source of the peer's authenticated packets replaces.
+    pub roams: bool,
+    /// The interval of keepalives, which hold a router's mapping open. Zero for none.
+    pub keepalive_seconds: u16,
 }
 
 /// What a WireGuard device reports.

@@ -21,15 +21,18 @@ pub(crate) struct ControlPlane {
 pub(crate) async fn find(client: &Client) -> coracle_client::Result<Vec<ControlPlane>> {
     let api = Api::<Node>::all(client);
     let mut nodes = api.list(&ListParams::default().labels(CONTROL_PLANE_LABEL)).await?.items;
-    if nodes.is_empty() {
+    let mut servers: Vec<IpAddr> = Vec::new();
+    if nodes.is_empty() || nodes.iter().any(|node| addresses(node).count() > 1) {
         let name = ListParams::default().fields("metadata.name=kubernetes");
         let slices = Api::<EndpointSlice>::namespaced(client, "default").list(&name).await?.items;
         let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
-        let servers: Vec<IpAddr> = endpoints.flat_map(|it| &it.addresses).filter_map(|ip| ip.parse().ok()).collect();
+        servers = endpoints.flat_map(|it| &it.addresses).filter_map(|ip| ip.parse().ok()).collect();
+    }
+    if nodes.is_empty() {
         nodes = api.list(&ListParams::default()).await?.items;
         nodes.retain(|node| servers.iter().any(|server| has_address(node, *server)));
     }
-    Ok(nodes.iter().filter_map(kubelet_of).collect())
+    Ok(nodes.iter().filter_map(|node| kubelet_of(node, &servers)).collect())
 }
 
 fn addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
@@ -44,8 +47,10 @@ fn has_address(node: &Node, ip: IpAddr) -> bool {
         || cidrs.filter_map(|it| it.parse::<ipnet::IpNet>().ok()).any(|it| it.contains(&ip))
 }
 
-fn kubelet_of(node: &Node) -> Option<ControlPlane> {
+/// Prefers the address that the API server advertises, which all nodes reach.
+fn kubelet_of(node: &Node, servers: &[IpAddr]) -> Option<ControlPlane> {
     let port = node.status.as_ref()?.daemon_endpoints.as_ref()?.kubelet_endpoint.as_ref()?.port;
-    let socket = SocketAddr::new(addresses(node).next()?, port.try_into().ok()?);
+    let address = addresses(node).find(|ip| servers.contains(ip)).or_else(|| addresses(node).next())?;
+    let socket = SocketAddr::new(address, port.try_into().ok()?);
     Some(ControlPlane { name: node.name().to_owned(), socket })
 }

@@ -22,6 +22,8 @@ pub struct Config {
     pub node_name: String,
     /// Initial addresses of the node, the primary one first. See [`crate::Updater::set_node_ips`].
     pub node_ips: Vec<IpAddr>,
+    /// The addresses that the Node lists as `ExternalIP`.
+    pub external_ips: Vec<IpAddr>,
     /// Holds the volumes and other files of pods.
     pub root_dir: PathBuf,
     /// Where containers' logs are written and linked.
@@ -105,6 +107,7 @@ impl Default for Config {
         Self {
             node_name: String::new(),
             node_ips: Vec::new(),
+            external_ips: Vec::new(),
             root_dir: PathBuf::from(STANDARD_ROOT),
             logs: LogDirs::standard("coracle"),
             static_pod_dir: None,

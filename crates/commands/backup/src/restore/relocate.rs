@@ -27,7 +27,7 @@ pub(super) fn settings(mut settings: ClusterSettings, node_name: &str) -> Cluste
         init.control_plane_endpoint.take_if(is_address);
         (init.advertise_address, init.virtual_ip, init.joining) = (None, None, false);
     }
-    ClusterSettings { node_name: node_name.to_owned(), ..settings }
+    ClusterSettings { node_name: node_name.to_owned(), route_target: None, ..settings }
 }
 
 /// The machine that takes over.

@@ -27,7 +27,7 @@ impl HostAddresses {
         // Otherwise nothing depends on the host's address.
         let is_needed = config.node || config.listen.ip().is_unspecified();
         let (cidrs, current) = (names.pod_cidrs(), current.map_or(&[][..], |current| &current.node));
-        let detected = node_addresses(&config.agent.node.ips, &cidrs, current);
+        let detected = node_addresses(&config.agent.node.ips, &cidrs, config.settings.route_target, current);
         let node = if is_needed { detected.await } else { None }.unwrap_or_else(|| vec![names.gateway]);
         if let Some(api) = config.settings.init.as_ref().and_then(|init| init.advertise_address) {
             return Self { node, api };
@@ -52,14 +52,22 @@ impl HostAddresses {
         let is_direct = config.settings.init.is_some()
             && !config.api.certificates.has_custom_certificate()
             && !self.api.is_loopback();
+        let api = self.translated_api(config).unwrap_or(self.api);
         let advertised = match config.node && !is_direct {
             // Every node has the bridge's address then.
             true if names.cni_cidrs.is_some() && config.settings.local_nodes_cidr.is_some() => self.primary(),
             true => names.gateway,
-            false => self.api,
+            false => api,
         };
-        let external = if self.api.is_loopback() { advertised } else { self.api };
+        let external = if self.api.is_loopback() { advertised } else { api };
         (SocketAddr::new(advertised, port), SocketAddr::new(external, port))
+    }
+
+    /// Returns the address of `--node-external-ip`, unless a flag has chosen the API server's. Source: k3s.
+    fn translated_api(&self, config: &Config) -> Option<IpAddr> {
+        let is_default =
+            config.settings.init.as_ref()?.advertise_address.is_none() && config.listen.ip().is_unspecified();
+        config.agent.node.external_ips.iter().copied().find(|ip| is_default && ip.is_ipv4() == self.api.is_ipv4())
     }
 }
 

@@ -1,6 +1,7 @@
 //! Connects the API server to kubelets: an in-memory pipe to the local one, TLS to remote ones.
 
 use std::io::{Error, Result};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +11,19 @@ use coracle_apiserver::{ByteStream, NodeConnector, NodeTarget};
 use coracle_bootstrap::Credentials;
 use coracle_client::ClientConfig;
 use coracle_kubelet::InProcessConnector as KubeletConnector;
+use coracle_tasks::Task;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::sync::{OnceCell, watch};
+use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
 /// Timeout for connecting and the TLS handshake. Source: kube-apiserver `--kubelet-timeout`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Source: RFC 8305, section 5.
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
+/// The addresses of a Node that are tried.
+const ADDRESSES_MAX: u32 = 16;
 
 pub(crate) struct Kubelets {
     local: OnceCell<(String, KubeletConnector)>,
@@ -73,25 +80,46 @@ impl Kubelets {
         let _ = self.local.set((node_name.to_owned(), connector));
     }
 
+    fn tls(&self, node: &NodeTarget) -> TlsConnector {
+        let Connectors { verifying, insecure } = self.connectors.borrow().clone();
+        let verify = self.authority.is_some() || self.must_verify.get().is_some_and(|must| must(&node.name));
+        if verify && !node.insecure_skip_tls_verify { verifying } else { insecure }
+    }
+
+    /// Tries the addresses in order, without waiting long for one: from another network, only the external one responds.
     async fn dial(&self, node: &NodeTarget) -> Result<Box<dyn ByteStream>> {
-        let mut last_error =
-            Error::other(format!("no preferred addresses found; known addresses: {:?}", node.addresses));
-        for address in &node.addresses {
-            match TcpStream::connect((*address, node.kubelet_port)).await {
-                Ok(stream) => {
-                    stream.set_nodelay(true)?;
-                    let name = ServerName::IpAddress((*address).into());
-                    let Connectors { verifying, insecure } = self.connectors.borrow().clone();
-                    let verify =
-                        self.authority.is_some() || self.must_verify.get().is_some_and(|must| must(&node.name));
-                    let tls = if verify && !node.insecure_skip_tls_verify { verifying } else { insecure };
-                    return Ok(Box::new(tls.connect(name, stream).await?));
+        let (mut attempts, tls, port) = (JoinSet::new(), self.tls(node), node.kubelet_port);
+        for (turn, address) in (0..ADDRESSES_MAX).zip(node.addresses.iter().copied()) {
+            let tls = tls.clone();
+            let attempt = async move {
+                if turn > 0 {
+                    tokio::time::sleep(NEXT_ADDRESS_DELAY * turn).await;
                 }
+                let stream = TcpStream::connect((address, port)).await?;
+                stream.set_nodelay(true)?;
+                handshake(tls, address, Box::new(stream)).await
+            };
+            Task::request("kubelet connection", attempt).spawn_in(&mut attempts);
+        }
+        let mut last_error = no_address();
+        while let Some(attempt) = attempts.join_next().await {
+            match attempt? {
+                Ok(stream) => return Ok(stream),
+                // That a kubelet's certificate was rejected says more than that another address is closed.
+                Err(_) if last_error.kind() == std::io::ErrorKind::InvalidData => {}
                 Err(error) => last_error = error,
             }
         }
         Err(last_error)
     }
+}
+
+async fn handshake(tls: TlsConnector, address: IpAddr, stream: Box<dyn ByteStream>) -> Result<Box<dyn ByteStream>> {
+    Ok(Box::new(tls.connect(ServerName::IpAddress(address.into()), stream).await?))
+}
+
+fn no_address() -> Error {
+    Error::other("no preferred addresses found; known addresses: []")
 }
 
 #[async_trait]
@@ -107,6 +135,11 @@ impl NodeConnector for Kubelets {
                 Err(_) => Err(Error::new(std::io::ErrorKind::TimedOut, "i/o timeout")),
             },
         }
+    }
+
+    async fn connect_through(&self, node: &NodeTarget, stream: Box<dyn ByteStream>) -> Result<Box<dyn ByteStream>> {
+        let address = *node.addresses.first().ok_or_else(no_address)?;
+        tokio::time::timeout(CONNECT_TIMEOUT, handshake(self.tls(node), address, stream)).await?
     }
 }
 

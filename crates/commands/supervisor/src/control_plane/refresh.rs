@@ -43,9 +43,10 @@ pub(crate) fn prepare_credentials(
         add_ips(&mut server, init.virtual_ip.into_iter());
     }
     let mut node = vec![node_name.clone(), coracle_image_peers::SERVER_NAME.to_owned(), "127.0.0.1".to_owned()];
-    let node_ips = || addresses.node.iter().copied();
+    let node_ips = || config.agent.node.with_external_ips(&addresses.node).into_iter();
     let served = node_ips().filter(|_| config.listen.ip().is_unspecified());
     add_ips(&mut server, [names.kubernetes, names.gateway, addresses.api].into_iter().chain(served));
+    add_ips(&mut server, config.agent.node.external_ips.iter().copied());
     add_ips(&mut server, config.local_nodes_gateway().into_iter());
     add_ips(&mut node, node_ips().chain([names.gateway]));
     coracle_bootstrap::prepare(&config.data_dir, node_name, &server, &node, now, config.accept_data_loss)

@@ -60,6 +60,14 @@ pub(super) async fn open(
     config: Arc<ClientConfig>,
 ) -> Result<TlsConnection, DialError> {
     let stream = dial(&dialers, to.location.clone()).await.map_err(DialError)?;
+    handshake(stream, &to, config).await
+}
+
+pub(super) async fn handshake(
+    stream: Box<dyn ByteStream>,
+    to: &Destination,
+    config: Arc<ClientConfig>,
+) -> Result<TlsConnection, DialError> {
     let name = ServerName::try_from(to.server_name.clone()).map_err(|error| DialError(error.to_string()))?;
     let stream = TlsConnector::from(config).connect(name, stream).await;
     stream.map(TlsConnection).map_err(|error| DialError(tls::handshake_error(&error, &to.server_name)))

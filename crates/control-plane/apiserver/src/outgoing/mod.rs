@@ -155,6 +155,19 @@ impl Outgoing {
         })
     }
 
+    /// Like [`Self::connect`], over a connection that is open already.
+    pub(crate) fn connect_through(
+        &self,
+        to: &Destination,
+        stream: Box<dyn ByteStream>,
+    ) -> Sending<Box<dyn ByteStream>> {
+        let (tls, to) = (tls::client_config(to, &self.dialers, false), to.clone());
+        Box::pin(async move {
+            let stream = connect::handshake(stream, &to, tls?).await.map_err(|error| error.to_string())?;
+            Ok(Box::new(stream) as Box<dyn ByteStream>)
+        })
+    }
+
     fn client(&self, to: &Destination) -> Result<Client<Connector, Body>, String> {
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(client) = clients.get(to) {

@@ -235,7 +235,7 @@ pub(super) async fn handle(ctx: &Arc<Ctx>, target: &Target, mut request: Request
     }
     let mut node = target_of(&node);
     node.insecure_skip_tls_verify = is_log && ctx.query.flag("insecureSkipTLSVerifyBackend");
-    let stream = ctx.server.config.nodes.connect(&node).await.map_err(|error| {
+    let stream = crate::node_tunnels::connect_to_kubelet(&ctx.server, &node).await.map_err(|error| {
         let address = node.addresses.first().map_or_else(|| node.name.clone(), ToString::to_string);
         Status::internal(format!("dial tcp {address}:{}: {error}", node.kubelet_port))
     })?;

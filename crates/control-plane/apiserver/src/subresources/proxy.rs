@@ -15,6 +15,7 @@ use super::{connect, kubelet, tunnel};
 use crate::config::ByteStream;
 use crate::http::query::{decode, encode};
 use crate::http::{Ctx, Reply, reply};
+use crate::node_tunnels;
 use crate::outgoing::{self, Destination, Trust};
 use crate::registry::entry_cache::EntryCache;
 use crate::registry::resources::object_key;
@@ -58,7 +59,12 @@ fn parse_proxy_name<'a>(plural: &str, text: &'a str) -> Result<ProxyName<'a>, St
 /// The server that a request is proxied to.
 enum Backend {
     Kubelet(crate::config::NodeTarget),
-    Address { secure: bool, address: SocketAddr },
+    /// `node` is set if the address is that node's.
+    Address {
+        secure: bool,
+        address: SocketAddr,
+        node: Option<String>,
+    },
 }
 
 pub(super) async fn handle(ctx: &Arc<Ctx>, target: &Target, request: Request<Body>) -> Result<Reply, Status> {
@@ -118,43 +124,48 @@ fn backend(ctx: &Ctx, target: &Target, proxy_name: &ProxyName<'_>) -> Result<Bac
             }
             let address = node.addresses.first();
             let address = address.ok_or_else(|| Status::bad_request("address not allowed"))?;
-            Ok(Backend::Address { secure, address: SocketAddr::new(*address, number(proxy_name.port)?) })
+            let address = SocketAddr::new(*address, number(proxy_name.port)?);
+            Ok(Backend::Address { secure, address, node: Some(node.name) })
         }
-        "pods" => Ok(Backend::Address { secure, address: pod(ctx, target, proxy_name)? }),
+        "pods" => Ok(Backend::Address { secure, address: pod(ctx, target, proxy_name)?, node: None }),
         _ => {
             let store = &*ctx.server.store;
             let allowed = |endpoint: &Value, address: &str| belongs_to_pod(store, &target.namespace, endpoint, address);
             let address = service(store, &target.namespace, proxy_name, &allowed)?;
-            Ok(Backend::Address { secure, address })
+            Ok(Backend::Address { secure, address, node: None })
         }
     }
 }
 
 async fn open(ctx: &Ctx, backend: &Backend) -> Result<(Box<dyn ByteStream>, String), Status> {
-    let config = &ctx.server.config;
-    match backend {
+    let server = &*ctx.server;
+    let (secure, address, node) = match backend {
         Backend::Kubelet(node) => {
-            let stream = config.nodes.connect(node).await.map_err(|error| unreachable(&error))?;
+            let stream = node_tunnels::connect_to_kubelet(server, node).await.map_err(|error| unreachable(&error))?;
             let address = node.addresses.first().map_or_else(|| node.name.clone(), ToString::to_string);
-            Ok((stream, format!("{address}:{}", node.kubelet_port)))
+            return Ok((stream, format!("{address}:{}", node.kubelet_port)));
         }
-        Backend::Address { secure: false, address } => {
-            let dialed = config.pods.dial(*address).await;
-            let stream = dialed.map_err(|error| unreachable(&outgoing::dial_error_message(*address, &error)))?;
-            Ok((stream, address.to_string()))
-        }
-        Backend::Address { secure: true, address } => {
-            let to = Destination {
-                location: outgoing::Location::Pod(*address),
-                server_name: address.ip().to_string(),
-                trust: Trust::Insecure,
-                identity: outgoing::Identity::Anonymous,
-            };
-            let connecting = ctx.server.outgoing.connect(&to);
-            let stream = connecting.await.map_err(|cause| unreachable(&cause))?;
-            Ok((stream, address.to_string()))
-        }
+        Backend::Address { secure, address, node } => (*secure, *address, node),
+    };
+    let failed = |error: std::io::Error| unreachable(&outgoing::dial_error_message(address, &error));
+    let tunneled = match node {
+        Some(node) => node_tunnels::connect(server, node, address.port()).await.map_err(failed)?,
+        None => None,
+    };
+    let mut stream = match tunneled {
+        Some(stream) => stream,
+        None => server.config.pods.dial(address).await.map_err(failed)?,
+    };
+    if secure {
+        let to = Destination {
+            location: outgoing::Location::Pod(address),
+            server_name: address.ip().to_string(),
+            trust: Trust::Insecure,
+            identity: outgoing::Identity::Anonymous,
+        };
+        stream = server.outgoing.connect_through(&to, stream).await.map_err(|cause| unreachable(&cause))?;
     }
+    Ok((stream, address.to_string()))
 }
 
 fn unreachable(error: &dyn std::fmt::Display) -> Status {

@@ -127,7 +127,7 @@ impl NetworkFlags {
         Ok(NetworkConfig {
             connection: self.connection.connection(),
             data_dir: self.dir.data_dir()?,
-            overlay: OverlayConfig { node_name, backend, cross_subnet, cluster_cidrs: Vec::new() },
+            overlay: OverlayConfig { node_name, backend, cross_subnet, ..OverlayConfig::default() },
             cni: self.cni.options()?,
             host_guard: self.host_guard.options(),
             metrics: socket_address("--metrics-bind-address", &self.metrics_bind_address, 10262)?,

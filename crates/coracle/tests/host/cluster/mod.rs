@@ -6,6 +6,7 @@ mod config_files;
 pub mod host;
 mod images;
 mod kubeadm;
+mod nat;
 mod rights;
 mod settings;
 mod trust;

@@ -41,7 +41,11 @@ impl Kernel {
             peers.iter().filter(|(key, peer)| !existing.get(*key).is_some_and(|existing| equal(existing, peer)))
         {
             let allowed = peer.allowed.iter().map(|net| AllowedIp { addr: net.network(), cidr: net.prefix_len() });
-            let desired = WgPeerBuilder::new(*key).endpoint(peer.endpoint).replace_allowed_ips().allowed_ips(allowed);
+            let mut desired = WgPeerBuilder::new(*key).persistent_keepalive(peer.keepalive_seconds);
+            if !existing.get(key).is_some_and(|existing| has_endpoint(existing, peer)) {
+                desired = desired.endpoint(peer.endpoint);
+            }
+            let desired = desired.replace_allowed_ips().allowed_ips(allowed);
             connection.set_device_by_name(name, |device| device.peer(desired)).await.context(what)?;
         }
         for key in existing.keys().filter(|key| !peers.contains_key(*key)) {
@@ -66,5 +70,11 @@ async fn read(connection: &Connection<Wireguard>, name: &str) -> Result<WgDevice
 fn equal(existing: &WgPeer, desired: &WireguardPeer) -> bool {
     let allowed: BTreeSet<IpNet> =
         existing.allowed_ips.iter().filter_map(|ip| IpNet::new(ip.addr, ip.cidr).ok()).collect();
-    existing.endpoint == Some(desired.endpoint) && allowed == desired.allowed
+    has_endpoint(existing, desired)
+        && allowed == desired.allowed
+        && existing.persistent_keepalive.unwrap_or(0) == desired.keepalive_seconds
+}
+
+fn has_endpoint(existing: &WgPeer, desired: &WireguardPeer) -> bool {
+    existing.endpoint.is_some_and(|endpoint| desired.roams || endpoint == desired.endpoint)
 }

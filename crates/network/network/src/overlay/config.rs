@@ -1,7 +1,7 @@
 //! The choice of backend, and what each needs from the host.
 
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use coracle_host_net::{Kernel, Opening, Tun, TunnelKind};
@@ -47,6 +47,8 @@ pub struct Config {
     pub cross_subnet: bool,
     /// The ranges from which nodes get their pod CIDRs. Empty if they are unknown.
     pub cluster_cidrs: Vec<IpNet>,
+    /// The addresses that 1:1 NAT translates to the node's own. Other nodes send their tunnel packets there.
+    pub external_ips: Vec<IpAddr>,
 }
 
 impl Backend {

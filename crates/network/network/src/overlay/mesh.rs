@@ -16,6 +16,8 @@ use super::nodes::NodeInfo;
 const PROBE_AFTER: Duration = Duration::from_secs(4);
 /// WireGuard acknowledges a probe within ten seconds, with a keepalive.
 const SILENT_AFTER: Duration = Duration::from_secs(30);
+/// Shorter than the 30 seconds for which many routers keep an idle UDP mapping.
+pub(super) const KEEPALIVE_SECONDS: u16 = 20;
 /// Limits the size of the annotation.
 const SILENT_NODES_MAX: usize = 256;
 const DISCARD_PORT: u16 = 9;
@@ -60,7 +62,9 @@ impl Liveness {
             if !heard.confirmed || now >= heard.at + PROBE_AFTER {
                 verdict.probes.extend(peer.pod_cidrs.first().map(probe_address));
             }
-            let was_silent = !heard.confirmed && local.published.silent_nodes.contains(&peer.name);
+            // Two nodes behind NAT reach each other only on a common network, so they start with a relay.
+            let is_unlikely = local.is_behind_nat && peer.is_behind_nat && bytes == 0;
+            let was_silent = is_unlikely || (!heard.confirmed && local.published.silent_nodes.contains(&peer.name));
             if (was_silent || now >= heard.at + SILENT_AFTER) && verdict.silent.len() < SILENT_NODES_MAX {
                 verdict.silent.insert(peer.name.clone());
             }
@@ -133,5 +137,15 @@ mod tests {
         );
         let restarted = &mut Liveness::default();
         assert_eq!([(9, 40), (10, 45)].map(|(bytes, at)| update(restarted, &["b"], bytes, at)), [(1, 1), (0, 0)]);
+    }
+
+    #[test]
+    fn two_nodes_behind_nat_are_silent_from_the_start() {
+        let silent = |natted: [bool; 2], bytes| {
+            let local = NodeInfo { is_behind_nat: natted[0], ..node("a", &[]) };
+            let peer = NodeInfo { is_behind_nat: natted[1], ..node("b", &[]) };
+            Liveness::default().update(&local, &[&peer], &[([b'b'; 32], bytes)].into(), Instant::now()).silent.len()
+        };
+        assert_eq!([silent([true, true], 0), silent([true, true], 9), silent([true, false], 0)], [1, 0, 0]);
     }
 }

@@ -11,7 +11,7 @@ use coracle_json::{Value, json};
 use coracle_nft::Family;
 use ipnet::IpNet;
 
-use super::Backend;
+use super::{Backend, Config};
 
 /// flannel's default.
 pub(super) const VNI: u32 = 1;
@@ -27,6 +27,8 @@ const ENDPOINT_KEYS: [(Family, &str, &str); 2] = [
 const PORT: &str = "coracle.local/network-port";
 /// The nodes from which a `mesh` node receives nothing, separated by commas.
 const SILENT_NODES: &str = "coracle.local/network-silent-nodes";
+/// Other machines cannot open connections to this node, and its packets come from addresses that it does not list.
+const BEHIND_NAT: &str = "coracle.local/behind-nat";
 /// A node cannot set it.
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// The watched nodes that have stopped answering, separated by commas. Set only in large clusters.
@@ -45,6 +47,7 @@ pub(super) struct NodeInfo {
     /// Seconds since the epoch.
     pub(super) created: i64,
     pub(super) is_control_plane: bool,
+    pub(super) is_behind_nat: bool,
 }
 
 /// What a node's agent has published. Unreadable values count as absent.
@@ -73,6 +76,7 @@ impl NodeInfo {
             ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
             created: node.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
             is_control_plane: node.label(CONTROL_PLANE_LABEL).is_some(),
+            is_behind_nat: node.annotation(BEHIND_NAT) == Some("true"),
             labels: node.metadata.labels.clone().unwrap_or_default(),
             addresses: addresses.filter_map(|address| address.address.parse().ok()).collect(),
             pod_cidrs: cidrs.map(|cidr| cidr.trunc()).collect(),
@@ -83,6 +87,16 @@ impl NodeInfo {
     /// The first address of each family.
     pub(super) fn primary_addresses(&self) -> BTreeMap<Family, IpAddr> {
         self.addresses.iter().rev().map(|address| (Family::of(*address), *address)).collect()
+    }
+
+    /// The addresses that this node publishes for its tunnel. Plain routes, BGP and IP-in-IP do not pass NAT.
+    pub(super) fn tunnel_addresses(&self, config: &Config) -> BTreeMap<Family, IpAddr> {
+        let mut addresses = self.primary_addresses();
+        if matches!(config.backend, Backend::Vxlan | Backend::Udp | Backend::Mesh) {
+            let listed = config.external_ips.iter().filter(|ip| self.addresses.contains(ip));
+            addresses.extend(listed.map(|ip| (Family::of(*ip), *ip)));
+        }
+        addresses
     }
 
     /// Where other nodes reach this one.
@@ -214,5 +228,18 @@ mod tests {
             });
             assert_eq!(published(json!({"metadata": {"annotations": annotations}})), Published::default());
         }
+    }
+
+    #[test]
+    fn a_udp_tunnel_ends_at_the_external_address_once_the_node_lists_it() {
+        let [internal, external] = [[10, 0, 0, 7], [198, 51, 100, 7]].map(IpAddr::from);
+        let endpoint = |backend, addresses: &[IpAddr], external_ips: &[IpAddr]| {
+            let config = Config { backend, external_ips: external_ips.to_vec(), ..Config::default() };
+            NodeInfo { addresses: addresses.to_vec(), ..NodeInfo::default() }.tunnel_addresses(&config)[&Family::Ip]
+        };
+        assert_eq!(endpoint(Backend::Vxlan, &[internal, external], &[external]), external);
+        assert_eq!(endpoint(Backend::Bgp, &[internal, external], &[external]), internal);
+        assert_eq!(endpoint(Backend::Mesh, &[internal], &[external]), internal);
+        assert_eq!(endpoint(Backend::Mesh, &[internal, external], &[]), internal, "a cloud provider has listed it");
     }
 }

@@ -60,6 +60,20 @@ pub(super) fn plan(inputs: &Inputs<'_>) -> Plan {
     planner.plan
 }
 
+/// Returns a problem for each node that is to be reached at an address which this host has too, as when virtual machines
+/// all get the same one from their NAT. `own` are the addresses of this host.
+pub(super) fn shared_addresses(peers: &[&NodeInfo], own: &[IpAddr]) -> Vec<String> {
+    let problem = |peer: &&NodeInfo| {
+        let mut endpoints = [Family::Ip, Family::Ip6].into_iter().filter_map(|family| peer.endpoint(family));
+        let address = endpoints.find(|address| own.contains(address))?;
+        Some(format!(
+            "The address {address} of node {} is also one of this machine: restart Coracle there with --node-ip and an address that other nodes reach",
+            peer.name
+        ))
+    };
+    peers.iter().filter(|peer| !peer.is_behind_nat).filter_map(problem).collect()
+}
+
 fn has_local_family(inputs: &Inputs<'_>, cidr: &IpNet) -> bool {
     inputs.pod_cidrs.iter().any(|own| own.addr().is_ipv4() == cidr.addr().is_ipv4())
 }
@@ -209,12 +223,9 @@ impl<'a> Planner<'a> {
         let (Some(key), Some(endpoint)) = (node.published.public_key, self.underlay(node, Family::Ip)?) else {
             return Ok(false);
         };
-        self.plan
-            .wireguard
-            .entry(key)
-            .or_insert(WireguardPeer { endpoint, allowed: BTreeSet::new() })
-            .allowed
-            .insert(net);
+        let keepalive_seconds = if self.inputs.local.is_behind_nat { mesh::KEEPALIVE_SECONDS } else { 0 };
+        let peer = WireguardPeer { endpoint, allowed: BTreeSet::new(), roams: node.is_behind_nat, keepalive_seconds };
+        self.plan.wireguard.entry(key).or_insert(peer).allowed.insert(net);
         Ok(true)
     }
 

@@ -9,8 +9,15 @@ use coracle_nft::{ChainHook, Expr, Family, Field, Hook, Parts, Proto, Rule, Set,
 const NODES: &str = "nodes";
 const PRIORITY_FILTER: i32 = 0;
 
-/// `openings` is what nodes send to each other, and `sources` are the hosts that may.
-pub(super) fn table(family: Family, bridge: &str, openings: &[Opening], sources: &BTreeSet<IpAddr>) -> Parts {
+/// `openings` is what nodes send to each other, and `sources` are the hosts that may. With `any_host`, so may all others,
+/// because the tunnel authenticates its peers and their addresses are unknown.
+pub(super) fn table(
+    family: Family,
+    bridge: &str,
+    openings: &[Opening],
+    sources: &BTreeSet<IpAddr>,
+    any_host: bool,
+) -> Parts {
     let mut parts = Parts::default();
     parts.set(NODES, Set::plain(vec![Type::Address]));
     for address in sources.iter().filter(|address| Family::of(**address) == family) {
@@ -22,7 +29,7 @@ pub(super) fn table(family: Family, bridge: &str, openings: &[Opening], sources:
         let rule = |traffic: Vec<Expr>| Rule::new([&traffic[..], conditions, &[Expr::Counter, Expr::drop()]].concat());
         openings.iter().filter_map(matches).map(|traffic| rule(traffic).comment(comment)).collect()
     };
-    let mut input = drop(&[is_node(Field::Source, true)], "not from a node");
+    let mut input = if any_host { Vec::new() } else { drop(&[is_node(Field::Source, true)], "not from a node") };
     input.extend(drop(&[from_pods()], "from a pod"));
     parts.base_chain("filter-input", ChainHook::filter(Hook::Input, PRIORITY_FILTER), input);
     // Masquerading would give the packet this node's address.

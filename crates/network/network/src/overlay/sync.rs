@@ -124,7 +124,8 @@ impl Overlay {
         let nodes = view.peers.iter().copied().chain([view.local]).flat_map(NodeInfo::sources);
         let routers = view.bgp.into_iter().flat_map(|settings| settings.routers(view.local));
         let sources = nodes.chain(routers).collect();
-        self.sync_tables(&sources).await?;
+        let any_host = backend == Backend::Mesh && view.peers.iter().any(|peer| peer.is_behind_nat);
+        self.sync_tables(&sources, any_host).await?;
         let mut plan = self.plan(view).await?;
         self.network.set_peer_cidrs(plan.peer_cidrs.iter().chain(plan.routes.keys()).copied().collect()).await?;
         self.network.set_peer_pod_cidrs(&plan.peer_cidrs);
@@ -139,13 +140,14 @@ impl Overlay {
         self.sync_firewall(tunnels.keys().cloned().collect(), &plan).await?;
         plan.problems.extend(self.firewall_problems.iter().cloned());
         plan.problems.extend(self.unreachable_nodes(view, &plan));
+        plan.problems.extend(plan::shared_addresses(view.peers, &self.kernel.addresses().await?));
         let vtep = |kind: &TunnelKind| match *kind {
             TunnelKind::Vxlan { vni, local, mac, .. } => Some((Family::of(local), (vni, mac))),
             _ => None,
         };
         let mut published = Published {
             backend: Some(backend.to_string()),
-            addresses: underlay,
+            addresses: view.local.tunnel_addresses(&self.config),
             vteps: tunnels.values().filter_map(vtep).collect(),
             port: self.port.filter(|port| Some(*port) != backend.default_port()),
             suspected_nodes: self.heartbeat.suspects(),
@@ -199,8 +201,14 @@ impl Overlay {
         let openings: Vec<String> = self.config.backend.openings(self.port).iter().map(Opening::to_string).collect();
         let needed =
             if openings.is_empty() { "packets with the pods' addresses".to_owned() } else { openings.join(" and ") };
-        let problem = |(node, reason)| {
-            format!("Probing the pod network of node {node} failed: {reason}. The path must pass {needed}")
+        let problem = |(node, reason): (String, String)| {
+            let has_nat =
+                view.local.is_behind_nat || view.peers.iter().any(|peer| peer.name == node && peer.is_behind_nat);
+            let remedy = match has_nat && self.config.backend != Backend::Mesh {
+                true => "Nodes behind NAT need `coracle init --network mesh`".to_owned(),
+                false => format!("The path must pass {needed}"),
+            };
+            format!("Probing the pod network of node {node} failed: {reason}. {remedy}")
         };
         self.prober.update(targets).into_iter().map(problem).collect()
     }
@@ -230,12 +238,12 @@ impl Overlay {
         Ok(())
     }
 
-    async fn sync_tables(&mut self, sources: &BTreeSet<IpAddr>) -> Result<(), Error> {
+    async fn sync_tables(&mut self, sources: &BTreeSet<IpAddr>, any_host: bool) -> Result<(), Error> {
         let openings = self.config.backend.openings(self.port);
         for family in [Family::Ip, Family::Ip6] {
             let desired = match openings.is_empty() {
                 true => Parts::default(),
-                false => rules::table(family, &self.names.bridge, &openings, sources),
+                false => rules::table(family, &self.names.bridge, &openings, sources, any_host),
             };
             let changes = match self.tables.remove(&family) {
                 Some(current) => current.changes_to(&desired),

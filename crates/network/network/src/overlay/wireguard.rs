@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use boringtun::noise::handshake::parse_handshake_anon;
+use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::{self, StaticSecret};
 use coracle_host_net::{PublicKey, Tun, WireguardPeer, WireguardState};
@@ -23,6 +24,8 @@ const OVERHEAD_BYTES: usize = 32;
 const TIMER_INTERVAL: Duration = Duration::from_millis(500);
 /// boringtun keeps the low byte of a session's index for itself.
 const PEER_INDEX_SHIFT: u32 = 8;
+/// The first byte of a cookie reply, which proves nothing about who has asked for it or sent it.
+const COOKIE_REPLY: u8 = 3;
 
 /// The task that encrypts the packets of a TUN device. Its key lasts as long as the task.
 pub(super) struct Device {
@@ -97,6 +100,8 @@ enum Output<'a> {
 struct Peers {
     secret: StaticSecret,
     public: x25519::PublicKey,
+    /// Only checks that the sender of a handshake knows `public`, which is cheaper than finding out who it is.
+    handshake_filter: RateLimiter,
     indexes: BTreeMap<PublicKey, u32>,
     by_index: HashMap<u32, Peer>,
     /// Disjoint, except for probe addresses, which are the last of their networks and so are found first.
@@ -108,13 +113,26 @@ struct Peers {
 struct Peer {
     tunnel: Tunn,
     endpoint: SocketAddr,
+    roams: bool,
     received_bytes: u64,
+}
+
+impl Peer {
+    /// Records an authenticated datagram.
+    fn heard(&mut self, datagram: &[u8], from: SocketAddr) {
+        self.received_bytes += datagram.len() as u64;
+        if self.roams {
+            self.endpoint = from;
+        }
+    }
 }
 
 impl Peers {
     fn new(secret: StaticSecret) -> Peers {
+        let public = (&secret).into();
         Peers {
-            public: (&secret).into(),
+            public,
+            handshake_filter: RateLimiter::new(&public, u64::MAX),
             secret,
             indexes: BTreeMap::new(),
             by_index: HashMap::new(),
@@ -130,15 +148,20 @@ impl Peers {
         }
         self.routes.clear();
         let mut received_bytes = BTreeMap::new();
-        for (key, WireguardPeer { endpoint, allowed }) in desired {
+        for (key, WireguardPeer { endpoint, allowed, roams, keepalive_seconds }) in desired {
+            let keepalive = Some(*keepalive_seconds).filter(|seconds| *seconds > 0);
             let index = self.indexes.get(key).copied().unwrap_or_else(|| self.free_index());
             self.indexes.insert(*key, index);
             let peer = self.by_index.entry(index).or_insert_with(|| Peer {
-                tunnel: Tunn::new(self.secret.clone(), (*key).into(), None, None, index, None),
+                tunnel: Tunn::new(self.secret.clone(), (*key).into(), None, keepalive, index, None),
                 endpoint: *endpoint,
+                roams: *roams,
                 received_bytes: 0,
             });
-            peer.endpoint = *endpoint;
+            peer.roams = *roams;
+            if !roams {
+                peer.endpoint = *endpoint;
+            }
             received_bytes.insert(*key, peer.received_bytes);
             self.routes.extend(allowed.iter().map(|net| (*net, index)));
         }
@@ -170,9 +193,13 @@ impl Peers {
             TunnResult::Err(error) => return tracing::trace!(?error, %from, "dropped a tunnel packet"),
             TunnResult::WriteToTunnelV4(packet, source) => (packet, source.into()),
             TunnResult::WriteToTunnelV6(packet, source) => (packet, source.into()),
-            TunnResult::Done => return peer.received_bytes += datagram.len() as u64,
+            TunnResult::Done if datagram.first() == Some(&COOKIE_REPLY) => return,
+            TunnResult::Done => return peer.heard(datagram, from),
+            TunnResult::WriteToNetwork(reply) if reply.first() == Some(&COOKIE_REPLY) => {
+                return emit(Output::Datagram(reply, from));
+            }
             TunnResult::WriteToNetwork(reply) => {
-                peer.received_bytes += datagram.len() as u64;
+                peer.heard(datagram, from);
                 emit(Output::Datagram(reply, from));
                 // An empty datagram asks for the packets that waited for the handshake.
                 while let TunnResult::WriteToNetwork(queued) = peer.tunnel.decapsulate(None, &[], &mut self.buffer) {
@@ -181,7 +208,7 @@ impl Peers {
                 return;
             }
         };
-        peer.received_bytes += datagram.len() as u64;
+        peer.heard(datagram, from);
         // A peer may send only from the networks that are routed to it.
         // Its header can also claim a length that cuts the header itself short.
         if lookup(&self.routes, source) == Some(&index) && destination(packet).is_some() {
@@ -191,7 +218,7 @@ impl Peers {
 
     /// The index of the peer that a datagram claims to be from.
     fn sender(&self, datagram: &[u8]) -> Option<u32> {
-        let session = match Tunn::parse_incoming_packet(datagram).ok()? {
+        let session = match self.handshake_filter.verify_packet(None, datagram, &mut []).ok()? {
             Packet::HandshakeInit(init) => {
                 let key = parse_handshake_anon(&self.secret, &self.public, &init).ok()?.peer_static_public;
                 return self.indexes.get(&key).copied();
@@ -224,7 +251,8 @@ pub mod internals {
         for (this, other) in [(0, 1), (1, 0)] {
             let allowed = [format!("10.0.{}.0/24", other + 1).parse().expect("a CIDR")].into();
             let key = nodes[other].public.to_bytes();
-            nodes[this].set(&[(key, WireguardPeer { endpoint: ENDPOINT, allowed })].into());
+            let peer = WireguardPeer { endpoint: ENDPOINT, allowed, roams: true, keepalive_seconds: 0 };
+            nodes[this].set(&[(key, peer)].into());
         }
         nodes
     }
@@ -298,5 +326,29 @@ mod tests {
             }
         }
         assert_eq!(exchange(&mut nodes, &packet(1)).0, [packet(1)]);
+    }
+
+    #[test]
+    fn a_roaming_peer_is_where_its_last_authentic_datagram_came_from() {
+        let mut nodes = pair();
+        let earlier = exchange(&mut nodes, &packet(1)).1;
+        let [router, stranger] = [7, 8].map(|host| SocketAddr::from(([198, 51, 100, host], 40000)));
+        let mut fresh = Vec::new();
+        nodes[0].encrypt(&packet(1), &mut |output| {
+            if let Output::Datagram(datagram, _) = output {
+                fresh = datagram.to_vec();
+            }
+        });
+        nodes[1].decrypt(&fresh, router, &mut |_| {});
+        // So many replayed handshakes are answered with cookies.
+        for replayed in earlier.iter().chain([&fresh]).cycle().take(100) {
+            nodes[1].decrypt(replayed, stranger, &mut |_| {});
+        }
+        let key = nodes[0].public.to_bytes();
+        for (roams, expected) in [(true, router), (false, ENDPOINT)] {
+            let peer = WireguardPeer { endpoint: ENDPOINT, allowed: [].into(), roams, keepalive_seconds: 0 };
+            nodes[1].set(&[(key, peer)].into());
+            assert_eq!(nodes[1].by_index.values().map(|peer| peer.endpoint).collect::<Vec<_>>(), [expected]);
+        }
     }
 }

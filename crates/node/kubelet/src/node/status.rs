@@ -336,7 +336,8 @@ fn record_condition_events(ctx: &Context, reference: &ObjectReference, old: &Nod
 fn addresses(ctx: &Context) -> Vec<NodeAddress> {
     let ips = ctx.node_info().ips;
     let internal = ips.into_iter().map(|ip| ("InternalIP", ip));
-    let all = internal.chain([("Hostname", ctx.config.node_name.clone())]);
+    let external = ctx.config.external_ips.iter().map(|ip| ("ExternalIP", ip.to_string()));
+    let all = internal.chain(external).chain([("Hostname", ctx.config.node_name.clone())]);
     all.map(|(kind, address)| NodeAddress { type_: kind.to_owned(), address }).collect()
 }
 

@@ -172,6 +172,9 @@ impl Authorizer {
             Link::AlwaysAllow => Verdict::Allow(String::new()),
             Link::AlwaysDeny => no_opinion("Everything is forbidden.".to_owned()),
             Link::Node => match node::node_name(attributes.user) {
+                Some(_) if attributes.path == Some(coracle_node_tunnel::PATH) && attributes.verb == "get" => {
+                    Verdict::Allow(String::new())
+                }
                 Some(name) => {
                     let decision = node::authorize(name, attributes, &self.graph.of(store));
                     match decision {

@@ -159,3 +159,12 @@ fn unusable_nodes_do_not_affect_the_others() {
         No route to the pods of node h (10.244.8.0/24): it uses the network backend "udp" and this node uses vxlan; use one for all"#]];
     check(Backend::Vxlan, false, &peers, &expected);
 }
+
+#[test]
+fn names_a_node_whose_address_this_host_has_too() {
+    let mut peers = near_and_far(Backend::Mesh);
+    peers[1].is_behind_nat = true;
+    let own = [peers[0].addresses[0], peers[1].addresses[0]];
+    let problems = shared_addresses(&peers.iter().collect::<Vec<_>>(), &own);
+    assert!(matches!(&problems[..], [only] if only.contains("192.0.2.2 of node b") && only.contains("--node-ip")));
+}

@@ -139,8 +139,7 @@ impl Node {
     /// Starts the agent, which adopts the pod if it exists.
     pub fn start(&mut self) {
         let Cluster { api, backend, cross_subnet, .. } = self.cluster.clone();
-        let overlay =
-            overlay::Config { node_name: self.name.clone(), backend, cross_subnet, cluster_cidrs: Vec::new() };
+        let overlay = overlay::Config { node_name: self.name.clone(), backend, cross_subnet, ..Default::default() };
         let pod = PodNetworkRequest { ips: self.pod_ips().to_vec(), ..request("pod", &self.pod) };
         let config = self.config.clone();
         self.agent = Some(self.host.netns.run(move || {

@@ -1,0 +1,74 @@
+//! Accepts the tunnels of nodes behind NAT, and connects to those nodes through them.
+
+use std::io;
+use std::sync::Arc;
+
+use coracle_api_access::node::node_name;
+use coracle_api_meta::object::ObjectExt;
+use coracle_api_meta::{Status, reason};
+use coracle_client::Body;
+use coracle_json::json;
+use coracle_node_tunnel::{BEHIND_NAT_ANNOTATION, PROTOCOL, SERVER_HEADER, UID_HEADER};
+use coracle_store::Key;
+use coracle_tasks::Task;
+use http::{HeaderValue, Request, StatusCode, header};
+
+use crate::config::{ByteStream, NodeTarget};
+use crate::http::{Ctx, Reply, reply};
+use crate::registry::storage;
+use crate::server::Server;
+
+/// Handles [`coracle_node_tunnel::PATH`]. A tunnel belongs to the authenticated node: the request cannot name another.
+pub(crate) fn accept(ctx: &Ctx, request: Request<Body>) -> Result<Reply, Status> {
+    let Some(name) = node_name(&ctx.user).filter(|_| ctx.impersonator.is_none()) else {
+        return Err(Status::failure(403, reason::FORBIDDEN, "only a node itself may open its tunnel"));
+    };
+    let sent = |name: &str| ctx.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    match sent(header::UPGRADE.as_str()) {
+        "" => return Ok(reply::json(&json!({"address": ctx.peer_address.map(|ip| ip.to_canonical().to_string())}))),
+        PROTOCOL => {}
+        _ => return Err(Status::bad_request(format!("the only protocol of a tunnel is {PROTOCOL}"))),
+    }
+    let advertised = ctx.server.addresses.advertised();
+    if sent(SERVER_HEADER) != advertised.to_string() {
+        return Err(Status::failure(421, "", format!("this is the API server at {advertised}")));
+    }
+    let Some(uid) = uid_if_behind_nat(&ctx.server, name).filter(|uid| uid == sent(UID_HEADER)) else {
+        let message =
+            format!("Node {name} was deleted, replaced or is not marked as behind NAT: restart Coracle there");
+        return Err(Status::failure(409, reason::CONFLICT, message));
+    };
+    let (server, name, upgrade) = (Arc::clone(&ctx.server), name.to_owned(), hyper::upgrade::on(request));
+    Task::request("node tunnel", async move {
+        let Ok(transport) = upgrade.await else { return };
+        let ended = server.stopping().run_until_cancelled(server.node_tunnels.hold(&name, &uid, transport)).await;
+        tracing::info!(node = name, ?ended, "the tunnel of a node has ended");
+    })
+    .spawn();
+    let mut response = reply::text(StatusCode::SWITCHING_PROTOCOLS, "");
+    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    response.headers_mut().insert(header::UPGRADE, HeaderValue::from_static(PROTOCOL));
+    Ok(response)
+}
+
+/// Connects to a node's kubelet: through its tunnel if it is behind NAT, where its address may be anybody's.
+pub(crate) async fn connect_to_kubelet(server: &Server, node: &NodeTarget) -> io::Result<Box<dyn ByteStream>> {
+    match connect(server, &node.name, node.kubelet_port).await? {
+        Some(stream) => server.config.nodes.connect_through(node, stream).await,
+        None => server.config.nodes.connect(node).await,
+    }
+}
+
+/// Connects to a port of a node through its tunnel. Returns `None` if the node is not behind NAT.
+pub(crate) async fn connect(server: &Server, node: &str, port: u16) -> io::Result<Option<Box<dyn ByteStream>>> {
+    let Some(uid) = uid_if_behind_nat(server, node) else { return Ok(None) };
+    Ok(Some(Box::new(server.node_tunnels.connect(node, &uid, port).await?)))
+}
+
+fn uid_if_behind_nat(server: &Server, name: &str) -> Option<String> {
+    let entry = server.store.local_get(&Key::new("nodes", name))?;
+    // Spares the other nodes the parsing.
+    std::str::from_utf8(&entry.value).ok().filter(|json| json.contains(BEHIND_NAT_ANNOTATION))?;
+    let node = storage::parse(&entry.value).ok()?;
+    (node.str_at(&["metadata", "annotations", BEHIND_NAT_ANNOTATION]) == "true").then(|| node.uid().to_owned())
+}
