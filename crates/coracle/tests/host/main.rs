@@ -34,6 +34,7 @@ mod node;
 mod nodes;
 mod pods;
 mod policy;
+mod rootless;
 mod scheduler;
 mod soak;
 mod startup_errors;

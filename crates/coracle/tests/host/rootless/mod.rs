@@ -1,0 +1,149 @@
+//! An ordinary user's cluster and containers, on a machine of its own.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use coracle_testkit::{BUSYBOX, Lab, Machine, Process, try_wait_for, wait_for_output};
+
+const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// What the user's commands must not change.
+const HOST_STATE: &str = "ip -brief link; nft list ruleset; ls -A /run /var/lib /var/log; wc -l </proc/self/mountinfo";
+const DOCKERFILE: &str = r#"FROM scratch
+COPY busybox /bin/
+RUN ["/bin/busybox", "--install", "-s", "/bin"]
+RUN mkdir /www && echo hello >/www/index.html && chown -R 1000:1000 /www
+USER 1000
+CMD ["httpd", "-f", "-p", "8080", "-h", "/www"]
+"#;
+
+struct User {
+    machine: Machine,
+    host_state: String,
+}
+
+impl User {
+    fn new(lab: &Lab, subordinate: &str, path: &str) -> Result<Self> {
+        let machine = lab.machine("laptop")?;
+        machine.sh(&format!(
+            "coracle='{CORACLE}' subordinate='{subordinate}' path='{path}'\n{}",
+            include_str!("user.sh")
+        ))?;
+        Ok(Self { host_state: machine.sh(HOST_STATE)?, machine })
+    }
+
+    /// Runs a script as the user, and returns both of its outputs.
+    fn sh(&self, script: &str) -> Result<String> {
+        let script = format!("exec 2>&1; kubectl() {{ coracle kubectl \"$@\"; }}\n{script}");
+        let output =
+            self.machine.command("./as-ada").args(["/bin/bash", "-euo", "pipefail", "-c", &script]).output()?;
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        ensure!(output.status.success(), "`{script}` failed:\n{text}");
+        Ok(text)
+    }
+
+    fn up(&self, flags: &[&str]) -> Result<Process> {
+        let mut up = self.machine.spawn("up", self.machine.command("./as-ada").args(["coracle", "up"]).args(flags))?;
+        up.wait_for_log("Ctrl-C stops", TIMEOUT)?;
+        Ok(up)
+    }
+
+    fn wait_for_hello(&self, url: &str) -> Result<()> {
+        let script = format!("curl -sS -m 5 {url}");
+        wait_for_output(&script, "hello\n", TIMEOUT, || self.machine.sh(&script))
+    }
+
+    fn reset_leaves_nothing(&self) -> Result<()> {
+        self.sh("coracle reset --yes")?;
+        let rest = "pgrep -a -U 1234 -r D,R,S || true; ss -Htln 'not src 127.0.0.53 and not sport 8000'
+            find home -mindepth 1 ! -path home/.local ! -path home/.local/share ! -path home/.local/state ! -path 'home/.kube*'";
+        wait_for_output(rest, "", TIMEOUT, || self.machine.sh(rest))?;
+        ensure!(self.machine.sh(HOST_STATE)? == self.host_state, "the host has changed");
+        Ok(())
+    }
+}
+
+#[test]
+fn an_ordinary_user_builds_deploys_and_resets() -> Result<()> {
+    let lab = Lab::new()?;
+    let user = User::new(&lab, "ada:200000:65536", ":/usr/bin:/bin")?;
+    let context = user.machine.dir().join("context");
+    std::fs::create_dir(&context)?;
+    std::fs::copy(BUSYBOX, context.join("busybox"))?;
+    std::fs::write(context.join("Dockerfile"), DOCKERFILE)?;
+    std::fs::write(context.join("index.html"), "hello\n")?;
+    let built = user.sh("coracle build -t web:1 ../context")?;
+    ensure!(!built.contains("warning"), "{built}");
+    user.sh("coracle run -d --name web -p 8081:8080 web:1")?;
+    user.wait_for_hello("localhost:8081")?;
+    let refused = user.sh("! coracle run -d --rm -p 80:8080 web:1")?;
+    ensure!(refused.contains("ip_unprivileged_port_start=80"), "{refused}");
+
+    let mut up = user.up(&["--nodes=2"])?;
+    ensure!(up.log().contains("Ingresses are at http://localhost:20080"), "{}", up.log());
+    user.sh("kubectl create deployment web --image web:1 --replicas 2
+        kubectl expose deployment web --type LoadBalancer --port 8082 --target-port 8080
+        kubectl create ingress web --rule 'web.localhost/*=web:8082'
+        kubectl rollout status deployment/web; coracle node ls")
+        .with_context(|| up.log_tail())?;
+    let node_port = user.sh("kubectl get service web -o jsonpath={.spec.ports[0].nodePort}")?;
+    for url in ["web.localhost:20080", "localhost:8082", &format!("localhost:{node_port}")] {
+        user.wait_for_hello(url).with_context(|| up.log_tail())?;
+    }
+    let open = user.machine.sh("ss -Htln 'not src 127.0.0.1' | awk '{ print $4 }'")?;
+    ensure!(open == "0.0.0.0:8081\n", "other machines can reach {open}");
+    pods_reach_other_machines_but_not_loopback(&lab, &user)?;
+
+    // The keeper takes the ports and `up` with it, but not the pods.
+    let pods = "kubectl get pods -o 'jsonpath={..containerID}'";
+    let before = user.sh(pods)?;
+    user.sh("kill -KILL $(pgrep -f '^[^ ]*coracle rootless-keeper')")?;
+    ensure!(!up.wait(TIMEOUT)?.success() && up.log().contains("run `coracle up` again"), "{}", up.log_tail());
+    let mut up = user.up(&[])?;
+    user.wait_for_hello("web.localhost:20080")?;
+    ensure!(user.sh(pods)? == before, "the pods were not adopted");
+    ensure!(up.stop("INT")?.success(), "{}", up.log_tail());
+    user.wait_for_hello("web.localhost:20080")?;
+    user.reset_leaves_nothing()
+}
+
+fn pods_reach_other_machines_but_not_loopback(lab: &Lab, user: &User) -> Result<()> {
+    let (other, root) = (lab.machine("server")?, user.machine.dir().join("context"));
+    let serve = |machine: &Machine, address: &str| {
+        machine.spawn("httpd", machine.command(BUSYBOX).args(["httpd", "-f", "-p", address, "-h"]).arg(&root))
+    };
+    let _servers = [serve(&other, "8000")?, serve(&user.machine, "127.0.0.1:8000")?];
+    let dnsmasq =
+        ["-d", "-C/dev/null", "-R", "-z", "-a127.0.0.53", &format!("--address=/server.test/{}", other.address())];
+    let _dns = user.machine.spawn("dns", user.machine.command("dnsmasq").args(dnsmasq))?;
+    user.wait_for_hello("127.0.0.1:8000")?;
+    let fetch = |host: &str| user.sh(&format!("kubectl exec deployment/web -- timeout 5 wget -qO- {host}:8000"));
+    wait_for_output("wget", "hello\n", TIMEOUT, || fetch("server.test."))?;
+    // The node, and pasta's gateway.
+    for host in ["10.254.254.2", "10.254.254.1"] {
+        ensure!(fetch(host).is_err(), "{host} leads to the host's loopback");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_demo_needs_neither_subordinate_ids_nor_pasta() -> Result<()> {
+    let lab = Lab::new()?;
+    let user = User::new(&lab, "bob:100000:65536", "")?;
+    // Stands for a cluster of root.
+    let taken =
+        user.machine.spawn("httpd", user.machine.command(BUSYBOX).args(["httpd", "-f", "-p", "127.0.0.1:6443"]))?;
+    try_wait_for("the port to be taken", TIMEOUT, || user.machine.sh("ss -Htln | grep 6443"))?;
+    let mut up = user.up(&["--demo"])?;
+    drop(taken);
+    let log = up.wait_for_log("answers: Hello from", TIMEOUT)?;
+    let report = user.sh("coracle doctor")?;
+    for advice in ["sudo usermod --add-subuids 165536-231071 --add-subgids 165536-231071 ada", "pasta is not installed"]
+    {
+        ensure!(log.contains(advice) && report.contains(advice), "{log}\n{report}");
+    }
+    ensure!(log.contains("https://127.0.0.1:6444"), "{log}");
+    user.sh("kubectl get deployment demo")?;
+    up.stop("KILL")?;
+    user.reset_leaves_nothing()
+}
