@@ -289,6 +289,9 @@ pub(crate) fn confine() -> coracle_host::Result<()> {
     caps::limit_bounding(Caps::default())?;
     if rootless::require_ids(&[NOBODY], &[NOBODY]).is_ok() {
         process::set_identity(NOBODY, NOBODY, &[])?;
+    } else {
+        // It stays the user of the containers, which could trace it and so escape their seccomp filters.
+        process::set_non_dumpable()?;
     }
     caps::apply(Caps::default())
 }
