@@ -4,6 +4,7 @@
 //! OOM-kills, resizes and removes pods there, driven by a stock kubectl on the host.
 
 mod power_cuts;
+mod rootless;
 mod storage;
 
 use std::path::{Path, PathBuf};

@@ -1,5 +1,7 @@
 //! An ordinary user's cluster and containers, on a machine of its own.
 
+mod inside;
+
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
