@@ -13,11 +13,13 @@ pub enum Addon {
     Proxy,
     /// The enforcement of NetworkPolicies on each node.
     NetworkPolicy,
+    /// The exchange of layers between nodes that pull the same image.
+    PeerPulls,
 }
 
 impl Addon {
     /// Every such part.
-    pub const ALL: [Self; 5] = [Self::Dns, Self::Metrics, Self::LocalPath, Self::Proxy, Self::NetworkPolicy];
+    pub const ALL: [Self; 6] = [Self::Dns, Self::Metrics, Self::LocalPath, Self::Proxy, Self::NetworkPolicy, Self::PeerPulls];
 
     /// Returns the name in `--disable` and in the stored settings.
     #[must_use]
@@ -28,6 +30,7 @@ impl Addon {
             Self::LocalPath => "local-path",
             Self::Proxy => "proxy",
             Self::NetworkPolicy => "network-policy",
+            Self::PeerPulls => "peer-pulls",
         }
     }
 }

@@ -12,8 +12,8 @@ const LOAD_BALANCER: &str = "load-balancer";
 
 #[derive(Debug, Args)]
 pub struct DisableFlag {
-    /// Built-in parts to turn off on all nodes: dns, metrics, local-path, proxy, network-policy, ingress, load-balancer.
-    /// Their objects and rules are removed. A start without the flag turns them on again.
+    /// Built-in parts to turn off on all nodes: dns, metrics, local-path, proxy, network-policy, ingress, load-balancer,
+    /// peer-pulls. Their objects and rules are removed. A start without the flag turns them on again.
     #[arg(long, value_name = "ADD-ONS", value_delimiter = ',', hide_possible_values = true,
         value_parser = PossibleValuesParser::new(Addon::ALL.map(Addon::name).into_iter().chain([INGRESS, LOAD_BALANCER])))]
     disable: Vec<String>,

@@ -1,8 +1,8 @@
 //! Brings images to this node: from the control planes for a pod, and from any node for an administrator.
 
-use std::collections::BTreeSet;
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use coracle_client::{Client, ClientConfig};
 use coracle_image::{Digest, Error, ImageRecord, ImageStore, Platform, PullOptions, Reference, Result, Wanted};
@@ -10,47 +10,34 @@ use coracle_tasks::{blocking, locked, warn_limited};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::SERVER_NAME;
 use crate::choice::{Offer, Present, choose};
-use crate::control_planes::{self, ControlPlane};
+use crate::control_planes::{ControlPlanes, Kubelet, REFRESH_INTERVAL};
 use crate::peer::Peer;
+use crate::{ANSWER_TIMEOUT, SERVER_NAME};
 
-/// How long a container's start waits for the API server, and then for a control plane.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the list of control planes is used, and how long one that was silent does not delay present images.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const COPIES_MAX: usize = 4;
 
 /// Asks the control planes for the images of this node's pods.
 pub struct Copier {
     images: ImageStore,
-    node_name: String,
-    client: Client,
+    control_planes: Arc<ControlPlanes>,
     credentials: ClientConfig,
-    known: tokio::sync::Mutex<Known>,
-    /// The control planes that did not answer in time since the list was refreshed.
-    silent: Mutex<BTreeSet<String>>,
+    /// The control planes that did not answer in time, and when. For a while they do not delay present images.
+    silent: Mutex<BTreeMap<String, Instant>>,
     copies: Semaphore,
 }
 
-#[derive(Default)]
-struct Known {
-    control_planes: Vec<ControlPlane>,
-    refreshed: Option<Instant>,
-}
-
 impl Copier {
-    /// `client` lists Nodes. `credentials` has the cluster's CA, and the certificate to show to other kubelets.
+    /// `credentials` has the cluster's CA, and the certificate to show to other kubelets.
     #[must_use]
-    pub fn new(images: ImageStore, node_name: &str, client: Client, credentials: ClientConfig) -> Self {
-        let (known, silent, copies) = (Default::default(), Mutex::default(), Semaphore::new(COPIES_MAX));
-        Self { images, node_name: node_name.to_owned(), client, credentials, known, silent, copies }
+    pub fn new(images: ImageStore, control_planes: Arc<ControlPlanes>, credentials: ClientConfig) -> Self {
+        Self { images, control_planes, credentials, silent: Mutex::default(), copies: Semaphore::new(COPIES_MAX) }
     }
 
     /// Makes `name` mean what it does on the control planes, and returns that image's ID. Returns `None` if they have
     /// nothing for the pod, which is `NAMESPACE/NAME`, or do not answer. `on_copy` gets the node that a copy is from.
     pub async fn update(&self, name: &str, pod: &str, on_copy: &(dyn Fn(&str) + Sync)) -> Result<Option<Digest>> {
-        let (Ok(reference), control_planes) = (Reference::parse(name), self.control_planes().await) else {
+        let (Ok(reference), control_planes) = (Reference::parse(name), self.control_planes.others().await) else {
             return Ok(None);
         };
         if control_planes.is_empty() {
@@ -84,44 +71,21 @@ impl Copier {
         Ok(Some(id))
     }
 
-    /// Returns the other control planes, or the last known ones while the API server does not answer.
-    async fn control_planes(&self) -> Vec<ControlPlane> {
-        let mut known = self.known.lock().await;
-        if known.refreshed.is_none_or(|refreshed| refreshed.elapsed() >= REFRESH_INTERVAL) {
-            match timeout(ANSWER_TIMEOUT, control_planes::find(&self.client)).await {
-                Ok(Ok(found)) => {
-                    known.control_planes = found.into_iter().filter(|it| it.name != self.node_name).collect();
-                    known.refreshed = Some(Instant::now());
-                    locked(&self.silent).clear();
-                }
-                // That has cost no time, so the next container tries again.
-                Ok(Err(error)) => tracing::debug!(%error, "failed to list the control planes"),
-                Err(_) => known.refreshed = Some(Instant::now()),
-            }
-        }
-        known.control_planes.clone()
-    }
-
     /// Returns `None` without an answer, and `Some(None)` if the control plane has no such image.
     async fn ask(
         &self,
-        asked: &ControlPlane,
+        asked: &Kubelet,
         name: &str,
         pod: &str,
         is_present: bool,
     ) -> Option<Option<(Peer, Offer)>> {
-        if is_present && locked(&self.silent).contains(&asked.name) {
+        locked(&self.silent).retain(|_, since| since.elapsed() < REFRESH_INTERVAL);
+        if is_present && locked(&self.silent).contains_key(&asked.name) {
             return None;
         }
-        let config = ClientConfig {
-            server: format!("https://{}", asked.socket),
-            fallback_servers: Default::default(),
-            tls_server_name: Some(SERVER_NAME.to_owned()),
-            ..self.credentials.clone()
-        };
-        let error = match Client::connect(config, "coracle-images") {
-            Ok(client) => {
-                let peer = Peer::new(&asked.name, client, String::new(), name, pod);
+        let error = match Peer::connect(&asked.name, asked.socket, SERVER_NAME, &self.credentials) {
+            Ok(peer) => {
+                let peer = peer.with_image(name, pod);
                 let answer = timeout(ANSWER_TIMEOUT, peer.offer()).await;
                 match answer {
                     Ok(Ok(offer)) => {
@@ -130,7 +94,7 @@ impl Copier {
                     }
                     Ok(Err(error)) => error.to_string(),
                     Err(_) => {
-                        locked(&self.silent).insert(asked.name.clone());
+                        locked(&self.silent).insert(asked.name.clone(), Instant::now());
                         "it does not respond".to_owned()
                     }
                 }
@@ -161,7 +125,7 @@ pub async fn copy_from_node(
         return Err(Error::InvalidReference(format!("invalid node name {node:?}")));
     }
     admin.get(&format!("/api/v1/nodes/{node}")).await.map_err(|error| Error::Registry(error.with_causes()))?;
-    let peer = Peer::new(node, admin, format!("/api/v1/nodes/{node}/proxy"), &name.to_string(), "");
+    let peer = Peer::new(node, admin, format!("/api/v1/nodes/{node}/proxy")).with_image(&name.to_string(), "");
     let offer = peer.offer().await?.ok_or_else(|| {
         let name = name.familiar();
         Error::NotFound(format!(

@@ -1,19 +1,21 @@
 //! The client of another node's image routes.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_client::{Body, Client};
+use coracle_client::{Body, Client, ClientConfig};
 use coracle_image::{BlobSource, Chunks, Digest, Error, Result};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use http::StatusCode;
 use http_body_util::BodyExt as _;
+use serde::de::DeserializeOwned;
 
 use crate::choice::Offer;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The limit of an offer, and of the text of an error.
+/// The limit of a document, and of the text of an error.
 const MESSAGE_BYTES_MAX: usize = 4096;
 
 /// Another node, as a source of one image.
@@ -27,24 +29,46 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
+    pub fn new(node: &str, client: Client, prefix: String) -> Self {
+        Self { node: node.to_owned(), client, prefix, query: String::new() }
+    }
+
+    /// Returns the client of a kubelet that must have a certificate for `server_name`. It connects at each request.
+    pub fn connect(node: &str, socket: SocketAddr, server_name: &str, credentials: &ClientConfig) -> Result<Self> {
+        let config = ClientConfig {
+            server: format!("https://{socket}"),
+            fallback_servers: Default::default(),
+            tls_server_name: Some(server_name.to_owned()),
+            ..credentials.clone()
+        };
+        let client = Client::connect(config, "coracle-images").map_err(|error| Error::Config(error.to_string()))?;
+        Ok(Self::new(node, client, String::new()))
+    }
+
     /// `pod` is `NAMESPACE/NAME`, or empty for an administrator.
-    pub fn new(node: &str, client: Client, prefix: String, image: &str, pod: &str) -> Self {
+    pub fn with_image(self, image: &str, pod: &str) -> Self {
         let query =
             form_urlencoded::Serializer::new(String::new()).extend_pairs([("image", image), ("pod", pod)]).finish();
-        Self { node: node.to_owned(), client, prefix, query }
+        Self { query, ..self }
     }
 
     /// Returns what the image's name means on that node, or `None` if it has nothing for this caller.
     pub async fn offer(&self) -> Result<Option<Offer>> {
-        let content = match self.get(&format!("name?{}", self.query)).await {
+        self.document(&format!("name?{}", self.query)).await
+    }
+
+    /// Returns the JSON at a path below `/images`, or `None` if that is not found.
+    pub async fn document<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
+        let content = match self.get(path).await {
             Err(Error::NotFound(_)) => return Ok(None),
             body => message(body?).await,
         };
-        let offer = coracle_json::from_slice(&content);
-        offer.map(Some).map_err(|_| Error::Registry(format!("node {} sent an invalid response", self.node)))
+        let document = coracle_json::from_slice(&content);
+        document.map(Some).map_err(|_| Error::Registry(format!("node {} sent an invalid response", self.node)))
     }
 
-    async fn get(&self, path: &str) -> Result<Body> {
+    /// Requests a path below `/images`. Fails unless the response is a success.
+    pub async fn get(&self, path: &str) -> Result<Body> {
         // The text may come from a worker, and is shown in terminals.
         let describe = |text: &str| format!("node {}: {}", self.node, text.trim().replace(char::is_control, " "));
         let request = http::Request::get(format!("{}/images/{path}", self.prefix)).body(Bytes::new());

@@ -12,33 +12,38 @@ use futures::StreamExt as _;
 use http::{Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::io::ReaderStream;
 
-use crate::Caller;
 use crate::access::entitles;
 use crate::choice::Offer;
+use crate::{Caller, Exchange};
 
 const CHUNK_BYTES: usize = 128 << 10;
 /// The blobs that one caller may be receiving at a time.
 const TRANSFERS_MAX: usize = 32;
 
 /// The status and the message of a refusal.
-type Refusal = (StatusCode, String);
+pub(crate) type Refusal = (StatusCode, String);
+
+/// The parameters of a request.
+pub(crate) struct Query(BTreeMap<String, String>);
 
 /// The routes below `/images` of a kubelet.
 pub struct Server {
     images: ImageStore,
     /// Reads pods. `None` on a worker, whose names mean nothing to other nodes.
     pods: Option<Client>,
+    /// `None` if pulls are not shared.
+    exchange: Option<Arc<Exchange>>,
     transfers: Mutex<BTreeMap<Caller, Arc<Semaphore>>>,
 }
 
 impl Server {
-    /// `pods` is the client of a control plane's node. Without it, only administrators are served.
+    /// `pods` is the client of a control plane's node. Without it, only administrators are served by name.
     #[must_use]
-    pub fn new(images: ImageStore, pods: Option<Client>) -> Self {
-        Self { images, pods, transfers: Mutex::default() }
+    pub fn new(images: ImageStore, pods: Option<Client>, exchange: Option<Arc<Exchange>>) -> Self {
+        Self { images, pods, exchange, transfers: Mutex::default() }
     }
 
     /// Responds to a `GET`. `is_public` takes a name and an ID, and says whether pods need no pull secret for that image.
@@ -48,22 +53,33 @@ impl Server {
         uri: &Uri,
         is_public: &(dyn Fn(&str, &str) -> bool + Sync),
     ) -> Response<Body> {
-        let query: BTreeMap<_, _> =
-            form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned().collect();
-        let [name, pod, offset] = ["image", "pod", "offset"].map(|key| query.get(key).map_or("", String::as_str));
-        let result = match self.find(caller, name, pod, is_public).await {
-            Ok(image) => match uri.path().trim_start_matches("/images/").split_once('/') {
-                None if uri.path() == "/images/name" => self.offer(&image),
-                Some(("blobs", digest)) => self.blob(caller, &image, digest, offset),
-                _ => Err(not_found()),
-            },
-            Err(refusal) => Err(refusal),
-        };
+        let query = Query(form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned().collect());
+        let result = self.route(caller, uri.path().trim_start_matches("/images/"), &query, is_public).await;
         let (status, body) =
             result.map_or_else(|(status, text)| (status, full_body(text)), |body| (StatusCode::OK, body));
         let mut response = Response::new(body);
         *response.status_mut() = status;
         response
+    }
+
+    async fn route(
+        &self,
+        caller: &Caller,
+        path: &str,
+        query: &Query,
+        is_public: &(dyn Fn(&str, &str) -> bool + Sync),
+    ) -> Result<Body, Refusal> {
+        let image = || self.find(caller, query.text("image"), query.text("pod"), is_public);
+        match (path, path.strip_prefix("blobs/"), &self.exchange) {
+            ("name", ..) => self.offer(&image().await?),
+            (_, Some(digest), _) => self.blob(caller, &image().await?, digest, query.number("offset")?),
+            ("peers", _, Some(exchange)) => exchange.serve_peers(caller, query).await,
+            ("layers", _, Some(exchange)) => {
+                let permit = self.permit(caller)?;
+                Ok(holding(exchange.serve_layer(query).await?, permit))
+            }
+            _ => Err(not_found()),
+        }
     }
 
     /// Returns an image that a command has put here, and that the caller may read. Others seem not to exist.
@@ -98,35 +114,54 @@ impl Server {
         coracle_json::to_vec(&offer).map(full_body).map_err(internal)
     }
 
-    fn blob(&self, caller: &Caller, image: &ImageRecord, digest: &str, offset: &str) -> Result<Body, Refusal> {
-        let offset = if offset.is_empty() { Ok(0) } else { offset.parse() };
-        let (Ok(digest), Ok(offset)) = (Digest::parse(digest), offset) else {
-            return Err((StatusCode::BAD_REQUEST, "invalid digest or offset".to_owned()));
-        };
+    fn blob(&self, caller: &Caller, image: &ImageRecord, digest: &str, offset: u64) -> Result<Body, Refusal> {
+        let digest = Digest::parse(digest).map_err(|_| (StatusCode::BAD_REQUEST, "invalid digest".to_owned()))?;
         let mut file = match blocking(|| self.images.open_blob_of(image, &digest)) {
             Err(coracle_image::Error::NotFound(_)) => return Err(not_found()),
             result => result.map_err(internal)?,
         };
         file.seek(SeekFrom::Start(offset)).map_err(internal)?;
-        let permits = {
-            let mut transfers = locked(&self.transfers);
-            transfers.retain(|_, permits| Arc::strong_count(permits) > 1);
-            transfers.entry(caller.clone()).or_insert_with(|| Arc::new(Semaphore::new(TRANSFERS_MAX))).clone()
-        };
-        let permit = permits.try_acquire_owned();
-        let permit = permit.map_err(|_| (StatusCode::TOO_MANY_REQUESTS, "too many transfers at once".to_owned()))?;
-        let frames = ReaderStream::with_capacity(tokio::fs::File::from_std(file), CHUNK_BYTES).map(move |chunk| {
-            let _held = &permit;
-            chunk.map(Frame::data).map_err(BoxError::from)
-        });
-        Ok(StreamBody::new(frames).boxed_unsync())
+        let permit = self.permit(caller)?;
+        let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(file), CHUNK_BYTES);
+        let frames = chunks.map(|chunk| chunk.map(Frame::data).map_err(BoxError::from));
+        Ok(holding(StreamBody::new(frames).boxed_unsync(), permit))
+    }
+
+    fn permit(&self, caller: &Caller) -> Result<OwnedSemaphorePermit, Refusal> {
+        let mut transfers = locked(&self.transfers);
+        transfers.retain(|_, permits| Arc::strong_count(permits) > 1);
+        let permits = transfers.entry(caller.clone()).or_insert_with(|| Arc::new(Semaphore::new(TRANSFERS_MAX)));
+        let permit = permits.clone().try_acquire_owned();
+        permit.map_err(|_| (StatusCode::TOO_MANY_REQUESTS, "too many transfers at once".to_owned()))
     }
 }
 
-fn not_found() -> Refusal {
+impl Query {
+    /// Returns an empty text for a parameter that is missing.
+    pub fn text(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+
+    /// Returns 0 for a parameter that is missing.
+    pub fn number(&self, name: &str) -> Result<u64, Refusal> {
+        let number = if self.text(name).is_empty() { Ok(0) } else { self.text(name).parse() };
+        number.map_err(|_| (StatusCode::BAD_REQUEST, format!("invalid {name}")))
+    }
+}
+
+/// Keeps a permit until the body has been sent.
+fn holding(body: Body, permit: OwnedSemaphorePermit) -> Body {
+    let body = body.map_frame(move |frame| {
+        let _held = &permit;
+        frame
+    });
+    body.boxed_unsync()
+}
+
+pub(crate) fn not_found() -> Refusal {
     (StatusCode::NOT_FOUND, "no such image or blob".to_owned())
 }
 
-fn internal(error: impl std::fmt::Display) -> Refusal {
+pub(crate) fn internal(error: impl std::fmt::Display) -> Refusal {
     (StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
 }

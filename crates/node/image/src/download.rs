@@ -1,9 +1,9 @@
-//! Downloads a layer to a file, resuming after interruptions.
+//! Downloads a layer to a file, from other nodes first, resuming after interruptions.
 
 use std::fs::File;
-use std::io::{Seek, SeekFrom, Write};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use coracle_host::{Context, fs as host_fs};
 use futures::TryStreamExt;
@@ -13,7 +13,8 @@ use crate::digest::{Hasher, Hashing};
 use crate::manifest::Descriptor;
 use crate::progress::{Progress, Transfer};
 use crate::retry::Backoff;
-use crate::{Error, Result, blocking};
+use crate::sharing::SharedLayer;
+use crate::{Digest, Error, LayerState, Result, blocking};
 
 /// The first failure among the layers of a pull. It stops the other downloads.
 #[derive(Default)]
@@ -29,63 +30,68 @@ impl FirstError {
     }
 }
 
-/// Downloads and verifies a layer, continuing with what `path` already holds.
-pub(crate) async fn download(
-    supplier: Supplier<'_>,
-    layer: &Descriptor,
-    path: &Path,
-    first_error: &FirstError,
-    progress: &Progress,
-) -> Result<()> {
-    if let Some(content) = layer.inline_content() {
-        return Ok(std::fs::write(path, content).context(|| format!("write {}", path.display()))?);
-    }
-    let mut partial = Partial::open(path.to_owned(), layer.digest.hasher(), progress.clone()).await?;
-    let mut result = partial.complete(supplier, layer, first_error).await;
-    let is_empty = partial.length == 0;
-    if result.is_ok() && partial.hasher.finish() != layer.digest {
-        result = Err(Error::Corrupt(format!("layer {} does not match its digest", layer.digest)));
-    }
-    // Only an interrupted download is worth keeping, not what a full disk or a faulty registry left.
-    if result.as_ref().is_err_and(|error| is_empty || !matches!(error, Error::Registry(_))) {
-        host_fs::remove_all(path)?;
-    }
-    result
+/// The download of one layer.
+pub(crate) struct Download<'a> {
+    pub supplier: Supplier<'a>,
+    /// The other nodes, which are asked before the supplier.
+    pub shared: Option<SharedLayer>,
+    pub layer: &'a Descriptor,
+    pub first_error: &'a FirstError,
+    pub progress: &'a Progress,
 }
 
-/// A file that is being downloaded, with the digest of its content so far.
-struct Partial {
-    path: PathBuf,
-    file: File,
-    length: u64,
-    hasher: Hasher,
-    progress: Progress,
-}
-
-impl Partial {
-    async fn open(path: PathBuf, hasher: Hasher, progress: Progress) -> Result<Self> {
-        blocking(move || {
-            let action = || format!("open {}", path.display());
-            let file = File::options().read(true).write(true).create(true).truncate(false).open(&path);
-            let mut reader = Hashing::new(file.context(action)?, hasher);
-            std::io::copy(&mut reader, &mut std::io::sink()).context(action)?;
-            Ok(Self { path, file: reader.inner, length: reader.bytes, hasher: reader.hasher, progress })
-        })
-        .await
+impl Download<'_> {
+    /// Downloads and verifies the layer, continuing with what `path` already holds.
+    pub async fn run(&self, path: &Path) -> Result<()> {
+        if let Some(content) = self.layer.inline_content() {
+            return Ok(std::fs::write(path, content).context(|| format!("write {}", path.display()))?);
+        }
+        let mut partial = Partial::open(path.to_owned(), self.layer.digest.hasher()).await?;
+        let result = self.fill(&mut partial).await;
+        // Only an interrupted download is worth keeping, not what a full disk or a faulty registry left.
+        if result.as_ref().is_err_and(|error| partial.length == 0 || !matches!(error, Error::Registry(_))) {
+            host_fs::remove_all(path)?;
+        }
+        result
     }
 
-    async fn complete(&mut self, supplier: Supplier<'_>, layer: &Descriptor, first_error: &FirstError) -> Result<()> {
-        let (mut backoff, mut furthest) = (Backoff::default(), self.length);
-        while self.length < layer.size || self.length == 0 {
-            first_error.check()?;
-            let response = supplier.layer(layer, self.length).await?;
-            let reason = match self.append(response, layer, first_error).await {
+    async fn fill(&self, partial: &mut Partial) -> Result<()> {
+        let (digest, resumed_at) = (&self.layer.digest, partial.length);
+        if let Some(shared) = &self.shared {
+            let chunks = shared.pull.clone().read(shared.index, resumed_at..self.layer.size);
+            match self.append(partial, (resumed_at, chunks)).await {
+                Ok(()) | Err(Error::Registry(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let unproven = partial.length;
+        self.complete(partial).await?;
+        if let Some(shared) = self.shared.as_ref().filter(|_| unproven > 0 && !partial.matches(digest)) {
+            if unproven > resumed_at {
+                shared.pull.reject();
+            }
+            partial.clear(digest)?;
+            self.complete(partial).await?;
+        }
+        if !partial.matches(digest) {
+            return Err(Error::Corrupt(format!("layer {digest} does not match its digest")));
+        }
+        Ok(())
+    }
+
+    /// Gets the rest from the supplier.
+    async fn complete(&self, partial: &mut Partial) -> Result<()> {
+        let (mut backoff, mut furthest) = (Backoff::default(), partial.length);
+        while partial.length < self.layer.size || partial.length == 0 {
+            self.first_error.check()?;
+            let response = self.supplier.layer(self.layer, partial.length).await?;
+            let reason = match self.append(partial, response).await {
                 Err(Error::Registry(reason)) => reason,
                 result => return result,
             };
-            tracing::debug!(layer = %layer.digest, reason, "resuming an interrupted download");
-            if self.length > furthest {
-                (backoff, furthest) = (Backoff::default(), self.length);
+            tracing::debug!(layer = %self.layer.digest, reason, "resuming an interrupted download");
+            if partial.length > furthest {
+                (backoff, furthest) = (Backoff::default(), partial.length);
             } else if !backoff.wait(None).await {
                 return Err(Error::Registry(reason));
             }
@@ -93,34 +99,69 @@ impl Partial {
         Ok(())
     }
 
-    async fn append(
-        &mut self,
-        (start, mut chunks): (u64, Chunks),
-        layer: &Descriptor,
-        first_error: &FirstError,
-    ) -> Result<()> {
-        let action = || format!("write {}", self.path.display());
-        if start != self.length {
-            self.file.set_len(0).context(action)?;
-            self.file.seek(SeekFrom::Start(0)).context(action)?;
-            (self.length, self.hasher) = (0, layer.digest.hasher());
+    async fn append(&self, partial: &mut Partial, (start, mut chunks): (u64, Chunks)) -> Result<()> {
+        let Descriptor { digest, size, .. } = self.layer;
+        if start != partial.length {
+            partial.clear(digest)?;
             if start != 0 {
-                return Err(Error::Registry(format!("the registry sent the wrong range of layer {}", layer.digest)));
+                return Err(Error::Registry(format!("the registry sent the wrong range of layer {digest}")));
             }
         }
         while let Some(chunk) = chunks.try_next().await? {
-            first_error.check()?;
-            if self.length + chunk.len() as u64 > layer.size {
-                return Err(Error::Corrupt(format!("layer {} is larger than its manifest says", layer.digest)));
+            self.first_error.check()?;
+            if partial.length + chunk.len() as u64 > *size {
+                return Err(Error::Corrupt(format!("layer {digest} is larger than its manifest says")));
             }
-            self.file.write_all(&chunk).context(action)?;
-            self.hasher.update(&chunk);
-            self.length += chunk.len() as u64;
-            self.progress.report(&layer.digest, Transfer::Bytes { done: self.length, total: layer.size });
+            partial.write(&chunk)?;
+            self.progress.report(digest, Transfer::Bytes { done: partial.length, total: *size });
+            if let Some(shared) = self.shared.as_ref().filter(|_| !partial.is_resumed) {
+                shared.report(LayerState::Arriving { file: partial.file.clone(), length: partial.length, size: *size });
+            }
         }
-        if self.length < layer.size {
-            return Err(Error::Registry(format!("layer {} is shorter than its manifest says", layer.digest)));
+        if partial.length < *size {
+            return Err(Error::Registry(format!("layer {digest} is shorter than its manifest says")));
         }
         Ok(())
+    }
+}
+
+/// A file that is being downloaded, with the digest of its content so far.
+struct Partial {
+    path: PathBuf,
+    file: Arc<File>,
+    length: u64,
+    hasher: Hasher,
+    /// Whether an earlier pull, which may have been from another repository, wrote the beginning.
+    is_resumed: bool,
+}
+
+impl Partial {
+    async fn open(path: PathBuf, hasher: Hasher) -> Result<Self> {
+        blocking(move || {
+            let action = || format!("open {}", path.display());
+            let file = File::options().read(true).write(true).create(true).truncate(false).open(&path);
+            let mut reader = Hashing::new(file.context(action)?, hasher);
+            std::io::copy(&mut reader, &mut std::io::sink()).context(action)?;
+            let Hashing { inner: file, hasher, bytes: length } = reader;
+            Ok(Self { path, file: Arc::new(file), length, hasher, is_resumed: length > 0 })
+        })
+        .await
+    }
+
+    fn write(&mut self, chunk: &[u8]) -> Result<()> {
+        self.file.write_all_at(chunk, self.length).context(|| format!("write {}", self.path.display()))?;
+        self.hasher.update(chunk);
+        self.length += chunk.len() as u64;
+        Ok(())
+    }
+
+    fn clear(&mut self, digest: &Digest) -> Result<()> {
+        self.file.set_len(0).context(|| format!("write {}", self.path.display()))?;
+        (self.length, self.hasher, self.is_resumed) = (0, digest.hasher(), false);
+        Ok(())
+    }
+
+    fn matches(&self, digest: &Digest) -> bool {
+        self.hasher.clone().finish() == *digest
     }
 }

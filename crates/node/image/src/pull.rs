@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_host::{Context, fs as host_fs};
@@ -9,11 +10,12 @@ use futures::{FutureExt, StreamExt};
 use tokio::sync::watch;
 
 use crate::blobs::Supplier;
-use crate::download::{FirstError, download};
+use crate::download::{Download, FirstError};
 use crate::locks::{Key, Locks};
 use crate::manifest::{Descriptor, Document, INDEX_DEPTH_MAX, Manifest};
 use crate::progress::{Progress, Transfer};
 use crate::registry::{Repository, Resolved};
+use crate::sharing::{LayerState, SharedLayer, SharedPull};
 use crate::store::{DOCUMENT_BYTES_MAX, LayerChain};
 use crate::{
     Credentials, Digest, Error, ImageConfig, ImageRecord, ImageStore, Platform, Reference, Result, blocking, hosts,
@@ -55,6 +57,7 @@ pub(crate) struct Content {
 struct LayerPull<'a> {
     store: &'a ImageStore,
     supplier: Supplier<'a>,
+    shared: Option<Arc<dyn SharedPull>>,
     downloads_all: bool,
     options: &'a PullOptions,
     chain: LayerChain,
@@ -139,10 +142,17 @@ impl ImageStore {
         for layer in &layers {
             chain.claim.add(&layer.digest)?;
         }
+        let shared = match supplier {
+            Supplier::Registry(Repository { reference, .. }) => {
+                self.begin_shared_pull(reference.name(), [&manifest_bytes, &config], &layers)
+            }
+            Supplier::Peer(_) => None,
+        };
         let finished = watch::Sender::new(0);
         let pull = LayerPull {
             store: self,
             supplier,
+            shared,
             downloads_all,
             options,
             chain,
@@ -174,11 +184,17 @@ impl LayerPull<'_> {
         // Another pull may be fetching the same layer. It waits only for lower layers, so this cannot deadlock.
         let locks = Locks::new(self.store.dir())?;
         while !locks.try_lock(Key::Download(self.chain.ids[index].hex()))? {
+            // That pull may wait for a node whose own pull of that image waits for this one.
+            self.report(index, LayerState::Skipped);
             tokio::time::sleep(LOCK_POLL_INTERVAL).await;
         }
         let has_blob = !self.downloads_all && self.store.has_blob(&layer.digest);
         let needs_blob = self.options.keep || self.downloads_all;
-        if self.store.has_layer(&self.chain.ids[index]) && (has_blob || !needs_blob) {
+        let exists = self.store.has_layer(&self.chain.ids[index]) && (has_blob || !needs_blob);
+        if exists || has_blob {
+            self.report(index, LayerState::Skipped);
+        }
+        if exists {
             self.options.progress.report(&layer.digest, Transfer::Exists);
             return Ok(());
         }
@@ -201,6 +217,12 @@ impl LayerPull<'_> {
         Ok(())
     }
 
+    fn report(&self, index: usize, state: LayerState) {
+        if let Some(shared) = &self.shared {
+            shared.report(index, state);
+        }
+    }
+
     async fn wait_for_lower_layers(&self, index: usize) {
         // Fails only without a sender, which `self` holds.
         self.finished.subscribe().wait_for(|finished| *finished >= index).await.ok();
@@ -209,7 +231,9 @@ impl LayerPull<'_> {
     async fn fetch(&self, index: usize, layer: &Descriptor) -> Result<()> {
         let parent = index.checked_sub(1).map(|parent| &self.chain.ids[parent]);
         let path = self.store.partial_path(&layer.digest.chained_to(parent));
-        download(self.supplier, layer, &path, &self.first_error, &self.options.progress).await?;
+        let shared = self.shared.clone().map(|pull| SharedLayer { pull, index });
+        let (first_error, progress) = (&self.first_error, &self.options.progress);
+        Download { supplier: self.supplier, shared, layer, first_error, progress }.run(&path).await?;
         self.wait_for_lower_layers(index).await;
         let mut result = match self.first_error.check() {
             // The next attempt of the pull will use this download.
@@ -220,6 +244,9 @@ impl LayerPull<'_> {
         if result.is_ok() {
             let (store, path, digest) = (self.store.clone(), path.clone(), layer.digest.clone());
             result = blocking(move || store.adopt_blob(&path, &digest)).await;
+        }
+        if result.is_ok() {
+            self.report(index, LayerState::Stored);
         }
         host_fs::remove_all(&path)?;
         result

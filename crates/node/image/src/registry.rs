@@ -16,7 +16,7 @@ const ERROR_BODY_BYTES_MAX: u64 = 1 << 20;
 const DIGEST_HEADER: &str = "docker-content-digest";
 
 pub(crate) struct Repository<'a> {
-    reference: &'a Reference,
+    pub reference: &'a Reference,
     /// One for each endpoint, in the order in which they are tried.
     sessions: Vec<Session<'a>>,
 }

@@ -8,7 +8,7 @@ use std::io::Read;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use coracle_host::{Context, fs as host_fs};
 use coracle_tasks::locked;
@@ -18,7 +18,7 @@ use crate::index::{add_names, not_found};
 use crate::index_file::CachedIndex;
 use crate::locks::{Key, Locks};
 use crate::manifest::Manifest;
-use crate::{Claim, Config, Digest, Error, ImageConfig, ImageRecord, Reference, Result, go_json, layer};
+use crate::{Claim, Config, Digest, Error, ImageConfig, ImageRecord, LayerExchange, Reference, Result, go_json, layer};
 
 /// Maximum size of a manifest, index or configuration.
 pub(crate) const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
@@ -34,6 +34,7 @@ pub(crate) struct Inner {
     pub index: Mutex<CachedIndex>,
     /// Cached bytes and inodes of each layer directory.
     pub measured: Mutex<BTreeMap<OsString, (u64, u64)>>,
+    pub exchange: Mutex<Option<Weak<dyn LayerExchange>>>,
     /// Part of the name of each temporary file. Process IDs are not unique across PID namespaces.
     owner: String,
     /// Shows other processes that the temporary files of `owner` are in use.
@@ -102,6 +103,7 @@ impl ImageStore {
             index: Mutex::new(CachedIndex::read(&config.dir)?),
             config,
             measured: Mutex::default(),
+            exchange: Mutex::default(),
             owner,
             _owner_lock: owner_lock,
             temporary_count: AtomicU64::new(0),

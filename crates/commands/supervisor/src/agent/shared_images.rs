@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use async_trait::async_trait;
+use coracle_bootstrap::Addon;
 use coracle_client::{Body, ClientConfig};
-use coracle_image_peers::{Caller, Copier, Server};
+use coracle_image_peers::{Caller, ControlPlanes, Copier, Exchange, Server};
 use coracle_kubelet::SharedImages;
 use http::{Response, Uri};
 
@@ -23,17 +24,24 @@ pub(super) fn new(context: &AgentContext<'_>) -> Result<Arc<dyn SharedImages>> {
     let (images, client) = (runtime.images(), clients.client(Identity::Agent, "coracle-images"));
     let is_worker = matches!(clients, Clients::Remote(_));
     let credentials = if is_worker {
-        Some(coracle_join::Membership::load(&config.data_dir)?.client_config()?)
+        coracle_join::Membership::load(&config.data_dir)?.client_config()?
     } else {
-        config.settings.init.is_some().then(|| ClientConfig {
+        ClientConfig {
             ca_file: Some(config.data_dir.pki("ca.crt")),
             client_cert_file: Some(config.data_dir.pki("apiserver-kubelet-client.crt")),
             client_key_file: Some(config.data_dir.pki("apiserver-kubelet-client.key")),
             ..ClientConfig::default()
-        })
+        }
     };
-    let copier = credentials.map(|it| Copier::new(images.clone(), &config.settings.node_name, client.clone(), it));
-    Ok(Arc::new(Peers { server: Server::new(images.clone(), (!is_worker).then_some(client)), copier }))
+    let (name, has_others) = (&config.settings.node_name, is_worker || config.settings.init.is_some());
+    let control_planes = has_others.then(|| Arc::new(ControlPlanes::new(name, client.clone())));
+    let copier = control_planes.clone().map(|it| Copier::new(images.clone(), it, credentials.clone()));
+    let exchange = config.settings.runs(Addon::PeerPulls).then(|| {
+        let exchange = Arc::new(Exchange::new(name, client.clone(), credentials, control_planes, !is_worker));
+        images.share_pulls(Arc::<Exchange>::downgrade(&exchange));
+        exchange
+    });
+    Ok(Arc::new(Peers { server: Server::new(images.clone(), (!is_worker).then_some(client), exchange), copier }))
 }
 
 impl std::fmt::Debug for Peers {

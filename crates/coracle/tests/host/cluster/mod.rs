@@ -7,6 +7,7 @@ pub mod host;
 mod images;
 mod kubeadm;
 mod nat;
+mod peer_pulls;
 mod rights;
 mod settings;
 mod trust;
