@@ -19,7 +19,8 @@ pub enum Addon {
 
 impl Addon {
     /// Every such part.
-    pub const ALL: [Self; 6] = [Self::Dns, Self::Metrics, Self::LocalPath, Self::Proxy, Self::NetworkPolicy, Self::PeerPulls];
+    pub const ALL: [Self; 6] =
+        [Self::Dns, Self::Metrics, Self::LocalPath, Self::Proxy, Self::NetworkPolicy, Self::PeerPulls];
 
     /// Returns the name in `--disable` and in the stored settings.
     #[must_use]

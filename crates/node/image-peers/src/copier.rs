@@ -72,13 +72,7 @@ impl Copier {
     }
 
     /// Returns `None` without an answer, and `Some(None)` if the control plane has no such image.
-    async fn ask(
-        &self,
-        asked: &Kubelet,
-        name: &str,
-        pod: &str,
-        is_present: bool,
-    ) -> Option<Option<(Peer, Offer)>> {
+    async fn ask(&self, asked: &Kubelet, name: &str, pod: &str, is_present: bool) -> Option<Option<(Peer, Offer)>> {
         locked(&self.silent).retain(|_, since| since.elapsed() < REFRESH_INTERVAL);
         if is_present && locked(&self.silent).contains_key(&asked.name) {
             return None;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufRead, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 
 use coracle_host::Context;
@@ -16,7 +16,6 @@ use crate::{Error, Result};
 const BLOCK_BYTES: usize = 512;
 /// Limit of one long name, PAX header or sparse map, which are held in memory.
 const METADATA_BYTES_MAX: u64 = 4 << 20;
-const COPY_BYTES: usize = 64 << 10;
 pub(crate) const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 
 /// The type of an entry.
@@ -91,12 +90,11 @@ pub(crate) struct Reader<R> {
     remaining: u64,
     padding: u64,
     sparse: Option<SparseMap>,
-    buffer: Vec<u8>,
 }
 
 impl<R: Read> Reader<R> {
     pub fn new(stream: R) -> Self {
-        Self { stream, remaining: 0, padding: 0, sparse: None, buffer: vec![0; COPY_BYTES] }
+        Self { stream, remaining: 0, padding: 0, sparse: None }
     }
 
     /// Returns the next entry, or `None` at the end. The trailer and the last padding may be missing.
@@ -115,27 +113,6 @@ impl<R: Read> Reader<R> {
                 _ => return self.begin_entry(&header, extensions).map(Some),
             }
         }
-    }
-
-    /// Writes the content of the current entry to an empty file, leaving holes where it is sparse.
-    pub fn copy_to(&mut self, file: &mut File, action: impl Fn() -> String) -> Result<()> {
-        let Some(map) = self.sparse.take() else { return self.copy_data(self.remaining, file, &action) };
-        for [offset, length] in map.extents.as_chunks::<2>().0 {
-            file.seek(SeekFrom::Start(*offset)).context(&action)?;
-            self.copy_data(*length, file, &action)?;
-        }
-        Ok(file.set_len(map.file_size).context(&action)?)
-    }
-
-    fn copy_data(&mut self, mut length: u64, file: &mut File, action: &impl Fn() -> String) -> Result<()> {
-        self.remaining -= length;
-        while length > 0 {
-            let chunk = &mut self.buffer[..length.min(COPY_BYTES as u64) as usize];
-            self.stream.read_exact(chunk).map_err(unreadable)?;
-            file.write_all(chunk).context(action)?;
-            length -= chunk.len() as u64;
-        }
-        Ok(())
     }
 
     fn begin_data(&mut self, size: i64) -> io::Result<()> {
@@ -283,6 +260,33 @@ impl<R: Read> Reader<R> {
             }
         }
         Err(invalid("a sparse map is too long"))
+    }
+}
+
+impl<R: BufRead> Reader<R> {
+    /// Writes the content of the current entry to an empty file, leaving holes where it is sparse.
+    pub fn copy_to(&mut self, file: &mut File, action: impl Fn() -> String) -> Result<()> {
+        let Some(map) = self.sparse.take() else { return self.copy_data(self.remaining, file, &action) };
+        for [offset, length] in map.extents.as_chunks::<2>().0 {
+            file.seek(SeekFrom::Start(*offset)).context(&action)?;
+            self.copy_data(*length, file, &action)?;
+        }
+        Ok(file.set_len(map.file_size).context(&action)?)
+    }
+
+    fn copy_data(&mut self, mut length: u64, file: &mut File, action: &impl Fn() -> String) -> Result<()> {
+        self.remaining -= length;
+        while length > 0 {
+            let available = self.stream.fill_buf().map_err(unreadable)?;
+            let count = length.min(available.len() as u64) as usize;
+            if count == 0 {
+                return Err(unreadable(ErrorKind::UnexpectedEof.into()));
+            }
+            file.write_all(&available[..count]).context(action)?;
+            self.stream.consume(count);
+            length -= count as u64;
+        }
+        Ok(())
     }
 }
 

@@ -161,7 +161,11 @@ impl ImageStore {
             std::fs::rename(path, &aside).context(|| format!("remove {}", path.display()))?;
             garbage.push(aside);
         }
-        Ok(())
+        if !garbage.is_empty() {
+            // Otherwise a power failure could bring content back without its origins.
+            ["layers", "blobs/sha256"].iter().try_for_each(|name| host_fs::sync_dir(&self.dir().join(name)))?;
+        }
+        self.remove_unused_origins(&locks)
     }
 
     /// Removes the temporary files of processes that have ended, except resumable downloads.

@@ -88,9 +88,21 @@ impl Node<'_> {
     }
 
     pub fn create_file(&self) -> Result<File> {
+        self.create_with_mode(0o600).context(|| "create".into())
+    }
+
+    /// Creates a file in place of what has the name, with a mode that [`Self::apply`] seldom has to change.
+    pub fn replace_with_file(&self, metadata: &Metadata) -> Result<File> {
+        // Setting attributes needs the permission to write.
+        match self.create_with_mode((metadata.mode & 0o755) | 0o600) {
+            Err(Errno::EXIST) => self.remove().and_then(|()| self.create_file()),
+            result => result.context(|| "create".into()),
+        }
+    }
+
+    fn create_with_mode(&self, mode: u32) -> rustix::io::Result<File> {
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
-        let file = rustix::fs::openat(self.parent, self.name, flags, Mode::RUSR | Mode::WUSR);
-        file.map(File::from).context(|| "create".into())
+        rustix::fs::openat(self.parent, self.name, flags, Mode::from_raw_mode(mode)).map(File::from)
     }
 
     pub fn create_symlink(&self, target: &OsStr) -> Result<()> {
@@ -160,7 +172,9 @@ impl Node<'_> {
                 skipped.insert(String::from_utf8_lossy(name).into_owned());
             }
         }
-        if file_type(&stat) != FileType::Symlink {
+        // A change of the owner may have cleared the special bits, and an ACL may have changed the others.
+        let has_mode = stat.st_mode & 0o7777 == metadata.mode && metadata.mode <= 0o777 && metadata.xattrs.is_empty();
+        if !has_mode && file_type(&stat) != FileType::Symlink {
             self.chmod(metadata.mode)?;
         }
         self.set_mtime(metadata.mtime)

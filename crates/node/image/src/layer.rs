@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
@@ -15,9 +15,10 @@ use coracle_host::{Context, fs as host_fs};
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, Timespec};
 
 use crate::archive::{Entry, Kind, Reader, unreadable};
-use crate::compression::{BUFFER_BYTES, decompress};
-use crate::digest::{Hasher, Hashing};
+use crate::compression::decompress;
+use crate::digest::Hasher;
 use crate::inode::{Node, file_type, is_whiteout};
+use crate::pipeline::{self, Output};
 use crate::stack::{Found, Stack};
 use crate::{Digest, Error, Result};
 
@@ -40,36 +41,48 @@ pub struct Unpacked {
     pub directories: BTreeSet<PathBuf>,
 }
 
+/// The layers below the one that is being unpacked.
+#[derive(Clone, Copy)]
+pub(crate) struct Lower<'a> {
+    /// The lowest first. They may not exist before `wait` has returned.
+    pub dirs: &'a [PathBuf],
+    pub wait: &'a dyn Fn() -> Result<()>,
+}
+
+impl<'a> Lower<'a> {
+    fn stack(self) -> Result<Stack<'a>> {
+        (self.wait)().map(|()| Stack(self.dirs))
+    }
+}
+
 /// Unpacks a plain, gzip or zstd archive into the empty directory `dir`, on top of the layers `lower`, the lowest first.
 pub fn unpack(archive: impl Read + Send, dir: &Path, lower: &[PathBuf], hasher: Hasher) -> Result<Unpacked> {
-    let mut stream = BufReader::with_capacity(BUFFER_BYTES, Hashing::new(decompress(archive)?, hasher));
-    let mut reader = Reader::new(&mut stream);
-    let layers = [lower, &[dir.to_owned()]].concat();
+    unpack_beside(archive, dir, Lower { dirs: lower, wait: &|| Ok(()) }, hasher)
+}
+
+/// Like [`unpack`], while the lower layers may still be being unpacked.
+pub(crate) fn unpack_beside(
+    archive: impl Read + Send,
+    dir: &Path,
+    lower: Lower<'_>,
+    hasher: Hasher,
+) -> Result<Unpacked> {
+    let layers = [lower.dirs, &[dir.to_owned()]].concat();
     let mut unpacker = Unpacker {
         root: host_fs::open_dir(dir)?,
-        lower: Stack(lower),
-        own: Stack(&layers[lower.len()..]),
-        merged: Stack(&layers),
+        lower,
+        own: Stack(&layers[lower.dirs.len()..]),
+        merged: Lower { dirs: &layers, ..lower },
+        last_parent: None,
         opaque_root: false,
         directory_times: BTreeMap::new(),
         directory_paths_bytes: 0,
         skipped_xattrs: BTreeSet::new(),
     };
-    let mut count = 0;
-    while let Some(entry) = reader.next_entry().map_err(unreadable)? {
-        count += 1;
-        if count > ENTRIES_MAX {
-            return Err(Error::TooLarge(format!("layer has more than {ENTRIES_MAX} files")));
-        }
-        let path = clean(&entry.path)?;
-        let result = unpacker.unpack_entry(&path, &entry, &mut reader);
-        result.map_err(|error| error.during(&format!("unpack /{}", path.display())))?;
-    }
-    unpacker.finish()?;
     // The digest covers whatever follows the trailer.
-    io::copy(&mut stream, &mut io::sink()).map_err(unreadable)?;
+    let ((), diff_id) = pipeline::hashed(decompress(archive)?, hasher, |stream| unpacker.unpack_all(stream))?;
     let (skipped_xattrs, directories) = (unpacker.skipped_xattrs, unpacker.directory_times.into_keys().collect());
-    Ok(Unpacked { diff_id: stream.into_inner().hasher.finish(), skipped_xattrs, directories })
+    Ok(Unpacked { diff_id, skipped_xattrs, directories })
 }
 
 /// Returns a path relative to the root, without `.` and `..`. As in a chroot, `..` stops at the root.
@@ -90,11 +103,13 @@ pub(crate) fn clean(path: &[u8]) -> Result<PathBuf> {
 
 struct Unpacker<'a> {
     root: OwnedFd,
-    lower: Stack<'a>,
+    lower: Lower<'a>,
     /// The layer that is being unpacked.
     own: Stack<'a>,
     /// Both together.
-    merged: Stack<'a>,
+    merged: Lower<'a>,
+    /// The directory of the last entry, and its path without symlinks. An entry never removes its own parents.
+    last_parent: Option<(OwnedFd, PathBuf)>,
     opaque_root: bool,
     /// Applied at the end, because each new file changes the time of its directory.
     directory_times: BTreeMap<PathBuf, Timespec>,
@@ -103,18 +118,47 @@ struct Unpacker<'a> {
 }
 
 impl Unpacker<'_> {
-    fn unpack_entry(&mut self, path: &Path, entry: &Entry, reader: &mut Reader<impl Read>) -> Result<()> {
+    fn unpack_all(&mut self, stream: &mut Output) -> Result<()> {
+        let (mut reader, mut count) = (Reader::new(stream), 0);
+        while let Some(entry) = reader.next_entry().map_err(unreadable)? {
+            count += 1;
+            if count > ENTRIES_MAX {
+                return Err(Error::TooLarge(format!("layer has more than {ENTRIES_MAX} files")));
+            }
+            let path = clean(&entry.path)?;
+            let result = self.unpack_entry(&path, &entry, &mut reader);
+            result.map_err(|error| error.during(&format!("unpack /{}", path.display())))?;
+        }
+        self.finish()
+    }
+
+    fn unpack_entry(&mut self, path: &Path, entry: &Entry, reader: &mut Reader<&mut Output>) -> Result<()> {
         // The root directory belongs to the container, not to the image.
         let (Some(parent_path), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
-        let (parent, parent_path) = self.open_parent(parent_path)?;
+        let (parent, parent_path) = match self.last_parent.take() {
+            Some(last) if last.1.as_os_str() == parent_path.as_os_str() => last,
+            _ => self.open_parent(parent_path)?,
+        };
+        self.create(Node { parent: &parent, name }, &parent_path, entry, reader)?;
+        self.last_parent = Some((parent, parent_path));
+        Ok(())
+    }
+
+    fn create(
+        &mut self,
+        node: Node<'_>,
+        parent_path: &Path,
+        entry: &Entry,
+        reader: &mut Reader<&mut Output>,
+    ) -> Result<()> {
+        let Node { parent, name } = node;
         if name == OPAQUE_WHITEOUT {
-            return self.make_opaque(&parent, &parent_path);
+            return self.make_opaque(parent, parent_path);
         }
         if let Some(hidden) = name.as_bytes().strip_prefix(WHITEOUT_PREFIX) {
-            return self.whiteout(Node { parent: &parent, name: OsStr::from_bytes(hidden) }, &parent_path);
+            return self.whiteout(Node { parent, name: OsStr::from_bytes(hidden) }, parent_path);
         }
-        let node = Node { parent: &parent, name };
-        if !matches!(entry.kind, Kind::Directory | Kind::HardLink) {
+        if !matches!(entry.kind, Kind::Directory | Kind::HardLink | Kind::File) {
             node.remove()?;
         }
         let device = rustix::fs::makedev(entry.device.0, entry.device.1);
@@ -123,7 +167,7 @@ impl Unpacker<'_> {
                 ensure_directory(node)?;
                 self.defer_time(parent_path.join(name), entry.metadata.mtime)?;
             }
-            Kind::File => reader.copy_to(&mut node.create_file()?, || "write".into())?,
+            Kind::File => reader.copy_to(&mut node.replace_with_file(&entry.metadata)?, || "write".into())?,
             Kind::Symlink => node.create_symlink(OsStr::from_bytes(&entry.link_target))?,
             Kind::HardLink => self.hard_link(node, &clean(&entry.link_target)?)?,
             Kind::CharDevice => node.create_special(FileType::CharacterDevice, device)?,
@@ -137,9 +181,7 @@ impl Unpacker<'_> {
     ///
     /// Only symlinks of this layer are followed: as with containerd, a new directory hides a lower layer's symlink.
     fn open_parent(&mut self, path: &Path) -> Result<(OwnedFd, PathBuf)> {
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        if let Ok(dir) = rustix::fs::openat2(&self.root, Path::new(".").join(path), flags, Mode::empty(), resolve) {
+        if let Ok(dir) = self.open_without_symlinks(path) {
             return Ok((dir, path.to_owned()));
         }
         let (mut dir, mut current) = (self.root.try_clone().context(|| "dup".into())?, PathBuf::new());
@@ -155,11 +197,18 @@ impl Unpacker<'_> {
         Ok((dir, current))
     }
 
+    fn open_without_symlinks(&self, path: &Path) -> rustix::io::Result<OwnedFd> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        rustix::fs::openat2(&self.root, Path::new(".").join(path), flags, Mode::empty(), resolve)
+    }
+
     /// Gives an implicit directory the metadata that its path has in the lower layers. Source: containerd `mkparent`.
     fn inherit(&mut self, node: Node<'_>, path: &Path) -> Result<()> {
+        let lower = self.lower.stack()?;
         // A symlink loop in the lower layers means that there is nothing to inherit.
-        let Ok(resolved) = self.lower.resolve(path) else { return Ok(()) };
-        let Some(found) = self.lower.find(&resolved)?.filter(is_directory) else { return Ok(()) };
+        let Ok(resolved) = lower.resolve(path) else { return Ok(()) };
+        let Some(found) = lower.find(&resolved)?.filter(is_directory) else { return Ok(()) };
         let metadata = found.node().metadata(&found.stat)?;
         node.apply(&metadata, &mut self.skipped_xattrs)?;
         self.defer_time(path.to_owned(), metadata.mtime)
@@ -177,7 +226,7 @@ impl Unpacker<'_> {
     fn make_opaque(&mut self, dir: &OwnedFd, path: &Path) -> Result<()> {
         if path.as_os_str().is_empty() {
             self.opaque_root = true;
-        } else if !self.lower.0.is_empty() {
+        } else if !self.lower.dirs.is_empty() {
             Node { parent: dir, name: OsStr::new(".") }.set_opaque()?;
         }
         Ok(())
@@ -188,12 +237,12 @@ impl Unpacker<'_> {
         if matches!(node.name.as_bytes(), b"" | b"." | b"..") {
             return Err(Error::Corrupt("invalid whiteout name".into()));
         }
-        if self.lower.0.is_empty() {
+        if self.lower.dirs.is_empty() {
             // containerd applies a base layer without overlayfs, where a whiteout deletes an earlier entry.
             return Ok(node.remove()?);
         }
         // A whiteout that hides nothing would show up in directory listings.
-        if self.lower.find(&parent_path.join(node.name))?.is_none() {
+        if self.lower.stack()?.find(&parent_path.join(node.name))?.is_none() {
             return Ok(());
         }
         match node.stat()? {
@@ -207,12 +256,18 @@ impl Unpacker<'_> {
     fn hard_link(&mut self, node: Node<'_>, target: &Path) -> Result<()> {
         let missing = || Error::Corrupt(format!("the target of the hard link, /{}, is not a file", target.display()));
         let (Some(dir), Some(name)) = (target.parent(), target.file_name()) else { return Err(missing()) };
-        let path = self.merged.resolve(dir)?.join(name);
-        let mut found = self.merged.find(&path)?.filter(|found| !is_directory(found)).ok_or_else(missing)?;
-        if found.layer < self.lower.0.len() {
-            self.copy_up(&found, &path)?;
-            found = self.own.find(&path)?.ok_or_else(missing)?;
+        // Most targets are in the same layer, and those need not wait for the lower ones.
+        let mut found = self.own.find(target)?;
+        if found.is_none() {
+            let merged = self.merged.stack()?;
+            let path = merged.resolve(dir)?.join(name);
+            let source = merged.find(&path)?.filter(|found| !is_directory(found)).ok_or_else(missing)?;
+            if source.layer < self.lower.dirs.len() {
+                self.copy_up(&source, &path)?;
+            }
+            found = self.own.find(&path)?;
         }
+        let found = found.filter(|found| !is_directory(found)).ok_or_else(missing)?;
         // GNU tar stores a file that it is given twice as a link to itself.
         if node.stat()?.is_none_or(|stat| stat.st_ino != found.stat.st_ino) {
             node.remove()?;
@@ -238,15 +293,17 @@ impl Unpacker<'_> {
 
     fn finish(&self) -> Result<()> {
         // Overlayfs ignores the opaque attribute on the root of a layer, so each name is hidden on its own.
-        for dir in self.lower.0.iter().filter(|_| self.opaque_root) {
+        for dir in if self.opaque_root { self.lower.stack()?.0 } else { &[] } {
             let action = || format!("list {}", dir.display());
             for entry in std::fs::read_dir(dir).context(action)? {
                 self.whiteout(Node { parent: &self.root, name: &entry.context(action)?.file_name() }, Path::new(""))?;
             }
         }
         for (path, mtime) in &self.directory_times {
-            // A later entry may have replaced the directory.
-            if let Some(found) = self.own.find(path)?.filter(is_directory) {
+            if let Ok(dir) = self.open_without_symlinks(path) {
+                Node { parent: &dir, name: OsStr::new(".") }.set_mtime(*mtime)?;
+            // A later entry may have replaced the directory, or the kernel lacks `openat2`.
+            } else if let Some(found) = self.own.find(path)?.filter(is_directory) {
                 found.node().set_mtime(*mtime)?;
             }
         }

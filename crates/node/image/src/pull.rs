@@ -1,28 +1,13 @@
-//! Pulls an image: resolves the reference, downloads the missing layers concurrently and unpacks them in order.
-
-use std::fs::File;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
-
-use coracle_host::{Context, fs as host_fs};
-use futures::{FutureExt, StreamExt};
-use tokio::sync::watch;
+//! Pulls an image: resolves the reference, gets its documents, and adds it to the index when its layers are unpacked.
 
 use crate::blobs::Supplier;
-use crate::download::{Download, FirstError};
-use crate::locks::{Key, Locks};
-use crate::manifest::{Descriptor, Document, INDEX_DEPTH_MAX, Manifest};
-use crate::progress::{Progress, Transfer};
+use crate::manifest::{Document, INDEX_DEPTH_MAX, Manifest};
+use crate::progress::Progress;
+use crate::pull_layers::LayerPull;
 use crate::registry::{Repository, Resolved};
-use crate::sharing::{LayerState, SharedLayer, SharedPull};
-use crate::store::{DOCUMENT_BYTES_MAX, LayerChain};
 use crate::{
     Credentials, Digest, Error, ImageConfig, ImageRecord, ImageStore, Platform, Reference, Result, blocking, hosts,
 };
-
-const CONCURRENT_DOWNLOADS_MAX: usize = 3;
-const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How an image is pulled.
 #[derive(Clone, Default)]
@@ -51,19 +36,6 @@ pub(crate) struct Content {
     pub config: Vec<u8>,
     /// Whether blobs that the store has are downloaded too.
     pub downloads_all: bool,
-}
-
-/// The state that the layers of one pull share.
-struct LayerPull<'a> {
-    store: &'a ImageStore,
-    supplier: Supplier<'a>,
-    shared: Option<Arc<dyn SharedPull>>,
-    downloads_all: bool,
-    options: &'a PullOptions,
-    chain: LayerChain,
-    /// How many layers, from the lowest, are unpacked or have failed.
-    finished: watch::Sender<usize>,
-    first_error: FirstError,
 }
 
 impl ImageStore {
@@ -116,8 +88,8 @@ impl ImageStore {
         }
         let (digest, root) = root_document(&repository, reference, resolved).await.map_err(unresolved)?;
         let (manifest_bytes, manifest) = platform_manifest(&repository, root, platform).await?;
-        let local = manifest.config.inline_content();
-        let config = match local.or_else(|| self.read_blob(&manifest.config.digest, DOCUMENT_BYTES_MAX).ok()) {
+        // Even if the store has it: it may be that of a private image.
+        let config = match manifest.config.inline_content() {
             Some(config) => config,
             None => repository.small_blob(&manifest.config.digest).await?,
         };
@@ -148,116 +120,9 @@ impl ImageStore {
             }
             Supplier::Peer(_) => None,
         };
-        let finished = watch::Sender::new(0);
-        let pull = LayerPull {
-            store: self,
-            supplier,
-            shared,
-            downloads_all,
-            options,
-            chain,
-            finished,
-            first_error: FirstError::default(),
-        };
-        let mut tasks = Vec::new();
-        for (index, layer) in layers.into_iter().enumerate() {
-            tasks.push(pull.run(index, layer).boxed());
-        }
-        // All run to their end, even after a failure, so that each removes its temporary files.
-        futures::stream::iter(tasks).buffer_unordered(CONCURRENT_DOWNLOADS_MAX).for_each(|()| async {}).await;
-        pull.first_error.check()?;
-        let (store, chain, keep) = (self.clone(), pull.chain, options.keep);
+        LayerPull { store: self, supplier, shared, downloads_all, options, chain: &chain }.run(&layers).await?;
+        let (store, keep) = (self.clone(), options.keep);
         blocking(move || store.register(&manifest_bytes, &config, &chain, &names, keep)).await
-    }
-}
-
-impl LayerPull<'_> {
-    async fn run(&self, index: usize, layer: &Descriptor) {
-        if let Err(error) = self.fetch_if_missing(index, layer).await {
-            self.first_error.record(error);
-        }
-        self.wait_for_lower_layers(index).await;
-        self.finished.send_replace(index + 1);
-    }
-
-    async fn fetch_if_missing(&self, index: usize, layer: &Descriptor) -> Result<()> {
-        // Another pull may be fetching the same layer. It waits only for lower layers, so this cannot deadlock.
-        let locks = Locks::new(self.store.dir())?;
-        while !locks.try_lock(Key::Download(self.chain.ids[index].hex()))? {
-            // That pull may wait for a node whose own pull of that image waits for this one.
-            self.report(index, LayerState::Skipped);
-            tokio::time::sleep(LOCK_POLL_INTERVAL).await;
-        }
-        let has_blob = !self.downloads_all && self.store.has_blob(&layer.digest);
-        let needs_blob = self.options.keep || self.downloads_all;
-        let exists = self.store.has_layer(&self.chain.ids[index]) && (has_blob || !needs_blob);
-        if exists || has_blob {
-            self.report(index, LayerState::Skipped);
-        }
-        if exists {
-            self.options.progress.report(&layer.digest, Transfer::Exists);
-            return Ok(());
-        }
-        self.first_error.check()?;
-        if has_blob {
-            self.wait_for_lower_layers(index).await;
-            self.first_error.check()?;
-            let path = self.store.blob_path(&layer.digest);
-            // Without a damaged blob, the next attempt downloads it again.
-            let remove_damaged = |error: &Error| {
-                if matches!(error, Error::Corrupt(_)) {
-                    std::fs::remove_file(&path).ok();
-                }
-            };
-            self.unpack(index, layer, path.clone()).await.inspect_err(remove_damaged)?;
-        } else {
-            self.fetch(index, layer).await?;
-        }
-        self.options.progress.report(&layer.digest, Transfer::Done);
-        Ok(())
-    }
-
-    fn report(&self, index: usize, state: LayerState) {
-        if let Some(shared) = &self.shared {
-            shared.report(index, state);
-        }
-    }
-
-    async fn wait_for_lower_layers(&self, index: usize) {
-        // Fails only without a sender, which `self` holds.
-        self.finished.subscribe().wait_for(|finished| *finished >= index).await.ok();
-    }
-
-    async fn fetch(&self, index: usize, layer: &Descriptor) -> Result<()> {
-        let parent = index.checked_sub(1).map(|parent| &self.chain.ids[parent]);
-        let path = self.store.partial_path(&layer.digest.chained_to(parent));
-        let shared = self.shared.clone().map(|pull| SharedLayer { pull, index });
-        let (first_error, progress) = (&self.first_error, &self.options.progress);
-        Download { supplier: self.supplier, shared, layer, first_error, progress }.run(&path).await?;
-        self.wait_for_lower_layers(index).await;
-        let mut result = match self.first_error.check() {
-            // The next attempt of the pull will use this download.
-            Err(error @ Error::Registry(_)) => return Err(error),
-            Err(error) => Err(error),
-            Ok(()) => self.unpack(index, layer, path.clone()).await,
-        };
-        if result.is_ok() {
-            let (store, path, digest) = (self.store.clone(), path.clone(), layer.digest.clone());
-            result = blocking(move || store.adopt_blob(&path, &digest)).await;
-        }
-        if result.is_ok() {
-            self.report(index, LayerState::Stored);
-        }
-        host_fs::remove_all(&path)?;
-        result
-    }
-
-    async fn unpack(&self, index: usize, layer: &Descriptor, path: PathBuf) -> Result<()> {
-        self.options.progress.report(&layer.digest, Transfer::Extracting);
-        let (store, chain) = (self.store.clone(), self.chain.clone());
-        let open = move || File::open(&path).context(|| format!("open {}", path.display()));
-        let result = blocking(move || store.put_layer(open()?, &chain, index)).await;
-        result.map_err(|error| error.during(&format!("failed to extract layer {}", layer.digest)))
     }
 }
 

@@ -17,6 +17,8 @@ const DIGEST_HEADER: &str = "docker-content-digest";
 
 pub(crate) struct Repository<'a> {
     pub reference: &'a Reference,
+    /// Whether the pull has no credentials for the registry.
+    pub is_anonymous: bool,
     /// One for each endpoint, in the order in which they are tried.
     sessions: Vec<Session<'a>>,
 }
@@ -37,7 +39,8 @@ impl<'a> Repository<'a> {
     ) -> Self {
         let count = endpoints.len();
         let session = |(index, endpoint)| Session::new(endpoint, config, reference, credentials, index + 1 == count);
-        Self { reference, sessions: endpoints.into_iter().enumerate().map(session).collect() }
+        let sessions = endpoints.into_iter().enumerate().map(session).collect();
+        Self { reference, is_anonymous: credentials.is_anonymous(), sessions }
     }
 
     /// Resolves the reference with `HEAD`, which does not count against Docker Hub's pull quota.
@@ -82,6 +85,17 @@ impl<'a> Repository<'a> {
     /// Downloads and verifies a blob that fits in memory.
     pub async fn small_blob(&self, digest: &Digest) -> Result<Vec<u8>> {
         self.document(&format!("blobs/{digest}"), Some(digest)).await
+    }
+
+    /// Whether any endpoint says that the repository has a blob.
+    pub async fn has_blob(&self, digest: &Digest) -> bool {
+        for session in self.sessions(false) {
+            let response = session.request(&Method::HEAD, &format!("blobs/{digest}"), &HeaderMap::new()).await;
+            if response.is_ok_and(|response| response.status().is_success()) {
+                return true;
+            }
+        }
+        false
     }
 
     async fn document(&self, path: &str, digest: Option<&Digest>) -> Result<Vec<u8>> {

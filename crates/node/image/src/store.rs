@@ -18,7 +18,8 @@ use crate::index::{add_names, not_found};
 use crate::index_file::CachedIndex;
 use crate::locks::{Key, Locks};
 use crate::manifest::Manifest;
-use crate::{Claim, Config, Digest, Error, ImageConfig, ImageRecord, LayerExchange, Reference, Result, go_json, layer};
+use crate::origins::ORIGINS_DIR;
+use crate::{Claim, Config, Digest, Error, ImageConfig, ImageRecord, LayerExchange, Reference, Result, go_json};
 
 /// Maximum size of a manifest, index or configuration.
 pub(crate) const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
@@ -92,7 +93,7 @@ pub(crate) fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>> {
 impl ImageStore {
     /// Opens or creates the store, removes temporary files left by a crash, and restores a damaged index.
     pub fn open(config: Config) -> Result<Self> {
-        for name in ["blobs/sha256", "layers", "leases", "tmp"] {
+        for name in ["blobs/sha256", "layers", "leases", ORIGINS_DIR, "tmp"] {
             let path = config.dir.join(name);
             std::fs::create_dir_all(&path).context(|| format!("create {}", path.display()))?;
         }
@@ -159,7 +160,7 @@ impl ImageStore {
         self.blob_path(digest).is_file()
     }
 
-    fn layer_dir(&self, id: &Digest) -> PathBuf {
+    pub(crate) fn layer_dir(&self, id: &Digest) -> PathBuf {
         self.dir().join("layers").join(id.hex())
     }
 
@@ -246,36 +247,6 @@ impl ImageStore {
         !layers.is_empty() && layers.iter().all(|id| self.has_layer(id))
     }
 
-    /// Unpacks `archive` as the layer at `index`, unless that exists. The layers below it must be unpacked.
-    pub(crate) fn put_layer(&self, archive: impl Read + Send, chain: &LayerChain, index: usize) -> Result<()> {
-        if self.has_layer(&chain.ids[index]) {
-            return Ok(());
-        }
-        let dir = self.temporary("layer");
-        create_layer_dir(dir.path())?;
-        self.unpack_layer(archive, chain, index, dir.path())
-    }
-
-    fn unpack_layer(&self, archive: impl Read + Send, chain: &LayerChain, index: usize, dir: &Path) -> Result<()> {
-        let expected = &chain.diff_ids[index];
-        let unpacked = layer::unpack(archive, dir, &self.layer_dirs(&chain.ids[..index]), expected.hasher())?;
-        if unpacked.diff_id != *expected {
-            return Err(Error::Corrupt(format!("layer is {}, not {expected} as its image says", unpacked.diff_id)));
-        }
-        if !unpacked.skipped_xattrs.is_empty() {
-            tracing::warn!(layer = %expected, names = ?unpacked.skipped_xattrs, "skipped unsupported extended attributes");
-        }
-        host_fs::sync_file_system(dir)?;
-        let destination = self.layer_dir(&chain.ids[index]);
-        let (cwd, flags) = (rustix::fs::CWD, rustix::fs::RenameFlags::NOREPLACE);
-        match rustix::fs::renameat_with(cwd, dir, cwd, &destination, flags) {
-            // Another thread or process has unpacked the same layer.
-            Err(rustix::io::Errno::EXIST) => {}
-            result => result.context(|| format!("create {}", destination.display()))?,
-        }
-        Ok(host_fs::sync_dir(&self.dir().join("layers"))?)
-    }
-
     /// Adds an image whose layers are unpacked to the index, under the tags and digests `names`.
     pub(crate) fn register(
         &self,
@@ -349,7 +320,7 @@ pub(crate) fn parse_manifest(bytes: &[u8]) -> Result<Manifest> {
 }
 
 /// Creates the root of a layer with mode 0755, whatever the umask.
-fn create_layer_dir(dir: &Path) -> Result<()> {
+pub(crate) fn create_layer_dir(dir: &Path) -> Result<()> {
     let created =
         std::fs::create_dir_all(dir).and_then(|()| std::fs::set_permissions(dir, PermissionsExt::from_mode(0o755)));
     Ok(created.context(|| format!("create {}", dir.display()))?)

@@ -5,6 +5,7 @@ mod image;
 mod layers;
 mod load;
 mod mock;
+mod origins;
 mod protocol;
 mod tls;
 
