@@ -40,6 +40,7 @@ impl Service {
                 socket
             }
             None => {
+                ensure!(self.group.is_none() || !coracle_rootless::is_inside(), "--group needs root");
                 let path = coracle_rootless::shared_socket(self.socket.as_deref().unwrap_or(DEFAULT_SOCKET.as_ref()));
                 Socket::bind(&path, self.group.as_deref())?
             }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail};
 use coracle_host::process::{self, Namespace};
 use tokio::io::unix::AsyncFd;
 
@@ -40,13 +40,17 @@ pub fn enter(reach: Reach) -> Result<()> {
     let lock = state.lock()?;
     let existing = protocol::connect(&state.socket());
     let is_new = existing.is_err();
-    let connection = existing.or_else(|_| {
-        start_keeper(&state).map_err(|error| match advice::refusal() {
-            Some(refusal) => anyhow!("{refusal}, or use sudo"),
-            None => anyhow!("failed to create a user namespace ({error:#}): use sudo"),
-        })?;
-        protocol::connect(&state.socket())
-    })?;
+    let connection = match existing.or_else(|_| start_keeper(&state)) {
+        Ok(connection) => connection,
+        Err(error) => {
+            drop(lock);
+            if !state.record().exists() {
+                state.remove();
+            }
+            let cause = advice::refusal().unwrap_or_else(|| format!("failed to set up a user namespace: {error:#}"));
+            bail!("{cause}; or use sudo");
+        }
+    };
     let (response, namespaces) = protocol::call(&connection, &Request::Join { network: reach != Reach::Files })?;
     drop(lock);
     let Response::Joined { cgroup, mut lacks } = response else {
@@ -80,6 +84,12 @@ pub fn enter(reach: Reach) -> Result<()> {
     }
     SESSION.get_or_init(|| Session { connection, lacks, unprivileged_start });
     Ok(())
+}
+
+/// Returns whether this user has namespaces, or had some whose keeper was killed.
+#[must_use]
+pub fn has_namespaces() -> bool {
+    StateDir::of_user().socket().exists()
 }
 
 /// Returns what the host does not give this user. It is empty unless this process has called [`enter`].
@@ -125,18 +135,16 @@ pub fn may_own(data_dir: &Path) -> bool {
     }
 }
 
-fn start_keeper(state: &StateDir) -> Result<()> {
+/// Returns a connection to the new keeper.
+fn start_keeper(state: &StateDir) -> Result<OwnedFd> {
     let binary = std::env::current_exe().context("find this binary")?;
     let run = |command: &mut Command, mode: &str| {
         command.args([keeper::COMMAND, mode]).env(keeper::STATE_VARIABLE, &state.0).env_remove("NOTIFY_SOCKET");
         // The keeper closes its standard error once it listens.
         let output = command.stdin(Stdio::null()).stdout(Stdio::null()).output().context("start the keeper")?;
         let message = String::from_utf8_lossy(&output.stderr);
-        ensure!(protocol::connect(&state.socket()).is_ok(), "{}", message.trim());
-        Ok(())
+        protocol::connect(&state.socket()).map_err(|_| anyhow!("{}", message.trim()))
     };
-    if cgroup::scope_command().is_some_and(|mut command| run(command.arg(&binary), keeper::IN_SCOPE).is_ok()) {
-        return Ok(());
-    }
-    run(&mut Command::new(&binary), "plain")
+    let in_scope = cgroup::scope_command().and_then(|mut command| run(command.arg(&binary), keeper::IN_SCOPE).ok());
+    in_scope.map_or_else(|| run(&mut Command::new(&binary), "plain"), Ok)
 }

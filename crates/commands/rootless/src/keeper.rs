@@ -17,6 +17,7 @@ use coracle_host::process::{self, Cloned, Namespace};
 use coracle_host::{netns, unix};
 use serde::{Deserialize, Serialize};
 
+use self::processes::UserNamespace;
 use crate::cgroup::Delegated;
 use crate::state::{NETNS, RUN_DIR, STATE_LINK, StateDir};
 use crate::{Lack, ids, read};
@@ -38,6 +39,7 @@ struct Record {
     token: PathBuf,
     /// The ID of the mount namespace.
     mounts: PathBuf,
+    user: Option<UserNamespace>,
     cgroup: Option<Delegated>,
     single_id: Option<Lack>,
 }
@@ -91,8 +93,10 @@ fn create(state: &StateDir, is_in_scope: bool) -> Result<Option<Record>> {
     netns::run_in(Path::new(NETNS), netns::set_loopback_up)??;
     mounts::mount_sys(cgroup.is_some())?;
     mounts::share_all()?;
+    let random = || read("/proc/sys/kernel/random/uuid");
     let record = Record {
-        token: read("/proc/sys/kernel/random/uuid").into(),
+        token: random().into(),
+        user: UserNamespace::mark(coracle_api_meta::fnv::hash32(&[random().as_bytes()])),
         mounts: std::fs::read_link("/proc/self/ns/mnt")?,
         cgroup,
         single_id: coracle_json::from_slice(&message.bytes)?,
@@ -112,8 +116,7 @@ fn adopt(state: &StateDir) -> Result<Option<Record>> {
     let Some(record) = record else { return Ok(None) };
     let has_token =
         |pid: &i32| std::fs::read_link(format!("/proc/{pid}/root{TOKEN_LINK}")).is_ok_and(|it| it == record.token);
-    let survivors: Vec<i32> = processes::all().filter(has_token).collect();
-    for pid in &survivors {
+    for pid in &processes::all().filter(has_token).collect::<Vec<_>>() {
         let namespaces =
             [Namespace::User, Namespace::Mount, Namespace::Cgroup].map(|kind| process::namespace_of(*pid, kind));
         let [Ok(user), Ok(mounts), Ok(cgroups)] = namespaces else { continue };
@@ -131,7 +134,7 @@ fn adopt(state: &StateDir) -> Result<Option<Record>> {
         }
         return Ok(Some(record));
     }
-    // Only pods are left, which nothing could reach any more. They start again in the new namespaces.
-    survivors.into_iter().for_each(processes::kill_user_namespace_of);
+    // At most containers are left, which nothing could reach any more. Pods start again in the new namespaces.
+    record.user.iter().for_each(UserNamespace::kill_all);
     Ok(None)
 }

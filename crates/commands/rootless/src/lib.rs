@@ -18,7 +18,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 pub use advice::{Lack, Topic};
-pub use enter::{Reach, enter, keeper_ended, lacks, leave, localhost_port, may_own};
+pub use enter::{Reach, enter, has_namespaces, keeper_ended, lacks, leave, localhost_port, may_own};
 pub use forward::{Forward, Held, Protocol, Publisher, hold};
 pub use keeper::run_internal_command;
 pub use services::publish_services;

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::OnceLock;
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::ArgMatches;
@@ -19,6 +20,8 @@ const API_PORTS_MAX: u16 = 100;
 
 /// Why `doctor` is not in the namespaces.
 static REFUSAL: OnceLock<String> = OnceLock::new();
+/// When `up` or `doctor` began to enter them.
+static STARTED_AT: OnceLock<Instant> = OnceLock::new();
 
 /// Moves an ordinary user's command into the namespaces, if it needs root. No thread may have been started before.
 pub fn enter(command: &Command, matches: &ArgMatches) -> Result<()> {
@@ -41,6 +44,8 @@ pub fn enter(command: &Command, matches: &ArgMatches) -> Result<()> {
             Ok(())
         }
         Command::Reset(options) if options.all => coracle_rootless::enter(Reach::All),
+        // The pods may have outlived their data directory.
+        Command::Reset(_) if coracle_rootless::has_namespaces() => location.enter_namespaces(Reach::All),
         Command::Reset(_) | Command::Net(_) if has_node() => location.enter_namespaces(Reach::All),
         Command::Node(_) | Command::History(_) if has_node() => location.enter_namespaces(Reach::Files),
         Command::Images(images::Command::Login(_) | images::Command::Logout(_)) => Ok(()),
@@ -53,6 +58,7 @@ pub fn enter(command: &Command, matches: &ArgMatches) -> Result<()> {
 }
 
 fn enter_for(data_dir: &DataDir) -> Result<()> {
+    STARTED_AT.get_or_init(Instant::now);
     let root = data_dir.root();
     ensure!(
         coracle_rootless::may_own(root),
@@ -60,6 +66,11 @@ fn enter_for(data_dir: &DataDir) -> Result<()> {
         root.display()
     );
     coracle_rootless::enter(Reach::All)
+}
+
+/// Returns when the start of a cluster began, which for an ordinary user includes the namespaces.
+pub fn started_at() -> Instant {
+    STARTED_AT.get().copied().unwrap_or_else(Instant::now)
 }
 
 /// Corrects the findings about a node for an ordinary user, and adds what the host does not give that user.

@@ -268,7 +268,7 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
 
 /// Runs `up`, or `init` in the foreground.
 pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<ExitCode> {
-    let started_at = Instant::now();
+    let started_at = rootless::started_at();
     if options.config.dry_run {
         return options.dry_run(init).await;
     }

@@ -20,6 +20,8 @@ impl DockerSocketFlags {
     /// Creates the socket, if one is wanted.
     pub fn bind(&self) -> Result<Option<Socket>> {
         let Some(path) = &self.docker_socket else { return Ok(None) };
+        let is_refused = self.docker_socket_group.is_some() && coracle_rootless::is_inside();
+        anyhow::ensure!(!is_refused, "--docker-socket-group needs root");
         let path = coracle_engine_cli::socket_path(&path.to_string_lossy())?;
         Ok(Some(Socket::bind(&coracle_rootless::shared_socket(&path), self.docker_socket_group.as_deref())?))
     }

@@ -18,14 +18,15 @@ const PRIORITY_SOURCE_NAT: i32 = 100;
 /// Binds the host ports, so that no other program can take them. Returns the bindings with the ports that the kernel chose.
 pub(super) fn reserve(ports: &[PortBinding]) -> Result<(Vec<PortBinding>, Vec<OwnedFd>)> {
     let reserve_exactly = |port: &PortBinding| -> Result<(PortBinding, OwnedFd)> {
-        if coracle_rootless::is_inside() {
-            return reserve_outside(port);
-        }
         let address = SocketAddrV4::new(port.host_ip, port.host_port);
         let bound = match port.protocol {
             Protocol::Tcp => TcpListener::bind(address).and_then(|socket| Ok((socket.local_addr()?, socket.into()))),
             Protocol::Udp => UdpSocket::bind(address).and_then(|socket| Ok((socket.local_addr()?, socket.into()))),
         };
+        // The rules would also take a port from a program in the user's network namespace.
+        if coracle_rootless::is_inside() && !bound.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
+            return reserve_outside(port);
+        }
         let (local, socket): (_, OwnedFd) = bound.map_err(|error| {
             let cause = match error.kind() {
                 ErrorKind::AddrInUse => "address already in use; choose another host port".to_owned(),

@@ -3,7 +3,11 @@
 use std::path::PathBuf;
 
 use coracle_host::process::{self, Namespace};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
+
+const EXIT_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
 pub(super) fn all() -> impl Iterator<Item = i32> {
     std::fs::read_dir("/proc").into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
@@ -23,20 +27,33 @@ pub(super) fn has_others(ignored: &[Option<i32>]) -> bool {
     all().any(|pid| pid != own && !ignored.contains(&Some(pid)) && is_member(pid))
 }
 
-/// Kills all processes that share the user namespace of `member`, unless it is the caller's too.
-pub(super) fn kill_user_namespace_of(member: i32) {
-    // The descriptor keeps the ID from being reused.
-    let Ok(held) = process::namespace_of(member, Namespace::User) else { return };
-    let user = std::fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&held))).ok();
-    if user.is_none() || user == namespace(std::process::id().cast_signed(), Namespace::User) {
-        return;
+/// Identifies a user namespace after its keeper has gone. Its ID alone is reused, so its map of project IDs, which nothing
+/// else uses and everybody can read, gets a random line.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct UserNamespace {
+    id: PathBuf,
+    project_map: String,
+}
+
+impl UserNamespace {
+    /// Marks this process's namespace.
+    pub fn mark(random: u32) -> Option<Self> {
+        let own = std::process::id().cast_signed();
+        std::fs::write("/proc/self/projid_map", format!("{0} {0} 1", random >> 1)).ok()?;
+        Self::of(own)
     }
-    for pid in all() {
-        if let Ok(pidfd) = process::pidfd(pid)
-            && namespace(pid, Namespace::User) == user
-        {
-            // It may have exited.
-            let _ = process::pidfd_kill(pidfd, Signal::KILL.as_raw());
+
+    /// Kills its processes, and waits briefly for their end.
+    pub fn kill_all(&self) {
+        let members = all().filter_map(|pid| process::pidfd(pid).ok().filter(|_| Self::of(pid).as_ref() == Some(self)));
+        let killed: Vec<_> =
+            members.filter(|pidfd| process::pidfd_kill(pidfd, Signal::KILL.as_raw()).is_ok()).collect();
+        for pidfd in killed {
+            let _ = poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&EXIT_TIMEOUT));
         }
+    }
+
+    fn of(pid: i32) -> Option<Self> {
+        Some(Self { id: namespace(pid, Namespace::User)?, project_map: crate::read(format!("/proc/{pid}/projid_map")) })
     }
 }

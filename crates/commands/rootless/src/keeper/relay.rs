@@ -17,6 +17,7 @@ use crate::{Forward, Protocol};
 
 /// Of one port. Further clients wait in the listen queue.
 const CONNECTIONS_MAX: usize = 4096;
+const BACKLOG: i32 = 4096;
 /// Of one port. A further flow replaces the oldest.
 const FLOWS_MAX: usize = 512;
 const DATAGRAM_BYTES_MAX: usize = 1 << 16;
@@ -64,6 +65,7 @@ impl Relay {
         let address = match protocol {
             Protocol::Tcp => {
                 let listener = from.open(|| std::net::TcpListener::bind(listen))?;
+                rustix::net::listen(&listener, BACKLOG)?;
                 listener.set_nonblocking(true)?;
                 let (address, listener) = (listener.local_addr()?, TcpListener::from_std(listener)?);
                 Task::endless("TCP relay", relay_tcp(listener, to, target_for(address))).spawn_in(&mut task);

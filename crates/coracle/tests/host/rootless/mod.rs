@@ -146,6 +146,8 @@ fn the_demo_needs_neither_subordinate_ids_nor_pasta() -> Result<()> {
     }
     ensure!(log.contains("https://127.0.0.1:6444"), "{log}");
     user.sh("kubectl get deployment demo")?;
+    // Only the containers survive, in namespaces that no command can join.
     up.stop("KILL")?;
+    user.machine.sh("kill -KILL $(pgrep -U 1234 -f 'rootless-keeper|dns-server|shims')")?;
     user.reset_leaves_nothing()
 }
