@@ -65,7 +65,7 @@ impl User {
 
     /// Waits until exactly these `sleep` commands of this machine's pods are left.
     fn wait_for_sleepers(&self, expected: &str) -> Result<()> {
-        let script = "pgrep -a -u 1234,300999 -f '^sleep 700[1-4]$' | cut -d' ' -f3 | sort | xargs";
+        let script = "{ pgrep -a -u 1234,300999 -f '^sleep 700[1-4]$' || true; } | cut -d' ' -f3 | sort | xargs";
         wait_for_output(script, &format!("{expected}\n"), TIMEOUT, || self.machine.sh(script))
     }
 }
