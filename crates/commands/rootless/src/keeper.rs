@@ -86,7 +86,8 @@ fn create(state: &StateDir, is_in_scope: bool) -> Result<Option<Record>> {
     drop(parent);
     // Without a message the parent has failed, and said why.
     let Some(message) = unix::receive(&child)? else { return Ok(None) };
-    process::unshare(&[Namespace::Mount])?;
+    // Before the first thread: one that was just joined may still count, which makes this fail.
+    process::unshare(if cgroup.is_some() { &[Namespace::Mount, Namespace::Cgroup] } else { &[Namespace::Mount] })?;
     mounts::make_private_dirs(state)?;
     std::fs::create_dir(RUN_DIR).with_context(|| format!("create {RUN_DIR}"))?;
     netns::create_at(Path::new(NETNS))?;

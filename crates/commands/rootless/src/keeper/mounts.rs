@@ -6,7 +6,6 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use coracle_host::mount::{self, BindOptions, Flags, Propagation};
 use coracle_host::netns;
-use coracle_host::process::{self, Namespace};
 
 use crate::cgroup;
 use crate::state::{NETNS, StateDir};
@@ -42,8 +41,8 @@ pub(super) fn make_private_dirs(state: &StateDir) -> Result<()> {
     Ok(())
 }
 
-/// Mounts a `/sys` that shows the namespace's links. With `is_delegated`, this process's cgroup becomes the root of a cgroup
-/// namespace and of `/sys/fs/cgroup`.
+/// Mounts a `/sys` that shows the namespace's links. With `is_delegated`, `/sys/fs/cgroup` shows this process's cgroup
+/// namespace.
 pub(super) fn mount_sys(is_delegated: bool) -> Result<()> {
     let (flags, cgroups) = (Flags::NOSUID | Flags::NODEV | Flags::NOEXEC, Path::new(cgroup::MOUNT_POINT));
     let of_host = mount::clone_tree(cgroups, true);
@@ -51,7 +50,6 @@ pub(super) fn mount_sys(is_delegated: bool) -> Result<()> {
     let is_new =
         netns::run_in(Path::new(NETNS), || mount::mount("sysfs", Path::new("/sys"), "sysfs", flags, ""))?.is_ok();
     if is_delegated {
-        process::unshare(&[Namespace::Cgroup])?;
         if !is_new {
             // A file system cannot be mounted directly over itself.
             mount::tmpfs(cgroups, 0, 0o755)?;
