@@ -48,24 +48,35 @@ jobs:
       - run: ./scripts/test
 
   packages:
-    name: Packages
+    name: Packages for ${{ matrix.arch }}
+    strategy:
+      matrix:
+        include:
+          - arch: amd64
+          - arch: arm64
+            emulator: qemu-aarch64
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container: rust:1.95.0-bookworm
     steps:
       - uses: actions/checkout@v4
-      - name: Build the tarball and the Debian package
+      - name: Install the tools for arm64
+        if: matrix.arch == 'arm64'
         run: |
-          cargo xtask dist --out packages
-          cd packages && sha256sum coracle* >SHA256SUMS
+          apt-get update -q
+          apt-get install -y -q --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
+          rustup target add aarch64-unknown-linux-gnu
+          dpkg --add-architecture arm64
+      - name: Build the tarball and the Debian package
+        run: cargo xtask dist --arch ${{ matrix.arch }} --out packages
       - name: Install the Debian package
-        run: dpkg --install packages/*.deb && coracle version
+        run: dpkg --install packages/*.deb && ${{ matrix.emulator }} /usr/bin/coracle version
       - name: Compare the tag with the version
         if: github.ref_type == 'tag'
-        run: test "$(coracle --version)" = "coracle ${GITHUB_REF_NAME#v}"
+        run: test "$(${{ matrix.emulator }} /usr/bin/coracle --version)" = "coracle ${GITHUB_REF_NAME#v}"
       - uses: actions/upload-artifact@v4
         with:
-          name: packages
+          name: packages-${{ matrix.arch }}
           path: packages
           if-no-files-found: error
 
@@ -80,7 +91,9 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with:
-          name: packages
+          pattern: packages-*
+          merge-multiple: true
+      - run: sha256sum coracle* >SHA256SUMS
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Coracle ${GITHUB_REF_NAME#v}" --notes "" ./*
         env:
           GH_TOKEN: ${{ github.token }}

@@ -1,11 +1,15 @@
 //! Release artifacts: a tarball and a Debian package of the static binary.
 
+mod architecture;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
+
+use architecture::Architecture;
 
 /// Each shell, its completion file's name, and the directory in which Debian's build of the shell looks for it.
 const COMPLETIONS: [(&str, &str, &str); 3] = [
@@ -31,8 +35,14 @@ fi
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Packages this binary instead of building one with the profile `dist`. It must be static and run on this host.
-    #[arg(long, value_name = "FILE")]
+    /// Architecture to build for [default: this machine's]. Another one needs its Rust target, a cross compiler and qemu-user.
+    #[arg(long)]
+    arch: Option<Architecture>,
+    /// Cargo's profile to build with.
+    #[arg(long, default_value = "dist")]
+    profile: String,
+    /// Packages this static binary instead of building one.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["arch", "profile"])]
     binary: Option<PathBuf>,
     /// Directory for the artifacts [default: target/dist].
     #[arg(long, value_name = "DIR")]
@@ -54,7 +64,7 @@ struct Release {
 
 /// Builds the artifacts and prints their paths.
 pub fn run(options: &Options) -> Result<()> {
-    let binary = std::path::absolute(options.binary.clone().map_or_else(build, Ok)?)?;
+    let binary = std::path::absolute(options.binary.clone().map_or_else(|| build(options), Ok)?)?;
     let release = Release::of(&binary)?;
     let out = std::path::absolute(options.out.clone().unwrap_or_else(|| workspace().join("target/dist")))?;
     fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
@@ -75,11 +85,15 @@ fn cargo() -> Command {
     command
 }
 
-/// Builds with the profile `dist` and returns the binary's path.
-fn build() -> Result<PathBuf> {
-    let arguments =
-        ["build", "--profile=dist", "--locked", "--package=coracle", "--message-format=json-render-diagnostics"];
-    let messages = output(cargo().args(arguments))?;
+/// Builds the binary and returns its path.
+fn build(options: &Options) -> Result<PathBuf> {
+    let mut cargo = cargo();
+    cargo.args(["build", "--locked", "--package=coracle", "--message-format=json-render-diagnostics"]);
+    cargo.arg(format!("--profile={}", options.profile));
+    if let Some(architecture) = options.arch {
+        architecture.select(&mut cargo)?;
+    }
+    let messages = output(&mut cargo)?;
     let executable = |line: &str| {
         let message: coracle_json::Value = coracle_json::from_str(line).ok()?;
         message["executable"].as_str().map(PathBuf::from)
@@ -89,35 +103,28 @@ fn build() -> Result<PathBuf> {
 
 impl Release {
     fn of(binary: &Path) -> Result<Self> {
-        let headers = output(Command::new("readelf").arg("--program-headers").arg(binary))?;
-        ensure!(
-            !headers.contains("INTERP"),
-            "{} is linked dynamically: build it in the repository, without RUSTFLAGS",
-            binary.display()
-        );
-        let architecture = match std::env::consts::ARCH {
-            "x86_64" => "amd64",
-            "aarch64" => "arm64",
-            other => bail!("no packages are defined for {other}"),
-        };
-        let version = output(Command::new(binary).arg("--version"))?;
+        let mut readelf = Command::new("readelf");
+        readelf.env("LC_ALL", "C").args(["--file-header", "--program-headers", "--wide"]).arg(binary);
+        let architecture = Architecture::of_binary(&output(&mut readelf)?);
+        let architecture = architecture.with_context(|| format!("cannot package {}", binary.display()))?;
+        let version = output(architecture.command(binary)?.arg("--version"))?;
         let version = version.trim().strip_prefix("coracle ").context("the binary is not coracle")?.to_owned();
         let completions =
-            COMPLETIONS.iter().map(|(shell, ..)| output(Command::new(binary).args(["completion", shell])));
+            COMPLETIONS.iter().map(|(shell, ..)| output(architecture.command(binary)?.args(["completion", shell])));
         Ok(Self {
             version,
-            architecture,
+            architecture: architecture.name(),
             binary: fs::read(binary)?,
             license: fs::read(workspace().join("LICENSE"))?,
             completions: completions.collect::<Result<_>>()?,
-            man_pages: man_pages(binary)?,
+            man_pages: man_pages(architecture.command(binary)?)?,
         })
     }
 }
 
-fn man_pages(binary: &Path) -> Result<Vec<(String, Vec<u8>)>> {
+fn man_pages(mut coracle: Command) -> Result<Vec<(String, Vec<u8>)>> {
     let dir = tempfile::tempdir()?;
-    output(Command::new(binary).arg("man-pages").arg(dir.path()))?;
+    output(coracle.arg("man-pages").arg(dir.path()))?;
     output(Command::new("gzip").arg("-9nr").arg(dir.path()))?;
     let read = |entry: fs::DirEntry| Ok((entry.file_name().to_string_lossy().into_owned(), fs::read(entry.path())?));
     fs::read_dir(dir.path())?.map(|entry| read(entry?)).collect()
