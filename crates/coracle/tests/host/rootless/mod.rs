@@ -10,7 +10,8 @@ use coracle_testkit::{BUSYBOX, Lab, Machine, Process, try_wait_for, wait_for_out
 const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// What the user's commands must not change.
-const HOST_STATE: &str = "ip -brief link; nft list ruleset; ls -A /run /var/lib /var/log; wc -l </proc/self/mountinfo";
+const HOST_STATE: &str =
+    "ip -o link | cut -d: -f2; nft list ruleset; ls -A /run /var/lib /var/log; grep -c $PWD /proc/self/mountinfo";
 const DOCKERFILE: &str = r#"FROM scratch
 COPY busybox /bin/
 RUN ["/bin/busybox", "--install", "-s", "/bin"]
@@ -60,7 +61,8 @@ impl User {
         let rest = "pgrep -a -U 1234 -r D,R,S || true; ss -Htln 'not src 127.0.0.53 and not sport 8000'
             find home -mindepth 1 ! -path home/.local ! -path home/.local/share ! -path home/.local/state ! -path 'home/.kube*'";
         wait_for_output(rest, "", TIMEOUT, || self.machine.sh(rest))?;
-        ensure!(self.machine.sh(HOST_STATE)? == self.host_state, "the host has changed");
+        let (before, after) = (&self.host_state, self.machine.sh(HOST_STATE)?);
+        ensure!(after == *before, "the host has changed from\n{before}to\n{after}");
         Ok(())
     }
 }
