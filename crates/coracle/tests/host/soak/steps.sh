@@ -79,5 +79,5 @@ change() {
 }
 
 leave() {
-  k delete namespace "$name" --timeout 180s
+  kubectl delete namespace "$name" --timeout 180s
 }
