@@ -1,6 +1,7 @@
 //! Maintenance tasks of the repository.
 
 mod architecture;
+mod bench;
 mod dist;
 mod gen_schema;
 #[cfg(test)]
@@ -16,6 +17,8 @@ use clap::Parser;
 
 #[derive(Parser)]
 enum Task {
+    /// Runs the benchmarks on a build with the profile `dist`, and rewrites their tables in the manual. Needs root.
+    Bench(bench::Options),
     /// Compares `architecture.toml` with the manifests.
     CheckArchitecture,
     /// Compares our protobuf messages with those in the programs that `scripts/setup` unpacks.
@@ -24,7 +27,7 @@ enum Task {
     Dist(dist::Options),
     /// Writes the table of the built-in kinds (`crates/api/schema/data/builtin.txt`).
     GenSchema {
-        /// Folder with the inputs; see `gen_schema` for how to fill it.
+        /// Directory with the inputs; see `gen_schema` for how to fill it.
         #[arg(long)]
         inputs: PathBuf,
         /// File to write.
@@ -35,6 +38,7 @@ enum Task {
 
 fn main() -> anyhow::Result<()> {
     match Task::parse() {
+        Task::Bench(options) => bench::run(&options),
         Task::CheckArchitecture => architecture::check(Path::new(".")),
         Task::CheckProtobuf => protobuf::check(Path::new(".")),
         Task::Dist(options) => dist::run(&options),

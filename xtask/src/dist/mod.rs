@@ -64,7 +64,8 @@ struct Release {
 
 /// Builds the artifacts and prints their paths.
 pub fn run(options: &Options) -> Result<()> {
-    let binary = std::path::absolute(options.binary.clone().map_or_else(|| build(options), Ok)?)?;
+    let binary =
+        std::path::absolute(options.binary.clone().map_or_else(|| build(&options.profile, options.arch), Ok)?)?;
     let release = Release::of(&binary)?;
     let out = std::path::absolute(options.out.clone().unwrap_or_else(|| workspace().join("target/dist")))?;
     fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
@@ -74,7 +75,7 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn workspace() -> PathBuf {
+pub fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
@@ -86,11 +87,11 @@ fn cargo() -> Command {
 }
 
 /// Builds the binary and returns its path.
-fn build(options: &Options) -> Result<PathBuf> {
+pub fn build(profile: &str, architecture: Option<Architecture>) -> Result<PathBuf> {
     let mut cargo = cargo();
     cargo.args(["build", "--locked", "--package=coracle", "--message-format=json-render-diagnostics"]);
-    cargo.arg(format!("--profile={}", options.profile));
-    if let Some(architecture) = options.arch {
+    cargo.arg(format!("--profile={profile}"));
+    if let Some(architecture) = architecture {
         architecture.select(&mut cargo)?;
     }
     let messages = output(&mut cargo)?;
