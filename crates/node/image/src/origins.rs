@@ -14,7 +14,8 @@ use crate::locks::{Key, Locks};
 use crate::registry::Repository;
 use crate::{Digest, ImageStore, Result};
 
-pub(crate) const ORIGINS_DIR: &str = "origins";
+/// Created at its first use, so that an older store opens on a full disk.
+const ORIGINS_DIR: &str = "origins";
 /// Beyond this, further repositories are not recorded, and show it at each pull.
 const FILE_BYTES_MAX: usize = 64 << 10;
 
@@ -75,7 +76,8 @@ impl<'a> Origins<'a> {
     }
 
     fn append(&self, text: &str) -> Result<()> {
-        let file = File::options().create(true).append(true).open(&self.path);
+        let created = self.path.parent().map_or(Ok(()), std::fs::create_dir_all);
+        let file = created.and_then(|()| File::options().create(true).append(true).open(&self.path));
         let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
         Ok(written.context(|| format!("write {}", self.path.display()))?)
     }

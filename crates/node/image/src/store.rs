@@ -18,7 +18,6 @@ use crate::index::{add_names, not_found};
 use crate::index_file::CachedIndex;
 use crate::locks::{Key, Locks};
 use crate::manifest::Manifest;
-use crate::origins::ORIGINS_DIR;
 use crate::{Claim, Config, Digest, Error, ImageConfig, ImageRecord, LayerExchange, Reference, Result, go_json};
 
 /// Maximum size of a manifest, index or configuration.
@@ -93,7 +92,7 @@ pub(crate) fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>> {
 impl ImageStore {
     /// Opens or creates the store, removes temporary files left by a crash, and restores a damaged index.
     pub fn open(config: Config) -> Result<Self> {
-        for name in ["blobs/sha256", "layers", "leases", ORIGINS_DIR, "tmp"] {
+        for name in ["blobs/sha256", "layers", "leases", "tmp"] {
             let path = config.dir.join(name);
             std::fs::create_dir_all(&path).context(|| format!("create {}", path.display()))?;
         }
