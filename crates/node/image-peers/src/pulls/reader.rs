@@ -210,7 +210,7 @@ mod tests {
             (&["silent", "good"], 100, 10, "silent"),
             (&["stalls", "good"], 100, 10, "stalls"),
             (&["stalls"], 1, 10, "stalls"),
-            (&["slow", "good"], 100, 16, "slow"),
+            (&["slow", "good"], 100, 15, "slow"),
             (&["empty", "empty", "empty"], 0, 90, ""),
         ] {
             assert_eq!(read(peers).await, (bytes, seconds, avoided.to_owned()), "{peers:?}");
