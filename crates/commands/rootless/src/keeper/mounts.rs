@@ -4,7 +4,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use coracle_host::mount::{self, BindOptions, Flags, Propagation};
+use coracle_host::mount::{self, Attributes, BindOptions, Flags, Propagation};
 use coracle_host::netns;
 
 use crate::cgroup;
@@ -30,6 +30,7 @@ pub(super) fn make_private_dirs(state: &StateDir) -> Result<()> {
     })?;
     if Path::new("/var/lib").is_dir() {
         cover(Path::new("/var/lib"), |name| ["kubelet", "cni"].contains(&name), is_kept)?;
+        seal_var_lib()?;
     }
     if Path::new("/var/log").is_dir() {
         match std::fs::create_dir_all(state.logs()) {
@@ -39,6 +40,17 @@ pub(super) fn make_private_dirs(state: &StateDir) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Makes the cover of `/var/lib` read-only, because a volume or a file that is created in it would be lost with the namespaces.
+fn seal_var_lib() -> Result<()> {
+    // A cluster mounts the kubelet's root on the first. The second holds the addresses of pods, which do not last either.
+    for dir in ["/var/lib/kubelet", "/var/lib/cni"] {
+        std::fs::create_dir_all(dir).with_context(|| format!("create {dir}"))?;
+    }
+    mount::tmpfs(Path::new("/var/lib/cni"), 0, 0o755)?;
+    let cover = std::fs::File::open("/var/lib").context("open /var/lib")?;
+    Ok(mount::set_attributes(cover, Attributes { readonly: true, ..Attributes::default() })?)
 }
 
 /// Mounts a `/sys` that shows the namespace's links. With `is_delegated`, `/sys/fs/cgroup` shows this process's cgroup
