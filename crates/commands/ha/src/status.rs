@@ -179,8 +179,14 @@ impl Status {
             anyhow::Ok(slices.list(&cached(params)).await?.items.iter().flat_map(api_servers::urls).collect::<Vec<_>>())
         };
         let urls = tokio::time::timeout(READ_TIME_MAX, read).await.context("no response").and_then(|urls| urls);
+        let mut urls = urls.context("cannot read from an API server")?;
+        if let [only] = &mut urls[..]
+            && is_forwarded(&config.server)
+        {
+            only.clone_from(&config.server);
+        }
         let mut probes = Vec::new();
-        for url in urls.context("cannot read from an API server")? {
+        for url in urls {
             let direct = ClientConfig { server: url.clone(), fallback_servers: Default::default(), ..config.clone() };
             let client = Client::connect(direct, "coracle")?;
             probes.push(
@@ -207,6 +213,13 @@ impl Status {
             .chain(expired.map(|certificate| format!("certificate {} has expired or is damaged", certificate.name)))
             .collect()
     }
+}
+
+/// Returns whether `url` may lead into another network, whose addresses mean nothing here: that of an ordinary user's
+/// cluster, or one behind `ssh -L`.
+fn is_forwarded(url: &str) -> bool {
+    let is_loopback = |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+    !coracle_instance::is_root() && coracle_instance::Endpoint::parse(url).is_ok_and(|server| is_loopback(&server.host))
 }
 
 /// Returns the configuration of the administrator's kubeconfig in a control plane's data directory.
