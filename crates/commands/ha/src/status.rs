@@ -218,7 +218,8 @@ impl Status {
 /// Returns whether `url` may lead into another network, whose addresses mean nothing here: that of an ordinary user's
 /// cluster, or one behind `ssh -L`.
 fn is_forwarded(url: &str) -> bool {
-    let is_loopback = |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+    let is_loopback =
+        |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
     !coracle_instance::is_root() && coracle_instance::Endpoint::parse(url).is_ok_and(|server| is_loopback(&server.host))
 }
 

@@ -53,7 +53,13 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         None => (ADMIN, vec![ADMIN_GROUP]),
     };
     let request = Request { user, groups: &groups, valid_for: options.ttl, server: options.server.as_ref(), namespace };
-    let created = user_kubeconfig::create(&options.location.data_dir(coracle_supervisor::is_root())?, &request).await?;
+    let data_dir = options.location.data_dir(coracle_supervisor::is_root())?;
+    let created = user_kubeconfig::create(&data_dir, &request).await?;
+    let is_in_namespaces = !coracle_supervisor::is_root() && data_dir.claims().exists();
+    ensure!(
+        !is_in_namespaces || created.is_local_only || options.server.is_some(),
+        "a cluster without root has no address that other machines reach: give one of this machine with --server"
+    );
     // Unlike `say!`, this reports a full disk.
     std::io::Write::write_all(&mut std::io::stdout(), coracle_kubectl::to_yaml(&created.document).as_bytes())?;
     eprintln!("coracle: the certificate of {user} expires at {}", created.expires);

@@ -106,7 +106,12 @@ fn values(argument: &Arg, value: &Value, dir: &Path) -> Result<Vec<String>> {
         }
         keys::check_value(argument, item)?;
         let parts = argument.get_value_delimiter().map_or(vec![item.as_str()], |mark| item.split(mark).collect());
-        let parts = parts.into_iter().map(|part| with_absolute_paths(argument, part, dir));
+        let parts = parts.into_iter().map(|part| {
+            let absolute = with_absolute_paths(argument, part, dir)?;
+            let means_home = absolute != part && Path::new(part).starts_with("~");
+            ensure!(!means_home, "only a shell expands the ~ in {part:?}: write the whole path");
+            Ok(absolute)
+        });
         Ok(parts.collect::<Result<Vec<_>>>()?.join(","))
     };
     items.iter().map(convert).collect()

@@ -85,6 +85,7 @@ fn mistakes_name_their_line() {
         ("network: calico", "--network ipip is its default mode"),
         ("network: weave", "--network mesh is its counterpart"),
         ("token: secret", ":1: token: invalid value: "),
+        ("data-dir: ~/cluster", ":1: data-dir: only a shell expands the ~"),
         ("demo: 2", "expected true or false"),
         ("node-name: [a, b]", "expected one value"),
         ("node-labels: {a: [b]}", "without further nesting"),

@@ -82,6 +82,11 @@ fn an_ordinary_user_builds_deploys_and_resets() -> Result<()> {
     user.wait_for_hello("localhost:8081")?;
     let refused = user.sh("! coracle run -d --rm -p 80:8080 web:1")?;
     ensure!(refused.contains("ip_unprivileged_port_start=80"), "{refused}");
+    // Nothing that is written there would outlast the namespaces.
+    for command in ["run --rm -v /var/lib/data:/data web:1 true", "save -o /var/lib/web.tar web:1"] {
+        let refused = user.sh(&format!("! coracle {command}"))?;
+        ensure!(refused.to_lowercase().contains("read-only file system"), "{refused}");
+    }
 
     let mut up = user.up(&["--nodes=2"])?;
     ensure!(up.log().contains("Ingresses are at http://localhost:20080"), "{}", up.log());
@@ -94,6 +99,7 @@ fn an_ordinary_user_builds_deploys_and_resets() -> Result<()> {
     for url in ["web.localhost:20080", "localhost:8082", &format!("localhost:{node_port}")] {
         user.wait_for_hello(url).with_context(|| up.log_tail())?;
     }
+    try_wait_for("a healthy status", TIMEOUT, || user.sh("coracle status"))?;
     let open = user.machine.sh("ss -Htln 'not src 127.0.0.1' | awk '{ print $4 }'")?;
     ensure!(open == "0.0.0.0:8081\n", "other machines can reach {open}");
     pods_reach_other_machines_but_not_loopback(&lab, &user)?;
@@ -103,7 +109,9 @@ fn an_ordinary_user_builds_deploys_and_resets() -> Result<()> {
     let before = user.sh(pods)?;
     user.sh("kill -KILL $(pgrep -f '^[^ ]*coracle rootless-keeper')")?;
     ensure!(!up.wait(TIMEOUT)?.success() && up.log().contains("run `coracle up` again"), "{}", up.log_tail());
-    let mut up = user.up(&[])?;
+    let mut up = user.up(&["--listen=0.0.0.0:6443"])?;
+    let refused = user.sh("coracle kubeconfig --server laptop.test >/dev/null; ! coracle kubeconfig")?;
+    ensure!(refused.contains("with --server"), "{refused}");
     user.wait_for_hello("web.localhost:20080")?;
     ensure!(user.sh(pods)? == before, "the pods were not adopted");
     ensure!(up.stop("INT")?.success(), "{}", up.log_tail());
