@@ -32,8 +32,8 @@ pub(crate) struct LogQuery {
     pub(crate) stderr: Option<bool>,
 }
 
-/// Sends a log in chunks up to its end or, with `follow`, until `ended` returns true. `changes` signals when to call
-/// `ended` again.
+/// Sends a log in chunks up to its present end or, with `follow`, until `ended` returns true. `changes` signals when
+/// to call `ended` again.
 pub(crate) async fn stream(
     path: PathBuf,
     query: LogQuery,
@@ -42,11 +42,14 @@ pub(crate) async fn stream(
     sender: mpsc::Sender<Bytes>,
 ) -> std::io::Result<()> {
     let mut file = File::open(&path).await?;
+    let size = file.metadata().await?.len();
     let start = match query.tail_lines {
-        Some(lines) => start_of_tail(&mut file, lines).await?,
+        Some(lines) => start_of_tail(&mut file, size, lines).await?,
         None => 0,
     };
     file.seek(SeekFrom::Start(start)).await?;
+    // Lines that are written during the request would exceed `tail_lines`.
+    let mut file = file.take(if query.follow { u64::MAX } else { size - start });
     let mut reader = Reader { query, sender, rest: Vec::new(), sent: 0, continues: false };
     let mut buffer = vec![0; CHUNK_BYTES];
     let mut watcher = if reader.query.follow { watcher(&path) } else { None };
@@ -54,7 +57,7 @@ pub(crate) async fn stream(
         changes.mark_unchanged();
         // Check both before reading: after an exit or a rotation, nothing more is written to this file.
         let finished = !reader.query.follow || ended();
-        let next = if reader.query.follow { next_file(&path, &file).await } else { None };
+        let next = if reader.query.follow { next_file(&path, file.get_ref()).await } else { None };
         loop {
             let count = file.read(&mut buffer).await?;
             if count == 0 {
@@ -65,7 +68,7 @@ pub(crate) async fn stream(
             }
         }
         if let Some(next) = next {
-            file = next;
+            file = next.take(u64::MAX);
             watcher = self::watcher(&path);
             continue;
         }
@@ -119,16 +122,14 @@ async fn identity(file: &File) -> Option<(u64, u64)> {
     Some((metadata.dev(), metadata.ino()))
 }
 
-/// Returns the offset of the last `lines` lines.
-async fn start_of_tail(file: &mut File, lines: u64) -> std::io::Result<u64> {
-    let size = file.metadata().await?.len();
+/// Returns the offset of the last `lines` complete lines in the first `size` bytes.
+async fn start_of_tail(file: &mut File, size: u64, lines: u64) -> std::io::Result<u64> {
     if lines == 0 {
         return Ok(size);
     }
     let mut remaining = lines;
     let mut end = size;
     let mut buffer = vec![0; CHUNK_BYTES];
-    let mut first = true;
     while end > 0 {
         let length = end.min(CHUNK_BYTES as u64);
         let start = end - length;
@@ -136,15 +137,14 @@ async fn start_of_tail(file: &mut File, lines: u64) -> std::io::Result<u64> {
         let chunk = &mut buffer[..usize::try_from(length).unwrap_or(0)];
         file.read_exact(chunk).await?;
         for (index, &byte) in chunk.iter().enumerate().rev() {
-            if byte != b'\n' || (first && index + 1 == chunk.len()) {
+            if byte != b'\n' {
                 continue;
             }
-            remaining -= 1;
             if remaining == 0 {
                 return Ok(start + index as u64 + 1);
             }
+            remaining -= 1;
         }
-        first = false;
         end = start;
     }
     Ok(0)
@@ -268,6 +268,29 @@ mod tests {
         "#]],
         )
         .await;
+    }
+
+    #[tokio::test]
+    async fn a_tail_has_its_number_of_lines_while_the_log_grows() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path().join("0.log");
+        let line = "2026-11-20T13:00:00.1Z stdout F x\n";
+        // More than fits the channel, so that the reader waits before it reaches the end.
+        let lines = 4 * CHUNK_BYTES / line.len();
+        let (written, unwritten) = line.split_at(10);
+        std::fs::write(&path, line.repeat(lines + 5) + written).expect("write");
+        let (sender, mut receiver) = mpsc::channel(1);
+        let (_changes, changed) = watch::channel(0);
+        let query = LogQuery { tail_lines: Some(lines as u64), ..LogQuery::default() };
+        let reading = tokio::spawn(stream(path.clone(), query, || false, changed, sender));
+        let mut received = receiver.recv().await.expect("a chunk").len();
+        let mut log = std::fs::File::options().append(true).open(&path).expect("open");
+        std::io::Write::write_all(&mut log, [unwritten, line].concat().as_bytes()).expect("write");
+        while let Some(chunk) = receiver.recv().await {
+            received += chunk.len();
+        }
+        reading.await.expect("join").expect("read");
+        assert_eq!(received, lines * "x\n".len());
     }
 
     /// Lines arrive as they are written, across rotations, and the stream ends with the container.
