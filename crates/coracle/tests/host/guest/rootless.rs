@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use coracle_guest::{File, Guest, Options};
 use coracle_testkit::{busybox_files, write_layout};
 
@@ -27,8 +27,8 @@ fn a_delegated_cgroup_enforces_the_limits_of_its_controllers() -> Result<()> {
         echo +memory +pids >/sys/fs/cgroup/cgroup.subtree_control
         chown -R 1234:1234 /home/ada /sys/fs/cgroup/ada /busybox
         echo 8192 >/proc/sys/net/core/wmem_max
-        sh -c 'echo $$ >/sys/fs/cgroup/ada/cgroup.procs; exec su - ada -c \"sh -ex /rootless.sh {IMAGE}\"' ||
+        sh -c 'echo $$ >/sys/fs/cgroup/ada/cgroup.procs; exec su - ada -c \"sh -ex /rootless.sh {IMAGE}\"' >/dev/console 2>&1 ||
             {{ cat /home/ada/up.log; false; }}"
     );
-    guest.ok(&script, TIMEOUT * 2).map(drop)
+    guest.ok(&script, TIMEOUT * 2).map(drop).with_context(|| guest.console())
 }
