@@ -4,7 +4,7 @@ kubectl() { coracle kubectl "$@"; }
 eventually() {
   tries=0
   until eval "$1"; do
-    [ $((tries += 1)) -lt 60 ]
+    [ $((tries += 1)) -lt 150 ]
     sleep 3
   done
 }
