@@ -55,8 +55,8 @@ impl Logs {
         let container = engine.container(&self.container)?;
         let waiter = if self.follow { engine.waiter(&container)? } else { None };
         let tail = Some(self.tail).filter(|tail| *tail != usize::MAX);
-        let mut log =
-            LogRecords::open(&container.log_path(), LogSelection { tail, since: self.since, until: self.until })?;
+        let selection = LogSelection { tail, follows: self.follow, since: self.since, until: self.until };
+        let mut log = LogRecords::open(&container.log_path(), selection)?;
         let exit = waiter.map(|waiter| spawn_thread("wait", || waiter.wait())).transpose()?;
         let mut stdout = BufWriter::new(io::stdout().lock());
         loop {

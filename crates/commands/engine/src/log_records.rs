@@ -18,6 +18,8 @@ pub const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 pub struct LogSelection {
     /// Starts this many records before the end.
     pub tail: Option<usize>,
+    /// Whether more than `tail` records are read if the log grows.
+    pub follows: bool,
     /// Skips earlier records.
     pub since: Option<Timestamp>,
     /// Skips later records.
@@ -63,6 +65,7 @@ pub struct LogRecords {
     selection: LogSelection,
     /// The part of the next line that has been written.
     line: Vec<u8>,
+    lines_left: usize,
 }
 
 impl LogRecords {
@@ -84,7 +87,8 @@ impl LogRecords {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             other => Some(other.context(|| "open the container's log".to_owned())?),
         };
-        Ok(Self { log, selection, line: Vec::new() })
+        let lines_left = selection.tail.filter(|_| !selection.follows).unwrap_or(usize::MAX);
+        Ok(Self { log, selection, line: Vec::new(), lines_left })
     }
 
     /// Returns `None` at the end of what has been written so far.
@@ -95,17 +99,19 @@ impl LogRecords {
         let is_selected = |record: &LogRecord| {
             since.or(until).is_none() || record.time.parse::<Timestamp>().is_ok_and(|time| range.contains(&time))
         };
-        loop {
+        while self.lines_left > 0 {
             log.read_until(b'\n', &mut self.line).context(|| "read the container's log".to_owned())?;
             if !self.line.ends_with(b"\n") {
                 return Ok(None);
             }
             let record = LogRecord::parse(&self.line).filter(is_selected);
             self.line.clear();
+            self.lines_left -= 1;
             if record.is_some() {
                 return Ok(record);
             }
         }
+        Ok(None)
     }
 
     /// Returns whether records that are written from now on are too late to be selected.
@@ -135,6 +141,19 @@ mod tests {
         let second = Timestamp::from_second(2).ok();
         assert_eq!(read(LogSelection::default()), "a\nbc\n");
         assert_eq!(read(LogSelection { tail: Some(1), ..LogSelection::default() }), "c\n");
-        assert_eq!(read(LogSelection { since: second, until: second, tail: None }), "b");
+        assert_eq!(read(LogSelection { since: second, until: second, ..LogSelection::default() }), "b");
+    }
+
+    #[test]
+    fn a_tail_grows_only_if_it_is_followed() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (path, line) = (dir.path().join("log"), "1970-01-01T00:00:01Z stdout F a\n");
+        for (follows, expected) in [(false, 1), (true, 2)] {
+            std::fs::write(&path, line.repeat(2)).expect("a file");
+            let selection = LogSelection { tail: Some(1), follows, ..LogSelection::default() };
+            let mut records = LogRecords::open(&path, selection).expect("a log");
+            std::fs::write(&path, line.repeat(3)).expect("a file");
+            assert_eq!(std::iter::from_fn(|| records.next_record().expect("a record")).count(), expected);
+        }
     }
 }

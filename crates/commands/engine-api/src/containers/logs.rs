@@ -44,7 +44,8 @@ pub(crate) fn logs(service: &Service, request: &mut Request, name: &str) -> Resu
     let format = Format { is_multiplexed: !container.config().tty, outputs, has_times: query.flag("timestamps") };
     // Whatever is no count means all, as in Docker.
     let tail = query.text("tail").parse().ok();
-    let selection = LogSelection { tail, since: query.time("since")?, until: query.time("until")? };
+    let selection =
+        LogSelection { tail, follows: query.flag("follow"), since: query.time("since")?, until: query.time("until")? };
     let waiter = if query.flag("follow") { service.engine.waiter(&container)? } else { None };
     let mut log = LogRecords::open(&container.log_path(), selection)?;
     request.output.begin(request.stream_type(format.is_multiplexed));
