@@ -42,7 +42,7 @@ eventually "kubectl exec web -c main -- grep -x 134217728 /sys/fs/cgroup/memory.
 ports=$(seq -s , 8001 8060 | sed 's/[0-9]*/{name: p&, port: &, targetPort: 80}/g')
 echo "{kind: Service, apiVersion: v1, metadata: {name: web}, spec: {selector: {app: web}, ports: [$ports]}}" >service.yaml
 kubectl apply -f service.yaml
-eventually "kubectl exec web -c main -- timeout 20 sh -c 'wget -qO- web:8001/group && wget -qO- web:8060/group'"
+eventually "kubectl exec web -c main -- timeout 20 sh -c 'wget -qO- web.default:8001/group && wget -qO- web.default:8060/group'"
 grep 'changing nftables in several steps' up.log
 
 kill $up
