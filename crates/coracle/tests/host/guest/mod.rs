@@ -3,6 +3,7 @@
 //! The guest has cgroup v2 with every controller, AppArmor and full capabilities. The real binary runs, limits,
 //! OOM-kills, resizes and removes pods there, driven by a stock kubectl on the host.
 
+mod arm64;
 mod power_cuts;
 mod rootless;
 mod storage;
@@ -39,16 +40,19 @@ impl GuestCluster {
         let mut files = vec![file(stripped_binary(dir.path()), "/bin/coracle"), file(layout, "/busybox")];
         files.extend(apparmor_parser_files().into_iter().chain(more_files));
         let options = Options { files, ports: vec![PORT], ..Options::default() };
-        let guest = Guest::start(&options).expect("a guest");
-        guest.ok(
+        Self::up(Guest::start(&options).expect("a guest"), dir, "")
+    }
+
+    /// Runs `up` with more `flags` in a guest that has the binary, the image in `/busybox`, and [`PORT`] forwarded.
+    fn up(guest: Guest, dir: tempfile::TempDir, flags: &str) -> Self {
+        let script = format!(
             "grep -q securityfs /proc/mounts || mount -t securityfs securityfs /sys/kernel/security\n\
-             coracle up --listen 0.0.0.0:6443 --node-name guest --kubeconfig /root/kubeconfig --log info >/run/up.log 2>&1 &\n\
+             coracle up --listen 0.0.0.0:6443 --node-name guest --kubeconfig /root/kubeconfig --log info {flags} >/run/up.log 2>&1 &\n\
              echo $! >/run/up.pid\n\
-             until grep -q 'Ready after' /run/up.log; do kill -0 $! || { cat /run/up.log; exit 1; }; sleep 0.1; done\n\
-             coracle image load /busybox",
-            TIMEOUT,
-        )
-        .expect("the cluster starts");
+             until grep -q 'Ready after' /run/up.log; do kill -0 $! || {{ cat /run/up.log; exit 1; }}; sleep 0.1; done\n\
+             coracle image load /busybox"
+        );
+        guest.ok(&script, TIMEOUT).expect("the cluster starts");
         let text = guest.ok("cat /root/kubeconfig", TIMEOUT).expect("kubeconfig");
         let port = guest.port(PORT).expect("forwarded");
         let kubeconfig = dir.path().join("kubeconfig");
@@ -140,6 +144,19 @@ const SLEEP: &str = "exec sleep 100000";
 #[test]
 fn pods_are_limited_by_cgroup_v2() {
     let cluster = GuestCluster::start();
+    start_limited_pods(&cluster);
+    oom_kills_whole_containers(&cluster);
+    limits_are_enforced(&cluster);
+    oom_scores_and_cpu_weights_follow_qos(&cluster);
+    resizes_in_place(&cluster);
+    apparmor_confines_containers_and_exec(&cluster);
+    exec_joins_nested_cgroups(&cluster);
+    user_namespaces_are_announced_where_they_work(&cluster);
+    deletion_removes_the_pod_cgroup(&cluster);
+    reset_removes_everything(&cluster);
+}
+
+fn start_limited_pods(cluster: &GuestCluster) {
     let memory = r#"{"limits": {"memory": "24Mi"}}"#;
     let guaranteed = r#"{"limits": {"cpu": "200m", "memory": "64Mi"}}"#;
     cluster.kubectl.apply(
@@ -156,15 +173,6 @@ fn pods_are_limited_by_cgroup_v2() {
     for pod in ["guaranteed", "busy", "burstable", "besteffort"] {
         cluster.kubectl.wait(&format!("pod/{pod}"), ".status.phase", "Running", TIMEOUT);
     }
-    oom_kills_whole_containers(&cluster);
-    limits_are_enforced(&cluster);
-    oom_scores_and_cpu_weights_follow_qos(&cluster);
-    resizes_in_place(&cluster);
-    apparmor_confines_containers_and_exec(&cluster);
-    exec_joins_nested_cgroups(&cluster);
-    user_namespaces_are_announced_where_they_work(&cluster);
-    deletion_removes_the_pod_cgroup(&cluster);
-    reset_removes_everything(&cluster);
 }
 
 /// An OOM kill ends the whole container, whichever process exceeded the limit.
