@@ -41,7 +41,7 @@ impl ClusterLocation {
         Self { data_dir: path("data_dir"), kubeconfig: path("kubeconfig"), context }
     }
 
-    /// Makes an ordinary user's process root in that user's namespaces, unless the data directory is somebody else's: the
+    /// Makes an ordinary user's process root in that user's namespaces, unless the data directory is another user's: the
     /// command then says that it needs root. No thread may have been started before.
     pub fn enter_namespaces(&self, reach: Reach) -> Result<()> {
         match self.data_dir(false) {
