@@ -10,6 +10,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::batched::Batched;
 use super::{EtcdOptions, fatal, unavailable};
 use crate::StoreError;
 
@@ -83,9 +84,9 @@ impl Endpoint {
             let name = ServerName::try_from(host.to_owned()).map_err(text)?;
             let stream =
                 TlsConnector::from(Arc::new(tls_config(options)?)).connect(name, stream).await.map_err(text)?;
-            Connection::handshake(stream, self.origin.clone()).await
+            Connection::handshake(Batched::new(stream), self.origin.clone()).await
         } else {
-            Connection::handshake(stream, self.origin.clone()).await
+            Connection::handshake(Batched::new(stream), self.origin.clone()).await
         };
         connection.map_err(|status| describe(&status))
     }

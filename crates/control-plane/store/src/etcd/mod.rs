@@ -55,6 +55,7 @@
 //! An import ([`import`]) clears the prefix, writes the data, and writes the header last. If it is interrupted, the
 //! prefix has data without a header, which no server opens, and the import can be repeated.
 
+mod batched;
 mod commit;
 mod endpoint;
 mod handle;
