@@ -49,6 +49,8 @@ pub struct Network {
     /// The current contents of the kernel's tables. The lock serializes transactions, so that each diff has the right
     /// base.
     tables: tokio::sync::Mutex<BTreeMap<Family, Parts>>,
+    /// Read while a pod's link is made or deleted. It is off the bridge for a moment then, which needs no repair.
+    links: tokio::sync::RwLock<()>,
     /// Whether background repair has been stopped. Held during a repair.
     stopped: tokio::sync::Mutex<bool>,
     /// See [`Network::advertise`].
@@ -115,6 +117,7 @@ impl Network {
             host,
             state,
             tables: tokio::sync::Mutex::default(),
+            links: tokio::sync::RwLock::default(),
             stopped: tokio::sync::Mutex::default(),
             advertised: tokio::sync::watch::Sender::default(),
             peer_pod_cidrs: tokio::sync::watch::Sender::new(peer_routes.iter().map(|route| route.net).collect()),
@@ -277,8 +280,12 @@ impl Network {
             self.host.bridge_ports(bridge).await?.into_iter().map(|port| port.name).collect();
         for (sandbox, ips) in self.addresses() {
             let port = veth_name(&sandbox);
+            if existing.contains(&port) {
+                continue;
+            }
+            let _unchanging = self.links.write().await;
             // A sandbox that is being set up has no link yet.
-            if !existing.contains(&port) && self.host.attach(&port, bridge).await? {
+            if self.host.attach(&port, bridge).await? {
                 self.bind(&sandbox, &ips).await;
                 tracing::warn!(port, bridge, "reattached a pod to the bridge");
             }
@@ -484,6 +491,7 @@ impl Network {
                 peer_name: POD_INTERFACE.to_owned(),
                 peer_mac: pod_mac(ips),
             };
+            let _changing = self.links.read().await;
             self.host.add_veth(&veth).await?;
         }
         self.bind(&request.sandbox_id, ips).await;
@@ -514,7 +522,9 @@ impl Network {
     }
 
     async fn disconnect(&self, sandbox_id: &str) -> Result<(), Error> {
+        let changing = self.links.read().await;
         self.host.delete_link(&veth_name(sandbox_id)).await?;
+        drop(changing);
         self.host.unbind(&self.config.bridge, &self.ips_of(sandbox_id)).await?;
         // The address may be reused only after its link is gone.
         let host_ports = self.release(sandbox_id);
