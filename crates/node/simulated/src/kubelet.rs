@@ -48,7 +48,7 @@ impl Kubelet {
         let first = self.epoch + RENEW_INTERVAL * group / groups;
         let mut renewals = tokio::time::interval_at(first, RENEW_INTERVAL);
         renewals.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut failed: Vec<ObjectKey> = Vec::new();
+        let (mut failed, mut checked_version): (Vec<ObjectKey>, _) = (Vec::new(), String::new());
         loop {
             let keys = tokio::select! {
                 changes = changes.next() => changes.into_iter().map(|change| {
@@ -58,7 +58,7 @@ impl Kubelet {
                 }).collect(),
                 _ = renewals.tick() => {
                     // Boxed, because the futures of requests are large and every node would hold one.
-                    if let Err(error) = Box::pin(self.heartbeat()).await {
+                    if let Err(error) = Box::pin(self.heartbeat(&mut checked_version)).await {
                         warn_limited!(node = self.name, %error, "failed to send the heartbeat of a simulated node");
                     }
                     std::mem::take(&mut failed)
@@ -90,7 +90,8 @@ impl Kubelet {
     }
 
     /// A Node that was deleted stays away until the next start, which lets users try the loss of a node.
-    async fn heartbeat(&self) -> Result<()> {
+    /// `checked_version` is the last version of the Node whose status was found current.
+    async fn heartbeat(&self, checked_version: &mut String) -> Result<()> {
         let Some(node) = self.nodes.get("", &self.name) else { return Ok(()) };
         let (now, params) = (Timestamp::now(), PatchParams::default());
         let leases = Api::<Lease>::namespaced(&self.client, "kube-node-lease");
@@ -106,7 +107,12 @@ impl Kubelet {
             }
             renewed => drop(renewed?),
         }
-        if !node::is_current(&self.config, &node) {
+        if node.resource_version() == checked_version.as_str() {
+            return Ok(());
+        }
+        if node::is_current(&self.config, &node) {
+            node.resource_version().clone_into(checked_version);
+        } else {
             let patch = Patch::Merge(json!({"status": node::status(&self.config, now)}));
             Api::<Node>::all(&self.client).patch_status(&self.name, &patch, &params).await?;
         }
