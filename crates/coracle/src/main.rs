@@ -22,6 +22,7 @@ mod signals;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use coracle_host::huge_pages;
 
 use crate::commands::{
     about, backup, certs, components, demo, detached, doctor, etcd, history, init, join, join_control_plane, net, node,
@@ -114,6 +115,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    huge_pages::forbid();
     coracle_tasks::supervise();
     let arguments: Vec<String> = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
     if let Some(code) = coracle_runtime::run_internal_command(&arguments) {
@@ -251,12 +253,23 @@ fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode {
 /// Idle threads cost memory, and the store's one writer limits what more could do.
 const WORKER_THREADS_MAX: usize = 32;
 
+async fn allow_huge_pages_once_large() {
+    const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if huge_pages::are_worthwhile() {
+            return huge_pages::allow();
+        }
+    }
+}
+
 fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     rootless::enter(&arguments.command, matches)?;
     let leaves_nothing = matches!(arguments.command, Command::Reset(_) | Command::Doctor(_));
     let threads = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).clamp(2, WORKER_THREADS_MAX);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     let result = runtime.block_on(async {
+        coracle_tasks::Task::finite("huge pages", allow_huge_pages_once_large()).spawn();
         match arguments.command {
             Command::Up(options) => up::run(options, matches).await,
             Command::Init(options) => init::run(*options, matches).await,

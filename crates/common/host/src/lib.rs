@@ -27,6 +27,7 @@ mod device_filter;
 mod error;
 pub mod ethernet;
 pub mod fs;
+pub mod huge_pages;
 pub mod info;
 pub mod lsm;
 pub mod lxcfs;

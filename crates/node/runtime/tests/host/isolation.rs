@@ -10,6 +10,16 @@ use crate::support;
 use crate::support::Fixture;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn containers_may_use_huge_pages_although_their_shim_does_not() {
+    let fixture = Fixture::new().await;
+    let pod = fixture.pod("huge").await;
+    let config = fixture.config("main", "grep THP_enabled /proc/self/status");
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let on_the_host = status.lines().find(|line| line.starts_with("THP_enabled")).unwrap();
+    assert_eq!(fixture.run_of(&pod, &config).await.1, on_the_host);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn applies_user_capabilities_and_masked_paths() {
     let fixture = Fixture::new().await;
     let pod = fixture.pod("rights").await;

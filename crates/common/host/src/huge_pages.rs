@@ -1,0 +1,57 @@
+//! Transparent huge pages. They make a large heap faster, and round a small one up by megabytes.
+//!
+//! The switch is per process, and children inherit it, also across `execve`. Source: prctl(2) `PR_SET_THP_DISABLE`.
+
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+/// The size of the heap from which huge pages waste only a small share of it.
+const WORTHWHILE_BYTES: u64 = 128 << 20;
+
+/// Makes this process use small pages from now on.
+pub fn forbid() {
+    set_forbidden(true);
+}
+
+/// Leaves the use of huge pages to the host's settings again.
+pub fn allow() {
+    set_forbidden(false);
+}
+
+/// Does [`allow`] in the process of `command`.
+pub fn allow_in(command: &mut Command) {
+    let in_child = || {
+        allow();
+        Ok(())
+    };
+    // SAFETY: the closure makes one system call, and allocates nothing.
+    unsafe { command.pre_exec(in_child) };
+}
+
+/// Returns whether this process has grown enough to gain from huge pages.
+#[must_use]
+pub fn are_worthwhile() -> bool {
+    is_large(&std::fs::read_to_string("/proc/self/status").unwrap_or_default())
+}
+
+fn is_large(status: &str) -> bool {
+    let heap = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse().ok());
+    heap.is_some_and(|kibibytes: u64| kibibytes >= WORTHWHILE_BYTES >> 10)
+}
+
+/// A failure changes only the size or the speed of the process.
+fn set_forbidden(is_forbidden: bool) {
+    let _ = rustix::thread::disable_transparent_huge_pages(is_forbidden);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_heap_makes_a_process_large() {
+        let status = |heap: u32| format!("VmRSS:\t  900000 kB\nRssAnon:\t  {heap} kB\nRssFile:\t  700000 kB\n");
+        assert_eq!([131_071, 131_072].map(|heap| is_large(&status(heap))), [false, true]);
+        assert!(!is_large(""));
+    }
+}
