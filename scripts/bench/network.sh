@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures the throughput of each --network backend against the same links made by hand, and what NetworkPolicies add to
 # a connection. Needs root; installs its tools. Runs in namespaces of its own, and skips backends that the kernel lacks.
-# usage: scripts/bench/network.sh CORACLE     ROUNDS=3 ROUND_SECONDS=1 POLICIES=5000 BACKENDS="vxlan host-gw ..."
+# usage: scripts/bench/network.sh CORACLE     ROUNDS=9 ROUND_SECONDS=1 POLICIES=5000 BACKENDS="vxlan host-gw ..."
 set -euo pipefail
 coracle=$(realpath "${1:?usage: $0 CORACLE}")
 if [ $$ != 1 ]; then
@@ -13,7 +13,7 @@ fi
 
 # shellcheck source=scripts/bench/figures.sh
 . "$(dirname "$0")/figures.sh"
-rounds=${ROUNDS:-3} policies=${POLICIES:-5000} connections=10000 up=
+rounds=${ROUNDS:-9} policies=${POLICIES:-5000} connections=5000 up=
 work=$(mktemp -d)
 trap 'stop_cluster; rm -rf "$work"' EXIT
 cd "$work"
@@ -110,7 +110,9 @@ stream() {
   soon inside "$1" busybox ping -c 1 -W 1 "$3"
   inside "$2" iperf3 --server --one-off >/dev/null &
   soon inside "$2" sh -c 'ss -ltn | grep -q :5201'
-  inside "$1" iperf3 --client "$3" --time "${ROUND_SECONDS:-1}" --format m | awk '/receiver/ { print $7 }'
+  # Left to the scheduler, the two ends share a core in some rounds and not in others.
+  inside "$1" iperf3 --client "$3" --affinity "0,$(($(nproc) - 1))" --time "${ROUND_SECONDS:-1}" --format m |
+    awk '/receiver/ { print $7 }'
   wait $!
 }
 
@@ -127,7 +129,7 @@ compare_throughput() {
 # Measures a connection attempt to a closed port: the only part of a connection that policies see.
 # usage: measure_attempts [PEER]
 measure_attempts() {
-  for ((round = 0; round < 2 * rounds; round++)); do
+  for ((round = 0; round < rounds; round++)); do
     # shellcheck disable=SC2016
     inside "$client" bash -c 'start=${EPOCHREALTIME/./}; for ((i = 0; i < $1; i++)); do : </dev/tcp/$0/10000; done 2>/dev/null
       echo $((${EPOCHREALTIME/./} - start))' "$server_ip" $connections
