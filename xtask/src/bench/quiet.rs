@@ -61,11 +61,15 @@ fn process_ticks() -> Result<BTreeMap<u32, f64>> {
     Ok(pids.filter(|pid| *pid != std::process::id()).filter_map(ticks).collect())
 }
 
-/// Returns the CPU time of a process and of its children that have ended. Kernel threads work for the benchmark.
+/// Returns the CPU time of a process and of its children that have ended. Kernel threads work for the benchmark, and init
+/// or a user's systemd adopts the benchmark's daemons.
 fn ticks_of(stat: &str) -> Option<f64> {
-    let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
+    let (process, fields) = stat.rsplit_once(") ")?;
+    let fields: Vec<&str> = fields.split(' ').collect();
     let is_program = fields.get(6)?.parse::<u64>().ok()? & KERNEL_THREAD == 0;
-    fields.get(11..15).filter(|_| is_program)?.iter().map(|ticks| ticks.parse::<f64>().ok()).sum()
+    let adopts = process.starts_with("1 (") || process.ends_with(" (systemd");
+    let times = if adopts { 11..13 } else { 11..15 };
+    fields.get(times).filter(|_| is_program)?.iter().map(|ticks| ticks.parse::<f64>().ok()).sum()
 }
 
 #[cfg(test)]
@@ -77,5 +81,12 @@ mod tests {
         let stat = |flags: u64| format!("7 (a) b) S 1 7 7 0 -1 {flags} 500 600 0 0 1 20 300 4000 20 0 1 0 9");
         assert_eq!(ticks_of(&stat(0x40_0100)), Some(4321.0));
         assert_eq!(ticks_of(&stat(0x20_8040)), None);
+    }
+
+    #[test]
+    fn does_not_count_adopted_processes() {
+        let stat = |process: &str| format!("{process} S 1 7 7 0 -1 0 500 600 0 0 1 20 300 4000 20 0 1 0 9");
+        let ticks = ["1 (init)", "900 (systemd)", "11 (sh)"].map(|process| ticks_of(&stat(process)));
+        assert_eq!(ticks, [Some(21.0), Some(21.0), Some(4321.0)]);
     }
 }
