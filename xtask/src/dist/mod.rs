@@ -83,6 +83,11 @@ fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     // For `.cargo/config.toml`, which makes the binary static.
     command.current_dir(workspace());
+    // `cargo run` has described xtask in these. Build scripts that watch them would run again, and with them the long link.
+    let describes_xtask = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(describes_xtask)) {
+        command.env_remove(name);
+    }
     command
 }
 
@@ -215,5 +220,13 @@ mod tests {
         let targets = package["targets"].as_array().expect("targets").iter();
         let binaries: Vec<_> = targets.filter(|target| target["kind"][0] == "bin").map(|bin| &bin["name"]).collect();
         assert!(binaries.len() == 1 && binaries[0] == "coracle", "{binaries:?}");
+    }
+
+    #[test]
+    fn the_build_does_not_inherit_the_description_of_xtask() {
+        let command = cargo();
+        let removed: Vec<_> = command.get_envs().filter(|(_, value)| value.is_none()).map(|(name, _)| name).collect();
+        assert!(removed.contains(&"CARGO_PKG_NAME".as_ref()) && removed.contains(&"CARGO_MANIFEST_DIR".as_ref()));
+        assert!(!removed.contains(&"CARGO_HOME".as_ref()));
     }
 }
