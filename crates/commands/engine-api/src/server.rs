@@ -36,7 +36,6 @@ pub(crate) fn serve_until(
     idle_time: Option<Duration>,
     stop: Option<OwnedFd>,
 ) -> Result<(), ServeError> {
-    coracle_host::process::disable_transparent_huge_pages();
     coracle_host::process::raise_open_files();
     coracle_host::process::set_umask(0o022);
     // This fails only if the caller has set up logging.

@@ -2,9 +2,6 @@
 //!
 //! The switch is per process, and children inherit it, also across `execve`. Source: prctl(2) `PR_SET_THP_DISABLE`.
 
-use std::os::unix::process::CommandExt as _;
-use std::process::Command;
-
 /// The size of the heap from which huge pages waste only a small share of it.
 const WORTHWHILE_BYTES: u64 = 128 << 20;
 
@@ -16,16 +13,6 @@ pub fn forbid() {
 /// Leaves the use of huge pages to the host's settings again.
 pub fn allow() {
     set_forbidden(false);
-}
-
-/// Does [`allow`] in the process of `command`.
-pub fn allow_in(command: &mut Command) {
-    let in_child = || {
-        allow();
-        Ok(())
-    };
-    // SAFETY: the closure makes one system call, and allocates nothing.
-    unsafe { command.pre_exec(in_child) };
 }
 
 /// Returns whether this process has grown enough to gain from huge pages.

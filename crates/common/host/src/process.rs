@@ -181,24 +181,12 @@ pub fn reset_signals() {
     }
 }
 
-/// Enables transparent huge pages for this process and its children.
-pub fn enable_transparent_huge_pages() {
-    // Fails only on kernels without transparent huge pages.
-    rustix::thread::disable_transparent_huge_pages(false).ok();
-}
-
 /// Restores the default action of SIGPIPE, so that the process exits quietly when the reader of its output is gone.
 pub fn restore_sigpipe() {
     // SAFETY: SIG_DFL installs no handler, so no code runs in signal context.
     unsafe {
         libc::signal(libc::SIGPIPE, libc::SIG_DFL);
     }
-}
-
-/// Disables transparent huge pages for this process and its children, to save memory.
-pub fn disable_transparent_huge_pages() {
-    // Fails only on kernels without transparent huge pages.
-    rustix::thread::disable_transparent_huge_pages(true).ok();
 }
 
 /// Sets `oom_score_adj` for this process and its children, from -1000 (never killed) to 1000.

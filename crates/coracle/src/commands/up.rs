@@ -234,7 +234,6 @@ pub fn prepare_process(log: &str, node: bool) -> Result<()> {
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
         .init();
-    coracle_host::process::disable_transparent_huge_pages();
     let open_files = coracle_host::process::raise_open_files();
     tracing::debug!(open_files, "limit of open files");
     if node {

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use coracle_host::caps::{self, Caps};
 use coracle_host::mount::{self, Attributes, Propagation};
 use coracle_host::process::{self, Cloned, Namespace};
-use coracle_host::{Context as _, fs as host_fs, lsm, pty, rootless, unix};
+use coracle_host::{Context as _, fs as host_fs, huge_pages, lsm, pty, rootless, unix};
 
 use self::cgroups::CgroupFiles;
 pub(crate) use self::identity::enter_user_namespace;
@@ -55,8 +55,8 @@ pub(crate) fn container(
     socket: OwnedFd,
 ) -> ! {
     process::reset_signals();
-    // The shim disables them, and the setting is inherited.
-    process::enable_transparent_huge_pages();
+    // The shim forbids them, and the setting is inherited.
+    huge_pages::allow();
     let result = start_container(spec, users, shared_pids, streams, &socket);
     fail(&socket, result)
 }
@@ -70,7 +70,7 @@ pub(crate) fn oci_container(
     socket: OwnedFd,
 ) -> ! {
     process::reset_signals();
-    process::enable_transparent_huge_pages();
+    huge_pages::allow();
     let result = oci::start_container(spec, oci, joined_pid, streams, &socket);
     fail(&socket, result)
 }
@@ -84,8 +84,8 @@ pub(crate) fn command(
     socket: OwnedFd,
 ) -> ! {
     process::reset_signals();
-    // The shim disables them, and the setting is inherited.
-    process::enable_transparent_huge_pages();
+    // The shim forbids them, and the setting is inherited.
+    huge_pages::allow();
     let result = match &spec.oci {
         Some(oci) => oci::start_command(spec, oci, process, streams, &socket),
         None => start_command(spec, process, joined, streams, &socket),

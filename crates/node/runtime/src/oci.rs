@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use coracle_cri::{ContainerConfig, SecurityProfile};
-use coracle_host::{huge_pages, mount, process, unix};
+use coracle_host::{mount, process, unix};
 use coracle_json::Value;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -51,7 +51,6 @@ impl Cli<'_> {
     pub fn spawn(&self, arguments: &[&str], tty: bool) -> Result<(i32, Option<OwnedFd>), Failure> {
         let pid_file = Scratch::new(self.bundle, "pid");
         let mut command = self.command();
-        huge_pages::allow_in(&mut command);
         command.args(arguments).arg("--pid-file").arg(&pid_file.0);
         // The bundle's own path is too long for a socket address.
         let socket = Scratch::new(Path::new(&format!("/proc/{}/cwd", std::process::id())), "sock");

@@ -110,7 +110,6 @@ pub async fn run(command: Command) -> Result<ExitCode> {
         .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
         .init();
     let mut signals = crate::signals::Signals::new()?;
-    coracle_host::process::disable_transparent_huge_pages();
     coracle_host::process::raise_open_files();
     if matches!(command, Command::Kubelet(_) | Command::Runtime(_) | Command::Proxy(_) | Command::Network(_)) {
         prepare_node_process()?;

@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use coracle_host::{caps, fs as host_fs, huge_pages, process, seccomp};
+use coracle_host::{caps, fs as host_fs, process, seccomp};
 
 use super::Failure;
 use crate::spec::ProcessSpec;
@@ -28,8 +28,6 @@ pub(super) fn create_working_dir(process: &ProcessSpec) -> coracle_host::Result<
 /// Drops privileges and executes the program.
 pub(super) fn exec_program(process: &ProcessSpec) -> Result<std::convert::Infallible, Failure> {
     let failed = |error: coracle_host::Error| format!("error during container init: {error}");
-    // The shim does without them, which a container must not inherit.
-    huge_pages::allow();
     drop_privileges(process)?;
     // Set this late, because a low limit would keep the container from being set up.
     process.ulimits.iter().try_for_each(Ulimit::apply).map_err(failed)?;
