@@ -33,6 +33,8 @@ use crate::config::Kind;
 #[global_allocator]
 static ALLOCATOR: coracle_host::Allocator = coracle_host::Allocator;
 
+coracle_host::forbid_huge_pages_from_the_start!();
+
 const HELP_WIDTH_MAX: usize = 100;
 
 /// Coracle is Kubernetes in one binary: `coracle up` runs a whole cluster.
@@ -115,7 +117,6 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    huge_pages::forbid();
     coracle_tasks::supervise();
     let arguments: Vec<String> = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
     if let Some(code) = coracle_runtime::run_internal_command(&arguments) {

@@ -5,8 +5,22 @@
 /// The size of the heap from which huge pages waste only a small share of it.
 const WORTHWHILE_BYTES: u64 = 128 << 20;
 
-/// Makes this process use small pages from now on.
-pub fn forbid() {
+/// Makes the program use small pages from its start. Use it once, in a binary's crate.
+///
+/// `main` would be too late, because the allocator's constructor has taken huge pages by then.
+#[macro_export]
+macro_rules! forbid_huge_pages_from_the_start {
+    () => {
+        // SAFETY: the section holds pointers to C functions, and this one needs neither the allocator nor Rust's runtime.
+        // Lower numbers run first, and the constructors of C code have 101 or more.
+        #[unsafe(link_section = ".init_array.00100")]
+        #[used]
+        static FORBID_HUGE_PAGES: extern "C" fn() = $crate::huge_pages::forbid;
+    };
+}
+
+/// Makes this process use small pages from now on. It runs before `main`, so it must not allocate.
+pub extern "C" fn forbid() {
     set_forbidden(true);
 }
 

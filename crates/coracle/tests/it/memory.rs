@@ -1,4 +1,4 @@
-//! Tests the memory use of a control plane without a node under load.
+//! Tests the memory use of a control plane without a node.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -59,6 +59,14 @@ fn peak(pid: u32) -> usize {
 /// Resets the peak resident memory. See `man 5 proc_pid_clear_refs`.
 fn reset_peak(pid: u32) {
     std::fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("write");
+}
+
+#[test]
+fn a_small_process_holds_no_huge_pages() {
+    let dir = TestDir::new();
+    let running = dir.start(&dir.path("data"));
+    let text = std::fs::read_to_string(format!("/proc/{}/smaps_rollup", running.0.id())).expect("smaps_rollup");
+    assert_eq!(text.lines().find_map(|line| line.strip_prefix("AnonHugePages:")).map(str::trim), Some("0 kB"));
 }
 
 #[test]
