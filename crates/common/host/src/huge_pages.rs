@@ -2,8 +2,9 @@
 //!
 //! The switch is per process, and children inherit it, also across `execve`. Source: prctl(2) `PR_SET_THP_DISABLE`.
 
-/// The size of the heap from which huge pages waste only a small share of it.
-const WORTHWHILE_BYTES: u64 = 128 << 20;
+/// The size of the heap from which huge pages waste only a small share of it. They add about 100 MB while pods come and
+/// go, and the watch history of a small, busy cluster alone passes 128 MiB.
+const WORTHWHILE_BYTES: u64 = 512 << 20;
 
 /// Makes the program use small pages from its start. Use it once, in a binary's crate.
 ///
@@ -52,7 +53,7 @@ mod tests {
     #[test]
     fn only_the_heap_makes_a_process_large() {
         let status = |heap: u32| format!("VmRSS:\t  900000 kB\nRssAnon:\t  {heap} kB\nRssFile:\t  700000 kB\n");
-        assert_eq!([131_071, 131_072].map(|heap| is_large(&status(heap))), [false, true]);
+        assert_eq!([131_072, 524_287, 524_288].map(|heap| is_large(&status(heap))), [false, false, true]);
         assert!(!is_large(""));
     }
 }
