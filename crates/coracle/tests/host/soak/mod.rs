@@ -15,7 +15,8 @@ use crate::cluster::host::{self, CORACLE, Host, IMAGE};
 const MINUTES_DEFAULT: u64 = 3;
 /// The rounds after which the third machine leaves the cluster, and joins it again under another name.
 const ROUNDS_PER_NODE: u32 = 4;
-/// The API server keeps five minutes of changes for watches.
+/// The store keeps ten minutes of changes for watches. In the first measurement, they would hide a leak of their size.
+const REST: Duration = Duration::from_secs(11 * 60);
 const SETTLING: Duration = Duration::from_secs(7 * 60);
 const REGISTRY: &str = "192.0.2.11:5000";
 /// What is kept for hours by default is kept so briefly that it reaches its limit before the first measurement.
@@ -111,8 +112,9 @@ impl Site<'_> {
         self.hosts[0].sh(&script).with_context(|| format!("round {round}"))
     }
 
-    /// Waits until the rounds' objects, events and images are gone, and measures.
+    /// Waits until the rounds' objects, events, images and watch history are gone, and measures.
     fn rest(&self) -> Result<Vec<Usage>> {
+        std::thread::sleep(REST);
         let is_empty = |host: &Host, script: &str| {
             try_wait_for(script, SETTLING, || {
                 std::thread::sleep(Duration::from_secs(5));
