@@ -27,6 +27,9 @@ pub(crate) async fn run(ctx: Ctx) {
         }
         if round.is_multiple_of(ROUNDS_PER_IMAGE_GC) {
             collect_images(&ctx).await;
+            if let Err(error) = ctx.images.prune_records().await {
+                warn_limited!(%error, "failed to prune image pull records");
+            }
             remove_orphaned_dirs(&ctx).await;
         }
     }

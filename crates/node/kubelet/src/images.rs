@@ -73,6 +73,14 @@ impl ImagePuller {
         self.records.access(id, image)
     }
 
+    /// Drops the pull records of images that the node no longer has.
+    pub(crate) async fn prune_records(&self) -> coracle_cri::Result<()> {
+        let (records, pulls_ended) = (self.records.clone(), self.records.pulls_ended());
+        let present = self.service.list_images().await?;
+        crate::context::blocking(move || records.prune(&present, pulls_ended)).await;
+        Ok(())
+    }
+
     /// Tries each credential in turn, or pulls anonymously if there are none. Cancel safe: the pull continues for other
     /// callers.
     pub(crate) async fn pull(&self, image: &str, credentials: &[Credential]) -> coracle_cri::Result<Pulled> {

@@ -1,7 +1,7 @@
 //! Records which pods may use a pulled image: all, or only those with pull secrets for its registry. Otherwise a pod
 //! could use a private image that was pulled with another pod's secret. Source: KEP-2535, kubelet `images/pullmanager`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
@@ -46,6 +46,7 @@ struct State {
     records: Records,
     /// Images that are being pulled. If a pull is interrupted, its image's access is unknown.
     pulling: Vec<String>,
+    pulls_ended: u64,
 }
 
 /// Pull records, persisted in two files. Images without a record count as preloaded by the node's administrator.
@@ -106,7 +107,7 @@ impl PullRecords {
         // Without records, any image that was not preloaded may be private, so its next user pulls it again.
         let pulled = present.iter().filter(|image| !image.pinned && !image.repo_digests.is_empty());
         let records = stored.unwrap_or_else(|| pulled.map(|image| (image.id.clone(), BTreeMap::new())).collect());
-        let mut state = State { records, pulling: Vec::new() };
+        let mut state = State { records, ..State::default() };
         state.records.retain(|id, _| present.iter().any(|image| image.id == *id));
         let interrupted = read::<Vec<String>>(&pulling_path(&path)).unwrap_or_default();
         for image in present {
@@ -149,6 +150,7 @@ impl PullRecords {
                 state.pulling.swap_remove(at);
             }
             let Some(id) = id else { return false };
+            state.pulls_ended += 1;
             let by_repository = state.records.entry(id.to_owned()).or_default();
             let access = by_repository.entry(repository(image)).or_insert(Access::Secrets(Vec::new()));
             let Access::Secrets(secrets) = access else { return false };
@@ -158,6 +160,25 @@ impl PullRecords {
                 None => *access = Access::Public,
             }
             true
+        });
+    }
+
+    /// Returns how many pulls have succeeded, for [`Self::prune`].
+    pub(crate) fn pulls_ended(&self) -> u64 {
+        locked(&self.state).pulls_ended
+    }
+
+    /// Drops the records of images that are not in `present`, which was listed after `pulls_ended` was read. It does
+    /// nothing if a pull has ended since, because that image would lose its record and be open to every pod.
+    pub(crate) fn prune(&self, present: &[Image], pulls_ended: u64) {
+        let present: BTreeSet<&String> = present.iter().map(|image| &image.id).collect();
+        if locked(&self.state).records.keys().all(|id| present.contains(id)) {
+            return;
+        }
+        self.change(|state| {
+            let is_current = state.pulls_ended == pulls_ended;
+            state.records.retain(|id, _| !is_current || present.contains(id));
+            is_current
         });
     }
 
@@ -237,6 +258,26 @@ mod tests {
         check(&records, image, &[], true);
         check(&records, "elsewhere/a", &[], false);
         assert_eq!(PullRecords::open(path, &[]).access("i", image), Access::Public);
+    }
+
+    #[test]
+    fn records_of_removed_images_are_pruned_unless_the_list_is_outdated() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let path = dir.path().join("records");
+        let records = PullRecords::open(path.clone(), &[]);
+        let pull = |id: &str| records.end(id, Some(id), credential("s", "p").source);
+        let stored = || read::<Records>(&path).expect("records").into_keys().collect::<Vec<_>>();
+        let image = |id: &str| Image { id: id.to_owned(), ..Image::default() };
+        pull("kept");
+        pull("removed");
+        let before_list = records.pulls_ended();
+        pull("late");
+        records.prune(&[image("kept")], before_list);
+        assert_eq!(stored(), ["kept", "late", "removed"]);
+        assert!(!records.access("late", "late").is_open_to(&[]));
+        records.prune(&[image("kept"), image("late")], records.pulls_ended());
+        assert_eq!(stored(), ["kept", "late"]);
+        assert!(!records.access("kept", "kept").is_open_to(&[]));
     }
 
     #[test]
