@@ -2,18 +2,23 @@
 
 mod correlator;
 
+use std::time::Duration;
+
 use coracle_api_types::Object;
 use coracle_tasks::{Task, warn_limited};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::MissedTickBehavior;
 
 use crate::{Api, Client, Patch, PatchParams, WriteParams};
 use correlator::{Correlator, Decision, PendingEvent};
 
 /// Maximum number of queued events; further ones are dropped.
 const QUEUE_MAX: usize = 1000;
+/// How often a recorder forgets old events.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum message length. Source: `core/v1` event validation.
 const MESSAGE_BYTES_MAX: usize = 1024;
 /// Maximum length of the object name within an event name.
@@ -112,10 +117,16 @@ struct Writer {
 
 impl Writer {
     async fn run(mut self, mut items: mpsc::Receiver<Item>) {
-        while let Some(item) = items.recv().await {
-            match item {
-                Item::PendingEvent(pending) => self.write(&pending).await,
-                Item::Flush(done) => drop(done.send(())),
+        let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
+        expiry.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                item = items.recv() => match item {
+                    Some(Item::PendingEvent(pending)) => self.write(&pending).await,
+                    Some(Item::Flush(done)) => drop(done.send(())),
+                    None => return,
+                },
+                _ = expiry.tick(), if !self.correlator.is_empty() => self.correlator.expire(Timestamp::now()),
             }
         }
     }
@@ -123,13 +134,13 @@ impl Writer {
     async fn write(&mut self, pending: &PendingEvent) {
         match self.correlator.decide(pending) {
             Decision::Create { message } => self.create(pending, &message).await,
-            Decision::Count { name, count, message } => {
+            Decision::Count { first, count, message } => {
                 let patch = Patch::Strategic(coracle_json::json!({
                     "count": count,
                     "lastTimestamp": Time(pending.at),
                     "message": message,
                 }));
-                let result = self.api(pending).patch(&name, &patch, &PatchParams::default()).await;
+                let result = self.api(pending).patch(&name_of(pending, first), &patch, &PatchParams::default()).await;
                 match result {
                     Ok(_) => {}
                     Err(error) if error.is_not_found() => {
@@ -146,7 +157,7 @@ impl Writer {
     async fn create(&mut self, pending: &PendingEvent, message: &str) {
         let event = self.event_of(pending, message);
         match self.api(pending).dynamic().create(event.to_vec(), &WriteParams::default()).await {
-            Ok(_) => self.correlator.stored(pending, &event),
+            Ok(_) => self.correlator.stored(pending),
             Err(error) => log_failure(&error, pending),
         }
     }
@@ -156,12 +167,10 @@ impl Writer {
     }
 
     fn event_of(&self, pending: &PendingEvent, message: &str) -> Event {
-        let object_name = pending.object.name.as_deref().unwrap_or_default();
-        let name = format!("{}.{:x}", truncate(object_name, NAME_BYTES_MAX), pending.at.as_nanosecond());
         let host = Some(self.host.clone()).filter(|host| !host.is_empty());
         Event {
             metadata: ObjectMeta {
-                name: Some(name),
+                name: Some(name_of(pending, pending.at)),
                 namespace: Some(namespace_of(pending).to_owned()),
                 ..ObjectMeta::default()
             },
@@ -178,6 +187,12 @@ impl Writer {
             ..Event::default()
         }
     }
+}
+
+/// Returns the name of an event about the same object that was created at `first`.
+fn name_of(pending: &PendingEvent, first: Timestamp) -> String {
+    let object_name = pending.object.name.as_deref().unwrap_or_default();
+    format!("{}.{:x}", truncate(object_name, NAME_BYTES_MAX), first.as_nanosecond())
 }
 
 fn namespace_of(pending: &PendingEvent) -> &str {

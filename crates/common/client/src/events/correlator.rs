@@ -5,8 +5,7 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};
 
-use coracle_api_types::Object;
-use k8s_openapi::api::core::v1::{Event, ObjectReference};
+use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::jiff::Timestamp;
 
 /// Maximum entries per cache; the least recently used are evicted first.
@@ -15,6 +14,8 @@ const CACHE_ENTRIES_MAX: usize = 4096;
 const SIMILAR_MESSAGES_MAX: usize = 10;
 /// Aggregation ends after this many seconds without a similar event.
 const SIMILAR_SECONDS_MAX: i64 = 600;
+/// A duplicate after this many seconds is a new event. Source: kube-apiserver's default `--event-ttl`.
+const WRITTEN_SECONDS_MAX: i64 = 3600;
 /// Burst size of the rate limit per object and event type.
 const BURST_MAX: f64 = 25.0;
 /// Refill rate of the rate limit per object and event type.
@@ -37,9 +38,9 @@ pub(super) enum Decision {
     Create {
         message: String,
     },
-    /// A duplicate of the existing event `name`.
+    /// A duplicate of the event that was created at `first`.
     Count {
-        name: String,
+        first: Timestamp,
         count: i32,
         message: String,
     },
@@ -70,9 +71,26 @@ struct Similar {
     at: Timestamp,
 }
 
+/// Has no name, because thousands of small, lasting blocks would keep the allocator from returning their pages.
 struct Written {
-    name: String,
+    first: Timestamp,
+    last_second: i64,
     count: i32,
+}
+
+impl Bucket {
+    fn tokens_at(&self, now: Timestamp) -> f64 {
+        let seconds = (now.as_second() - self.at.as_second()).max(0);
+        #[allow(clippy::cast_precision_loss)]
+        let refill = seconds as f64 * REFILL_PER_SECOND;
+        (self.tokens + refill).min(BURST_MAX)
+    }
+}
+
+impl Similar {
+    fn has_ended(&self, now: Timestamp) -> bool {
+        now.as_second() - self.at.as_second() > SIMILAR_SECONDS_MAX
+    }
 }
 
 impl Correlator {
@@ -84,16 +102,28 @@ impl Correlator {
         match self.written.get(key) {
             Some(written) => {
                 written.count = written.count.saturating_add(1);
-                Decision::Count { name: written.name.clone(), count: written.count, message }
+                written.last_second = pending.at.as_second();
+                Decision::Count { first: written.first, count: written.count, message }
             }
             None => Decision::Create { message },
         }
     }
 
-    /// Records the event that the server stored.
-    pub(super) fn stored(&mut self, pending: &PendingEvent, event: &Event) {
+    /// Records that the server has stored a new event.
+    pub(super) fn stored(&mut self, pending: &PendingEvent) {
         let (key, _) = self.key_of(pending);
-        self.written.insert(key, Written { name: event.name().to_owned(), count: event.count.unwrap_or(1) });
+        self.written.insert(key, Written { first: pending.at, last_second: pending.at.as_second(), count: 1 });
+    }
+
+    /// Forgets what no longer affects a decision, such as everything about objects that are long gone.
+    pub(super) fn expire(&mut self, now: Timestamp) {
+        self.buckets.retain(|bucket| bucket.tokens_at(now) < BURST_MAX);
+        self.similar.retain(|similar| !similar.has_ended(now));
+        self.written.retain(|written| now.as_second() - written.last_second <= WRITTEN_SECONDS_MAX);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.buckets.entries.is_empty() && self.similar.entries.is_empty() && self.written.entries.is_empty()
     }
 
     /// Forgets an event that was deleted from the server.
@@ -105,10 +135,7 @@ impl Correlator {
     fn take_token(&mut self, pending: &PendingEvent) -> bool {
         let key = self.hasher.hash_one((object_id(&pending.object), &pending.type_));
         let bucket = self.buckets.get_or_insert(key, || Bucket { tokens: BURST_MAX, at: pending.at });
-        let seconds = (pending.at.as_second() - bucket.at.as_second()).max(0);
-        #[allow(clippy::cast_precision_loss)]
-        let refill = seconds as f64 * REFILL_PER_SECOND;
-        bucket.tokens = (bucket.tokens + refill).min(BURST_MAX);
+        bucket.tokens = bucket.tokens_at(pending.at);
         bucket.at = pending.at;
         if bucket.tokens < 1.0 {
             return false;
@@ -123,7 +150,7 @@ impl Correlator {
         let key = self.hasher.hash_one((similar_key, &pending.message));
         let fresh = || Similar { messages: Vec::new(), at: pending.at };
         let similar = self.similar.get_or_insert(similar_key, fresh);
-        if pending.at.as_second() - similar.at.as_second() > SIMILAR_SECONDS_MAX {
+        if similar.has_ended(pending.at) {
             similar.messages.clear();
         }
         similar.at = pending.at;
@@ -185,6 +212,11 @@ impl<V> LruMap<V> {
         self.entries.remove(&key);
     }
 
+    fn retain(&mut self, keep: impl Fn(&V) -> bool) {
+        self.entries.retain(|_, (_, value)| keep(value));
+        self.entries.shrink_to_fit();
+    }
+
     /// Evicts the older half when full.
     fn evict_if_full(&mut self) {
         if self.entries.len() < CACHE_ENTRIES_MAX {
@@ -211,10 +243,31 @@ mod tests {
         }
     }
 
-    fn store(correlator: &mut Correlator, pending: &PendingEvent, name: &str) {
-        let mut event = Event { count: Some(1), ..Event::default() };
-        event.metadata.name = Some(name.to_owned());
-        correlator.stored(pending, &event);
+    #[test]
+    fn forgets_an_object_once_its_event_and_rate_limit_have_expired() {
+        let mut correlator = Correlator::default();
+        let at = |second| pending("again", second);
+        correlator.decide(&at(0));
+        correlator.stored(&at(0));
+        for (second, count) in [(3600, 2), (7200, 3)] {
+            correlator.expire(at(second).at);
+            assert!(correlator.buckets.entries.is_empty() && correlator.similar.entries.is_empty());
+            assert_eq!(
+                correlator.decide(&at(second)),
+                Decision::Count { first: at(0).at, count, message: "again".into() }
+            );
+        }
+        correlator.expire(at(10_801).at);
+        assert!(correlator.is_empty());
+        assert_eq!(correlator.written.entries.capacity(), 0);
+    }
+
+    #[test]
+    fn expiry_does_not_refill_a_rate_limit() {
+        let mut correlator = Correlator::default();
+        while correlator.decide(&pending("x", 0)) != Decision::Drop {}
+        correlator.expire(pending("x", 3900).at);
+        assert_eq!((0..100).filter(|_| correlator.decide(&pending("x", 3901)) != Decision::Drop).count(), 13);
     }
 
     #[test]
@@ -222,8 +275,8 @@ mod tests {
         let mut correlator = Correlator::default();
         let first = pending("again", 0);
         assert_eq!(correlator.decide(&first), Decision::Create { message: "again".into() });
-        store(&mut correlator, &first, "web.1");
-        let counted = Decision::Count { name: "web.1".into(), count: 2, message: "again".into() };
+        correlator.stored(&first);
+        let counted = Decision::Count { first: first.at, count: 2, message: "again".into() };
         assert_eq!(correlator.decide(&pending("again", 1)), counted);
         correlator.forget(&first);
         assert_eq!(correlator.decide(&pending("again", 2)), Decision::Create { message: "again".into() });
@@ -241,7 +294,7 @@ mod tests {
             correlator.decide(&tenth),
             Decision::Create { message: "(combined from similar events): m9".into() }
         );
-        store(&mut correlator, &tenth, "web.9");
+        correlator.stored(&tenth);
         assert!(matches!(correlator.decide(&pending("m10", 0)), Decision::Count { count: 2, .. }));
         assert_eq!(correlator.decide(&pending("m10", 601)), Decision::Create { message: "m10".into() });
     }
