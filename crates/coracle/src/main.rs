@@ -22,7 +22,7 @@ mod signals;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use coracle_host::huge_pages;
+use coracle_host::{huge_pages, memory};
 
 use crate::commands::{
     about, backup, certs, components, demo, detached, doctor, etcd, history, init, join, join_control_plane, net, node,
@@ -268,7 +268,9 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     rootless::enter(&arguments.command, matches)?;
     let leaves_nothing = matches!(arguments.command, Command::Reset(_) | Command::Doctor(_));
     let threads = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).clamp(2, WORKER_THREADS_MAX);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
+    memory::release_large_c_blocks_when_freed();
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.worker_threads(threads).on_thread_park(memory::join_release).enable_all().build()?;
     let result = runtime.block_on(async {
         coracle_tasks::Task::finite("huge pages", allow_huge_pages_once_large()).spawn();
         match arguments.command {

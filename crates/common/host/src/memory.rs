@@ -1,6 +1,8 @@
 //! Reduces the resident memory of this process.
 
+use std::cell::Cell;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::{Context, Result};
 
@@ -8,9 +10,40 @@ unsafe extern "C" {
     safe fn mi_collect(force: bool);
 }
 
+/// Counts the calls of [`release_free_pages`].
+static RELEASES: AtomicU32 = AtomicU32::new(0);
+
+thread_local! {
+    /// The last release in which this thread took part.
+    static JOINED: Cell<u32> = const { Cell::new(0) };
+}
+
 /// Returns the allocator's unused pages to the kernel. It does so itself only while the process keeps allocating.
+///
+/// The pages of other threads follow when those call [`join_release`].
 pub fn release_free_pages() {
-    mi_collect(true);
+    RELEASES.fetch_add(1, Ordering::Relaxed);
+    join_release();
+}
+
+/// Returns this thread's unused pages, once for each [`release_free_pages`]. Cheap enough to call before every sleep.
+pub fn join_release() {
+    let release = RELEASES.load(Ordering::Relaxed);
+    if JOINED.replace(release) != release {
+        mi_collect(true);
+    }
+}
+
+/// Makes the C library return each large block to the kernel when it is freed.
+///
+/// Otherwise glibc raises its threshold to the largest block so far, and then keeps one such block in each of up to
+/// eight arenas per CPU. The compressor of a backup is one. Source: mallopt(3) `M_MMAP_THRESHOLD`.
+pub fn release_large_c_blocks_when_freed() {
+    // SAFETY: this only sets a parameter, to its initial value, and glibc holds its lock meanwhile.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 128 << 10);
+    }
 }
 
 /// Drops the resident pages of the executable's code and constants, because startup touches far more of them than an
@@ -92,6 +125,24 @@ Anonymous:             0 kB
 Anonymous:             4 kB
 ";
         assert_eq!(clean_ranges(smaps, "/bin/program"), vec![0x55d0..0x55e0, 0x55e0..0x55f0]);
+    }
+
+    #[cfg(target_env = "gnu")]
+    #[test]
+    fn large_c_blocks_keep_getting_their_own_mapping() {
+        const BYTES: usize = 24 << 20;
+        release_large_c_blocks_when_freed();
+        for _ in 0..3 {
+            // SAFETY: the block is only measured, and freed once.
+            let usable = unsafe {
+                let block = std::hint::black_box(libc::malloc(BYTES));
+                let usable = libc::malloc_usable_size(block);
+                libc::free(block);
+                usable
+            };
+            // A mapping is rounded up to pages, and a block of an arena to 16 bytes.
+            assert!(usable > BYTES + 1024, "{usable}");
+        }
     }
 
     #[test]
