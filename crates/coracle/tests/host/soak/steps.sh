@@ -80,4 +80,7 @@ change() {
 
 leave() {
   kubectl delete namespace "$name" --timeout 180s
+  # What a node's joining and leaving stores outlasts the soak, and would count as growth.
+  kubectl get certificatesigningrequests --no-headers 2>/dev/null | awk '/Issued/ { print $1 }' | xargs -r kubectl delete certificatesigningrequests
+  kubectl delete configmaps --namespace kube-system --selector coracle.local/departed-node
 }
