@@ -19,7 +19,7 @@ pub struct ServingOptions {
     pub max_mutating_requests_inflight: u32,
     /// Timeout of requests that are not long-running.
     pub request_timeout: Duration,
-    /// Watches without `timeoutSeconds` end after a random time between this and twice this.
+    /// Watches over the network without `timeoutSeconds` end after a random time between this and twice this.
     pub min_request_timeout: Duration,
     /// How long the server keeps serving, with `/readyz` failing, after shutdown is requested.
     pub shutdown_delay_duration: Duration,

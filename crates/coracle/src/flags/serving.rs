@@ -15,7 +15,7 @@ pub struct ServingFlags {
     /// Timeout for requests, except long-running ones such as watches [default: 1m].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     request_timeout: Option<Duration>,
-    /// Minimum watch timeout; each watch gets a random timeout of up to twice this value [default: 1800].
+    /// Minimum watch timeout; each watch over the network gets a random timeout of up to twice this value [default: 1800].
     #[arg(long, value_name = "SECONDS")]
     min_request_timeout: Option<u32>,
     /// Added to --max-mutating-requests-inflight to give the total seats of API Priority and Fairness [default: 400].

@@ -25,6 +25,7 @@ use crate::http::flow::WatchGuard;
 use crate::http::negotiate::{Accept, Encoding, Form, JSON};
 use crate::http::{Ctx, Reply, reply};
 use crate::server::Server;
+use crate::serving::ServingOptions;
 
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long before the deadline the last bookmark is sent, for the client to resume from.
@@ -180,7 +181,7 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
     // The CRD may have changed since the resource was resolved.
     crds.iter_mut().for_each(CrdChanges::mark_changed);
     let now = Instant::now();
-    let deadline = now + watch_timeout(ctx, &options);
+    let deadline = now + watch_timeout(options.timeout_seconds, &ctx.server.config.options, ctx.peer_address.is_none());
     let bookmarks = next_bookmark(now, deadline).filter(|_| options.bookmarks);
     let running = WatchStream {
         server: Arc::clone(&ctx.server),
@@ -219,9 +220,13 @@ fn open(ctx: &Ctx, target: &Target, selection: &Selection, start: Start) -> Resu
 }
 
 /// Returns how long a watch runs. As upstream, a negative timeout expires immediately.
-fn watch_timeout(ctx: &Ctx, options: &ListOptions) -> Duration {
-    match options.timeout_seconds.unwrap_or(0) {
-        0 => ctx.server.config.options.min_request_timeout.mul_f64(1.0 + rand::random::<f64>()),
+///
+/// A client in this process has no other server to move to and no credential that expires. Its watches stay open, because
+/// each renewal under load would keep another page of the heap in use.
+fn watch_timeout(seconds: Option<i64>, options: &ServingOptions, is_in_process: bool) -> Duration {
+    match seconds.unwrap_or(0) {
+        0 if is_in_process => Duration::from_secs(DURATION_SECONDS_MAX),
+        0 => options.min_request_timeout.mul_f64(1.0 + rand::random::<f64>()),
         seconds => Duration::from_secs(u64::try_from(seconds).unwrap_or(0).min(DURATION_SECONDS_MAX)),
     }
 }
@@ -495,6 +500,13 @@ mod tests {
         assert_eq!(burst.map(|delay| delay.map(up_to(5))), [None, Some(true), Some(true), None]);
         // A few watchers are not throttled, and the delay for very many is capped.
         assert_eq!([delay_at(100, 10), delay_at(101, 100_000)].map(|delay| delay.map(up_to(20))), [None, Some(true)]);
+    }
+
+    #[test]
+    fn only_a_watch_in_this_process_outlasts_the_default_timeout() {
+        let seconds = |asked, is_in_process| watch_timeout(asked, &ServingOptions::default(), is_in_process).as_secs();
+        assert!((1800..=3600).contains(&seconds(None, false)));
+        assert_eq!([None, Some(5), Some(-1)].map(|asked| seconds(asked, true)), [DURATION_SECONDS_MAX, 5, 0]);
     }
 
     #[test]
