@@ -1,5 +1,5 @@
 //! Counts of pods per node and topology domain. A counter is built when a cycle first asks for it, and then follows
-//! each added and removed pod until it is evicted.
+//! each added and removed pod until its last pod is gone or it is evicted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -205,6 +205,8 @@ impl Counter {
 #[derive(Debug, Clone)]
 struct Entry {
     bits: u64,
+    /// The sum of the counts per node.
+    pods: i32,
     last_used: u64,
     /// Nodes have changed, so only the counts per node are valid.
     is_stale: bool,
@@ -251,9 +253,10 @@ impl Counters {
             by_node[placed.node.index()] += subject.weight(&placed.pod, &cluster.namespaces);
         });
         let (bits, partition) = (subject.bits(), self.partition(cluster, topology));
+        let pods = by_node.iter().sum();
         let mut counter = Counter { subject, partition: partition.clone(), by_node, by_domain: Vec::new(), total: 0 };
         counter.sum_domains(partition);
-        self.entries.push(Entry { bits, last_used: 0, is_stale: false, counter: Arc::new(counter) });
+        self.entries.push(Entry { bits, pods, last_used: 0, is_stale: false, counter: Arc::new(counter) });
         self.entries.len() - 1
     }
 
@@ -272,11 +275,13 @@ impl Counters {
     /// Counts a pod that was added to a node (`sign` is 1) or removed from it (-1).
     pub fn count(&mut self, pod: &PodInfo, node: NodeId, sign: i32, namespaces: &NamespaceLabels) {
         let node = node.index();
-        for entry in self.entries.iter_mut().filter(|entry| entry.bits & !pod.bits == 0) {
-            let delta = sign * entry.counter.subject.weight(pod, namespaces);
+        self.entries.retain_mut(|entry| {
+            let may_match = entry.bits & !pod.bits == 0;
+            let delta = if may_match { sign * entry.counter.subject.weight(pod, namespaces) } else { 0 };
             if delta == 0 {
-                continue;
+                return true;
             }
+            entry.pods += delta;
             let counter = Arc::make_mut(&mut entry.counter);
             if counter.by_node.len() <= node {
                 counter.by_node.resize(node + 1, 0);
@@ -286,7 +291,8 @@ impl Counters {
                 counter.by_domain[counter.partition.domain_of[node] as usize] += delta;
                 counter.total += i64::from(delta);
             }
-        }
+            entry.pods > 0
+        });
     }
 
     /// Notes that a node was added or removed, or that its labels or taints changed.
@@ -306,5 +312,35 @@ impl Counters {
             let mut selectors = entry.counter.subject.queries().iter().flat_map(|query| &query.namespace_selector);
             selectors.all(|selector| matches(selector, old) == matches(selector, new))
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_plan_core::select::LabelSelector;
+    use k8s_openapi::api::core::v1::Pod;
+
+    use super::*;
+
+    #[test]
+    fn a_counter_is_dropped_with_its_last_pod() {
+        let (mut cluster, mut node) = (Cluster::default(), Node::default());
+        node.metadata.name = Some("node".to_owned());
+        cluster.set_node(&Arc::new(node));
+        let add = |cluster: &mut Cluster, uid: &str| {
+            let mut pod = Pod::default();
+            (pod.metadata.namespace, pod.metadata.uid) = (Some("team".to_owned()), Some(uid.to_owned()));
+            cluster.set_pod(Arc::new(PodInfo::new(Arc::new(pod))), "node");
+        };
+        add(&mut cluster, "earlier");
+        let namespaces = vec!["team".to_owned()];
+        let query = PodQuery { selector: LabelSelector::default(), namespaces, namespace_selector: None };
+        assert_eq!(cluster.counter(Subject::Live(query), Topology::of_key("zone")).by_node, [1]);
+        add(&mut cluster, "later");
+        let left = ["earlier", "later"].map(|uid| {
+            cluster.remove_pod(uid, "node");
+            cluster.counters.borrow().entries.len()
+        });
+        assert_eq!(left, [1, 0]);
     }
 }
