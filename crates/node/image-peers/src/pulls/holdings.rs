@@ -53,6 +53,7 @@ impl Holdings {
 
     /// Records the start of a pull. The caller must then call [`Self::end`].
     pub fn begin(&self, image: SharedImage) -> Arc<Holding> {
+        self.forget_removed();
         let mut all = locked(&self.0);
         let known = all.iter().position(|holding| holding.image.key == image.key).and_then(|at| all.remove(at));
         let holding = known.unwrap_or_else(|| Arc::new(Holding { image, state: watch::Sender::default() }));
@@ -69,6 +70,14 @@ impl Holdings {
         }
         all.push_back(holding.clone());
         holding
+    }
+
+    /// Forgets the images whose layers garbage collection has removed. The disk is asked without the lock.
+    fn forget_removed(&self) {
+        let mut removed = Vec::from(locked(&self.0).clone());
+        removed.retain(|holding| !holding.has_stored_layer());
+        let is_removed = |holding: &Arc<Holding>| removed.iter().any(|other| Arc::ptr_eq(holding, other));
+        locked(&self.0).retain(|holding| holding.state.borrow().pulls > 0 || !is_removed(holding));
     }
 
     pub fn report(&self, holding: &Holding, layer: usize, new: LayerState) {
@@ -126,6 +135,11 @@ impl State {
 }
 
 impl Holding {
+    fn has_stored_layer(&self) -> bool {
+        let is_stored = |layer| self.state.borrow().is_stored(layer);
+        self.image.layers.iter().enumerate().any(|(layer, path)| is_stored(layer) && path.exists())
+    }
+
     pub fn set_ticket(&self, ticket: u64) {
         self.state.send_modify(|state| state.ticket = state.ticket.max(ticket));
     }
@@ -201,6 +215,22 @@ mod tests {
         }
         assert_eq!(offered, [true, true, false, false]);
         assert!(holdings.get(&Digest::of(b"")).is_none());
+    }
+
+    #[test]
+    fn an_image_is_forgotten_once_its_layers_and_its_pulls_are_gone() {
+        let holdings = Holdings::default();
+        let removed = |name| SharedImage { layers: vec![format!("{BLOB}.removed").into()], ..image(name, "1") };
+        let images = [(image("r/kept", "1"), true), (removed("r/gone"), true), (removed("r/pulling"), false)];
+        for (image, has_ended) in &images {
+            let holding = holdings.begin(image.clone());
+            holdings.report(&holding, 0, LayerState::Stored);
+            if *has_ended {
+                holdings.end(&holding);
+            }
+        }
+        holdings.begin(image("r/next", "1"));
+        assert_eq!(images.map(|(image, _)| holdings.get(&image.key).is_some()), [true, false, true]);
     }
 
     #[tokio::test]
