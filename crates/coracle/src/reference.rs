@@ -1,4 +1,4 @@
-//! Generates `docs/reference.md` from the flag definitions, and checks that the file is current.
+//! Generates `docs/reference/commands.md` from the flag definitions, and checks that the file is current.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -178,7 +178,7 @@ fn table_cell(text: &str) -> String {
 #[test]
 fn reference_page_is_current() {
     let page = render(&crate::Arguments::command()).expect("write to a string");
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/commands.md");
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(path, &page).expect(path);
     }

@@ -13,8 +13,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use catalog::{Benchmark, Catalog};
 
-const PAGE: &str = "docs/benchmarks.md";
-const PLOT: &str = "docs/benchmarks.svg";
+const PAGE: &str = "docs/reference/benchmarks.md";
+const PLOT: &str = "docs/reference/benchmarks.svg";
 
 #[derive(Debug, clap::Args)]
 pub struct Options {

@@ -99,7 +99,7 @@ fn troubleshooting_quotes_real_messages() {
     let is_source = |path: &PathBuf| path.strip_prefix(root()).is_ok_and(|path| path.iter().any(|part| part == "src"));
     let sources: Vec<_> =
         files(&root().join("crates"), "rs").into_iter().filter(is_source).map(|it| read(&it)).collect();
-    let page = read(&root().join("docs/troubleshooting.md"));
+    let page = read(&root().join("docs/guides/troubleshooting.md"));
     let cells = prose(&page).filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
     let messages: Vec<_> = cells.flat_map(|cell| cell.split('"').skip(1).step_by(2)).collect();
     let is_in = |source: &str, message: &str| message.split("...").all(|part| source.contains(part.trim()));

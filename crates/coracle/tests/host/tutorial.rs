@@ -1,11 +1,11 @@
-//! Runs the `console` blocks of `docs/tutorial.md` on a machine of its own, and compares their output with the page.
+//! Runs the `console` blocks of `docs/getting-started/tutorial.md` on a machine of its own, and compares their output with the page.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_testkit::{Lab, Machine, busybox_files, try_wait_for, write_layout};
 
-const PAGE: &str = include_str!("../../../../docs/tutorial.md");
+const PAGE: &str = include_str!("../../../../docs/getting-started/tutorial.md");
 const DOCKERFILE: &str = include_str!("../../../../examples/hello/Dockerfile");
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples");
 const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");

@@ -20,6 +20,8 @@ pub fn unsupported_flag_message(arguments: &[String], error: &clap::Error) -> Op
     let flag = error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ErrorKind::UnknownArgument)?.to_string();
     let name = flag.strip_prefix("--")?;
     flags.split(' ').any(|known| known == name).then(|| {
-        format!("{flag} is not supported by `coracle {command}`: docs/{page}.md lists the differences from Docker")
+        format!(
+            "{flag} is not supported by `coracle {command}`: docs/guides/{page}.md lists the differences from Docker"
+        )
     })
 }

@@ -8,7 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 use crate::ha::load::Load;
 use crate::ha::{CONTROL_PLANE, Site, VIRTUAL_IP, join_commands};
 
-const MANUAL: &str = include_str!("../../../../../docs/high-availability.md");
+const MANUAL: &str = include_str!("../../../../../docs/guides/high-availability.md");
 /// Both control planes and the first worker.
 const MEMBERS: usize = 3;
 

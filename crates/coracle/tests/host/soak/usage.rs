@@ -10,7 +10,7 @@ struct Resource {
     name: &'static str,
     /// Prints the amount. `$pids` are the directories in `/proc` of Coracle's processes and of pods.
     script: &'static str,
-    /// `docs/benchmarks.md` states these bounds.
+    /// `docs/reference/benchmarks.md` states these bounds.
     growth_max: u64,
 }
 
