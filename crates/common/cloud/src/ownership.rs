@@ -6,9 +6,10 @@
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use coracle_well_known::names;
 
 /// The type of the condition that marks a Service as served by this controller.
-pub const CONDITION: &str = "coracle.local/LoadBalancerReady";
+pub const CONDITION: &str = names::LOAD_BALANCER_READY;
 
 /// What to do with a Service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,6 +14,7 @@ mod tunnels;
 use std::time::Duration;
 
 use coracle_tasks::Task;
+use coracle_well_known::names;
 use hyper::upgrade::Upgraded;
 use tokio_util::sync::CancellationToken;
 
@@ -21,7 +22,7 @@ pub use node::{Targets, serve};
 pub use tunnels::{Stream, Tunnels};
 
 /// The annotation of a Node that API servers reach only through its tunnel. Its value is `true`.
-pub const BEHIND_NAT_ANNOTATION: &str = "coracle.local/behind-nat";
+pub const BEHIND_NAT_ANNOTATION: &str = names::BEHIND_NAT;
 /// Where a node opens its tunnel. Without an upgrade, the response is `{"address": IP}`: where the request came from.
 pub const PATH: &str = "/coracle/node-tunnel";
 /// The value of the `Upgrade` header.

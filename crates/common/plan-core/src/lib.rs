@@ -17,7 +17,9 @@ pub mod select;
 pub mod time;
 pub mod volume;
 
+use coracle_well_known::names;
+
 pub use plan::{Action, EventKind, EventPlan, Explanation, ObjectRef, Plan, PlannedPatch, Propagation, Report, Target};
 
 /// Marks the nodes of `up --simulated-nodes`, which have no network and no kubelet API.
-pub const SIMULATED_NODE_LABEL: &str = "coracle.local/simulated";
+pub const SIMULATED_NODE_LABEL: &str = names::SIMULATED;

@@ -9,10 +9,9 @@ use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_json::json;
 use coracle_plan_core::{Action, EventKind, Plan};
+use coracle_well_known::names;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
-
-const LOCAL_PATH: &str = "coracle.local/local-path";
 
 /// Returns whether a bound PVC requests more than its capacity.
 #[must_use]
@@ -32,7 +31,7 @@ pub fn plan(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
         let message = "waiting for an external controller to expand this PVC";
         return Plan::from(vec![Action::event(claim, EventKind::Normal, "ExternalExpanding", message)]);
     }
-    if volume.annotation("pv.kubernetes.io/provisioned-by") != Some(LOCAL_PATH) {
+    if volume.annotation("pv.kubernetes.io/provisioned-by") != Some(names::LOCAL_PATH_PROVISIONER) {
         return Plan::nothing();
     }
     let message = format!("ExpandVolume succeeded for volume {}/{}", claim.namespace(), claim.name());

@@ -11,6 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api_types::Object;
+use coracle_well_known::{names, ports};
 use k8s_openapi::api::core::v1::{
     Container, ContainerPort, Node, Pod, PodCondition, PodIP, PodSpec, PodStatus, Service,
 };
@@ -19,7 +20,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::{node_ipam, service};
 
 /// On a Node: `NAME=IP:PORT,...`. An unspecified IP stands for the node's internal addresses.
-pub const ANNOTATION: &str = "coracle.local/metrics-sockets";
+pub const ANNOTATION: &str = names::METRICS_SOCKETS;
 /// The namespace of the Services that can select stand-ins.
 pub const NAMESPACE: &str = "kube-system";
 /// The API server never assigns this one.
@@ -37,14 +38,14 @@ pub struct Component {
 }
 
 /// The scheduler. Source: `ports.KubeSchedulerPort`.
-pub const SCHEDULER: Component = Component { name: "kube-scheduler", label: "component", port: 10259 };
+pub const SCHEDULER: Component = Component { name: "kube-scheduler", label: "component", port: ports::SCHEDULER };
 /// The controller manager. Source: `ports.KubeControllerManagerPort`.
 pub const CONTROLLER_MANAGER: Component =
-    Component { name: "kube-controller-manager", label: "component", port: 10257 };
+    Component { name: "kube-controller-manager", label: "component", port: ports::CONTROLLER_MANAGER };
 /// The service proxy. Source: `ports.ProxyStatusPort`.
-pub const PROXY: Component = Component { name: "kube-proxy", label: "k8s-app", port: 10249 };
+pub const PROXY: Component = Component { name: "kube-proxy", label: "k8s-app", port: ports::PROXY_METRICS };
 /// Cluster DNS. Source: CoreDNS' plugin `prometheus`.
-pub const DNS: Component = Component { name: "kube-dns", label: "k8s-app", port: 9153 };
+pub const DNS: Component = Component { name: "kube-dns", label: "k8s-app", port: ports::DNS_METRICS };
 
 /// Returns the value of [`ANNOTATION`].
 #[must_use]

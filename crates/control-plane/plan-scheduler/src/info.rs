@@ -7,6 +7,7 @@ use std::sync::Arc;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, NodeAffinity, Pod, PodSpec, Toleration, Volume};
+use coracle_well_known::names;
 
 use crate::cluster::query::{self, AffinityTerm, TermKind};
 use crate::held_pod::HeldPod;
@@ -14,7 +15,7 @@ use crate::resources::{Resources, pod_nonzero_requests, pod_requests};
 
 /// The Node annotation that lists, separated by commas, the TCP addresses on which the node's own components listen. Pods
 /// cannot use them as host ports.
-pub const HOST_SOCKETS_ANNOTATION: &str = "coracle.local/host-sockets";
+pub const HOST_SOCKETS_ANNOTATION: &str = names::HOST_SOCKETS;
 
 /// A host port that a pod requests.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,12 +11,11 @@ use clap::Args;
 use coracle_bootstrap::DataDir;
 use coracle_doctor::{Check, Finding, Port, PortUse, Protocol, Request, Severity};
 use coracle_supervisor::ProxyAddresses;
+use coracle_well_known::ports;
 
 use crate::commands::rootless;
 
-const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 6443);
-const KUBELET_PORT: u16 = 10250;
-const DNS_PORT: u16 = 53;
+const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), ports::API_SERVER);
 /// The first address of the default pod CIDR.
 const DEFAULT_GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 244, 0, 1);
 
@@ -148,10 +147,10 @@ fn ports(options: &Options, data_dir: &DataDir) -> Vec<Port> {
     }
     let proxy = ProxyAddresses::default();
     let names = settings.and_then(|settings| coracle_supervisor::Names::of(&settings).ok());
-    let dns = SocketAddr::new(names.map_or(DEFAULT_GATEWAY.into(), |names| names.gateway), DNS_PORT);
+    let dns = SocketAddr::new(names.map_or(DEFAULT_GATEWAY.into(), |names| names.gateway), ports::DNS);
     let dns_remedy = "make it listen on specific addresses (dnsmasq: bind-dynamic)";
     ports.extend([
-        tcp((Ipv4Addr::UNSPECIFIED, KUBELET_PORT).into(), "the kubelet", Severity::Warning, fallback),
+        tcp((Ipv4Addr::UNSPECIFIED, ports::KUBELET).into(), "the kubelet", Severity::Warning, fallback),
         tcp(proxy.healthz, "the proxy's health check", Severity::Warning, "stop it, or set --healthz-bind-address"),
         tcp(proxy.metrics, "the proxy's metrics", Severity::Warning, "stop it, or set --metrics-bind-address"),
         port(Protocol::Udp, dns, "cluster DNS", Severity::Warning, dns_remedy),

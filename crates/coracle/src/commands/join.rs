@@ -11,11 +11,11 @@ use coracle_bootstrap::{DataDir, DataDirLock};
 use coracle_client::{ClientConfig, Kubeconfig};
 use coracle_supervisor::tokens::BootstrapToken;
 use coracle_supervisor::{CaSource, Discovery, Endpoint, Proxies, Worker, WorkerConfig};
+use coracle_well_known::ports;
 
 use crate::signals::Signals;
 
 const FOREGROUND: &str = "--foreground";
-const API_PORT: u16 = 6443;
 const DISCOVERY_FILE_BYTES_MAX: usize = 1 << 20;
 const SHA256_HEX_DIGITS: usize = 64;
 /// The IDs of the arguments that only the first join needs. The service's unit does not get them.
@@ -129,7 +129,7 @@ impl DiscoveryFlags {
             "--discovery-token-ca-cert-hash is missing: `coracle token create --print-join-command` on the control plane prints the whole command"
         );
         Ok(Some(Discovery {
-            server: Endpoint::parse(endpoint)?.url(API_PORT),
+            server: Endpoint::parse(endpoint)?.url(ports::API_SERVER),
             ca: CaSource::Token(token.clone()),
             credentials: ClientConfig { token: credential.map(ToString::to_string), ..ClientConfig::default() },
             ca_hashes: self.discovery_token_ca_cert_hash.clone(),

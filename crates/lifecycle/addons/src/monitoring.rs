@@ -7,15 +7,16 @@ use std::time::Duration;
 use coracle_api_meta::Value;
 use coracle_client::Client;
 use coracle_json::json;
+use coracle_well_known::ports;
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Creates the Services that are missing. They are the user's to change afterwards.
 pub(super) async fn create_services(admin: Client) {
     for service in [
-        service("kube-scheduler", "component", "https-metrics", 10259),
-        service("kube-controller-manager", "component", "https-metrics", 10257),
-        service("kube-proxy", "k8s-app", "http-metrics", 10249),
+        service("kube-scheduler", "component", "https-metrics", ports::SCHEDULER),
+        service("kube-controller-manager", "component", "https-metrics", ports::CONTROLLER_MANAGER),
+        service("kube-proxy", "k8s-app", "http-metrics", ports::PROXY_METRICS),
     ] {
         while let Err(error) = super::create_if_missing(&admin, service.clone()).await {
             tracing::warn!("failed to create a Service for monitoring: {error:#}");

@@ -9,6 +9,7 @@ use coracle_instance::cluster_network::{CONFIG_MAP, ClusterNetwork};
 use coracle_instance::nodes::AGENT_ANNOTATION;
 use coracle_join::cluster_info::ClusterInfo;
 use coracle_json::json;
+use coracle_well_known::ports;
 use tokio_util::sync::CancellationToken;
 
 use crate::serving_certificates::Approver;
@@ -106,7 +107,7 @@ impl Workers {
             "clusterDNS": [self.config.names.dns.to_string()],
             "clusterDomain": self.network.domain,
             "healthzBindAddress": "127.0.0.1",
-            "healthzPort": 10248,
+            "healthzPort": ports::KUBELET_HEALTH,
             "rotateCertificates": true,
             "serverTLSBootstrap": true,
             "staticPodPath": "/etc/kubernetes/manifests",

@@ -12,10 +12,10 @@ use coracle_client::{Client, DynamicApi, ListParams, Patch, PatchParams, WatchEv
 use coracle_image::{ImageStore, Platform};
 use coracle_instance::dns_probe::resolve;
 use coracle_json::json;
+use coracle_well_known::names;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-const IMAGE: &str = "coracle.local/demo:1";
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Size limit of the demo's response.
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
@@ -37,7 +37,7 @@ pub async fn deploy(client: &Client, images: ImageStore, dns: IpAddr, domain: &s
     let mut timings = Vec::new();
     let mut lap = Lap(Instant::now());
 
-    tokio::task::spawn_blocking(move || image::import(&images, IMAGE)).await??;
+    tokio::task::spawn_blocking(move || image::import(&images, names::DEMO_IMAGE)).await??;
     timings.push(("image made from this binary", lap.millis()));
 
     apply(client).await?;
@@ -71,7 +71,7 @@ async fn apply(client: &Client) -> Result<()> {
             "template": {
                 "metadata": {"labels": {"app": "demo"}},
                 "spec": {"nodeSelector": nodes, "terminationGracePeriodSeconds": 1, "containers": [{
-                    "name": "web", "image": IMAGE, "imagePullPolicy": "Never",
+                    "name": "web", "image": names::DEMO_IMAGE, "imagePullPolicy": "Never",
                     "ports": [{"containerPort": 8080, "name": "http"}],
                     "env": [{"name": "POD_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
                     "readinessProbe": {"httpGet": {"path": "/", "port": "http"}, "periodSeconds": 1},

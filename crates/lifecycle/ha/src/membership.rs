@@ -15,12 +15,11 @@ use coracle_instance::nodes::{addresses_of, is_ready};
 use coracle_join::{Discovery, api_servers, registration};
 use coracle_json::json;
 use coracle_storage::etcd;
+use coracle_well_known::ports;
 
 use crate::shared_keys::Shared;
 
 pub(crate) const ROLE_LABEL: &str = "node-role.kubernetes.io/control-plane";
-/// The kubelet replaces it with the port that it has got.
-const KUBELET_PORT: u16 = 10250;
 /// How long the other API servers may take to delete the Node.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(40);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -69,7 +68,7 @@ pub async fn enroll(data_dir: &DataDir, joining: &Joining) -> Result<()> {
     shared.store(data_dir)?;
     let admin = admin_client(data_dir, discovery.server.clone(), ca_pem)?;
     let mut settings = new_settings(data_dir, joining, &shared, &network, address);
-    let registered = registration::register(&admin, &settings, node, &ips, KUBELET_PORT).await?;
+    let registered = registration::register(&admin, &settings, node, &ips, ports::KUBELET).await?;
     let stored = async {
         let (pod_cidr, second) = registration::wait_for_pod_cidrs(&admin, registered, &network).await?;
         settings.pod_cidr = pod_cidr.to_string();

@@ -3,22 +3,23 @@
 use std::net::IpAddr;
 
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_well_known::{names, ports};
 use ipnet::IpNet;
 
 /// The annotation of Nodes that run an agent. Its value is Coracle's version.
-pub const AGENT_ANNOTATION: &str = "coracle.local/agent";
+pub const AGENT_ANNOTATION: &str = names::AGENT;
 
 /// The annotation with which a worker asks the control plane to delete its Node. Its value is the Node's UID.
-pub const LEAVE_ANNOTATION: &str = "coracle.local/leave";
+pub const LEAVE_ANNOTATION: &str = names::LEAVE;
 
 /// The label of the Nodes of control planes, which a node cannot set.
 pub const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// The port of cluster DNS on each node.
-pub const DNS_PORT: u16 = 53;
+pub const DNS_PORT: u16 = ports::DNS;
 
 /// The port of its metrics. Source: CoreDNS' plugin `prometheus`.
-pub const DNS_MONITOR_PORT: u16 = 9153;
+pub const DNS_MONITOR_PORT: u16 = ports::DNS_METRICS;
 
 /// Returns whether the Node's Ready condition is true.
 pub fn is_ready(node: &Node) -> bool {

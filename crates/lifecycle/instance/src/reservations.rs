@@ -17,13 +17,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_kubelet::LogDirs;
+use coracle_well_known::ports;
 use paths::HostPaths;
 use serde::{Deserialize, Serialize};
 
 pub use defaults::Defaults;
 
 /// Source: `ports.KubeletPort`.
-const KUBELET_PORT: u16 = 10250;
+const KUBELET_PORT: u16 = ports::KUBELET;
 /// Kubelet ports of further clusters, clear of those of other Kubernetes components.
 const OTHER_KUBELET_PORTS: std::ops::Range<u16> = 11250..11750;
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(20);

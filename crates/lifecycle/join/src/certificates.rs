@@ -15,12 +15,13 @@ use coracle_backoff::Backoff;
 use coracle_client::{Api, Client, ClientConfig};
 use coracle_pki::{CertificateInfo, Issued, is_issued_by, split_bundle};
 use coracle_tasks::warn_limited;
+use coracle_well_known::names;
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Asks the approver to check first that the control plane can connect to the node's kubelet.
-pub const CHECK_PORT_ANNOTATION: &str = "coracle.local/check-kubelet-port";
+pub const CHECK_PORT_ANNOTATION: &str = names::CHECK_KUBELET_PORT;
 /// The reason with which the approver then denies the request.
 pub const UNREACHABLE_REASON: &str = "KubeletUnreachable";
 /// The signer of the kubelets' serving certificates.

@@ -12,6 +12,7 @@ use coracle_instance::cluster_network::CONFIG_MAP;
 use coracle_json::json;
 use coracle_pki::{is_issued_by, key_hashes, split_bundle};
 use coracle_tasks::{blocking, warn_limited};
+use coracle_well_known::names;
 
 use crate::Membership;
 use crate::certificates::Purpose;
@@ -21,7 +22,7 @@ pub const BUNDLE_KEY: &str = "caBundle";
 /// The key of `coracle-config` with the cross-signed certificates that vouch for those CAs.
 pub const CROSS_KEY: &str = "caCrossCertificates";
 /// The annotation in which a worker's Node has the [`report`] of the CAs that it uses.
-pub const ANNOTATION: &str = "coracle.local/certificate-authorities";
+pub const ANNOTATION: &str = names::CERTIFICATE_AUTHORITIES;
 
 /// How often the files are checked until the Node's annotation is current.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

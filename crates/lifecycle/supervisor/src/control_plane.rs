@@ -45,7 +45,7 @@ use crate::scope::ProcessScope;
 
 pub(crate) const EVENT_TTL: Duration = Duration::from_secs(3600);
 /// Source: `--service-node-port-range`.
-pub(crate) const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
+pub(crate) const NODE_PORTS: std::ops::RangeInclusive<u16> = coracle_well_known::ports::NODE_PORTS;
 
 /// Makes a term 14 s of the Lease's 15: time for two renewals at etcd's own limit, of which the second claims a longer one.
 const RENEW_DEADLINE: Duration = Duration::from_secs(13);

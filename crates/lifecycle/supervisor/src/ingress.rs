@@ -18,6 +18,7 @@ use coracle_instance::Scope;
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::nodes::{AGENT_ANNOTATION, DNS_MONITOR_PORT, DNS_PORT, is_ready};
 use coracle_rootless::{Forward, Protocol, Publisher};
+use coracle_well_known::ports;
 use tokio::sync::watch;
 
 use crate::agent::clients::Identity;
@@ -31,8 +32,22 @@ pub(crate) const ROUTE_RULES: coracle_apiserver::RouteRules = {
 };
 
 /// The usual TCP ports of the components, which other nodes have even if this one does not.
-const CLUSTER_PORTS: [u16; 14] =
-    [DNS_PORT, DNS_MONITOR_PORT, 179, 2379, 2380, 2381, 6443, 10248, 10249, 10250, 10256, 10257, 10258, 10259];
+const CLUSTER_PORTS: [u16; 14] = [
+    DNS_PORT,
+    DNS_MONITOR_PORT,
+    ports::BGP,
+    ports::ETCD_CLIENT,
+    ports::ETCD_PEER,
+    ports::ETCD_METRICS,
+    ports::API_SERVER,
+    ports::KUBELET_HEALTH,
+    ports::PROXY_METRICS,
+    ports::KUBELET,
+    ports::PROXY_HEALTH,
+    ports::CONTROLLER_MANAGER,
+    ports::CLOUD_CONTROLLER_MANAGER,
+    ports::SCHEDULER,
+];
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn start_proxy(context: &AgentContext<'_>) -> Result<()> {

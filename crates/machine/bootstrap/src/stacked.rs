@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use coracle_well_known::ports;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{failed, read};
@@ -26,9 +27,9 @@ pub struct StackedMember {
 
 impl StackedMember {
     /// The port on which the member serves API servers.
-    pub const CLIENT_PORT: u16 = 2379;
+    pub const CLIENT_PORT: u16 = ports::ETCD_CLIENT;
     /// The port on which members talk to each other.
-    pub const PEER_PORT: u16 = 2380;
+    pub const PEER_PORT: u16 = ports::ETCD_PEER;
 
     /// Returns `None` unless the cluster keeps its data in a stacked etcd.
     pub fn load(data_dir: &DataDir) -> Result<Option<Self>> {

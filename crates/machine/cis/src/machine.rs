@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use coracle_bootstrap::{DataDir, EtcdLocation, StackedMember};
+use coracle_well_known::ports;
 
 use crate::Request;
 use crate::facts::{File, Files, Flags, Machine, Probed, list};
 
 const UNIT: &str = "/etc/systemd/system/coracle.service";
-const KUBELET_PORT: u16 = 10250;
 
 pub(crate) fn read(request: &Request<'_>) -> Result<Machine> {
     let (data_dir, flags) = (request.data_dir, Flags(request.flags.clone()));
@@ -27,7 +27,8 @@ pub(crate) fn read(request: &Request<'_>) -> Result<Machine> {
         .ok()
         .and_then(|json| coracle_json::from_slice::<coracle_json::Value>(&json).ok());
     let claimed = claimed.and_then(|claims| u16::try_from(claims["kubeletPort"].as_u64()?).ok());
-    let kubelet_port = flags.get("kubelet-port").and_then(|port| port.parse().ok()).or(claimed).unwrap_or(KUBELET_PORT);
+    let kubelet_port =
+        flags.get("kubelet-port").and_then(|port| port.parse().ok()).or(claimed).unwrap_or(ports::KUBELET);
     Ok(Machine {
         is_worker: settings.server.is_some(),
         node_name: settings.node_name.clone(),

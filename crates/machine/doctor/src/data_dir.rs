@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_host::info::FsStat;
 use coracle_host::mount::{self, MountInfo, NewAttributes};
+use coracle_well_known::thresholds;
 use rustix::fs::{FileType, Mode, OFlags};
 
 use crate::{Check, Finding, Request, is_read_only};
@@ -16,9 +17,6 @@ const OVERLAY_CAPABLE: [&str; 5] = ["ext4", "xfs", "btrfs", "f2fs", "tmpfs"];
 const OVERLAY_INCAPABLE: [&str; 11] =
     ["overlay", "nfs", "nfs4", "cifs", "smb3", "9p", "vfat", "msdos", "exfat", "ntfs", "ecryptfs"];
 const FREE_BYTES_MIN: u64 = 1 << 30;
-/// Source: the kubelet's default eviction thresholds, `nodefs.available<10%` and `nodefs.inodesFree<5%`.
-const FREE_PERCENT_MIN: u64 = 10;
-const FREE_INODES_PERCENT_MIN: u64 = 5;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DataDir {
@@ -134,9 +132,10 @@ fn check_space(dir: &DataDir) -> Finding {
         if available < 10 << 30 { format!("{} MiB", available >> 20) } else { format!("{} GiB", available >> 30) };
     let summary = format!("{} has {free} free on {}", dir.path.display(), dir.fs_type);
     let remedy = "free some space, or choose another directory with --data-dir";
-    if available < capacity / 100 * FREE_PERCENT_MIN {
-        Check::DataDir.warning(format!("{summary}, below the eviction threshold of {FREE_PERCENT_MIN}%: {remedy}"))
-    } else if inodes_free < inodes / 100 * FREE_INODES_PERCENT_MIN {
+    let threshold = thresholds::NODE_FS_AVAILABLE.of(capacity);
+    if available < threshold {
+        Check::DataDir.warning(format!("{summary}, below the eviction threshold of {} MiB: {remedy}", threshold >> 20))
+    } else if inodes_free < thresholds::INODES_FREE.of(inodes) {
         Check::DataDir.warning(format!("{summary}, but only {inodes_free} inodes: {remedy}"))
     } else if available < FREE_BYTES_MIN {
         Check::DataDir.warning(format!("{summary}, too little for most images: {remedy}"))
@@ -193,6 +192,7 @@ mod tests {
             DataDir { writable: false, ..on("ext4") },
             DataDir { blocked_by_file: true, ..on("ext4") },
             usage(100 << 30, 5 << 30, 0),
+            usage(100 << 30, 1 << 30, 0),
             usage(1 << 30, 1 << 29, 0),
             usage(100 << 30, 50 << 30, 1000),
         ];
@@ -203,7 +203,8 @@ mod tests {
             ok      data-dir   /data has 50 GiB free on tmpfs
             error   data-dir   /data is not writable: choose another with --data-dir
             error   data-dir   /data is not a directory: choose another with --data-dir
-            warning data-dir   /data has 5120 MiB free on ext4, below the eviction threshold of 10%: free some space, or choose another directory with --data-dir
+            ok      data-dir   /data has 5120 MiB free on ext4
+            warning data-dir   /data has 1024 MiB free on ext4, below the eviction threshold of 2048 MiB: free some space, or choose another directory with --data-dir
             warning data-dir   /data has 512 MiB free on ext4, too little for most images: free some space, or choose another directory with --data-dir
             warning data-dir   /data has 50 GiB free on ext4, but only 10 inodes: free some space, or choose another directory with --data-dir
         "#]].assert_eq(&lines(dirs.iter().flat_map(|dir| check(dir, true))));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
+use coracle_well_known::ports;
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use crate::cache::Question;
 use crate::message::Sections;
 
-const DNS_PORT: u16 = 53;
 /// Maximum number of servers in one list.
 const SERVERS_MAX: usize = 8;
 const HOSTS_TTL_SECONDS: u32 = 5;
@@ -82,7 +82,7 @@ fn parse_servers(addresses: &[String]) -> Result<Vec<SocketAddr>, String> {
         return Err(format!("a list must have 1 to {SERVERS_MAX} servers"));
     }
     let parse = |text: &String| {
-        let server = text.parse().or_else(|_| text.parse().map(|address| SocketAddr::new(address, DNS_PORT)));
+        let server = text.parse().or_else(|_| text.parse().map(|address| SocketAddr::new(address, ports::DNS)));
         server.map_err(|_| format!("{text:?} is not IP or IP:PORT"))
     };
     addresses.iter().map(parse).collect()

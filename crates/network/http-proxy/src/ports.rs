@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+use coracle_well_known::ports;
 use socket2::{Domain, Socket, Type};
 use tokio_util::sync::DropGuard;
 
@@ -14,7 +14,6 @@ use crate::server::Server;
 
 const WEB_PORTS: [u16; 2] = [80, 443];
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
-const NODE_PORTS: RangeInclusive<u16> = 30000..=32767;
 /// Besides the web ports.
 const LISTENERS_MAX: usize = 64;
 /// How long a port stays with a program that has closed it, so that it can restart.
@@ -108,7 +107,7 @@ impl Ports {
 fn check(port: u16, cluster_ports: &BTreeSet<u16>, extra_ports: &[u16]) -> Result<(), Error> {
     match port {
         _ if cluster_ports.contains(&port) => Err(Error::Cluster),
-        _ if NODE_PORTS.contains(&port) => Err(Error::NodePort),
+        _ if ports::NODE_PORTS.contains(&port) => Err(Error::NodePort),
         1.. if port >= FIRST_UNPRIVILEGED_PORT || WEB_PORTS.contains(&port) || extra_ports.contains(&port) => Ok(()),
         _ => Err(Error::Privileged),
     }

@@ -17,6 +17,7 @@ use coracle_json::{Value, json};
 use coracle_plan_routes::class::{self, Classes};
 use coracle_plan_routes::{Item, Kind, Ledger, Plan, ServiceAction, ServiceWrite};
 use coracle_tasks::warn_limited;
+use coracle_well_known::names;
 
 use self::definitions::Definitions;
 pub use self::install::{disable, enable};
@@ -24,7 +25,6 @@ use self::statuses::Statuses;
 use crate::events::Events;
 use crate::watched::{RESOURCES_ANNOTATION, SECRETS_ANNOTATION, Watched, state_api};
 
-const FORMAT_ANNOTATION: &str = "coracle.local/format";
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Lets a burst of changes share one compilation and one write of the ledger.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -108,7 +108,7 @@ impl Controller {
             usable.flat_map(|(reference, _)| [reference.namespace.as_bytes(), b"/", reference.name.as_bytes()]),
         );
         let annotations = json!({
-            (FORMAT_ANNOTATION): "1",
+            (names::LEDGER_FORMAT): "1",
             (RESOURCES_ANNOTATION): resources,
             (SECRETS_ANNOTATION): format!("{:016x}", fnv::hash64(&names)),
         });

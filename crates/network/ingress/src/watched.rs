@@ -12,6 +12,7 @@ use coracle_json::Value;
 use coracle_plan_routes::class::Classes;
 use coracle_plan_routes::{Cluster, Compiler, Content, Item, Kind, Known, Ledger, Plan, Reference};
 use coracle_tasks::{Task, locked};
+use coracle_well_known::names;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -20,9 +21,9 @@ use crate::contents::Contents;
 use crate::tree::Tree;
 
 /// On the ledger's ConfigMap: the installed resources of the Gateway API, as `VERSION/RESOURCE,...`.
-pub(crate) const RESOURCES_ANNOTATION: &str = "coracle.local/gateway-resources";
+pub(crate) const RESOURCES_ANNOTATION: &str = names::LEDGER_GATEWAY_RESOURCES;
 /// On the ledger's ConfigMap: changes when another Secret becomes readable for nodes.
-pub(crate) const SECRETS_ANNOTATION: &str = "coracle.local/secrets";
+pub(crate) const SECRETS_ANNOTATION: &str = names::LEDGER_SECRETS;
 /// How long a plan is held back for Secrets that have not been read: the first, which replaces a working one, and others.
 const FIRST_WAIT_MAX: Duration = Duration::from_secs(60);
 const WAIT_MAX: Duration = Duration::from_secs(1);

@@ -5,6 +5,7 @@
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_cloud::Warning;
+use coracle_well_known::names;
 
 use crate::view;
 
@@ -14,7 +15,7 @@ const SHARING_KEY: &str = "allow-shared-ip";
 const ADDRESSES: &str = "loadBalancerIPs";
 /// Written by MetalLB itself, so it asks for nothing.
 const ALLOCATED_FROM: &str = "ip-allocated-from-pool";
-const SHARED_NAMESPACES: &str = "coracle.local/share-address-with";
+const SHARED_NAMESPACES: &str = names::SHARE_ADDRESS_WITH;
 const IGNORED_REPORTED_MAX: usize = 4;
 
 /// The addresses that the Service asks for, separated by commas.

@@ -6,11 +6,12 @@ use async_trait::async_trait;
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, NodeAddress, Service};
 use coracle_cloud::{Balancer, Cluster, Instance, InstanceState, Instances, LoadBalancers, Provider, Result};
+use coracle_well_known::names;
 
 use crate::Range;
 
 /// The `loadBalancerClass` that selects the built-in load balancer.
-pub const CLASS: &str = "coracle.local/load-balancer";
+pub const CLASS: &str = names::LOAD_BALANCER_CLASS;
 
 /// Returns the provider for machines without a cloud. It has no routes, because the pod network sets those.
 #[must_use]

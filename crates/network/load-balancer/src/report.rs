@@ -7,9 +7,10 @@ use std::net::IpAddr;
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_nft::Proto;
+use coracle_well_known::names;
 
 /// Such as `tcp/22=listener,tcp/80=free,192.0.2.240=on-link`.
-pub(crate) const ANNOTATION: &str = "coracle.local/load-balancer";
+pub(crate) const ANNOTATION: &str = names::LOAD_BALANCER_REPORT;
 /// The most ports, and the most addresses, in a report. All annotations of an object share 256 KiB.
 pub(crate) const ENTRIES_MAX: usize = 2048;
 

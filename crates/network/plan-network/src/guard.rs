@@ -8,13 +8,20 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use coracle_nft::Proto;
+use coracle_well_known::ports;
 use ipnet::IpNet;
 
 use crate::service::{PortView, ServiceView};
 
 /// The ports of DNS, BGP, etcd and the API. A node may need them at addresses that it cannot list.
-pub const CLUSTER_PORTS: [(Proto, u16); 6] =
-    [(Proto::Tcp, 53), (Proto::Udp, 53), (Proto::Tcp, 179), (Proto::Tcp, 2379), (Proto::Tcp, 2380), (Proto::Tcp, 6443)];
+pub const CLUSTER_PORTS: [(Proto, u16); 6] = [
+    (Proto::Tcp, ports::DNS),
+    (Proto::Udp, ports::DNS),
+    (Proto::Tcp, ports::BGP),
+    (Proto::Tcp, ports::ETCD_CLIENT),
+    (Proto::Tcp, ports::ETCD_PEER),
+    (Proto::Tcp, ports::API_SERVER),
+];
 
 /// What a node knows of the addresses and ports that Services must leave alone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

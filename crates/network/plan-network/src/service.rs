@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use coracle_nft::{Family, Proto};
+use coracle_well_known::names;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 
@@ -13,7 +14,7 @@ const LABEL_PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 /// The older form of `loadBalancerSourceRanges`. Upstream leaves it to the cloud; the built-in load balancer has no filter.
 const ANNOTATION_SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// The type and the reason of the condition with which the built-in load balancer marks addresses of its range.
-const CONDITION_FLOATING: (&str, &str) = ("coracle.local/LoadBalancerReady", "AddressFromRange");
+const CONDITION_FLOATING: (&str, &str) = (names::LOAD_BALANCER_READY, "AddressFromRange");
 /// Source: `DefaultClientIPServiceAffinitySeconds`.
 const AFFINITY_SECONDS_DEFAULT: u32 = 10_800;
 

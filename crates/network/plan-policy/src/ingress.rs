@@ -8,14 +8,13 @@ use std::sync::Arc;
 
 use coracle_api_types::k8s_openapi::api::core::v1::{Pod, Service};
 use coracle_nft::{Key, Proto, Value};
+use coracle_well_known::names;
 use ipnet::IpNet;
 
 use crate::endpoint::{Endpoint, Labels, NamedPorts, Workload};
 use crate::layout::SYSTEM_NAMESPACE;
 
 const NAME: &str = "coracle-ingress";
-/// The condition of the Services that the built-in load balancer serves.
-const LOAD_BALANCER_CONDITION: &str = "coracle.local/LoadBalancerReady";
 /// How many pairs of an address and a port of one Service count.
 const FRONTENDS_MAX: usize = 1 << 16;
 
@@ -46,7 +45,7 @@ pub(crate) fn endpoint(namespace_labels: Option<Arc<Labels>>) -> Endpoint {
 /// The address, protocol and port of each frontend at which the built-in load balancer hides the client's address.
 pub(crate) fn frontends(service: &Service, counts: impl Fn(IpAddr) -> bool) -> Vec<Key> {
     let (Some(spec), Some(status)) = (&service.spec, &service.status) else { return Vec::new() };
-    let is_built_in = status.conditions.iter().flatten().any(|condition| condition.type_ == LOAD_BALANCER_CONDITION);
+    let is_built_in = status.conditions.iter().flatten().any(|condition| condition.type_ == names::LOAD_BALANCER_READY);
     if !is_built_in || spec.external_traffic_policy.as_deref() == Some("Local") {
         return Vec::new();
     }

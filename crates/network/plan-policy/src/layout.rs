@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use coracle_api_meta::ObjectKey;
 use coracle_nft::{Data, Expr, Field, Key, MARK_INGRESS, Parts, Proto, Rule, Set, Type, Value, Verdict};
+use coracle_well_known::ports;
 use ipnet::IpNet;
 
 use crate::base::{self, DNS_SERVERS, HAIRPINS, LOAD_BALANCERS};
@@ -19,7 +20,6 @@ use crate::{Settings, ingress, ingress_address};
 const PROFILE_ENTRIES_MAX: usize = 1 << 17;
 /// The namespace of the pods that cluster DNS and the Ingress controller count as.
 pub(crate) const SYSTEM_NAMESPACE: &str = "kube-system";
-const DNS_PORT: u16 = 53;
 
 /// By namespace, then by name.
 pub(crate) type Policies = BTreeMap<String, BTreeMap<String, Policy>>;
@@ -283,12 +283,12 @@ impl Builder<'_> {
         };
         let mut rules = Vec::new();
         for (protocol, name) in [(Proto::Udp, "dns"), (Proto::Tcp, "dns-tcp")] {
-            let mut by_number = profile.peers_at(protocol, DNS_PORT).into_iter().flatten().chain(&profile.any_port);
+            let mut by_number = profile.peers_at(protocol, ports::DNS).into_iter().flatten().chain(&profile.any_port);
             let mut by_name = profile.named_ports.get(&(protocol, name.to_owned())).into_iter().flatten();
             if by_name.any(|peer| **peer == Peer::Any || peer.selects(&pod)) || by_number.any(|peer| peer.selects(&pod))
             {
                 let mut rule = allow_if_in(vec![Field::Destination], DNS_SERVERS.to_owned());
-                rule.exprs.splice(..0, [Expr::L4Proto(protocol), Expr::DestinationPort(DNS_PORT)]);
+                rule.exprs.splice(..0, [Expr::L4Proto(protocol), Expr::DestinationPort(ports::DNS)]);
                 rules.push(rule);
             }
         }

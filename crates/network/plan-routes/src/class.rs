@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_well_known::names;
 
 use crate::model::Settings;
 use crate::objects::{Item, Kind, Reference, annotation, list, text, words};
@@ -11,22 +12,16 @@ use crate::route::Range;
 /// The name of the built-in IngressClass and GatewayClass. Without that IngressClass nothing is served.
 pub const NAME: &str = "coracle";
 /// The controller of our IngressClasses.
-pub const CONTROLLER: &str = "coracle.local/ingress";
+pub const CONTROLLER: &str = names::INGRESS_CONTROLLER;
 /// The controller of our GatewayClasses.
-pub const GATEWAY_CONTROLLER: &str = "coracle.local/gateway";
+pub const GATEWAY_CONTROLLER: &str = names::GATEWAY_CONTROLLER;
 /// Marks the default IngressClass.
 pub const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 /// Marks the built-in class while another class is the default in its place.
-pub const YIELDED_ANNOTATION: &str = "coracle.local/yielded-default";
+pub const YIELDED_ANNOTATION: &str = names::YIELDED_DEFAULT;
 
 const LEGACY_ANNOTATION: &str = "kubernetes.io/ingress.class";
-pub(crate) const EXTRA_PORTS: &str = "coracle.local/extra-ports";
-const DEFAULT_CERTIFICATE: &str = "coracle.local/default-certificate";
-const NODE_LABEL: &str = "coracle.local/node-label";
-const PROXY_PROTOCOL: &str = "coracle.local/proxy-protocol";
-const SHARED_HOSTS: &str = "coracle.local/shared-hosts";
-const SSL_REDIRECT: &str = "coracle.local/ssl-redirect";
-const TRUSTED_PROXIES: &str = "coracle.local/trusted-proxies";
+pub(crate) const EXTRA_PORTS: &str = names::EXTRA_PORTS;
 /// NodeRestriction keeps a node from setting the labels of these domains on itself.
 const LABEL_DOMAINS: [&str; 2] = ["node-restriction.kubernetes.io/", "node-role.kubernetes.io/"];
 
@@ -81,20 +76,20 @@ impl<'a> Classes<'a> {
 
     /// Returns whether only nodes with a label serve.
     pub fn selects_nodes(&self) -> bool {
-        self.built_in.is_some_and(|class| annotation(class, NODE_LABEL).is_some())
+        self.built_in.is_some_and(|class| annotation(class, names::NODE_LABEL).is_some())
     }
 
     /// Returns whether a node serves, given its labels. With a label that a node could give itself, none does.
     pub fn is_served_by<'l>(&self, label: impl Fn(&str) -> Option<&'l str>) -> bool {
         let Some(class) = self.built_in else { return false };
-        let Some(wanted) = annotation(class, NODE_LABEL) else { return true };
+        let Some(wanted) = annotation(class, names::NODE_LABEL) else { return true };
         let (key, value) = wanted.split_once('=').map_or((wanted, None), |(key, value)| (key, Some(value)));
         is_restricted(key) && label(key).is_some_and(|found| value.is_none_or(|value| value == found))
     }
 
     /// Returns whether the class of an Ingress redirects to HTTPS unless the Ingress says otherwise.
     pub(crate) fn redirects(&self, ingress: &Value) -> bool {
-        self.of_ingress(ingress).is_some_and(|class| annotation(class, SSL_REDIRECT) == Some("true"))
+        self.of_ingress(ingress).is_some_and(|class| annotation(class, names::SSL_REDIRECT) == Some("true"))
     }
 
     pub(crate) fn gateway_class(&self, name: &str) -> Option<&'a Value> {
@@ -128,7 +123,8 @@ pub fn default_change(items: &[Item]) -> Option<bool> {
 }
 
 pub(crate) fn default_certificate(class: &Value) -> Option<Reference> {
-    let (namespace, name) = annotation(class, DEFAULT_CERTIFICATE).filter(|_| class.name() == NAME)?.split_once('/')?;
+    let (namespace, name) =
+        annotation(class, names::DEFAULT_CERTIFICATE).filter(|_| class.name() == NAME)?.split_once('/')?;
     (!namespace.is_empty() && !name.is_empty()).then(|| Reference::secret(namespace, name))
 }
 
@@ -137,24 +133,24 @@ pub(crate) fn administration(class: &Value) -> (Administration<'_>, Vec<String>)
     let (mut read, mut problems) = (Administration::default(), Vec::new());
     let annotations = class.annotations().into_iter().flat_map(|all| all.iter());
     let ours: BTreeMap<&str, &str> = annotations.map(|(name, value)| (name.as_str(), text(value))).collect();
-    for (name, value) in ours.into_iter().filter(|(name, _)| name.starts_with("coracle.local/")) {
+    for (name, value) in ours.into_iter().filter(|(name, _)| name.starts_with(names::PREFIX)) {
         let ranges = || words(value).map(|word| word.parse::<Range>().ok()).collect::<Option<Vec<_>>>();
         let (valid, form) = match name {
-            SSL_REDIRECT => (matches!(value, "true" | "false"), "must be true or false"),
+            names::SSL_REDIRECT => (matches!(value, "true" | "false"), "must be true or false"),
             _ if class.name() != NAME => (false, "has an effect only on the IngressClass coracle"),
             YIELDED_ANNOTATION => continue,
-            DEFAULT_CERTIFICATE => (default_certificate(class).is_some(), "must be NAMESPACE/NAME"),
-            NODE_LABEL => (
+            names::DEFAULT_CERTIFICATE => (default_certificate(class).is_some(), "must be NAMESPACE/NAME"),
+            names::NODE_LABEL => (
                 is_restricted(value),
                 "must start with node-restriction.kubernetes.io/ or node-role.kubernetes.io/; until then no node serves",
             ),
-            TRUSTED_PROXIES => (set(&mut read.settings.trusted_proxies, ranges()), "must list CIDR ranges"),
-            PROXY_PROTOCOL => (set(&mut read.settings.proxy_protocol, ranges()), "must list CIDR ranges"),
+            names::TRUSTED_PROXIES => (set(&mut read.settings.trusted_proxies, ranges()), "must list CIDR ranges"),
+            names::PROXY_PROTOCOL => (set(&mut read.settings.proxy_protocol, ranges()), "must list CIDR ranges"),
             EXTRA_PORTS => {
                 let ports = words(value).map(|word| word.parse().ok()).collect();
                 (set(&mut read.settings.extra_ports, ports), "must list port numbers")
             }
-            SHARED_HOSTS => {
+            names::SHARED_HOSTS => {
                 let pairs =
                     words(value).map(|word| word.split_once('=').filter(|(host, _)| !host.is_empty())).collect();
                 (set(&mut read.shared_hosts, pairs), "must list pairs HOST=NAMESPACE")

@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 
 use coracle_api_meta::Value;
+use coracle_well_known::names;
 use foldhash::HashMap;
 
 use crate::objects::{text, words};
 use crate::table::covers;
 
 /// Lists the namespaces that may use the hosts of an Ingress, a Gateway or a route, or may refer to a Service.
-pub(crate) const SHARE_ANNOTATION: &str = "coracle.local/share-with";
+pub(crate) const SHARE_ANNOTATION: &str = names::SHARE_WITH;
 /// The key of the rules without a host on ports 80 and 443. On other ports, `:PORT` follows.
 pub(crate) const ANY_HOST: &str = "*";
 /// Below the 1 MiB of a ConfigMap.

@@ -20,6 +20,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_client::{Api, Body, Client, ClientConfig, ListParams, full_body};
 use coracle_image::{Chunks, Digest, LayerExchange, LayerState, SharedImage, SharedPull};
 use coracle_tasks::{locked, warn_limited};
+use coracle_well_known::names;
 use futures::StreamExt as _;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -37,7 +38,6 @@ use crate::{ANSWER_TIMEOUT, Caller, SERVER_NAME};
 /// How long a node that did not respond, was slow or sent wrong content is not asked again.
 const AVOID_TIME: Duration = Duration::from_secs(300);
 const AVOIDED_NODES_MAX: usize = 1024;
-const BEHIND_NAT_ANNOTATION: &str = "coracle.local/behind-nat";
 
 /// This node's part in the pulls of the cluster.
 pub struct Exchange {
@@ -241,7 +241,7 @@ impl Drop for Pull {
 /// Whether a node is neither behind NAT nor silent towards the control plane.
 fn accepts_connections(node: &Node) -> bool {
     let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    node.annotation(BEHIND_NAT_ANNOTATION) != Some("true")
+    node.annotation(names::BEHIND_NAT) != Some("true")
         && !conditions.any(|condition| condition.type_ == "Ready" && condition.status == "Unknown")
 }
 

@@ -17,6 +17,8 @@ mod plan;
 mod quota;
 mod requests;
 mod run;
+
+use coracle_well_known::names;
 #[cfg(test)]
 mod tests;
 mod volume;
@@ -27,7 +29,7 @@ pub use requests::DIRECTORY_ANNOTATION;
 pub use run::run;
 
 /// The value of `provisioner` in StorageClasses.
-pub const PROVISIONER: &str = "coracle.local/local-path";
+pub const PROVISIONER: &str = names::LOCAL_PATH_PROVISIONER;
 
 /// Configuration of the control plane's half.
 #[derive(Debug, Clone, Copy)]

@@ -10,11 +10,12 @@ use std::path::Path;
 pub(crate) use coracle_api_access::admission::node_isolation::VOLUME_REQUESTS as REQUESTS_ANNOTATION;
 use coracle_api_types::Object as _;
 use coracle_json::{Value, json};
+use coracle_well_known::names;
 use k8s_openapi::api::core::v1::Node;
 
 /// The annotation in which a node that serves requests names its volumes directory.
-pub const DIRECTORY_ANNOTATION: &str = "coracle.local/volumes-directory";
-pub(crate) const RESULTS_ANNOTATION: &str = "coracle.local/volume-results";
+pub const DIRECTORY_ANNOTATION: &str = names::VOLUMES_DIRECTORY;
+pub(crate) const RESULTS_ANNOTATION: &str = names::VOLUME_RESULTS;
 /// Linux's `NAME_MAX`.
 pub(crate) const NAME_BYTES_MAX: usize = 255;
 const PATH_BYTES_MAX: usize = 3072;

@@ -9,6 +9,7 @@ use coracle_api_meta::{FieldError, FieldPath, Gvk, Gvr, Status, StatusDetails, V
 use coracle_client::Body;
 use coracle_streams::Translation;
 use coracle_streams::remote::RemoteOptions;
+use coracle_well_known::ports;
 use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::BodyExt;
 
@@ -24,7 +25,6 @@ use crate::registry::{Target, storage};
 const LOG: [&str; 8] =
     ["follow", "previous", "timestamps", "sinceSeconds", "sinceTime", "limitBytes", "tailLines", "stream"];
 const STREAMS: [(&str, &str); 4] = [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")];
-const KUBELET_PORT: u16 = 10250;
 /// Limit on how much of a kubelet's error response is read. Source: `maxReadLength`.
 const ERROR_BODY_BYTES_MAX: usize = 50_000;
 
@@ -67,7 +67,7 @@ fn target_of(node: &Value) -> NodeTarget {
     NodeTarget {
         name: node.name().to_owned(),
         addresses: addresses.into_iter().map(|(_, address)| address).collect(),
-        kubelet_port: port.and_then(|port| u16::try_from(port).ok()).unwrap_or(KUBELET_PORT),
+        kubelet_port: port.and_then(|port| u16::try_from(port).ok()).unwrap_or(ports::KUBELET),
         insecure_skip_tls_verify: false,
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_grpc::etcd::Client;
 use coracle_grpc::{Connection, describe, etcd_cluster};
+use coracle_well_known::ports;
 use http::Uri;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::net::TcpStream;
@@ -13,8 +14,6 @@ use tokio_rustls::TlsConnector;
 use super::batched::Batched;
 use super::{EtcdOptions, fatal, unavailable};
 use crate::StoreError;
-
-const DEFAULT_PORT: u16 = 2379;
 
 /// Connects to the member at `url`, with the TLS files of `options`, for membership and maintenance calls.
 pub async fn connect_to_member(url: &str, options: &EtcdOptions) -> Result<etcd_cluster::Client, StoreError> {
@@ -75,7 +74,7 @@ impl Endpoint {
 
     async fn dial(&self, options: &EtcdOptions) -> Result<Connection, String> {
         let host = self.origin.host().unwrap_or_default().trim_matches(['[', ']']);
-        let port = self.origin.port_u16().unwrap_or(DEFAULT_PORT);
+        let port = self.origin.port_u16().unwrap_or(ports::ETCD_CLIENT);
         let addresses = coracle_resolve::lookup(host).await.map_err(text)?;
         let addresses: Vec<std::net::SocketAddr> = addresses.into_iter().map(|ip| (ip, port).into()).collect();
         let stream = TcpStream::connect(addresses.as_slice()).await.map_err(text)?;

@@ -6,6 +6,7 @@ use anyhow::Result;
 use clap::Args;
 use coracle_supervisor::LoadBalancerRange;
 use coracle_supervisor::standalone::{CloudControllerManagerConfig, CloudSettings};
+use coracle_well_known::ports;
 
 use super::common::{ConnectionFlags, ElectionFlags, LogFlags, SecurePortFlags};
 
@@ -40,7 +41,7 @@ impl CloudControllerManagerFlags {
         Ok(CloudControllerManagerConfig {
             connection: self.connection.connection(),
             election: self.election.election("cloud-controller-manager")?,
-            secure_port: self.serving.secure_port(10258),
+            secure_port: self.serving.secure_port(ports::CLOUD_CONTROLLER_MANAGER),
             controllers: CloudSettings {
                 node_monitor_period: self.node_monitor_period,
                 node_status_update_frequency: self.node_status_update_frequency,

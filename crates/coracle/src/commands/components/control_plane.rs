@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use coracle_bootstrap::DataDir;
 use coracle_supervisor::standalone::{ApiServerConfig, ControllerManagerConfig, NodeIpam, SchedulerConfig};
+use coracle_well_known::ports;
 use ipnet::IpNet;
 
 use super::common::{ConnectionFlags, ElectionFlags, LogFlags, SecurePortFlags, cidr, key_pair};
@@ -39,7 +40,7 @@ pub struct StandaloneApiFlags {
     #[arg(long, value_name = "IP", default_value = "0.0.0.0")]
     bind_address: IpAddr,
     /// Port to serve on.
-    #[arg(long, value_name = "PORT", default_value_t = 6443, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "PORT", default_value_t = ports::API_SERVER, value_parser = clap::value_parser!(u16).range(1..))]
     secure_port: u16,
     /// Address at which the cluster reaches this server [default: --bind-address, or that of the default route].
     #[arg(long, value_name = "IP")]
@@ -154,7 +155,7 @@ impl ControllerManagerFlags {
             node_ipam: self.node_ipam()?,
             connection: self.connection.connection(),
             election: self.election.election("kube-controller-manager")?,
-            secure_port: self.serving.secure_port(10257),
+            secure_port: self.serving.secure_port(ports::CONTROLLER_MANAGER),
             root_ca_file: self.root_ca_file,
             signer: key_pair(self.cluster_signing_cert_file, self.cluster_signing_key_file),
             service_account_private_key_file: self.service_account_private_key_file,
@@ -216,7 +217,7 @@ impl SchedulerFlags {
         Ok(SchedulerConfig {
             connection: self.connection.connection(),
             election: self.election.election("kube-scheduler")?,
-            secure_port: self.serving.secure_port(10259),
+            secure_port: self.serving.secure_port(ports::SCHEDULER),
             settings,
         })
     }

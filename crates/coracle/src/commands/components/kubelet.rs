@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use coracle_supervisor::KubeletSettings;
 use coracle_supervisor::standalone::KubeletConfig;
+use coracle_well_known::ports;
 
 use super::common::{ConnectionFlags, LogFlags, NodeDirFlag, NodeNameFlag, key_pair};
 
@@ -26,13 +27,13 @@ pub struct KubeletFlags {
     #[arg(long, value_name = "IP", default_value = "0.0.0.0")]
     address: IpAddr,
     /// Port of the kubelet's API, which includes /metrics.
-    #[arg(long, value_name = "PORT", default_value_t = 10250, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "PORT", default_value_t = ports::KUBELET, value_parser = clap::value_parser!(u16).range(1..))]
     port: u16,
     /// Address of the unauthenticated /healthz.
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     healthz_bind_address: IpAddr,
     /// Port of the unauthenticated /healthz; 0 for none.
-    #[arg(long, value_name = "PORT", default_value_t = 10248)]
+    #[arg(long, value_name = "PORT", default_value_t = ports::KUBELET_HEALTH)]
     healthz_port: u16,
     /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel`.
     #[arg(long, value_name = "CHECKS", value_delimiter = ',')]

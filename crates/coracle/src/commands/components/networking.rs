@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 use coracle_supervisor::standalone::{Backend, DnsConfig, NetworkConfig, OverlayConfig, ProxyConfig};
+use coracle_well_known::ports;
 use ipnet::IpNet;
 
 use super::common::{ConnectionFlags, LogFlags, NodeDirFlag, NodeNameFlag, cidr, socket_address};
@@ -48,8 +49,8 @@ impl ProxyFlags {
             cluster_cidrs: self.cluster_cidr,
             backend: self.mode.backend()?,
             redirectable_ports: self.redirect.allow_redirect,
-            healthz: socket_address("--healthz-bind-address", &self.healthz_bind_address, 10256)?,
-            metrics: socket_address("--metrics-bind-address", &self.metrics_bind_address, 10249)?,
+            healthz: socket_address("--healthz-bind-address", &self.healthz_bind_address, ports::PROXY_HEALTH)?,
+            metrics: socket_address("--metrics-bind-address", &self.metrics_bind_address, ports::PROXY_METRICS)?,
         })
     }
 }
@@ -64,7 +65,7 @@ pub struct DnsFlags {
     #[arg(long, value_name = "IP")]
     bind_address: Option<IpAddr>,
     /// Port to serve DNS on, over UDP and TCP.
-    #[arg(long, value_name = "PORT", default_value_t = 53, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "PORT", default_value_t = ports::DNS, value_parser = clap::value_parser!(u16).range(1..))]
     dns_port: u16,
     /// Domain of the cluster.
     #[arg(long, value_name = "DOMAIN", default_value = "cluster.local", value_parser = crate::flags::kubelet::cluster_domain)]
@@ -86,7 +87,7 @@ impl DnsFlags {
             node_name: self.node.node_name()?,
             address: self.bind_address,
             port: self.dns_port,
-            metrics: socket_address("--metrics-bind-address", &self.metrics_bind_address, 9153)?,
+            metrics: socket_address("--metrics-bind-address", &self.metrics_bind_address, ports::DNS_METRICS)?,
             cluster_domain: self.cluster_domain,
             resolv_conf: crate::commands::dns::resolv_conf(&self.resolv_conf)?,
         })

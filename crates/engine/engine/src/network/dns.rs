@@ -16,6 +16,7 @@ use coracle_host::{Context as _, netns};
 use coracle_nft::{ChainHook, Expr, Family, Hook, Parts, Proto, Rule};
 use coracle_resolve::ResolvConf;
 use coracle_tasks::{locked, spawn_request_thread};
+use coracle_well_known::ports;
 use rustix::event::{PollFd, PollFlags, poll};
 
 use self::answer::{Directory, Outcome};
@@ -25,7 +26,6 @@ use crate::Result;
 
 /// Docker's, which the configurations of many images name.
 pub(crate) const ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-const PORT: u16 = 53;
 const TABLE: &str = "coracle-dns";
 const PRIORITY_DESTINATION_NAT: i32 = -100;
 /// Forwarded queries and TCP connections, each of which takes a thread.
@@ -97,7 +97,12 @@ fn listen() -> Result<(UdpSocket, TcpListener)> {
     let rules = ports.map(|(protocol, port)| {
         let address = IpAddr::V4(ADDRESS);
         let destination = Expr::Destination { net: address.into(), not: false };
-        Rule::new(vec![Expr::L4Proto(protocol), Expr::DestinationPort(PORT), destination, Expr::Dnat { address, port }])
+        Rule::new(vec![
+            Expr::L4Proto(protocol),
+            Expr::DestinationPort(ports::DNS),
+            destination,
+            Expr::Dnat { address, port },
+        ])
     });
     let mut parts = Parts::default();
     parts.base_chain("output", ChainHook::nat(Hook::Output, PRIORITY_DESTINATION_NAT), rules.into());
@@ -171,7 +176,7 @@ impl Shared {
         let is_open = locked(&self.scope).is_open;
         let servers: Vec<SocketAddr> = if !self.servers.is_empty() {
             netns::enter(&self.netns).ok()?;
-            self.servers.iter().map(|server| (*server, PORT).into()).collect()
+            self.servers.iter().map(|server| (*server, ports::DNS).into()).collect()
         } else if is_open {
             let of_host = ResolvConf::read(Path::new("/etc/resolv.conf")).unwrap_or_default();
             of_host.effective_nameservers().iter().map(|server| server.address).collect()

@@ -7,11 +7,11 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::DataDir;
 use coracle_host_net::{HostNet as _, Kernel};
+use coracle_well_known::ports;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::HostNames;
 
-const API_PORT: u16 = 6443;
 /// Number of ports and of CIDRs that are tried.
 const CANDIDATES_MAX: u8 = 100;
 
@@ -79,7 +79,7 @@ fn first_free(nth: fn(u8) -> IpNet, routed: &[IpNet], reserved: &[IpNet]) -> IpN
 }
 
 fn listen(index: u8) -> SocketAddr {
-    (Ipv4Addr::LOCALHOST, API_PORT + u16::from(index)).into()
+    (Ipv4Addr::LOCALHOST, ports::API_SERVER + u16::from(index)).into()
 }
 
 fn pod_cidr(index: u8) -> IpNet {

@@ -9,10 +9,11 @@ use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::{HostNames, Names};
 use coracle_network::{Network, OpenToPods, Proto};
 use coracle_nft::Family;
+use coracle_well_known::ports;
 
 use crate::AgentOptions;
 
-const ETCD_PORTS: [(Proto, u16); 2] = [(Proto::Tcp, 2379), (Proto::Tcp, 2380)];
+const ETCD_PORTS: [(Proto, u16); 2] = [(Proto::Tcp, ports::ETCD_CLIENT), (Proto::Tcp, ports::ETCD_PEER)];
 
 /// Returns the ports that the cluster needs on this node, even while nothing listens on them.
 pub(crate) fn reserved_ports(settings: &ClusterSettings) -> Result<Vec<(Proto, u16)>> {
@@ -28,7 +29,7 @@ pub(crate) fn proxy_config(
     etcd_servers: &[String],
 ) -> Result<coracle_proxy::Config> {
     let endpoint = settings.init.as_ref().and_then(|init| init.endpoint());
-    let api_port = settings.listen.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or(6443);
+    let api_port = settings.listen.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or(ports::API_SERVER);
     let urls = settings.server.iter().chain(etcd_servers).filter_map(|url| host_and_port(url, 443));
     Ok(coracle_proxy::Config {
         reserved_ports: reserved_ports(settings)?,

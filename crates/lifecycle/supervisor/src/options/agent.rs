@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use coracle_instance::{HostNames, NodeOptions, Registries, Scope};
+use coracle_well_known::ports;
 
 /// Options of the components of a node.
 #[derive(Debug, Clone, Default)]
@@ -90,6 +91,9 @@ pub struct ProxyAddresses {
 impl Default for ProxyAddresses {
     /// kube-proxy's defaults.
     fn default() -> Self {
-        Self { healthz: ([0, 0, 0, 0], 10256).into(), metrics: ([127, 0, 0, 1], 10249).into() }
+        Self {
+            healthz: ([0, 0, 0, 0], ports::PROXY_HEALTH).into(),
+            metrics: ([127, 0, 0, 1], ports::PROXY_METRICS).into(),
+        }
     }
 }

@@ -12,6 +12,7 @@ use coracle_instance::{HostNames, Scope, instance_name};
 use coracle_monitor::Endpoints;
 use coracle_network::{Network, OpenToPods, Proto, overlay};
 use coracle_nft::Family;
+use coracle_well_known::ports;
 use ipnet::IpNet;
 
 use super::Connection;
@@ -20,7 +21,15 @@ use crate::scope::ProcessScope;
 
 /// The default ports of the components that run beside this one: DNS and its metrics, the API server, the kubelet, the
 /// proxy, the controller manager and the scheduler.
-const COMPONENT_TCP_PORTS: [u16; 7] = [53, 9153, 6443, 10250, 10256, 10257, 10259];
+const COMPONENT_TCP_PORTS: [u16; 7] = [
+    ports::DNS,
+    ports::DNS_METRICS,
+    ports::API_SERVER,
+    ports::KUBELET,
+    ports::PROXY_HEALTH,
+    ports::CONTROLLER_MANAGER,
+    ports::SCHEDULER,
+];
 
 /// Configuration of `coracle network`.
 #[derive(Clone)]
@@ -90,7 +99,7 @@ async fn start_network(config: &NetworkConfig, names: &HostNames, pod_cidrs: Vec
     let mut open_to_pods = host_guard::open_to_pods(chosen, &config.data_dir, ran_before);
     if let OpenToPods::Ports(ports) = &mut open_to_pods {
         ports.extend(COMPONENT_TCP_PORTS.map(|port| (Proto::Tcp, port)));
-        ports.push((Proto::Udp, 53));
+        ports.push((Proto::Udp, ports::DNS));
     }
     let settings = coracle_network::Config {
         pod_cidrs,

@@ -1,12 +1,14 @@
 //! Sections 1.2 to 3: the API server, the controllers, the scheduler, etcd, authentication and the audit log.
 
+use coracle_well_known::ports;
+
 use super::{Outcome, Outcomes, absent, expect, fail, loopback_only, pass, probed, review};
 use crate::facts::{Api, Flags, Machine};
 
 const AUDIT_FILES_DEFAULT: u64 = 2;
 const AUDIT_MEGABYTES_DEFAULT: u64 = 10;
-const CONTROLLERS_PORT: u64 = 10257;
-const SCHEDULER_PORT: u64 = 10259;
+const CONTROLLERS_PORT: u64 = ports::CONTROLLER_MANAGER as u64;
+const SCHEDULER_PORT: u64 = ports::SCHEDULER as u64;
 
 pub(super) fn all(machine: &Machine, api: &Api) -> Outcomes {
     let flags = &machine.flags;

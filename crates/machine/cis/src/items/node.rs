@@ -1,10 +1,12 @@
 //! Sections 4.2 and 4.3: the kubelet and the service proxy.
 
+use coracle_well_known::ports;
+
 use super::{Outcomes, absent, expect, fail, loopback_only, pass, probed, review};
 use crate::facts::{Kubelet, Machine};
 
 const READ_ONLY_PORT: u16 = 10255;
-const PROXY_METRICS_PORT: u64 = 10249;
+const PROXY_METRICS_PORT: u64 = ports::PROXY_METRICS as u64;
 
 pub(super) fn kubelet(machine: &Machine, kubelet: &Kubelet) -> Outcomes {
     let (anonymous, unprivileged) = (&kubelet.anonymous, &kubelet.unprivileged);

@@ -6,12 +6,13 @@ use std::str::FromStr;
 
 use coracle_host_net::{Kernel, Opening, Tun, TunnelKind};
 use coracle_nft::{Family, Proto};
+use coracle_well_known::ports;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
 
-pub(super) const BGP_PORT: u16 = 179;
+pub(super) const BGP_PORT: u16 = ports::BGP;
 /// The IP protocol number of IP-in-IP.
 const PROTOCOL_IPIP: u8 = 4;
 

@@ -9,6 +9,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_host_net::{Mac, PublicKey};
 use coracle_json::{Value, json};
 use coracle_nft::Family;
+use coracle_well_known::names::{BEHIND_NAT, NETWORK_PORT, NETWORK_SILENT_NODES, NETWORK_SUSPECTED_NODES};
 use ipnet::IpNet;
 
 use super::{Backend, Config};
@@ -23,16 +24,8 @@ const ENDPOINT_KEYS: [(Family, &str, &str); 2] = [
     (Family::Ip, "flannel.alpha.coreos.com/public-ip", "flannel.alpha.coreos.com/backend-data"),
     (Family::Ip6, "flannel.alpha.coreos.com/public-ipv6", "flannel.alpha.coreos.com/backend-v6-data"),
 ];
-/// Set when the backend's default port is taken, as by another cluster on the host.
-const PORT: &str = "coracle.local/network-port";
-/// The nodes from which a `mesh` node receives nothing, separated by commas.
-const SILENT_NODES: &str = "coracle.local/network-silent-nodes";
-/// Other machines cannot open connections to this node, and its packets come from addresses that it does not list.
-const BEHIND_NAT: &str = "coracle.local/behind-nat";
 /// A node cannot set it.
 const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
-/// The watched nodes that have stopped answering, separated by commas. Set only in large clusters.
-const SUSPECTED_NODES: &str = "coracle.local/network-suspected-nodes";
 
 /// The parts of a Node that affect routing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -113,13 +106,13 @@ impl NodeInfo {
 
 impl Published {
     fn parse(annotations: &BTreeMap<String, String>) -> Published {
-        let silent_nodes = annotations.get(SILENT_NODES).into_iter().flat_map(|names| names.split(','));
-        let suspected_nodes = annotations.get(SUSPECTED_NODES).into_iter().flat_map(|names| names.split(','));
+        let silent_nodes = annotations.get(NETWORK_SILENT_NODES).into_iter().flat_map(|names| names.split(','));
+        let suspected_nodes = annotations.get(NETWORK_SUSPECTED_NODES).into_iter().flat_map(|names| names.split(','));
         let mut published = Published {
             suspected_nodes: suspected_nodes.take(super::reachability::WATCHED_MAX).map(str::to_owned).collect(),
             silent_nodes: silent_nodes.map(str::to_owned).collect(),
             backend: annotations.get(BACKEND_TYPE).cloned(),
-            port: annotations.get(PORT).and_then(|port| port.parse().ok()).filter(|port| *port != 0),
+            port: annotations.get(NETWORK_PORT).and_then(|port| port.parse().ok()).filter(|port| *port != 0),
             ..Published::default()
         };
         for (family, address_key, data_key) in ENDPOINT_KEYS {
@@ -140,9 +133,9 @@ impl Published {
         let mut annotations: BTreeMap<&str, Option<String>> = BTreeMap::from([
             (MANAGED, Some("true".to_owned())),
             (BACKEND_TYPE, self.backend.clone()),
-            (SILENT_NODES, silent_nodes),
-            (SUSPECTED_NODES, self.suspected_nodes.iter().cloned().reduce(|names, name| names + "," + &name)),
-            (PORT, self.port.map(|port| port.to_string())),
+            (NETWORK_SILENT_NODES, silent_nodes),
+            (NETWORK_SUSPECTED_NODES, self.suspected_nodes.iter().cloned().reduce(|names, name| names + "," + &name)),
+            (NETWORK_PORT, self.port.map(|port| port.to_string())),
         ]);
         for (family, address_key, data_key) in ENDPOINT_KEYS {
             let address = self.addresses.get(&family);

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use coracle_api_meta::{ObjectExt as _, Value, fnv};
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_json::json;
+use coracle_well_known::names;
 
 use super::status::Fault;
 use crate::compile::Context;
@@ -13,8 +14,6 @@ use crate::objects::{GATEWAY_GROUP, Item, Known, annotation, text};
 
 /// On a Service, it keeps the service proxy away: connections to its address reach the node's own listeners.
 pub const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
-/// On a GatewayClass.
-const OWN_ADDRESS: &str = "coracle.local/own-address";
 /// The reason in a Service's condition if its address is not that of a node.
 const FROM_RANGE: &str = "AddressFromRange";
 
@@ -43,7 +42,7 @@ pub enum ServiceAction {
 /// Returns whether the class of a Gateway gives it an address.
 pub(super) fn is_offered(context: &Context<'_>, gateway: &Item) -> bool {
     let class = context.classes.gateway_class(text(&gateway.value["spec"]["gatewayClassName"]));
-    class.is_some_and(|class| annotation(class, OWN_ADDRESS) == Some("true"))
+    class.is_some_and(|class| annotation(class, names::OWN_ADDRESS) == Some("true"))
 }
 
 /// Plans the Gateway's Service, which exists only while there are `ports`, and returns its addresses. There are none if
@@ -101,6 +100,6 @@ fn new_service(gateway: &Value, name: &str, ports: &BTreeSet<u16>) -> Value {
         "uid": gateway.uid(), "controller": true});
     json!({"apiVersion": "v1", "kind": "Service",
         "metadata": {"name": name, "labels": {(PROXY_NAME_LABEL): "coracle-gateway"}, "ownerReferences": [owner]},
-        "spec": {"type": "LoadBalancer", "loadBalancerClass": "coracle.local/load-balancer",
+        "spec": {"type": "LoadBalancer", "loadBalancerClass": names::LOAD_BALANCER_CLASS,
             "allocateLoadBalancerNodePorts": false, "ports": port_list(ports)}})
 }

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use coracle_well_known::names::{MAX_BODY_BYTES, TIMEOUT_SECONDS};
+
 use super::annotations::Annotations;
 use crate::compile::Context;
 use crate::header;
@@ -114,7 +116,7 @@ fn limits(annotations: &mut Annotations<'_>, route: &mut Route) {
     route.timeouts.connect_ms = milliseconds("proxy-connect-timeout");
     let idle = milliseconds("proxy-read-timeout").max(milliseconds("proxy-send-timeout"));
     let seconds = |value: &str| value.parse().ok().filter(|seconds| (1..=TIMEOUT_SECONDS_MAX).contains(seconds));
-    let own = annotations.parsed("coracle.local/timeout-seconds", "a number from 1 to 86400", seconds);
+    let own = annotations.parsed(TIMEOUT_SECONDS, "a number from 1 to 86400", seconds);
     route.timeouts.idle_ms = own.map(|seconds| seconds * 1000).or(idle);
     let size = annotations.parsed("proxy-body-size", "a size such as 8m, or 0", |value| {
         let digits = value.trim_end_matches(char::is_alphabetic);
@@ -122,7 +124,7 @@ fn limits(annotations: &mut Annotations<'_>, route: &mut Route) {
         digits.parse::<u64>().ok()?.checked_mul(1 << (10 * unit)).map(|bytes| if bytes == 0 { u64::MAX } else { bytes })
     });
     let bytes = |value: &str| value.parse::<u64>().ok().filter(|bytes| *bytes > 0);
-    route.body_bytes_max = annotations.parsed("coracle.local/max-body-bytes", "a positive number", bytes).or(size);
+    route.body_bytes_max = annotations.parsed(MAX_BODY_BYTES, "a positive number", bytes).or(size);
 }
 
 fn redirects(annotations: &mut Annotations<'_>) -> Vec<Redirect> {

@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 
 use coracle_api_types::Object;
 use coracle_cri::Mount;
+use coracle_well_known::names;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::{Error, Result};
 
 /// With `true`, `/proc/meminfo` and similar files show the limits of each container of the pod.
-const ANNOTATION: &str = "coracle.local/lxcfs";
+const ANNOTATION: &str = names::LXCFS;
 
 /// Returns whether the pod asks for lxcfs.
 pub(super) fn is_requested(pod: &Pod) -> Result<bool> {

@@ -7,13 +7,11 @@ use std::time::Duration;
 
 use coracle_api_meta::Quantity;
 use coracle_api_meta::quantity::Format;
+use coracle_well_known::thresholds::{self, Threshold};
 
 pub(super) const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 /// 100% in the unit of [`Amount::Share`].
 const WHOLE: u32 = 1_000_000;
-/// The caps of the default thresholds. A tenth of a large disk is far more than a node needs to keep working.
-const DEFAULT_BYTES_MAX: u64 = 2 << 30;
-const DEFAULT_INODES_MAX: u64 = 100_000;
 
 /// An invalid eviction or garbage collection setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -212,14 +210,14 @@ pub struct EvictionPolicy {
 impl Default for EvictionPolicy {
     /// Upstream's thresholds with caps for large disks, and one for PIDs.
     fn default() -> Self {
-        let percent = |percent: u32, units_max| Amount::Share { millionths: percent * (WHOLE / 100), units_max };
+        let share = |Threshold { percent, units_max }| Amount::Share { millionths: percent * (WHOLE / 100), units_max };
         let hard = [
             (Signal::MemoryAvailable, Amount::Units(100 << 20)),
-            (Signal::NodeFsAvailable, percent(10, DEFAULT_BYTES_MAX)),
-            (Signal::NodeFsInodesFree, percent(5, DEFAULT_INODES_MAX)),
-            (Signal::ImageFsAvailable, percent(15, DEFAULT_BYTES_MAX)),
-            (Signal::ImageFsInodesFree, percent(5, DEFAULT_INODES_MAX)),
-            (Signal::PidAvailable, percent(5, u64::MAX)),
+            (Signal::NodeFsAvailable, share(thresholds::NODE_FS_AVAILABLE)),
+            (Signal::NodeFsInodesFree, share(thresholds::INODES_FREE)),
+            (Signal::ImageFsAvailable, share(thresholds::IMAGE_FS_AVAILABLE)),
+            (Signal::ImageFsInodesFree, share(thresholds::INODES_FREE)),
+            (Signal::PidAvailable, share(Threshold { percent: 5, units_max: u64::MAX })),
         ];
         Self {
             hard: hard.into(),

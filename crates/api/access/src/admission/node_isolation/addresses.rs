@@ -7,13 +7,14 @@ use std::net::IpAddr;
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
 use coracle_json::json;
+use coracle_well_known::names;
 use ipnet::IpNet;
 
 use super::{AGENT_ANNOTATION, Owners, Policy, RECORDS_NAMESPACE, SIMULATED_LABEL, label, record_name};
 use crate::admission::{annotation, list};
 
 /// The label of the ConfigMaps in which control planes record the names of their API servers.
-pub const SERVER_RECORD_LABEL: &str = "coracle.local/api-server";
+pub const SERVER_RECORD_LABEL: &str = names::API_SERVER;
 /// The key of those names, which are DNS names and IP addresses, separated by commas.
 pub const SERVER_NAMES_KEY: &str = "names";
 /// Each new address costs a search of all Nodes and Services.

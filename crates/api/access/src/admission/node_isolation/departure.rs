@@ -7,13 +7,14 @@
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Map, Value};
 use coracle_json::json;
+use coracle_well_known::names;
 
 use super::{Owners, RECORDS_NAMESPACE, is_cordoned};
 use crate::admission::{Request, is_restricted_node_label, list};
 use crate::node::node_name;
 
 /// The label of the records.
-pub const RECORD_LABEL: &str = "coracle.local/departed-node";
+pub const RECORD_LABEL: &str = names::DEPARTED_NODE;
 /// The key of the Node's name in a record.
 pub const NAME_KEY: &str = "name";
 /// The key of the Node's UID in a record.

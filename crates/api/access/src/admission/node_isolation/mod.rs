@@ -10,20 +10,21 @@ mod tests;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
+use coracle_well_known::names;
 use ipnet::IpNet;
 
 use super::{Operation, Request, annotation, list};
 use crate::node::node_name;
 
 /// The annotation in which the provisioner asks a node to create or remove the directories of volumes.
-pub const VOLUME_REQUESTS: &str = "coracle.local/volume-requests";
+pub const VOLUME_REQUESTS: &str = names::VOLUME_REQUESTS;
 const PROVISIONER_USER: &str = "system:serviceaccount:kube-system:local-path-provisioner";
 /// The namespace of the ConfigMaps that record control planes and departed nodes.
 pub const RECORDS_NAMESPACE: &str = "kube-system";
 /// The pod CIDR of a Node with this label counts as free.
-const SIMULATED_LABEL: &str = "coracle.local/simulated";
+const SIMULATED_LABEL: &str = names::SIMULATED;
 /// The API server verifies the kubelets of Nodes with this annotation, and their pods' addresses.
-const AGENT_ANNOTATION: &str = "coracle.local/agent";
+const AGENT_ANNOTATION: &str = names::AGENT;
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 /// Leaves room for a prefix in the name of a ConfigMap.
 const RECORD_NAME_BYTES_MAX: usize = 200;
