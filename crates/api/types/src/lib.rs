@@ -5,6 +5,7 @@
 //! of in every crate that uses them. This crate contains no behaviour.
 
 pub mod catalogue;
+pub mod node;
 mod object;
 
 pub use k8s_openapi;

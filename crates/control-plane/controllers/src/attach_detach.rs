@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use coracle_api_types::Object;
+use coracle_api_types::node::is_ready;
 use coracle_client::{Api, Change, Informer, ListParams};
 use coracle_driver::{Caches, PlanExecutor, Planned, Queue, Request, enqueue_mapped, run};
-use coracle_plan_controllers::attach_detach::{self, Unneeded, User, View, VolumeId, has_terminated, is_ready};
+use coracle_plan_controllers::attach_detach::{self, Unneeded, User, View, VolumeId, has_terminated};
 use coracle_plan_controllers::volumes::claims_of;
 use coracle_plan_core::{Plan, node, pod};
 use coracle_tasks::Task;

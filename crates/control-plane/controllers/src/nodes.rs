@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
+use coracle_api_types::node::is_ready;
 use coracle_client::{Api, Change, Index};
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::node_lifecycle::{self, EvictionMode};
@@ -165,11 +166,6 @@ fn start_lifecycle(context: &Context) {
     };
     let name = "node-controller";
     context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
-}
-
-fn is_ready(node: &Node) -> bool {
-    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_ref());
-    conditions.into_iter().flatten().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 fn removal_event(name: &str) -> Action {

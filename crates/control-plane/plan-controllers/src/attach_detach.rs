@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_api_types::node::is_ready;
 use coracle_json::json;
 use coracle_plan_core::{Action, EventKind, Plan, node, pod, time};
 use jiff::Timestamp;
@@ -211,13 +212,6 @@ pub fn has_terminated(pod: &Pod) -> bool {
     });
     let mut states = lists.flatten().flatten().filter_map(|status| status.state.as_ref());
     pod::is_finished(pod) || pod.is_deleting() && states.all(|state| state.running.is_none())
-}
-
-/// Returns whether the Node's condition is Ready.
-#[must_use]
-pub fn is_ready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 fn allows_many_nodes(volume: &PersistentVolume) -> bool {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_api_types::node::is_ready;
 use coracle_json::{Value, json};
 use coracle_plan_core::time::{left, seconds};
 use coracle_plan_core::{Action, Plan, node, pod};
@@ -20,9 +21,7 @@ pub(crate) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// Returns whether the node is not ready and has the out-of-service taint.
 #[must_use]
 pub fn is_out_of_service(node: &Node) -> bool {
-    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    let is_ready = conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
-    !is_ready && node::taints(node).iter().any(|taint| taint.key == OUT_OF_SERVICE)
+    !is_ready(node) && node::taints(node).iter().any(|taint| taint.key == OUT_OF_SERVICE)
 }
 
 /// Plans the collection of a pod. `missing` is when its node was first seen to be missing.

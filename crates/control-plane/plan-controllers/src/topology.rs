@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
+use coracle_api_types::node::is_ready;
 use k8s_openapi::api::core::v1::{Node, Service};
 
 /// Maximum expected overload of an endpoint.
@@ -26,9 +27,7 @@ pub fn is_enabled(service: &Service) -> bool {
 /// Returns whether the node's CPU counts toward its zone's share.
 #[must_use]
 pub fn counts(node: &Node) -> bool {
-    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    let is_ready = conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
-    is_ready && NOT_COUNTED.iter().all(|label| node.label(label).is_none())
+    is_ready(node) && NOT_COUNTED.iter().all(|label| node.label(label).is_none())
 }
 
 /// Returns `None` if there is only one zone, or a node lacks a zone label or CPU.

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
+pub use coracle_api_types::node::is_ready;
 use coracle_well_known::{names, ports};
 use ipnet::IpNet;
 
@@ -20,12 +21,6 @@ pub const DNS_PORT: u16 = ports::DNS;
 
 /// The port of its metrics. Source: CoreDNS' plugin `prometheus`.
 pub const DNS_MONITOR_PORT: u16 = ports::DNS_METRICS;
-
-/// Returns whether the Node's Ready condition is true.
-pub fn is_ready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
-}
 
 /// Returns the IP addresses in the Node's status.
 pub fn addresses_of(node: &Node) -> impl Iterator<Item = IpAddr> {

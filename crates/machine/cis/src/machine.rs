@@ -1,11 +1,12 @@
 //! Reads the files, the flags and the sockets of the cluster's processes on this machine.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use coracle_bootstrap::{DataDir, EtcdLocation, StackedMember};
+use coracle_host::socket_table::{self, TCP_LISTENING};
 use coracle_well_known::ports;
 
 use crate::Request;
@@ -94,19 +95,11 @@ fn stat(paths: impl IntoIterator<Item = PathBuf>) -> Vec<File> {
 fn listeners(pid: u32) -> Vec<SocketAddr> {
     let targets = entries(Path::new(&format!("/proc/{pid}/fd"))).into_iter().filter_map(|fd| fd.read_link().ok());
     let sockets: Vec<PathBuf> = targets.collect();
-    let listener = |line: &str| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let is_own = sockets.contains(&PathBuf::from(format!("socket:[{}]", fields.get(9)?)));
-        let (ip, port) = fields.get(1).filter(|_| is_own && fields[3] == "0A")?.split_once(':')?;
-        let words = (0..ip.len() / 8).map(|word| u32::from_str_radix(ip.get(8 * word..8 * word + 8)?, 16).ok());
-        let bytes: Vec<u8> = words.collect::<Option<Vec<_>>>()?.into_iter().flat_map(u32::to_ne_bytes).collect();
-        let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
-        let ip = v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from)).ok()?;
-        Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
-    };
+    let is_own = |inode: u64| sockets.contains(&PathBuf::from(format!("socket:[{inode}]")));
     let tables =
         ["tcp", "tcp6"].map(|name| std::fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default());
-    tables.iter().flat_map(|table| table.lines()).filter_map(listener).collect()
+    let listening = tables.iter().flat_map(|table| socket_table::in_state(table, TCP_LISTENING));
+    listening.filter(|socket| socket.inode.is_some_and(is_own)).map(|socket| socket.address).collect()
 }
 
 fn etcd_flags(data_dir: &DataDir) -> Probed<Flags> {

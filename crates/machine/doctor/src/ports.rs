@@ -1,15 +1,17 @@
 //! Ports that other programs listen on. Reads the kernel's socket tables and binds nothing.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
+
+use coracle_host::socket_table::{self, TCP_LISTENING, UDP_UNCONNECTED};
 
 use crate::{Check, Finding, Severity, read};
 
-/// The socket tables, and the state of a listening socket in each. Source: proc_net(5), `include/net/tcp_states.h`.
-const TABLES: [(&str, Protocol, &str); 4] = [
-    ("tcp", Protocol::Tcp, "0A"),
-    ("tcp6", Protocol::Tcp, "0A"),
-    ("udp", Protocol::Udp, "07"),
-    ("udp6", Protocol::Udp, "07"),
+/// The socket tables, and the state of a listening socket in each.
+const TABLES: [(&str, Protocol, u8); 4] = [
+    ("tcp", Protocol::Tcp, TCP_LISTENING),
+    ("tcp6", Protocol::Tcp, TCP_LISTENING),
+    ("udp", Protocol::Udp, UDP_UNCONNECTED),
+    ("udp6", Protocol::Udp, UDP_UNCONNECTED),
 ];
 
 /// A transport protocol.
@@ -69,29 +71,15 @@ pub(crate) fn probe(ports: &[Port]) -> Vec<Listener> {
     let mut listeners = Vec::new();
     for (table, protocol, state) in TABLES {
         let text = read(format!("/proc/self/net/{table}"));
-        listeners.extend(text.lines().filter_map(|line| parse_listener(line, protocol, state)));
+        listeners.extend(socket_table::in_state(&text, state).filter_map(|socket| {
+            Some(Listener { protocol, address: socket.address, inode: socket.inode?, processes: Vec::new() })
+        }));
     }
     listeners.retain(|listener| ports.iter().any(|port| listener.conflicts_with(port)));
     if !listeners.is_empty() {
         find_processes(&mut listeners);
     }
     listeners
-}
-
-fn parse_listener(line: &str, protocol: Protocol, listening: &str) -> Option<Listener> {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    if *fields.get(3)? != listening {
-        return None;
-    }
-    let (host, port) = fields.get(1)?.split_once(':')?;
-    // The address is printed as 32-bit words in host byte order.
-    let word = |index: usize| u32::from_str_radix(host.get(index * 8..index * 8 + 8)?, 16).ok().map(u32::to_ne_bytes);
-    let ip = match host.len() {
-        8 => IpAddr::V4(Ipv4Addr::from(word(0)?)),
-        _ => IpAddr::V6(Ipv6Addr::from(<[u8; 16]>::try_from([word(0)?, word(1)?, word(2)?, word(3)?].concat()).ok()?)),
-    };
-    let address = SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?);
-    Some(Listener { protocol, address, inode: fields.get(9)?.parse().ok()?, processes: Vec::new() })
 }
 
 fn find_processes(listeners: &mut [Listener]) {

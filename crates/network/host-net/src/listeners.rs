@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead as _, BufReader};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use coracle_host::socket_table::{Socket, TCP_LISTENING, UDP_UNCONNECTED};
 use coracle_nft::Proto;
 
 use crate::error::Context as _;
@@ -12,9 +13,6 @@ use crate::{HostNet, Result};
 
 /// How long a listener counts after it is gone, so that a restarting program keeps its port.
 const RELEASE_DELAY: Duration = Duration::from_secs(5);
-/// The states `TCP_LISTEN` and `TCP_CLOSE`; the latter is that of an unconnected UDP socket.
-const LISTENING: &str = "0A";
-const UNCONNECTED: &str = "07";
 
 /// A listening TCP socket or an unconnected UDP socket. An unspecified address stands for all of the host's.
 pub type Listener = (Proto, SocketAddr);
@@ -52,8 +50,8 @@ pub async fn listening_sockets(protocol: Proto) -> Result<Vec<SocketAddr>> {
 
 fn read_files(protocol: Proto) -> io::Result<Vec<SocketAddr>> {
     let wanted_state = match protocol {
-        Proto::Tcp => LISTENING,
-        Proto::Udp => UNCONNECTED,
+        Proto::Tcp => TCP_LISTENING,
+        Proto::Udp => UDP_UNCONNECTED,
         Proto::Sctp => return Ok(Vec::new()),
     };
     let mut found = Vec::new();
@@ -63,8 +61,8 @@ fn read_files(protocol: Proto) -> io::Result<Vec<SocketAddr>> {
             opened => opened?,
         };
         for line in BufReader::new(file).lines().skip(1) {
-            match parse_socket(&line?) {
-                Some((local, state)) if state == wanted_state => found.push(local),
+            match Socket::parse(&line?) {
+                Some(socket) if socket.state == wanted_state => found.push(socket.address),
                 // The kernel lists the listeners before all connections.
                 Some(_) if protocol == Proto::Tcp => break,
                 _ => {}
@@ -72,17 +70,6 @@ fn read_files(protocol: Proto) -> io::Result<Vec<SocketAddr>> {
         }
     }
     Ok(found)
-}
-
-/// Returns the local address and the state from a line of `/proc/net/tcp` and its kin.
-fn parse_socket(line: &str) -> Option<(SocketAddr, &str)> {
-    let mut fields = line.split_whitespace().skip(1);
-    let ((address, port), state) = (fields.next()?.split_once(':')?, fields.nth(1)?);
-    let word = |start: usize| Some(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    let bytes = (0..address.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
-    let ipv4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
-    let ip = ipv4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from)).ok()?;
-    Some((SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?), state))
 }
 
 #[cfg(test)]
@@ -94,8 +81,6 @@ mod tests {
         let (tcp, udp) = (std::net::TcpListener::bind("127.0.0.77:0")?, std::net::UdpSocket::bind("127.0.0.77:0")?);
         assert!(read_files(Proto::Tcp)?.contains(&tcp.local_addr()?));
         assert!(read_files(Proto::Udp)?.contains(&udp.local_addr()?));
-        let mapped = parse_socket("0: 0000000000000000FFFF0000010200C0:0016 00000000000000000000000000000000:0000 0A");
-        assert_eq!(mapped, Some((([192, 0, 2, 1], 22).into(), LISTENING)));
         Ok(())
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use coracle_api_meta::Quantity;
 use coracle_api_types::Object as _;
+use coracle_api_types::node::is_ready;
 use coracle_client::reference_to;
 use coracle_json::Value;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolume, PersistentVolumeClaim};
@@ -62,11 +63,6 @@ pub(crate) fn place(claim: &PersistentVolumeClaim, class: &StorageClass, nodes: 
         }
         Some(_) => Placement::Keep,
     }
-}
-
-fn is_ready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 fn repels_pods(node: &Node) -> bool {

@@ -74,7 +74,7 @@ pub(crate) fn status_patch(config: &Config, node: &Node, now: Timestamp) -> Valu
 /// Returns whether the Node is Ready and has the configured capacity, and maybe more.
 pub(crate) fn is_current(config: &Config, node: &Node) -> bool {
     let Some(status) = &node.status else { return false };
-    let is_ready = status.conditions.iter().flatten().any(|it| it.type_ == "Ready" && it.status == "True");
+    let is_ready = coracle_api_types::node::is_ready(node);
     let has = |(name, wanted): (&str, &str)| {
         let reported = status.capacity.as_ref().and_then(|capacity| capacity.get(name));
         reported.is_some_and(|reported| Quantity::parse(&reported.0).ok() == Quantity::parse(wanted).ok())

@@ -4,12 +4,13 @@
 //! `cat` or the right to exec, two connections decide: the API server's proxy dials the pod's address, and
 //! port-forward dials its loopback interface.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::Client;
+use coracle_host::socket_table::{self, TCP_LISTENING, UDP_UNCONNECTED};
 use coracle_kubectl::{forward_ports, items, start_command};
 use http_body_util::BodyExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -122,23 +123,9 @@ async fn read_tables(client: &Client, pod: &Value, protocol: &str) -> Result<Str
     Err(failure)
 }
 
-/// Source: Linux, `Documentation/networking/proc_net_tcp.rst`.
 fn listening_sockets(tables: &str, protocol: &str) -> Vec<SocketAddr> {
-    let listening = if protocol == "TCP" { "0A" } else { "07" };
-    let socket = |line: &str| {
-        let mut columns = line.split_whitespace();
-        let (address, port) = columns.nth(1)?.split_once(':')?;
-        columns.nth(1).filter(|state| *state == listening)?;
-        // Each 32-bit word is in the byte order of the node, which is little-endian on all supported machines.
-        let number = u128::from_str_radix(address, 16).ok()?;
-        let word = |index: u32| ((number >> (32 * index)) as u32).swap_bytes();
-        let ip: IpAddr = match address.len() {
-            8 => Ipv4Addr::from(word(0)).into(),
-            _ => Ipv6Addr::from((0..4).map(|index| u128::from(word(index)) << (32 * index)).sum::<u128>()).into(),
-        };
-        Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
-    };
-    tables.lines().filter_map(socket).collect()
+    let state = if protocol == "TCP" { TCP_LISTENING } else { UDP_UNCONNECTED };
+    socket_table::in_state(tables, state).map(|socket| socket.address).collect()
 }
 
 fn from_sockets(sockets: &[SocketAddr], address: SocketAddr) -> Listener {

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
+use coracle_api_types::node::is_ready;
 use coracle_host_net::{Mac, PublicKey};
 use coracle_json::{Value, json};
 use coracle_nft::Family;
@@ -63,10 +64,9 @@ impl NodeInfo {
         let addresses = of_type("InternalIP").chain(of_type("ExternalIP"));
         let cidrs = node.spec.as_ref().map(|spec| spec.pod_cidrs.as_deref().unwrap_or(spec.pod_cidr.as_slice()));
         let cidrs = cidrs.unwrap_or_default().iter().filter_map(|cidr| cidr.parse::<IpNet>().ok());
-        let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
         NodeInfo {
             name: node.name().to_owned(),
-            ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
+            ready: is_ready(node),
             created: node.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
             is_control_plane: node.label(CONTROL_PLANE_LABEL).is_some(),
             is_behind_nat: node.annotation(BEHIND_NAT) == Some("true"),
