@@ -142,7 +142,7 @@ async fn read_discovery_file(path: &Path) -> Result<Kubeconfig> {
     let Some(url) = path.to_str().filter(|text| text.contains("://")) else { return Ok(Kubeconfig::load(path)?) };
     ensure!(url.starts_with("https://"), "a URL must start with https://, because the file says whom to trust");
     let proxies = Proxies::from_environment(|name| std::env::var(name).ok());
-    let (bytes, name) = coracle_supervisor::fetch(url, proxies, DISCOVERY_FILE_BYTES_MAX).await?;
+    let (bytes, name) = coracle_http_client::fetch(url, proxies, DISCOVERY_FILE_BYTES_MAX).await?;
     Ok(Kubeconfig::parse(bytes, &name)?)
 }
 

@@ -5,13 +5,14 @@ use std::fs::File;
 
 use bytes::Bytes;
 use coracle_host::Context;
+use coracle_http_client::STALL_TIMEOUT;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use http::StatusCode;
 use http::header::CONTENT_RANGE;
 
-use crate::http::{STALL_TIMEOUT, next_chunk};
+use crate::http::next_chunk;
 use crate::manifest::{Descriptor, Document};
 use crate::pull::Content;
 use crate::registry::Repository;

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_host::Context;
+use coracle_http_client::TlsOptions;
+use coracle_http_client::url::{self, Origin};
 use http::header::{HeaderName, HeaderValue};
 use http::{HeaderMap, Uri};
 use toml_edit::{DocumentMut, Item, TableLike, Value};
 
-use crate::tls::TlsOptions;
-use crate::url::{self, Origin};
 use crate::{Config, Credentials, Error, Result};
 
 const DOCKER_HUB: &str = "docker.io";

@@ -2,8 +2,6 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use coracle_host::Context;
@@ -29,18 +27,9 @@ impl Default for Payload {
 }
 
 impl Payload {
-    pub fn length(&self) -> u64 {
-        match self {
-            Self::Bytes(bytes) => bytes.len() as u64,
-            Self::Blob { size, .. } => *size,
-        }
-    }
-
-    /// Returns the body, and a counter of the bytes of a blob that have been sent.
-    pub async fn open(self) -> Result<(UnsyncBoxBody<Bytes, io::Error>, Arc<AtomicU64>)> {
-        let sent = Arc::new(AtomicU64::new(0));
+    pub async fn open(self) -> Result<UnsyncBoxBody<Bytes, io::Error>> {
         let (path, digest, total, progress) = match self {
-            Self::Bytes(bytes) => return Ok((Full::new(bytes).map_err(|never| match never {}).boxed_unsync(), sent)),
+            Self::Bytes(bytes) => return Ok(Full::new(bytes).map_err(|never| match never {}).boxed_unsync()),
             Self::Blob { path, digest, size, progress } => (path, digest, size, progress),
         };
         let file = tokio::fs::File::open(&path).await.context(|| format!("open {}", path.display()))?;
@@ -49,12 +38,12 @@ impl Payload {
             let count = file.read_buf(&mut chunk).await?;
             io::Result::Ok((count > 0).then(|| (Bytes::from(chunk), file)))
         });
-        let counter = sent.clone();
+        let mut done = 0;
         let frames = chunks.map_ok(move |chunk| {
-            let done = counter.fetch_add(chunk.len() as u64, Ordering::Relaxed) + chunk.len() as u64;
+            done += chunk.len() as u64;
             progress.report(&digest, Transfer::Bytes { done, total });
             Frame::data(chunk)
         });
-        Ok((StreamBody::new(frames).boxed_unsync(), sent))
+        Ok(StreamBody::new(frames).boxed_unsync())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use coracle_http_client::url;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use http::header::{CONTENT_TYPE, HeaderValue, LOCATION};
 use http::{HeaderMap, Method, StatusCode};
@@ -13,7 +14,7 @@ use crate::payload::Payload;
 use crate::retry::{self, Backoff};
 use crate::session::{Access, Session, header_value};
 use crate::store::{DOCUMENT_BYTES_MAX, parse_manifest};
-use crate::{Config, Credentials, Digest, Error, ImageStore, Progress, Reference, Result, Transfer, blocking, url};
+use crate::{Config, Credentials, Digest, Error, ImageStore, Progress, Reference, Result, Transfer, blocking};
 
 const CONCURRENT_UPLOADS_MAX: usize = 3;
 

@@ -1,5 +1,6 @@
 //! One repository of a registry and its mirrors. Source: OCI distribution specification 1.1.
 
+use coracle_http_client::url;
 use http::header::{ACCEPT, RANGE, RETRY_AFTER};
 use http::{HeaderMap, Method, Response, StatusCode};
 use hyper::body::Incoming;
@@ -10,7 +11,7 @@ use crate::manifest::{DOCKER_LIST, DOCKER_MANIFEST, Descriptor, OCI_INDEX, OCI_M
 use crate::retry::{self, Backoff};
 use crate::session::{Access, Session, header_value};
 use crate::store::DOCUMENT_BYTES_MAX;
-use crate::{Config, Credentials, Digest, Error, Reference, Result, url};
+use crate::{Config, Credentials, Digest, Error, Reference, Result};
 
 const ERROR_BODY_BYTES_MAX: u64 = 1 << 20;
 const DIGEST_HEADER: &str = "docker-content-digest";

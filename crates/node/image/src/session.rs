@@ -8,21 +8,20 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
-use http::header::{AUTHORIZATION, HeaderValue, LOCATION};
+use coracle_http_client::url::{self, Origin};
+use coracle_http_client::{REDIRECTS_MAX, Result as SendResult, Stage, redirect_target};
+use http::header::{AUTHORIZATION, HeaderValue};
 use http::{HeaderMap, Method, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 use tokio::sync::Mutex;
 
 use crate::challenge::Challenge;
 use crate::hosts::{Endpoint, is_registry_itself};
-use crate::http::{Client, SendResult, Stage};
+use crate::http::Client;
 use crate::payload::Payload;
 use crate::retry::{self, Backoff};
 use crate::token::TokenRequest;
-use crate::url::{self, Origin};
 use crate::{Config, Credentials, Error, Reference, Result};
-
-pub(crate) const REDIRECTS_MAX: usize = 10;
 
 /// What a session's tokens must permit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,7 +86,7 @@ impl<'a> Session<'a> {
             text += "?ns=";
             text.extend(form_urlencoded::byte_serialize(registry.as_bytes()));
         }
-        url::parse(&text)
+        Ok(url::parse(&text)?)
     }
 
     /// Requests a path below the repository and returns the final response, whatever its status.
@@ -282,12 +281,6 @@ impl<'a> Session<'a> {
             .next()
             .unwrap_or_default()
     }
-}
-
-/// Returns where a response redirects to, if it does.
-pub(crate) fn redirect_target(uri: &Uri, response: &Response<Incoming>) -> Result<Option<Uri>> {
-    let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-    location.filter(|_| response.status().is_redirection()).map(|location| url::join(uri, location)).transpose()
 }
 
 pub(crate) fn header_value(text: &str) -> Result<HeaderValue> {

@@ -3,16 +3,17 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use coracle_http_client::url::{self, Origin};
+use coracle_http_client::{REDIRECTS_MAX, Stage, redirect_target};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::{HeaderMap, Method, Response, Uri};
 use hyper::body::Incoming;
 
 use crate::challenge::Challenge;
-use crate::http::{Client, Stage, read_body};
+use crate::http::{Client, read_body};
 use crate::payload::Payload;
 use crate::retry::{self, Backoff};
-use crate::session::{Access, REDIRECTS_MAX, header_value, redirect_target};
-use crate::url::{self, Origin};
+use crate::session::{Access, header_value};
 use crate::{Credentials, Error, Result};
 
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;

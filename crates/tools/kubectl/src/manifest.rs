@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::{Gvk, Value, object::ObjectExt as _, yaml};
-use coracle_image::Proxies;
+use coracle_http_client::Proxies;
 
 use super::connection::Connection;
 use super::discovery::{Discovery, Resource};
@@ -36,7 +36,7 @@ pub async fn read(sources: &[PathBuf], recursive: bool) -> Result<Vec<Document>>
         }
         if let Some(url) = source.to_str().filter(|text| text.starts_with("http://") || text.starts_with("https://")) {
             let proxies = Proxies::from_environment(|name| std::env::var(name).ok());
-            let fetched = coracle_image::fetch(url, proxies, MANIFEST_BYTES_MAX as usize).await;
+            let fetched = coracle_http_client::fetch(url, proxies, MANIFEST_BYTES_MAX as usize).await;
             let (bytes, origin) = fetched.map_err(|error| anyhow::anyhow!("error: unable to read URL: {error}"))?;
             documents.extend(parse(&coracle_api_meta::text::decode(bytes)?, &origin)?);
             continue;

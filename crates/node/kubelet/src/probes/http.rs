@@ -1,21 +1,20 @@
 //! The HTTP/1.1 client of probes and hooks. It does not verify certificates, and follows redirects only to the same
 //! host.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_tls::{Trust, Verifier};
+use coracle_http_client::url::{self, Origin};
+use coracle_http_client::{Client, Proxies, REDIRECTS_MAX, TlsOptions};
 use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction};
-use rustls::pki_types::ServerName;
 
-use super::{port_number, tcp};
+use super::port_number;
 
 /// The limit on how much of a response body is read. Source: kubelet `maxRespBodyLength`.
 const BODY_BYTES_MAX: usize = 10 * 1024;
-const REDIRECTS_MAX: usize = 10;
 
 /// The destination and headers of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,17 +58,11 @@ impl Target {
 
     /// Returns the target of a redirect, or `None` if it is on another host.
     fn redirected(&self, location: &str) -> Option<Self> {
-        let mut next = self.clone();
-        if location.starts_with('/') && !location.starts_with("//") {
-            location.clone_into(&mut next.path);
-            return Some(next);
-        }
-        let uri: http::Uri = location.parse().ok()?;
-        next.secure = uri.scheme_str() == Some("https");
-        next.host = uri.host()?.trim_matches(['[', ']']).to_owned();
-        next.port = uri.port_u16().unwrap_or(if next.secure { 443 } else { 80 });
-        next.path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
-        (next.host == self.host).then_some(next)
+        let base = url::parse(&escaped(&self.url())).ok()?;
+        let uri = url::join(&base, location).ok()?;
+        let Origin { tls, host, port } = Origin::of(&uri);
+        let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
+        host.eq_ignore_ascii_case(&self.host).then(|| Self { secure: tls, port, path, ..self.clone() })
     }
 }
 
@@ -81,8 +74,7 @@ pub(crate) async fn get(target: &Target, limit: Duration) -> Result<ProbeRespons
         let failed = |cause: String| format!("Get {:?}: {cause}", target.url());
         let timed_out =
             || failed("context deadline exceeded (Client.Timeout exceeded while awaiting headers)".to_owned());
-        let remaining = deadline.saturating_duration_since(tokio::time::Instant::now());
-        let response = match tokio::time::timeout_at(deadline, get_once(&target, remaining)).await {
+        let response = match tokio::time::timeout_at(deadline, get_once(&target)).await {
             Ok(response) => response.map_err(&failed)?,
             Err(_) => return Err(timed_out()),
         };
@@ -95,21 +87,9 @@ pub(crate) async fn get(target: &Target, limit: Duration) -> Result<ProbeRespons
     Err(format!("Get {:?}: stopped after {REDIRECTS_MAX} redirects", target.url()))
 }
 
-async fn get_once(target: &Target, limit: Duration) -> Result<ProbeResponse, String> {
-    let tcp = tcp::dial(&target.host, target.port, limit).await?;
-    if !target.secure {
-        return exchange(target, TokioIo::new(tcp)).await;
-    }
-    let name = ServerName::try_from(target.host.clone()).map_err(|error| error.to_string())?;
-    let connector = tokio_rustls::TlsConnector::from(TLS.clone());
-    let tls = connector.connect(name, tcp).await.map_err(|error| format!("tls: {error}"))?;
-    exchange(target, TokioIo::new(tls)).await
-}
-
-async fn exchange<I>(target: &Target, io: I) -> Result<ProbeResponse, String>
-where
-    I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
-{
+async fn get_once(target: &Target) -> Result<ProbeResponse, String> {
+    let origin = Origin { tls: target.secure, host: target.host.clone(), port: target.port };
+    let io = TokioIo::new(CLIENT.connect_directly(&origin).await.map_err(|error| error.to_string())?);
     let text = |error: hyper::Error| error.to_string();
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.map_err(text)?;
     let _connection =
@@ -177,13 +157,14 @@ impl Drop for AbortOnDrop {
 }
 
 /// Accepts any certificate: a probe checks a server's health, not its identity.
-static TLS: LazyLock<Arc<rustls::ClientConfig>> =
-    LazyLock::new(|| Arc::new(coracle_tls::client(Trust::Verifier(Verifier::insecure())).with_no_client_auth()));
+static CLIENT: LazyLock<Client> =
+    LazyLock::new(|| Client::new(TlsOptions { skip_verify: Some(true), ..TlsOptions::default() }, Proxies::default()));
 
 #[cfg(test)]
 mod tests {
-    use hyper::body::Incoming;
+    use std::sync::Arc;
 
+    use hyper::body::Incoming;
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -212,6 +193,7 @@ mod tests {
         match request.uri().path() {
             "/good" => response.body(format!("hello {agent}")),
             "/moved" => response.status(302).header("location", "/good").body(String::new()),
+            "/relative" => response.status(302).header("location", "bad").body(String::new()),
             "/away" => response.status(302).header("location", "https://elsewhere.test/").body(String::new()),
             _ => response.status(503).body("not yet".to_owned()),
         }
@@ -244,6 +226,7 @@ mod tests {
         assert_eq!(fetch("/moved").await, (200, "hello kube-probe/1.36".to_owned()));
         assert_eq!(fetch("/away").await, (302, String::new()));
         assert_eq!(fetch("/bad").await, (503, "not yet".to_owned()));
+        assert_eq!(fetch("/relative").await, (503, "not yet".to_owned()));
         server.abort();
     }
 

@@ -1,10 +1,8 @@
 //! TCP probes, which succeed if a connection can be opened.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout_at};
 
 /// Error messages match those of Go's dialer.
 pub(super) async fn probe(host: &str, port: u16, limit: Duration) -> Result<(), String> {
@@ -13,25 +11,7 @@ pub(super) async fn probe(host: &str, port: u16, limit: Duration) -> Result<(), 
 
 /// Opens a connection. Host names are resolved by the node's resolver, not the pod's.
 pub(crate) async fn dial(host: &str, port: u16, limit: Duration) -> Result<TcpStream, String> {
-    let deadline = Instant::now() + limit;
-    let found = timeout_at(deadline, coracle_resolve::lookup(host)).await;
-    let found = found.map_err(|_| format!("dial tcp: lookup {host}: i/o timeout"))?;
-    let found = found.map_err(|error| format!("dial tcp: {error}"))?;
-    let addresses = found.into_iter().map(|address| SocketAddr::new(address, port)).collect::<Vec<_>>();
-    let first_address = addresses.first().map(ToString::to_string).unwrap_or_default();
-    let failed = |cause: String| format!("dial tcp {first_address}: {cause}");
-    match timeout_at(deadline, TcpStream::connect(addresses.as_slice())).await {
-        Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(error)) => Err(failed(format!("connect: {}", describe(&error)))),
-        Err(_) => Err(failed("i/o timeout".to_owned())),
-    }
-}
-
-fn describe(error: &std::io::Error) -> String {
-    match error.raw_os_error() {
-        Some(errno) => coracle_host::describe(errno),
-        None => error.to_string(),
-    }
+    coracle_http_client::dial(host, port, limit).await.map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

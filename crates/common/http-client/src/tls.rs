@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coracle_host::Context;
 use coracle_tls::{IdentityError, Trust, Verifier};
 use rustls::client::ResolvesClientCert;
 use rustls::pki_types::CertificateDer;
@@ -12,28 +11,32 @@ use rustls::{ClientConfig, SignatureScheme};
 
 use crate::{Error, Result};
 
+/// Whom a client trusts, and how it identifies itself. By default it trusts the system's roots.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct TlsOptions {
+pub struct TlsOptions {
     /// PEM files that are trusted in addition to the system's roots.
     pub ca_files: Vec<PathBuf>,
     /// PEM files of client certificates and their keys.
     pub client_pairs: Vec<(PathBuf, PathBuf)>,
+    /// With `true`, any certificate is accepted.
     pub skip_verify: Option<bool>,
     /// The only host whose certificate is not verified. The servers that it redirects to are.
     pub unverified_host: Option<String>,
 }
 
 impl TlsOptions {
+    /// Returns whether no option is set.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
 
+    /// Returns whether the certificate of `host` is verified.
     pub fn verifies(&self, host: &str) -> bool {
         self.skip_verify != Some(true) && self.unverified_host.as_deref() != Some(host)
     }
 
     /// Reads the files and builds a configuration. Blocks.
-    pub fn client_config(&self, verify: bool) -> Result<Arc<ClientConfig>> {
+    pub(crate) fn client_config(&self, verify: bool) -> Result<Arc<ClientConfig>> {
         let verifier = if verify {
             let mut roots = system_roots();
             for file in &self.ca_files {
@@ -66,19 +69,22 @@ fn system_roots() -> Vec<CertificateDer<'static>> {
     roots
 }
 
+fn read(path: &Path) -> Result<Vec<u8>> {
+    std::fs::read(path).map_err(|error| Error::fatal(format!("read {}: {error}", path.display())))
+}
+
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let pem = std::fs::read(path).context(|| format!("read {}", path.display()))?;
+    let pem = read(path)?;
     let certificates = coracle_tls::certificates(&pem);
     if certificates.is_empty() {
-        return Err(Error::Config(format!("{} contains no PEM certificate", path.display())));
+        return Err(Error::fatal(format!("{} contains no PEM certificate", path.display())));
     }
     Ok(certificates)
 }
 
 fn read_identity(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>> {
-    let read = |path: &Path| std::fs::read(path).context(|| format!("read {}", path.display()));
     coracle_tls::identity(&read(certificate)?, &read(key)?).map_err(|error| {
-        Error::Config(match error {
+        Error::fatal(match error {
             IdentityError::NoCertificate => format!("{} contains no PEM certificate", certificate.display()),
             IdentityError::Certificate => format!("{}: {error}", certificate.display()),
             _ => format!("{} contains no usable private key: {error}", key.display()),

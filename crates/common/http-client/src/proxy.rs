@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::url::{self, Origin};
-use crate::{Error, Result};
+use crate::{Error, Result, Stage};
 
 /// Size limit of the response to `CONNECT`.
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
@@ -50,7 +50,7 @@ impl Proxies {
         let (scheme, rest) = proxy_url.split_once("://").unwrap_or(("http", proxy_url));
         let (credentials, rest) = url::split_userinfo(rest);
         let uri = url::parse(&format!("{scheme}://{rest}"))
-            .map_err(|_| Error::Config(format!("proxy \"{scheme}://{rest}\" is not an HTTP or HTTPS URL")))?;
+            .map_err(|_| Error::fatal(format!("proxy \"{scheme}://{rest}\" is not an HTTP or HTTPS URL")))?;
         Ok(Some(Proxy { origin: Origin::of(&uri), authorization: credentials.as_ref().map(url::basic_authorization) }))
     }
 }
@@ -94,7 +94,7 @@ pub(crate) async fn open_tunnel(
     proxy: &Proxy,
     target: &Origin,
 ) -> Result<()> {
-    let failed = |reason: &dyn std::fmt::Display| Error::Registry(format!("proxyconnect tcp: {reason}"));
+    let failed = |reason: &dyn std::fmt::Display| Error::new(Stage::Dial, format!("proxyconnect tcp: {reason}"));
     let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
     if let Some(authorization) = &proxy.authorization {
         request += &format!("Proxy-Authorization: {authorization}\r\n");
@@ -155,7 +155,7 @@ mod tests {
     fn decodes_the_password_and_rejects_other_schemes() {
         let select =
             |https: &str| Proxies { https: https.into(), ..Proxies::default() }.select(&Origin::new(true, "a"));
-        let expected = url::basic_authorization(&crate::Credentials::basic("dom\\me", "p@ss:/%"));
+        let expected = url::basic_authorization(&coracle_keyring::Credentials::basic("dom\\me", "p@ss:/%"));
         assert_eq!(select("http://dom%5Cme:p%40ss%3A%2F%25@proxy:1").unwrap().unwrap().authorization, Some(expected));
         assert!(select("https://proxy").unwrap().unwrap().origin.tls);
         let error = select("socks5://me:secret@proxy:1").unwrap_err().to_string();

@@ -1,28 +1,33 @@
-//! Parsing and comparing the URLs of registries, token services and proxies.
+//! Parsing and comparing URLs.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use base64::Engine as _;
+use coracle_keyring::Credentials;
 use http::Uri;
 use percent_encoding::percent_decode_str;
 
-use crate::{Credentials, Error, Result};
+use crate::{Error, Result};
 
 /// The scheme, host and port of a URL. Credentials never cross from one origin to another.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Origin {
+pub struct Origin {
+    /// Whether the scheme is `https`.
     pub tls: bool,
     /// In lower case, without brackets.
     pub host: String,
+    /// The scheme's default, unless the URL names one.
     pub port: u16,
 }
 
 impl Origin {
+    /// Returns the origin of an absolute URL.
     pub fn of(uri: &Uri) -> Self {
         Self::new(uri.scheme_str() == Some("https"), uri.authority().map_or("", |authority| authority.as_str()))
     }
 
+    /// Returns the origin of `host[:port]`.
     pub fn new(tls: bool, authority: &str) -> Self {
         let port = port_of(authority).unwrap_or(if tls { 443 } else { 80 });
         Self { tls, host: host_of(authority).to_ascii_lowercase(), port }
@@ -49,7 +54,7 @@ impl fmt::Display for Origin {
 }
 
 /// Returns the host of an authority, without user information, brackets and port.
-pub(crate) fn host_of(authority: &str) -> &str {
+pub fn host_of(authority: &str) -> &str {
     let authority = authority.rsplit_once('@').map_or(authority, |(_, rest)| rest);
     if let Some((address, _)) = authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         return address;
@@ -57,16 +62,18 @@ pub(crate) fn host_of(authority: &str) -> &str {
     authority.split_once(':').map_or(authority, |(host, _)| host)
 }
 
-pub(crate) fn port_of(authority: &str) -> Option<u16> {
+/// Returns the port of an authority, if it names one.
+pub fn port_of(authority: &str) -> Option<u16> {
     authority.rsplit_once(':')?.1.parse().ok()
 }
 
-pub(crate) fn is_loopback(host: &str) -> bool {
+/// Returns whether a host is `localhost` or a loopback address.
+pub fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 /// Splits `user:password@rest` and percent-decodes the user and the password.
-pub(crate) fn split_userinfo(text: &str) -> (Option<Credentials>, &str) {
+pub fn split_userinfo(text: &str) -> (Option<Credentials>, &str) {
     let Some((userinfo, rest)) = text.rsplit_once('@') else { return (None, text) };
     let (username, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
     let decode = |text| percent_decode_str(text).decode_utf8_lossy();
@@ -74,50 +81,35 @@ pub(crate) fn split_userinfo(text: &str) -> (Option<Credentials>, &str) {
 }
 
 /// Returns the value of an `Authorization` header for HTTP basic authentication.
-pub(crate) fn basic_authorization(credentials: &Credentials) -> String {
+pub fn basic_authorization(credentials: &Credentials) -> String {
     let pair = format!("{}:{}", credentials.username, credentials.password);
     format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair))
 }
 
 /// Parses an absolute HTTP or HTTPS URL.
-pub(crate) fn parse(text: &str) -> Result<Uri> {
+pub fn parse(text: &str) -> Result<Uri> {
     let uri = text.replace(' ', "%20").parse::<Uri>().ok();
     let uri = uri.filter(|uri| uri.authority().is_some() && matches!(uri.scheme_str(), Some("http" | "https")));
-    uri.ok_or_else(|| Error::Registry(format!("{:?} is not a URL", text.split('?').next().unwrap_or_default())))
+    uri.ok_or_else(|| {
+        Error::fatal(format!("{:?} is not a URL", split_userinfo(text.split('?').next().unwrap_or_default()).1))
+    })
 }
 
 /// Resolves the `Location` of a redirect. Source: RFC 3986 section 5.2.
-pub(crate) fn join(base: &Uri, location: &str) -> Result<Uri> {
-    let (scheme, authority) = (base.scheme_str().unwrap_or("https"), base.authority().map_or("", |it| it.as_str()));
+pub fn join(base: &Uri, location: &str) -> Result<Uri> {
     let first_segment = location.split(['/', '?']).next().unwrap_or_default();
+    // An absolute URL is not normalized, because its signature may cover its exact bytes.
     if first_segment.ends_with(':') {
         return parse(location);
     }
-    if location.starts_with("//") {
-        return parse(&format!("{scheme}:{location}"));
-    }
-    let (path, query) = location.split_at(location.find('?').unwrap_or(location.len()));
-    let path = match path {
-        "" => base.path().to_owned(),
-        absolute if absolute.starts_with('/') => absolute.to_owned(),
-        relative => {
-            let mut segments: Vec<_> = base.path().split('/').skip(1).collect();
-            segments.pop();
-            for segment in relative.split('/').filter(|segment| *segment != ".") {
-                if segment == ".." {
-                    segments.pop();
-                } else {
-                    segments.push(segment);
-                }
-            }
-            format!("/{}", segments.join("/"))
-        }
-    };
-    parse(&format!("{scheme}://{authority}{path}{query}"))
+    // Registries redirect to `sha256:...`, which is a path and not a scheme.
+    let location = if first_segment.contains(':') { format!("./{location}") } else { location.to_owned() };
+    let joined = ::url::Url::parse(&base.to_string()).and_then(|base| base.join(&location));
+    parse(joined.map_err(|error| Error::fatal(format!("invalid redirect from {}: {error}", redacted(base))))?.as_str())
 }
 
 /// Returns a URL for messages. The query is left out, because that of a signed storage URL is a credential.
-pub(crate) fn redacted(uri: &Uri) -> String {
+pub fn redacted(uri: &Uri) -> String {
     let authority = split_userinfo(uri.authority().map_or("", |authority| authority.as_str())).1;
     format!("{}://{authority}{}", uri.scheme_str().unwrap_or_default(), uri.path())
 }

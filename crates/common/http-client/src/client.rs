@@ -1,0 +1,175 @@
+//! Connects to a server, directly or through a proxy, and sends one request.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
+use http::{HeaderMap, Method, Request, Response, Uri};
+use http_body_util::BodyExt as _;
+use http_body_util::combinators::UnsyncBoxBody;
+use hyper::body::{Body, Incoming};
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
+
+use crate::proxy::{self, Proxy};
+use crate::url::{self, Origin};
+use crate::{Error, Proxies, Result, Stage, TlsOptions, dial};
+
+const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Sends requests with one set of TLS options and proxies. It reads certificates when it first needs them.
+pub struct Client {
+    tls: TlsOptions,
+    proxies: Proxies,
+    dial_timeout: Duration,
+    verified: OnceCell<Arc<ClientConfig>>,
+    unverified: OnceCell<Arc<ClientConfig>>,
+}
+
+/// A connection, with or without TLS.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+impl Client {
+    /// Returns a client that has opened no connection yet.
+    #[must_use]
+    pub fn new(tls: TlsOptions, proxies: Proxies) -> Self {
+        Self { tls, proxies, dial_timeout: DIAL_TIMEOUT, verified: OnceCell::new(), unverified: OnceCell::new() }
+    }
+
+    /// Sets how long connecting may take. The default is 30 s.
+    #[must_use]
+    pub fn with_dial_timeout(self, dial_timeout: Duration) -> Self {
+        Self { dial_timeout, ..self }
+    }
+
+    /// Sends one request and returns the response of any status. Fails after a minute in which neither the body was read
+    /// nor a response arrived.
+    pub async fn send<B>(&self, method: &Method, uri: &Uri, headers: HeaderMap, body: B) -> Result<Response<Incoming>>
+    where
+        B: Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<BoxError>,
+    {
+        let result = self.exchange(method, uri, headers, boxed(body)).await;
+        result.map_err(|error| {
+            let (initial, rest) = method.as_str().split_at(1);
+            let rest = rest.to_ascii_lowercase();
+            error.prefixed(&format!("failed to do request: {initial}{rest} \"{}\"", url::redacted(uri)))
+        })
+    }
+
+    async fn exchange(
+        &self,
+        method: &Method,
+        uri: &Uri,
+        mut headers: HeaderMap,
+        body: UnsyncBoxBody<Bytes, std::io::Error>,
+    ) -> Result<Response<Incoming>> {
+        let origin = Origin::of(uri);
+        let proxy = self.proxies.select(&origin)?;
+        let stream = self.connect(&origin, proxy.as_ref()).await?;
+        let broken = |error: hyper::Error| {
+            let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
+            Error::new(Stage::Protocol, format!("{error}{cause}"))
+        };
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
+        // The task ends when the response is dropped.
+        coracle_tasks::Task::request("HTTP connection", async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(%error, "HTTP connection failed");
+            }
+        })
+        .spawn();
+        let mut target = uri.path_and_query().map_or("/", http::uri::PathAndQuery::as_str).to_owned();
+        // A proxy gets the absolute URL, unless it only tunnels a TLS connection.
+        if let Some(proxy) = proxy.filter(|_| !origin.tls) {
+            target = uri.to_string();
+            if let Some(value) = &proxy.authorization {
+                headers.insert(PROXY_AUTHORIZATION, HeaderValue::from_str(value).map_err(Error::fatal)?);
+            }
+        }
+        let authority = url::split_userinfo(uri.authority().map_or("", http::uri::Authority::as_str)).1;
+        headers.entry(HOST).or_insert(HeaderValue::from_str(authority).map_err(Error::fatal)?);
+        headers.entry(USER_AGENT).or_insert(HeaderValue::from_static(concat!("coracle/", env!("CARGO_PKG_VERSION"))));
+        if let Some(length) = body.size_hint().exact().filter(|_| ![Method::GET, Method::HEAD].contains(method)) {
+            headers.entry(CONTENT_LENGTH).or_insert(length.into());
+        }
+
+        let sent = Arc::new(AtomicU64::new(0));
+        let counter = Arc::clone(&sent);
+        let body = body.map_frame(move |frame| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            frame
+        });
+        let body = body.boxed_unsync();
+        let request = Request::builder().method(method).uri(target).body(body);
+        let mut request = request.map_err(Error::fatal)?;
+        *request.headers_mut() = headers;
+        let mut response = std::pin::pin!(sender.send_request(request));
+        loop {
+            let sent_before = sent.load(Ordering::Relaxed);
+            match timeout(RESPONSE_TIMEOUT, &mut response).await {
+                Ok(response) => return response.map_err(broken),
+                // An upload may take any time while it makes progress.
+                Err(_) if sent.load(Ordering::Relaxed) > sent_before => {}
+                Err(_) => return Err(Error::new(Stage::Timeout, "net/http: timeout awaiting response headers")),
+            }
+        }
+    }
+
+    async fn connect(&self, origin: &Origin, proxy: Option<&Proxy>) -> Result<Box<dyn Stream>> {
+        let Some(proxy) = proxy else { return self.connect_directly(origin).await };
+        let stream = self.connect_directly(&proxy.origin).await;
+        let mut stream = stream.map_err(|error| error.prefixed("proxyconnect tcp"))?;
+        if !origin.tls {
+            return Ok(stream);
+        }
+        match timeout(HANDSHAKE_TIMEOUT, proxy::open_tunnel(&mut stream, proxy, origin)).await {
+            Ok(result) => result?,
+            Err(_) => return Err(Error::new(Stage::Dial, "proxyconnect tcp: i/o timeout")),
+        }
+        self.handshake(&origin.host, stream).await
+    }
+
+    /// Connects without a proxy, for a caller that writes the request itself.
+    pub async fn connect_directly(&self, origin: &Origin) -> Result<Box<dyn Stream>> {
+        let stream = Box::new(dial(&origin.host, origin.port, self.dial_timeout).await?);
+        if origin.tls { self.handshake(&origin.host, stream).await } else { Ok(stream) }
+    }
+
+    async fn handshake(&self, host: &str, stream: Box<dyn Stream>) -> Result<Box<dyn Stream>> {
+        let verify = self.tls.verifies(host);
+        let load = || async {
+            let options = self.tls.clone();
+            tokio::task::spawn_blocking(move || options.client_config(verify)).await.map_err(Error::fatal)?
+        };
+        let config = if verify { &self.verified } else { &self.unverified }.get_or_try_init(load).await;
+        let config = config?.clone();
+        let name = ServerName::try_from(host.to_owned()).map_err(Error::fatal)?;
+        match timeout(HANDSHAKE_TIMEOUT, tokio_rustls::TlsConnector::from(config).connect(name, stream)).await {
+            Ok(Ok(stream)) => Ok(Box::new(stream)),
+            Ok(Err(error)) => Err(Error::of_handshake(&error)),
+            Err(_) => Err(Error::new(Stage::Timeout, "net/http: TLS handshake timeout")),
+        }
+    }
+}
+
+/// Erases the type of a body, so that hyper's connection is compiled once.
+fn boxed<B>(body: B) -> UnsyncBoxBody<Bytes, std::io::Error>
+where
+    B: Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<BoxError>,
+{
+    body.map_err(std::io::Error::other).boxed_unsync()
+}

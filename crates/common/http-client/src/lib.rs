@@ -1,0 +1,21 @@
+//! Outgoing HTTP/1.1 to servers outside the cluster's API: registries, object stores, probes and URLs that users name.
+//!
+//! A [`Client`] resolves names without libc, goes through the [`Proxies`], speaks TLS, and gives each step a deadline. It
+//! opens one connection for each request. [`Client::get`] and [`fetch`] also follow redirects.
+//!
+//! Errors use the wording of Go's HTTP client, which users know from upstream, and never hold a URL's password or query.
+
+mod client;
+mod dial;
+mod error;
+mod get;
+mod proxy;
+mod tls;
+pub mod url;
+
+pub use client::{Client, Stream};
+pub use dial::dial;
+pub use error::{Error, Result, Stage, TlsFault};
+pub use get::{REDIRECTS_MAX, STALL_TIMEOUT, fetch, next_chunk, redirect_target};
+pub use proxy::Proxies;
+pub use tls::TlsOptions;
