@@ -167,15 +167,13 @@ fn main() -> ExitCode {
         // Exit quietly when the output is piped into a program such as `head`.
         coracle_host::process::restore_sigpipe();
     }
+    // These take kubectl's arguments and give its messages, which have no program name.
+    let speaks_as_kubectl = matches!(arguments.command, Command::Kubectl(_) | Command::Insight(_));
     match run(arguments, &matches).map_err(service::explain_lock_error) {
         Ok(code) => code,
         Err(error) => {
-            let text = format!("{error:#}");
-            // Messages that copy kubectl's get no prefix.
-            let is_kubectl_error = text.starts_with("error:")
-                || text.starts_with("Error from server")
-                || text.starts_with("the server doesn't have");
-            eprintln!("{}{text}", if is_kubectl_error { "" } else { "coracle: " });
+            let is_kubectl_error = speaks_as_kubectl || error.is::<coracle_kubectl::ServerError>();
+            eprintln!("{}{error:#}", if is_kubectl_error { "" } else { "coracle: " });
             ExitCode::FAILURE
         }
     }

@@ -22,6 +22,9 @@ pub enum PatchError {
     /// logs.
     #[error("{0}")]
     Unprocessable(String),
+    /// A `test` operation of a JSON patch failed at this path. Clients get the same as for [`Self::Unprocessable`].
+    #[error("testing value {0} failed: test failed")]
+    TestFailed(String),
     /// The patch has too many operations: 413.
     #[error("Request entity is too large: {0}")]
     TooLarge(String),
@@ -37,18 +40,12 @@ pub enum PatchError {
 }
 
 impl PatchError {
-    /// Returns whether a `test` operation of a JSON patch failed.
-    #[must_use]
-    pub fn is_failed_test(&self) -> bool {
-        matches!(self, Self::Unprocessable(text) if text.starts_with("testing value "))
-    }
-
     /// Returns the response for the patch request.
     #[must_use]
     pub fn status(&self) -> Status {
         match self {
             Self::BadRequest(message) => Status::bad_request(message.clone()),
-            Self::Unprocessable(_) => {
+            Self::Unprocessable(_) | Self::TestFailed(_) => {
                 let message = "the server rejected our request due to an error in our request";
                 let mut status = Status::failure(422, reason::INVALID, message);
                 status.details = Some(coracle_api_meta::StatusDetails::default());

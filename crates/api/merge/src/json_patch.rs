@@ -44,7 +44,8 @@ impl Usage {
 ///
 /// # Errors
 /// [`PatchError::BadRequest`] if the body is not a list of objects, [`PatchError::TooLarge`] beyond [`OPERATIONS_MAX`],
-/// and [`PatchError::Unprocessable`] if an operation does not apply, a test fails or the document becomes too deep.
+/// [`PatchError::TestFailed`], and [`PatchError::Unprocessable`] if an operation does not apply or
+/// the document becomes too deep.
 pub fn json_patch(mut doc: Value, patch: &Value) -> Result<Value, PatchError> {
     let operations = operations(patch)?;
     if operations.len() > OPERATIONS_MAX {
@@ -55,7 +56,7 @@ pub fn json_patch(mut doc: Value, patch: &Value) -> Result<Value, PatchError> {
     }
     let mut usage = Usage::default();
     for operation in operations {
-        apply_operation(&mut doc, operation, &mut usage).map_err(PatchError::Unprocessable)?;
+        apply_operation(&mut doc, operation, &mut usage)?;
     }
     if usage.unchecked_levels > 0 {
         check_depth("", &doc).map_err(PatchError::Unprocessable)?;
@@ -103,17 +104,21 @@ fn levels(path: &str) -> usize {
     path.matches('/').count()
 }
 
-fn apply_operation(doc: &mut Value, operation: &Value, usage: &mut Usage) -> Result<(), String> {
+fn apply_operation(doc: &mut Value, operation: &Value, usage: &mut Usage) -> Result<(), PatchError> {
     let kind = operation.get("op").and_then(Value::as_str).unwrap_or("unknown");
-    match kind {
+    let applied = match kind {
         "add" => add(doc, operation, usage),
         "remove" => remove(doc, operation, usage),
         "replace" => replace(doc, operation),
         "move" => move_value(doc, operation, usage),
-        "test" => test(doc, operation),
+        "test" => match test(doc, operation) {
+            Ok(Some(path)) => return Err(PatchError::TestFailed(path.to_owned())),
+            result => result.map(drop),
+        },
         "copy" => copy(doc, operation, usage),
         other => Err(format!("Unexpected kind: {other}")),
-    }
+    };
+    applied.map_err(PatchError::Unprocessable)
 }
 
 fn text<'o>(operation: &'o Value, field: &str) -> Result<&'o str, String> {
@@ -196,7 +201,8 @@ fn move_value(doc: &mut Value, operation: &Value, usage: &mut Usage) -> Result<(
     Ok(())
 }
 
-fn test(doc: &mut Value, operation: &Value) -> Result<(), String> {
+/// Returns the path if the value there is not the expected one.
+fn test<'o>(doc: &mut Value, operation: &'o Value) -> Result<Option<&'o str>, String> {
     let path = text(operation, "path")?;
     let expected = operand(operation);
     let passed = if path.is_empty() {
@@ -207,7 +213,7 @@ fn test(doc: &mut Value, operation: &Value) -> Result<(), String> {
         let found = read(container, &key).map_err(|error| format!("error in test for path: '{path}': {error}"))?;
         found.map_or(expected.is_null(), |found| *found == expected)
     };
-    if passed { Ok(()) } else { Err(format!("testing value {path} failed: test failed")) }
+    Ok((!passed).then_some(path))
 }
 
 fn copy(doc: &mut Value, operation: &Value, usage: &mut Usage) -> Result<(), String> {

@@ -160,7 +160,7 @@ fn apply(
         }
         Mutation::JsonPatch(_) => match coracle_api_merge::json_patch(object.clone(), &value) {
             // A failed `test` means that the patch does not apply to this object.
-            Err(error) if error.is_failed_test() => Ok(object.clone()),
+            Err(coracle_api_merge::PatchError::TestFailed(_)) => Ok(object.clone()),
             patched => patched.map_err(|error| PolicyError::Patch(format!("JSON Patch: {error}"))),
         },
     }

@@ -64,7 +64,7 @@ pub struct HttpTransport {
 struct ConnectionPool {
     connections: Vec<Shared>,
     /// When and why the last attempt to connect failed.
-    failure: Option<(Instant, String)>,
+    failure: Option<(Instant, TransportError)>,
 }
 
 /// A shared connection. Each in-flight request holds a clone of `running`.
@@ -235,12 +235,11 @@ impl HttpTransport {
             return Ok(Connection::H2(connection.clone()));
         }
         // Requests that waited for a failed attempt share its result, instead of each waiting for a timeout in turn.
-        if let Some((_, message)) = pool.failure.as_ref().filter(|(failed_at, _)| *failed_at > started) {
-            return Err(TransportError::plain(message.clone()));
+        if let Some((_, error)) = pool.failure.as_ref().filter(|(failed_at, _)| *failed_at > started) {
+            return Err(error.duplicate());
         }
         let (io, server) = self.connect(&[b"h2", b"http/1.1"]).await.inspect_err(|error| {
-            let cause = error.source.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default();
-            pool.failure = Some((Instant::now(), format!("{error}{cause}")));
+            pool.failure = Some((Instant::now(), error.duplicate()));
         })?;
         match io {
             Io::Tls(stream) if stream.get_ref().1.alpn_protocol() == Some(b"h2") => {

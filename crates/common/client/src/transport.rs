@@ -40,6 +40,27 @@ impl TransportError {
     pub fn plain(context: impl Into<String>) -> Self {
         Self { context: context.into(), source: None }
     }
+
+    /// Returns whether no trusted CA issued the server's certificate.
+    #[must_use]
+    pub fn is_unknown_authority(&self) -> bool {
+        // Another CA of the same name shows as a bad signature.
+        use rustls::CertificateError::{BadSignature, UnknownIssuer};
+        matches!(self.tls_error(), Some(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature)))
+    }
+
+    fn tls_error(&self) -> Option<&rustls::Error> {
+        self.source.as_ref()?.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref()
+    }
+
+    /// Returns a copy for another request that failed with this one. Only a TLS error keeps its type.
+    pub(crate) fn duplicate(&self) -> Self {
+        let source: Option<BoxError> = match self.tls_error() {
+            Some(error) => Some(std::io::Error::other(error.clone()).into()),
+            None => self.source.as_ref().map(|source| source.to_string().into()),
+        };
+        Self { context: self.context.clone(), source }
+    }
 }
 
 /// Carries one request to the API server. The URI of a request is path and query only.

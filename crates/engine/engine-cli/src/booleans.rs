@@ -1,6 +1,6 @@
 //! Lets every switch take a value, as in Docker: `--rm=true`, `-t=false`.
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgAction, ArgMatches, Command};
 
 /// Parses a command line that `command` has rejected with `error` once more, with values for its switches. Help stays as it is.
@@ -11,7 +11,8 @@ pub fn retry_with_boolean_values(
 ) -> Result<ArgMatches, clap::Error> {
     // Clap takes `-t=false` for a group of letters.
     let has_value = error.kind() == ErrorKind::TooManyValues
-        || (error.kind() == ErrorKind::UnknownArgument && error.to_string().contains("'-='"));
+        || (error.kind() == ErrorKind::UnknownArgument
+            && error.get(ContextKind::InvalidArg).is_some_and(|flag| flag.to_string() == "-="));
     if has_value { with_values(command).try_get_matches_from(arguments) } else { Err(error) }
 }
 

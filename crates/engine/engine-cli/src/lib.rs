@@ -227,7 +227,9 @@ fn parse(mut arguments: Vec<String>) -> Result<(Selected, ClusterLocation), clap
     };
     try_parse(&arguments).or_else(|error| {
         // A bare `--userns` is told from `--userns MODE` only by what follows it.
-        let lacks_mode = error.kind() == ErrorKind::InvalidValue && error.to_string().contains("--userns");
+        let rejected = error.get(clap::error::ContextKind::InvalidArg).map(ToString::to_string);
+        let lacks_mode =
+            error.kind() == ErrorKind::InvalidValue && rejected.is_some_and(|flag| flag.starts_with("--userns"));
         let flag = arguments.iter_mut().find(|argument| *argument == "--userns").filter(|_| lacks_mode).ok_or(error)?;
         flag.push_str("=auto");
         try_parse(&arguments)

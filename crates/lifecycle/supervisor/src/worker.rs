@@ -200,11 +200,9 @@ async fn update_settings(member: &mut Membership, client: &Client) -> Result<boo
     Ok(true)
 }
 
-/// Returns whether the server's certificate was not issued by the node's CA. A new CA of the same name is a bad signature.
+/// Returns whether the server's certificate was not issued by the node's CA.
 fn is_other_ca(error: &anyhow::Error) -> bool {
-    // The transport does not preserve the type of a TLS error.
-    let message = format!("{error:#}");
-    ["BadSignature", "UnknownIssuer"].iter().any(|reason| message.contains(reason))
+    error.chain().filter_map(|cause| cause.downcast_ref()).any(coracle_client::TransportError::is_unknown_authority)
 }
 
 /// Registers the Node and stores its UID and pod CIDR.

@@ -24,6 +24,14 @@ pub enum Error {
         /// The operating system's error.
         source: io::Error,
     },
+    /// Another program exited with a failure.
+    #[error("{message}")]
+    Exit {
+        /// The command, and the last line that it printed.
+        message: String,
+        /// `None` if a signal ended it.
+        code: Option<i32>,
+    },
     /// The request cannot be carried out as it stands, for this reason.
     #[error("{0}")]
     Invalid(String),

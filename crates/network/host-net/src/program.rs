@@ -52,5 +52,5 @@ pub(crate) async fn run_with_input(program: &Path, arguments: &[&str], input: &s
         .lines()
         .rfind(|line| !line.starts_with("Try `"))
         .map_or_else(|| output.status.to_string(), str::to_owned);
-    Err(Error::Invalid(format!("{}: {reason}", what())))
+    Err(Error::Exit { message: format!("{}: {reason}", what()), code: output.status.code() })
 }

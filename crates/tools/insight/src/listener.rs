@@ -95,8 +95,11 @@ fn from_attempts(direct: Attempt, local: Attempt, knows_address: bool) -> Listen
 const NO_RIGHT: &str = "no right to use pods/exec, pods/proxy or pods/portforward";
 
 fn brief(error: &anyhow::Error) -> String {
-    let text = format!("{error:#}");
-    if text.contains("(Forbidden)") { NO_RIGHT.to_owned() } else { text }
+    if coracle_kubectl::ServerError::has_reason(error, coracle_api_meta::reason::FORBIDDEN) {
+        NO_RIGHT.to_owned()
+    } else {
+        format!("{error:#}")
+    }
 }
 
 async fn read_tables(client: &Client, pod: &Value, protocol: &str) -> Result<String> {

@@ -9,12 +9,14 @@ use coracle_api_meta::{Value, object::ObjectExt as _, reason};
 use coracle_api_schema::builtin;
 use coracle_client::{Error, Patch, PatchParams, WriteParams};
 
-use super::connection::{Connection, kubectl_error};
-use super::create::{with_file_name, write_params};
+use super::connection::Connection;
+use super::create::write_params;
 use super::discovery::{Discovery, Resource};
 use super::manifest::{self, Document};
 use super::output::sorted;
 use super::write::{DryRun, WriteFlags};
+use crate::kubectl_error;
+use crate::server_error::with_file_name;
 
 /// The annotation in which client-side apply stores the last applied configuration.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -80,7 +82,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
                 options.write.report(resource, &coracle_json::from_slice(&stored.map_err(kubectl_error)?)?, what)?;
             }
             Err(error) => {
-                eprintln!("{}", with_file_name(&format!("{error:#}"), "applying", &document.origin));
+                eprintln!("{:#}", with_file_name(error, "applying", &document.origin));
                 code = ExitCode::FAILURE;
             }
         }
@@ -155,8 +157,7 @@ async fn client_side(
         Ok(bytes) => coracle_json::from_slice(&bytes)?,
         Err(error) if error.is_not_found() => {
             let created = api.create(desired.to_string().into_bytes(), &write).await.map_err(kubectl_error);
-            created
-                .map_err(|error| anyhow::anyhow!(with_file_name(&error.to_string(), "creating", &document.origin)))?;
+            created.map_err(|error| with_file_name(error, "creating", &document.origin))?;
             return Ok("created");
         }
         Err(error) => return Err(kubectl_error(error)),

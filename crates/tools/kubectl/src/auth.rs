@@ -8,10 +8,11 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_json::json;
 use http::{Request, header};
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
 use super::output::{escape_control, padded};
 use super::write::items;
+use crate::kubectl_error;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {

@@ -8,9 +8,10 @@ use coracle_api_meta::ObjectExt as _;
 use coracle_client::WriteParams;
 use coracle_json::json;
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
 use super::write::{TargetFlags, items};
+use crate::kubectl_error;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use clap::Args;
 use coracle_bootstrap::DataDir;
-use coracle_client::{Client, ClientConfig, Error, Kubeconfig};
+use coracle_client::{Client, ClientConfig, Kubeconfig};
 
 /// The flags that select a cluster and a namespace.
 #[derive(Debug, Clone, Args)]
@@ -59,14 +59,5 @@ impl Connection {
             namespace: namespace.unwrap_or_else(|| "default".to_owned()),
             explicit_namespace: flags.namespace.is_some(),
         })
-    }
-}
-
-/// Formats an error like kubectl.
-pub fn kubectl_error(error: Error) -> anyhow::Error {
-    match error {
-        Error::Api(status) if status.reason.is_empty() => anyhow::anyhow!("Error from server: {}", status.message),
-        Error::Api(status) => anyhow::anyhow!("Error from server ({}): {}", status.reason, status.message),
-        other => anyhow::Error::new(other),
     }
 }

@@ -8,11 +8,13 @@ use clap::{Args, Subcommand};
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::{Error, WriteParams};
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
 use super::generate::Generator;
 use super::write::{DryRun, WriteFlags};
 use super::{manifest, token};
+use crate::kubectl_error;
+use crate::server_error::with_file_name;
 
 const MANAGER: &str = "kubectl-create";
 
@@ -74,23 +76,12 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         match api.create(document.object.to_string().into_bytes(), &params).await {
             Ok(response) => write.report(resource, &coracle_json::from_slice::<Value>(&response)?, "created")?,
             Err(error) => {
-                eprintln!("{}", with_file_name(&kubectl_error(error).to_string(), "creating", &document.origin));
+                eprintln!("{}", with_file_name(kubectl_error(error), "creating", &document.origin));
                 code = ExitCode::FAILURE;
             }
         }
     }
     Ok(code)
-}
-
-/// Adds the file name to a server error: `Error from server (AlreadyExists): error when creating "a.yaml": ...`
-pub fn with_file_name(text: &str, verb: &str, origin: &str) -> String {
-    let origin = if origin == "standard input" { "STDIN" } else { origin };
-    match text.split_once(": ") {
-        Some((head, rest)) if head.starts_with("Error from server") && !rest.starts_with("error when") => {
-            format!("{head}: error when {verb} {origin:?}: {rest}")
-        }
-        _ => text.to_owned(),
-    }
 }
 
 /// Builds write parameters from the flags that several verbs share.

@@ -9,11 +9,12 @@ use clap::Args;
 use coracle_api_meta::{Value, object::ObjectExt as _};
 use coracle_client::{DeleteParams, DynamicApi, ListParams, WatchEvent};
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::{Discovery, Resource};
 use super::manifest;
 use super::selection::select;
 use super::write::DryRun;
+use crate::kubectl_error;
 
 #[derive(Debug, Args)]
 pub struct Options {

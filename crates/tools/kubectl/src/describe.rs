@@ -17,9 +17,10 @@ use coracle_api_meta::{Gvr, LabelSelector, Value, object::ObjectExt as _};
 use coracle_client::{DynamicApi, ListParams};
 use jiff::Timestamp;
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::{Discovery, Resource};
 use super::selection::select;
+use crate::kubectl_error;
 use text::Text;
 
 #[derive(Debug, Args)]

@@ -6,7 +6,7 @@ use coracle_api_meta::{Gvk, Gvr, Value};
 use coracle_client::{Client, DynamicApi};
 use http::{Request, header};
 
-use super::connection::kubectl_error;
+use crate::kubectl_error;
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json;q=0.5";
 

@@ -9,10 +9,11 @@ use coracle_api_meta::{Gvr, ObjectExt as _, Value};
 use coracle_client::{DeleteParams, DynamicApi, Error, ListParams, Patch, PatchParams};
 use coracle_json::json;
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
 use super::wait::{POLL_INTERVAL, duration};
 use super::write::{DryRun, Target, TargetFlags, WriteFlags, items};
+use crate::kubectl_error;
 
 /// Source: `EvictErrorRetryDelay` of kubectl.
 const RETRY_DELAY: Duration = Duration::from_secs(5);

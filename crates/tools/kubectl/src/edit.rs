@@ -11,12 +11,13 @@ use coracle_api_merge::{create_merge_patch, create_two_way_merge_patch};
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::{Error, Patch, PatchParams};
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::create::write_params;
 use super::discovery::Discovery;
 use super::output::without_managed_fields;
 use super::write::{DryRun, Target, TargetFlags};
 use super::{generate, manifest, to_yaml};
+use crate::kubectl_error;
 
 const HEADING: &str = "\
 # Please edit the object below. Lines beginning with a '#' will be ignored,

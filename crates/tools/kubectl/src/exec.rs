@@ -19,8 +19,9 @@ use rustix::termios::{self, OptionalActions, Termios};
 use tokio::io::{AsyncReadExt as _, ReadHalf, WriteHalf};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::pod;
+use crate::kubectl_error;
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;

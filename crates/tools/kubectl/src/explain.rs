@@ -7,8 +7,9 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use coracle_api_meta::{Value, object::ObjectExt as _};
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
+use crate::kubectl_error;
 
 /// Line width of the top-level description.
 const WIDTH: usize = 76;

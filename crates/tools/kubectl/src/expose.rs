@@ -7,10 +7,11 @@ use clap::Args;
 use coracle_api_meta::{ObjectExt as _, Quantity, Value};
 use coracle_json::json;
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
 use super::generate::named;
 use super::write::{TargetFlags, WriteFlags, items, pairs, set_some};
+use crate::kubectl_error;
 
 #[derive(Debug, Args)]
 pub struct Options {

@@ -6,17 +6,20 @@ use std::process::ExitCode;
 use anyhow::Result;
 use bytes::Bytes;
 use clap::Args;
+use coracle_api_meta::reason;
 use coracle_api_meta::{Quantity, Value, object::ObjectExt as _};
 use coracle_client::{ListParams, WatchEvent};
 use coracle_json::json;
 use http::{Request, header};
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::{Discovery, Resource};
 use super::jsonpath::Template;
 use super::manifest;
 use super::output::{Format, escape_control, padded, print, without_managed_fields};
 use super::selection::{Selected, select};
+use crate::ServerError;
+use crate::kubectl_error;
 
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
@@ -150,7 +153,7 @@ impl Getter<'_> {
             match self.fetch(&path).await {
                 Ok(response) => self.show(selection.resource, &response, multiple_kinds)?,
                 Err(error) => {
-                    if !(self.options.ignore_not_found && error.to_string().contains("(NotFound)")) {
+                    if !(self.options.ignore_not_found && ServerError::has_reason(&error, reason::NOT_FOUND)) {
                         eprintln!("{error:#}");
                         self.failed = true;
                     }

@@ -8,10 +8,11 @@ use coracle_api_meta::{Gvr, ObjectExt as _};
 use coracle_client::{DynamicApi, ListParams};
 use coracle_json::json;
 
-use super::connection::{Connection, Flags, kubectl_error};
+use super::connection::{Connection, Flags};
 use super::discovery::{Discovery, Resource};
 use super::output::{self, Format, padded};
 use super::write::items;
+use crate::kubectl_error;
 
 #[derive(Debug, Args)]
 pub struct VersionOptions {

@@ -33,6 +33,7 @@ mod rollout;
 mod run;
 mod scale;
 mod selection;
+mod server_error;
 mod taint;
 mod token;
 mod top;
@@ -45,13 +46,14 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 
-pub use connection::{Connection, Flags, kubectl_error};
+pub use connection::{Connection, Flags};
 pub use discovery::{Discovery, Resource};
 pub use drain::{Losses, Remaining, drain_round};
 pub use exec::{start_command, upgrade};
 pub use pod::selector;
 pub use port_forward::forward_ports;
 pub use selection::{Selected, select};
+pub use server_error::{ServerError, kubectl_error};
 pub use warnings::with_warnings;
 pub use write::items;
 pub use yaml::to_yaml;

@@ -11,8 +11,9 @@ use coracle_client::{Error, ListParams};
 use http::{Request, header};
 use http_body_util::BodyExt as _;
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::pod;
+use crate::kubectl_error;
 
 /// Default number of lines per pod when a selector is used. Source: `selectorTail`.
 const SELECTOR_TAIL_LINES: i64 = 10;
@@ -117,8 +118,8 @@ fn seconds(text: &str) -> Result<u64> {
 
 /// Converts a NotFound error to the message specific to `kubectl logs`.
 fn in_namespace(error: anyhow::Error, namespace: &str) -> anyhow::Error {
-    match error.downcast_ref::<pod::RequestError>().map(|failed| &*failed.0) {
-        Some(Error::Api(status)) if status.code == 404 => {
+    match error.downcast_ref::<crate::ServerError>().map(|failed| &failed.status) {
+        Some(status) if status.code == 404 => {
             anyhow::anyhow!("error: error from server (NotFound): {} in namespace {namespace:?}", status.message)
         }
         _ => error,

@@ -9,10 +9,11 @@ use coracle_api_meta::{ObjectExt as _, Value, yaml};
 use coracle_client::{Patch, PatchParams};
 use coracle_json::json;
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
 use super::output::without_managed_fields;
 use super::write::{TargetFlags, WriteFlags, split_changes};
+use crate::kubectl_error;
 
 #[derive(Debug, Args)]
 pub struct Options {

@@ -3,10 +3,11 @@
 
 use anyhow::{Result, anyhow, bail};
 use coracle_api_meta::{Gvr, Value, object::ObjectExt as _};
-use coracle_client::{DynamicApi, Error, ListParams};
+use coracle_client::{DynamicApi, ListParams};
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
+use crate::kubectl_error;
 
 /// The selected pod and the number of candidates.
 pub struct SelectedPod {
@@ -30,7 +31,7 @@ pub async fn pick(connection: &Connection, arg: &str, action: &str) -> Result<Se
     if resource.gvr.group.is_empty() && resource.gvr.resource == "pods" {
         return Ok(SelectedPod { pod: pod(&api, name).await?, candidates: 1 });
     }
-    let object = resource.api(&connection.client, &connection.namespace).get(name).await.map_err(RequestError::from)?;
+    let object = resource.api(&connection.client, &connection.namespace).get(name).await.map_err(kubectl_error)?;
     let object: Value = coracle_json::from_slice(&object)?;
     let selector = selector(&object).ok_or_else(|| {
         let (version, kind) = (&resource.gvr.version, &resource.kind);
@@ -44,26 +45,7 @@ pub async fn pick(connection: &Connection, arg: &str, action: &str) -> Result<Se
 }
 
 async fn pod(api: &DynamicApi, name: &str) -> Result<Value, anyhow::Error> {
-    Ok(coracle_json::from_slice(&api.get(name).await.map_err(RequestError::from)?)?)
-}
-
-/// Preserves the client error, because each verb formats it differently.
-#[derive(Debug, thiserror::Error)]
-#[error("{}", kubectl_message(.0))]
-pub struct RequestError(pub Box<Error>);
-
-impl From<Error> for RequestError {
-    fn from(error: Error) -> Self {
-        Self(Box::new(error))
-    }
-}
-
-fn kubectl_message(error: &Error) -> String {
-    match error {
-        Error::Api(status) if status.reason.is_empty() => format!("Error from server: {}", status.message),
-        Error::Api(status) => format!("Error from server ({}): {}", status.reason, status.message),
-        other => other.to_string(),
-    }
+    Ok(coracle_json::from_slice(&api.get(name).await.map_err(kubectl_error)?)?)
 }
 
 /// Converts `spec.selector`, a label selector or a label map, to query syntax.

@@ -15,10 +15,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
 use super::write::items;
 use super::{exec, pod};
+use crate::kubectl_error;
 
 const ERROR_BYTES_MAX: u64 = 4096;
 

@@ -10,12 +10,13 @@ use coracle_api_meta::{Gvr, ObjectExt as _, Value};
 use coracle_client::{DynamicApi, ListParams, Patch};
 use coracle_json::json;
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
 use super::output::columns_of;
 use super::wait::{POLL_INTERVAL, duration};
 use super::write::{Target, TargetFlags, WriteFlags, items};
 use super::yaml::to_yaml;
+use crate::kubectl_error;
 
 const MANAGER: &str = "kubectl-rollout";
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";

@@ -9,11 +9,12 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::DeleteParams;
 use coracle_json::json;
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
 use super::wait::{POLL_INTERVAL, duration};
 use super::write::{DryRun, WriteFlags, pairs, set_some};
 use super::{exec, pod};
+use crate::kubectl_error;
 
 #[derive(Debug, Args)]
 pub struct Options {

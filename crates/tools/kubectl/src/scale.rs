@@ -8,10 +8,11 @@ use coracle_api_meta::{Value, object::ObjectExt as _};
 use coracle_client::{Error, ListParams, Patch, PatchParams};
 use coracle_json::json;
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
 use super::selection::select;
 use super::write::DryRun;
+use crate::kubectl_error;
 
 #[derive(Debug, Args)]
 pub struct Options {

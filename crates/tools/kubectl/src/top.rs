@@ -8,9 +8,10 @@ use clap::{Args, Subcommand};
 use coracle_api_meta::{Gvr, ObjectExt as _, Quantity, Value};
 use coracle_client::{DynamicApi, ListParams};
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::output::padded;
 use super::write::items;
+use crate::kubectl_error;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {

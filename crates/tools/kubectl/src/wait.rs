@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use coracle_api_meta::reason;
 use coracle_api_meta::{ObjectExt as _, Value};
 use tokio::time::Instant;
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::Discovery;
 use super::jsonpath::Template;
 use super::write::{Target, TargetFlags, items};
+use crate::ServerError;
+use crate::kubectl_error;
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// What a negative timeout means. Source: `kubectl wait --timeout`.
@@ -96,7 +99,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         targets.extend(loop {
             let loaded = options.targets.load(connection, &discovery, &what).await;
             let is_absent =
-                loaded.as_ref().map_or_else(|error| error.to_string().contains("(NotFound)"), Vec::is_empty);
+                loaded.as_ref().map_or_else(|error| ServerError::has_reason(error, reason::NOT_FOUND), Vec::is_empty);
             match loaded {
                 _ if is_absent && deletion => break Vec::new(),
                 _ if is_absent && creation && Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,

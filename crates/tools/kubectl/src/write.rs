@@ -7,11 +7,12 @@ use clap::{Args, ValueEnum};
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::{DynamicApi, ListParams, Patch, PatchParams, WriteParams};
 
-use super::connection::{Connection, kubectl_error};
+use super::connection::Connection;
 use super::discovery::{Discovery, Resource};
 use super::manifest;
 use super::output::{self, Format, without_managed_fields};
 use super::selection::select;
+use crate::kubectl_error;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum DryRun {

@@ -7,6 +7,8 @@ use crate::{Opening, Result, program};
 
 const PROGRAM: &str = "firewall-cmd";
 const ZONE: &str = "--zone=trusted";
+/// Source: firewall-cmd(1), "Exit codes".
+const ZONE_CONFLICT: i32 = 18;
 
 pub(super) fn is_installed() -> bool {
     program::find(PROGRAM).is_ok()
@@ -21,8 +23,8 @@ pub(super) async fn trust(interface: &str) -> Result<bool> {
 /// Removes the binding. One to another zone is the administrator's and stays.
 pub(super) async fn distrust(interface: &str) -> Result<()> {
     match program::run(&program::find(PROGRAM)?, &[ZONE, &format!("--remove-interface={interface}")]).await {
-        Err(error) if !error.to_string().contains("ZONE_CONFLICT") => Err(error),
-        _ => Ok(()),
+        Ok(_) | Err(crate::Error::Exit { code: Some(ZONE_CONFLICT), .. }) => Ok(()),
+        Err(error) => Err(error),
     }
 }
 
