@@ -1,12 +1,12 @@
 //! Checks the Cargo profiles of the workspace.
 
-/// `dist` inherits the overrides of `release`, which leaves some crates unoptimized.
 #[test]
-fn packages_have_no_unoptimized_crate() {
+fn users_get_the_optimization_of_the_packages() {
     let manifest: toml::Table = include_str!("../../Cargo.toml").parse().expect("TOML");
-    let overrides = |profile: &str| manifest["profile"][profile]["package"].as_table().expect("overrides");
-    let mut effective = overrides("release").clone();
-    effective.extend(overrides("dist").clone());
-    effective.retain(|_, settings| settings["opt-level"].as_integer() == Some(0));
-    assert_eq!(effective.keys().collect::<Vec<_>>(), [""; 0]);
+    let release = &manifest["profile"]["release"];
+    let overrides = release["package"].as_table().expect("overrides");
+    assert!(overrides.values().chain([release]).all(|settings| settings["opt-level"].as_integer() != Some(0)));
+
+    let dist = manifest["profile"]["dist"].as_table().expect("a profile");
+    assert_eq!(dist.keys().collect::<Vec<_>>(), ["inherits", "lto", "strip"]);
 }
