@@ -122,6 +122,26 @@ impl Client {
     pub async fn get_json(&self, path: &str) -> Result<coracle_json::Value> {
         Ok(coracle_json::from_slice(&self.get(path).await?)?)
     }
+
+    /// Asks a node's kubelet which loops and helper processes hang there. Needs the right to get `nodes/proxy`.
+    pub async fn stuck_on_node(&self, node: &str) -> Result<Option<String>> {
+        let path = format!("/api/v1/nodes/{node}/proxy/healthz/syncloop");
+        let mut request = build(Method::GET, &path, "", Vec::new())?;
+        request.headers_mut().insert(header::USER_AGENT, self.user_agent.clone());
+        let response = self.send_once(request).await?;
+        if response.status().is_success() {
+            return Ok(None);
+        }
+
+        // The kubelet responds in plain text, and the API server with a Status.
+        let content_type = response.headers().get(header::CONTENT_TYPE);
+        let is_from_kubelet = content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/plain"));
+        let status = read_status(response).await;
+        if is_from_kubelet && status.code == 500 {
+            return Ok(Some(status.message.trim_start_matches("internal server error: ").to_owned()));
+        }
+        Err(Error::Api(Box::new(status)))
+    }
 }
 
 /// Builds a request for [`Client::send`]. An empty content type omits the header.

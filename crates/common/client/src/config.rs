@@ -166,7 +166,11 @@ impl Kubeconfig {
                 fields.retain(|_, value| !value.is_null());
                 coracle_json::from_value(coracle_json::Value::Object(fields)).ok()
             });
-            lenient.ok_or_else(|| invalid(&error))
+            // The parser's own message quotes the text, which holds credentials.
+            let place = error.location().map(|at| format!("line {} column {}: ", at.line(), at.column()));
+            let cause =
+                if yaml::first(&text).is_ok() { "a field is missing or has the wrong type" } else { "not valid YAML" };
+            lenient.ok_or_else(|| invalid(&format!("{}{cause}", place.unwrap_or_default())))
         })?;
         let is_other_field = |key: &String| !matches!(key.as_str(), "preferences" | "extensions");
         let has_entries = [&config.clusters, &config.contexts, &config.users].iter().any(|list| !list.is_empty());
@@ -326,7 +330,14 @@ impl Reader<'_> {
                 .map_err(|error| Error::Config(format!("kubeconfig: {key}-data: {error}")))?;
             return Ok(Some(bytes));
         }
-        self.text(key).map(|file| read(&self.dir.join(file))).transpose()
+        let Some(file) = self.text(key) else { return Ok(None) };
+        // The error of reading it would quote a private key. The second prefix is the first in base64.
+        if file.starts_with("-----BEGIN") || file.starts_with("LS0tLS1CRUdJT") {
+            return Err(Error::Config(format!(
+                "kubeconfig: {key} takes a path: put the content into {key}-data, in base64"
+            )));
+        }
+        read(&self.dir.join(file)).map(Some)
     }
 }
 
@@ -371,6 +382,24 @@ mod tests {
         assert_eq!((client.server.as_str(), client.ca_pem.as_deref()), ("https://one", Some(&b"authority"[..])));
         let error = Kubeconfig::load_all(&[path("missing")]).expect_err("none");
         assert!(error.to_string().contains("there is no kubeconfig: looked for"), "{error}");
+    }
+
+    #[test]
+    fn errors_quote_no_credential() {
+        for (text, expected) in [
+            ("users:\n- name: a\n  user:\n    token: made-up\n\tkind: Config\n", "not valid YAML"),
+            ("users:\n- name: a\n  user: {token: *made-up}\n", "line 3"),
+            ("users:\n- token:made-up\n", "wrong type"),
+            ("users:\n- name: a\n  user: {client-key: LS0tLS1CRUdJTmade-up}\n", "client-key-data"),
+        ] {
+            let user = Kubeconfig::parse(text.into(), "config").and_then(|config| config.user("a", Path::new("/")));
+            let error = user.map(drop).expect_err(text).to_string();
+            assert!(error.contains(expected) && !error.contains("made-up"), "{error}");
+        }
+        for url in ["https://ann:made-up@host:1", "https://ann:made-up@ho st"] {
+            let shown = format!("{:?}", crate::servers::Server::parse(url));
+            assert!(!shown.contains("made-up"), "{shown}");
+        }
     }
 
     /// Scripts extract certificates from kubeconfigs line by line.

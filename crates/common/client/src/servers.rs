@@ -22,7 +22,7 @@ impl Servers {
             return Err(Error::Config(format!("{} servers are more than the limit of {SERVERS_MAX}", urls.len())));
         }
         if let Some(url) = urls.iter().find(|url| !url.starts_with("https://")) {
-            return Err(Error::Config(format!("server {url:?} is not an https URL")));
+            return Err(Error::Config(format!("server {:?} is not an https URL", without_user(url))));
         }
         let servers = urls.iter().map(|url| Server::parse(url)).collect::<Result<_>>()?;
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = servers;
@@ -51,11 +51,18 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn parse(url: &str) -> Result<Self> {
-        let uri: Uri = url.parse().map_err(|error| Error::Config(format!("server {url:?} is not a URL: {error}")))?;
+        let uri: Uri = url
+            .parse()
+            .map_err(|error| Error::Config(format!("server {:?} is not a URL: {error}", without_user(url))))?;
         let is_secure = uri.scheme_str() != Some("http");
         let host = uri.host().unwrap_or("localhost").trim_matches(['[', ']']);
         let port = uri.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
         let authority = uri.authority().map_or(host, http::uri::Authority::as_str);
-        Ok(Self { is_secure, authority: authority.into(), host: host.into(), port })
+        Ok(Self { is_secure, authority: without_user(authority).into(), host: host.into(), port })
     }
+}
+
+/// Cuts off a user and a password, which errors and metrics would show.
+fn without_user(url: &str) -> &str {
+    url.rsplit_once('@').map_or(url, |(_, rest)| rest)
 }
