@@ -14,7 +14,7 @@ mod model;
 mod text;
 
 pub use diff::Change;
-pub use marks::{MARK_INGRESS, MARK_IPVS, MARK_MASQUERADE, MARK_SERVED};
+pub use marks::{MARK_EXTERNAL, MARK_INGRESS, MARK_IPVS, MARK_MASQUERADE, MARK_SERVED};
 pub use model::{
     Chain, ChainHook, ChainType, Data, Elements, Expr, Family, Field, Hook, Key, Parts, Proto, Rule, Set, SetData,
     Table, Type, Value, Verdict,
