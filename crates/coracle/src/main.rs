@@ -17,6 +17,8 @@ mod flags;
 mod help;
 #[cfg(test)]
 mod reference;
+mod settings;
+mod short_help;
 mod signals;
 
 use std::process::ExitCode;
@@ -242,7 +244,9 @@ fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode {
             ExitCode::FAILURE
         }
         // Grouping is left until help is wanted, so that other commands do not pay for it.
-        _ => match help::group_by_task(Arguments::command()).try_get_matches_from(arguments) {
+        _ => match help::group_by_task(short_help::apply(Arguments::command(), arguments))
+            .try_get_matches_from(arguments)
+        {
             Err(grouped) => grouped.exit(),
             Ok(_) => error.exit(),
         },

@@ -68,5 +68,5 @@ fn settings(all: bool, data_dir: Option<PathBuf>, mut line: Vec<String>) -> Resu
         crate::commands::up::Options::from_arg_matches(&matches)?.validate()?;
     }
     resolved.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
-    show::render(resolved.kind, &resolved.record(), &data_dir, all)
+    show::render(&resolved.record(), &data_dir, all)
 }

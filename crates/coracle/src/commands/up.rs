@@ -284,12 +284,13 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
     options.preflight(&data_dir)?;
     let docker_socket = options.docker.bind()?;
     let lock = data_dir.lock()?;
-    crate::config::record(&data_dir);
+    let last_start = crate::config::record(&data_dir);
     let mut code = ExitCode::SUCCESS;
     let interrupted = async { code = signals.received().await };
     let (started, _api_forward) = match start(&options, init, &data_dir, interrupted).await {
         Ok(Some(started)) => started,
         failed => {
+            crate::config::undo_record(last_start, &data_dir);
             if let Err(error) = lock.undo_first_start() {
                 eprintln!("coracle: failed to clean up after the failed start: {error}");
             }
@@ -433,6 +434,7 @@ impl ApiServerFlags {
         let serving = ServingOptions { runtime_config: self.admission.runtime_config()?, ..serving };
         Ok(ApiOptions {
             serving,
+            shared_settings: crate::config::settings().shared(),
             admission: self.admission.options()?,
             certificates: self.tls.options()?,
             history: self.serving.history(),

@@ -6,12 +6,8 @@ use anyhow::{Result, bail};
 use clap::{Arg, ArgAction, Args as _, Command};
 
 use crate::commands::{init, join, join_control_plane, up};
+use crate::settings::Scope;
 
-/// The flags that describe one run, and have no key.
-const FLAGS_ONLY: [&str; 5] = ["config", "dry-run", "accept-data-loss", "from", "exclude-volumes"];
-/// The flags that only `init` and `join` themselves use, and not the service that they install.
-const FIRST_START: [&str; 4] =
-    ["foreground", "upload-certs", "control-plane", "discovery-token-unsafe-skip-ca-verification"];
 /// Files that Coracle creates, finds in `$PATH` or downloads.
 const NOT_INPUT: [&str; 5] = ["config", "kubeconfig", "audit-log-path", "etcd-binary", "discovery-file"];
 
@@ -31,6 +27,11 @@ pub enum Kind {
 impl Kind {
     /// Every kind.
     pub const ALL: [Self; 4] = [Self::Up, Self::Init, Self::Join, Self::JoinControlPlane];
+
+    /// Returns the kind with this [`Self::name`], or else `init`, which has the most flags.
+    pub fn named(name: &str) -> Self {
+        Self::ALL.into_iter().find(|kind| kind.name() == name).unwrap_or(Self::Init)
+    }
 
     /// Returns the command as users type it.
     pub fn name(self) -> &'static str {
@@ -124,12 +125,18 @@ pub fn key_of(argument: &Arg) -> &str {
 }
 
 pub fn is_flag_only(key: &str) -> bool {
-    FLAGS_ONLY.contains(&key)
+    Scope::of(key) == Scope::Run
 }
 
-/// Returns whether a flag matters to later starts.
-pub fn is_lasting(key: &str) -> bool {
-    !is_flag_only(key) && !FIRST_START.contains(&key)
+/// Returns the flag's default. Many depend on the host, and the help describes those in words.
+pub fn default_text(argument: &Arg) -> Option<String> {
+    let values: Vec<_> = argument.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
+    let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
+    match help.split_once("[default: ").and_then(|(_, rest)| rest.rsplit_once(']')) {
+        _ if is_switch(argument) => Some("false".to_owned()),
+        Some((described, _)) => Some(described.to_owned()),
+        None => (!values.is_empty()).then(|| values.join(",")),
+    }
 }
 
 /// Returns whether the flag takes no value.

@@ -139,7 +139,7 @@ fn choose_kind(
 }
 
 /// Returns the command line for clap, which does not take `--demo=false`, and what it sets. Mistakes are left to clap.
-fn scan(keys: &Keys, flags: Vec<String>) -> (Vec<String>, Vec<Setting>) {
+pub(super) fn scan(keys: &Keys, flags: Vec<String>) -> (Vec<String>, Vec<Setting>) {
     let (mut kept, mut settings) = (Vec::new(), Vec::<Setting>::new());
     let mut rest = flags.into_iter().peekable();
     while let Some(word) = rest.next() {

@@ -4,7 +4,7 @@
 //! The command line wins over a file of kubeadm, and that over Coracle's own file.
 
 mod file;
-mod keys;
+pub mod keys;
 mod kubeadm;
 mod merge;
 pub mod schema;
@@ -22,6 +22,7 @@ use coracle_bootstrap::{DataDir, RunningFlags, Setting, Source};
 pub use self::keys::Kind;
 pub use self::merge::resolve;
 use crate::flags::agent_kubelet::name_of;
+use crate::settings::{Scope, Settings, protections};
 
 const DEFAULT_FILE: &str = "/etc/coracle/config.yaml";
 const VARIABLE: &str = "CORACLE_CONFIG";
@@ -130,7 +131,7 @@ impl Resolved {
         // `--demo=false` has left no trace in the parsed flags.
         let keys = keys::Keys::of(self.kind);
         for setting in self.settings.iter().filter(|it| it.source == Source::CommandLine && it.values == ["false"]) {
-            if keys.is_switch(&setting.key) && keys::is_lasting(&setting.key) {
+            if keys.is_switch(&setting.key) && Scope::of(&setting.key).is_lasting() {
                 flags.push(format!("--{}=false", setting.key));
             }
         }
@@ -161,7 +162,7 @@ pub fn files() -> &'static [PathBuf] {
 }
 
 /// Returns the flags of a process without their secrets, given its command line and its record.
-pub fn all_flags(command_line: &[String], record: Option<RunningFlags>) -> Vec<(String, String)> {
+fn all_flags(command_line: &[String], record: Option<RunningFlags>) -> Vec<(String, String)> {
     let mut record = record.unwrap_or_default();
     record.settings.retain(|setting| setting.source != Source::CommandLine);
     let mut flags = [record.pairs(), crate::flags::upstream::given(command_line)].concat();
@@ -169,15 +170,55 @@ pub fn all_flags(command_line: &[String], record: Option<RunningFlags>) -> Vec<(
     flags
 }
 
-/// Returns the flags of this process without their secrets.
+/// Returns the flags of this process without their secrets, for `/flagz`.
 pub fn own_flags() -> Vec<(String, String)> {
     let arguments = std::env::args_os().skip(2).map(|argument| argument.to_string_lossy().into_owned());
     all_flags(&arguments.collect::<Vec<_>>(), CURRENT.get().map(Resolved::record))
 }
 
-/// Leaves the flags in the locked data directory, for the commands that inspect this process.
-pub fn record(data_dir: &DataDir) {
-    if let Some(Err(error)) = CURRENT.get().map(|current| current.record().save(data_dir)) {
+/// Returns what this process was given. A separate component has no such settings.
+pub fn settings() -> Settings {
+    Settings::given(&CURRENT.get().map(Resolved::record).unwrap_or_default())
+}
+
+/// Returns what the process that holds the lock was given.
+pub fn record_of(pid: u32, data_dir: &DataDir) -> Result<RunningFlags> {
+    if let Some(record) = RunningFlags::load(data_dir) {
+        return Ok(record);
+    }
+    // A separate component leaves no record, nor does a start on a full disk.
+    let line = std::fs::read(format!("/proc/{pid}/cmdline")).context("read the cluster's flags")?;
+    let words = String::from_utf8_lossy(&line).split_terminator('\0').map(str::to_owned).collect();
+    let (_, settings) = merge::scan(&keys::Keys::of(Kind::Init), words);
+    Ok(RunningFlags { pid, settings, ..RunningFlags::default() })
+}
+
+/// Leaves the flags in the locked data directory, for the commands that inspect this process and for the next start.
+/// Returns those of the last start, after a warning for each protection that this one drops.
+pub fn record(data_dir: &DataDir) -> Option<RunningFlags> {
+    let last = compare_with_last_start(data_dir);
+    save(&CURRENT.get()?.record(), data_dir);
+    last
+}
+
+/// Puts back what [`record`] replaced, so that a start which failed does not count as the last one.
+pub fn undo_record(last: Option<RunningFlags>, data_dir: &DataDir) {
+    if let Some(last) = last {
+        save(&last, data_dir);
+    }
+}
+
+/// Warns of each protection of the last start that this one drops, and returns the last start's flags.
+pub fn compare_with_last_start(data_dir: &DataDir) -> Option<RunningFlags> {
+    let last = RunningFlags::last(data_dir)?;
+    for warning in protections::dropped(&Settings::given(&last), &settings()) {
+        eprintln!("coracle: warning: {warning}");
+    }
+    Some(last)
+}
+
+fn save(record: &RunningFlags, data_dir: &DataDir) {
+    if let Err(error) = record.save(data_dir) {
         tracing::warn!(%error, "failed to record the flags: `config show` and `doctor --security` will miss the file's");
     }
 }
@@ -201,7 +242,8 @@ pub fn finish_dry_run(data_dir: &DataDir) -> Result<std::process::ExitCode> {
                 .with_context(|| format!("--{} {path}", setting.key))?;
         }
     }
-    say!("{}", show::render(current.kind, &current.record(), data_dir, false)?);
+    compare_with_last_start(data_dir);
+    say!("{}", show::render(&current.record(), data_dir, false)?);
     say!("# Dry run: nothing was changed.");
     Ok(std::process::ExitCode::SUCCESS)
 }

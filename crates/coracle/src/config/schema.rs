@@ -25,7 +25,7 @@ pub fn schema() -> Value {
 }
 
 /// Returns the JSON type that suits a single value best.
-pub(super) fn scalar_type(argument: &Arg) -> &'static str {
+pub fn scalar_type(argument: &Arg) -> &'static str {
     let unsigned = [TypeId::of::<u8>(), TypeId::of::<u16>(), TypeId::of::<u32>(), TypeId::of::<u64>()];
     let mut integers = unsigned.into_iter().chain([TypeId::of::<usize>(), TypeId::of::<i32>(), TypeId::of::<i64>()]);
     match argument.get_value_parser().type_id() {

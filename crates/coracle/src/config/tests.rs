@@ -137,7 +137,7 @@ fn a_file_for_joining_also_suits_the_service() -> Result<()> {
 #[test]
 fn what_is_shown_can_be_read_again() -> Result<()> {
     let (first, _) = resolved(Kind::Up, SAMPLE, "--oidc-username-prefix=a:#b --pod-max-pids -1")?;
-    let shown = show::render(Kind::Up, &first.record(), &DataDir::new(Path::new("/nonexistent")), true)?;
+    let shown = show::render(&first.record(), &DataDir::new(Path::new("/nonexistent")), true)?;
     assert!(shown.contains("/config.yaml:3\n") && shown.contains("\n# proxy-mode: nftables\n"), "{shown}");
     let values = |it: &Resolved| Vec::from_iter(it.settings.iter().map(|it| (it.key.clone(), it.values.clone())));
     assert_eq!(values(&resolved(Kind::Up, shown, "")?.0), values(&first));

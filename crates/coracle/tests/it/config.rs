@@ -45,6 +45,17 @@ fn a_cluster_runs_from_files_as_they_were_saved() -> anyhow::Result<()> {
     issues_kubeconfigs(&dir)
 }
 
+#[test]
+fn a_start_that_drops_a_protection_says_so() {
+    let dir = TestDir::new();
+    drop(dir.start_with(&dir.path("data"), &["--anonymous-auth=false"]));
+    let warning = "the last start had --anonymous-auth=false, and this one does not";
+    // This start fails, so it does not become the last one.
+    dir.fails("up --no-node --data-dir data --listen 192.0.2.1:1", warning);
+    assert!(dir.succeeds("up --no-node --data-dir data --dry-run").contains(warning));
+    assert!(!dir.succeeds("up --no-node --data-dir data --dry-run --anonymous-auth=false").contains("last start"));
+}
+
 fn issues_kubeconfigs(dir: &TestDir) -> anyhow::Result<()> {
     let issue = |flags: &str| {
         let output = dir.succeeds(&format!("kubeconfig {flags}"));

@@ -3,6 +3,7 @@
 //! Each control plane adds its settings to the record of its names. One of an earlier release has none, and is left out.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use coracle_api_access::admission::node_isolation::RECORDS_NAMESPACE;
@@ -17,36 +18,40 @@ use crate::Config;
 
 /// The key in the record.
 pub(crate) const KEY: &str = "settings";
-/// The beginnings of the names of the flags that must agree.
-const SHARED: [&str; 23] = [
-    "admission-control",
-    "anonymous-auth",
-    "api-audiences",
-    "audit-policy-file",
-    "authentication-",
-    "authorization-",
-    "client-ca-file",
-    "cloud-provider",
-    "default-not-ready-",
-    "default-unreachable-",
-    "disable",
-    "enable-admission-plugins",
-    "encryption-provider-config",
-    "event-ttl",
-    "load-balancer-range",
-    "node-monitor-grace-period",
-    "oidc-",
-    "requestheader-",
-    "runtime-config",
-    "scheduler-config",
-    "service-account-",
-    "service-node-port-range",
-    "token-auth-file",
-];
-/// The lists whose order matters.
-const ORDERED: [&str; 3] = ["authorization-mode", "runtime-config", "service-account-issuer"];
 
-type Settings = BTreeMap<String, String>;
+/// A setting on which all control planes must agree.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Shared {
+    /// The flag's name.
+    pub name: String,
+    /// This control plane's value.
+    pub value: SharedValue,
+}
+
+/// What of a setting is compared.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SharedValue {
+    /// The value itself.
+    Plain {
+        /// As the user wrote it. Messages show this, and release 0.3.0 compares it.
+        written: String,
+        /// The same for every spelling of the value; `None` for the default.
+        canonical: Option<String>,
+    },
+    /// The content of these files.
+    Files(Vec<PathBuf>),
+    /// Only that there is a file, because each machine may have its own client certificate in it.
+    OwnFile,
+}
+
+type Texts = BTreeMap<String, String>;
+
+/// The settings of one control plane.
+struct Record {
+    written: Texts,
+    /// Release 0.3.0 has none.
+    canonical: Option<Texts>,
+}
 
 /// Returns one sentence for each setting on which the control planes disagree.
 pub async fn disagreements(admin: &Client) -> Result<Vec<String>> {
@@ -68,78 +73,112 @@ pub(crate) async fn warn(admin: &Client, reported: &mut Vec<String>) {
 }
 
 /// Returns this control plane's entry. Files are read each time, because some are reloaded while it runs.
-pub(crate) fn own(config: &Config, flags: &[(String, String)]) -> Result<String> {
-    let digest = |path: &str| match std::fs::read(path) {
+pub(crate) fn own(config: &Config, shared: &[Shared]) -> Result<String> {
+    let digest = |path: &Path| match std::fs::read(path) {
         Ok(content) => {
             Ok(format!("a file with digest {}", coracle_bootstrap::fingerprint(&config.data_dir, &content)?))
         }
         Err(_) => anyhow::Ok("an unreadable file".to_owned()),
     };
-    let mut settings = shared(flags, &digest)?;
-    settings.insert("cluster-domain".to_owned(), config.settings.cluster_domain.clone());
-    settings.insert("network".to_owned(), config.settings.network.backend.as_deref().unwrap_or("vxlan").to_owned());
-    Ok(json!({"node": config.settings.node_name, "settings": settings}).to_string())
+    let kept = [
+        plain("cluster-domain", &config.settings.cluster_domain),
+        plain("network", config.settings.network.backend.as_deref().unwrap_or("vxlan")),
+    ];
+    encode(&config.settings.node_name, &[shared, &kept].concat(), &digest)
 }
 
-fn shared(flags: &[(String, String)], digest: &dyn Fn(&str) -> Result<String>) -> Result<Settings> {
-    let mut lists = BTreeMap::<&str, Vec<String>>::new();
-    for (name, value) in flags.iter().filter(|(name, _)| SHARED.iter().any(|start| name.starts_with(start))) {
-        let items = lists.entry(name).or_default();
-        if name.ends_with("-webhook-config-file") {
-            // Each machine may have its own client certificate in it.
-            items.push("a file".to_owned());
-        } else if name.ends_with("-file") || name.ends_with("-config") && name != "runtime-config" {
-            items.push(digest(value)?);
-        } else {
-            items.extend(value.split(',').map(str::to_owned));
-        }
+fn plain(name: &str, text: &str) -> Shared {
+    let value = SharedValue::Plain { written: text.to_owned(), canonical: Some(text.to_owned()) };
+    Shared { name: name.to_owned(), value }
+}
+
+fn encode(node: &str, shared: &[Shared], digest: &dyn Fn(&Path) -> Result<String>) -> Result<String> {
+    let mut all_written = Texts::new();
+    let mut all_canonical = Texts::new();
+    for Shared { name, value } in shared {
+        let both = |text: String| (text.clone(), Some(text));
+        let (written, canonical) = match value {
+            SharedValue::Plain { written, canonical } => (written.clone(), canonical.clone()),
+            SharedValue::OwnFile => both("a file".to_owned()),
+            SharedValue::Files(paths) => {
+                let mut digests = paths.iter().map(|path| digest(path)).collect::<Result<Vec<_>>>()?;
+                digests.sort();
+                both(digests.join(","))
+            }
+        };
+        all_written.insert(name.clone(), written);
+        all_canonical.extend(canonical.map(|text| (name.clone(), text)));
     }
-    lists.iter_mut().filter(|(name, _)| !ORDERED.contains(name)).for_each(|(_, items)| items.sort());
-    Ok(lists.into_iter().map(|(name, items)| (name.to_owned(), items.join(","))).collect())
+    Ok(json!({"node": node, "settings": all_written, "canonical": all_canonical}).to_string())
 }
 
-fn parse(entry: &str) -> Option<(String, Settings)> {
+fn parse(entry: &str) -> Option<(String, Record)> {
     let entry: Value = coracle_json::from_str(entry).ok()?;
-    let settings = entry["settings"].as_object()?.iter();
-    let settings = settings.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())));
-    Some((entry["node"].as_str()?.to_owned(), settings.collect()))
+    let texts = |field: &str| -> Option<Texts> {
+        let settings = entry[field].as_object()?.iter();
+        Some(settings.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect())
+    };
+    Some((entry["node"].as_str()?.to_owned(), Record { written: texts("settings")?, canonical: texts("canonical") }))
 }
 
-fn compare(planes: &BTreeMap<String, Settings>) -> Vec<String> {
-    let names: BTreeSet<&String> = planes.values().flat_map(Settings::keys).collect();
+fn compare(planes: &BTreeMap<String, Record>) -> Vec<String> {
+    let names: BTreeSet<&String> = planes.values().flat_map(|record| record.written.keys()).collect();
+    let is_one_value = |name: &String| {
+        let values = planes.values().map(|record| Some(record.canonical.as_ref()?.get(name)));
+        values.collect::<Option<BTreeSet<_>>>().is_some_and(|values| values.len() == 1)
+    };
     let describe = |name: &String| {
         let mut nodes = BTreeMap::<&str, Vec<&str>>::new();
-        for (node, settings) in planes {
-            nodes.entry(settings.get(name).map_or("not set", String::as_str)).or_default().push(node);
+        for (node, record) in planes {
+            nodes.entry(record.written.get(name).map_or("not set", String::as_str)).or_default().push(node);
         }
         let sides: Vec<String> =
             nodes.iter().map(|(value, nodes)| format!("{value} on {}", nodes.join(", "))).collect();
         (sides.len() > 1).then(|| format!("the control planes disagree on --{name}: {}", sides.join("; ")))
     };
-    names.into_iter().filter_map(describe).collect()
+    names.into_iter().filter(|name| !is_one_value(name)).filter_map(describe).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn plane(node: &str, shared: &[Shared]) -> (String, Record) {
+        let content = |path: &Path| Ok(path.file_name().unwrap_or_default().display().to_string());
+        parse(&encode(node, shared, &content).expect("digests")).expect("a record")
+    }
+
+    fn ttl(written: &str, canonical: Option<&str>) -> Shared {
+        let value = SharedValue::Plain { written: written.to_owned(), canonical: canonical.map(str::to_owned) };
+        Shared { name: "event-ttl".to_owned(), value }
+    }
+
     #[test]
-    fn compares_shared_flags_and_the_content_of_files() {
-        let plane = |node: &str, line: &str| {
-            let flags = line.split(' ').filter_map(|flag| flag.split_once('='));
-            let flags: Vec<_> = flags.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-            let content = |path: &str| Ok(path.rsplit('/').next().unwrap_or_default().to_owned());
-            (node.to_owned(), shared(&flags, &content).expect("digests"))
-        };
+    fn compares_values_and_the_content_of_files() {
+        let file = |path: &str| Shared { name: "token-auth-file".into(), value: SharedValue::Files(vec![path.into()]) };
         let planes = [
-            plane("a", "node-ip=192.0.2.1 disable=dns,proxy token-auth-file=/a/one event-ttl=2h"),
-            plane("b", "node-ip=192.0.2.2 disable=proxy disable=dns token-auth-file=/b/one"),
-            plane("c", "disable=proxy,dns token-auth-file=/a/two"),
+            plane("a", &[file("/a/one"), ttl("2h", Some("7200s"))]),
+            plane("b", &[file("/b/one")]),
+            plane("c", &[file("/a/two")]),
         ];
         let expected = [
             "the control planes disagree on --event-ttl: 2h on a; not set on b, c",
             "the control planes disagree on --token-auth-file: one on a, b; two on c",
         ];
         assert_eq!(compare(&planes.into()), expected);
+    }
+
+    #[test]
+    fn another_spelling_or_an_earlier_release_is_no_disagreement() {
+        let two_hours = || plane("a", &[ttl("2h", Some("7200s"))]);
+        let earlier = || parse(r#"{"node": "b", "settings": {"event-ttl": "2h"}}"#).expect("a record");
+        for planes in [
+            [two_hours(), plane("b", &[ttl("120m", Some("7200s"))])],
+            [plane("a", &[ttl("1h", None)]), plane("b", &[])],
+            [two_hours(), earlier()],
+        ] {
+            assert_eq!(compare(&planes.into()), [""; 0]);
+        }
+        assert_eq!(compare(&[plane("a", &[]), earlier()].into()).len(), 1);
     }
 }

@@ -35,8 +35,8 @@ pub struct Config {
     pub names: Names,
     /// Whether an agent runs in this process.
     pub node: bool,
-    /// The flags of this process, if other control planes may share its store.
-    pub flags: Option<Vec<(String, String)>>,
+    /// The settings to compare, if other control planes may share its store.
+    pub shared_settings: Option<Vec<agreement::Shared>>,
 }
 
 /// Creates what the local agent needs, removes the objects of the parts that are turned off, and keeps the endpoints of

@@ -42,7 +42,7 @@ pub(crate) async fn publish(admin: &Client, config: &Config, nodes: &Informer<No
         if let Err(error) = &result {
             warn_limited!("failed to record the names of the API server: {error:#}");
         }
-        if result.is_ok() && config.flags.is_some() {
+        if result.is_ok() && config.shared_settings.is_some() {
             crate::agreement::warn(admin, &mut reported).await;
         }
         let is_settled = result.is_ok() && node.is_some() == config.node;
@@ -52,9 +52,9 @@ pub(crate) async fn publish(admin: &Client, config: &Config, nodes: &Informer<No
 
 async fn store(admin: &Client, config: &Config, node: Option<&Node>, stored: &mut Value) -> Result<()> {
     let mut record = server_record(&config.settings.node_name, &own(&config.data_dir).await?);
-    if let Some(flags) = &config.flags {
+    if let Some(shared) = &config.shared_settings {
         record["data"][crate::agreement::KEY] =
-            coracle_tasks::blocking(|| crate::agreement::own(config, flags))?.into();
+            coracle_tasks::blocking(|| crate::agreement::own(config, shared))?.into();
     }
     if let Some(node) = node {
         let owner = json!({"apiVersion": "v1", "kind": "Node", "name": node.name(), "uid": node.uid()});

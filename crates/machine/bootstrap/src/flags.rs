@@ -31,7 +31,7 @@ pub enum Source {
     File(String),
 }
 
-/// Content of `flags.json`. It describes one process, so a file of another release or an earlier start is ignored.
+/// Content of `flags.json`. Each start replaces it, and one that cannot be read is ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RunningFlags {
@@ -51,15 +51,20 @@ impl RunningFlags {
     /// Returns the flags of the process that holds the lock, if it has recorded them.
     #[must_use]
     pub fn load(data_dir: &DataDir) -> Option<Self> {
-        let flags: Self = coracle_json::from_slice(&std::fs::read(data_dir.root().join(FILE)).ok()?).ok()?;
-        (data_dir.lock_holder() == Some(flags.pid)).then_some(flags)
+        Self::last(data_dir).filter(|flags| data_dir.lock_holder() == Some(flags.pid))
+    }
+
+    /// Returns the flags of the last start, whether or not its process still runs.
+    #[must_use]
+    pub fn last(data_dir: &DataDir) -> Option<Self> {
+        coracle_json::from_slice(&std::fs::read(data_dir.root().join(FILE)).ok()?).ok()
     }
 
     /// Writes the file. The caller must hold the data directory's lock.
     pub fn save(&self, data_dir: &DataDir) -> Result<()> {
         let text = coracle_json::to_vec(self).map_err(|error| crate::Error::Refused(error.to_string()))?;
         let path = data_dir.root().join(FILE);
-        // A sync would delay each start, and the file means nothing after a reboot.
+        // A sync would delay each start, and only a warning depends on the file after a reboot.
         let replace = coracle_files::Replace::new(&path, coracle_files::Durability::Cached).mode(0o600);
         replace
             .via(data_dir.root().join(format!(".{FILE}.{}.new", self.pid)))

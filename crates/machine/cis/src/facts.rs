@@ -10,22 +10,13 @@ use coracle_json::Value;
 /// The result of a probe, or why there is none.
 pub(crate) type Probed<T> = Result<T, String>;
 
-/// The flags of a process, without dashes.
+/// The flags of etcd, without dashes.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Flags(pub Vec<(String, String)>);
 
 impl Flags {
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().rev().find(|(flag, _)| flag == name).map(|(_, value)| value.as_str())
-    }
-
-    /// Returns the comma-separated values of a flag that may be repeated.
-    pub fn list(&self, name: &str) -> Vec<&str> {
-        self.0.iter().filter(|(flag, _)| flag == name).flat_map(|(_, values)| values.split(',')).collect()
-    }
-
-    pub fn number(&self, name: &str) -> Option<u64> {
-        self.get(name)?.parse().ok()
     }
 }
 
@@ -59,8 +50,7 @@ pub(crate) struct Files {
 pub(crate) struct Machine {
     pub is_worker: bool,
     pub node_name: String,
-    pub flags: Flags,
-    pub default_plugins: Vec<&'static str>,
+    pub settings: crate::Settings,
     pub files: Files,
     /// The TCP sockets on which the process listens.
     pub listeners: Vec<SocketAddr>,
@@ -78,12 +68,7 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub fn has_plugin(&self, name: &str) -> bool {
-        let listed = |flag| self.flags.list(flag).contains(&name);
-        if self.flags.get("admission-control").is_some() {
-            return listed("admission-control");
-        }
-        listed("enable-admission-plugins")
-            || (self.default_plugins.contains(&name) && !listed("disable-admission-plugins"))
+        self.settings.admission_plugins.iter().any(|plugin| plugin == name)
     }
 }
 

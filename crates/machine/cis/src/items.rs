@@ -73,8 +73,8 @@ fn some_of(mut names: Vec<String>) -> String {
 }
 
 /// Judges whether the process listens on `port` only on loopback.
-fn loopback_only(machine: &Machine, port: u64, what: &str, remedy: &str) -> Outcome {
-    match machine.listeners.iter().find(|socket| u64::from(socket.port()) == port) {
+fn loopback_only(machine: &Machine, port: u16, what: &str, remedy: &str) -> Outcome {
+    match machine.listeners.iter().find(|socket| socket.port() == port) {
         Some(socket) => {
             expect(socket.ip().is_loopback(), format!("{what} on {socket}"), format!("{what} on {socket}: {remedy}"))
         }

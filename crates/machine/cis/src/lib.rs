@@ -8,10 +8,13 @@ mod cluster;
 mod facts;
 mod items;
 mod machine;
+mod settings;
 
 use std::fmt;
 
 use coracle_bootstrap::DataDir;
+
+pub use self::settings::Settings;
 
 /// The version of the benchmark that the items are numbered by.
 pub const BENCHMARK_VERSION: &str = "1.12";
@@ -72,10 +75,8 @@ pub struct Request<'a> {
     pub data_dir: &'a DataDir,
     /// The process that runs it.
     pub pid: u32,
-    /// The flags of that process, without dashes.
-    pub flags: Vec<(String, String)>,
-    /// The admission plugins that run unless they are disabled.
-    pub default_plugins: Vec<&'static str>,
+    /// The settings of that process.
+    pub settings: Settings,
 }
 
 /// Returns the items in the benchmark's order. Fails if the data directory is unreadable.

@@ -15,12 +15,11 @@ use crate::facts::{File, Files, Flags, Machine, Probed, list};
 const UNIT: &str = "/etc/systemd/system/coracle.service";
 
 pub(crate) fn read(request: &Request<'_>) -> Result<Machine> {
-    let (data_dir, flags) = (request.data_dir, Flags(request.flags.clone()));
+    let data_dir = request.data_dir;
+    let in_effect = &request.settings;
     let settings = coracle_bootstrap::load_settings(data_dir)?;
-    // Relative paths in flags are those of the process.
-    let path_of = |flag| flags.get(flag).map(|path| Path::new(&format!("/proc/{}/cwd", request.pid)).join(path));
     let uses_cni = settings.network.backend.as_deref() == Some("cni");
-    let cni_dir = uses_cni.then(|| path_of("cni-conf-dir").unwrap_or_else(|| "/etc/cni/net.d".into()));
+    let cni_dir = in_effect.cni_conf_dir.clone().filter(|_| uses_cni);
     let etcd = EtcdLocation::load(data_dir)?;
     let etcd_ca = etcd.as_ref().and_then(|etcd| std::fs::read_to_string(etcd.ca_file.as_ref()?).ok());
     let own_ca = std::fs::read_to_string(data_dir.pki("ca.crt")).unwrap_or_default();
@@ -28,22 +27,20 @@ pub(crate) fn read(request: &Request<'_>) -> Result<Machine> {
         .ok()
         .and_then(|json| coracle_json::from_slice::<coracle_json::Value>(&json).ok());
     let claimed = claimed.and_then(|claims| u16::try_from(claims["kubeletPort"].as_u64()?).ok());
-    let kubelet_port =
-        flags.get("kubelet-port").and_then(|port| port.parse().ok()).or(claimed).unwrap_or(ports::KUBELET);
+    let kubelet_port = in_effect.kubelet_port.or(claimed).unwrap_or(ports::KUBELET);
     Ok(Machine {
         is_worker: settings.server.is_some(),
         node_name: settings.node_name.clone(),
-        default_plugins: request.default_plugins.clone(),
-        files: files(data_dir, cni_dir, path_of("kubelet-config")),
+        settings: in_effect.clone(),
+        files: files(data_dir, cni_dir, in_effect.kubelet_config.clone()),
         listeners: listeners(request.pid),
-        kubelet_port: flags.get("no-node").is_none().then_some(kubelet_port),
+        kubelet_port: in_effect.has_node.then_some(kubelet_port),
         uses_cni,
         enforces_policies: !settings.disabled.iter().any(|part| part == "network-policy"),
         etcd_flags: StackedMember::load(data_dir)?.map(|_| etcd_flags(data_dir)),
         etcd_shares_ca: etcd_ca.is_some_and(|pem| pem.contains(own_ca.trim())),
         etcd,
-        secrets_provider: path_of("encryption-provider-config").map(|path| secrets_provider(&path)),
-        flags,
+        secrets_provider: in_effect.encryption_config.as_deref().map(secrets_provider),
     })
 }
 

@@ -6,19 +6,16 @@ use anyhow::{Context as _, Result};
 use coracle_bootstrap::DataDir;
 use coracle_cis::{BENCHMARK_VERSION, Request, Verdict};
 
+use crate::settings::Settings;
+
 /// Prints each item and a summary. Fails only if an item could not be checked: few clusters want to meet them all.
 pub async fn run(data_dir: &DataDir) -> Result<ExitCode> {
     let settings = coracle_bootstrap::load_settings(data_dir)?;
     let pid = data_dir.lock_holder();
     let pid =
         pid.with_context(|| format!("the cluster in {} is not running: start it first", data_dir.root().display()))?;
-    let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).context("read the cluster's flags")?;
-    let arguments: Vec<String> =
-        String::from_utf8_lossy(&arguments).split_terminator('\0').map(str::to_owned).collect();
-    let default_plugins =
-        coracle_supervisor::admission_plugins().filter_map(|(name, is_on)| is_on.then_some(name)).collect();
-    let flags = crate::config::all_flags(&arguments, coracle_bootstrap::RunningFlags::load(data_dir));
-    let items = coracle_cis::examine(Request { data_dir, pid, flags, default_plugins }).await?;
+    let in_effect = Settings::in_effect(&crate::config::record_of(pid, data_dir)?, data_dir)?;
+    let items = coracle_cis::examine(Request { data_dir, pid, settings: in_effect.for_benchmark(pid) }).await?;
     for item in &items {
         say!("{item}");
     }

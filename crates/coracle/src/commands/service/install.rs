@@ -63,6 +63,7 @@ pub fn install_cluster(subcommand: &str, options: &Options, flags: Vec<String>) 
     systemd::check_available()?;
     let data_dir = options.data_dir()?;
     options.preflight(&data_dir)?;
+    crate::config::compare_with_last_start(&data_dir);
     let kubeconfigs = options.kubeconfigs.targets()?;
     let mut flags = crate::config::for_later_starts(flags);
     flags.extend(options.kubeconfigs.flags_from_environment()?);

@@ -28,7 +28,7 @@ pub(super) async fn start(
         settings: config.settings.clone(),
         names: names.clone(),
         node: config.node,
-        flags: plane.store.is_shared().then(|| config.api.serving.flags.clone()),
+        shared_settings: plane.store.is_shared().then(|| config.api.shared_settings.clone()),
     };
     let nodes = coracle_addons::start(&addons, &admin, scope).await?;
     start_provisioner(config, plane, scope);

@@ -35,6 +35,8 @@ const STATIC_TOKENS_MAX: usize = 10_000;
 /// API server options, under upstream's names. Unset fields use the flag's default.
 #[derive(Debug, Clone, Default)]
 pub struct ApiOptions {
+    /// The settings that control planes on one store compare.
+    pub shared_settings: Vec<coracle_addons::agreement::Shared>,
     /// How much of the history of objects is kept.
     pub history: crate::HistoryOptions,
     /// The automatic backups of `up` and `init`.

@@ -1,31 +1,25 @@
 //! Sections 1.2 to 3: the API server, the controllers, the scheduler, etcd, authentication and the audit log.
 
-use coracle_well_known::ports;
-
 use super::{Outcome, Outcomes, absent, expect, fail, loopback_only, pass, probed, review};
-use crate::facts::{Api, Flags, Machine};
-
-const AUDIT_FILES_DEFAULT: u64 = 2;
-const AUDIT_MEGABYTES_DEFAULT: u64 = 10;
-const CONTROLLERS_PORT: u64 = ports::CONTROLLER_MANAGER as u64;
-const SCHEDULER_PORT: u64 = ports::SCHEDULER as u64;
+use crate::Settings;
+use crate::facts::{Api, Machine};
 
 pub(super) fn all(machine: &Machine, api: &Api) -> Outcomes {
-    let flags = &machine.flags;
+    let settings = &machine.settings;
     [
         access(machine, api),
         admission(machine),
-        audit(flags),
+        audit(settings),
         serving(machine, api),
         components(machine, api),
         etcd(machine),
-        users(flags),
+        users(settings),
     ]
     .concat()
 }
 
 fn access(machine: &Machine, api: &Api) -> Outcomes {
-    let flags = &machine.flags;
+    let settings = &machine.settings;
     let mode = |name: &str, is_on: &bool| {
         expect(
             *is_on,
@@ -46,7 +40,7 @@ fn access(machine: &Machine, api: &Api) -> Outcomes {
         (
             "1.2.2",
             expect(
-                flags.get("token-auth-file").is_none(),
+                !settings.has_static_tokens,
                 "no static tokens",
                 "static tokens never expire: remove --token-auth-file",
             ),
@@ -66,7 +60,7 @@ fn access(machine: &Machine, api: &Api) -> Outcomes {
         ),
         (
             "1.2.5",
-            match api.is_init || flags.get("kubelet-certificate-authority").is_some() {
+            match api.is_init || settings.has_kubelet_ca {
                 true => pass("the certificates of all kubelets are verified"),
                 false => review(
                     "Coracle's kubelets are verified, others are not: set --kubelet-certificate-authority if you add any",
@@ -122,9 +116,9 @@ fn admission(machine: &Machine) -> Outcomes {
     ]
 }
 
-fn audit(flags: &Flags) -> Outcomes {
+fn audit(settings: &Settings) -> Outcomes {
     // 0 is no limit.
-    let at_least = |flag: &str, default: u64, wanted: u64, unit: &str| match flags.number(flag).unwrap_or(default) {
+    let at_least = |flag: &str, limit: u64, wanted: u64, unit: &str| match limit {
         0 => pass(format!("the audit log has no limit in {unit}")),
         value => expect(
             value >= wanted,
@@ -132,20 +126,20 @@ fn audit(flags: &Flags) -> Outcomes {
             format!("the audit log is limited to {value} {unit}: set --{flag}={wanted}"),
         ),
     };
-    let policy = flags.get("audit-policy-file");
+    let policy = settings.audit_policy.as_deref();
     vec![
         (
             "1.2.16",
-            match flags.get("audit-log-path") {
+            match settings.audit_log.as_deref() {
                 Some("/dev/null") => fail("the audit log is discarded: remove --audit-log-path"),
                 path => {
                     pass(format!("the audit log goes to {}", path.unwrap_or("audit/audit.log in the data directory")))
                 }
             },
         ),
-        ("1.2.17", at_least("audit-log-maxage", 0, 30, "days")),
-        ("1.2.18", at_least("audit-log-maxbackup", AUDIT_FILES_DEFAULT, 10, "rotated files")),
-        ("1.2.19", at_least("audit-log-maxsize", AUDIT_MEGABYTES_DEFAULT, 100, "MB a file")),
+        ("1.2.17", at_least("audit-log-maxage", settings.audit_days_max, 30, "days")),
+        ("1.2.18", at_least("audit-log-maxbackup", settings.audit_files_max, 10, "rotated files")),
+        ("1.2.19", at_least("audit-log-maxsize", settings.audit_megabytes_max, 100, "MB a file")),
         ("3.2.1", pass(format!("requests are audited by {}", policy.unwrap_or("the default policy")))),
         (
             "3.2.2",
@@ -158,7 +152,7 @@ fn audit(flags: &Flags) -> Outcomes {
 }
 
 fn serving(machine: &Machine, api: &Api) -> Outcomes {
-    let flags = &machine.flags;
+    let settings = &machine.settings;
     let encrypted = |met: &dyn Fn(&str) -> bool| match &machine.secrets_provider {
         None => pass("Secrets are encrypted at rest with pki/encryption.key"),
         Some(provider) => probed(provider, |name| {
@@ -166,7 +160,6 @@ fn serving(machine: &Machine, api: &Api) -> Outcomes {
             expect(met(name), &found, format!("{found}: put kms, secretbox or aescbc first"))
         }),
     };
-    let extends = !matches!(flags.get("service-account-extend-token-expiration"), Some("false" | "0" | "f" | "False"));
     vec![
         (
             "1.2.15",
@@ -180,7 +173,7 @@ fn serving(machine: &Machine, api: &Api) -> Outcomes {
         ),
         (
             "1.2.20",
-            match flags.get("request-timeout") {
+            match &settings.chosen_request_timeout {
                 None => pass("requests time out after 1m"),
                 Some(timeout) => review(format!("requests time out after {timeout}: check that this is intended")),
             },
@@ -190,7 +183,7 @@ fn serving(machine: &Machine, api: &Api) -> Outcomes {
             "1.2.22",
             pass(format!(
                 "tokens are signed with a key of their own, {}",
-                flags.get("service-account-signing-key-file").unwrap_or("pki/sa.key")
+                settings.signing_key.as_deref().unwrap_or("pki/sa.key")
             )),
         ),
         ("1.2.24", pass("the API server serves TLS with a certificate that its kubeconfig verifies")),
@@ -201,7 +194,7 @@ fn serving(machine: &Machine, api: &Api) -> Outcomes {
         (
             "1.2.30",
             expect(
-                !extends,
+                !settings.extends_tokens,
                 "pods' tokens expire when they say",
                 "pods' tokens are valid for a year: set --service-account-extend-token-expiration=false",
             ),
@@ -210,9 +203,9 @@ fn serving(machine: &Machine, api: &Api) -> Outcomes {
 }
 
 fn components(machine: &Machine, api: &Api) -> Outcomes {
-    let flags = &machine.flags;
-    let port = |flag: &str, default, what: &str| {
-        loopback_only(machine, flags.number(flag).unwrap_or(default), what, &format!("set --{flag}=0"))
+    let settings = &machine.settings;
+    let port = |flag: &str, port: Option<u16>, what: &str| {
+        loopback_only(machine, port.unwrap_or(0), what, &format!("set --{flag}=0"))
     };
     let controllers = vec![
         ("1.3.1", pass("finished pods are deleted beyond upstream's default of 12500")),
@@ -239,19 +232,21 @@ fn components(machine: &Machine, api: &Api) -> Outcomes {
             }),
         ),
         ("1.3.6", pass("kubelets' serving certificates are always renewed")),
-        ("1.3.7", port("controller-manager-secure-port", CONTROLLERS_PORT, "the controllers serve metrics")),
+        ("1.3.7", port("controller-manager-secure-port", settings.controllers_port, "the controllers serve metrics")),
     ];
     let scheduler = vec![
         ("1.4.1", pass("the scheduler serves no profiles")),
-        ("1.4.2", port("scheduler-secure-port", SCHEDULER_PORT, "the scheduler serves metrics")),
+        ("1.4.2", port("scheduler-secure-port", settings.scheduler_port, "the scheduler serves metrics")),
     ];
-    let unless = |flag: &str, outcomes: Outcomes| match flags.get(flag) {
-        Some(_) => {
-            outcomes.into_iter().map(|(id, _)| (id, absent(format!("it runs elsewhere, with --{flag}")))).collect()
-        }
-        None => outcomes,
+    let unless = |flag: &str, port: Option<u16>, outcomes: Outcomes| match port {
+        None => outcomes.into_iter().map(|(id, _)| (id, absent(format!("it runs elsewhere, with --{flag}")))).collect(),
+        Some(_) => outcomes,
     };
-    [unless("no-controllers", controllers), unless("no-scheduler", scheduler)].concat()
+    [
+        unless("no-controllers", settings.controllers_port, controllers),
+        unless("no-scheduler", settings.scheduler_port, scheduler),
+    ]
+    .concat()
 }
 
 fn etcd(machine: &Machine) -> Outcomes {
@@ -302,9 +297,8 @@ fn etcd(machine: &Machine) -> Outcomes {
     ]
 }
 
-fn users(flags: &Flags) -> Outcomes {
-    let external = ["oidc-issuer-url", "authentication-config", "authentication-token-webhook-config-file"];
-    let provider = external.into_iter().find(|flag| flags.get(flag).is_some());
+fn users(settings: &Settings) -> Outcomes {
+    let provider = settings.identity_provider_flag;
     let state = provider.map_or_else(|| "no identity provider is set".to_owned(), |flag| format!("--{flag} is set"));
     let kinds = [("3.1.1", "client certificates"), ("3.1.2", "service account tokens"), ("3.1.3", "bootstrap tokens")];
     kinds.map(|(id, kind)| (id, review(format!("{state}: check that people do not use {kind}")))).into()

@@ -1,21 +1,19 @@
 //! Sections 4.2 and 4.3: the kubelet and the service proxy.
 
-use coracle_well_known::ports;
-
 use super::{Outcomes, absent, expect, fail, loopback_only, pass, probed, review};
 use crate::facts::{Kubelet, Machine};
 
 const READ_ONLY_PORT: u16 = 10255;
-const PROXY_METRICS_PORT: u64 = ports::PROXY_METRICS as u64;
 
 pub(super) fn kubelet(machine: &Machine, kubelet: &Kubelet) -> Outcomes {
     let (anonymous, unprivileged) = (&kubelet.anonymous, &kubelet.unprivileged);
     let answers = |client: &str, code: &u16| format!("the kubelet answers {client} with {code}");
     let has_read_only_port = machine.listeners.iter().any(|socket| socket.port() == READ_ONLY_PORT);
-    let metrics_port =
-        machine.flags.get("metrics-bind-address").and_then(|address| address.rsplit_once(':')?.1.parse().ok());
-    let named =
-        machine.flags.get("node-name").map(|name| format!("--node-name is {name}: check that this is intended"));
+    let named = machine
+        .settings
+        .chosen_node_name
+        .as_ref()
+        .map(|name| format!("--node-name is {name}: check that this is intended"));
     vec![
         (
             "4.2.1",
@@ -68,11 +66,8 @@ pub(super) fn kubelet(machine: &Machine, kubelet: &Kubelet) -> Outcomes {
         ("4.2.12", pass("the kubelet offers only TLS 1.2 and 1.3, with forward secrecy and AEAD ciphers")),
         (
             "4.2.13",
-            match machine.flags.number("pod-max-pids").filter(|limit| *limit > 0) {
+            match machine.settings.pod_pids_max {
                 Some(limit) => pass(format!("a pod may have {limit} processes")),
-                None if machine.flags.get("kubelet-config").is_some() => {
-                    review("check podPidsLimit in --kubelet-config")
-                }
                 None => fail("a pod may have 90% of the host's processes: set --pod-max-pids"),
             },
         ),
@@ -81,7 +76,7 @@ pub(super) fn kubelet(machine: &Machine, kubelet: &Kubelet) -> Outcomes {
             "4.3.1",
             loopback_only(
                 machine,
-                metrics_port.unwrap_or(PROXY_METRICS_PORT),
+                machine.settings.proxy_metrics_port,
                 "the proxy serves metrics",
                 "set --metrics-bind-address=127.0.0.1:10249",
             ),

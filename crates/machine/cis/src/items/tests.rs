@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use coracle_json::json;
 
 use super::*;
-use crate::facts::{File, Flags, Objects};
+use crate::facts::{File, Objects};
 
 fn api(objects: Objects) -> Api {
     Api {
@@ -63,14 +63,17 @@ fn every_item_appears_once_and_in_order() {
 
 #[test]
 fn verdicts_follow_files_flags_sockets_and_probes() {
-    let flags = [
-        ("audit-log-maxbackup", "10"),
-        ("disable-admission-plugins", "A,ServiceAccount"),
-        ("scheduler-secure-port", "0"),
-    ];
+    let settings = crate::Settings {
+        audit_files_max: 10,
+        audit_megabytes_max: 10,
+        admission_plugins: vec!["NodeRestriction".to_owned()],
+        scheduler_port: Some(0),
+        controllers_port: Some(10257),
+        proxy_metrics_port: 10249,
+        ..Default::default()
+    };
     let mut machine = Machine {
-        flags: Flags(flags.map(|(name, value)| (name.to_owned(), value.to_owned())).into()),
-        default_plugins: vec!["ServiceAccount", "NodeRestriction"],
+        settings,
         listeners: ["0.0.0.0:10257", "127.0.0.1:10249"].map(|socket| socket.parse().expect("address")).into(),
         ..Machine::default()
     };
