@@ -1,15 +1,17 @@
 //! Fake API servers: [`FakeApi`] has objects by path, lists and watches, and [`Script`] has prepared responses.
 
+pub mod cases;
+mod routes;
 mod script;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_client::{Body, BoxError, Client, Transport, TransportError, full_body};
+use coracle_api_meta::ObjectExt as _;
+use coracle_api_types::catalogue;
+use coracle_client::{Body, BoxError, Client};
 use coracle_json::{Value, json};
-use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use tokio::sync::mpsc;
 
@@ -23,9 +25,11 @@ struct State {
     /// By collection path (`/api/v1/services`), then by `namespace/name`.
     objects: BTreeMap<String, BTreeMap<String, Value>>,
     watchers: Vec<(String, mpsc::UnboundedSender<Frame>)>,
+    failures: Vec<(String, u16)>,
+    failed_requests: usize,
 }
 
-/// Supports neither selectors nor conflicts.
+/// Supports neither selectors nor conflicts, and takes every patch for a merge patch.
 #[derive(Clone, Default)]
 pub struct FakeApi {
     state: Arc<Mutex<State>>,
@@ -63,9 +67,34 @@ impl FakeApi {
         state.objects.get(collection)?.get(&format!("{namespace}/{name}")).cloned()
     }
 
-    fn list(&self, collection: &str) -> Value {
+    /// Responds with `code` to each request whose method and path start with `start`, such as `PATCH /api/v1/nodes`.
+    pub fn fail(&self, start: &str, code: u16) {
+        self.state.lock().expect("no panic").failures.push((start.to_owned(), code));
+    }
+
+    /// Undoes all calls of [`Self::fail`].
+    pub fn recover(&self) {
+        self.state.lock().expect("no panic").failures.clear();
+    }
+
+    /// Returns how many requests have failed on purpose.
+    pub fn failed_requests(&self) -> usize {
+        self.state.lock().expect("no panic").failed_requests
+    }
+
+    /// Creates or updates an object of a built-in kind in its own collection.
+    pub fn add(&self, object: Value) {
+        let gvk = object.gvk().expect("a version and a kind");
+        let resource = catalogue::find_kind(&gvk.group, &gvk.version, &gvk.kind).expect("a built-in kind");
+        let root = if gvk.group.is_empty() { "api" } else { "apis" };
+        self.put(&format!("/{root}/{}/{}", gvk.api_version(), resource.plural), object);
+    }
+
+    /// Returns the list of a collection in a namespace, or in all if that is empty.
+    pub fn list(&self, collection: &str, namespace: &str) -> Value {
         let state = self.state.lock().expect("no panic");
-        let items: Vec<Value> = state.objects.get(collection).into_iter().flat_map(BTreeMap::values).cloned().collect();
+        let all = state.objects.get(collection).into_iter().flat_map(BTreeMap::values);
+        let items: Vec<Value> = all.filter(|it| ["", it.namespace()].contains(&namespace)).cloned().collect();
         json!({"kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": state.version.to_string()}, "items": items})
     }
 
@@ -89,48 +118,4 @@ impl State {
 fn key(object: &Value) -> String {
     let part = |name: &str| object["metadata"][name].as_str().unwrap_or_default().to_owned();
     format!("{}/{}", part("namespace"), part("name"))
-}
-
-/// Splits `/api/v1/namespaces/x/services/y` into the collection across namespaces and the object's key.
-fn split(path: &str) -> (String, Option<(String, String)>) {
-    let Some((root, rest)) = path.split_once("/namespaces/") else { return (path.to_owned(), None) };
-    let parts: Vec<&str> = rest.split('/').collect();
-    match parts.as_slice() {
-        [_, resource] => (format!("{root}/{resource}"), None),
-        [namespace, resource, name] => {
-            (format!("{root}/{resource}"), Some(((*namespace).to_owned(), (*name).to_owned())))
-        }
-        _ => (path.to_owned(), None),
-    }
-}
-
-#[async_trait]
-impl Transport for FakeApi {
-    async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError> {
-        let (collection, object) = split(request.uri().path());
-        let query = request.uri().query().unwrap_or_default();
-        let found = |value: Value| Response::new(full_body(value.to_string()));
-        Ok(match (request.method(), object) {
-            (&Method::GET, None) if query.contains("watch=") => Response::new(self.watch(&collection)),
-            (&Method::GET, None) => found(self.list(&collection)),
-            (&Method::GET, Some((namespace, name))) => match self.get(&collection, &namespace, &name) {
-                Some(object) => found(object),
-                None => not_found(),
-            },
-            (&Method::POST | &Method::PUT, _) => {
-                let object: Value = coracle_json::from_slice(request.body()).expect("JSON");
-                self.put(&collection, object.clone());
-                found(object)
-            }
-            _ => not_found(),
-        })
-    }
-}
-
-fn not_found() -> Response<Body> {
-    let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
-        "message": "not found", "reason": "NotFound", "code": 404});
-    let mut response = Response::new(full_body(status.to_string()));
-    *response.status_mut() = StatusCode::NOT_FOUND;
-    response
 }

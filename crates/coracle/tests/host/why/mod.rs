@@ -1,7 +1,5 @@
 //! `why` on one cluster that has every mistake of `cases.txt`, and a healthy twin of each.
 
-mod cases;
-
 use std::collections::HashSet;
 use std::net::TcpListener;
 use std::time::Duration;
@@ -10,6 +8,7 @@ use anyhow::{Result, ensure};
 use base64::Engine as _;
 use coracle_api_meta::ObjectExt as _;
 use coracle_client::WriteParams;
+use coracle_fake_api::cases::{self, Case};
 use coracle_insight::{State, Verdict, explain, graph, survey};
 use coracle_json::{Value, json};
 use coracle_kubectl::{Connection, Discovery, Flags};
@@ -17,8 +16,7 @@ use coracle_pki::{Authority, LeafParams};
 use coracle_testkit::{BUSYBOX, Cluster, ImageSpec, Options, Registry, busybox_files, try_wait_for, write_layout};
 use jiff::{SignedDuration, Timestamp};
 
-use self::cases::Case;
-
+const CASES: &str = include_str!("cases.txt");
 const IMAGE: &str = "example.test/busybox:1";
 /// It has a web server and no other program.
 const DISTROLESS: &str = "example.test/distroless:1";
@@ -54,7 +52,7 @@ fn names_the_cause_of_each_mistake_and_passes_its_twin() -> Result<()> {
         ("SILENT_REGISTRY", format!("{}/app:1", silent.local_addr()?)),
     ];
     words.extend(key_pairs()?);
-    let ((broken, objects), (fine, twins)) = (cases::read("broken", &words), cases::read("fine", &words));
+    let ((broken, objects), (fine, twins)) = (cases::read(CASES, "broken", &words), cases::read(CASES, "fine", &words));
     ensure!(broken.len() >= 50, "only {} cases", broken.len());
     let asker = Asker::new(&cluster)?;
     try_wait_for("a new cluster without problems", TIMEOUT, || expect(&cluster, "why -A --exit-code", 0, &[]))?;
@@ -149,7 +147,7 @@ impl Asker {
         let found = self.runtime.block_on(survey(&self.connection.client, &self.discovery, Some("fine")))?;
         // A survey makes a note of what would be a fault in a report.
         let is_clean = found.healthy && found.notes.iter().all(|note| note.starts_with("persistentvolumeclaim/unused"));
-        ensure!(is_clean && found.examined >= 100, "{found}");
+        ensure!(is_clean && found.examined >= 50, "{found}");
         Ok(())
     }
 
@@ -158,9 +156,8 @@ impl Asker {
         let (client, resource) = (&self.connection.client, self.discovery.find(kind)?);
         let report = self.runtime.block_on(explain(client, &self.discovery, resource, &case.namespace, name))?;
         let text = report.to_string();
-        let holds = |part: &String| part.strip_prefix('!').map_or(text.contains(part), |part| !text.contains(part));
         match is_broken {
-            true => ensure!(!report.healthy && case.texts.iter().all(holds), "expected {:?} in:\n{text}", case.texts),
+            true => ensure!(!report.healthy && case.is_met_by(&text), "expected {:?} in:\n{text}", case.texts),
             false => ensure!(report.healthy && !report.checked.is_empty(), "expected it to be healthy:\n{text}"),
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Reads `cases.txt`.
+//! Reads the cases of `coracle why`, which run against a real cluster or a fake one.
 //!
 //! `== OBJECT | TEXT | ...` begins a case: `why OBJECT` must print each text, and none that begins with `!`. `!own` puts
 //! the case into a namespace of its own. The following lines are its objects, as `KIND NAME SPEC`; those before the first
@@ -8,19 +8,30 @@
 use coracle_api_meta::{ObjectExt as _, yaml};
 use coracle_json::{Value, json};
 
-const CASES: &str = include_str!("cases.txt");
-
+/// One question and what its report must say.
 pub struct Case {
+    /// The object's namespace.
     pub namespace: String,
+    /// `KIND/NAME`.
     pub object: String,
+    /// The expected texts.
     pub texts: Vec<String>,
 }
 
+impl Case {
+    /// Returns whether a report has each expected text, and none that is excluded.
+    pub fn is_met_by(&self, report: &str) -> bool {
+        self.texts
+            .iter()
+            .all(|text| text.strip_prefix('!').map_or(report.contains(text), |text| !report.contains(text)))
+    }
+}
+
 /// Returns the cases and the objects of the side `broken` or `fine`. `words` are replaced, in order.
-pub fn read(side: &str, words: &[(&str, String)]) -> (Vec<Case>, Vec<Value>) {
+pub fn read(file: &str, side: &str, words: &[(&str, String)]) -> (Vec<Case>, Vec<Value>) {
     let namespace = |name: &str| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
     let (mut cases, mut objects) = (Vec::<Case>::new(), vec![namespace(side)]);
-    for line in CASES.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+    for line in file.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let line = choose(line, side == "broken").replace("SIDE", side);
         let line = words.iter().fold(line, |line, (word, text)| line.replace(word, text));
         let Some(heading) = line.strip_prefix("== ") else {
@@ -53,10 +64,10 @@ fn object(line: &str, namespace: &str, side: &str) -> Value {
     let version = match kind {
         "Deployment" | "DaemonSet" | "StatefulSet" => "apps/v1",
         "Job" | "CronJob" => "batch/v1",
-        "Ingress" | "NetworkPolicy" => "networking.k8s.io/v1",
+        "Ingress" | "IngressClass" | "NetworkPolicy" => "networking.k8s.io/v1",
         "HorizontalPodAutoscaler" => "autoscaling/v2",
         "PodDisruptionBudget" => "policy/v1",
-        "Role" | "RoleBinding" => "rbac.authorization.k8s.io/v1",
+        "ClusterRole" | "Role" | "RoleBinding" => "rbac.authorization.k8s.io/v1",
         _ => "v1",
     };
     let labels = json!({"app": name});
@@ -81,7 +92,8 @@ fn object(line: &str, namespace: &str, side: &str) -> Value {
         object["spec"]["terminationGracePeriodSeconds"] = 1.into();
     }
     object.set_meta("name", name);
-    object.set_meta("namespace", if kind == "PersistentVolume" { "" } else { namespace });
+    let is_cluster_scoped = ["ClusterRole", "IngressClass", "Node", "PersistentVolume"].contains(&kind);
+    object.set_meta("namespace", if is_cluster_scoped { "" } else { namespace });
     object
 }
 
