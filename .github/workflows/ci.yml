@@ -5,6 +5,9 @@ on:
     branches: [main]
     tags: ['v*']
   pull_request:
+  # New advisories appear without a commit.
+  schedule:
+    - cron: '17 4 * * 1'
 
 permissions:
   contents: read
@@ -26,6 +29,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - name: Allow user namespaces, which Ubuntu restricts
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: cargo fetch --locked
       - run: cargo test --workspace --offline --no-fail-fast
 
@@ -45,7 +50,25 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - name: Allow user namespaces, which the Ubuntu host restricts
+        run: echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
       - run: ./scripts/test
+      - uses: actions/upload-artifact@v4
+        with:
+          name: manual
+          path: target/manual/site
+          if-no-files-found: error
+
+  advisories:
+    name: Advisories of dependencies
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          rust-version: ${{ env.RUSTUP_TOOLCHAIN }}
+          command: check advisories
 
   packages:
     name: Packages for ${{ matrix.arch }}
@@ -83,7 +106,7 @@ jobs:
   release:
     name: Draft release
     if: github.ref_type == 'tag'
-    needs: [user, root, packages]
+    needs: [user, root, advisories, packages]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:

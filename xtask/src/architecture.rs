@@ -17,6 +17,9 @@ const UNDECLARED: [&str; 4] = ["json", "backoff", "tasks", "well-known"];
 struct Architecture {
     /// The other groups that each group may use.
     groups: BTreeMap<String, BTreeSet<String>>,
+    /// The groups of which each group may use only the types and planners.
+    #[serde(default)]
+    pure_only: BTreeMap<String, BTreeSet<String>>,
     crates: BTreeMap<String, Declared>,
 }
 
@@ -66,7 +69,12 @@ fn compare(architecture: &Architecture, found: &BTreeMap<String, Found>) -> Resu
         ensure!(ours == *uses, "{name} uses {ours:?}, but architecture.toml declares {uses:?}");
         for used in uses {
             let (used_layer, used_group) = (declared(used)?.layer, &on_disk(used)?.group);
-            ensure!(used_group == group || allowed.contains(used_group), "{name}: {group} must not use {used_group}");
+            let is_allowed_planner = used_layer <= Layer::Planners
+                && architecture.pure_only.get(group).is_some_and(|groups| groups.contains(used_group));
+            ensure!(
+                used_group == group || allowed.contains(used_group) || is_allowed_planner,
+                "{name}: {group} must not use {used_group}"
+            );
             ensure!(used_layer <= *layer, "{name} uses {used} of a higher layer");
             ensure!((*layer, used_layer) != (Layer::Components, Layer::Components), "{name} uses the component {used}");
         }
@@ -116,7 +124,7 @@ mod tests {
     /// Checks a crate `a` that declares the use of `b`. Each crate is given as its group and layer.
     fn violation(a: (&str, &str), b: (&str, &str), dependencies: &[&str]) -> Option<String> {
         let text = format!(
-            "groups = {{ api = [], node = ['api'] }}\n\
+            "groups = {{ api = [], node = ['api'], tools = [] }}\npure_only.tools = ['node']\n\
              crates.a = {{ layer = '{}', uses = ['b'] }}\ncrates.b = {{ layer = '{}', uses = [] }}",
             a.1, b.1
         );
@@ -132,7 +140,9 @@ mod tests {
     fn reports_violations() {
         let (types, io, component) = (("api", "types"), ("node", "io"), ("node", "components"));
         assert_eq!(violation(io, types, &["coracle-b", "tokio"]), None);
+        assert_eq!(violation(("tools", "binary"), ("node", "planners"), &["coracle-b"]), None);
         for (a, b, dependencies, expected) in [
+            (("tools", "binary"), io, &["coracle-b"][..], "a: tools must not use node"),
             (io, types, &[][..], r#"a uses {}, but architecture.toml declares {"b"}"#),
             (("api", "io"), io, &["coracle-b"], "a: api must not use node"),
             (io, component, &["coracle-b"], "a uses b of a higher layer"),

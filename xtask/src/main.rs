@@ -4,12 +4,16 @@ mod architecture;
 mod bench;
 mod dist;
 mod gen_schema;
+mod manual;
+mod markdown;
 #[cfg(test)]
 mod profiles;
 mod protobuf;
 #[cfg(test)]
 mod test_layout;
 mod typed_errors;
+#[cfg(test)]
+mod well_known;
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +21,7 @@ use clap::Parser;
 
 #[derive(Parser)]
 enum Task {
-    /// Runs the benchmarks on a build with the profile `dist`, and rewrites their tables in the manual. Needs root.
+    /// Runs the benchmarks on a release build, and rewrites their tables in the manual. Needs root.
     Bench(bench::Options),
     /// Compares `architecture.toml` with the manifests.
     CheckArchitecture,
@@ -34,6 +38,8 @@ enum Task {
         #[arg(long, default_value = "crates/api/schema/data/builtin.txt")]
         out: PathBuf,
     },
+    /// Builds the manual as a site with search, in target/manual/site. Needs mdbook.
+    Manual,
 }
 
 fn main() -> anyhow::Result<()> {
@@ -43,6 +49,7 @@ fn main() -> anyhow::Result<()> {
         Task::CheckProtobuf => protobuf::check(Path::new(".")),
         Task::Dist(options) => dist::run(&options),
         Task::GenSchema { inputs, out } => gen_schema::run(&inputs, &out),
+        Task::Manual => manual::build(&dist::workspace()),
     }
 }
 

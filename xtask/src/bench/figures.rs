@@ -35,6 +35,16 @@ pub fn table(samples: &str, targets: &BTreeMap<String, Target>) -> Result<String
     Ok(table.replace("|  |", "| |").replace("|  |", "| |"))
 }
 
+/// Returns a table for the manual, which gives the figures and not our targets.
+pub fn without_targets(table: &str) -> String {
+    const TARGET_CELL: usize = 5;
+    let row = |line: &str| {
+        let cells = line.split('|').enumerate().filter(|(index, _)| *index != TARGET_CELL);
+        cells.map(|(_, cell)| cell).collect::<Vec<_>>().join("|") + "\n"
+    };
+    table.lines().map(row).collect()
+}
+
 fn parse(samples: &str) -> Result<Vec<Figure<'_>>> {
     let mut figures: Vec<Figure> = Vec::new();
     for line in samples.lines().filter(|line| line.contains('\t')) {
@@ -138,6 +148,7 @@ mod tests {
                 "| Size | 46 MB (40 to 50) | | | 45 MB, **missed** | 4 |",
             ]
         );
+        assert!(without_targets(&table).ends_with("| 0.75 | 3 |\n| Size | 46 MB (40 to 50) | | | 4 |\n"));
     }
 
     #[test]

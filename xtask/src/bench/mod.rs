@@ -20,7 +20,7 @@ const PLOT: &str = "docs/reference/benchmarks.svg";
 pub struct Options {
     /// The benchmarks to run [default: all].
     names: Vec<String>,
-    /// Measures this binary instead of a build with the profile `dist`, even on a busy machine, and only prints the tables.
+    /// Measures this binary instead of a release build, even on a busy machine, and only prints the tables.
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
 }
@@ -31,7 +31,7 @@ pub fn run(options: &Options) -> Result<()> {
     let catalog = Catalog::parse(&fs::read_to_string(root.join("scripts/bench/benchmarks.toml"))?)?;
     let chosen = catalog.choose(&options.names)?;
     let publishes = options.binary.is_none();
-    let binary = std::path::absolute(options.binary.clone().map_or_else(|| crate::dist::build("dist", None), Ok)?)?;
+    let binary = std::path::absolute(options.binary.clone().map_or_else(|| crate::dist::build("release", None), Ok)?)?;
     let mut failed = Vec::new();
     for benchmark in chosen {
         eprintln!("== {}", benchmark.name);
@@ -69,13 +69,17 @@ fn publish(root: &Path, catalog: &Catalog, benchmark: &Benchmark, table: &str) -
     let cpus = fs::read_to_string("/proc/cpuinfo")?;
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ")).map(|(_, model)| model);
     let source = format!(
-        "`{}`, at commit {}, on {} cores of {}.",
+        "`{}`, with the release build of commit {}, on {} cores of {}.",
         benchmark.command_line(),
         String::from_utf8_lossy(&commit.stdout).trim(),
         std::thread::available_parallelism()?,
         model.unwrap_or(std::env::consts::ARCH)
     );
-    let page = page::replace(&fs::read_to_string(root.join(PAGE))?, &benchmark.name, &format!("{table}\n{source}\n"))?;
+    let page = page::replace(
+        &fs::read_to_string(root.join(PAGE))?,
+        &benchmark.name,
+        &format!("{}\n{source}\n", figures::without_targets(table)),
+    )?;
     fs::write(root.join(PAGE), &page)?;
     Ok(fs::write(root.join(PLOT), plot::bars(&catalog.plotted(&page)))?)
 }
