@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use bytes::Bytes;
 use clap::Args;
 use coracle_api_meta::object::ObjectExt as _;
-use coracle_client::{Error, ListParams};
+use coracle_client::ListParams;
 use http::{Request, header};
 use http_body_util::BodyExt as _;
 

@@ -12,6 +12,7 @@ chown 123:456 src/sub/two.txt
 ln -s sub/two.txt src/link
 echo packed >archive/dir/packed
 for compression in gzip xz bzip2; do
+  # shellcheck disable=SC2091 # the output is a path
   tar -cf - --owner 7 --group 8 -C archive dir | $(command -v $compression || echo busybox $compression) >archive.tar.$compression
 done
 printf 'src/cache\n**/*.log\n!src/keep.log\n' >.dockerignore

@@ -43,5 +43,6 @@ c stop mapped
 c cp file mapped:/tmp/stopped
 c commit mapped mapped:1
 prints $'5:6\n0:0\n0:0\n0:0' c run --rm mapped:1 stat -c %u:%g /made /etc/running /tmp/stopped /tmp
+# shellcheck disable=SC2046 # one word for each ID
 c rm -f $(c ps -aq)
 prints '' traces

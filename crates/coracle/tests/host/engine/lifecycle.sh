@@ -57,8 +57,10 @@ for index in 1 2 3 4; do
 done
 wait
 [[ $(cat contested? | wc -l) == 1 ]]
+# shellcheck disable=SC2046 # one word for each ID
 [[ $(c inspect -f '{{.NetworkSettings.IPAddress}}' $(cat id?) | sort -u | wc -l) == 4 ]]
 c restart -t 0 "$(cat id1)"
+# shellcheck disable=SC2046 # one word for each ID
 c rm -f $(c ps -q)
 c container prune -f
 prints '' traces

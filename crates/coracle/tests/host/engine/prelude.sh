@@ -38,6 +38,7 @@ traces() {
     ip -o link | grep -o 'core[0-9a-f]*' || true
     nft list tables | grep -- -ports- || true
     grep -F "$DATA/" /proc/mounts || true
+    # shellcheck disable=SC2010 # the names are plain
     ls "$DATA/engine/containers" "$DATA/node/images/leases" | grep -E '^[0-9a-f]{64}' || true
 }
 # A first process that exits on SIGTERM.

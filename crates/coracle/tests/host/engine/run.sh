@@ -18,6 +18,7 @@ c run --rm -i busybox cat < input | (sleep 1; cat) > output
 cmp input output
 prints '' c run --rm busybox cat < input
 
+# shellcheck disable=SC2238 # a file of that name
 printf '# comment\nA=file\nB=file\n' > env
 export INHERITED=yes
 prints 'file flag yes 65534:65534 /new web' c run --rm --env-file env -e B=flag -e INHERITED -u nobody -w /new -h web \

@@ -24,6 +24,7 @@ soon() {
 prints() {
   local output
   output=$("${@:2}" 2>&1) || true
+  # shellcheck disable=SC2053 # the expected text is a pattern
   [[ $output == $1 ]] || { echo "not $1: $output" && return 1; }
 }
 value() { kubectl get "$1" -o "jsonpath={$2}"; }
