@@ -311,6 +311,7 @@ async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, t
         shared_images: options.runtime.remote.is_none().then(|| shared_images::new(context)).transpose()?,
         node_name: config.settings.node_name.clone(),
         node_ips: host.ips.clone(),
+        volumes_dir: Some(config.data_dir.volumes()),
         external_ips: options.node.external_ips.clone(),
         root_dir,
         logs: host.reservations.logs.clone(),

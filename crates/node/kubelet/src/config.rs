@@ -54,6 +54,8 @@ pub struct Config {
     pub version: String,
     /// Labels for the Node, besides the well-known ones.
     pub labels: BTreeMap<String, String>,
+    /// Where this node keeps the volumes of `local-path` now. Their PVs name the place at which they were created.
+    pub volumes_dir: Option<PathBuf>,
     /// Annotations to set on the Node at every start.
     pub annotations: BTreeMap<String, String>,
     /// Taints to register the node with.
@@ -123,6 +125,7 @@ impl Default for Config {
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             version: "v1.36.2".to_owned(),
             labels: BTreeMap::new(),
+            volumes_dir: None,
             annotations: BTreeMap::new(),
             taints: Vec::new(),
             cloud: crate::Cloud::default(),

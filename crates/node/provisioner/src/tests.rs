@@ -173,6 +173,7 @@ fn deletes_only_provisioned_directories() {
     let bound = ("status phase", json!("Bound"));
     assert_eq!(reclaim(&[], false), "remove, no PV");
     assert_eq!(reclaim(&[], true), "");
+    assert_eq!(reclaim(&[("spec local path", json!("/moved/volumes/pvc-u1_a_c"))], false), "remove, no PV");
     assert_eq!(reclaim(std::slice::from_ref(&bound), false), "");
     assert_eq!(reclaim(std::slice::from_ref(&retain), false), "");
     assert_eq!(reclaim(&[bound.clone(), deleted.clone()], false), "remove, no PV");

@@ -196,9 +196,11 @@ pub(crate) fn node_names(volume: &PersistentVolume) -> impl Iterator<Item = &str
     host_names.flat_map(|expression| expression.values.iter().flatten()).map(String::as_str)
 }
 
-/// Returns the name of the PV's directory, if that is directly inside `volumes_dir` and named after the PV.
+/// Returns the name of the PV's directory, if that is named after the PV and is directly inside `volumes_dir`, or was
+/// before the data directory moved. The node looks for that name only in `volumes_dir`.
 pub(crate) fn managed_dir<'a>(volume: &'a PersistentVolume, volumes_dir: &Path) -> Option<&'a str> {
     let path = Path::new(&volume.spec.as_ref()?.local.as_ref()?.path);
     let name = path.file_name()?.to_str()?;
-    (path.parent() == Some(volumes_dir) && name.starts_with(&format!("{}_", volume.name()))).then_some(name)
+    (path.parent()?.file_name() == volumes_dir.file_name() && name.starts_with(&format!("{}_", volume.name())))
+        .then_some(name)
 }

@@ -6,7 +6,7 @@ use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_client::Api;
 use coracle_plan_pods::selector_matches;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod, Volume};
 
 use super::mount_options::MountOptions;
 use super::{
@@ -52,7 +52,7 @@ pub(super) async fn set_up(
         return Err(Error::NodeAffinity(bound_to));
     }
     let capacity = found.annotation(PROVISIONED_BY).and_then(|_| capacity_of(&found));
-    let spec = found.spec.unwrap_or_default();
+    let spec = follow_move(ctx, found).await?;
     check_mode(&volume.name, spec.volume_mode.as_deref(), is_device).map_err(Error::message)?;
     if spec.csi.is_some() {
         return csi::set_up(ctx, csi::Request::persistent(pod, claim, spec), readonly, info).map(Some);
@@ -91,6 +91,22 @@ pub(super) async fn set_up(
     info.provisioned = capacity.filter(|_| !readonly).map(dir);
     info.claim = Some(MountedClaim { namespace: pod.namespace().to_owned(), name, usage: Usage::Of(path.clone()) });
     Ok(Some(PreparedVolume::Directory { path, readonly }))
+}
+
+/// Returns the PV's spec, with the path that a volume of `local-path` has after its data directory was moved or copied.
+async fn follow_move(ctx: &Ctx, volume: PersistentVolume) -> Result<PersistentVolumeSpec> {
+    let is_own = volume.annotation(PROVISIONED_BY) == Some(coracle_well_known::names::LOCAL_PATH_PROVISIONER);
+    let mut spec = volume.spec.unwrap_or_default();
+    if let Some(source) = spec.local.as_mut().filter(|_| is_own)
+        && let Some((dir, name)) = ctx.config.volumes_dir.as_ref().zip(Path::new(&source.path).file_name())
+    {
+        // A cluster that was started from a backup directory has none there, and uses those of its original.
+        let path = dir.join(name);
+        if let Some(path) = blocking(move || Ok(path.is_dir().then_some(path))).await? {
+            source.path = path.to_string_lossy().into_owned();
+        }
+    }
+    Ok(spec)
 }
 
 /// Returns the capacity of a PV in bytes.
