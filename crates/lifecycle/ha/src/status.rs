@@ -173,8 +173,7 @@ impl Status {
                 let leases = Api::<Lease>::namespaced(&client, "kube-system");
                 self.leaders =
                     leases.list(&cached(ListParams::default())).await?.items.iter().filter_map(leader).collect();
-                // A user may lack the right to read the records.
-                self.warnings.extend(coracle_addons::agreement::disagreements(&client).await.unwrap_or_default());
+                self.warnings.extend(settings_warnings(coracle_addons::agreement::disagreements(&client).await));
             }
             anyhow::Ok(slices.list(&cached(params)).await?.items.iter().flat_map(api_servers::urls).collect::<Vec<_>>())
         };
@@ -226,6 +225,15 @@ fn is_forwarded(url: &str) -> bool {
 /// Returns the configuration of the administrator's kubeconfig in a control plane's data directory.
 pub(crate) fn admin_config(data_dir: &DataDir) -> Result<ClientConfig> {
     Ok(Kubeconfig::load(&data_dir.admin_kubeconfig())?.client_config(None, data_dir.root())?)
+}
+
+/// Reports a failure to compare the control planes, unless the user only lacks the right to read their records.
+fn settings_warnings(compared: Result<Vec<String>>) -> Vec<String> {
+    compared.unwrap_or_else(|error| {
+        let status = error.downcast_ref::<coracle_client::Error>().and_then(coracle_client::Error::status);
+        let is_forbidden = status.is_some_and(|status| status.code == 403);
+        Vec::from_iter((!is_forbidden).then(|| format!("cannot compare the settings of the control planes: {error:#}")))
+    })
 }
 
 fn node_status(node: &Node) -> NodeStatus {
@@ -291,5 +299,11 @@ mod tests {
         assert_eq!(holder("kube-scheduler", "a_1234").as_deref(), Some("a"));
         assert_eq!(holder("kube-scheduler", "").as_deref(), Some(""));
         assert_eq!(holder("an-operator", "a_1234"), None);
+    }
+
+    #[test]
+    fn a_failed_comparison_is_a_warning() {
+        let warnings = settings_warnings(Err(anyhow::anyhow!("no response")));
+        assert_eq!(warnings, ["cannot compare the settings of the control planes: no response"]);
     }
 }
