@@ -23,6 +23,11 @@ pub use self::switch::{Switch, gateway};
 /// Maximum number of nodes on one machine, including the first.
 pub const NODES_MAX: u8 = 32;
 
+/// Records a local node, which joins when the cluster next starts. `name` must be a DNS label.
+pub fn register(cluster: &DataDir, name: &str, address: std::net::IpAddr) -> Result<()> {
+    NodeDir::create(cluster, name, address).map(drop)
+}
+
 /// What the local nodes of a cluster are started with.
 #[derive(Debug, Clone)]
 pub struct Config {
