@@ -238,6 +238,21 @@ impl Cgroup<'_> {
         Ok(())
     }
 
+    /// Like [`Self::kill`], and waits for the processes to exit. Fails with `EBUSY` if one does not, as on a hung disk.
+    pub fn kill_and_wait(&self) -> Result<()> {
+        let deadline = Instant::now() + EMPTY_WAIT_MAX;
+        let mut delay = Duration::from_millis(1);
+        while let Some(pid) = self.pids().first().copied() {
+            if Instant::now() > deadline {
+                return Err(Error::new(format!("wait for the killed process {pid} to exit"), libc::EBUSY));
+            }
+            self.kill()?;
+            std::thread::sleep(delay);
+            delay = (delay * 2).min(Duration::from_millis(200));
+        }
+        Ok(())
+    }
+
     /// Freezes or thaws every process of the cgroup.
     pub fn freeze(&self, frozen: bool) -> Result<()> {
         if let Some(dir) = self.tracked_dir() {

@@ -218,7 +218,8 @@ pub fn sync_dir(path: &Path) -> Result<()> {
     File::open(path).context(operation)?.sync_all().context(operation)
 }
 
-/// Removes a file or a directory tree. Succeeds if `path` does not exist.
+/// Removes a file or a directory tree. Succeeds if `path` does not exist. Fails with `EBUSY` at a mount point, and removes
+/// nothing of what is mounted there.
 pub fn remove_all(path: &Path) -> Result<()> {
     let result = match std::fs::symlink_metadata(path) {
         Ok(metadata) if metadata.is_dir() => remove_dir_tree(path).map_err(std::io::Error::from),
@@ -232,6 +233,11 @@ pub fn remove_all(path: &Path) -> Result<()> {
 }
 
 fn remove_dir_tree(path: &Path) -> rustix::io::Result<()> {
+    // The kernel reports a mount point before it reports that a directory has entries.
+    if let result @ (Ok(()) | Err(Errno::BUSY)) = unlinkat(CWD, path, AtFlags::REMOVEDIR) {
+        return result;
+    }
+
     let top = openat(CWD, path, subdir_flags(), Mode::empty())?;
     let mut moved = 0;
     loop {

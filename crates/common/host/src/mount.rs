@@ -1,6 +1,7 @@
 //! Mounts by path and by descriptor, overlays, propagation, and the mount table.
 
 mod overlay;
+mod tree;
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -18,6 +19,7 @@ use crate::{Context, Error, Result};
 pub use overlay::{OverlayUpper, create_detached_legacy, distinct_layers, mount_legacy, overlay, overlay_at};
 /// Flags of `mount(2)`.
 pub use rustix::mount::MountFlags as Flags;
+pub use tree::{umount_below, umount_self_bind, umount_tree};
 
 /// The propagation type of a mount. See mount_namespaces(7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +57,10 @@ pub struct Attributes {
 /// One line of the mount table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountInfo {
+    /// Unique among the current mounts.
+    pub id: u64,
+    /// The ID of the mount that holds the mount point.
+    pub parent: u64,
     /// Major and minor number of the device: `98:0`.
     pub device: String,
     /// The directory of the file system that is the root of this mount.
@@ -111,20 +117,6 @@ fn ignore_not_mounted(result: rustix::io::Result<()>, target: &Path) -> Result<(
         Err(Errno::INVAL | Errno::NOENT) => Ok(()),
         other => other.context(|| format!("unmount {}", target.display())),
     }
-}
-
-/// Lazily unmounts everything below `dir`, newest first, and returns the failures. `dir` may be reached through
-/// symlinks, and stays mounted if it is a mount point itself.
-pub fn umount_below(dir: &Path) -> Result<Vec<(PathBuf, Error)>> {
-    let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
-    let is_below = |info: &MountInfo| info.target != dir && info.target.starts_with(&dir);
-    let mut failed = Vec::new();
-    for info in mounts()?.into_iter().rev().filter(is_below) {
-        if let Err(error) = umount_detach(&info.target) {
-            failed.push((info.target, error));
-        }
-    }
-    Ok(failed)
 }
 
 /// Changes the propagation type of the mount at `target`.
@@ -299,13 +291,17 @@ fn has_foreign_mount(table: &str, own: &[MountInfo], dir: &Path) -> bool {
 fn parse_mountinfo(line: &str) -> Option<MountInfo> {
     let (left, right) = line.split_once(" - ")?;
     let mut left = left.split(' ');
-    let device = left.nth(2)?.to_owned();
+    let id = left.next()?.parse().ok()?;
+    let parent = left.next()?.parse().ok()?;
+    let device = left.next()?.to_owned();
     let root = left.next()?;
     let target = left.next()?;
     let options = left.next()?.to_owned();
     let shared = left.any(|field| field.starts_with("shared:"));
     let mut right = right.split(' ');
     Some(MountInfo {
+        id,
+        parent,
         device,
         root: unescape(root).into(),
         target: unescape(target).into(),

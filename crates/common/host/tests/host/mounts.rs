@@ -1,7 +1,8 @@
 //! Bind mounts, tmpfs and unmounting.
 
 use coracle_host::mount::{
-    BindOptions, OverlayUpper, attach_at, bind, is_mountpoint, overlay, tmpfs, umount, umount_below,
+    BindOptions, OverlayUpper, attach_at, bind, is_mountpoint, make_shared, mounts, overlay, tmpfs, umount,
+    umount_below, umount_self_bind, umount_tree,
 };
 
 #[test]
@@ -36,6 +37,48 @@ fn umount_below_keeps_the_directory_itself_mounted() {
     let mounted = [&disk, &inner].map(|path| is_mountpoint(path).unwrap());
     assert_eq!(umount_below(dir.path()).unwrap(), vec![]);
     assert_eq!(mounted, [true, false]);
+}
+
+#[test]
+fn unmounting_a_bind_leaves_what_the_host_mounted_at_or_below_its_source() {
+    for (disk, only_target) in [("media/disk", false), ("media", false), ("media/disk", true), ("media", true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        tmpfs(dir.path(), 1 << 20, 0o755).unwrap();
+        make_shared(dir.path()).unwrap();
+        for name in ["media/disk", "pods/target", "alias"] {
+            std::fs::create_dir_all(path(name)).unwrap();
+        }
+        bind(&path("pods"), &path("alias"), BindOptions::default()).unwrap();
+        bind(&path("media"), &path("pods/target"), BindOptions::default()).unwrap();
+        tmpfs(&path(disk), 1 << 20, 0o755).unwrap();
+
+        if only_target {
+            umount_tree(&path("pods/target")).unwrap();
+        } else {
+            assert_eq!(umount_below(&path("pods")).unwrap(), vec![]);
+        }
+
+        let targets = mounts().unwrap().into_iter().map(|info| info.target);
+        let left: Vec<_> = targets.filter(|target| target.starts_with(dir.path())).collect();
+        umount_tree(dir.path()).unwrap();
+        assert_eq!(left, ["", "alias", disk].map(path));
+    }
+}
+
+#[test]
+fn a_disk_is_neither_emptied_nor_taken_for_a_self_bind() {
+    let dir = tempfile::tempdir().unwrap();
+    make_shared(dir.path()).unwrap();
+    umount_self_bind(dir.path()).unwrap();
+    assert!(!is_mountpoint(dir.path()).unwrap());
+
+    tmpfs(dir.path(), 1 << 20, 0o755).unwrap();
+    std::fs::write(dir.path().join("rows"), "").unwrap();
+    umount_self_bind(dir.path()).unwrap();
+    assert!(coracle_host::fs::remove_all(dir.path()).is_err());
+    assert!(dir.path().join("rows").exists());
+    umount(dir.path()).unwrap();
 }
 
 #[test]
