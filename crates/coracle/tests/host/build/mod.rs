@@ -44,6 +44,11 @@ fn builds_what_buildkit_does_in_parallel_to_any_output() {
 }
 
 #[test]
+fn caches_nothing_under_the_earlier_content_of_a_saved_file() {
+    run(include_str!("saved_files.sh"));
+}
+
+#[test]
 fn failed_and_killed_builds_leave_nothing() {
     run(include_str!("bad_input.sh"));
 }

@@ -8,7 +8,7 @@ use coracle_host::Context;
 use coracle_image::{Digest, Draft, History, Temporary};
 
 use super::destination::Destination;
-use super::files::{Files, Match};
+use super::files::{Files, Fingerprint, Match};
 use super::{Builder, Current, Event, cache_key, owner};
 use crate::error::invalid;
 use crate::pattern::{Ignore, clean, has_wildcard};
@@ -39,11 +39,8 @@ impl Builder<'_> {
                 Source::Git(repository) => inputs.push(self.check_out(repository, &excludes)?),
             }
         }
-        let current_key = || {
-            let fingerprints = inputs.iter().map(Input::fingerprint).collect::<Result<Vec<_>>>()?;
-            Result::Ok(cache_key(&(step, fingerprints)))
-        };
-        let key = current_key()?;
+        let fingerprints = inputs.iter().map(Input::fingerprint).collect::<Result<Vec<_>>>()?;
+        let key = cache_key(&(step, fingerprints.iter().map(|each| &each.content).collect::<Vec<_>>()));
         let Some(_slot) = self.use_cache(draft, &current, &key)? else { return Ok(()) };
         let tree = draft.tree();
         let owner = step.chown.as_deref().map(|owner| owner::resolve(&tree, owner)).transpose()?;
@@ -57,17 +54,24 @@ impl Builder<'_> {
                 )));
             }
             // A file that was saved meanwhile must not be cached under its earlier content.
-            Ok::<_, Error>((!files.is_context() || current_key()? == key).then_some(key))
+            let are_unchanged = inputs.iter().zip(&fingerprints).all(|(input, before)| match input {
+                Input::Local { files, found } => files.is_unchanged(found, before),
+                _ => true,
+            });
+            Ok::<_, Error>(are_unchanged.then_some(key))
         })
     }
 
     /// Returns an image that holds all these files and nothing else.
     pub(super) fn image_of(&self, files: &Files) -> Result<Draft> {
-        let (mut draft, root) = (self.store.draft(None)?, Path::new(""));
-        let (empty, key) = (draft.tree(), files.fingerprint(&Match { name: "".into(), path: root.into() })?);
-        if !draft.add_cached(&History::default(), &key)? {
+        let mut draft = self.store.draft(None)?;
+        let empty = draft.tree();
+        let root = Match { name: "".into(), path: "".into() };
+        let before = files.fingerprint(&root)?;
+        if !draft.add_cached(&History::default(), &before.content)? {
             draft.add_layer(History::default(), |writer| {
-                Destination::new(writer, &empty, None, None).copy_root(files).map(|()| Some(key))
+                Destination::new(writer, &empty, None, None).copy_root(files)?;
+                Ok::<_, Error>(files.is_unchanged(&root, &before).then_some(before.content))
             })?;
         }
         Ok(draft)
@@ -129,13 +133,13 @@ fn file_name_of(url: &str) -> String {
 }
 
 impl Input<'_> {
-    fn fingerprint(&self) -> Result<Digest> {
+    fn fingerprint(&self) -> Result<Fingerprint> {
         match self {
             Self::Local { files, found } => files.fingerprint(found),
-            Self::Heredoc { content, .. } => Ok(Digest::of(content.as_bytes())),
-            Self::Checkout { commit, .. } => Ok(Digest::of(commit.as_bytes())),
+            Self::Heredoc { content, .. } => Ok(Digest::of(content.as_bytes()).into()),
+            Self::Checkout { commit, .. } => Ok(Digest::of(commit.as_bytes()).into()),
             Self::Download { file, .. } => {
-                Ok(File::open(file.path()).and_then(Digest::of_stream).context(|| "read a download".into())?)
+                Ok(File::open(file.path()).and_then(Digest::of_stream).context(|| "read a download".into())?.into())
             }
         }
     }

@@ -1,6 +1,7 @@
 //! The files that `COPY` and bind mounts read: the build context, a stage or an image.
 
 use std::ffi::OsString;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -37,6 +38,22 @@ pub(super) struct Match {
     pub name: OsString,
     /// Without symlinks.
     pub path: PathBuf,
+}
+
+/// The state of a match at one time.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Fingerprint {
+    /// For cache keys. It changes when names, contents or permissions do, but not with times.
+    pub content: Digest,
+    /// Also shows a change that was undone, of which a copy may still hold the other content.
+    changes: u64,
+}
+
+impl From<Digest> for Fingerprint {
+    /// For content that cannot change.
+    fn from(content: Digest) -> Self {
+        Self { content, changes: 0 }
+    }
 }
 
 impl Files {
@@ -184,23 +201,58 @@ impl Files {
         Ok(has_exception)
     }
 
-    /// Returns a digest that changes when the names, contents or permissions of a match do, but not their times.
-    pub fn fingerprint(&self, Match { name, path }: &Match) -> Result<Digest> {
-        Ok(cache_key(&(name, self.fingerprint_node(path, &self.node(path)?)?)))
+    /// Reads all files of a match.
+    pub fn fingerprint(&self, Match { name, path }: &Match) -> Result<Fingerprint> {
+        let mut changes = DefaultHasher::new();
+        let content = cache_key(&(name, self.fingerprint_node(path, &self.node(path)?, &mut changes)?));
+        Ok(Fingerprint { content, changes: changes.finish() })
     }
 
-    fn fingerprint_node(&self, path: &Path, node: &TreeNode) -> Result<Digest> {
+    /// Returns whether a match has not changed since `before`. Only then may a copy of it be cached under that fingerprint.
+    pub fn is_unchanged(&self, found: &Match, before: &Fingerprint) -> bool {
+        !self.is_context() || self.fingerprint(found).is_ok_and(|now| now == *before)
+    }
+
+    fn fingerprint_node(&self, path: &Path, node: &TreeNode, changes: &mut DefaultHasher) -> Result<Digest> {
+        node.change_stamp().hash(changes);
         let entry = node.entry(path)?;
         let mut content = Vec::new();
         if entry.kind == Kind::File {
             content.push(Digest::of_stream(node.open()?).context(|| format!("read {}", path.display()))?);
         }
         self.for_each_child(path, node, |name, child| {
-            content.push(self.fingerprint_node(&path.join(name), child)?);
+            content.push(self.fingerprint_node(&path.join(name), child, changes)?);
             Ok(())
         })?;
         let Metadata { uid, gid, mode, xattrs, .. } = entry.metadata;
         let owner = (!self.is_context()).then_some((uid, gid));
         Ok(cache_key(&(path, entry.kind, entry.link_target, entry.device, owner, mode, xattrs, content)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_that_was_undone_keeps_the_key_but_forbids_caching() {
+        let dir = tempfile::tempdir().unwrap();
+        let save = |content: &str| {
+            std::fs::write(dir.path().join("new"), content).unwrap();
+            std::fs::rename(dir.path().join("new"), dir.path().join("code")).unwrap();
+        };
+        save("release");
+        // Keeps its inode number from being used again.
+        let _first = std::fs::File::open(dir.path().join("code")).unwrap();
+        let files = Files::context(Some(dir.path()), None).unwrap();
+        let found = files.find("code").unwrap().remove(0);
+        let before = files.fingerprint(&found).unwrap();
+        assert!(files.is_unchanged(&found, &before));
+
+        for content in ["experiment", "release"] {
+            save(content);
+            assert!(!files.is_unchanged(&found, &before), "{content}");
+        }
+        assert_eq!(files.fingerprint(&found).unwrap().content, before.content);
     }
 }

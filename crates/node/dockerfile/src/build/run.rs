@@ -9,7 +9,7 @@ use coracle_image::{CacheMount, Digest, Draft, History, Temporary};
 use rustix::fs::{CWD, RenameFlags};
 
 use super::destination::Destination;
-use super::files::{Files, Match};
+use super::files::{Files, Fingerprint, Match};
 use super::{Builder, Current, Event, cache_key};
 use crate::error::invalid;
 use crate::expand::Variables;
@@ -88,13 +88,15 @@ struct Resources {
     caches: BTreeMap<String, CacheMount>,
     /// The copies of what is bind-mounted.
     copies: Vec<Draft>,
+    /// An input changed between its fingerprint and the end of its copy, so nothing may be cached under that fingerprint.
+    has_changed_input: bool,
 }
 
 /// The file or directory that a mount reads.
 struct MountInput<'a> {
     files: &'a Files,
-    path: PathBuf,
-    fingerprint: Digest,
+    found: Match,
+    fingerprint: Fingerprint,
 }
 
 impl Builder<'_> {
@@ -102,7 +104,7 @@ impl Builder<'_> {
     pub(super) fn run(&self, step: &RunStep, sources: &[Files], draft: &mut Draft, current: Current) -> Result<()> {
         let inputs = find_inputs(step, sources)?;
         let hostname = self.args.setting("BUILDKIT_SANDBOX_HOSTNAME").unwrap_or(DEFAULT_HOSTNAME).to_owned();
-        let fingerprints: Vec<_> = inputs.iter().flatten().map(|input| &input.fingerprint).collect();
+        let fingerprints: Vec<_> = inputs.iter().flatten().map(|input| &input.fingerprint.content).collect();
         let key = cache_key(&(step, fingerprints, &hostname));
         let Some(_slot) = self.use_cache(draft, &current, &key)? else { return Ok(()) };
         for name in &step.missing_devices {
@@ -133,8 +135,9 @@ impl Builder<'_> {
             is_privileged: step.is_privileged,
             hostname,
         };
+        let key = (!resources.has_changed_input).then_some(&key);
         match self.backend_result(self.backend.run(command))? {
-            0 => Ok(draft.add_diff(current.history, Some(&key), &upper, &mount_points)?),
+            0 => Ok(draft.add_diff(current.history, key, &upper, &mount_points)?),
             code => Err(Error::Command { command: step.arguments.join(" "), code }),
         }
     }
@@ -143,7 +146,7 @@ impl Builder<'_> {
     fn cache_name(&self, id: &str, permissions: Permissions, input: Option<&MountInput<'_>>) -> String {
         let Permissions { uid, gid, mode } = permissions;
         let namespace = self.args.setting("BUILDKIT_CACHE_MOUNT_NS").map(|name| format!("{name}/")).unwrap_or_default();
-        let content = input.map_or("", |input| input.fingerprint.as_str());
+        let content = input.map_or("", |input| input.fingerprint.content.as_str());
         format!("{content}{uid}:{gid}:{mode:o}:{namespace}{id}")
     }
 
@@ -165,7 +168,7 @@ impl Builder<'_> {
         environment.extend(step.environment.clone());
         let scratch = self.store.temporary("run");
         scratch.create_dir()?;
-        Ok(Resources { scratch, environment, caches, copies: Vec::new() })
+        Ok(Resources { scratch, environment, caches, copies: Vec::new(), has_changed_input: false })
     }
 
     /// Prepares a mount, at `path` if it needs a file. Returns `None` if nothing is to be mounted.
@@ -183,10 +186,7 @@ impl Builder<'_> {
             }
             MountKind::Cache { id, permissions, .. } => {
                 let dir = resources.caches[&self.cache_name(id, *permissions, input)].path().to_owned();
-                if !dir.exists() {
-                    self.create_cache(&dir, path, *permissions, input, resources)?;
-                }
-                dir
+                if dir.exists() { dir } else { self.create_cache(&dir, path, *permissions, input, resources)? }
             }
             MountKind::Ssh { id, is_required, permissions } => {
                 let Some((agent, target)) = self.options.ssh_agents.get(id).cloned().zip(spec.target.as_ref()) else {
@@ -216,7 +216,7 @@ impl Builder<'_> {
         Ok(Some(MountSource::Bind(source)))
     }
 
-    /// Prepares a cache at `path` and moves it to `dir`, unless another step is first.
+    /// Prepares a cache at `path` and moves it to `dir`, unless another step is first. Returns the directory to mount.
     fn create_cache(
         &self,
         dir: &Path,
@@ -224,7 +224,7 @@ impl Builder<'_> {
         permissions: Permissions,
         input: Option<&MountInput<'_>>,
         resources: &mut Resources,
-    ) -> Result<()> {
+    ) -> Result<PathBuf> {
         let action = || format!("create {}", dir.display());
         let prepared = match input {
             Some(input) => self.copy_for_bind(input, Some(path), resources)?,
@@ -233,16 +233,19 @@ impl Builder<'_> {
         if input.is_none() || permissions != (Permissions { uid: 0, gid: 0, mode: 0o755 }) {
             set_permissions(&prepared, permissions).context(action)?;
         }
+        if input.is_some() && resources.has_changed_input {
+            return Ok(prepared);
+        }
         match rustix::fs::renameat_with(CWD, &prepared, CWD, dir, RenameFlags::NOREPLACE) {
-            Err(rustix::io::Errno::EXIST) => Ok(()),
-            result => Ok(result.context(action)?),
+            Err(rustix::io::Errno::EXIST) => Ok(dir.to_owned()),
+            result => Ok(result.map(|()| dir.to_owned()).context(action)?),
         }
     }
 
     /// Copies the source of a bind mount, which merges layers and applies `.dockerignore`. Returns its path.
     fn copy_for_bind(
         &self,
-        MountInput { files, path: source, .. }: &MountInput<'_>,
+        MountInput { files, found, fingerprint }: &MountInput<'_>,
         writable_at: Option<PathBuf>,
         resources: &mut Resources,
     ) -> Result<PathBuf> {
@@ -250,10 +253,15 @@ impl Builder<'_> {
         let empty = copy.tree();
         copy.add_layer(History::default(), |writer| {
             let mut destination = Destination::new(writer, &empty, None, None);
-            let copied =
-                if files.is_empty() { destination.create_dirs(name) } else { destination.copy_to(files, source, name) };
+            let copied = if files.is_empty() {
+                destination.create_dirs(name)
+            } else {
+                destination.copy_to(files, &found.path, name)
+            };
             copied.map(|()| None)
         })?;
+        resources.has_changed_input |= !files.is_empty() && !files.is_unchanged(found, fingerprint);
+
         let layer = copy.tree().0.pop().unwrap_or_default();
         resources.copies.push(copy);
         let Some(dir) = writable_at else { return Ok(layer.join(name)) };
@@ -271,13 +279,14 @@ fn find_inputs<'a>(step: &RunStep, sources: &'a [Files]) -> Result<Vec<Option<Mo
         inputs.push(match mount.input().and_then(|(_, source)| Some((source, sources.next()?))) {
             None => None,
             Some((source, files)) if files.is_empty() && clean(Path::new(source)).as_os_str().is_empty() => {
-                Some(MountInput { files, path: PathBuf::new(), fingerprint: Digest::of(b"") })
+                let found = Match { name: "".into(), path: PathBuf::new() };
+                Some(MountInput { files, found, fingerprint: Digest::of(b"").into() })
             }
             Some((source, files)) => {
                 let Ok([found]) = <[Match; 1]>::try_from(files.find(source)?) else {
                     return Err(invalid!("the source of a mount, {source:?}, must be one file or directory"));
                 };
-                Some(MountInput { files, fingerprint: files.fingerprint(&found)?, path: found.path })
+                Some(MountInput { files, fingerprint: files.fingerprint(&found)?, found })
             }
         });
     }
