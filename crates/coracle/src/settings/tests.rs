@@ -41,7 +41,13 @@ fn a_dropped_protection_is_named() {
     let line = "--encryption-provider-config /e --backup-key-file /k --backup-to s3://b/p --anonymous-auth=false \
         --enable-admission-plugins A,B --max-pods 5";
     let weaker = up("--enable-admission-plugins A --backup-interval 0s");
-    expect![[r#""#]].assert_eq(&protections::dropped(&up(line), &weaker).join("\n"));
+    expect![[r#"
+        the last start had --encryption-provider-config=/e, and this one does not: only Secrets are encrypted, with a key in the data directory
+        the last start had --backup-key-file=/k, and this one does not: automatic backups are not encrypted
+        the last start had --backup-to=s3://b/p, and this one does not: no automatic backup leaves the data directory
+        unlike the last start, this one has --backup-interval=0s: there are no automatic backups
+        the last start had --anonymous-auth=false, and this one does not: requests without credentials are accepted
+        the last start had --enable-admission-plugins=A,B, and this one has --enable-admission-plugins=A: fewer admission plugins are enabled"#]].assert_eq(&protections::dropped(&up(line), &weaker).join("\n"));
 
     let worker = || Settings::given(&record(Kind::Join, ""));
     for (last, now) in [(up(line), up(line)), (weaker, up(line)), (worker(), up(""))] {

@@ -95,7 +95,8 @@ impl FakeApi {
         let state = self.state.lock().expect("no panic");
         let all = state.objects.get(collection).into_iter().flat_map(BTreeMap::values);
         let items: Vec<Value> = all.filter(|it| ["", it.namespace()].contains(&namespace)).cloned().collect();
-        json!({"kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": state.version.to_string()}, "items": items})
+        let kind = format!("{}List", items.first().map_or("", |item| item.kind()));
+        json!({"kind": kind, "apiVersion": "v1", "metadata": {"resourceVersion": state.version.to_string()}, "items": items})
     }
 
     fn watch(&self, collection: &str) -> Body {
