@@ -20,9 +20,9 @@ mod restore;
 mod retention;
 mod schedule;
 mod stream;
-mod tree;
 mod volumes;
-mod wire;
+
+use coracle_volumes::{tree, wire};
 
 pub use contents::{Backup, Summary};
 pub use create::{Selection, create};

@@ -10,11 +10,9 @@
 //! the volumes directory, whatever path it names.
 
 mod class;
-mod dirs;
 pub mod node;
 mod orphans;
 mod plan;
-mod quota;
 mod requests;
 mod run;
 
@@ -24,7 +22,7 @@ mod tests;
 mod volume;
 
 pub use class::{ensure_class, remove_class};
-pub use dirs::create_volume_dir;
+pub use coracle_volumes::create_volume_dir;
 pub use requests::DIRECTORY_ANNOTATION;
 pub use run::run;
 

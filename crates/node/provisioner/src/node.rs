@@ -14,8 +14,8 @@ use k8s_openapi::api::core::v1::Node;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::failed;
 use crate::requests::{Operation, Outcome, Results, requests_of, results_of, results_patch};
-use crate::{dirs, failed, quota};
 
 /// Removing a large volume takes long, and must not hold up the others.
 const WORKERS: usize = 8;
@@ -107,10 +107,12 @@ impl Directories {
 
 fn execute(path: &Path, operation: Operation) -> std::io::Result<()> {
     match operation {
-        Operation::Create(bytes) => dirs::create_volume_dir(path, bytes),
-        Operation::Resize(bytes) => quota::set(path, bytes).map_err(std::io::Error::other),
-        Operation::Remove => dirs::remove(path),
-        Operation::Discard if path.read_dir().is_ok_and(|mut entries| entries.next().is_none()) => dirs::remove(path),
+        Operation::Create(bytes) => coracle_volumes::create_volume_dir(path, bytes),
+        Operation::Resize(bytes) => coracle_volumes::set_quota(path, bytes),
+        Operation::Remove => coracle_volumes::remove_volume_dir(path),
+        Operation::Discard if path.read_dir().is_ok_and(|mut entries| entries.next().is_none()) => {
+            coracle_volumes::remove_volume_dir(path)
+        }
         Operation::Discard => Ok(()),
     }
 }

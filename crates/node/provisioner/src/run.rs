@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 use crate::plan::{self, Placement, Step, View, provisioning_failed};
 use crate::requests::{self, DIRECTORY_ANNOTATION, Operation, REQUESTS_ANNOTATION, RESULTS_ANNOTATION};
 use crate::volume::{self, FINALIZER, SELECTED_NODE};
-use crate::{Config, PROVISIONER, dirs, failed, orphans};
+use crate::{Config, PROVISIONER, failed, orphans};
 
 /// The number of keys that each controller reconciles concurrently.
 const WORKERS: usize = 4;
@@ -344,8 +344,11 @@ impl Reconcile for ManualVolumes {
             Some(_) if self.0.has_claim(&volume).await? => return Ok(None),
             Some(Err(reason)) => Step::Fail(volume, reason),
             Some(Ok(path)) => {
-                let remove =
-                    move || dirs::remove(&path).err().map(|error| format!("remove {}: {error}", path.display()));
+                let remove = move || {
+                    coracle_volumes::remove_volume_dir(&path)
+                        .err()
+                        .map(|error| format!("remove {}: {error}", path.display()))
+                };
                 if let Some(error) =
                     tokio::task::spawn_blocking(remove).await.unwrap_or_else(|error| Some(error.to_string()))
                 {

@@ -8,9 +8,21 @@ use std::path::{Path, PathBuf};
 
 use super::*;
 
-fn packed(root: &Path) -> io::Result<Vec<u8>> {
+pub fn packed(root: &Path) -> io::Result<Vec<u8>> {
     let mut stream = Vec::new();
     pack(root, &mut stream).map(|()| stream)
+}
+
+fn numbers(mut state: u64) -> impl FnMut(u64) -> u64 {
+    move |limit| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (state >> 33) % limit
+    }
+}
+
+pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
+    let mut below = numbers(seed);
+    (0..bytes).map(|_| below(256) as u8).collect()
 }
 
 fn new_dir(parent: &Path, name: &str) -> io::Result<PathBuf> {
@@ -116,5 +128,98 @@ fn no_stream_writes_outside_of_its_root() -> io::Result<()> {
     unpack(&mut &valid[..], &new_dir(dir.path(), "valid")?)?;
     assert_eq!((scan(&mut &valid[..])?.devices, dir.path().join("valid").read_dir()?.count()), (1, 1));
     assert!(packed(&outside)? == before, "the symlink's target has changed");
+    Ok(())
+}
+
+fn next_pass(source: &mut Source, pass: Pass, progress: Progress<'_>) -> io::Result<Vec<u8>> {
+    let mut stream = Vec::new();
+    match pass {
+        Pass::Early => source.early_pass(&mut stream, progress)?,
+        Pass::Last => source.last_pass(&mut stream, progress)?,
+    }
+    Ok(stream)
+}
+
+/// Changes a file as a pod might. It fails if the file that it picks is missing or in the way.
+fn change(root: &Path, below: &mut dyn FnMut(u64) -> u64) -> io::Result<()> {
+    use rustix::fs::FallocateFlags;
+    let [one, other] = [below(4), below(4)].map(|index| root.join(["a", "b", "c", ".copies"][index as usize]));
+    let open = || File::options().write(true).create(true).truncate(false).open(&one);
+    let offset = below(400_000);
+    let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    match below(9) {
+        0 => fs::remove_file(&one),
+        1 => fs::rename(&one, other),
+        2 => fs::hard_link(&one, other),
+        3 => open()?.set_len(offset),
+        4 => Ok(rustix::fs::fallocate(open()?, hole, offset, 1 + below(200_000))?),
+        _ => open()?.write_all_at(&noise(offset, 101).repeat(below(1000) as usize), offset),
+    }
+}
+
+#[test]
+fn whatever_changes_during_early_passes_the_copy_is_as_at_the_last() -> io::Result<()> {
+    let describe = |root: &Path| {
+        let file = |entry: io::Result<fs::DirEntry>| {
+            let entry = entry?;
+            let metadata = entry.metadata()?;
+            Ok((entry.file_name(), (metadata.nlink(), metadata.modified()?, fs::read(entry.path())?)))
+        };
+        root.read_dir()?.map(file).collect::<io::Result<std::collections::BTreeMap<_, _>>>()
+    };
+
+    for seed in 0..200 {
+        // An early pass syncs a real disk, which is slow while other tests write.
+        let dir = if seed < 2 { tempfile::tempdir()? } else { tempfile::tempdir_in("/dev/shm")? };
+        let from = new_dir(dir.path(), "from")?;
+        let to = new_dir(dir.path(), "to")?;
+        let below = std::cell::RefCell::new(numbers(seed));
+        let change_some = |count| (0..count).for_each(|_| drop(change(&from, &mut *below.borrow_mut())));
+
+        let mut source = Source::open(&from, dir.path())?;
+        let mut scan = Scan::default();
+        for pass in [Pass::Early, Pass::Early, Pass::Last] {
+            change_some(6);
+            let stream = next_pass(&mut source, pass, &|| {
+                change_some(if pass == Pass::Early { seed % 2 } else { 0 });
+                Ok(())
+            })?;
+            scan.add(&mut &stream[..])?;
+            unpack(&mut &stream[..], &to)?;
+        }
+        assert!(describe(&from)? == describe(&to)?, "seed {seed}");
+        assert_eq!(scan.usage().map(|usage| usage.passes), Some(3));
+    }
+    Ok(())
+}
+
+#[test]
+fn the_last_pass_has_only_the_changed_block_of_a_file_that_was_moved_and_kept_its_time() -> io::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let from = new_dir(dir.path(), "from")?;
+    let to = new_dir(dir.path(), "to")?;
+    fs::write(from.join("table"), noise(1, 4099).repeat(2000))?;
+    let mut source = Source::open(&from, dir.path())?;
+    let early = next_pass(&mut source, Pass::Early, &|| Ok(()))?;
+
+    let file = File::options().write(true).open(from.join("table"))?;
+    let modified = file.metadata()?.modified()?;
+    file.write_all_at(b"a new row", 5_000_000)?;
+    file.set_modified(modified)?;
+    fs::rename(from.join("table"), new_dir(&from, "below")?.join("moved"))?;
+
+    let last = next_pass(&mut source, Pass::Last, &|| Ok(()))?;
+    assert!(last.len() < early.len() / 100, "{} bytes", last.len());
+    assert!(next_pass(&mut source, Pass::Last, &|| Ok(()))? == last, "it can be repeated");
+    scan(&mut &last[..]).expect_err("its copy is missing");
+
+    let mut scan = Scan::default();
+    for pass in [&early, &last] {
+        scan.add(&mut &pass[..])?;
+        unpack(&mut &pass[..], &to)?;
+    }
+    assert!(packed(&to)? == packed(&from)?, "the copy differs");
+    assert_eq!(scan.usage().map(|usage| usage.bytes), Some(4099 * 2000));
+    scan.add(&mut &early[..]).expect_err("after the last");
     Ok(())
 }

@@ -3,7 +3,7 @@
 //! Each entry is opened once, relative to its directory, without following a symlink or entering a mount, and only as a
 //! path. All else goes through that descriptor, so a device or a FIFO is never opened.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Write};
@@ -11,10 +11,12 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
-use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
+use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
-use super::{DEPTH_MAX, END, Entry, Kind, path_of, too_deep};
+use super::blocks::next_data;
+use super::early::Copies;
+use super::{DEPTH_MAX, EARLY_PASS, END, Entry, Kind, Progress, path_of, put_extent, too_deep};
 use crate::wire::{self, BUFFER_BYTES, invalid};
 
 /// Limit of the names in a directory, and of the files with several names. Both are held in memory.
@@ -22,13 +24,56 @@ const NAMES_MAX: usize = 10_000_000;
 const FLAGS: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// Writes the directory `root`. Sockets and the mounts in it are left out.
-pub(crate) fn pack(root: &Path, out: &mut dyn Write) -> io::Result<()> {
-    let root = File::from(rustix::fs::open(root, FLAGS | OFlags::DIRECTORY, Mode::empty())?);
-    Packer { out, shared: HashMap::new(), buffer: vec![0; BUFFER_BYTES] }.add(&root, Vec::new(), 1)
+pub fn pack(root: &Path, out: &mut dyn Write) -> io::Result<()> {
+    Source { root: open_root(root)?, copies: None }.last_pass(out, &|| Ok(()))
+}
+
+/// A volume that is read in several passes.
+pub(crate) struct Source {
+    root: File,
+    /// `None` if nothing can be recorded, as on a disk that has become read-only. Then the last pass has everything.
+    copies: Option<Copies>,
+}
+
+impl Source {
+    /// Digests are kept in a file without a name in `scratch_dir`.
+    pub fn open(root: &Path, scratch_dir: &Path) -> io::Result<Self> {
+        Ok(Self { root: open_root(root)?, copies: Copies::new(scratch_dir).ok() })
+    }
+
+    /// Writes the contents that the passes before have not. The volume may be in use.
+    pub fn early_pass(&mut self, out: &mut dyn Write, progress: Progress<'_>) -> io::Result<()> {
+        out.write_all(&[EARLY_PASS])?;
+        if let Some(copies) = &mut self.copies {
+            copies.update(&self.root, out, progress)?;
+        }
+        out.write_all(&0_u64.to_le_bytes())
+    }
+
+    /// Writes all names and metadata, and the contents that no early pass has. It can be discarded and repeated.
+    pub fn last_pass(&mut self, out: &mut dyn Write, progress: Progress<'_>) -> io::Result<()> {
+        let copies = self.copies.as_mut();
+        let buffer = vec![0; BUFFER_BYTES];
+        let mut packer = Packer { out, progress, copies, taken: HashSet::new(), shared: HashMap::new(), buffer };
+        packer.add(&self.root, Vec::new(), 1)?;
+
+        if self.root.metadata()?.nlink() == 0 {
+            return Err(io::Error::new(ErrorKind::NotFound, "it was deleted meanwhile"));
+        }
+        Ok(())
+    }
+}
+
+fn open_root(root: &Path) -> io::Result<File> {
+    Ok(rustix::fs::open(root, FLAGS | OFlags::DIRECTORY, Mode::empty())?.into())
 }
 
 struct Packer<'a> {
     out: &'a mut dyn Write,
+    progress: Progress<'a>,
+    copies: Option<&'a mut Copies>,
+    /// The copies that are the base of a file. One that the host renames meanwhile can be seen twice.
+    taken: HashSet<u64>,
     /// The numbers of the files with several names, by device and inode.
     shared: HashMap<(u64, u64), u64>,
     buffer: Vec<u8>,
@@ -36,6 +81,7 @@ struct Packer<'a> {
 
 impl Packer<'_> {
     fn add(&mut self, file: &File, name: Vec<u8>, depth: usize) -> io::Result<()> {
+        (self.progress)()?;
         let metadata = file.metadata()?;
         let Some(mut kind) = kind_of(file, &metadata)? else { return Ok(()) };
         let mut shared = 0;
@@ -47,6 +93,13 @@ impl Packer<'_> {
         if self.shared.len() > NAMES_MAX {
             return Err(invalid(format!("it has more than {NAMES_MAX} files with hard links")));
         }
+
+        let copy = self.copies.as_ref().and_then(|copies| copies.find(&metadata));
+        let copy = copy.filter(|copy| matches!(kind, Kind::File(_)) && self.taken.insert(copy.number));
+        if let Some(copy) = &copy {
+            kind = Kind::Copied { size: metadata.len(), number: copy.number };
+        }
+
         let entry = Entry {
             name,
             kind,
@@ -58,6 +111,10 @@ impl Packer<'_> {
             xattrs: xattrs_of(&path_of(file))?,
         };
         entry.put(self.out)?;
+
+        if let (Some(copy), Some(copies)) = (&copy, &mut self.copies) {
+            return copies.put_changes(copy, file, &metadata, self.out, self.progress).map(drop);
+        }
         match entry.kind {
             Kind::Directory => self.add_children(file, depth),
             Kind::File(size) => self.add_extents(&File::open(path_of(file))?, size),
@@ -66,22 +123,7 @@ impl Packer<'_> {
     }
 
     fn add_children(&mut self, dir: &File, depth: usize) -> io::Result<()> {
-        if depth > DEPTH_MAX {
-            return Err(too_deep());
-        }
-        let names = std::fs::read_dir(path_of(dir))?.take(NAMES_MAX + 1).map(|entry| Ok(entry?.file_name()));
-        let mut names = names.collect::<io::Result<Vec<OsString>>>()?;
-        if names.len() > NAMES_MAX {
-            return Err(invalid(format!("a directory has more than {NAMES_MAX} entries")));
-        }
-        names.sort_unstable();
-        names.dedup();
-        for name in names {
-            match rustix::fs::openat2(dir, &name, FLAGS, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_XDEV) {
-                Err(Errno::NOENT | Errno::XDEV) => {}
-                child => self.add(&child?.into(), name.into_vec(), depth + 1)?,
-            }
-        }
+        for_each_child(dir, depth, &mut |child, name| self.add(child, name, depth + 1))?;
         self.out.write_all(&[END])
     }
 
@@ -89,23 +131,46 @@ impl Packer<'_> {
         let (mut offset, mut hole) = (0, 0);
         while offset < size {
             if offset >= hole {
-                match rustix::fs::seek(file, SeekFrom::Data(offset)) {
-                    Err(Errno::NXIO) => break,
-                    data => offset = data?.min(size),
-                }
-                hole = rustix::fs::seek(file, SeekFrom::Hole(offset)).map_or(size, |hole| hole.clamp(offset, size));
+                let data = next_data(file, offset, size)?;
+                offset = data.start;
+                hole = data.end;
             }
             let wanted = (hole - offset).min(BUFFER_BYTES as u64) as usize;
             let count = file.read_at(&mut self.buffer[..wanted], offset)?;
             if count == 0 {
                 break;
             }
-            wire::put_bytes(self.out, &self.buffer[..count])?;
-            self.out.write_all(&offset.to_le_bytes())?;
+            put_extent(self.out, offset, &self.buffer[..count])?;
+            (self.progress)()?;
             offset += count as u64;
         }
         wire::put_bytes(self.out, &[])
     }
+}
+
+/// Opens the entries of a directory at `depth`, in the order of their names.
+pub(super) fn for_each_child(
+    dir: &File,
+    depth: usize,
+    visit: &mut dyn FnMut(&File, Vec<u8>) -> io::Result<()>,
+) -> io::Result<()> {
+    if depth > DEPTH_MAX {
+        return Err(too_deep());
+    }
+    let names = std::fs::read_dir(path_of(dir))?.take(NAMES_MAX + 1).map(|entry| Ok(entry?.file_name()));
+    let mut names = names.collect::<io::Result<Vec<OsString>>>()?;
+    if names.len() > NAMES_MAX {
+        return Err(invalid(format!("a directory has more than {NAMES_MAX} entries")));
+    }
+    names.sort_unstable();
+    names.dedup();
+    for name in names {
+        match rustix::fs::openat2(dir, &name, FLAGS, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_XDEV) {
+            Err(Errno::NOENT | Errno::XDEV) => {}
+            child => visit(&child?.into(), name.into_vec())?,
+        }
+    }
+    Ok(())
 }
 
 fn kind_of(file: &File, metadata: &Metadata) -> io::Result<Option<Kind>> {

@@ -3,41 +3,47 @@
 use std::io::{self, BufWriter, ErrorKind, Read, Write};
 
 /// The size of buffers, and so of most chunks.
-pub(crate) const BUFFER_BYTES: usize = 256 << 10;
+pub const BUFFER_BYTES: usize = 256 << 10;
 /// In place of a chunk's length: the writer has failed, and its message follows.
-const FAILURE: u32 = u32::MAX;
+pub(crate) const FAILURE: u32 = u32::MAX;
 const MESSAGE_BYTES_MAX: usize = 16 << 10;
 
-pub(crate) fn invalid(message: impl Into<String>) -> io::Error {
+/// Returns the error for input that is not in its format.
+pub fn invalid(message: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, message.into())
 }
 
 /// Like `read_exact`, with a message that users understand.
-pub(crate) fn fill(input: &mut dyn Read, buffer: &mut [u8]) -> io::Result<()> {
+pub fn fill(input: &mut dyn Read, buffer: &mut [u8]) -> io::Result<()> {
     input.read_exact(buffer).map_err(|error| match error.kind() {
         ErrorKind::UnexpectedEof => truncated(),
         _ => error,
     })
 }
 
-pub(crate) fn truncated() -> io::Error {
+/// Returns the error for input that ends too early.
+pub fn truncated() -> io::Error {
     invalid("it is truncated")
 }
 
-pub(crate) fn get<const N: usize>(input: &mut dyn Read) -> io::Result<[u8; N]> {
+/// Reads a fixed number of bytes.
+pub fn get<const N: usize>(input: &mut dyn Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     fill(input, &mut bytes).map(|()| bytes)
 }
 
-pub(crate) fn get_u32(input: &mut dyn Read) -> io::Result<u32> {
+/// Reads a number of 32 bits.
+pub fn get_u32(input: &mut dyn Read) -> io::Result<u32> {
     get(input).map(u32::from_le_bytes)
 }
 
-pub(crate) fn get_u64(input: &mut dyn Read) -> io::Result<u64> {
+/// Reads a number of 64 bits.
+pub fn get_u64(input: &mut dyn Read) -> io::Result<u64> {
     get(input).map(u64::from_le_bytes)
 }
 
-pub(crate) fn get_bytes(input: &mut dyn Read, bytes_max: usize) -> io::Result<Vec<u8>> {
+/// Reads a byte string. Fails if it is longer than `bytes_max`.
+pub fn get_bytes(input: &mut dyn Read, bytes_max: usize) -> io::Result<Vec<u8>> {
     let length = get_u32(input)? as usize;
     if length > bytes_max {
         return Err(invalid(format!("it has a field of {length} bytes, where the limit is {bytes_max}")));
@@ -46,19 +52,20 @@ pub(crate) fn get_bytes(input: &mut dyn Read, bytes_max: usize) -> io::Result<Ve
     fill(input, &mut bytes).map(|()| bytes)
 }
 
-pub(crate) fn put_bytes(out: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
+/// Writes a byte string.
+pub fn put_bytes(out: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     out.write_all(&length.to_le_bytes())?;
     out.write_all(bytes)
 }
 
 /// Makes text from a node or a tenant safe for a terminal.
-pub(crate) fn printable(text: &str) -> String {
+pub fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
 /// Writes what `content` writes as chunks, and then their end.
-pub(crate) fn put_chunks<T, E: From<io::Error>>(
+pub fn put_chunks<T, E: From<io::Error>>(
     out: &mut dyn Write,
     content: impl FnOnce(&mut dyn Write) -> Result<T, E>,
 ) -> Result<T, E> {
@@ -72,9 +79,62 @@ pub(crate) fn put_chunks<T, E: From<io::Error>>(
 }
 
 /// Ends the chunks of a failed [`put_chunks`], so that their reader fails with `message`.
-pub(crate) fn put_failure(out: &mut dyn Write, message: &str) -> io::Result<()> {
+pub fn put_failure(out: &mut dyn Write, message: &str) -> io::Result<()> {
     out.write_all(&FAILURE.to_le_bytes())?;
     put_bytes(out, &message.as_bytes()[..message.len().min(MESSAGE_BYTES_MAX)])
+}
+
+/// Like [`put_chunks`], but if `content` fails for a reason of its own, the reader gets its message and the stream can
+/// continue. The outer error is that of `out`.
+pub fn put_chunks_or_failure<T>(
+    out: &mut dyn Write,
+    content: impl FnOnce(&mut dyn Write) -> io::Result<T>,
+) -> io::Result<io::Result<T>> {
+    let mut watched = Watched { out, has_failed: false };
+    match put_chunks(&mut watched, content) {
+        Ok(value) => Ok(Ok(value)),
+        Err(error) if watched.has_failed => Err(error),
+        Err(error) => put_failure(watched.out, &error.to_string()).map(|()| Err(error)),
+    }
+}
+
+/// Returns whether an error of [`Chunks`] is the message of [`put_failure`], after which the stream continues.
+pub fn is_failure(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|inner| inner.is::<Failure>())
+}
+
+/// Reads the rest of some [`Chunks`]. Returns `false` if that rest ends with a failure of their writer.
+pub fn skip(chunks: &mut dyn Read) -> io::Result<bool> {
+    match io::copy(chunks, &mut io::sink()) {
+        Err(error) if is_failure(&error) => Ok(false),
+        result => result.map(|_| true),
+    }
+}
+
+#[derive(Debug)]
+struct Failure(String);
+
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Failure {}
+
+struct Watched<'a> {
+    out: &'a mut dyn Write,
+    has_failed: bool,
+}
+
+impl Write for Watched<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.out.write_all(bytes).map(|()| bytes.len()).inspect_err(|_| self.has_failed = true)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 struct ChunkWriter<'a>(&'a mut dyn Write);
@@ -94,13 +154,14 @@ impl Write for ChunkWriter<'_> {
 }
 
 /// Reads what [`put_chunks`] wrote, and nothing after it.
-pub(crate) struct Chunks<R> {
+pub struct Chunks<R> {
     input: R,
     /// What is left of the current chunk; `None` after the last.
     left: Option<usize>,
 }
 
 impl<R: Read> Chunks<R> {
+    /// Begins at the first chunk.
     pub fn new(input: R) -> Self {
         Self { input, left: Some(0) }
     }
@@ -113,7 +174,8 @@ impl<R: Read> Read for Chunks<R> {
                 0 => None,
                 FAILURE => {
                     let message = get_bytes(&mut self.input, MESSAGE_BYTES_MAX)?;
-                    return Err(io::Error::other(printable(&String::from_utf8_lossy(&message))));
+                    self.left = None;
+                    return Err(io::Error::other(Failure(printable(&String::from_utf8_lossy(&message)))));
                 }
                 length => Some(length as usize),
             };
@@ -127,7 +189,7 @@ impl<R: Read> Read for Chunks<R> {
 }
 
 /// Fails unless `input` is at its end.
-pub(crate) fn expect_end(input: &mut dyn Read) -> io::Result<()> {
+pub fn expect_end(input: &mut dyn Read) -> io::Result<()> {
     if input.read(&mut [0])? == 0 { Ok(()) } else { Err(invalid("it has data after its end")) }
 }
 

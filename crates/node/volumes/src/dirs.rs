@@ -30,12 +30,19 @@ fn create(path: &Path) -> Result<()> {
     }
 }
 
-/// Removes a directory and its contents. A symlink in its place is not followed.
-pub(crate) fn remove(path: &Path) -> Result<()> {
+/// Changes the quota of a volume that has one. 0 removes the limit.
+pub fn set_quota(path: &Path, bytes: u64) -> Result<()> {
+    crate::quota::set(path, bytes).map_err(Error::other)
+}
+
+/// Removes a directory and its contents. A symlink in its place is not followed. Fails with `ResourceBusy` while anything
+/// is mounted in it.
+pub fn remove_volume_dir(path: &Path) -> Result<()> {
     match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
         Ok(_) if is_real_dir(path) => {
+            check_no_mounts(path)?;
             // A limit that stays behind only keeps its project ID from being used again.
             let _ = crate::quota::set(path, 0);
             coracle_host::fs::remove_all(path).map_err(|error| Error::from_raw_os_error(error.errno()))
@@ -44,7 +51,17 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
     }
 }
 
-fn is_real_dir(path: &Path) -> bool {
+/// What is mounted in a volume is not part of it, and must not be emptied with it.
+pub(crate) fn check_no_mounts(dir: &Path) -> Result<()> {
+    let dir = dir.canonicalize()?;
+    let mounts = coracle_host::mount::mounts().map_err(Error::other)?;
+    match mounts.iter().map(|mount| &mount.target).find(|path| path.starts_with(&dir)) {
+        Some(path) => Err(Error::new(ErrorKind::ResourceBusy, format!("{} is mounted: unmount it", path.display()))),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn is_real_dir(path: &Path) -> bool {
     std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir())
 }
 
@@ -63,9 +80,9 @@ mod tests {
         assert_eq!(path.metadata().expect("create directory").permissions().mode() & 0o777, MODE);
         let link = temporary.path().join("volumes/b");
         std::os::unix::fs::symlink(&path, &link).expect("link");
-        assert!(create(&link).is_err() && remove(&link).is_err());
-        remove(&path).expect("removed");
-        remove(&path).expect("remove again");
+        assert!(create(&link).is_err() && remove_volume_dir(&link).is_err());
+        remove_volume_dir(&path).expect("removed");
+        remove_volume_dir(&path).expect("remove again");
         assert!(!path.exists());
     }
 }

@@ -10,33 +10,57 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps};
 
-use super::{Entry, Kind, Visitor, path_of, walk};
+use super::{Entry, Kind, Pass, Visitor, path_of, walk};
 
 /// How many names of extended attributes are reported.
 const SKIPPED_MAX: usize = 10;
+/// Holds the copies of early passes. It is inside the volume, because a file cannot be moved into another project quota.
+const COPIES_DIR: &str = ".copies";
 
-/// Fills the empty directory `root`, whose parent only this user may enter. Returns the names of the extended
-/// attributes that the file system refused. Nothing is synced.
-pub(crate) fn unpack(input: &mut dyn Read, root: &Path) -> io::Result<BTreeSet<String>> {
+/// Writes one pass to the directory `root`, which is empty before the first, and whose parent only this user may enter.
+/// No pass may follow the last. Returns the names of the extended attributes that the file system refused. Nothing is synced.
+pub fn unpack(input: &mut dyn Read, root: &Path) -> io::Result<BTreeSet<String>> {
+    unpack_pass(input, root).map(|(_, skipped)| skipped)
+}
+
+pub(crate) fn unpack_pass(input: &mut dyn Read, root: &Path) -> io::Result<(Pass, BTreeSet<String>)> {
     let links = tempfile::Builder::new().prefix(".links").tempdir_in(root.parent().unwrap_or(root))?;
-    let mut unpacker = Unpacker { root, links: links.path(), open: Vec::new(), skipped: BTreeSet::new() };
-    walk(input, &mut unpacker)?;
+    let copies = root.join(COPIES_DIR);
+    std::fs::create_dir_all(&copies)?;
+
+    let skipped = BTreeSet::new();
+    let mut unpacker = Unpacker { root, links: links.path(), copies, copy: None, open: Vec::new(), skipped };
+    let pass = walk(input, &mut unpacker)?;
     let skipped = unpacker.skipped;
-    links.close().map(|()| skipped)
+    links.close().map(|()| (pass, skipped))
 }
 
 struct Unpacker<'a> {
     root: &'a Path,
     /// Has a hard link to each file with several names, named by its number.
     links: &'a Path,
+    copies: PathBuf,
+    /// The copy that an early pass is writing.
+    copy: Option<File>,
     /// The directories from the root down, and perhaps a file. Their metadata is applied when they are complete.
     open: Vec<(File, PathBuf, Entry)>,
     skipped: BTreeSet<String>,
 }
 
 impl Visitor for Unpacker<'_> {
+    fn copy(&mut self, number: u64, size: u64) -> io::Result<()> {
+        let path = self.copies.join(number.to_string());
+        let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+        self.copy.insert(file).set_len(size)
+    }
+
     fn entry(&mut self, entry: Entry) -> io::Result<()> {
         let Some((parent, ..)) = self.open.last() else {
+            // The volume may have a file of any name that can be guessed.
+            let hidden = self.root.join(format!(".{}", uuid::Uuid::new_v4()));
+            std::fs::rename(&self.copies, &hidden)?;
+            self.copies = hidden;
+
             self.open.push((File::open(self.root)?, self.root.to_owned(), entry));
             return Ok(());
         };
@@ -53,6 +77,14 @@ impl Visitor for Unpacker<'_> {
                 self.open.push((file, path, entry));
                 return Ok(());
             }
+            Kind::Copied { size, number } => {
+                let copy = self.copies.join(number.to_string());
+                let file = File::options().write(true).open(&copy)?;
+                file.set_len(*size)?;
+                std::fs::rename(&copy, &path)?;
+                self.open.push((file, path, entry));
+                return Ok(());
+            }
             Kind::HardLink => return link(&self.links.join(entry.shared.to_string()), &path),
             Kind::Device => return Ok(()),
             Kind::Symlink(target) => std::os::unix::fs::symlink(OsStr::from_bytes(target), &path)?,
@@ -63,10 +95,16 @@ impl Visitor for Unpacker<'_> {
     }
 
     fn extent(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.open.last().map_or(Ok(()), |(file, ..)| file.write_all_at(bytes, offset))
+        let file = self.copy.as_ref().or(self.open.last().map(|(file, ..)| file));
+        file.map_or(Ok(()), |file| file.write_all_at(bytes, offset))
     }
 
     fn close(&mut self) -> io::Result<()> {
+        self.copy = None;
+        // Before the root gets its time. What is left was deleted after it was copied.
+        if self.open.len() == 1 {
+            std::fs::remove_dir_all(&self.copies)?;
+        }
         self.open.pop().map_or(Ok(()), |(_, path, entry)| self.finish(&path, &entry))
     }
 }

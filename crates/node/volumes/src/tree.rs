@@ -2,16 +2,25 @@
 //!
 //! It has no paths. An entry has one name, a directory's entries follow it in order up to an end mark, and a hard link
 //! names its file by number. So no stream can name anything outside of its root, or lead through a symlink.
+//!
+//! That tree is a volume's last pass. Early passes may come before it. They have no names at all, only the contents of
+//! numbered copies, which later passes patch. A file of the tree can take a copy as its base, wherever it has moved since.
 
+mod blocks;
+mod early;
 mod pack;
+mod scan;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod unpack;
 
 use std::io::{self, Read, Write};
 
-pub(crate) use pack::pack;
-pub(crate) use unpack::unpack;
+pub(crate) use pack::Source;
+pub use pack::pack;
+pub use scan::{Scan, Usage, scan};
+pub use unpack::unpack;
+pub(crate) use unpack::unpack_pass;
 
 use crate::wire::{self, BUFFER_BYTES, get_u32, get_u64, invalid};
 
@@ -25,8 +34,21 @@ const XATTR_BYTES_MAX: usize = 64 << 10;
 const XATTRS_BYTES_MAX: usize = 4 << 20;
 /// The largest file of ext4, so that a backup can be restored there.
 const FILE_BYTES_MAX: u64 = (16 << 40) - 4096;
+/// How many files early passes copy. Each takes about 100 bytes of the sender's memory.
+const COPIES_MAX: u64 = 900_000;
 
 const END: u8 = 0;
+/// The first byte of an early pass. That of the last pass is the tag of a directory.
+const EARLY_PASS: u8 = 0x80;
+
+/// Called for each file and block that is read. An error ends the pass.
+pub(crate) type Progress<'a> = &'a dyn Fn() -> io::Result<()>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pass {
+    Early,
+    Last,
+}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 enum Kind {
@@ -34,6 +56,11 @@ enum Kind {
     Directory,
     /// Followed by its extents. What they leave of this size are holes.
     File(u64),
+    /// A file that an early pass has copied. Followed by the extents that have changed.
+    Copied {
+        size: u64,
+        number: u64,
+    },
     Symlink(Vec<u8>),
     /// A further name of the entry with the same [`Entry::shared`].
     HardLink,
@@ -69,6 +96,7 @@ impl Entry {
             Kind::Fifo => (5, 0, &[]),
             Kind::Whiteout => (6, 0, &[]),
             Kind::Device => (7, 0, &[]),
+            Kind::Copied { size, number } => (8, *size, &number.to_le_bytes()),
         };
         out.write_all(&[tag])?;
         wire::put_bytes(out, &self.name)?;
@@ -97,7 +125,8 @@ impl Entry {
         let kind = match tag {
             1 => Kind::Directory,
             2 if size <= FILE_BYTES_MAX => Kind::File(size),
-            2 => return Err(invalid(format!("the file {} is larger than 16 TiB", quoted(&name)))),
+            8 if size <= FILE_BYTES_MAX => Kind::Copied { size, number: get_u64(&mut target.as_slice())? },
+            2 | 8 => return Err(invalid(format!("the file {} is larger than 16 TiB", quoted(&name)))),
             3 if !target.is_empty() && !target.contains(&0) => Kind::Symlink(target),
             4 => Kind::HardLink,
             5 => Kind::Fifo,
@@ -123,20 +152,15 @@ fn quoted(name: &[u8]) -> String {
 }
 
 /// Returns whether `name` is one component of a path, and no special one.
-pub(crate) fn is_name(name: &[u8]) -> bool {
+#[must_use]
+pub fn is_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..") && !name.contains(&b'/') && !name.contains(&0)
 }
 
-/// What a volume holds.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Usage {
-    /// Of all files, without their holes.
-    pub bytes: u64,
-    pub devices: u64,
-}
-
-/// Receives a valid tree, in order.
+/// Receives a valid pass, in order.
 trait Visitor {
+    /// Opens a copy of an early pass, which may be new, and sets its size.
+    fn copy(&mut self, number: u64, size: u64) -> io::Result<()>;
     fn entry(&mut self, entry: Entry) -> io::Result<()>;
     /// Content of the last file.
     fn extent(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()>;
@@ -144,29 +168,29 @@ trait Visitor {
     fn close(&mut self) -> io::Result<()>;
 }
 
-impl Visitor for Usage {
-    fn entry(&mut self, entry: Entry) -> io::Result<()> {
-        self.devices += u64::from(entry.kind == Kind::Device);
-        Ok(())
+/// Reads one pass and nothing after it.
+fn walk(input: &mut dyn Read, visitor: &mut dyn Visitor) -> io::Result<Pass> {
+    let first = wire::get(input)?;
+    if first != [EARLY_PASS] {
+        return walk_tree(&mut first.as_slice().chain(input), visitor).map(|()| Pass::Last);
     }
 
-    fn extent(&mut self, _: u64, bytes: &[u8]) -> io::Result<()> {
-        self.bytes += bytes.len() as u64;
-        Ok(())
-    }
+    loop {
+        let number = get_u64(input)?;
+        if number == 0 {
+            return Ok(Pass::Early);
+        }
 
-    fn close(&mut self) -> io::Result<()> {
-        Ok(())
+        let size = get_u64(input)?;
+        if number > COPIES_MAX || size > FILE_BYTES_MAX {
+            return Err(invalid("it has too many files, or one that is larger than 16 TiB"));
+        }
+        visitor.copy(number, size)?;
+        walk_extents(input, size, visitor)?;
     }
 }
 
-/// Reads one tree and nothing after it. Fails on anything that [`unpack`] would reject.
-pub(crate) fn scan(input: &mut dyn Read) -> io::Result<Usage> {
-    let mut usage = Usage::default();
-    walk(input, &mut usage).map(|()| usage)
-}
-
-fn walk(input: &mut dyn Read, visitor: &mut dyn Visitor) -> io::Result<()> {
+fn walk_tree(input: &mut dyn Read, visitor: &mut dyn Visitor) -> io::Result<()> {
     let root =
         Entry::get(input)?.filter(|root| root.kind == Kind::Directory && root.name.is_empty() && root.shared == 0);
     visitor.entry(root.ok_or_else(|| invalid("it does not begin with a directory"))?)?;
@@ -194,7 +218,7 @@ fn walk(input: &mut dyn Read, visitor: &mut dyn Visitor) -> io::Result<()> {
         if open.len() > DEPTH_MAX {
             return Err(too_deep());
         }
-        let size = if let Kind::File(size) = entry.kind { Some(size) } else { None };
+        let size = if let Kind::File(size) | Kind::Copied { size, .. } = entry.kind { Some(size) } else { None };
         visitor.entry(entry)?;
         if let Some(size) = size {
             walk_extents(input, size, visitor)?;
@@ -217,6 +241,15 @@ fn walk_extents(input: &mut dyn Read, size: u64, visitor: &mut dyn Visitor) -> i
         end = offset + bytes.len() as u64;
         visitor.extent(offset, &bytes)?;
     }
+}
+
+fn put_extent(out: &mut dyn Write, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    wire::put_bytes(out, bytes)?;
+    out.write_all(&offset.to_le_bytes())
+}
+
+pub(crate) fn pass_after_last() -> io::Error {
+    invalid("it continues after its last pass")
 }
 
 fn too_deep() -> io::Error {

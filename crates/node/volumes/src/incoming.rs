@@ -1,0 +1,150 @@
+//! Writes a new volume beside its place, so that it appears whole or not at all.
+
+use std::fs::{DirBuilder, File};
+use std::io::{self, BufReader, ErrorKind, Read};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use coracle_host::fs::remove_all;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use serde::{Deserialize, Serialize};
+
+use crate::local::{FILES_DIR, RECORD_FILE};
+use crate::wire::{self, BUFFER_BYTES, invalid};
+use crate::{VolumeId, create_volume_dir, set_quota, tree};
+
+/// A directory with this prefix and a UUID holds one unfinished volume. Its writer keeps it locked.
+const STAGE_PREFIX: &str = ".incoming-";
+
+/// Takes the passes of a new volume. If it is dropped before the commit, nothing is left.
+pub trait Sink {
+    /// Reads one pass to its end.
+    fn add(&mut self, pass: &mut dyn Read) -> io::Result<()>;
+    /// Puts the volume in its place, durably. Fails unless the last pass was added, or if the place was taken meanwhile.
+    fn commit(self: Box<Self>, placement: &Placement) -> io::Result<Received>;
+}
+
+/// What a volume has besides its files.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Placement {
+    /// The quota of a PVC's volume in bytes, or 0 for none.
+    pub capacity: u64,
+    /// The [`crate::Volumes::record`] of a container's volume.
+    pub record: Option<String>,
+}
+
+/// A volume that was committed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Received {
+    /// The directory of its files, on its node.
+    pub path: PathBuf,
+    /// Names of extended attributes that the file system refused.
+    pub skipped_xattrs: Vec<String>,
+}
+
+/// A [`Sink`] on this machine.
+#[derive(Debug)]
+pub struct Incoming {
+    is_claim: bool,
+    stage: PathBuf,
+    lock: File,
+    target: PathBuf,
+    phase: Phase,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Open,
+    Whole { skipped_xattrs: Vec<String> },
+    Failed,
+}
+
+impl Incoming {
+    pub(crate) fn begin(id: &VolumeId, parent: &Path, target: PathBuf) -> io::Result<Self> {
+        if target.symlink_metadata().is_ok() {
+            let message = format!("{} exists, and is not overwritten", target.display());
+            return Err(io::Error::new(ErrorKind::AlreadyExists, message));
+        }
+
+        let is_claim = matches!(id, VolumeId::Claim(_));
+        DirBuilder::new().recursive(true).mode(if is_claim { 0o711 } else { 0o700 }).create(parent)?;
+        remove_abandoned(parent)?;
+
+        let stage = parent.join(format!("{STAGE_PREFIX}{}", uuid::Uuid::new_v4()));
+        DirBuilder::new().mode(0o700).create(&stage)?;
+        let lock = File::open(&stage)?;
+        lock.lock()?;
+
+        let incoming = Self { is_claim, stage, lock, target, phase: Phase::Open };
+        let files = incoming.files_in(&incoming.dir());
+        match is_claim {
+            // The limit comes last: where none was enforced, the volume may have outgrown its capacity.
+            true => create_volume_dir(&files, 0)?,
+            false => std::fs::create_dir_all(&files)?,
+        }
+        Ok(incoming)
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.stage.join("volume")
+    }
+
+    fn files_in(&self, dir: &Path) -> PathBuf {
+        if self.is_claim { dir.to_owned() } else { dir.join(FILES_DIR) }
+    }
+}
+
+impl Sink for Incoming {
+    fn add(&mut self, pass: &mut dyn Read) -> io::Result<()> {
+        if !matches!(std::mem::replace(&mut self.phase, Phase::Failed), Phase::Open) {
+            return Err(tree::pass_after_last());
+        }
+
+        let mut pass = BufReader::with_capacity(BUFFER_BYTES, pass);
+        let (kind, skipped) = tree::unpack_pass(&mut pass, &self.files_in(&self.dir()))?;
+        wire::expect_end(&mut pass)?;
+
+        self.phase = match kind {
+            tree::Pass::Early => Phase::Open,
+            tree::Pass::Last => Phase::Whole { skipped_xattrs: Vec::from_iter(skipped) },
+        };
+        Ok(())
+    }
+
+    fn commit(self: Box<Self>, placement: &Placement) -> io::Result<Received> {
+        let Phase::Whole { skipped_xattrs } = &self.phase else { return Err(wire::truncated()) };
+        match (self.is_claim, &placement.record) {
+            (true, _) => set_quota(&self.dir(), placement.capacity)?,
+            (false, Some(record)) => std::fs::write(self.dir().join(RECORD_FILE), record)?,
+            (false, None) => return Err(invalid("a container's volume needs its record")),
+        }
+
+        rustix::fs::syncfs(&self.lock)?;
+        renameat_with(CWD, self.dir(), CWD, &self.target, RenameFlags::NOREPLACE)?;
+        self.target.parent().map(|parent| File::open(parent)?.sync_all()).transpose()?;
+        Ok(Received { path: self.files_in(&self.target), skipped_xattrs: skipped_xattrs.clone() })
+    }
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        // The next volume that arrives tries again.
+        let _ = remove_all(&self.stage);
+    }
+}
+
+/// Removes the unfinished volumes of processes that were killed.
+fn remove_abandoned(parent: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(parent)? {
+        let path = entry?.path();
+        let suffix = path.file_name().and_then(|name| name.to_str()?.strip_prefix(STAGE_PREFIX));
+        // An empty one may be about to be locked.
+        let is_stage = suffix.is_some_and(|id| uuid::Uuid::try_parse(id).is_ok()) && path.join("volume").exists();
+        if is_stage && File::open(&path).is_ok_and(|stage| stage.try_lock().is_ok()) {
+            remove_all(&path).map_err(io::Error::other)?;
+        }
+    }
+    Ok(())
+}

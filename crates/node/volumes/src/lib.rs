@@ -1,0 +1,24 @@
+//! The volumes of a node, both those of `local-path` PVCs and those of containers outside of pods.
+//!
+//! [`Volumes`] lists, measures, removes and receives them on this machine. [`Remote`] reads and writes those of any node,
+//! where a [`Server`] responds. To copy a volume between nodes, give each pass of a [`Download`] to an [`Upload`].
+//!
+//! A volume travels in passes, in the format of [`tree`]. The early ones are read while the volume is in use. The last is
+//! read while its users are frozen, and has only the blocks that have changed since.
+//!
+//! All functions block.
+
+mod dirs;
+mod incoming;
+mod local;
+mod quota;
+mod space;
+mod transfer;
+pub mod tree;
+pub mod wire;
+
+pub use dirs::{create_volume_dir, remove_volume_dir, set_quota};
+pub use incoming::{Incoming, Placement, Received, Sink};
+pub use local::{VolumeId, Volumes};
+pub use space::Space;
+pub use transfer::{Download, Freezer, Group, Inventory, Remote, Server, Transport, Upload};

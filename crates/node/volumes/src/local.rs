@@ -1,0 +1,164 @@
+//! Finds, measures and removes the volumes of this machine.
+
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Incoming, remove_volume_dir, tree};
+
+/// In the directory of a container's volume: its name, labels and options, and its files.
+pub(crate) const RECORD_FILE: &str = "volume.json";
+pub(crate) const FILES_DIR: &str = "_data";
+
+/// A volume on one node.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum VolumeId {
+    /// That of a PVC, by the name of its directory.
+    Claim(String),
+    /// That of containers outside of pods, by its name.
+    Container(String),
+}
+
+impl fmt::Display for VolumeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Claim(dir) => write!(f, "volume {dir}"),
+            Self::Container(name) => write!(f, "container volume {name}"),
+        }
+    }
+}
+
+/// The volumes of this machine.
+#[derive(Debug, Clone)]
+pub struct Volumes {
+    pub(crate) claims_dir: PathBuf,
+    containers_dir: PathBuf,
+}
+
+impl Volumes {
+    /// Neither directory has to exist.
+    #[must_use]
+    pub fn new(claims_dir: PathBuf, containers_dir: PathBuf) -> Self {
+        Self { claims_dir, containers_dir }
+    }
+
+    /// Returns the volumes of a data directory.
+    #[must_use]
+    pub fn in_data_dir(root: &Path) -> Self {
+        Self::new(root.join("volumes"), root.join("engine/volumes"))
+    }
+
+    /// Returns all volumes, sorted. Other files in their directories are not listed.
+    pub fn list(&self) -> io::Result<Vec<VolumeId>> {
+        let claims = names_in(&self.claims_dir)?.into_iter().filter(|name| is_claim_dir(name)).map(VolumeId::Claim);
+        let containers = names_in(&self.containers_dir)?.into_iter().map(VolumeId::Container);
+
+        let mut all: Vec<VolumeId> = claims.chain(containers).filter(|id| self.exists(id)).collect();
+        all.sort();
+        Ok(all)
+    }
+
+    /// Returns the directory with a volume's files. Fails if no volume can have that name.
+    pub fn path(&self, id: &VolumeId) -> io::Result<PathBuf> {
+        let dir = self.dir(id)?;
+        Ok(if matches!(id, VolumeId::Container(_)) { dir.join(FILES_DIR) } else { dir })
+    }
+
+    /// Returns whether the volume is there. A symlink is no volume.
+    #[must_use]
+    pub fn exists(&self, id: &VolumeId) -> bool {
+        let Ok(dir) = self.dir(id) else { return false };
+        crate::dirs::is_real_dir(&dir) && (matches!(id, VolumeId::Claim(_)) || dir.join(RECORD_FILE).is_file())
+    }
+
+    /// Returns the bytes that a volume takes on its disk.
+    pub fn size(&self, id: &VolumeId) -> io::Result<u64> {
+        Ok(coracle_host::fs::disk_usage(&self.path(id)?).0)
+    }
+
+    /// Returns the JSON with the labels and options of a container's volume, and `None` for that of a PVC.
+    pub fn record(&self, id: &VolumeId) -> io::Result<Option<String>> {
+        match id {
+            VolumeId::Claim(_) => Ok(None),
+            VolumeId::Container(_) => std::fs::read_to_string(self.dir(id)?.join(RECORD_FILE)).map(Some),
+        }
+    }
+
+    /// Removes a volume, if it exists. Fails with `ResourceBusy` while anything is mounted in it.
+    pub fn remove(&self, id: &VolumeId) -> io::Result<()> {
+        let dir = self.dir(id)?;
+        if matches!(id, VolumeId::Container(_)) && crate::dirs::is_real_dir(&dir) {
+            crate::dirs::check_no_mounts(&dir)?;
+            // The record goes last, so that an interrupted removal leaves a volume that can be removed again.
+            coracle_host::fs::remove_all(&dir.join(FILES_DIR)).map_err(io::Error::other)?;
+        }
+        remove_volume_dir(&dir)
+    }
+
+    /// Begins a new volume. Fails with `AlreadyExists` if anything has its name.
+    pub fn receive(&self, id: &VolumeId) -> io::Result<Incoming> {
+        Incoming::begin(id, self.parent(id), self.dir(id)?)
+    }
+
+    /// Returns the directory that holds all volumes of the same kind.
+    pub(crate) fn parent(&self, id: &VolumeId) -> &Path {
+        match id {
+            VolumeId::Claim(_) => &self.claims_dir,
+            VolumeId::Container(_) => &self.containers_dir,
+        }
+    }
+
+    fn dir(&self, id: &VolumeId) -> io::Result<PathBuf> {
+        let (VolumeId::Claim(name) | VolumeId::Container(name)) = id;
+        if !tree::is_name(name.as_bytes()) || name.starts_with('.') {
+            return Err(io::Error::new(ErrorKind::InvalidInput, format!("{name:?} is not the directory of a volume")));
+        }
+        Ok(self.parent(id).join(name))
+    }
+}
+
+/// The provisioner names them `pvc-UID_NAMESPACE_NAME`.
+fn is_claim_dir(name: &str) -> bool {
+    let parts = name.strip_prefix("pvc-").and_then(|rest| rest.split_once('_'));
+    parts.is_some_and(|(uid, _)| uuid::Uuid::try_parse(uid).is_ok())
+}
+
+fn names_in(dir: &Path) -> io::Result<Vec<String>> {
+    match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_volumes_are_listed_and_removed() -> io::Result<()> {
+        let root = tempfile::tempdir()?;
+        let at = |path: &str| root.path().join(path);
+        let claim = format!("pvc-{}_shop_data", uuid::Uuid::nil());
+        for dir in [&format!("volumes/{claim}"), "volumes/pvc-of_mine", "engine/volumes/a/_data", "engine/volumes/b"] {
+            std::fs::create_dir_all(at(dir))?;
+        }
+        std::fs::write(at("engine/volumes/a/volume.json"), "{}")?;
+        std::os::unix::fs::symlink("a", at("engine/volumes/link"))?;
+
+        let volumes = Volumes::in_data_dir(root.path());
+        let all = volumes.list()?;
+        assert_eq!(all, [VolumeId::Claim(claim), VolumeId::Container("a".into())]);
+
+        for name in ["link", "..", "", "a/_data"] {
+            volumes.remove(&VolumeId::Container(name.into())).expect_err(name);
+        }
+        assert!(at("engine/volumes/a/_data").exists());
+
+        all.iter().chain(&all).try_for_each(|id| volumes.remove(id))?;
+        assert!(volumes.list()?.is_empty() && at("volumes/pvc-of_mine").exists() && at("engine/volumes/b").exists());
+        Ok(())
+    }
+}

@@ -1,0 +1,58 @@
+//! Moves volumes to and from a node, over requests that may fail at any moment.
+//!
+//! A client opens a session, in which the node runs one job. The job's input and output are cut into numbered chunks, one
+//! in each request or response. Every message has a checksum and every request can be repeated, so a transfer continues
+//! at the chunk where a connection broke. A session does not survive a restart of its node or its client.
+
+mod channel;
+mod message;
+mod remote;
+mod send;
+mod server;
+mod session;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::remote::{Download, Remote, Upload};
+pub use self::server::Server;
+use crate::VolumeId;
+
+/// Carries requests to the [`Server`] of one node.
+pub trait Transport: Send + Sync {
+    /// Returns the response, of which it reads at most `bytes_max`. It must time out, and may be called on any thread.
+    fn call(&self, request: &[u8], bytes_max: u64) -> io::Result<Vec<u8>>;
+}
+
+/// Keeps the pods and containers that use some volumes from running.
+pub trait Freezer: Send {
+    /// Calls `work` while all users of `group` are frozen. Returns the name of one that ran nevertheless, because it
+    /// started meanwhile.
+    fn while_frozen(&self, group: &Group, work: &mut dyn FnMut() -> io::Result<()>) -> io::Result<Option<String>>;
+}
+
+/// Volumes of one node that are read as of the same moment.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Group {
+    /// The volumes.
+    pub volumes: Vec<VolumeId>,
+    /// Their PVCs, as `NAMESPACE/NAME`.
+    pub claims: Vec<String>,
+}
+
+/// The volumes of a node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Inventory {
+    /// The directory that holds those of PVCs.
+    pub claims_dir: PathBuf,
+    /// The space that is left there.
+    pub free_bytes: u64,
+    /// As [`crate::Volumes::list`] returns them.
+    pub volumes: Vec<VolumeId>,
+}

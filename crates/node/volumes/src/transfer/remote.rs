@@ -1,0 +1,86 @@
+//! Lists, reads and creates the volumes of any node.
+
+use std::io::{self, Read, Write as _};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::channel::Channel;
+use super::message::{self, COMMIT, DONE, HEADER_BYTES_MAX, Job, PASS};
+use super::{Group, Inventory, Transport};
+use crate::wire::{self, Chunks, invalid};
+use crate::{Placement, Received, Sink, VolumeId};
+
+const INVENTORY_BYTES_MAX: usize = 16 << 20;
+
+/// The volumes of a node. Calls fail with `Unsupported` if it runs release 0.3.0, and with `NotConnected` if it is down.
+#[derive(Clone)]
+pub struct Remote(Arc<dyn Transport>);
+
+impl Remote {
+    /// Sends nothing yet.
+    #[must_use]
+    pub fn new(transport: Arc<dyn Transport>) -> Self {
+        Self(transport)
+    }
+
+    /// Lists the volumes.
+    pub fn inventory(&self) -> io::Result<Inventory> {
+        message::get_json(&mut Channel::open(self.0.clone(), Job::Inventory)?, INVENTORY_BYTES_MAX)
+    }
+
+    /// Begins to read some volumes.
+    pub fn download(&self, group: &Group) -> io::Result<Download> {
+        Ok(Download { channel: Channel::open(self.0.clone(), Job::Send(group.clone()))?, count: group.volumes.len() })
+    }
+
+    /// Begins a new volume. Fails with `AlreadyExists` if anything has its name.
+    pub fn upload(&self, id: &VolumeId) -> io::Result<Upload> {
+        let mut channel = Channel::open(self.0.clone(), Job::Receive(id.clone()))?;
+        wire::get::<1>(&mut channel)?;
+        Ok(Upload(channel))
+    }
+}
+
+/// The passes of a [`Group`], as its node sends them.
+pub struct Download {
+    channel: Channel,
+    count: usize,
+}
+
+impl Download {
+    /// Calls `visit` with each pass and the index of its volume in the group. Reading a pass fails if the node cannot read
+    /// that volume, and `visit` may continue with the others. Returns how long the volumes' users were frozen.
+    ///
+    /// If this fails, no volume of the group may be used, even one whose last pass has arrived.
+    pub fn read(mut self, visit: &mut dyn FnMut(usize, &mut dyn Read) -> io::Result<()>) -> io::Result<Duration> {
+        loop {
+            let index = match wire::get_u32(&mut self.channel)? {
+                DONE => return wire::get_u64(&mut self.channel).map(Duration::from_micros),
+                index if (index as usize) < self.count => index as usize,
+                _ => return Err(invalid("the node sent a volume that was not requested")),
+            };
+
+            let mut pass = Chunks::new(&mut self.channel);
+            visit(index, &mut pass)?;
+            wire::skip(&mut pass)?;
+        }
+    }
+}
+
+/// A [`Sink`] on any node. A pass that the node rejects may fail only a later call.
+pub struct Upload(Channel);
+
+impl Sink for Upload {
+    fn add(&mut self, pass: &mut dyn Read) -> io::Result<()> {
+        self.0.write_all(&[PASS])?;
+        wire::put_chunks_or_failure(&mut self.0, |out| io::copy(pass, out))??;
+        self.0.flush()
+    }
+
+    fn commit(mut self: Box<Self>, placement: &Placement) -> io::Result<Received> {
+        self.0.write_all(&[COMMIT])?;
+        message::put_json(&mut self.0, placement)?;
+        self.0.flush()?;
+        message::get_json(&mut self.0, HEADER_BYTES_MAX)
+    }
+}

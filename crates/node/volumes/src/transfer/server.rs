@@ -1,0 +1,137 @@
+//! Responds to the requests of transfers on a node, and runs their jobs.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::sync::{Arc, Mutex};
+
+use coracle_tasks::locked;
+
+use super::message::{self, Action, COMMIT, HEADER_BYTES_MAX, Job, MARK, PASS, Request, Response};
+use super::session::{JobStream, Session};
+use super::{Freezer, Inventory, send};
+use crate::wire::{self, Chunks, invalid};
+use crate::{Sink as _, Space, VolumeId, Volumes};
+
+/// Each has a thread, and up to three chunks.
+const SESSIONS_MAX: usize = 64;
+
+type Sessions = Arc<Mutex<BTreeMap<String, Arc<Session>>>>;
+
+/// The node's end of transfers. Whoever reaches it can read every volume and add new ones, but change or remove none.
+pub struct Server {
+    volumes: Volumes,
+    sessions: Sessions,
+}
+
+impl Server {
+    /// Starts nothing until a request arrives.
+    #[must_use]
+    pub fn new(volumes: Volumes) -> Self {
+        Self { volumes, sessions: Sessions::default() }
+    }
+
+    /// Returns whether `request` is one for [`Self::respond`].
+    #[must_use]
+    pub fn understands(request: &[u8]) -> bool {
+        request.starts_with(MARK)
+    }
+
+    /// Returns the response to a request of a [`super::Remote`], within seconds.
+    pub fn respond(&self, request: &[u8], freezer: Box<dyn Freezer>) -> io::Result<Vec<u8>> {
+        match message::verified(request).map(|content| self.act(content, freezer)) {
+            None => message::encode(&Response::Damaged, &[]),
+            Some(Ok((response, chunk))) => message::encode(&response, &chunk),
+            Some(Err(error)) => message::encode(&Response::of_error(&error), &[]),
+        }
+    }
+
+    fn act(&self, mut content: &[u8], freezer: Box<dyn Freezer>) -> io::Result<(Response, Arc<Vec<u8>>)> {
+        let Request { session: id, action } = message::get_json(&mut content, HEADER_BYTES_MAX)?;
+        let find = || {
+            let session = locked(&self.sessions).get(&id).cloned();
+            let session =
+                session.ok_or_else(|| io::Error::other("the node has restarted, or given up the transfer"))?;
+            session.keep_alive();
+            io::Result::Ok(session)
+        };
+
+        match action {
+            Action::Read(number) => return Ok(find()?.read(number)),
+            Action::Write(number) => return Ok((find()?.write(number, content), Arc::default())),
+            Action::Open(job) => self.open(&id, job, freezer)?,
+            Action::KeepAlive => drop(find()?),
+            Action::Close => find()?.close(),
+        }
+        Ok((Response::Done, Arc::default()))
+    }
+
+    fn open(&self, id: &str, job: Job, freezer: Box<dyn Freezer>) -> io::Result<()> {
+        let session = Arc::new(Session::default());
+        session.keep_alive();
+        {
+            let mut sessions = locked(&self.sessions);
+            if sessions.contains_key(id) {
+                return Ok(());
+            }
+            if sessions.len() >= SESSIONS_MAX {
+                return Err(io::Error::other(format!("the node has {SESSIONS_MAX} transfers of volumes already")));
+            }
+            sessions.insert(id.to_owned(), session.clone());
+        }
+
+        let registration = Registration { sessions: self.sessions.clone(), id: id.to_owned() };
+        let volumes = self.volumes.clone();
+        let work = move || {
+            session.finish(&run(&job, &volumes, &*freezer, &session));
+            drop(registration);
+        };
+        coracle_tasks::spawn_request_thread("volume transfer", work).map(drop)
+    }
+}
+
+/// Removes a session when its thread ends, also by a panic.
+struct Registration {
+    sessions: Sessions,
+    id: String,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        locked(&self.sessions).remove(&self.id);
+    }
+}
+
+fn run(job: &Job, volumes: &Volumes, freezer: &dyn Freezer, session: &Session) -> io::Result<()> {
+    let mut stream = JobStream::new(session);
+    match job {
+        Job::Inventory => message::put_json(&mut stream, &inventory(volumes)?)?,
+        Job::Send(group) => send::send(volumes, group, freezer, session, &mut stream)?,
+        Job::Receive(id) => receive(volumes, id, &mut stream)?,
+    }
+    stream.flush()
+}
+
+fn inventory(volumes: &Volumes) -> io::Result<Inventory> {
+    let claims_dir = volumes.claims_dir.clone();
+    let existing = claims_dir.ancestors().find(|dir| dir.exists()).unwrap_or(&claims_dir);
+    let free_bytes = Space::of(&File::open(existing)?)?.free;
+    Ok(Inventory { claims_dir, free_bytes, volumes: volumes.list()? })
+}
+
+fn receive(volumes: &Volumes, id: &VolumeId, stream: &mut JobStream<'_>) -> io::Result<()> {
+    let mut incoming = Box::new(volumes.receive(id)?);
+    stream.write_all(&[0])?;
+    stream.flush()?;
+
+    loop {
+        match wire::get(stream)? {
+            [PASS] => incoming.add(&mut Chunks::new(&mut *stream))?,
+            [COMMIT] => break,
+            _ => return Err(invalid("it is neither a pass nor a commit")),
+        }
+    }
+
+    let received = incoming.commit(&message::get_json(stream, HEADER_BYTES_MAX)?)?;
+    message::put_json(stream, &received)
+}

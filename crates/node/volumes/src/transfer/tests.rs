@@ -1,0 +1,118 @@
+//! Transfers between two nodes in this process, over connections that lose and damage messages.
+
+use std::fs;
+use std::io::{ErrorKind, Write as _};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::*;
+use crate::tree::tests::{noise, packed};
+use crate::{Placement, Sink as _, Volumes, wire};
+
+struct Node {
+    volumes: Volumes,
+    server: Server,
+    calls: AtomicUsize,
+    /// During how many freezes a pod starts.
+    starts: usize,
+    _dir: tempfile::TempDir,
+}
+
+impl Node {
+    fn start(starts: usize) -> io::Result<(Volumes, Remote)> {
+        let dir = tempfile::tempdir()?;
+        let volumes = Volumes::in_data_dir(dir.path());
+        let server = Server::new(volumes.clone());
+        let node = Self { volumes: volumes.clone(), server, calls: AtomicUsize::new(0), starts, _dir: dir };
+        Ok((volumes, Remote::new(Arc::new(node))))
+    }
+}
+
+impl Transport for Node {
+    fn call(&self, request: &[u8], _: u64) -> io::Result<Vec<u8>> {
+        let pod = Box::new(Pod { log: self.volumes.path(&data())?.join("log"), starts: self.starts });
+        let damaged = |mut message: Vec<u8>| {
+            let middle = message.len() / 2;
+            message[middle] ^= 1;
+            message
+        };
+        match self.calls.fetch_add(1, Ordering::Relaxed) % 6 {
+            0 => self.server.respond(request, pod).and(Err(ErrorKind::ConnectionReset.into())),
+            2 => self.server.respond(request, pod).map(damaged),
+            4 => self.server.respond(&damaged(request.to_vec()), pod),
+            _ => self.server.respond(request, pod),
+        }
+    }
+}
+
+/// Appends a byte to its log just before each freeze.
+struct Pod {
+    log: PathBuf,
+    starts: usize,
+}
+
+impl Freezer for Pod {
+    fn while_frozen(&self, _: &Group, work: &mut dyn FnMut() -> io::Result<()>) -> io::Result<Option<String>> {
+        fs::File::options().append(true).create(true).open(&self.log)?.write_all(b"x")?;
+        work()?;
+        Ok((fs::read(&self.log)?.len() <= self.starts).then(|| "pod shop/db".to_owned()))
+    }
+}
+
+fn data() -> VolumeId {
+    VolumeId::Claim("data".to_owned())
+}
+
+#[test]
+fn a_volume_reaches_another_node_whole_and_a_bad_one_does_not_stop_it() -> io::Result<()> {
+    let (volumes, from) = Node::start(0)?;
+    let (_, to) = Node::start(0)?;
+    let original = volumes.path(&data())?;
+    fs::create_dir_all(&original)?;
+    fs::write(original.join("large"), noise(1, 64 << 10).repeat(120))?;
+
+    let id = VolumeId::Container("copy".to_owned());
+    let mut upload = Box::new(to.upload(&id)?);
+    let mut failures = 0;
+    let group = Group { volumes: vec![VolumeId::Claim("missing".to_owned()), data()], claims: Vec::new() };
+    from.download(&group)?.read(&mut |index, pass| match index {
+        0 => wire::skip(pass).map(|is_whole| failures += usize::from(!is_whole)),
+        _ => upload.add(pass),
+    })?;
+    assert_eq!(failures, 1);
+    assert!(to.inventory()?.volumes.is_empty());
+
+    let received = upload.commit(&Placement { capacity: 0, record: Some("{}".to_owned()) })?;
+    assert!(packed(&received.path)? == packed(&original)?, "the copy differs");
+    assert_eq!(fs::read(received.path.join("log"))?, b"x");
+    assert_eq!(to.upload(&id).err().map(|error| error.kind()), Some(ErrorKind::AlreadyExists));
+    assert_eq!(to.inventory()?.volumes, [id]);
+    Ok(())
+}
+
+#[test]
+fn a_volume_whose_pod_keeps_starting_is_not_committed() -> io::Result<()> {
+    let (volumes, from) = Node::start(usize::MAX)?;
+    fs::create_dir_all(volumes.path(&data())?)?;
+
+    let mut upload = Box::new(from.upload(&VolumeId::Claim("copy".to_owned()))?);
+    let download = from.download(&Group { volumes: vec![data()], claims: Vec::new() })?;
+    let error = download.read(&mut |_, pass| upload.add(pass)).expect_err("never quiet");
+    assert_eq!(error.to_string(), "pod shop/db started while the volume was copied");
+
+    upload.commit(&Placement::default()).expect_err("no last pass");
+    assert_eq!(volumes.claims_dir.read_dir()?.count(), 1);
+    Ok(())
+}
+
+#[test]
+fn a_node_of_an_older_release_is_recognized() {
+    struct Older;
+    impl Transport for Older {
+        fn call(&self, _: &[u8], _: u64) -> io::Result<Vec<u8>> {
+            let mut response = Vec::new();
+            wire::put_failure(&mut response, "the request is of a newer Coracle").map(|()| response)
+        }
+    }
+    assert_eq!(Remote::new(Arc::new(Older)).inventory().expect_err("older").kind(), ErrorKind::Unsupported);
+}
