@@ -53,6 +53,12 @@ impl Client {
         Self { dial_timeout, ..self }
     }
 
+    /// Verifies servers with this configuration, in place of the system's roots and the options' files.
+    #[must_use]
+    pub fn with_tls_config(self, config: ClientConfig) -> Self {
+        Self { verified: OnceCell::from(Arc::new(config)), ..self }
+    }
+
     /// Sends one request and returns the response of any status. Fails after a minute in which neither the body was read
     /// nor a response arrived.
     pub async fn send<B>(&self, method: &Method, uri: &Uri, headers: HeaderMap, body: B) -> Result<Response<Incoming>>
