@@ -171,7 +171,8 @@ impl Config {
         u64::try_from(seconds.or(self.stop_timeout).unwrap_or(STOP_SECONDS_DEFAULT)).ok()
     }
 
-    pub(crate) fn volume_names(&self) -> impl Iterator<Item = &str> {
+    /// Returns the names of the volumes that are mounted.
+    pub fn volume_names(&self) -> impl Iterator<Item = &str> {
         self.mounts.iter().filter_map(|mount| match &mount.source {
             MountSource::Volume { name, .. } => Some(name.as_str()),
             _ => None,

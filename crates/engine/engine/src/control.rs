@@ -156,6 +156,12 @@ impl Engine {
         }
     }
 
+    /// Returns the path of a container's cgroup, which exists only while it runs.
+    #[must_use]
+    pub fn cgroup_of(&self, container: &Container) -> String {
+        self.names.cgroup(container.id())
+    }
+
     /// Freezes or thaws all processes of a container.
     pub fn set_paused(&self, container: &Container, paused: bool) -> Result<()> {
         match (container.status.phase == Phase::Paused, paused) {
