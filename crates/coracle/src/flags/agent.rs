@@ -53,6 +53,7 @@ impl AgentFlags {
             kubelet_addresses: self.kubelet.addresses(),
             runtime: kubelet.runtime.options()?,
             shim: std::env::current_exe().context("find this binary")?,
+            containers: Some(crate::commands::backup::containers),
             proxy: ProxyAddresses { healthz: self.healthz_bind_address, metrics: self.metrics_bind_address },
             host_guard: self.host_guard.options(),
             cni: self.cni.options()?,

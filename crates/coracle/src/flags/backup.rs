@@ -17,16 +17,16 @@ pub struct AccessFlags {
     /// File with the passphrase with which backups are encrypted and decrypted.
     #[arg(long, value_name = "FILE", help_heading = HEADING)]
     backup_key_file: Option<PathBuf>,
-    /// URL of the S3-compatible store, for a location such as s3://BUCKET/NAME.
+    /// URL of the S3-compatible store, for a location such as s3://BUCKET/NAME [default: $AWS_ENDPOINT_URL].
     #[arg(long, value_name = "URL", help_heading = HEADING)]
     s3_endpoint: Option<String>,
-    /// Region of the bucket [default: us-east-1].
+    /// Region of the bucket [default: $AWS_REGION, or us-east-1].
     #[arg(long, value_name = "NAME", help_heading = HEADING)]
     s3_region: Option<String>,
     /// File in the format of ~/.aws/credentials [default: $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY].
     #[arg(long, value_name = "FILE", help_heading = HEADING)]
     s3_credentials_file: Option<PathBuf>,
-    /// CA bundle that verifies the store's certificate [default: the system's].
+    /// CA bundle that verifies the store's certificate [default: $AWS_CA_BUNDLE, or the system's].
     #[arg(long, value_name = "FILE", help_heading = HEADING)]
     s3_ca_file: Option<PathBuf>,
 }
@@ -93,6 +93,11 @@ pub struct BackupFlags {
 }
 
 impl BackupFlags {
+    /// Returns whether the automatic backups go to S3.
+    pub fn uses_s3(&self) -> bool {
+        self.backup_to.as_deref().is_some_and(|to| Location::is_s3(Path::new(to)))
+    }
+
     pub fn schedule(&self) -> Result<Schedule> {
         let (default, to) = (Schedule::default(), self.backup_to.as_deref().map(Path::new));
         self.access.check_used(to.into_iter().chain(self.from.as_deref()))?;

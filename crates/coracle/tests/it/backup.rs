@@ -129,4 +129,24 @@ fn backups_happen_by_themselves_and_bring_a_lost_store_back() {
         dir.start_with(&dir.path("data"), &[flags[0], &format!("--backup-to={}", dir.path("gone").display())]);
     assert_eq!(secret(&dir), "c2VzYW1l");
     wait_for("the problem", TIMEOUT, || dir.coracle("status --data-dir data").1.find("automatic backup failed"));
+    wait_for("the Event", TIMEOUT, || dir.kubectl(&["get", "events"]).find("BackupFailed"));
+}
+
+#[test]
+fn a_failed_backup_directory_leaves_nothing_and_can_be_repeated() -> std::io::Result<()> {
+    let dir = TestDir::new();
+    drop(dir.start(&dir.path("data")));
+    std::fs::create_dir(dir.path("empty"))?;
+    std::fs::write(dir.path("data/store/etcd.json"), "damaged")?;
+    for target in ["new", "empty"] {
+        dir.fails(&format!("backup --data-dir data {target}"), "copy the store");
+    }
+    assert!(!dir.path("new").exists() && dir.path("empty").read_dir()?.next().is_none());
+
+    std::fs::remove_file(dir.path("data/store/etcd.json"))?;
+    // As after a backup that was killed.
+    std::fs::create_dir_all(dir.path("empty/.coracle-unfinished-backup/pki"))?;
+    dir.succeeds("backup --data-dir data empty");
+    dir.succeeds("backup --verify empty");
+    Ok(())
 }

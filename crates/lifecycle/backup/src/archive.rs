@@ -12,9 +12,11 @@ use serde::{Deserialize, Serialize};
 use crate::envelope::{self, Key};
 use crate::wire::{self, BUFFER_BYTES, Chunks, invalid};
 
-/// Pods are frozen while their volume is compressed, so speed counts most.
+/// The longer a pass takes, the more changes meanwhile, so speed counts most.
 const ZSTD_LEVEL: i32 = 1;
 const HEADER_BYTES_MAX: usize = 16 << 20;
+const GAPS_MAX: usize = 2000;
+const GAP_CHARS_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 64 << 10;
 const OBJECT_BYTES_MAX: usize = 64 << 20;
 
@@ -27,19 +29,41 @@ pub(crate) enum Section {
     File { dir: String, name: String, mode: u32 },
     /// The records of [`put_object`].
     Objects {},
-    /// The files of a PersistentVolume.
+    /// One pass of a PersistentVolume.
     Volume { name: String },
+    /// One pass of a volume of containers, with its `volume.json`.
+    ContainerVolume { node: String, name: String, record: String },
     /// An archive as `coracle save` writes it.
     Images { node: String, tags: Vec<String> },
-    /// The last section. It lists what was asked for and is not in the file.
-    End { omitted: Vec<String> },
+    /// The last section.
+    End(Gaps),
+}
+
+/// What is not in a file, in sentences for the user.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Gaps {
+    /// Left out by a flag, or because no backup has it.
+    pub omitted: Vec<String>,
+    /// Could not be copied, which makes the backup incomplete.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed: Vec<String>,
+}
+
+/// Nodes choose much of this text, and must not make the last header too large to read.
+fn shorten(sentences: &mut Vec<String>) {
+    let excess = sentences.len().saturating_sub(GAPS_MAX);
+    sentences.truncate(GAPS_MAX);
+    for sentence in sentences.iter_mut() {
+        *sentence = wire::printable(sentence).chars().take(GAP_CHARS_MAX).collect();
+    }
+    sentences.extend((excess > 0).then(|| format!("{excess} more")));
 }
 
 pub(crate) struct Writer<'a>(zstd::Encoder<'static, envelope::Writer<'a>>);
 
 impl<'a> Writer<'a> {
-    pub fn new(out: &'a mut dyn Write, key: Option<&Key>) -> io::Result<Self> {
-        zstd::Encoder::new(envelope::Writer::new(out, key)?, ZSTD_LEVEL).map(Self)
+    pub fn new(out: &'a mut dyn Write, key: Option<&Key>, version: u32) -> io::Result<Self> {
+        zstd::Encoder::new(envelope::Writer::new(out, key, version)?, ZSTD_LEVEL).map(Self)
     }
 
     pub fn add(&mut self, section: &Section, body: &mut dyn FnMut(&mut dyn Write) -> Result<()>) -> Result<()> {
@@ -47,8 +71,26 @@ impl<'a> Writer<'a> {
         wire::put_chunks(&mut self.0, body)
     }
 
-    pub fn finish(mut self, omitted: Vec<String>) -> Result<()> {
-        self.add(&Section::End { omitted }, &mut |_| Ok(()))?;
+    /// Like [`Self::add`], but if `body` fails for a reason of its own, the file stays valid. That failure withdraws the
+    /// section, with all other passes of its volume. The outer error is that of the file.
+    pub fn try_add(
+        &mut self,
+        section: &Section,
+        body: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<io::Result<()>> {
+        wire::put_bytes(&mut self.0, &coracle_json::to_vec(section).map_err(io::Error::other)?)?;
+        wire::put_chunks_or_failure(&mut self.0, body)
+    }
+
+    /// Marks the passes of a volume as unusable.
+    pub fn withdraw(&mut self, section: &Section) -> io::Result<()> {
+        self.try_add(section, &mut |_| Err(io::Error::other("it was withdrawn"))).map(drop)
+    }
+
+    pub fn finish(mut self, mut gaps: Gaps) -> Result<()> {
+        shorten(&mut gaps.omitted);
+        shorten(&mut gaps.failed);
+        self.add(&Section::End(gaps), &mut |_| Ok(()))?;
         Ok(self.0.finish()?.finish()?)
     }
 }
@@ -62,9 +104,9 @@ pub(crate) fn read(
     let mut input = BufReader::with_capacity(BUFFER_BYTES, zstd::Decoder::new(envelope::Reader::new(input, key)?)?);
     loop {
         let section: Section = coracle_json::from_slice(&wire::get_bytes(&mut input, HEADER_BYTES_MAX)?)?;
-        let (is_last, mut body) = (matches!(section, Section::End { .. }), Chunks::new(&mut input));
+        let (is_last, mut body) = (matches!(section, Section::End(_)), Chunks::new(&mut input));
         visit(section, &mut body)?;
-        io::copy(&mut body, &mut io::sink())?;
+        wire::skip(&mut body)?;
         if is_last {
             return Ok(wire::expect_end(&mut input)?);
         }

@@ -12,7 +12,7 @@ use coracle_storage::objects::{Object, Snapshot};
 use jiff::Timestamp;
 
 use crate::archive::{self, Section};
-use crate::tree::{self, Usage};
+use crate::tree::{self, Scan, Usage};
 use crate::wire::{self, printable};
 use crate::{Key, Location, wait};
 
@@ -100,9 +100,14 @@ pub struct Summary {
     pub(crate) setup: Setup,
     objects: usize,
     pub(crate) volumes: BTreeMap<String, Usage>,
+    /// By node and name.
+    pub(crate) container_volumes: BTreeMap<(String, String), Usage>,
     /// The tags, by the node that they are from.
     pub(crate) images: Vec<(String, Vec<String>)>,
-    omitted: Vec<String>,
+    /// What was left out on purpose.
+    pub(crate) omitted: Vec<String>,
+    /// What could not be copied.
+    pub(crate) failed: Vec<String>,
 }
 
 impl Summary {
@@ -113,13 +118,23 @@ impl Summary {
         visit: &mut dyn FnMut(Object),
     ) -> Result<Self> {
         let mut summary = Self::default();
-        archive::read(input, key, &mut |section, body| summary.add(section, body, visit))?;
+        let mut scans = Scans::default();
+        archive::read(input, key, &mut |section, body| summary.add(section, body, &mut scans, visit))?;
+        summary.volumes = usages(scans.volumes)?;
+        summary.container_volumes = usages(scans.container_volumes)?;
+
         ensure!(summary.objects > 0 && !summary.release.is_empty(), "it holds no cluster");
         summary.setup.cluster_key()?;
         Ok(summary)
     }
 
-    fn add(&mut self, section: Section, body: &mut dyn Read, visit: &mut dyn FnMut(Object)) -> Result<()> {
+    fn add(
+        &mut self,
+        section: Section,
+        body: &mut dyn Read,
+        scans: &mut Scans,
+        visit: &mut dyn FnMut(Object),
+    ) -> Result<()> {
         match section {
             Section::Cluster { created, release, revision } => {
                 let settings: coracle_json::Value = coracle_json::from_slice(&read_file(body)?)?;
@@ -142,15 +157,60 @@ impl Summary {
                 self.objects += 1;
                 visit(object);
             })?,
-            Section::Volume { name } => {
-                self.volumes.insert(name, tree::scan(body)?);
-                wire::expect_end(body)?;
+            Section::Volume { name } => add_pass(&mut scans.volumes, name, body)?,
+            Section::ContainerVolume { node, name, .. } => add_pass(&mut scans.container_volumes, (node, name), body)?,
+            Section::Images { node, tags } => self.images.extend(wire::skip(body)?.then_some((node, tags))),
+            Section::End(gaps) => {
+                self.omitted = gaps.omitted;
+                self.failed = gaps.failed;
             }
-            Section::Images { node, tags } => self.images.push((node, tags)),
-            Section::End { omitted } => self.omitted = omitted,
         }
         Ok(())
     }
+
+    /// Returns whether everything that was asked for could be copied.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.failed.is_empty()
+    }
+
+    /// Returns `false` for the sections of what was withdrawn.
+    fn has(&self, section: &Section) -> bool {
+        match section {
+            Section::Volume { name } => self.volumes.contains_key(name),
+            Section::ContainerVolume { node, name, .. } => {
+                self.container_volumes.contains_key(&(node.clone(), name.clone()))
+            }
+            Section::Images { node, .. } => self.images.iter().any(|(from, _)| from == node),
+            _ => true,
+        }
+    }
+}
+
+/// The volumes of a file that is being read. `None` is one that was withdrawn.
+#[derive(Default)]
+struct Scans {
+    volumes: BTreeMap<String, Option<Scan>>,
+    container_volumes: BTreeMap<(String, String), Option<Scan>>,
+}
+
+fn add_pass<K: Ord>(scans: &mut BTreeMap<K, Option<Scan>>, key: K, body: &mut dyn Read) -> Result<()> {
+    let slot = scans.entry(key).or_insert_with(|| Some(Scan::default()));
+    let Some(scan) = slot else { return Ok(()) };
+
+    if let Err(error) = scan.add(body).and_then(|()| wire::expect_end(body)) {
+        // What a node sent may be invalid before the place where the writer gave it up.
+        if !wire::is_failure(&error) && wire::skip(body).unwrap_or(true) {
+            return Err(error.into());
+        }
+        *slot = None;
+    }
+    Ok(())
+}
+
+fn usages<K: Ord>(scans: BTreeMap<K, Option<Scan>>) -> Result<BTreeMap<K, Usage>> {
+    let kept = scans.into_iter().filter_map(|(key, scan)| Some((key, scan?)));
+    kept.map(|(key, scan)| Ok((key, scan.usage().context("a volume lacks its last pass")?))).collect()
 }
 
 impl fmt::Display for Summary {
@@ -160,11 +220,18 @@ impl fmt::Display for Summary {
         writeln!(f, "  Taken:    {:.0} on {node}, by Coracle {release}", self.created)?;
         writeln!(f, "  Objects:  {}", self.objects)?;
         writeln!(f, "  Volumes:  {} ({})", self.volumes.len(), human_size(bytes))?;
+        if !self.container_volumes.is_empty() {
+            let bytes = self.container_volumes.values().map(|usage| usage.bytes).sum();
+            writeln!(f, "            and {} of containers ({})", self.container_volumes.len(), human_size(bytes))?;
+        }
         write!(f, "  Images:   {}", self.images.iter().map(|(_, tags)| tags.len()).sum::<usize>())?;
-        for (name, usage) in self.volumes.iter().filter(|(_, usage)| usage.devices > 0) {
+
+        let of_containers = self.container_volumes.iter().map(|((_, name), usage)| (name, usage));
+        for (name, usage) in self.volumes.iter().chain(of_containers).filter(|(_, usage)| usage.devices > 0) {
             write!(f, "\n  Left out: {} device files in volume {}", usage.devices, printable(name))?;
         }
-        self.omitted.iter().try_for_each(|what| write!(f, "\n  Left out: {}", printable(what)))
+        self.omitted.iter().try_for_each(|what| write!(f, "\n  Left out: {}", printable(what)))?;
+        self.failed.iter().try_for_each(|what| write!(f, "\n  Failed:   {}", printable(what)))
     }
 }
 
@@ -227,7 +294,37 @@ impl Backup {
             if let Section::Cluster { created, .. } = section {
                 ensure!(created == self.summary.created, "{} was replaced while it was read", self.location);
             }
-            visit(section, body)
+            if self.summary.has(&section) { visit(section, body) } else { Ok(()) }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_withdrawn_volume_leaves_the_others_readable() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let section = |name: &str| Section::Volume { name: name.to_owned() };
+        let mut file = Vec::new();
+        let mut out = archive::Writer::new(&mut file, None, crate::envelope::VERSION)?;
+        let mut garbage =
+            |body: &mut dyn std::io::Write| body.write_all(&vec![0xff; 1 << 20]).and(Err(wire::truncated()));
+        out.try_add(&section("invalid"), &mut garbage)?.expect_err("given up");
+        for name in ["good", "torn"] {
+            out.try_add(&section(name), &mut |body| tree::pack(dir.path(), body))??;
+        }
+        out.withdraw(&section("torn"))?;
+        out.finish(archive::Gaps { omitted: Vec::new(), failed: vec!["x".repeat(2000)] })?;
+
+        let mut summary = Summary::default();
+        let mut scans = Scans::default();
+        archive::read(Box::new(&file[..]), None, &mut |section, body| {
+            summary.add(section, body, &mut scans, &mut drop)
+        })?;
+        assert_eq!(Vec::from_iter(usages(scans.volumes)?.into_keys()), ["good"]);
+        assert!(!summary.is_complete() && summary.failed[0].len() == 1000);
+        Ok(())
     }
 }

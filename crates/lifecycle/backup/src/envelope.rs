@@ -17,7 +17,9 @@ use crate::wire::{self, invalid};
 
 const MAGIC: &[u8; 15] = b"coracle backup\n";
 /// The version of the whole format. A file with a higher one is refused.
-const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 2;
+/// That of a file with nothing from the nodes, so that release 0.3.0 can still restore it.
+pub(crate) const OBJECTS_ONLY_VERSION: u32 = 1;
 const HEADER_BYTES: usize = 15 + 4 + 4 + 32 + 16;
 const TAG_BYTES: usize = 16;
 const FRAME_BYTES_MAX: usize = 256 << 10;
@@ -148,14 +150,14 @@ pub(crate) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(out: &'a mut dyn Write, key: Option<&Key>) -> io::Result<Self> {
+    pub fn new(out: &'a mut dyn Write, key: Option<&Key>, version: u32) -> io::Result<Self> {
         let mut salt = Salt::default();
         aws_lc_rs::rand::fill(&mut salt).map_err(|_| crypto_failure())?;
         let derived = key.zip(NonZeroU32::new(ITERATIONS)).map(|(key, count)| key.derive(&salt, count)).transpose()?;
         let (cipher, check) = derived.unzip();
         let iterations = if cipher.is_some() { ITERATIONS } else { 0 };
         let header =
-            [&MAGIC[..], &VERSION.to_le_bytes(), &iterations.to_le_bytes(), &salt, &check.unwrap_or_default()].concat();
+            [&MAGIC[..], &version.to_le_bytes(), &iterations.to_le_bytes(), &salt, &check.unwrap_or_default()].concat();
         let tags = Tags { cipher, header: checksum(&[&header]), count: 0 };
         out.write_all(&[&header[..], &tags.header].concat())?;
         Ok(Self { out, tags, frame: Vec::new() })
@@ -267,7 +269,7 @@ mod tests {
 
     fn seal(content: &[u8], key: Option<&Key>) -> Vec<u8> {
         let mut file = Vec::new();
-        let mut writer = Writer::new(&mut file, key).expect("header");
+        let mut writer = Writer::new(&mut file, key, VERSION).expect("header");
         writer.write_all(content).and_then(|()| writer.finish()).expect("written");
         file
     }
@@ -316,10 +318,10 @@ mod tests {
     fn says_what_is_wrong_with_a_file_or_a_key() {
         let (right, wrong) = (Key::new(b"right"), Key::new(b"wrong"));
         let (plain, encrypted) = (seal(b"", None), seal(b"", Some(&right)));
-        let newer = [&MAGIC[..], &2_u32.to_le_bytes()].concat();
+        let newer = [&MAGIC[..], &3_u32.to_le_bytes()].concat();
         for (file, key, message) in [
             (&b"#!/bin/sh"[..], None, "it is not a Coracle backup"),
-            (&newer[..], None, "it was written by a newer Coracle, in format 2"),
+            (&newer[..], None, "it was written by a newer Coracle, in format 3"),
             (&encrypted[..], None, "it is encrypted: pass"),
             (&encrypted[..], Some(&wrong), "it is encrypted with another key"),
             (&plain[..], Some(&right), "it is not encrypted"),

@@ -1,21 +1,28 @@
-//! Freezes pods while their volumes are copied, and thaws them whatever happens.
+//! Freezes pods and containers for the last pass over their volumes, and thaws them whatever happens.
 //!
 //! The cgroups are first recorded in a file. Three things thaw what it lists: the guard's drop; a helper process, when
 //! the node's process dies and so closes a pipe; and the node's next start, if both were killed.
 
+use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_host::cgroup::{Cgroup, Cgroups};
-use coracle_kubelet::{ClaimUser, Pods};
+use coracle_kubelet::Pods;
+use coracle_volumes::{Freezer, Group, VolumeId};
 
 /// The first argument with which the binary runs [`thaw_main`].
 pub const THAW_COMMAND: &str = "thaw-after-backup";
 /// A process cannot be frozen while it waits for a disk.
 const FREEZE_TIME_MAX: Duration = Duration::from_secs(30);
+/// A pod that is frozen for longer leaves its Services. Until then a delay harms its clients less than a Service without
+/// endpoints would.
+const READY_TIME_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The helper process: waits until its standard input closes, and thaws what the file `record` lists.
@@ -26,7 +33,7 @@ pub fn thaw_main(record: Option<&String>) -> ExitCode {
 }
 
 /// Thaws the cgroups that `record` lists, if it exists, and removes it.
-pub(crate) fn thaw(record: &Path) -> Result<()> {
+fn thaw(record: &Path) -> Result<()> {
     let Ok(paths) = std::fs::read_to_string(record) else { return Ok(()) };
     let (groups, mut result) = (Cgroups::discover()?, Ok(()));
     for group in paths.lines().filter_map(|path| groups.group(path).ok()).filter(Cgroup::is_frozen) {
@@ -36,67 +43,201 @@ pub(crate) fn thaw(record: &Path) -> Result<()> {
     Ok(coracle_host::fs::remove_all(record)?)
 }
 
-/// The pods that use some PVCs, frozen until this is dropped.
-pub(crate) struct Frozen<'a> {
-    pods: &'a Pods,
-    claims: &'a [String],
-    record: PathBuf,
-    helper: Child,
-    /// The pods at the beginning, with whether each had processes.
-    users: Vec<(ClaimUser, bool)>,
+/// Returns the containers outside of pods in a data directory. The binary supplies it, because a cluster knows no engine.
+pub type ListContainers = fn(&Path) -> Result<Vec<Container>>;
+
+/// A container outside of pods, running or not.
+#[derive(Debug, Clone)]
+pub struct Container {
+    /// Its name.
+    pub name: String,
+    /// When it was last started, in nanoseconds since the epoch.
+    pub started_at: i64,
+    /// The path of its cgroup, which exists only while it runs.
+    pub cgroup: String,
+    /// The names of the volumes that it mounts.
+    pub volumes: Vec<String>,
 }
 
-impl<'a> Frozen<'a> {
-    /// Returns when no process of the pods runs. `program` is this binary. Only one may exist for a `record`.
-    pub fn begin(pods: &'a Pods, claims: &'a [String], program: &Path, record: &Path) -> Result<Self> {
-        let (groups, users) = (Cgroups::discover()?, users(pods, claims)?);
-        let running: Vec<ClaimUser> = users.iter().filter(|(_, runs)| *runs).map(|(pod, _)| pod.clone()).collect();
-        let paths: Vec<&str> = running.iter().map(|pod| pod.cgroup.as_str()).collect();
-        thaw(record)?;
+/// What all freezes of a node share.
+pub(crate) struct Machine {
+    data_dir: PathBuf,
+    containers: Option<ListContainers>,
+    /// This binary.
+    program: PathBuf,
+    /// The file that lists the frozen cgroups. Its lock admits one freeze at a time.
+    record: Mutex<PathBuf>,
+}
+
+impl Machine {
+    /// Also thaws what an earlier process has left frozen.
+    pub fn start(data_dir: &Path, containers: Option<ListContainers>, program: PathBuf, run_dir: &Path) -> Self {
+        let record = run_dir.join("frozen-pods");
+        if let Err(error) = thaw(&record) {
+            tracing::error!("failed to thaw the pods of an interrupted backup: {error:#}");
+        }
+        Self { data_dir: data_dir.to_owned(), containers, program, record: Mutex::new(record) }
+    }
+
+    pub fn containers(&self) -> Result<Vec<Container>> {
+        self.containers.map_or(Ok(Vec::new()), |list| list(&self.data_dir))
+    }
+}
+
+/// The pods and containers of a node.
+pub(crate) struct Users {
+    pub machine: Arc<Machine>,
+    pub pods: Pods,
+}
+
+#[derive(Debug, Clone)]
+struct User {
+    label: String,
+    /// A pod's UID, or what identifies one run of a container.
+    id: String,
+    cgroup: String,
+    state: State,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Stopped,
+    Running,
+    Frozen,
+}
+
+impl Freezer for Users {
+    fn while_frozen(&self, group: &Group, work: &mut dyn FnMut() -> io::Result<()>) -> io::Result<Option<String>> {
+        self.freeze_for(group, work).map_err(|error| io::Error::other(format!("{error:#}")))
+    }
+}
+
+impl Users {
+    fn freeze_for(&self, group: &Group, work: &mut dyn FnMut() -> io::Result<()>) -> Result<Option<String>> {
+        let record = coracle_tasks::locked(&self.machine.record);
+        thaw(&record)?;
+        let before = self.list(group)?;
+        // A container that its user has paused must stay so.
+        let running: Vec<&User> = before.iter().filter(|user| user.state == State::Running).collect();
+        let _guard = (!running.is_empty()).then(|| Thaw::arm(self, &record, &running)).transpose()?;
+
+        std::thread::scope(|scope| {
+            let (_working, ended) = sync_channel::<()>(0);
+            scope.spawn(move || {
+                if ended.recv_timeout(READY_TIME_MAX) == Err(RecvTimeoutError::Timeout) {
+                    self.pods.report_frozen();
+                }
+            });
+            freeze(&running)?;
+            anyhow::Ok(work()?)
+        })?;
+        Ok(find_writer(&before, &self.list(group)?).map(|user| user.label.clone()))
+    }
+
+    fn list(&self, group: &Group) -> Result<Vec<User>> {
+        let cgroups = Cgroups::discover()?;
+        let user = |label: String, id: String, cgroup: String| {
+            let state = match cgroups.group(&cgroup)? {
+                found if found.is_frozen() => State::Frozen,
+                found if found.exists() => State::Running,
+                _ => State::Stopped,
+            };
+            Ok(User { label, id, cgroup, state })
+        };
+
+        let has_containers = group.volumes.iter().any(|id| matches!(id, VolumeId::Container(_)));
+        let mut containers = if has_containers { self.machine.containers()? } else { Vec::new() };
+        containers
+            .retain(|it| it.volumes.iter().any(|name| group.volumes.contains(&VolumeId::Container(name.clone()))));
+        let containers = containers
+            .into_iter()
+            .map(|it| user(format!("container {}", it.name), format!("{} {}", it.cgroup, it.started_at), it.cgroup));
+
+        let pods = self.pods.using(&group.claims).into_iter();
+        pods.map(|pod| user(format!("pod {}", pod.name), pod.uid, pod.cgroup)).chain(containers).collect()
+    }
+}
+
+/// Returns a user that may have run between the two lists: one that is new, has started, or was thawed to be stopped.
+fn find_writer<'a>(before: &'a [User], after: &'a [User]) -> Option<&'a User> {
+    let state_in = |list: &[User], user: &User| list.iter().find(|it| it.id == user.id).map(|it| it.state);
+    before.iter().chain(after).find(|user| match state_in(before, user) {
+        None => true,
+        Some(State::Stopped) => state_in(after, user).is_some_and(|state| state != State::Stopped),
+        Some(_) => state_in(after, user) != Some(State::Frozen),
+    })
+}
+
+/// Returns when no process of the users runs.
+fn freeze(users: &[&User]) -> Result<()> {
+    let groups = Cgroups::discover()?;
+    let deadline = Instant::now() + FREEZE_TIME_MAX;
+    for user in users {
+        let group = groups.group(&user.cgroup)?;
+        // It may end meanwhile. On cgroup v1, repeating the write also reaches processes that were busy.
+        while group.exists() && !(group.is_frozen() && group.has_stopped()) {
+            ensure!(Instant::now() < deadline, "{} cannot be frozen within {FREEZE_TIME_MAX:?}", user.label);
+            group.freeze(true).or_else(|error| if group.exists() { Err(error) } else { Ok(()) })?;
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+    Ok(())
+}
+
+/// Thaws some users when it is dropped, or when this process dies.
+struct Thaw<'a> {
+    pods: &'a Pods,
+    record: &'a Path,
+    helper: Child,
+}
+
+impl<'a> Thaw<'a> {
+    fn arm(users: &'a Users, record: &'a Path, running: &[&User]) -> Result<Self> {
+        let paths: Vec<&str> = running.iter().map(|user| user.cgroup.as_str()).collect();
         std::fs::write(record, paths.join("\n")).with_context(|| format!("write {}", record.display()))?;
-        let mut command = Command::new(program);
+
+        let mut command = Command::new(&users.machine.program);
         // In a process group of its own, so that Ctrl-C does not reach it.
         command.arg(THAW_COMMAND).arg(record).process_group(0);
         let helper = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let helper = helper.context("start the process that thaws the pods")?;
-        let frozen = Self { pods, claims, record: record.to_owned(), helper, users };
-        pods.suspend_probes(&running);
-        let deadline = Instant::now() + FREEZE_TIME_MAX;
-        for pod in &running {
-            let group = groups.group(&pod.cgroup)?;
-            // A pod may end meanwhile. On cgroup v1, repeating the write also reaches processes that were busy.
-            while group.exists() && !(group.is_frozen() && group.has_stopped()) {
-                ensure!(Instant::now() < deadline, "pod {} cannot be frozen within {FREEZE_TIME_MAX:?}", pod.name);
-                group.freeze(true).or_else(|error| if group.exists() { Err(error) } else { Ok(()) })?;
-                std::thread::sleep(POLL_INTERVAL);
-            }
-        }
-        Ok(frozen)
-    }
 
-    /// Thaws the pods. Fails if one that was not frozen may have written meanwhile.
-    pub fn end(self) -> Result<()> {
-        for (pod, runs) in users(self.pods, self.claims)? {
-            let before = self.users.iter().find(|(known, _)| known.uid == pod.uid);
-            let is_quiet = before.is_some_and(|(_, was_frozen)| *was_frozen || !runs);
-            ensure!(is_quiet, "pod {} started while its volume was copied: run the backup again", pod.name);
-        }
-        Ok(())
+        users.pods.set_frozen(running.iter().map(|user| user.id.clone()).collect());
+        Ok(Self { pods: &users.pods, record, helper })
     }
 }
 
-impl Drop for Frozen<'_> {
+impl Drop for Thaw<'_> {
     fn drop(&mut self) {
-        if let Err(error) = thaw(&self.record) {
+        if let Err(error) = thaw(self.record) {
             tracing::error!("failed to thaw pods after a backup: {error:#}");
         }
-        self.pods.suspend_probes(&[]);
+        self.pods.set_frozen(Vec::new());
         // This closes its standard input. It must be gone before the record is used again.
         let _ = self.helper.wait();
     }
 }
 
-fn users(pods: &Pods, claims: &[String]) -> Result<Vec<(ClaimUser, bool)>> {
-    let groups = Cgroups::discover()?;
-    pods.using(claims).into_iter().map(|pod| Ok((pod.clone(), groups.group(&pod.cgroup)?.exists()))).collect()
+#[cfg(test)]
+mod tests {
+    use super::State::{Frozen, Running, Stopped};
+    use super::*;
+
+    #[test]
+    fn only_a_user_that_stayed_frozen_or_stopped_has_not_written() {
+        let user = |state| User { label: String::new(), id: String::new(), cgroup: String::new(), state };
+        for (before, after, may_have_written) in [
+            (Some(Running), Some(Frozen), false),
+            (Some(Frozen), Some(Frozen), false),
+            (Some(Stopped), Some(Stopped), false),
+            (Some(Stopped), None, false),
+            (Some(Stopped), Some(Running), true),
+            (Some(Frozen), Some(Running), true),
+            (Some(Running), None, true),
+            (None, Some(Stopped), true),
+        ] {
+            let is_found = find_writer(before.map(user).as_slice(), after.map(user).as_slice()).is_some();
+            assert_eq!(is_found, may_have_written, "{before:?} {after:?}");
+        }
+    }
 }

@@ -5,17 +5,19 @@
 //! cluster, in place of a cluster's objects, or as one namespace. [`NodeData`] is the part that runs on each node.
 //!
 //! A file has three layers, from the outside: `envelope` (checksums or encryption), zstd, and `archive` (sections). A
-//! volume's section is in the format of `tree`. `docs/data.md` specifies them.
+//! volume's sections are the passes of `coracle_volumes`. `docs/data.md` specifies them.
 //!
 //! The functions here block, and need a multi-threaded tokio runtime as their context.
 
 mod archive;
 mod contents;
 mod create;
+mod directory;
 mod envelope;
 mod freeze;
 mod location;
 mod node;
+mod report;
 mod restore;
 mod retention;
 mod schedule;
@@ -25,13 +27,15 @@ mod volumes;
 use coracle_volumes::{tree, wire};
 
 pub use contents::{Backup, Summary};
-pub use create::{Selection, create};
+pub use create::{Created, Selection, create};
+pub use directory::NewDirectory;
 pub use envelope::Key;
-pub use freeze::{THAW_COMMAND, thaw_main};
+pub use freeze::{Container, ListContainers, THAW_COMMAND, thaw_main};
 pub use location::{Location, S3Options};
 pub use node::NodeData;
+pub use report::{LastBackup, Status};
 pub use restore::{NamespaceReport, Target};
-pub use schedule::{LastBackup, Schedule, Status};
+pub use schedule::Schedule;
 
 /// Runs a future from code that blocks.
 fn wait<F: Future>(future: F) -> F::Output {

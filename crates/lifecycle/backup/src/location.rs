@@ -1,16 +1,18 @@
 //! Where backups are: in a directory, or in an S3-compatible store.
 
+mod deadline;
 mod disk;
 mod s3;
-mod upload;
 
 use std::fmt;
 use std::io::{Read, Write};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 
+use self::deadline::DISK;
 pub(crate) use self::disk::Reserve;
 pub use self::s3::S3Options;
 
@@ -29,8 +31,21 @@ pub(crate) type Verify<'a> = &'a mut dyn FnMut(Box<dyn Read + Send>, u64) -> Res
 
 /// A file that is being written. Until it is finished, nothing is at its location, even if the process is killed.
 pub(crate) trait Draft: Write {
-    /// Returns the file's size. If `verify` fails, nothing is left.
+    /// Takes an estimate of the size, before the first write.
+    fn prepare_for(&mut self, _bytes: u64) {}
+
+    /// Returns the file's size. After a failure nothing is left, unless the error is [`Unverified`].
     fn finish(self: Box<Self>, verify: Verify<'_>) -> Result<u64>;
+}
+
+/// The context of an error after which an upload stays, because nothing is known to be wrong with it.
+#[derive(Debug)]
+pub(crate) struct Unverified;
+
+impl fmt::Display for Unverified {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the backup was uploaded and is kept, but could not be read back (try `coracle backup --verify`)")
+    }
 }
 
 impl Location {
@@ -41,7 +56,11 @@ impl Location {
         };
         let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
         ensure!(!bucket.is_empty(), "{} names no bucket", text.display());
-        Ok(Self(Place::S3(Arc::new(s3::Bucket::new(bucket, s3)?), key.to_owned())))
+        // A URL would resolve them, and name another object.
+        ensure!(!rest.split('/').any(|part| matches!(part, "." | "..")), "{} has . or .. in its name", text.display());
+
+        let bucket = s3::Bucket::new(bucket, s3, &|name| std::env::var(name).ok())?;
+        Ok(Self(Place::S3(Arc::new(bucket), key.to_owned())))
     }
 
     /// Returns whether [`Self::parse`] takes `text` for a location in S3.
@@ -78,7 +97,10 @@ impl Location {
     /// Returns the names and sizes of the files in this directory whose names begin with `start`.
     pub(crate) fn list(&self, start: &str) -> Result<Vec<(String, u64)>> {
         match &self.0 {
-            Place::Disk(path) => disk::list(path, start),
+            Place::Disk(path) => {
+                let start = start.to_owned();
+                on_disk(path, move |dir| disk::list(dir, &start))
+            }
             Place::S3(bucket, key) => bucket.list(&as_prefix(key), start),
         }
     }
@@ -86,31 +108,42 @@ impl Location {
     pub(crate) fn open(&self) -> Result<Box<dyn Read + Send>> {
         match &self.0 {
             Place::Disk(path) => Ok(Box::new(std::fs::File::open(path)?)),
-            Place::S3(bucket, key) => bucket.get(key),
+            Place::S3(bucket, key) => Ok(Box::new(s3::Download::begin(bucket, key)?)),
         }
     }
 
     /// Fails if anything is at this location.
     pub(crate) fn create(&self, reserve: Reserve) -> Result<Box<dyn Draft>> {
         match &self.0 {
-            Place::Disk(path) => Ok(Box::new(disk::NewFile::create(path, reserve)?)),
+            Place::Disk(path) => Ok(Box::new(on_disk(path, move |path| disk::NewFile::create(path, reserve))?)),
             Place::S3(bucket, key) => {
                 ensure!(!self.is_dir(), "it is a directory: add a name for the file");
-                ensure!(!bucket.has(key)?, EXISTS);
-                Ok(Box::new(upload::Upload::new(bucket.clone(), key.clone())))
+                ensure!(bucket.size_of(key)?.is_none(), EXISTS);
+                Ok(Box::new(s3::Upload::new(bucket.clone(), key.clone())))
             }
         }
     }
 
+    /// Creates this directory, if it is on a disk and missing.
+    pub(crate) fn create_dir(&self) -> Result<()> {
+        let create = |path: &Path| Ok(std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?);
+        self.path().map_or(Ok(()), |path| on_disk(path, create))
+    }
+
     pub(crate) fn remove(&self) -> Result<()> {
         match &self.0 {
-            Place::Disk(path) => Ok(std::fs::remove_file(path)?),
+            Place::Disk(path) => on_disk(path, |path| Ok(std::fs::remove_file(path)?)),
             Place::S3(bucket, key) => bucket.delete(key),
         }
     }
 }
 
 const EXISTS: &str = "it exists, and a backup overwrites nothing: choose a new name";
+
+fn on_disk<T: Send + 'static>(path: &Path, call: impl FnOnce(&Path) -> Result<T> + Send + 'static) -> Result<T> {
+    let path = path.to_owned();
+    DISK.run(move || call(&path))
+}
 
 fn as_prefix(key: &str) -> String {
     if key.is_empty() || key.ends_with('/') { key.to_owned() } else { format!("{key}/") }

@@ -1,27 +1,23 @@
-//! The part of a backup that runs on each node, behind the kubelet's route `/backup`, and the client of that route.
+//! The part of a backup that runs on each node, behind the kubelet's route `/backup`.
+//!
+//! That route takes the transfers of the volume layer, and each [`Request`].
 
-use std::io::{self, BufReader, Read, Write};
+mod client;
+
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::time::Duration;
+use std::sync::Arc;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use coracle_client::Client;
+use anyhow::{Context as _, Result, bail};
+use coracle_bootstrap::DataDir;
 use coracle_image::{ImageStore, Reference};
 use coracle_kubelet::{Exporter, Pods};
+use coracle_volumes::{Freezer as _, Group, Server, VolumeId, Volumes};
 use serde::{Deserialize, Serialize};
 
-use crate::freeze::{self, Frozen};
-use crate::stream::BodyReader;
-use crate::wire::{self, BUFFER_BYTES, Chunks, printable};
-use crate::{tree, wait};
-
-/// How long a node may take to begin its response.
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(60);
-/// How long it may then send nothing. Measuring large volumes takes long.
-const STALL_TIME_MAX: Duration = Duration::from_secs(120);
-const SURVEY_TIME_MAX: Duration = Duration::from_secs(600);
-const SURVEY_BYTES_MAX: u64 = 512 << 10;
+pub(crate) use self::client::{call, remote, survey};
+use crate::freeze::{ListContainers, Machine, Users};
+use crate::{tree, wire};
 
 /// The body of a request. The response is in chunks, which end with the message if the node fails.
 #[derive(Debug, Serialize, Deserialize)]
@@ -29,7 +25,8 @@ const SURVEY_BYTES_MAX: u64 = 512 << 10;
 pub(crate) enum Request {
     /// Responds with a [`Survey`] in JSON.
     Survey { dirs: Vec<String> },
-    /// Responds with one tree for each directory. The pods that use the PVCs are frozen meanwhile.
+    /// Responds with one tree for each directory. The pods that use the PVCs are frozen meanwhile. It is sent only
+    /// to and by release 0.3.0.
     Volumes { dirs: Vec<String>, claims: Vec<String> },
     /// Responds with an archive of the images.
     Images { tags: Vec<String> },
@@ -44,6 +41,8 @@ pub(crate) struct Survey {
     pub missing: Vec<String>,
     /// Those that were built or loaded.
     pub images: Vec<Image>,
+    /// `None` from release 0.3.0, which has no volume layer.
+    pub container_volumes: Option<Result<Vec<ContainerVolume>, String>>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -56,34 +55,22 @@ pub(crate) struct Image {
     pub can_save: bool,
 }
 
-/// Sends a request to a node through the API server, and returns the response.
-pub(crate) fn call(client: &Client, node: &str, request: &Request) -> Result<impl Read + use<>> {
-    let stall_time_max = if matches!(request, Request::Survey { .. }) { SURVEY_TIME_MAX } else { STALL_TIME_MAX };
-    let request = http::Request::post(format!("/api/v1/nodes/{node}/proxy/backup"))
-        .body(coracle_json::to_vec(request)?.into())?;
-    let response = wait(async { tokio::time::timeout(RESPONSE_TIME_MAX, client.send(request)).await });
-    match response.map_err(|_| anyhow!("it does not respond"))? {
-        Err(error) if error.to_string().contains("404 page not found") => bail!("it runs no Coracle that has backups"),
-        Err(error) => bail!("{}", printable(&error.with_causes())),
-        Ok(response) => Ok(BufReader::with_capacity(
-            BUFFER_BYTES,
-            Chunks::new(BodyReader::new(response.into_body(), stall_time_max)),
-        )),
-    }
-}
-
-pub(crate) fn survey(client: &Client, node: &str, dirs: Vec<String>) -> Result<Survey> {
-    let response = call(client, node, &Request::Survey { dirs })?;
-    Ok(coracle_json::from_str(&io::read_to_string(response.take(SURVEY_BYTES_MAX))?)?)
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ContainerVolume {
+    pub name: String,
+    /// Its `volume.json`, if that can be read.
+    pub record: Option<String>,
+    pub bytes: u64,
+    /// The names of the containers that mount it.
+    pub users: Vec<String>,
 }
 
 /// The volumes and images of a node, for its kubelet to serve.
 pub struct NodeData {
-    volumes_dir: PathBuf,
+    volumes: Volumes,
+    transfers: Server,
     images: ImageStore,
-    program: PathBuf,
-    /// The file that lists the frozen cgroups. Its lock admits one backup at a time.
-    record: Mutex<PathBuf>,
+    machine: Arc<Machine>,
 }
 
 impl std::fmt::Debug for NodeData {
@@ -96,24 +83,28 @@ impl NodeData {
     /// Also thaws what an earlier process has left frozen. `program` is this binary, and `run_dir` does not survive a
     /// reboot.
     #[must_use]
-    pub fn start(volumes_dir: PathBuf, images: ImageStore, program: PathBuf, run_dir: &Path) -> Self {
-        let record = run_dir.join("frozen-pods");
-        if let Err(error) = freeze::thaw(&record) {
-            tracing::error!("failed to thaw the pods of an interrupted backup: {error:#}");
-        }
-        Self { volumes_dir, images, program, record: Mutex::new(record) }
+    pub fn start(
+        data_dir: &DataDir,
+        images: ImageStore,
+        containers: Option<ListContainers>,
+        program: PathBuf,
+        run_dir: &Path,
+    ) -> Self {
+        let volumes = Volumes::in_data_dir(data_dir.root());
+        let machine = Arc::new(Machine::start(data_dir.root(), containers, program, run_dir));
+        Self { transfers: Server::new(volumes.clone()), volumes, images, machine }
     }
 
-    fn respond(&self, request: &[u8], pods: &Pods, out: &mut dyn Write) -> Result<()> {
+    fn respond(&self, request: &[u8], users: &Users, out: &mut dyn Write) -> Result<()> {
         match coracle_json::from_slice(request).context("the request is of a newer Coracle: upgrade this node")? {
             Request::Survey { dirs } => Ok(out.write_all(&coracle_json::to_vec(&self.survey(dirs)?)?)?),
             Request::Volumes { dirs, claims } => {
-                let record = self.record.try_lock().map_err(|_| anyhow!("another backup is copying volumes there"))?;
-                let frozen = Frozen::begin(pods, &claims, &self.program, &record)?;
-                for dir in &dirs {
-                    tree::pack(&self.volume(dir)?, out)?;
+                let group = Group { volumes: dirs.into_iter().map(VolumeId::Claim).collect(), claims };
+                let mut pack = || group.volumes.iter().try_for_each(|id| tree::pack(&self.volumes.path(id)?, out));
+                match users.while_frozen(&group, &mut pack)? {
+                    Some(user) => bail!("{user} started while its volume was copied: run the backup again"),
+                    None => Ok(()),
                 }
-                frozen.end()
             }
             Request::Images { tags } => {
                 let image = |tag: &String| anyhow::Ok((self.images.resolve(tag)?, vec![Reference::parse(tag)?]));
@@ -122,17 +113,25 @@ impl NodeData {
         }
     }
 
-    fn volume(&self, dir: &str) -> Result<PathBuf> {
-        ensure!(tree::is_name(dir.as_bytes()) && !dir.starts_with('.'), "{dir:?} is not the directory of a volume");
-        Ok(self.volumes_dir.join(dir))
+    fn container_volumes(&self) -> Result<Vec<ContainerVolume>> {
+        let containers = self.machine.containers()?;
+        let mut volumes = Vec::new();
+        for id in self.volumes.list()? {
+            let VolumeId::Container(name) = &id else { continue };
+            let users = containers.iter().filter(|it| it.volumes.contains(name)).map(|it| it.name.clone()).collect();
+            let record = self.volumes.record(&id).ok().flatten();
+            volumes.push(ContainerVolume { name: name.clone(), record, bytes: self.volumes.size(&id)?, users });
+        }
+        Ok(volumes)
     }
 
     fn survey(&self, dirs: Vec<String>) -> Result<Survey> {
-        let mut survey = Survey::default();
+        let container_volumes = Some(self.container_volumes().map_err(|error| format!("{error:#}")));
+        let mut survey = Survey { container_volumes, ..Survey::default() };
         for dir in dirs {
-            let path = self.volume(&dir)?;
-            match path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
-                true => survey.volume_bytes += coracle_host::fs::disk_usage(&path).0,
+            let id = VolumeId::Claim(dir.clone());
+            match self.volumes.exists(&id) {
+                true => survey.volume_bytes += self.volumes.size(&id)?,
                 false => survey.missing.push(dir),
             }
         }
@@ -146,7 +145,12 @@ impl NodeData {
 
 impl Exporter for NodeData {
     fn export(&self, request: &[u8], pods: &Pods, out: &mut dyn Write) -> io::Result<()> {
-        match wire::put_chunks(out, |chunks| self.respond(request, pods, chunks)) {
+        let users = Users { machine: self.machine.clone(), pods: pods.clone() };
+        if Server::understands(request) {
+            return out.write_all(&self.transfers.respond(request, Box::new(users))?);
+        }
+
+        match wire::put_chunks(out, |chunks| self.respond(request, &users, chunks)) {
             Ok(()) => Ok(()),
             Err(error) => wire::put_failure(out, &format!("{error:#}")),
         }

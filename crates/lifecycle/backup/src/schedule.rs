@@ -1,29 +1,26 @@
-//! Automatic backups of the objects, inside a control plane, and their state for `coracle status`.
+//! Automatic backups of the objects, inside a control plane.
 
 use std::io::{self, Write};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use aws_lc_rs::digest;
 use coracle_bootstrap::DataDir;
+use coracle_client::Client;
 use coracle_json::Value;
 use coracle_storage::objects::{Live, Snapshot};
 use data_encoding::HEXLOWER;
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 
 use crate::contents::Setup;
 use crate::location::Reserve;
+use crate::report::{self, Events, LastBackup, Status};
 use crate::retention::{self, Stored};
 use crate::{Key, Location, Summary, archive};
 
 /// The longest wait after a start and after a failure.
 const FIRST_DELAY_MAX: Duration = Duration::from_secs(300);
-/// Up to the limit, this is where the kubelet begins to evict pods.
-const RESERVE: Reserve = Reserve { percent: 10, bytes_max: 1 << 30 };
-const STATUS_FILE: &str = "status.json";
 
 /// When and where a control plane writes backups.
 #[derive(Debug, Clone)]
@@ -46,57 +43,30 @@ impl Default for Schedule {
     }
 }
 
-/// The outcome of a control plane's automatic backups.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct Status {
-    /// The newest that was written and verified.
-    pub last: Option<LastBackup>,
-    /// Why the latest attempt failed, if it did.
-    pub error: Option<String>,
-}
-
-/// An automatic backup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct LastBackup {
-    /// Its path or S3 URL.
-    pub location: String,
-    /// When it was taken, by the machine's clock.
-    pub created: Timestamp,
-    /// Its size.
-    pub bytes: u64,
-    /// Differs whenever the content of a new backup would.
-    pub fingerprint: String,
-}
-
-impl Status {
-    /// Reads the state in a data directory. It is only a report, so a missing or damaged one is empty.
-    #[must_use]
-    pub fn read(data_dir: &DataDir) -> Self {
-        let text = std::fs::read(data_dir.backups().join(STATUS_FILE)).unwrap_or_default();
-        coracle_json::from_slice(&text).unwrap_or_default()
-    }
-
-    fn save(&self, data_dir: &DataDir) {
-        if *self != Self::read(data_dir) {
-            let text = coracle_json::to_vec(self).expect("plain data");
-            if let Err(error) = coracle_bootstrap::write_private(&data_dir.backups().join(STATUS_FILE), &text) {
-                tracing::warn!(%error, "failed to record the state of the automatic backups");
-            }
-        }
-    }
-}
-
 impl Schedule {
     /// Writes backups until the future is dropped. `encryption_config` is the file of `--encryption-provider-config`.
-    pub async fn run(self, data_dir: DataDir, store: Live, encryption_config: Option<PathBuf>) {
+    /// `client` records Events on the Node `node_name`.
+    pub async fn run(
+        self,
+        data_dir: DataDir,
+        store: Live,
+        encryption_config: Option<PathBuf>,
+        client: Client,
+        node_name: String,
+    ) {
+        report::measure(&data_dir);
+        let interval = self.interval;
         let task = Task { schedule: self, data_dir, encryption_config };
-        let (interval, mut status) = (task.schedule.interval, Status::read(&task.data_dir));
         if interval.is_zero() {
-            Status { error: None, ..status }.save(&task.data_dir);
+            Status::update(&task.data_dir, |status| {
+                status.error = None;
+                status.automatic = Default::default();
+            });
             return std::future::pending().await;
         }
+
+        let mut status = Status::read(&task.data_dir);
+        let mut events = None;
         let mut delay = interval.min(FIRST_DELAY_MAX);
         loop {
             tokio::time::sleep(delay).await;
@@ -107,11 +77,17 @@ impl Schedule {
                 }
                 Err(error) => Some(format!("{error:#}")),
             };
+
+            status.automatic.record(status.error.is_none());
             if let Some(error) = &status.error {
+                let events = events.get_or_insert_with(|| Events::new(&client, &node_name));
+                events.warn("BackupFailed", &status.automatic.describe(error));
                 coracle_tasks::warn_limited!(%error, "an automatic backup failed");
             }
             delay = if status.error.is_some() { interval.min(FIRST_DELAY_MAX) } else { interval };
-            coracle_tasks::blocking(|| status.save(&task.data_dir));
+            coracle_tasks::blocking(|| {
+                Status::update(&task.data_dir, |stored| *stored = Status { manual: stored.manual, ..status.clone() })
+            });
         }
     }
 }
@@ -140,10 +116,7 @@ impl Task {
     fn update(&self, snapshot: &Snapshot, last: Option<LastBackup>) -> Result<(LastBackup, Result<()>)> {
         let setup = Setup::read(&self.data_dir)?;
         let dir = self.schedule.location.clone().unwrap_or_else(|| Location::on_disk(self.data_dir.backups()));
-        if let Some(path) = dir.path() {
-            let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-            created.with_context(|| format!("create {dir}"))?;
-        }
+        dir.create_dir().with_context(|| format!("create {dir}"))?;
         let cluster = hash([b"backups of ", setup.cluster_key()?.trim().as_bytes()]);
         let series = format!("{}-{}", setup.settings.node_name, &cluster[..8]);
         let files = dir.list(&series).with_context(|| format!("list {dir}"))?;
@@ -173,11 +146,11 @@ impl Task {
     }
 
     fn write(&self, setup: &Setup, snapshot: &Snapshot, created: Timestamp, target: &Location) -> Result<u64> {
-        let (key, mut draft) = (self.schedule.key.as_ref(), target.create(RESERVE)?);
+        let (key, mut draft) = (self.schedule.key.as_ref(), target.create(Reserve::Everywhere)?);
         let mut limited = Limited { out: &mut draft, left: self.schedule.bytes_max };
-        let mut out = archive::Writer::new(&mut limited, key)?;
+        let mut out = archive::Writer::new(&mut limited, key, crate::envelope::OBJECTS_ONLY_VERSION)?;
         setup.write(snapshot, created, &mut out)?;
-        out.finish(Vec::new())?;
+        out.finish(archive::Gaps::default())?;
         draft.finish(&mut |input, _| Summary::read(input, key, &mut drop).map(drop))
     }
 

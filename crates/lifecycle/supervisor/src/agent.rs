@@ -303,8 +303,13 @@ async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, t
     if let Some(address) = options.kubelet_addresses.healthz {
         crate::standalone::serve_kubelet_healthz(address, "--kubelet-healthz-port", scope).await?;
     }
-    let (volumes, images) = (config.data_dir.volumes(), runtime.images().clone());
-    let exporter = coracle_backup::NodeData::start(volumes, images, options.shim.clone(), &names.host.run_dir);
+    let exporter = coracle_backup::NodeData::start(
+        &config.data_dir,
+        runtime.images().clone(),
+        options.containers,
+        options.shim.clone(),
+        &names.host.run_dir,
+    );
     let settings = coracle_kubelet::Config {
         exporter: Some(Arc::new(exporter)),
         // Another runtime has a store of its own.

@@ -125,13 +125,12 @@ impl ControlPlane {
         .await?;
         server.set_route_rules(crate::ingress::ROUTE_RULES);
         let objects = coracle_storage::objects::Live::new(store.clone(), encryption.clone());
-        let (backups, at_rest) = (config.api.backups.clone(), config.api.encryption_provider_config.clone());
-        scope.spawn("automatic backups", backups.run(config.data_dir.clone(), objects, at_rest));
         config.api.history.start(&server, &config.data_dir, encryption);
         config.api.watch_files(&server, scope)?;
         let cas = authorities::SharedCas::new(config, credentials)?;
         let mut plane =
             Self { server, listen: listen_address, kubelets, cas, store, virtual_ip: None, pool: Pool::default() };
+        plane.start_backups(config, objects, scope);
         // Clients can write from here on.
         coracle_bootstrap::mark_has_data(&config.data_dir)?;
         plane.serve(listener, scope);
@@ -150,6 +149,14 @@ impl ControlPlane {
         plane.start_components(config, names, credentials, scope).await?;
         plane.start_failover(config, addresses, scope);
         Ok(plane)
+    }
+
+    fn start_backups(&self, config: &Config, objects: coracle_storage::objects::Live, scope: &ProcessScope) {
+        let admin = self.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle");
+        let at_rest = config.api.encryption_provider_config.clone();
+        let node_name = config.settings.node_name.clone();
+        let run = config.api.backups.clone().run(config.data_dir.clone(), objects, at_rest, admin, node_name);
+        scope.spawn("automatic backups", run);
     }
 
     /// Competes for the virtual IP, remembers the other API servers, and removes dead etcd members.

@@ -44,8 +44,8 @@ pub(crate) struct Context {
     pub(crate) applied_cpus: crate::devices::AppliedCpus,
     pub(crate) users: UserRanges,
     pub(crate) cpu_samples: crate::api::CpuSamples,
-    /// The UIDs of the pods that a backup has frozen, whose probes do not count.
-    pub(crate) frozen: std::sync::Mutex<Vec<String>>,
+    /// The pods that a backup has frozen, whose probes do not count.
+    pub(crate) frozen: std::sync::Mutex<crate::api::backup::Frozen>,
     /// [`crate::clock::offset`] before the first token was requested.
     pub(crate) clock_offset: jiff::SignedDuration,
     pub(crate) stop: CancellationToken,

@@ -688,6 +688,7 @@ impl Worker {
     pub(crate) fn publish(&mut self) {
         let terminal = self.stage == Stage::Ended;
         self.check_resize();
+        self.probes.is_frozen = crate::api::backup::is_reported_frozen(&self.ctx, &self.pod);
         let mut status = match &self.ended {
             Some(ended) if self.rejected => {
                 rejected_status(&self.desired_pod, &self.status, ended, self.ctx.config.clock.now())

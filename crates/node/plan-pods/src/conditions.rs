@@ -68,7 +68,11 @@ pub(crate) fn conditions(view: &View<'_>, old: &PodStatus, new: &PodStatus) -> V
     let spec = view.spec();
     let start = ConditionValue { status: crate::plan::sandbox_is_ready(view), ..ConditionValue::met() };
     let containers = containers_ready(spec, &statuses, phase);
-    let ready = if containers.status { gates(spec, &all) } else { containers_ready(spec, &statuses, phase) };
+    let ready = match containers.status {
+        true if view.probes.is_frozen => ConditionValue::unmet("Frozen", "its volumes are being copied".to_owned()),
+        true => gates(spec, &all),
+        false => containers_ready(spec, &statuses, phase),
+    };
     let owned = [
         (READY_TO_START, start),
         (INITIALIZED, initialized(spec, &statuses, phase, old)),

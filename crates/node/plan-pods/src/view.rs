@@ -67,6 +67,8 @@ pub struct Waiting {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Probes {
     verdicts: BTreeMap<(String, ProbeKind), bool>,
+    /// The pod is frozen, so it is not ready whatever its probes have found.
+    pub is_frozen: bool,
 }
 
 impl Probes {

@@ -123,7 +123,7 @@ impl Volumes {
 /// The provisioner names them `pvc-UID_NAMESPACE_NAME`.
 fn is_claim_dir(name: &str) -> bool {
     let parts = name.strip_prefix("pvc-").and_then(|rest| rest.split_once('_'));
-    parts.is_some_and(|(uid, _)| uuid::Uuid::try_parse(uid).is_ok())
+    parts.is_some_and(|(uid, _)| !uid.is_empty() && uid.chars().all(|c| c.is_ascii_hexdigit() || c == '-'))
 }
 
 fn names_in(dir: &Path) -> io::Result<Vec<String>> {

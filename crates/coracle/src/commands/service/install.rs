@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use coracle_backup::S3Options;
 use coracle_bootstrap::DataDir;
 use coracle_files::{Durability, Replace};
 
@@ -67,7 +68,7 @@ pub fn install_cluster(subcommand: &str, options: &Options, flags: Vec<String>) 
     let kubeconfigs = options.kubeconfigs.targets()?;
     let mut flags = crate::config::for_later_starts(flags);
     flags.extend(options.kubeconfigs.flags_from_environment()?);
-    let verb = activate(subcommand, &flags, &data_dir)?;
+    let verb = activate(subcommand, &flags, &data_dir, options.backups.uses_s3())?;
     say!("{verb} {UNIT}. The cluster in {} is ready and starts at boot.", data_dir.root().display());
     let written = coracle_bootstrap::recorded_kubeconfigs(&data_dir)?;
     for target in &kubeconfigs {
@@ -82,10 +83,12 @@ pub fn install_cluster(subcommand: &str, options: &Options, flags: Vec<String>) 
 }
 
 /// Makes the service run a subcommand. If it does not start, the previous configuration is restored. Returns the verb that
-/// describes the change.
-pub fn activate(subcommand: &str, flags: &[String], data_dir: &DataDir) -> Result<&'static str> {
-    let files =
-        Files { unit: unit::unit(&binary_path()?, subcommand, flags, data_dir.root())?, environment: environment()? };
+/// describes the change. AWS's variables are stored only with `uses_s3`.
+pub fn activate(subcommand: &str, flags: &[String], data_dir: &DataDir, uses_s3: bool) -> Result<&'static str> {
+    let files = Files {
+        unit: unit::unit(&binary_path()?, subcommand, flags, data_dir.root())?,
+        environment: environment(uses_s3, |name| std::env::var(name).ok())?,
+    };
     let previous = Files::read()?;
     install_binary()?;
     let cursor = systemd::journal_cursor();
@@ -149,12 +152,15 @@ fn is_system_binary(path: &Path) -> bool {
     in_system_dir && fs::metadata(path).is_ok_and(|metadata| metadata.uid() == 0)
 }
 
-/// Renders the variables of this process that affect image pulls.
-fn environment() -> Result<String> {
-    let lookup = |name: String| std::env::var(&name).ok().filter(|value| !value.is_empty()).map(|value| (name, value));
+/// Renders the variables of this process that affect image pulls and backups.
+fn environment(uses_s3: bool, variable: impl Fn(&str) -> Option<String>) -> Result<String> {
+    let lookup = |name: String| variable(&name).filter(|value| !value.is_empty()).map(|value| (name, value));
     let proxies = PROXY_VARIABLES.iter().flat_map(|name| [(*name).to_owned(), name.to_ascii_lowercase()]);
-    let mut variables: Vec<(String, String)> = proxies.filter_map(lookup).collect();
-    for (name, paths) in PATH_VARIABLES.map(str::to_owned).into_iter().filter_map(lookup) {
+    let of_s3 = S3Options::VARIABLES.into_iter().filter(|_| uses_s3).map(str::to_owned);
+    let mut variables: Vec<(String, String)> = proxies.chain(of_s3).filter_map(lookup).collect();
+
+    let files = PATH_VARIABLES.into_iter().chain(S3Options::FILE_VARIABLES.into_iter().filter(|_| uses_s3));
+    for (name, paths) in files.map(str::to_owned).filter_map(lookup) {
         let paths =
             paths.split(':').map(|path| Ok(crate::commands::up::absolute(Path::new(path))?.display().to_string()));
         variables.push((name, paths.collect::<Result<Vec<_>>>()?.join(":")));
@@ -179,5 +185,18 @@ fn ignore_missing<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_variables_of_aws_are_stored_only_for_backups_to_s3() -> Result<()> {
+        let variable = |name: &str| ["AWS_REGION", "AWS_CA_BUNDLE"].contains(&name).then(|| "/x".to_owned());
+        assert_eq!(environment(true, variable)?, "AWS_REGION=\"/x\"\nAWS_CA_BUNDLE=\"/x\"\n");
+        assert_eq!(environment(false, variable)?, "");
+        Ok(())
     }
 }

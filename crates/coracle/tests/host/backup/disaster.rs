@@ -30,8 +30,9 @@ fn scenario(hosts: &mut Vec<Host>) -> Result<()> {
     a_full_disk_leaves_nothing(first, worker)?;
     pods_thaw_whatever_is_killed(first, worker)?;
     // Its Coracle is down now.
-    first.fails(&format!("{BACKUP} none"), "pass --exclude-nodes worker")?;
-    let partial = first.sh(&format!("test ! -e none; {BACKUP} --exclude-nodes worker partial"))?;
+    first.fails(&format!("{BACKUP} incomplete"), "pass --exclude-nodes worker")?;
+    first.fails("coracle backup --verify incomplete", "undamaged, but incomplete")?;
+    let partial = first.sh(&format!("{BACKUP} --exclude-nodes worker partial"))?;
     ensure!(partial.contains("Left out: volume pvc-") && partial.contains("the images of node worker"), "{partial}");
     worker.start("join --foreground", "Ready after")?;
     // The PVC stays in use for as long as its pod runs.
@@ -92,7 +93,7 @@ fn a_full_disk_leaves_nothing(first: &Host, worker: &Host) -> Result<()> {
     worker.prints(FROZEN, "0")
 }
 
-/// Asks for the volume as `coracle backup` does, and reads it so slowly that its pod stays frozen.
+/// Asks for the volume as release 0.3.0 does, and reads it so slowly that its pod stays frozen.
 fn begin_slow_copy(first: &Host, worker: &Host) -> Result<Process> {
     let request =
         format!(r#"{{"volumes":{{"dirs":["{}"],"claims":["shop/data-db-0"]}}}}"#, worker.sh("ls data/volumes")?);
@@ -103,13 +104,30 @@ fn begin_slow_copy(first: &Host, worker: &Host) -> Result<Process> {
     worker.prints(FROZEN, "1").map(|()| process)
 }
 
+fn a_slow_link_freezes_nothing(first: &Host, worker: &Host) -> Result<()> {
+    worker.sh("tc qdisc add dev eth0 root tbf rate 4mbit burst 32k latency 20ms")?;
+    let mut command = first.machine.command("sh");
+    let mut backup =
+        first.machine.spawn("slow", command.args(["-c", &format!("bin/{BACKUP} slow && echo complete")]))?;
+    worker.prints("tc -s qdisc show dev eth0 | awk '/Sent/ { print ($2 > 1000000) }'", "1")?;
+    ensure!(worker.sh(FROZEN)? == "0", "the pod is frozen while its volume is on its way");
+
+    worker.sh("tc qdisc del dev eth0 root")?;
+    backup.wait_for_log("\ncomplete", host::TIMEOUT).map(drop)
+}
+
 fn pods_thaw_whatever_is_killed(first: &Host, worker: &mut Host) -> Result<()> {
     worker.sh("cd data/volumes/*/db; head -c 64M /dev/zero >large")?;
+    a_slow_link_freezes_nothing(first, worker)?;
     let mut client = begin_slow_copy(first, worker)?;
     let skipped = r#"kubectl get --raw /api/v1/nodes/worker/proxy/metrics/probes | grep -c 'db-0.*"unknown"'"#;
     first.prints(skipped, "1")?;
-    first.fails(&format!("{BACKUP} second"), "another backup is copying volumes")?;
+    let is_ready = "kubectl -n shop get endpointslices -l kubernetes.io/service-name=frozen -o jsonpath='{..ready}'";
+    first.sh("kubectl -n shop expose pod db-0 --name frozen --port 5432")?;
+    first.prints(is_ready, "false")?;
     client.stop("KILL")?;
+    first.prints(is_ready, "true")?;
+    first.sh("kubectl -n shop delete service frozen")?;
     worker.prints(FROZEN, "0")?;
     worker.prints("pgrep -cf '[t]haw-after-backup' || true", "0")?;
     let _client = begin_slow_copy(first, worker)?;

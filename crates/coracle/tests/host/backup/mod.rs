@@ -1,6 +1,7 @@
 //! Tests of backup files with real machines, a real database and a real S3 server.
 
 mod disaster;
+mod live;
 mod s3;
 
 use std::os::unix::fs::MetadataExt as _;

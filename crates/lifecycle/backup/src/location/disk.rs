@@ -1,30 +1,57 @@
 //! Backup files in a directory.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Seek as _, Write};
+use std::io::{self, BufReader, ErrorKind, Read, Seek as _, Write};
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_format::human_size;
+use coracle_tasks::locked;
+use coracle_volumes::Space;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use tempfile::TempPath;
 
-use super::{Draft, EXISTS, Verify};
+use super::{DISK, Draft, EXISTS, Verify};
+use crate::wire::BUFFER_BYTES;
 
-/// The space that a backup leaves free: a share of its disk, up to a limit.
+/// So that no single sync of a slow disk outlasts the deadline.
+const UNSYNCED_BYTES_MAX: usize = 64 << 20;
+/// What stays free on a disk that no node uses.
+const OTHER_RESERVE_PERCENT: u64 = 2;
+const OTHER_RESERVE_BYTES_MAX: u64 = 256 << 20;
+
+/// On which disks a backup leaves so much free that the kubelet evicts no pod.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Reserve {
-    pub percent: u64,
-    pub bytes_max: u64,
+pub(crate) enum Reserve {
+    Everywhere,
+    OnDevice(u64),
 }
 
-pub(super) struct NewFile {
+impl Reserve {
+    fn bytes(self, device: u64, space: Space) -> u64 {
+        match self {
+            Self::OnDevice(own) if own != device => {
+                (space.total / 100 * OTHER_RESERVE_PERCENT).min(OTHER_RESERVE_BYTES_MAX)
+            }
+            _ => space.node_reserve(),
+        }
+    }
+}
+
+/// A call that hangs keeps its share of the file, so that closing it does not hang the caller too.
+#[derive(Clone)]
+pub(super) struct NewFile(Arc<Mutex<Unnamed>>);
+
+struct Unnamed {
     file: File,
     path: PathBuf,
     /// A hidden name, on a file system that has no files without one.
     temporary: Option<TempPath>,
-    reserve: Reserve,
+    reserve_bytes: u64,
+    unsynced_bytes: usize,
 }
 
 impl NewFile {
@@ -42,21 +69,25 @@ impl NewFile {
                 }
                 Err(error) => return Err(io::Error::from(error)).with_context(|| dir.display().to_string()),
             };
-        Ok(Self { file, path: path.to_owned(), temporary, reserve })
+
+        let reserve_bytes = reserve.bytes(dir.metadata()?.dev(), Space::of(&file)?);
+        let unnamed = Unnamed { file, path: path.to_owned(), temporary, reserve_bytes, unsynced_bytes: 0 };
+        Ok(Self(Arc::new(Mutex::new(unnamed))))
+    }
+
+    fn run<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut Unnamed) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let shared = self.0.clone();
+        DISK.run(move || call(&mut locked(&shared)))
     }
 }
 
 impl Write for NewFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let disk = rustix::fs::fstatvfs(&self.file)?;
-        let [total, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
-        let reserve = (total / 100 * self.reserve.percent).min(self.reserve.bytes_max);
-        // Some file systems report no size.
-        if total > 0 && free < reserve + bytes.len() as u64 {
-            let message = format!("the disk is too full: a backup leaves {} of it free", human_size(reserve));
-            return Err(io::Error::new(ErrorKind::StorageFull, message));
-        }
-        self.file.write(bytes)
+        let bytes = bytes.to_vec();
+        self.run(move |unnamed| unnamed.append(&bytes))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -64,15 +95,59 @@ impl Write for NewFile {
     }
 }
 
+impl Read for NewFile {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut bytes = vec![0; buffer.len()];
+        let (count, bytes) = self.run(move |unnamed| Ok((unnamed.file.read(&mut bytes)?, bytes)))?;
+        buffer[..count].copy_from_slice(&bytes[..count]);
+        Ok(count)
+    }
+}
+
 impl Draft for NewFile {
-    fn finish(mut self: Box<Self>, verify: Verify<'_>) -> Result<u64> {
+    fn finish(self: Box<Self>, verify: Verify<'_>) -> Result<u64> {
+        let bytes = self.run(Unnamed::sync_and_rewind)?;
+        let input = BufReader::with_capacity(4 * BUFFER_BYTES, (*self).clone());
+        verify(Box::new(input), bytes).context("verify what was written")?;
+
+        DISK.run(move || locked(&self.0).publish())?;
+        Ok(bytes)
+    }
+}
+
+impl Unnamed {
+    fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let space = Space::of(&self.file)?;
+        if space.total > 0 && space.free < self.reserve_bytes + bytes.len() as u64 {
+            let message =
+                format!("the disk is too full: a backup leaves {} of it free", human_size(self.reserve_bytes));
+            return Err(io::Error::new(ErrorKind::StorageFull, message));
+        }
+
+        self.unsynced_bytes += bytes.len();
+        if self.unsynced_bytes > UNSYNCED_BYTES_MAX {
+            self.sync()?;
+        }
+        self.file.write(bytes)
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
         self.file.sync_all()?;
-        // So that what is verified comes from the disk. It is only advice.
+        self.unsynced_bytes = 0;
+        // So that what is verified comes from the disk, and pods keep their cache. It is only advice.
         let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
+        Ok(())
+    }
+
+    /// Returns the size.
+    fn sync_and_rewind(&mut self) -> io::Result<u64> {
+        self.sync()?;
         self.file.rewind()?;
-        let bytes = self.file.metadata()?.len();
-        verify(Box::new(self.file.try_clone()?), bytes).context("verify what was written")?;
-        let named = match self.temporary {
+        Ok(self.file.metadata()?.len())
+    }
+
+    fn publish(&mut self) -> Result<()> {
+        let named = match self.temporary.take() {
             Some(temporary) => temporary.persist_noclobber(&self.path).map_err(|error| error.error),
             None => {
                 let unnamed = format!("/proc/self/fd/{}", self.file.as_raw_fd());
@@ -85,7 +160,7 @@ impl Draft for NewFile {
         }
         self.file.sync_all()?;
         self.path.parent().map(coracle_host::fs::sync_dir).transpose()?;
-        Ok(bytes)
+        Ok(())
     }
 }
 
@@ -103,14 +178,23 @@ pub(super) fn list(dir: &Path, start: &str) -> Result<Vec<(String, u64)>> {
 mod tests {
     use super::*;
 
-    const NONE: Reserve = Reserve { percent: 0, bytes_max: 0 };
+    #[test]
+    fn a_backup_stops_before_the_kubelet_evicts() {
+        use coracle_well_known::thresholds::{IMAGE_FS_AVAILABLE, NODE_FS_AVAILABLE};
+        for total in [1 << 30, 16 << 30, 4 << 40] {
+            let space = Space { total, free: total };
+            let eviction = NODE_FS_AVAILABLE.of(total).max(IMAGE_FS_AVAILABLE.of(total));
+            assert!(Reserve::Everywhere.bytes(1, space) > eviction && Reserve::OnDevice(1).bytes(1, space) > eviction);
+            assert!(Reserve::OnDevice(1).bytes(2, space) < eviction);
+        }
+    }
 
     #[test]
     fn a_file_appears_only_after_it_was_verified_and_replaces_nothing() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("file");
         let draft = |text: &str| {
-            let mut draft = Box::new(NewFile::create(&path, NONE)?);
+            let mut draft = Box::new(NewFile::create(&path, Reserve::OnDevice(0))?);
             draft.write_all(text.as_bytes())?;
             anyhow::Ok(draft)
         };

@@ -13,6 +13,8 @@ pub struct AgentOptions {
     pub node: NodeOptions,
     /// The binary that runs as the container shim.
     pub shim: PathBuf,
+    /// Finds the containers outside of pods, which a backup of their volumes freezes.
+    pub containers: Option<coracle_backup::ListContainers>,
     /// Which container runtime is used, and its handlers.
     pub runtime: crate::RuntimeOptions,
     /// The kubelet's settings. The agent sets its name, addresses, directories and domain.

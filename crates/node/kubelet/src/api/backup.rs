@@ -21,13 +21,14 @@ use super::text;
 use crate::CgroupTree;
 use crate::context::Ctx;
 
-const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// A request may carry a chunk of a volume.
+const REQUEST_BYTES_MAX: usize = 3 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS_MAX: usize = 4;
 /// Pods may be frozen meanwhile, so a client that reads nothing for this long is given up.
 const STALL_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Reads the data that a node has outside of the API.
+/// Reads and receives the data that a node has outside of the API.
 pub trait Exporter: std::fmt::Debug + Send + Sync {
     /// Writes the response to `request`. It runs on a thread of its own. Writes fail once the client is gone or has
     /// stalled, or the kubelet stops.
@@ -35,6 +36,7 @@ pub trait Exporter: std::fmt::Debug + Send + Sync {
 }
 
 /// The kubelet's pods, as an [`Exporter`] needs them.
+#[derive(Clone)]
 pub struct Pods(Ctx);
 
 /// A pod that uses a PVC.
@@ -66,14 +68,43 @@ impl Pods {
         pods.iter().map(user).collect()
     }
 
-    /// Suspends the probes of exactly these pods, so that a frozen container is not restarted.
-    pub fn suspend_probes(&self, pods: &[ClaimUser]) {
-        *locked(&self.0.frozen) = pods.iter().map(|pod| pod.uid.clone()).collect();
+    /// Suspends the probes of exactly the pods with these UIDs, so that a frozen container is not restarted.
+    pub fn set_frozen(&self, uids: Vec<String>) {
+        let before = std::mem::replace(&mut *locked(&self.0.frozen), Frozen { uids, is_reported: false });
+        if before.is_reported {
+            self.sync(&before.uids);
+        }
+    }
+
+    /// Makes the frozen pods unready until the next [`Self::set_frozen`], so that they leave their Services.
+    pub fn report_frozen(&self) {
+        let mut frozen = locked(&self.0.frozen);
+        frozen.is_reported = true;
+        let uids = frozen.uids.clone();
+        drop(frozen);
+        self.sync(&uids);
+    }
+
+    fn sync(&self, uids: &[String]) {
+        for inbox in uids.iter().filter_map(|uid| self.0.workers.get(uid)) {
+            inbox.post(|_| {});
+        }
     }
 }
 
+/// The pods that a backup has frozen.
+#[derive(Default)]
+pub(crate) struct Frozen {
+    uids: Vec<String>,
+    is_reported: bool,
+}
+
 pub(crate) fn is_frozen(ctx: &Ctx, pod: &Pod) -> bool {
-    locked(&ctx.frozen).iter().any(|uid| uid == pod.uid())
+    locked(&ctx.frozen).uids.iter().any(|uid| uid == pod.uid())
+}
+
+pub(crate) fn is_reported_frozen(ctx: &Ctx, pod: &Pod) -> bool {
+    is_frozen(ctx, pod) && locked(&ctx.frozen).is_reported
 }
 
 pub(super) async fn serve(ctx: &Ctx, request: Request<Incoming>) -> Response<Body> {
