@@ -14,6 +14,7 @@ mod plan;
 pub mod pod;
 pub mod rng;
 pub mod select;
+pub mod size;
 pub mod time;
 pub mod volume;
 

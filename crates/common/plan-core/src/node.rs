@@ -21,6 +21,7 @@ pub fn conflicts_with_host(sockets: &[SocketAddr], host_ip: &str, protocol: &str
 
 fn requirement_matches(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
     let values = requirement.values.as_deref().unwrap_or_default();
+    coracle_budget::spend(1 + values.len());
     let listed = |value: &str| values.iter().any(|candidate| candidate == value);
     let number = |text: &str| text.parse::<i64>().ok();
     match (requirement.operator.as_str(), value) {
@@ -91,6 +92,7 @@ pub fn tolerates_one(toleration: &Toleration, taint: &Taint) -> bool {
 /// Returns whether any of the tolerations matches the taint.
 #[must_use]
 pub fn tolerates(tolerations: &[Toleration], taint: &Taint) -> bool {
+    coracle_budget::spend(tolerations.len());
     tolerations.iter().any(|toleration| tolerates_one(toleration, taint))
 }
 

@@ -7,6 +7,8 @@ use coracle_api_meta::{Gvr, ObjectKey, Value};
 use coracle_api_types::Object;
 use coracle_api_types::k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
+use crate::size::charged;
+
 /// Actions to execute in order, and when to requeue even if nothing changes.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
@@ -286,22 +288,22 @@ impl fmt::Display for Target {
 impl Action {
     /// Creates the object, without Events. It is a failure if the name is taken.
     pub fn create<K: Object>(object: &K) -> Self {
-        Self::Create { gvr: gvr_of::<K>(), object: object.to_value(), report: None, exists_is_fine: false }
+        Self::Create { gvr: gvr_of::<K>(), object: charged(object), report: None, exists_is_fine: false }
     }
 
     /// Creates the object unless one with that name exists.
     pub fn ensure<K: Object>(object: &K) -> Self {
-        Self::Create { gvr: gvr_of::<K>(), object: object.to_value(), report: None, exists_is_fine: true }
+        Self::Create { gvr: gvr_of::<K>(), object: charged(object), report: None, exists_is_fine: true }
     }
 
     /// Replaces the object, unless it has changed since this version.
     pub fn update<K: Object>(object: &K) -> Self {
-        Self::Update { gvr: gvr_of::<K>(), subresource: "", object: object.to_value() }
+        Self::Update { gvr: gvr_of::<K>(), subresource: "", object: charged(object) }
     }
 
     /// Replaces the object's status, unless the object has changed since this version.
     pub fn update_status<K: Object>(object: &K) -> Self {
-        Self::Update { gvr: gvr_of::<K>(), subresource: "status", object: object.to_value() }
+        Self::Update { gvr: gvr_of::<K>(), subresource: "status", object: charged(object) }
     }
 
     /// Deletes the object with this UID, with the default grace period and propagation.

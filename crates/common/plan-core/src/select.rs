@@ -43,5 +43,16 @@ pub fn from_map(labels: &BTreeMap<String, String>) -> LabelSelector {
 /// Tests the labels of a typed object. `None` counts as no labels.
 #[must_use]
 pub fn matches(selector: &LabelSelector, labels: Option<&BTreeMap<String, String>>) -> bool {
+    coracle_budget::spend(selector.requirements.len());
     selector.matches_with(|key| labels?.get(key).map(String::as_str))
+}
+
+/// Counts the keys and values of a selector, which is what a copy or a comparison of it costs.
+#[must_use]
+pub fn size(selector: &LabelSelector) -> usize {
+    let of_one = |requirement: &Requirement| match requirement {
+        Requirement::In(_, values) | Requirement::NotIn(_, values) => 1 + values.len(),
+        _ => 1,
+    };
+    selector.requirements.iter().map(of_one).sum()
 }
