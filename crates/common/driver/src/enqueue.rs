@@ -4,20 +4,24 @@ use std::hash::Hash;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
-use coracle_client::{Change, Informer};
+use coracle_client::{Change, Informer, reference_to};
 use coracle_tasks::Task;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::Queue;
 
-/// Enqueues the key of every changed object.
+/// Enqueues the key of every changed object. These objects get the Event if their key is set aside.
 pub fn enqueue_changes<K: Object>(
     tasks: &TaskTracker,
     stop: &CancellationToken,
     informer: &Informer<K>,
     queue: &Queue<ObjectKey>,
 ) {
+    let objects = informer.clone();
+    let lookup = move |key: &ObjectKey| objects.get_key(key).map(|object| reference_to(&*object));
+    queue.set_aside().lookup.get_or_init(|| Box::new(lookup));
+
     enqueue_mapped(tasks, stop, informer, queue, |change| vec![change.key.clone()]);
 }
 
@@ -48,7 +52,10 @@ fn enqueue_boxed<K: Object, Q: Clone + Eq + Hash + Send + Sync + 'static>(
     let work = async move {
         loop {
             for change in changes.next().await {
-                keys(&change).into_iter().for_each(|key| queue.add(key));
+                match coracle_budget::contain(|| keys(&change)) {
+                    Ok(keys) => keys.into_iter().for_each(|key| queue.add(key)),
+                    Err(fault) => tracing::error!(kind = K::KIND, key = %change.key, %fault, "a change is set aside"),
+                }
             }
         }
     };

@@ -5,6 +5,8 @@
 //! upstream's expectations. Failures are retried with per-key exponential backoff and passed to the next plan. This
 //! crate has no controller-specific logic.
 //!
+//! Namespaces take turns at the workers. A key whose reconcile panics or exceeds its budget is set aside.
+//!
 //! [`LeaderElection`] makes sure that only one of several processes runs its controllers.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
@@ -15,6 +17,8 @@ mod enqueue;
 mod executor;
 mod queue;
 mod reconcile;
+mod set_aside;
+mod turns;
 
 pub use cache::{Cache, Caches};
 pub use election::{LeaderElection, Leadership};

@@ -1,16 +1,22 @@
 //! The work queue. Source: `k8s.io/client-go/util/workqueue`.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::any::Any;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use coracle_api_meta::ObjectKey;
 use coracle_backoff::Backoff;
+use coracle_client::Client;
 use coracle_client::metrics::{CountedQueue, Histogram, QUEUE_SECONDS, QueueCounts, register_queue};
 use coracle_tasks::Clock;
 use jiff::SignedDuration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+
+use crate::set_aside::SetAside;
+use crate::turns::Turns;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1000));
 /// How often a queue with delayed keys looks for a jump of the wall clock.
@@ -34,7 +40,7 @@ impl<K> Clone for Queue<K> {
     }
 }
 
-impl<K: Clone + Eq + Hash> Default for Queue<K> {
+impl<K: Clone + Eq + Hash + 'static> Default for Queue<K> {
     fn default() -> Self {
         Self::new()
     }
@@ -43,14 +49,16 @@ impl<K: Clone + Eq + Hash> Default for Queue<K> {
 struct Shared<K> {
     state: Mutex<State<K>>,
     wake: Notify,
+    set_aside: SetAside<K>,
     clock: Clock,
 }
 
 struct State<K> {
-    ready: VecDeque<K>,
+    ready: Turns<K>,
     /// Keys in `ready`, or to be added to it when their worker finishes.
     dirty: HashSet<K>,
-    working: HashSet<K>,
+    /// Each with its namespace.
+    working: HashMap<K, String>,
     /// Ordered by due time; the sequence number breaks ties.
     delayed: BTreeMap<(Instant, u64), K>,
     delayed_at: HashMap<K, (Instant, u64)>,
@@ -117,7 +125,7 @@ impl<K: Send + Eq + Hash> CountedQueue for Shared<K> {
     }
 }
 
-impl<K: Clone + Eq + Hash> Queue<K> {
+impl<K: Clone + Eq + Hash + 'static> Queue<K> {
     /// Creates an empty queue.
     #[must_use]
     pub fn new() -> Self {
@@ -129,16 +137,32 @@ impl<K: Clone + Eq + Hash> Queue<K> {
     pub fn with_clock(clock: Clock) -> Self {
         let state = State {
             clock_offset: clock.now().duration_since(clock.steady()),
-            ready: VecDeque::new(),
+            ready: Turns::new(),
             dirty: HashSet::new(),
-            working: HashSet::new(),
+            working: HashMap::new(),
             delayed: BTreeMap::new(),
             delayed_at: HashMap::new(),
             delays: 0,
             failures: HashMap::new(),
             counts: Counts::new(),
         };
-        Self { shared: Arc::new(Shared { state: Mutex::new(state), wake: Notify::new(), clock }) }
+        Self {
+            shared: Arc::new(Shared {
+                state: Mutex::new(state),
+                wake: Notify::new(),
+                set_aside: SetAside::new(),
+                clock,
+            }),
+        }
+    }
+
+    /// Names the client that records an Event on each object that is set aside. Without one, that is only logged.
+    pub fn report_through(&self, client: &Client) {
+        self.shared.set_aside.client.get_or_init(|| client.clone());
+    }
+
+    pub(crate) fn set_aside(&self) -> &SetAside<K> {
+        &self.shared.set_aside
     }
 
     pub(crate) fn clock(&self) -> &Clock {
@@ -160,6 +184,12 @@ impl<K: Clone + Eq + Hash> Queue<K> {
     /// Enqueues the key.
     pub fn add(&self, key: K) {
         self.state().add(key);
+        self.shared.wake.notify_one();
+    }
+
+    /// Enqueues a key that does not name its namespace, to wait for that namespace's turn.
+    pub fn add_for(&self, namespace: &str, key: K) {
+        self.state().add_for(namespace, key);
         self.shared.wake.notify_one();
     }
 
@@ -214,18 +244,23 @@ impl<K: Clone + Eq + Hash> Queue<K> {
     /// Marks the key as processed.
     pub fn done(&self, key: &K) {
         let mut state = self.state();
-        state.working.remove(key);
+        let namespace = state.working.remove(key).unwrap_or_default();
         state.counts.done(key);
         if state.dirty.contains(key) {
-            state.ready.push_back(key.clone());
+            state.ready.push(&namespace, key.clone());
             drop(state);
             self.shared.wake.notify_one();
         }
     }
 }
 
-impl<K: Clone + Eq + Hash> State<K> {
+impl<K: Clone + Eq + Hash + 'static> State<K> {
     fn add(&mut self, key: K) {
+        let namespace = namespace_of(&key).to_owned();
+        self.add_for(&namespace, key);
+    }
+
+    fn add_for(&mut self, namespace: &str, key: K) {
         if let Some(at) = self.delayed_at.remove(&key) {
             self.delayed.remove(&at);
         }
@@ -233,14 +268,14 @@ impl<K: Clone + Eq + Hash> State<K> {
             return;
         }
         self.counts.added(&key);
-        if self.working.contains(&key) {
+        if self.working.contains_key(&key) {
             return;
         }
-        self.ready.push_back(key);
+        self.ready.push(namespace, key);
     }
 
     fn add_at(&mut self, key: K, due: Instant) {
-        if self.dirty.contains(&key) && !self.working.contains(&key) {
+        if self.dirty.contains(&key) && !self.working.contains_key(&key) {
             return;
         }
         if let Some(&before) = self.delayed_at.get(&key) {
@@ -260,7 +295,7 @@ impl<K: Clone + Eq + Hash> State<K> {
         let offset = clock.now().duration_since(clock.steady());
         if (offset - self.clock_offset).abs() >= JUMP_MIN {
             self.clock_offset = offset;
-            let keys: Vec<K> = self.delayed.values().chain(&self.working).cloned().collect();
+            let keys: Vec<K> = self.delayed.values().chain(self.working.keys()).cloned().collect();
             keys.into_iter().for_each(|key| self.add(key));
         }
     }
@@ -274,12 +309,18 @@ impl<K: Clone + Eq + Hash> State<K> {
     }
 
     fn take(&mut self) -> Option<K> {
-        let key = self.ready.pop_front()?;
+        let workers_of = |namespace: &str| self.working.values().filter(|other| *other == namespace).count();
+        let (namespace, key) = self.ready.pop(workers_of)?;
         self.dirty.remove(&key);
-        self.working.insert(key.clone());
+        self.working.insert(key.clone(), namespace);
         self.counts.taken(&key);
         Some(key)
     }
+}
+
+/// Returns the namespace of an [`ObjectKey`]. It is empty for a cluster-scoped object, and for other types of key.
+pub(crate) fn namespace_of(key: &dyn Any) -> &str {
+    key.downcast_ref::<ObjectKey>().map_or("", |key| &key.namespace)
 }
 
 #[cfg(test)]
@@ -334,5 +375,22 @@ mod tests {
         queue.forget(&"b");
         assert_eq!(queue.retry("b").as_millis(), 5);
         assert_eq!(queue.next().await, "b");
+    }
+
+    #[tokio::test]
+    async fn namespaces_share_the_workers() {
+        let queue = Queue::new();
+        (0..100).for_each(|number| queue.add(ObjectKey::new("busy", number.to_string())));
+        // Alone, a namespace gets every worker.
+        assert_eq!([queue.next().await.name, queue.next().await.name], ["0", "1"]);
+
+        for (namespace, name) in [("a", "0"), ("a", "1"), ("b", "0")] {
+            queue.add(ObjectKey::new(namespace, name));
+        }
+        for expected in ["a/0", "b/0", "a/1", "busy/2"] {
+            let key = queue.next().await;
+            assert_eq!(key.to_string(), expected);
+            queue.done(&key);
+        }
     }
 }

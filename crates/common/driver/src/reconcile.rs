@@ -3,17 +3,22 @@
 use std::collections::HashMap;
 use std::fmt::{Debug, Display};
 use std::hash::Hash;
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use coracle_budget::{Cost, Fault};
 use coracle_plan_core::Plan;
 use coracle_tasks::{Task, Warning, Watchdog};
+use futures::FutureExt as _;
 use jiff::Timestamp;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::queue::namespace_of;
+use crate::set_aside::RETRY_AFTER;
 use crate::{Failure, PlanExecutor, Queue};
 
 /// Input of one reconcile.
@@ -80,7 +85,11 @@ where
     }
 
     async fn reconcile(&self, request: Request<K>) -> Result<Option<Duration>, Failure> {
-        let plan = (self.plan)(&request);
+        // The plan for a Node grows with the pods of all tenants, none of which may get it set aside.
+        let plan = match namespace_of(&request.key) {
+            "" => (self.plan)(&request),
+            _ => coracle_budget::limited(Cost::OBJECT_MAX, || (self.plan)(&request)),
+        };
         for why in &plan.why {
             tracing::debug!(controller = self.name, key = %request.key, choice = why.choice, "because {}", why.because);
         }
@@ -137,6 +146,18 @@ struct Worker<K> {
 
 impl<K: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static> Worker<K> {
     async fn reconcile(self: Arc<Self>, key: K) {
+        let set_aside = self.queue.set_aside();
+        let object = set_aside.object(&key);
+        if let Some(left) = set_aside.remaining(&key, object.as_ref()) {
+            self.queue.add_after(key.clone(), left);
+        } else if let Err(unwound) = AssertUnwindSafe(self.attempt(key.clone())).catch_unwind().await {
+            set_aside.add(self.reconciler.name(), &key, object, &Fault::from_unwind(unwound));
+            self.queue.add_after(key.clone(), RETRY_AFTER);
+        }
+        self.queue.done(&key);
+    }
+
+    async fn attempt(&self, key: K) {
         let failures = || self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         let (failure, since) = failures().remove(&key).unzip();
         let (clock, started) = (self.queue.clock(), Instant::now());
@@ -160,7 +181,6 @@ impl<K: Clone + Eq + Hash + Display + Debug + Send + Sync + 'static> Worker<K> {
                 self.queue.retry(key.clone());
             }
         }
-        self.queue.done(&key);
     }
 }
 
@@ -172,7 +192,7 @@ mod tests {
 
     use super::*;
 
-    /// Passes on its requests. Asks for the next after a minute, or hangs on the key `hang`.
+    /// Passes on its requests. Asks for the next after a minute, hangs on the key `hang`, and panics on `panic`.
     struct Recorder(mpsc::UnboundedSender<Request<&'static str>>);
 
     #[async_trait]
@@ -187,7 +207,9 @@ mod tests {
             if request.key == "hang" {
                 std::future::pending::<()>().await;
             }
+            let key = request.key;
             self.0.send(request).expect("the test is running");
+            assert_ne!(key, "panic");
             Ok(Some(Duration::from_secs(60)))
         }
     }
@@ -209,5 +231,24 @@ mod tests {
         queue.add("hang");
         tokio::time::sleep(STUCK_AFTER * 2).await;
         assert!(stuck_loops().is_some_and(|stuck| stuck.contains("recorder")));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_key_that_panics_is_set_aside_and_the_others_go_on() {
+        let queue = Queue::with_clock(Clock::simulated(Timestamp::UNIX_EPOCH));
+        let (sender, mut requests) = mpsc::unbounded_channel();
+        let reconciler = Box::new(Recorder(sender));
+        let worker = Arc::new(Worker { reconciler, queue, failures: Mutex::default(), warning: Warning::new() });
+        let mut is_reconciled = async |key: &'static str| {
+            worker.clone().reconcile(key).await;
+            requests.try_recv().is_ok()
+        };
+
+        assert!(is_reconciled("panic").await);
+        assert!(!is_reconciled("panic").await);
+        assert!(is_reconciled("other").await);
+
+        tokio::time::advance(RETRY_AFTER).await;
+        assert!(is_reconciled("panic").await);
     }
 }

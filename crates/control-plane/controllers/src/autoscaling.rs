@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_api_meta::{GroupVersion, Gvr, LabelSelector, ObjectKey, Quantity, Value};
 use coracle_api_types::Object;
+use coracle_budget::{Cost, limited};
 use coracle_client::{Client, DynamicApi, Error, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Queue, Reconcile, Request, enqueue_mapped};
 use coracle_plan_controllers::autoscaling::{self, PodUsage, Sample, Scale, ScaleHistory, View};
@@ -82,7 +83,7 @@ impl Reconcile for Scaler {
             history: history.unwrap_or_default(),
             steady: request.steady,
         };
-        let (plan, history) = autoscaling::plan(&view, request.now);
+        let (plan, history) = limited(Cost::OBJECT_MAX, || autoscaling::plan(&view, request.now));
         let executed = self.executor.execute(&plan).await;
         executed.inspect_err(|failure| self.executor.record(&failures::autoscaler(&scaler, failure, &plan)))?;
         self.histories.lock().unwrap_or_else(PoisonError::into_inner).insert(request.key, history);

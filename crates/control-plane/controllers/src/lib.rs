@@ -165,6 +165,7 @@ impl Context {
     /// Runs a controller over its queue.
     fn spawn<R: Reconcile>(&self, reconciler: R, queue: &Queue<R::Key>, workers: usize) {
         let name = reconciler.name().to_owned();
+        queue.report_through(&self.clients.manager);
         let work = run(reconciler, queue.clone(), workers, self.stop.clone());
         Task::graceful(name, &self.stop, work).spawn_tracked(&self.tasks);
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_api_meta::{Gvr, ObjectKey, Value};
 use coracle_api_types::Object;
+use coracle_budget::{Cost, limited};
 use coracle_client::{Api, Change, DynamicApi, Informer, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{disruption, quota};
@@ -130,7 +131,9 @@ impl Reconcile for DisruptionController {
             scales.insert(owner.uid, scale);
         }
         let scale = |owner: &OwnerReference| scales.get(&owner.uid).cloned().flatten();
-        let plan = disruption::plan(&disruption::View { budget: &budget, pods: &pods, scale: &scale }, request.now);
+        let plan = limited(Cost::OBJECT_MAX, || {
+            disruption::plan(&disruption::View { budget: &budget, pods: &pods, scale: &scale }, request.now)
+        });
         // If a scale cannot be read, the plan allows no disruptions until a retry succeeds.
         self.executor.execute(&plan).await?;
         failure.map_or(Ok(plan.requeue_after), Err)

@@ -24,6 +24,8 @@ use crate::workloads::{adopters, owners_of};
 const WORKERS: usize = 2;
 /// Backoff for failed daemon pods, because a node may reject every one. Source: `failedPodsBackoff`.
 const FAILED_PODS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15 * 60));
+/// Upstream has no such delay: there, only the rate limit of its client slows the loop down.
+const FAILED_STATEFUL_PODS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 pub fn start(context: &Context) {
     start_daemon_sets(context);
@@ -45,19 +47,26 @@ fn node_matters(change: &Change<Node>) -> bool {
     old.metadata.labels != new.metadata.labels || taints(old) != taints(new)
 }
 
-/// Backoff state by DaemonSet and node: the last failed pod, the consecutive failures and the time.
-#[derive(Default)]
-struct Failures(Mutex<HashMap<String, (String, u32, Timestamp)>>);
+/// Delays the replacement of pods that keep failing.
+struct Failures {
+    backoff: Backoff,
+    /// By set, and node or pod name: the last failed pod, the consecutive failures and the time.
+    known: Mutex<HashMap<String, (String, u32, Timestamp)>>,
+}
 
 impl Failures {
+    fn new(backoff: Backoff) -> Self {
+        Self { backoff, known: Mutex::default() }
+    }
+
     /// Returns the remaining backoff, or `None` after recording that the pod is replaced now.
     fn wait(&self, key: &str, pod: &str, now: Timestamp) -> Option<Duration> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.retain(|_, (_, _, at)| left(*at, FAILED_PODS.max * 2, now).is_some());
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        known.retain(|_, (_, _, at)| left(*at, self.backoff.max * 2, now).is_some());
         let count = match known.get(key) {
             Some((last, _, _)) if last == pod => return None,
             Some((_, count, at)) => {
-                if let Some(left) = left(*at, FAILED_PODS.delay(*count), now) {
+                if let Some(left) = left(*at, self.backoff.delay(*count), now) {
                     return Some(left);
                 }
                 count + 1
@@ -98,7 +107,7 @@ fn start_daemon_sets(context: &Context) {
             })
         }
     });
-    let failures = Failures::default();
+    let failures = Failures::new(FAILED_PODS);
     let times = PodTimesByOwner::default();
     let plan = move |request: &Request<ObjectKey>| {
         let Some(set) = informers.daemon_sets.get_key(&request.key) else {
@@ -155,6 +164,7 @@ fn start_stateful_sets(context: &Context) {
         }
     });
     let times = PodTimesByOwner::default();
+    let failures = Failures::new(FAILED_STATEFUL_PODS);
     let plan = move |request: &Request<ObjectKey>| {
         let Some(set) = informers.stateful_sets.get_key(&request.key) else {
             times.forget(&request.key);
@@ -162,12 +172,14 @@ fn start_stateful_sets(context: &Context) {
         };
         let pods = claimable(&informers.pods, set.namespace(), StatefulSet::KIND, set.name());
         let pods = times.correct_ready(request, set.spec.as_ref().and_then(|spec| spec.min_ready_seconds), pods);
+        let failed_wait = |name: &str, pod: &str| failures.wait(&format!("{}/{name}", set.uid()), pod, request.steady);
         let view = statefulset::View {
             set: &set,
             pods: &pods,
             revisions: &informers.revisions.list_namespace(&request.key.namespace),
             claims: &informers.claims.list_namespace(&request.key.namespace),
             name_taken: name_taken(request.failure.as_ref()),
+            failed_wait: &failed_wait,
         };
         statefulset::plan(&view, request.now)
     };
@@ -181,7 +193,7 @@ mod tests {
 
     #[test]
     fn failed_pod_backoff_doubles() {
-        let failures = Failures::default();
+        let failures = Failures::new(FAILED_PODS);
         let wait = |pod: &str, second: i64| {
             failures.wait("a", pod, Timestamp::from_second(second).expect("in range")).map(|wait| wait.as_secs())
         };

@@ -17,6 +17,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use crate::burst;
 use crate::history::{self, REVISION_HASH};
 use crate::template::{self, scaled};
 
@@ -44,6 +45,8 @@ pub struct View<'a> {
 struct Reconciler<'a> {
     set: &'a DaemonSet,
     spec: &'a DaemonSetSpec,
+    /// That of the template, with the tolerations of every daemon pod.
+    pod_spec: PodSpec,
     owner: OwnerReference,
     now: Timestamp,
     nodes: &'a [Arc<Node>],
@@ -79,8 +82,18 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
             Claim::Ignore => {}
         }
     }
-    let reconciler =
-        Reconciler { set: view.set, spec, owner, now, nodes: view.nodes, by_node, failed_wait: view.failed_wait };
+    let mut pod_spec = spec.template.spec.clone().unwrap_or_default();
+    add_tolerations(&mut pod_spec);
+    let reconciler = Reconciler {
+        set: view.set,
+        spec,
+        pod_spec,
+        owner,
+        now,
+        nodes: view.nodes,
+        by_node,
+        failed_wait: view.failed_wait,
+    };
     let mut revisions: Vec<&ControllerRevision> = Vec::new();
     for revision in view.revisions {
         let matches = select::matches(&selector, revision.metadata.labels.as_ref());
@@ -216,10 +229,9 @@ impl<'a> Reconciler<'a> {
 
     /// Returns whether a pod should be scheduled on the node, and whether an existing one may keep running.
     fn should_run(&self, node: &Node) -> (bool, bool) {
-        let mut spec = self.spec.template.spec.clone().unwrap_or_default();
-        add_tolerations(&mut spec);
+        let spec = &self.pod_spec;
         let named = spec.node_name.as_deref().unwrap_or_default();
-        if (!named.is_empty() && named != node.name()) || !node::affinity_allows(&spec, node) {
+        if (!named.is_empty() && named != node.name()) || !node::affinity_allows(spec, node) {
             return (false, false);
         }
         let tolerations = spec.tolerations.as_deref().unwrap_or_default();
@@ -338,11 +350,12 @@ impl<'a> Reconciler<'a> {
     fn change(&self, delete: Vec<&Arc<Pod>>, create: Vec<String>, hash: &str, plan: &mut Plan) {
         let about = ObjectRef::of(self.set);
         let template = daemon_template(self.set, self.spec, hash);
-        for node in create.into_iter().take(BURST_PODS) {
+        let create_on = |node: String| {
             let mut pod = template::pod(&template, self.set.namespace(), &self.owner);
             pin_to_node(pod.spec.get_or_insert_default(), &node);
-            plan.push(Action::create(&pod).reported(Report::pod_create(about.clone())));
-        }
+            Action::create(&pod).reported(Report::pod_create(about.clone()))
+        };
+        burst::extend(plan, create.into_iter().take(BURST_PODS).map(create_on));
         for pod in delete.into_iter().take(BURST_PODS) {
             plan.push(Action::delete(&**pod).reported(Report::pod_delete(about.clone())));
         }

@@ -129,9 +129,13 @@ pub fn plan_mirror(endpoints: Option<&Endpoints>, service: Option<&Service>, sli
             .collect();
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
         let not_ready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
+        let mut by_type = BTreeMap::<&'static str, Vec<Endpoint>>::new();
         for (address, ready) in ready.chain(not_ready).take(MIRRORED_MAX) {
             let address_type = if service::is_ipv6(&address.ip) { "IPv6" } else { "IPv4" };
-            desired.entry((address_type, ports.clone())).or_default().push(mirrored_endpoint(address, ready));
+            by_type.entry(address_type).or_default().push(mirrored_endpoint(address, ready));
+        }
+        for (address_type, endpoints) in by_type {
+            desired.entry((address_type, ports.clone())).or_default().extend(endpoints);
         }
     }
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();

@@ -8,6 +8,7 @@ pub mod aggregation;
 pub mod attach_detach;
 pub mod autoscaling;
 pub mod bootstrap_tokens;
+mod burst;
 pub mod certificates;
 pub mod cronjob;
 pub mod daemonset;

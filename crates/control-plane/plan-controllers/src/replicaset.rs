@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_backoff::Backoff;
 use coracle_plan_core::owner::{self, Claim, claim, controller_of};
 use coracle_plan_core::select::{self, compile};
 use coracle_plan_core::time::{from_seconds, left, seconds};
@@ -14,10 +15,17 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetSpec
 use k8s_openapi::api::core::v1::{Pod, ReplicationController, ReplicationControllerStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, OwnerReference};
 
+use crate::burst;
 use crate::template;
 
 /// Maximum pods created or deleted per reconcile. Source: `BurstReplicas`.
 const BURST_PODS: usize = 500;
+/// Between replacements of pods that fail at once, as when a kubelet rejects them.
+const FAILED_PODS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+/// How often the missing pods are replaced without a delay.
+const FAILED_ROUNDS_FREE: usize = 3;
+/// Failed pods count if they were created this recently.
+const FAILED_PODS_WINDOW: Duration = Duration::from_secs(15 * 60);
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// The state relevant to one ReplicaSet.
@@ -180,11 +188,15 @@ fn manage(view: &View<'_>, spec: &ReplicaSetSpec, active: &[&Arc<Pod>], now: Tim
     let desired = usize::try_from(spec.replicas.unwrap_or(1)).unwrap_or_default();
     if active.len() < desired {
         let Some(template) = &spec.template else { return };
+        if let Some(wait) = failure_backoff(view, desired - active.len(), now) {
+            plan.because("wait before creating pods", "new pods keep failing");
+            return plan.requeue(wait);
+        }
         let missing = (desired - active.len()).min(BURST_PODS);
         plan.because(format!("create {missing} pods"), format!("{desired} desired, {} active", active.len()));
         let pod = template::pod(template, view.set.namespace(), &view.owner);
-        let create = Action::create(&pod).reported(Report::pod_create(view.about.clone()));
-        plan.actions.extend(std::iter::repeat_n(create, missing));
+        let create = || Action::create(&pod).reported(Report::pod_create(view.about.clone()));
+        burst::extend(plan, std::iter::repeat_with(create).take(missing));
     } else if active.len() > desired {
         let excess = (active.len() - desired).min(BURST_PODS);
         plan.because(format!("delete {excess} pods"), format!("{desired} desired, {} active", active.len()));
@@ -192,6 +204,20 @@ fn manage(view: &View<'_>, spec: &ReplicaSetSpec, active: &[&Arc<Pod>], now: Tim
             plan.push(Action::delete(&**pod).reported(Report::pod_delete(view.about.clone())));
         }
     }
+}
+
+/// Returns how long to wait before replacing `missing` pods, if their predecessors keep failing.
+fn failure_backoff(view: &View<'_>, missing: usize, now: Timestamp) -> Option<Duration> {
+    let is_failed =
+        |pod: &&Arc<Pod>| pod::phase(pod) == "Failed" && owner::is_controlled_by(&pod.metadata, &view.owner.uid);
+    let created =
+        view.pods.iter().filter(is_failed).filter_map(|pod| Some(pod.metadata.creation_timestamp.as_ref()?.0));
+    // A time in the future, after the clock was set back, must not hold the set up.
+    let recent: Vec<Timestamp> =
+        created.filter(|at| *at <= now && left(*at, FAILED_PODS_WINDOW, now).is_some()).collect();
+
+    let rounds = (recent.len() / missing.min(BURST_PODS)).checked_sub(FAILED_ROUNDS_FREE)?;
+    left(*recent.iter().max()?, FAILED_PODS.delay(u32::try_from(rounds).unwrap_or(u32::MAX)), now)
 }
 
 /// Sorts pods in deletion order, preferring those on nodes with many related pods.

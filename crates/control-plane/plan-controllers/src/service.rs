@@ -10,6 +10,9 @@ use crate::stand_ins;
 /// The label on the endpoints of Services without a ClusterIP, which lets proxies skip them.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
 
+/// What one port of one pod is charged.
+const PORT_BYTES: usize = 32;
+
 /// Returns whether the Service has managed endpoints: it has a selector and is not `ExternalName`.
 #[must_use]
 pub fn has_endpoints(service: &Service) -> bool {
@@ -69,6 +72,8 @@ pub fn is_ipv6(address: &str) -> bool {
 /// Resolves a Service port to the pod's port, or `None` if the pod lacks the named port.
 #[must_use]
 pub fn find_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
+    // Callers build a list of the ports for each pod.
+    coracle_budget::produce(PORT_BYTES);
     target_port(pod, port).map(|number| stand_ins::port_in_use(pod, number))
 }
 
@@ -95,6 +100,7 @@ fn target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
             let named = spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten());
             named
+                .inspect(|_| coracle_budget::spend(1))
                 .filter(|item| item.name.as_deref() == Some(name))
                 .find(|item| item.protocol.as_deref().unwrap_or("TCP") == protocol)
                 .map(|item| item.container_port)

@@ -1,6 +1,6 @@
 //! StatefulSets. Source: `pkg/controller/statefulset`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
+use crate::burst::Burst;
 use crate::history::{self, HISTORY_HASH, REVISION_HASH};
 use crate::retention::{self, Policy};
 use crate::template::{self, scaled};
@@ -29,7 +30,6 @@ const CLAIM_WAIT: Duration = Duration::from_secs(30);
 const BURST_PODS: usize = 500;
 
 /// The state relevant to one StatefulSet.
-#[derive(Debug, Clone)]
 pub struct View<'a> {
     /// The StatefulSet to plan for.
     pub set: &'a StatefulSet,
@@ -41,6 +41,8 @@ pub struct View<'a> {
     pub claims: &'a [Arc<PersistentVolumeClaim>],
     /// The last attempt to create a ControllerRevision failed because its name exists.
     pub name_taken: bool,
+    /// Returns how long to wait before replacing the failed pod with this name and UID.
+    pub failed_wait: &'a dyn Fn(&str, &str) -> Option<Duration>,
 }
 
 /// Returns the pod's ordinal, or `None` if its name does not match the StatefulSet.
@@ -130,7 +132,9 @@ struct Reconciler<'a> {
     current: &'a ControllerRevision,
     update: &'a ControllerRevision,
     now: Timestamp,
-    claims: &'a [Arc<PersistentVolumeClaim>],
+    /// By name.
+    claims: BTreeMap<&'a str, &'a Arc<PersistentVolumeClaim>>,
+    failed_wait: &'a dyn Fn(&str, &str) -> Option<Duration>,
     pods: Vec<&'a Arc<Pod>>,
     /// One slot per desired ordinal, up to the burst limit of missing pods.
     replicas: Vec<(i32, Option<&'a Arc<Pod>>)>,
@@ -164,7 +168,19 @@ impl<'a> Reconciler<'a> {
         let beyond = |pod: &&&'a Arc<Pod>| ordinal(view.set, pod).is_some_and(|number| !desired.contains(&number));
         let mut condemned: Vec<&Arc<Pod>> = pods.iter().filter(beyond).copied().collect();
         condemned.sort_by_key(|pod| std::cmp::Reverse(ordinal(view.set, pod)));
-        Self { set: view.set, spec, owner, current, update, now, claims: view.claims, pods, replicas, condemned }
+        Self {
+            set: view.set,
+            spec,
+            owner,
+            current,
+            update,
+            now,
+            claims: view.claims.iter().map(|claim| (claim.name(), claim)).collect(),
+            failed_wait: view.failed_wait,
+            pods,
+            replicas,
+            condemned,
+        }
     }
 
     fn is_ordered(&self) -> bool {
@@ -185,9 +201,10 @@ impl<'a> Reconciler<'a> {
         }
         self.requeue_for_availability(plan);
         let mut done = true;
+        let mut burst = Burst::default();
         for (number, pod) in &self.replicas {
             done &= self.sync_replica(*number, *pod, plan);
-            if !done && self.is_ordered() {
+            if (!done && self.is_ordered()) || burst.is_full(plan) {
                 return;
             }
         }
@@ -212,8 +229,7 @@ impl<'a> Reconciler<'a> {
         };
         if pod::is_finished(pod) {
             if !pod.is_deleting() {
-                plan.because(format!("delete pod {}", pod.name()), "it is finished and will be recreated");
-                plan.push(self.delete(pod));
+                self.replace_finished(pod, plan);
             }
             return !self.is_ordered();
         }
@@ -228,6 +244,15 @@ impl<'a> Reconciler<'a> {
             return true;
         }
         !pod.is_deleting() && self.is_available(pod)
+    }
+
+    /// Without the delay, a pod that its kubelet rejects would be deleted and created as fast as the API allows.
+    fn replace_finished(&self, pod: &Pod, plan: &mut Plan) {
+        if let Some(wait) = (self.failed_wait)(pod.name(), pod.uid()) {
+            return plan.requeue(wait);
+        }
+        plan.because(format!("delete pod {}", pod.name()), "it is finished and will be recreated");
+        plan.push(self.delete(pod));
     }
 
     fn fix_identity(&self, number: i32, pod: &Pod, plan: &mut Plan) {
@@ -280,8 +305,10 @@ impl<'a> Reconciler<'a> {
         spec.hostname = Some(name.clone());
         spec.subdomain = self.spec.service_name.clone().filter(|name| !name.is_empty());
         let volumes = spec.volumes.get_or_insert_default();
-        for claim in self.spec.volume_claim_templates.iter().flatten() {
-            volumes.retain(|volume| volume.name != claim.name());
+        let templates = self.spec.volume_claim_templates.iter().flatten();
+        let mut names: BTreeSet<&str> = templates.clone().map(|claim| claim.name()).collect();
+        volumes.retain(|volume| !names.contains(volume.name.as_str()));
+        for claim in templates.filter(|claim| names.remove(claim.name())) {
             volumes.push(Volume {
                 name: claim.name().to_owned(),
                 persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
@@ -305,8 +332,9 @@ impl<'a> Reconciler<'a> {
 
     fn claims_of(&self, pod: &str) -> Vec<&'a Arc<PersistentVolumeClaim>> {
         let templates = self.spec.volume_claim_templates.iter().flatten();
-        let names: Vec<String> = templates.map(|template| format!("{}-{pod}", template.name())).collect();
-        self.claims.iter().filter(|claim| names.iter().any(|name| name == claim.name())).collect()
+        let names: BTreeSet<String> = templates.map(|template| format!("{}-{pod}", template.name())).collect();
+        coracle_budget::spend(self.spec.volume_claim_templates.as_ref().map_or(0, Vec::len));
+        names.iter().filter_map(|name| self.claims.get(name.as_str()).copied()).collect()
     }
 
     /// Returns whether the PVC is being deleted, or will be with an earlier pod of this name. A new pod must not use
@@ -321,7 +349,7 @@ impl<'a> Reconciler<'a> {
     fn create_claims(&self, pod: &str, plan: &mut Plan) {
         for template in self.spec.volume_claim_templates.iter().flatten() {
             let name = format!("{}-{pod}", template.name());
-            if self.claims.iter().any(|claim| claim.name() == name) {
+            if self.claims.contains_key(name.as_str()) {
                 continue;
             }
             let mut claim = template.clone();

@@ -12,10 +12,15 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 pub const POD_TEMPLATE_HASH: &str = "pod-template-hash";
 /// Longest prefix that leaves room for a generated suffix.
 const GENERATE_NAME_BYTES_MAX: usize = 63 - 5;
+/// A typed volume has room for every kind of source, so a copy costs far more than its JSON suggests.
+const STEPS_PER_VOLUME: usize = 16;
 
 /// A pod of the template under a generated name.
 #[must_use]
 pub fn pod(template: &PodTemplateSpec, namespace: &str, owner: &OwnerReference) -> Pod {
+    let volumes = template.spec.as_ref().and_then(|spec| spec.volumes.as_ref()).map_or(0, Vec::len);
+    coracle_budget::spend(volumes * STEPS_PER_VOLUME);
+
     let meta = template.metadata.clone().unwrap_or_default();
     let mut prefix = format!("{}-", owner.name);
     prefix.truncate(GENERATE_NAME_BYTES_MAX);
@@ -126,8 +131,8 @@ pub fn scaled(value: &IntOrString, total: i32, round_up: bool) -> Option<i32> {
         IntOrString::Int(count) => Some(*count),
         IntOrString::String(text) => {
             let percent: i64 = text.strip_suffix('%')?.parse().ok()?;
-            let product = percent * i64::from(total);
-            let scaled = if round_up { (product + 99).div_euclid(100) } else { product.div_euclid(100) };
+            let product = percent.checked_mul(i64::from(total))?;
+            let scaled = if round_up { product.saturating_add(99).div_euclid(100) } else { product.div_euclid(100) };
             scaled.try_into().ok()
         }
     }

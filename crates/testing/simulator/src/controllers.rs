@@ -141,7 +141,14 @@ impl Controllers {
             }
             "ReplicaSet" => replicaset::plan(&replicaset::View::of(&*stored.typed()?, pods, None), now),
             "StatefulSet" => statefulset::plan(
-                &statefulset::View { set: &*stored.typed()?, pods, revisions: &list(objects), claims: &[], name_taken },
+                &statefulset::View {
+                    set: &*stored.typed()?,
+                    pods,
+                    revisions: &list(objects),
+                    claims: &[],
+                    name_taken,
+                    failed_wait: &|_, _| None,
+                },
                 now,
             ),
             _ => disruption::plan(&disruption::View { budget: &*stored.typed()?, pods, scale: &|_| None }, now),

@@ -108,6 +108,10 @@ impl Shared {
         work.into_iter().for_each(|work| self.queue.add(work));
     }
 
+    fn add_for(&self, namespace: &str, work: Vec<Work>) {
+        work.into_iter().for_each(|work| self.queue.add_for(namespace, work));
+    }
+
     fn set(&self, item: Item) {
         let namespace = item.key.namespace.clone();
         let mut graph = locked(&self.graph);
@@ -116,7 +120,7 @@ impl Shared {
         let work = graph.set(item);
         drop(graph);
         cross_namespace_warnings.iter().for_each(|event| self.executor.record(event));
-        self.add(work);
+        self.add_for(&namespace, work);
         if new {
             self.notify(&namespace);
         }
@@ -127,7 +131,7 @@ impl Shared {
         let namespace = graph.get(uid).map(|item| item.key.namespace.clone());
         let work = graph.remove(uid);
         drop(graph);
-        self.add(work);
+        self.add_for(namespace.as_deref().unwrap_or_default(), work);
         if let Some(namespace) = namespace {
             self.notify(&namespace);
         }

@@ -23,7 +23,9 @@ impl Indexes {
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let (Ok(first), Ok(last)) = (first.parse::<i32>(), last.parse::<i32>()) else { continue };
-            indexes.extend(first.max(0)..=last.min(end - 1));
+            let range = first.max(0)..=last.min(end - 1);
+            coracle_budget::spend(range.size_hint().0);
+            indexes.extend(range);
         }
         Self(indexes)
     }

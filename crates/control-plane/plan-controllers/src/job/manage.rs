@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod}
 
 use super::indexes::{failures_of, index_of};
 use super::{INDEX, INDEX_FAILURES, Reconciler, TRACKING, is_tracked, untrack};
+use crate::burst;
 use crate::replicaset::ranked_for_deletion;
 use crate::template;
 
@@ -79,10 +80,8 @@ impl<'a> Reconciler<'a> {
         plan.because(format!("create {missing} pods"), format!("{desired} desired, {} active", self.active.len()));
         let indexes: Vec<Option<i32>> =
             if self.is_indexed() { self.free_indexes(missing, plan) } else { vec![None; missing] };
-        for index in indexes {
-            let report = Report::pod_create(ObjectRef::of(self.job));
-            plan.push(Action::create(&self.pod(index)).reported(report));
-        }
+        let report = Report::pod_create(ObjectRef::of(self.job));
+        burst::extend(plan, indexes.into_iter().map(|index| Action::create(&self.pod(index)).reported(report.clone())));
     }
 
     /// Returns the pods beyond the desired count, and those with an invalid, finished or duplicate index.
@@ -132,6 +131,7 @@ impl<'a> Reconciler<'a> {
     }
 
     fn last_failed(&self, index: i32) -> Option<&Arc<Pod>> {
+        coracle_budget::spend(self.pods.len());
         let failed = self.pods.iter().copied().filter(|pod| self.is_failed(pod) && index_of(pod) == Some(index));
         failed.max_by_key(|pod| (failures_of(pod), pod.metadata.creation_timestamp.clone()))
     }

@@ -31,8 +31,14 @@ fn reconcile_all(cluster: &mut FakeCluster) -> bool {
         (cluster.list::<Node>(), cluster.list::<ControllerRevision>(), cluster.list::<PersistentVolumeClaim>());
     for set in cluster.list::<StatefulSet>() {
         let pods = cluster.list::<Pod>();
-        let view =
-            statefulset::View { set: &set, pods: &pods, revisions: &revisions, claims: &claims, name_taken: false };
+        let view = statefulset::View {
+            set: &set,
+            pods: &pods,
+            revisions: &revisions,
+            claims: &claims,
+            name_taken: false,
+            failed_wait: &|_, _| None,
+        };
         busy |= cluster.execute(&statefulset::plan(&view, now()));
     }
     for set in cluster.list::<DaemonSet>() {
@@ -248,6 +254,7 @@ fn failed_claim_also_reports_failed_pod() {
         revisions: &cluster.list::<ControllerRevision>(),
         claims: &[],
         name_taken: false,
+        failed_wait: &|_, _| None,
     };
     let plan = statefulset::plan(&view, now());
     let report = plan.actions.iter().find_map(|action| match action {
@@ -280,6 +287,7 @@ fn new_pod_waits_for_old_claim_deletion() {
         revisions: &cluster.list::<ControllerRevision>(),
         claims: &cluster.list::<PersistentVolumeClaim>(),
         name_taken: false,
+        failed_wait: &|_, _| None,
     };
     let text = statefulset::plan(&view, now()).to_string();
     assert!(text.contains("pvc data-ss-0 is being deleted") && text.contains("again after 30s"), "{text}");
@@ -441,4 +449,26 @@ fn a_success_policy_about_indexes_that_are_gone_is_not_met() {
         "successPolicy": {"rules": [{"succeededIndexes": "3"}]}}));
     reconcile_all(&mut cluster);
     assert_eq!(cluster.list::<Pod>().len(), 1);
+}
+
+#[test]
+fn a_failed_stateful_pod_is_replaced_after_its_backoff() {
+    let mut cluster = stateful("OrderedReady");
+    reconcile_all(&mut cluster);
+    reconcile_all(&mut cluster);
+    let mut pods = cluster.list::<Pod>();
+    std::sync::Arc::make_mut(&mut pods[0]).status.get_or_insert_default().phase = Some("Failed".to_owned());
+
+    for wait in [Some(std::time::Duration::from_secs(8)), None] {
+        let view = statefulset::View {
+            set: &cluster.get::<StatefulSet>(&key("ss")).expect("set"),
+            pods: &pods,
+            revisions: &cluster.list::<ControllerRevision>(),
+            claims: &[],
+            name_taken: false,
+            failed_wait: &|_, _| wait,
+        };
+        let plan = statefulset::plan(&view, now());
+        assert_eq!((plan.to_string().contains("delete pods"), plan.requeue_after), (wait.is_none(), wait));
+    }
 }

@@ -8,6 +8,22 @@ use super::{Subject, access, gateway, generic, ingress, job, pod, policy, scalin
 
 /// For how long a restart or a warning counts against an object.
 pub const RECENT_SECONDS: i64 = 600;
+/// The kinds for which only an Event tells that they are set aside. Pods and routes are judged by their planners.
+const MAY_BE_SET_ASIDE: [&str; 13] = [
+    "CronJob",
+    "DaemonSet",
+    "Deployment",
+    "Endpoints",
+    "HorizontalPodAutoscaler",
+    "Job",
+    "NetworkPolicy",
+    "PersistentVolumeClaim",
+    "PodDisruptionBudget",
+    "ReplicaSet",
+    "ReplicationController",
+    "Service",
+    "StatefulSet",
+];
 
 /// Which users of an object a fault reaches, or which faults reach a user.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -185,7 +201,28 @@ pub fn examine<'a>(view: &'a View<'a>, subject: &Subject) -> Examination {
         _ => generic::any,
     };
     check(&mut exam);
+    if MAY_BE_SET_ASIDE.contains(&exam.result.kind.as_str()) {
+        set_aside(&mut exam);
+    }
     exam.result
+}
+
+/// Reports first that a component skips this version of the object, because the other faults follow from that.
+fn set_aside(exam: &mut Exam<'_>) {
+    // Not being allowed to read Events is a gap only where another check needs them.
+    if exam.view.list("events", exam.namespace()).is_err() {
+        return;
+    }
+
+    let applies = |event: &&Value| [coracle_budget::SET_ASIDE, "TooManyPorts"].contains(&event.str_at(&["reason"]));
+    let Some(event) = exam.events().into_iter().rfind(applies) else { return };
+    if event["involvedObject"]["resourceVersion"] == exam.object.resource_version() {
+        let fault = Fault::new(format!("is set aside: {}", message(event)));
+        exam.result.faults.insert(0, fault.remedy("make the object smaller, or split it into several"));
+    } else if exam.view.age(last_seen(event)).is_none_or(|age| age <= RECENT_SECONDS) {
+        // An Event that repeats keeps the version that it first named, so this one may still hold.
+        exam.note(format!("was recently set aside: {}", message(event)));
+    }
 }
 
 impl<'a> Exam<'a> {
