@@ -288,8 +288,8 @@ impl NodeInfo {
 
     pub(crate) fn remove_pod(&mut self, pod: &Arc<PodInfo>) {
         self.pods.retain(|other| !Arc::ptr_eq(other, pod));
-        self.requested.subtract(&pod.requests);
-        self.nonzero.subtract(&pod.nonzero);
+        self.requested.subtract(&pod.requests, self.pods.iter().map(|other| &other.requests));
+        self.nonzero.subtract(&pod.nonzero, self.pods.iter().map(|other| &other.nonzero));
         self.claim_mounts -= pod.claims.len();
     }
 }

@@ -43,6 +43,14 @@ macro_rules! api_objects {
         })*
 
         impl ApiObject {
+            /// Returns the kind, namespace and name, for the log.
+            #[must_use]
+            pub fn title(&self) -> String {
+                match self {
+                    $(Self::$kind(object) => format!("{} {}/{}", stringify!($kind), object.namespace(), object.name())),*
+                }
+            }
+
             /// The API version and plural name of each kind.
             pub const RESOURCES: &[(&str, &str)] =
                 &[$((<$kind as Object>::API_VERSION, <$kind as Object>::PLURAL)),*];

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_api_types::Object;
+use coracle_budget::Cost;
 use coracle_plan_core::intern::Interner;
 use coracle_plan_core::pod::{is_finished, node_name};
 use coracle_plan_core::rng::Rng;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
+use crate::cluster::query::TERMS_MAX;
 use crate::cluster::{Cluster, NodeId};
 use crate::config::{Config, Profile};
 use crate::cycle::Cycle;
@@ -239,8 +241,31 @@ impl Planner {
     }
 
     pub(crate) fn schedule(&mut self, profile: usize, pod: &Arc<PodInfo>, now: Timestamp) -> Step {
-        let decision = self.decide(profile, pod);
+        let decision = self.within_budget(profile, pod, |planner| planner.decide(profile, pod));
         self.record(profile, pod, decision, now)
+    }
+
+    /// Runs a cycle, which changes only caches. If it panics or is over budget, only this pod fails.
+    fn within_budget(
+        &mut self,
+        profile: usize,
+        pod: &Arc<PodInfo>,
+        cycle: impl FnOnce(&mut Self) -> Decision,
+    ) -> Decision {
+        let why = if pod.terms.len() > TERMS_MAX {
+            format!("it has more than {TERMS_MAX} pod affinity and anti-affinity terms")
+        } else {
+            match coracle_budget::run(Cost::OBJECT_MAX, || cycle(self)) {
+                Ok(decision) => return decision,
+                Err(fault) => fault.to_string(),
+            }
+        };
+        self.caches[profile] = NodeCache::default();
+
+        let mut failure = Failure::new(pod, "SchedulerError", format!("the pod is set aside: {why}"));
+        // It then waits for a change of a Node, instead of being retried every few seconds.
+        failure.plugins.insert(crate::plugins::NODE_UNSCHEDULABLE);
+        Decision::Fail(failure)
     }
 
     fn decide(&mut self, index: usize, pod: &Arc<PodInfo>) -> Decision {
@@ -269,7 +294,9 @@ impl Planner {
         let pod = shortlist.pod.clone();
         let profile = self.config.profile_of(&pod).unwrap_or_default();
         let decision = match verdict {
-            Ok(verdict) => self.decide_extended(profile, shortlist, verdict),
+            Ok(verdict) => {
+                self.within_budget(profile, &pod, |planner| planner.decide_extended(profile, shortlist, verdict))
+            }
             Err(message) => Decision::Fail(Failure::new(&pod, "SchedulerError", message)),
         };
         self.record(profile, &pod, decision, now)

@@ -18,6 +18,7 @@ use crate::info::PodInfo;
 use crate::node_cache::Signature;
 use crate::plugin::NodeView;
 use crate::plugins::DEFAULT_PREEMPTION;
+use crate::resources::Resources;
 use crate::status::Rejection;
 
 /// The change to the pod's nominated node.
@@ -150,6 +151,10 @@ fn importance(pod: &Arc<PodInfo>) -> (Reverse<i32>, i64) {
     (Reverse(pod.priority()), pod.start_time)
 }
 
+fn requests_without<'a>(pods: &'a [Arc<PodInfo>], removed: &'a [Arc<PodInfo>]) -> impl Iterator<Item = &'a Resources> {
+    pods.iter().filter(|pod| !removed.iter().any(|other| Arc::ptr_eq(pod, other))).map(|pod| &pod.requests)
+}
+
 /// Removes all pods of lower priority, and puts back those that can stay. Source: `SelectVictimsOnNode`.
 fn dry_run(cycle: &Cycle<'_>, id: NodeId) -> Result<Arc<Candidate>, Rejection> {
     let node = NodeView::of(cycle.cluster, id);
@@ -159,7 +164,9 @@ fn dry_run(cycle: &Cycle<'_>, id: NodeId) -> Result<Arc<Candidate>, Rejection> {
         return Err(no_victims());
     }
     let mut requested = node.requested.clone();
-    removed.iter().for_each(|victim| requested.subtract(&victim.requests));
+    for (position, victim) in removed.iter().enumerate() {
+        requested.subtract(&victim.requests, requests_without(&node.info.pods, &removed[..=position]));
+    }
     cycle.check(&NodeView { removed: &removed, requested: &requested, ..node })?;
     removed.sort_by_key(importance);
     let (violating, others) = split_by_budget(cycle.cluster, removed);
@@ -172,8 +179,8 @@ fn dry_run(cycle: &Cycle<'_>, id: NodeId) -> Result<Arc<Candidate>, Rejection> {
         let pod = removed.remove(victims);
         requested.add(&pod.requests);
         if cycle.check(&NodeView { removed: &removed, requested: &requested, ..node }).is_err() {
-            requested.subtract(&pod.requests);
             removed.insert(victims, pod);
+            requested.subtract(&removed[victims].requests, requests_without(&node.info.pods, &removed));
             victims += 1;
             violations += usize::from(position < protected);
         }

@@ -62,9 +62,27 @@ impl Resources {
         self.combine(other, |a, b| a.saturating_add(b));
     }
 
-    /// Subtracts each of `other`'s amounts. Results may be negative.
-    pub fn subtract(&mut self, other: &Self) {
-        self.combine(other, |a, b| a.saturating_sub(b));
+    /// Takes `other` out of a sum. A sum that has saturated no longer tells what the rest is, and is counted again from the
+    /// `remaining` parts.
+    pub fn subtract<'a>(&mut self, other: &Self, remaining: impl Iterator<Item = &'a Self>) {
+        let fixed = [self.milli_cpu, self.memory, self.ephemeral_storage, self.pods];
+        if fixed.contains(&i64::MAX) || other.scalars.keys().any(|name| self.get(name) == i64::MAX) {
+            *self = Self::default();
+            return remaining.for_each(|part| self.add(part));
+        }
+
+        self.combine(other, i64::saturating_sub);
+        // Pods choose these names, so they must not pile up.
+        for name in other.scalars.keys() {
+            if self.get(name) == 0 {
+                self.scalars.remove(name);
+            }
+        }
+    }
+
+    /// Returns a copy with only those extended resources that `other` names.
+    fn restricted_to(&self, other: &Self) -> Self {
+        Self { scalars: other.scalars.keys().map(|name| (name.clone(), self.get(name))).collect(), ..*self }
     }
 
     /// Takes the maximum of each amount.
@@ -133,10 +151,11 @@ fn largest_nonzero(lists: &[&Amounts]) -> Resources {
 fn aggregate(pod: &Pod, measure: impl Fn(&[&Amounts]) -> Resources) -> Resources {
     let Some(spec) = &pod.spec else { return Resources::default() };
     let status = pod.status.as_ref();
+    let lists = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
+    let statuses = lists.into_iter().flatten().flatten().flatten();
+    let statuses: BTreeMap<&str, _> = statuses.map(|status| (status.name.as_str(), status)).collect();
     let running = |container: &Container| {
-        let lists = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
-        let mut statuses = lists.into_iter().flatten().flatten().flatten();
-        let container_status = statuses.find(|container_status| container_status.name == container.name);
+        let container_status = statuses.get(container.name.as_str()).copied();
         let (actual, allocated) = (
             container_status.and_then(|container_status| container_status.resources.as_ref()),
             container_status.and_then(|container_status| container_status.allocated_resources.as_ref()),
@@ -150,10 +169,10 @@ fn aggregate(pod: &Pod, measure: impl Fn(&[&Amounts]) -> Resources) -> Resources
     for container in spec.init_containers.iter().flatten() {
         if container.restart_policy.as_deref() == Some("Always") {
             sidecars.add(&running(container));
-            init_peak.raise_to(&sidecars);
         } else {
             let mut needed = measure(requests(container).as_slice());
-            needed.add(&sidecars);
+            // For other resources, the sidecars alone never exceed the total.
+            needed.add(&sidecars.restricted_to(&needed));
             init_peak.raise_to(&needed);
         }
     }

@@ -221,10 +221,13 @@ impl Scheduler {
                     if let ApiObject::PersistentVolumeClaim(claim) = &object {
                         self.executor.waiters.notify(claim, exists);
                     }
-                    match (&object, load) {
+                    let applied = coracle_budget::contain(|| match (&object, load) {
                         (ApiObject::Pod(pod), Some(load)) => self.planner.set_loadable(pod, load, now),
                         _ if exists => self.planner.set(&object, now),
                         _ => self.planner.remove(&object, now),
+                    });
+                    if let Err(fault) = applied {
+                        tracing::error!(object = object.title(), %fault, "the scheduler sets an object aside");
                     }
                 }
             }

@@ -19,6 +19,8 @@ const COUNTERS_MAX: usize = 256;
 /// A partition takes up to 9 bytes per node.
 const PARTITIONS_MAX: usize = 64;
 const NO_DOMAIN: u32 = u32::MAX;
+/// What a key, a value or a toleration is charged.
+const PART_BYTES: usize = 128;
 
 /// What a counter counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +42,15 @@ impl Subject {
             Self::Live(query) => (!pod.is_deleting() && query.matches(pod, namespaces)).into(),
             Self::Term(term) => pod.terms.iter().filter(|own| *own == term).count() as i32,
         }
+    }
+
+    /// Counts the keys, values and names that a copy holds.
+    fn parts(&self) -> usize {
+        let of_query = |query: &PodQuery| {
+            let selectors = query.namespace_selector.iter().chain([&query.selector]);
+            1 + query.namespaces.len() + selectors.map(coracle_plan_core::select::size).sum::<usize>()
+        };
+        self.queries().iter().map(of_query).sum()
     }
 
     fn queries(&self) -> &[PodQuery] {
@@ -86,6 +97,16 @@ impl Topology {
     #[must_use]
     pub fn of_key(key: &str) -> Self {
         Self { key: key.to_owned(), ..Self::default() }
+    }
+
+    /// Counts the keys, values and tolerations that a copy holds.
+    fn parts(&self) -> usize {
+        let terms = self.node_affinity.as_ref().map_or(&[][..], |selector| &selector.node_selector_terms);
+        let requirements =
+            terms.iter().flat_map(|term| term.match_expressions.iter().chain(&term.match_fields).flatten());
+        let values: usize = requirements.map(|one| 1 + one.values.as_ref().map_or(0, Vec::len)).sum();
+        let labels = self.node_selector.as_ref().map_or(0, BTreeMap::len);
+        self.required_keys.len() + terms.len() + values + labels + self.tolerations.as_ref().map_or(0, Vec::len)
     }
 
     fn includes(&self, node: &Node) -> bool {
@@ -224,6 +245,9 @@ pub(super) struct Counters {
 
 impl Counters {
     pub fn get(&mut self, cluster: &Cluster, subject: Subject, topology: Topology) -> Arc<Counter> {
+        // Each term or constraint of a pod can repeat all the others, and its tolerations and node affinity.
+        coracle_budget::produce(PART_BYTES * (subject.parts() + topology.parts()));
+
         let bits = subject.bits();
         let is_same = |entry: &Entry| {
             entry.bits == bits && entry.counter.subject == subject && entry.counter.partition.topology == topology

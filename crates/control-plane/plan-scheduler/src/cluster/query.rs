@@ -11,6 +11,10 @@ use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, WeightedPodAffinityTerm};
 use crate::hash_of;
 use crate::info::PodInfo;
 
+/// A pod with more affinity terms is not scheduled, because the terms of a bound pod cost time in the cycle of each pod
+/// that they select.
+pub(crate) const TERMS_MAX: usize = 100;
+
 /// Labels by namespace name.
 pub type NamespaceLabels = BTreeMap<String, BTreeMap<String, String>>;
 
@@ -141,6 +145,8 @@ pub(crate) fn terms_of(pod: &Pod) -> Vec<Arc<AffinityTerm>> {
             &rules.preferred_during_scheduling_ignored_during_execution,
         );
     }
+    // A pod can name its node itself. The one term too many marks a pending pod as over the limit.
+    terms.truncate(TERMS_MAX + 1);
     terms
 }
 

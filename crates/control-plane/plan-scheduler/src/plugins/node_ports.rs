@@ -33,7 +33,11 @@ impl Plugin for NodePorts {
         Ok(filter(|node| {
             let is_taken = |wanted: &HostPort| {
                 conflicts_with_host(&node.info.host_sockets, &wanted.address, &wanted.protocol, wanted.port)
-                    || node.pods().flat_map(|other| &other.ports).any(|taken| wanted.conflicts(taken))
+                    || node
+                        .pods()
+                        .inspect(|other| coracle_budget::spend(other.ports.len()))
+                        .flat_map(|other| &other.ports)
+                        .any(|taken| wanted.conflicts(taken))
             };
             if !pod.ports.iter().any(is_taken) {
                 return Ok(());
