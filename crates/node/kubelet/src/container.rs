@@ -8,15 +8,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use coracle_api_types::Object;
+use coracle_budget::Allowance;
 use coracle_cri::{
     ContainerConfig, ContainerMetadata, ContainerState, Device, Image, LinuxContainerConfig, Mount, MountPropagation,
     NamespaceMode,
 };
+use coracle_plan_pods::expansion::{self, Environment, expand_all, expand_with};
 use coracle_plan_pods::{grace_seconds, resources, spec_hash};
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, VolumeMount};
 
 use crate::context::{Context, blocking};
-use crate::env::{Environment, expand, expand_with};
 use crate::error::IoContext;
 use crate::fieldpath::DownwardApiValues;
 use crate::sandbox::{LABEL_CONTAINER_NAME, LABEL_POD_UID, labels, seccomp_dir};
@@ -61,8 +62,10 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
         security_context.namespaces.target_id = target;
     }
     let mounts = prepare_files(ctx, inputs, &environment).await?;
-    let expanded = |list: &Option<Vec<String>>| -> Vec<String> {
-        list.iter().flatten().map(|argument| expand(argument, &[&environment])).collect()
+    let mut allowance = expansion::allowance(pod);
+    let mut expanded = |list: &Option<Vec<String>>| {
+        expand_all(list.as_deref().unwrap_or_default(), &environment, &mut allowance)
+            .map_err(|fault| Error::TooLarge("the command line", fault))
     };
     let resources = resources::container_resources(pod, container, ctx.node.memory_capacity);
     crate::cgroups::warn_of_unenforced_limits(ctx, pod, container, &resources);
@@ -72,8 +75,8 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
         metadata: ContainerMetadata { name: container.name.clone(), attempt: inputs.attempt },
         image: inputs.image_id.clone(),
         user_specified_image: container.image.clone().unwrap_or_default(),
-        command: expanded(&container.command),
-        args: expanded(&container.args),
+        command: expanded(&container.command)?,
+        args: expanded(&container.args)?,
         working_dir: container.working_dir.clone().unwrap_or_default(),
         envs: environment.iter().map(|(name, value)| (name.clone(), value.clone())).collect(),
         mounts,
@@ -227,12 +230,21 @@ fn devices(container: &Container, volumes: &Volumes) -> Result<Vec<Device>> {
     each.collect()
 }
 
+/// Twice `PATH_MAX`, for the expression and its values.
+const SUB_PATH_BYTES_MAX: usize = 8 << 10;
+
 fn sub_path_of(mount: &VolumeMount, environment: &Environment) -> Result<String> {
     let Some(expression) = mount.sub_path_expr.as_deref().filter(|text| !text.is_empty()) else {
         return Ok(mount.sub_path.clone().unwrap_or_default());
     };
-    let lookup = |name: &str| environment.get(name).filter(|value| !value.is_empty()).cloned();
-    let (text, mut unknown) = expand_with(expression, lookup);
+    let mut unknown = Vec::new();
+    let lookup = |name: &str| {
+        let value = environment.get(name).filter(|value| !value.is_empty());
+        unknown.extend(value.is_none().then(|| name.to_owned()));
+        value
+    };
+    let text = expand_with(expression, lookup, &mut Allowance::new(SUB_PATH_BYTES_MAX))
+        .map_err(|fault| Error::TooLarge("subPathExpr", fault))?;
     unknown.sort();
     unknown.dedup();
     if unknown.is_empty() { Ok(text) } else { Err(Error::message(format!("missing value for {}", unknown.join(", ")))) }

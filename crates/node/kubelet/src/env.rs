@@ -5,8 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_api_types::Object;
+use coracle_budget::{Allowance, Fault};
 use coracle_host::fs as host_fs;
 use coracle_plan_pods::admission::is_static;
+use coracle_plan_pods::expansion::{self, Environment, expand};
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, FileKeySelector, Pod, Service};
 
 use crate::context::Context;
@@ -19,8 +21,8 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// How long a container of a static pod waits for the first list of Services.
 const STATIC_POD_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Environment variables by name.
-pub(crate) type Environment = BTreeMap<String, String>;
+/// What a variable is charged beside its name and value.
+const VARIABLE_BYTES: usize = 16;
 
 /// Returns a container's environment, excluding the variables of its image.
 pub(crate) async fn environment(
@@ -34,36 +36,54 @@ pub(crate) async fn environment(
     wait_for_services(pod, ctx.services.wait_synced(), STATIC_POD_WAIT_MAX).await;
     let services = service_environment(&ctx.services.list(), pod.namespace(), links);
     let mut variables = Environment::new();
+    let mut allowance = expansion::allowance(pod);
     for source in container.env_from.iter().flatten() {
         let prefix = source.prefix.as_deref().unwrap_or_default();
         if let Some(reference) = &source.config_map_ref {
             if let Some(map) = config_map(ctx, pod, &reference.name, reference.optional).await? {
-                let pairs = map.data.iter().flatten();
-                variables.extend(pairs.map(|(key, value)| (format!("{prefix}{key}"), value.clone())));
+                for (key, value) in map.data.iter().flatten() {
+                    define(&mut variables, format!("{prefix}{key}"), value.clone(), &mut allowance)?;
+                }
             }
         } else if let Some(reference) = &source.secret_ref
             && let Some(secret) = secret(ctx, pod, &reference.name, reference.optional).await?
         {
-            let pairs = secret.data.iter().flatten();
-            let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            variables.extend(pairs.map(|(key, value)| (format!("{prefix}{key}"), text(&value.0))));
+            for (key, value) in secret.data.iter().flatten() {
+                let text = String::from_utf8_lossy(&value.0).into_owned();
+                define(&mut variables, format!("{prefix}{key}"), text, &mut allowance)?;
+            }
         }
     }
     for variable in container.env.iter().flatten() {
         let value = match (variable.value.as_deref().filter(|value| !value.is_empty()), &variable.value_from) {
-            (Some(value), _) => Some(expand(value, &[&variables, &services])),
+            // A copy of the allowance, because the result is charged when it is defined.
+            (Some(value), _) => {
+                Some(expand(value, &[&variables, &services], &mut allowance.clone()).map_err(too_large)?)
+            }
             (None, Some(EnvVarSource { file_key_ref: Some(selector), .. })) => file_key_value(volumes, selector)?,
             (None, Some(source)) => referenced(ctx, pod, container, source, downward_values).await?,
             (None, None) => Some(String::new()),
         };
         if let Some(value) = value {
-            variables.insert(variable.name.clone(), value);
+            define(&mut variables, variable.name.clone(), value, &mut allowance)?;
         }
     }
     for (name, value) in services {
-        variables.entry(name).or_insert(value);
+        if !variables.contains_key(&name) {
+            define(&mut variables, name, value, &mut allowance)?;
+        }
     }
     Ok(variables)
+}
+
+fn define(variables: &mut Environment, name: String, value: String, allowance: &mut Allowance) -> Result<()> {
+    allowance.take(VARIABLE_BYTES + name.len() + value.len()).map_err(too_large)?;
+    variables.insert(name, value);
+    Ok(())
+}
+
+fn too_large(fault: Fault) -> Error {
+    Error::TooLarge("the environment", fault)
 }
 
 /// Waits until the Services are known. A static pod must start without the API server, so it waits only for `limit`.
@@ -165,40 +185,6 @@ async fn secret(
     Ok(found)
 }
 
-/// Expands `$(NAME)` from the first scope that defines it; `$$` escapes a dollar sign. Source:
-/// `third_party/forked/golang/expansion` as documented for `EnvVar.value`.
-pub(crate) fn expand(text: &str, scopes: &[&Environment]) -> String {
-    expand_with(text, |name| scopes.iter().find_map(|scope| scope.get(name)).cloned()).0
-}
-
-/// Like [`expand`], but also returns the names that are undefined.
-pub(crate) fn expand_with(text: &str, lookup: impl Fn(&str) -> Option<String>) -> (String, Vec<String>) {
-    let mut out = String::with_capacity(text.len());
-    let mut unknown = Vec::new();
-    let mut rest = text;
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
-        if let Some(after) = rest.strip_prefix('$') {
-            out.push('$');
-            rest = after;
-        } else if let Some((name, after)) = rest.strip_prefix('(').and_then(|inner| inner.split_once(')')) {
-            match lookup(name) {
-                Some(value) => out.push_str(&value),
-                None => {
-                    out.push_str(&format!("$({name})"));
-                    unknown.push(name.to_owned());
-                }
-            }
-            rest = after;
-        } else {
-            out.push('$');
-        }
-    }
-    out.push_str(rest);
-    (out, unknown)
-}
-
 /// Returns the variables of the `kubernetes` Service and, if `links` is set, of the Services in the pod's namespace.
 fn service_environment(services: &[std::sync::Arc<Service>], namespace: &str, links: bool) -> Environment {
     let mut linked: BTreeMap<&str, &Service> = BTreeMap::new();
@@ -211,7 +197,9 @@ fn service_environment(services: &[std::sync::Arc<Service>], namespace: &str, li
             linked.insert(service.name(), service);
         }
     }
-    linked.values().flat_map(|service| variables_of(service)).collect()
+    // So many variables already exceed any allowance.
+    let count_max = expansion::CONTAINER_BYTES_MAX / VARIABLE_BYTES;
+    linked.values().flat_map(|service| variables_of(service)).take(count_max).collect()
 }
 
 fn variables_of(service: &Service) -> Vec<(String, String)> {
@@ -248,21 +236,6 @@ fn variables_of(service: &Service) -> Vec<(String, String)> {
 mod tests {
     use super::*;
     use expect_test::expect;
-
-    #[test]
-    fn references_are_expanded() {
-        let scope: Environment = [("A".to_owned(), "1".to_owned())].into();
-        for (text, expected) in [
-            ("$(A)", "1"),
-            ("x$(A)y$(B)", "x1y$(B)"),
-            ("$$(A)", "$(A)"),
-            ("$$$(A)", "$1"),
-            ("$A $( $", "$A $( $"),
-            ("", ""),
-        ] {
-            assert_eq!(expand(text, &[&scope]), expected, "{text}");
-        }
-    }
 
     #[test]
     fn services_become_variables() {

@@ -30,6 +30,9 @@ pub enum Error {
     /// The node affinity of the PV with this name excludes the node.
     #[error("MountVolume.NodeAffinity check failed for volume {0:?} : no matching NodeSelectorTerms")]
     NodeAffinity(String),
+    /// The named part of a pod would grow beyond its limit.
+    #[error("{0} is too large: {1}")]
+    TooLarge(&'static str, coracle_budget::Fault),
     /// A message that is shown to users verbatim.
     #[error("{0}")]
     Message(String),

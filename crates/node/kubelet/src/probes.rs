@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coracle_budget::{Allowance, Fault};
+use coracle_plan_pods::expansion::{Environment, expand_all};
 use coracle_plan_pods::{ProbeKind, ProbeRun, ProbeVerdict};
 use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
@@ -15,7 +17,6 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::context::Ctx;
-use crate::env::{Environment, expand};
 use crate::source::Inbox;
 use http::Target;
 
@@ -178,9 +179,10 @@ impl Prober {
     async fn probe_once(&self) -> Outcome {
         let limit = Duration::from_secs(u64::try_from(self.probe.timeout_seconds.unwrap_or(1).max(1)).unwrap_or(1));
         if let Some(exec) = &self.probe.exec {
-            return self
-                .exec(&expand_command(exec.command.as_deref().unwrap_or_default(), &self.container), limit)
-                .await;
+            return match expand_command(exec.command.as_deref().unwrap_or_default(), &self.container) {
+                Ok(command) => self.exec(&command, limit).await,
+                Err(fault) => Outcome::Failure(format!("the command line is too large: {fault}")),
+            };
         }
         if let Some(get) = &self.probe.http_get {
             return match Target::of(get, &self.container, &self.pod_ip) {
@@ -225,12 +227,15 @@ impl Prober {
     }
 }
 
+/// The size limit of the command line of an exec probe, after expansion.
+const COMMAND_BYTES_MAX: usize = 256 << 10;
+
 /// Expands `$(VAR)` from the literal values in the container's `env`. As upstream, a variable with `valueFrom` expands to
 /// nothing, so that no secret reaches an event. Source: kubelet `ExpandContainerCommandOnlyStatic`.
-fn expand_command(command: &[String], container: &Container) -> Vec<String> {
+fn expand_command(command: &[String], container: &Container) -> Result<Vec<String>, Fault> {
     let variables = container.env.iter().flatten();
     let env: Environment = variables.map(|var| (var.name.clone(), var.value.clone().unwrap_or_default())).collect();
-    command.iter().map(|argument| expand(argument, &[&env])).collect()
+    expand_all(command, &env, &mut Allowance::new(COMMAND_BYTES_MAX))
 }
 
 async fn http_outcome(target: &Target, limit: Duration) -> Outcome {
@@ -281,6 +286,6 @@ mod tests {
         ]});
         let container = coracle_json::from_value(container).expect("valid container");
         let command = ["$(A)", "<$(B)>", "$(date)", "$$(A)"].map(String::from);
-        assert_eq!(expand_command(&command, &container), ["last", "<>", "$(date)", "$(A)"]);
+        assert_eq!(expand_command(&command, &container).expect("it is short"), ["last", "<>", "$(date)", "$(A)"]);
     }
 }

@@ -144,6 +144,7 @@ pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiVa
     let mut volumes = Volumes::default();
     let (mut failures, mut infos) = (Vec::new(), Vec::new());
     let (mounted, devices) = used_names(pod);
+    let mut round = payload::Round::new();
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
         let is_device = devices.contains(volume.name.as_str());
         if !is_device && !mounted.contains(volume.name.as_str()) {
@@ -157,7 +158,7 @@ pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiVa
             provisioned: None,
         };
         let started = Instant::now();
-        let result = set_up_one(ctx, pod, volume, is_device, downward_values, &mut volumes.refresh, &mut info).await;
+        let result = set_up_one(ctx, pod, volume, is_device, downward_values, &mut round, &mut info).await;
         info.mounted = result.is_ok();
         let status = if info.mounted { "success" } else { "fail-unknown" };
         let labels = [("operation_name", "volume_mount"), ("status", status), ("volume_plugin", info.plugin)];
@@ -173,6 +174,7 @@ pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiVa
         }
     }
     ctx.metrics.set_volumes(pod.uid(), infos);
+    volumes.refresh = round.refresh;
     (volumes, failures)
 }
 
@@ -223,7 +225,7 @@ async fn set_up_one(
     volume: &Volume,
     is_device: bool,
     downward_values: &DownwardApiValues,
-    refresh: &mut Option<Instant>,
+    round: &mut payload::Round,
     info: &mut VolumeInfo,
 ) -> Result<PreparedVolume> {
     if let Some(source) = &volume.empty_dir {
@@ -255,7 +257,7 @@ async fn set_up_one(
     if let Some(prepared) = claims::set_up(ctx, pod, volume, is_device, info).await? {
         return Ok(prepared);
     }
-    if let Some(payload) = payload::of(ctx, pod, volume, downward_values, refresh).await? {
+    if let Some(payload) = payload::of(ctx, pod, volume, downward_values, round).await? {
         let path = volume_dir(ctx, pod, payload.plugin, &volume.name);
         let (target, group) = (path.clone(), fs_group(pod));
         blocking(move || {

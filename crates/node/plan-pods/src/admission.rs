@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 
 use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
+use coracle_budget::{Cost, SET_ASIDE};
 use coracle_plan_core::node::{affinity_allows, conflicts_with_host, taints, tolerates};
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, ContainerPort, Node, Pod, PodSpec, Taint};
 
@@ -20,6 +21,8 @@ use crate::sysctls::{self, SysctlPattern};
 /// Pods with at least this priority are admitted despite node pressure. Source: `SystemCriticalPriority`.
 const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 const MEMORY_PRESSURE_TAINT: &str = "node.kubernetes.io/memory-pressure";
+/// Each sync of a pod compares each of its containers with all that the runtime has.
+const CONTAINERS_MAX: usize = 1000;
 
 /// Why a pod was not admitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +55,21 @@ pub struct NodeState<'a> {
 /// # Errors
 /// The reason and message of the first check that fails.
 pub fn admit(pod: &Pod, node_state: &NodeState<'_>) -> Result<(), Rejection> {
+    if pod.spec.as_ref().is_some_and(|spec| container_count(spec) > CONTAINERS_MAX) {
+        return Err(rejection(SET_ASIDE, format!("it has more than {CONTAINERS_MAX} containers")));
+    }
+    coracle_budget::run(Cost::OBJECT_MAX, || check_all(pod, node_state))
+        .unwrap_or_else(|fault| Err(rejection(SET_ASIDE, fault.to_string())))
+}
+
+/// Counts the containers of all three kinds.
+pub(crate) fn container_count(spec: &PodSpec) -> usize {
+    spec.containers.len()
+        + spec.init_containers.as_ref().map_or(0, Vec::len)
+        + spec.ephemeral_containers.as_ref().map_or(0, Vec::len)
+}
+
+fn check_all(pod: &Pod, node_state: &NodeState<'_>) -> Result<(), Rejection> {
     let default = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&default);
     check_pressure(pod, spec, node_state.pressure)?;
@@ -256,6 +274,7 @@ fn host_ports(spec: &PodSpec) -> impl Iterator<Item = &ContainerPort> {
 fn check_ports(spec: &PodSpec, node_state: &NodeState<'_>) -> Result<(), Rejection> {
     let taken: Vec<&ContainerPort> =
         node_state.others.iter().filter_map(|other| other.spec.as_ref()).flat_map(host_ports).collect();
+    coracle_budget::spend(host_ports(spec).count() * taken.len());
     let used_by_host = |requested: &ContainerPort| {
         let (address, port) =
             (requested.host_ip.as_deref().unwrap_or_default(), requested.host_port.unwrap_or_default());

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, PodCondition, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use crate::container_status::by_name;
 use crate::{View, is_sidecar};
 
 const READY_TO_START: &str = "PodReadyToStartContainers";
@@ -152,9 +153,10 @@ fn names(list: &[&str]) -> String {
 
 fn containers_ready(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str) -> ConditionValue {
     let sidecars = spec.init_containers.as_deref().unwrap_or_default().iter().filter(|container| is_sidecar(container));
+    let named = by_name(statuses.iter().copied());
     let (mut unknown, mut unready) = (Vec::new(), Vec::new());
     for container in sidecars.chain(&spec.containers) {
-        match statuses.iter().find(|status| status.name == container.name) {
+        match named.get(container.name.as_str()) {
             None => unknown.push(container.name.as_str()),
             Some(status) if !status.ready => unready.push(container.name.as_str()),
             Some(_) => {}
@@ -199,9 +201,10 @@ fn gates(spec: &PodSpec, conditions: &[PodCondition]) -> ConditionValue {
 }
 
 fn initialized(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str, old: &PodStatus) -> ConditionValue {
+    let named = by_name(statuses.iter().copied());
     let (mut unknown, mut incomplete) = (Vec::new(), Vec::new());
     for container in spec.init_containers.as_deref().unwrap_or_default() {
-        match statuses.iter().find(|status| status.name == container.name) {
+        match named.get(container.name.as_str()) {
             None => unknown.push(container.name.as_str()),
             Some(status) => {
                 let done = if is_sidecar(container) { status.started == Some(true) } else { status.ready };
@@ -215,7 +218,7 @@ fn initialized(spec: &PodSpec, statuses: &[&ContainerStatus], phase: &str, old: 
         return ConditionValue { reason: "PodCompleted", ..ConditionValue::met() };
     }
     let has_started = |name: &str| {
-        let state = statuses.iter().find(|status| status.name == name).and_then(|status| status.state.as_ref());
+        let state = named.get(name).and_then(|status| status.state.as_ref());
         state.is_some_and(|state| state.running.is_some() || state.terminated.is_some())
     };
     if spec.containers.iter().any(|container| has_started(&container.name)) {

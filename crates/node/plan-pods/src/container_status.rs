@@ -1,5 +1,7 @@
 //! Computes the API statuses of a pod's containers.
 
+use std::collections::BTreeMap;
+
 use coracle_cri::{ContainerState as State, ContainerStatus as RuntimeStatus};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -25,6 +27,13 @@ pub(crate) enum Lifecycle {
     Terminal,
 }
 
+/// Statuses by the name of their container.
+pub(crate) type ByName<'a> = BTreeMap<&'a str, &'a ContainerStatus>;
+
+pub(crate) fn by_name<'a>(statuses: impl Iterator<Item = &'a ContainerStatus>) -> ByName<'a> {
+    statuses.map(|status| (status.name.as_str(), status)).collect()
+}
+
 /// Returns the statuses of one list of containers: init containers in spec order, others by name.
 pub(crate) fn statuses(
     view: &View<'_>,
@@ -33,8 +42,9 @@ pub(crate) fn statuses(
     kind: ContainerKind,
     lifecycle: Lifecycle,
 ) -> Vec<ContainerStatus> {
+    let old = by_name(old.iter());
     let each = containers.iter().map(|container| {
-        let old = old.iter().find(|status| status.name == container.name);
+        let old = old.get(container.name.as_str()).copied();
         let removed = lifecycle == Lifecycle::RestartingAll
             && kind != ContainerKind::Ephemeral
             && view.runtime.latest(&container.name).is_none();

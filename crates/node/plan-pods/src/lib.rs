@@ -10,6 +10,7 @@ mod backoff;
 mod conditions;
 mod container_status;
 pub mod eviction;
+pub mod expansion;
 pub mod gc;
 mod init;
 mod kill;

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Container, ContainerState, ContainerStateTerminated, ContainerStatus, PodSpec};
 
-use crate::container_status::RESTARTING_ALL;
+use crate::container_status::{ByName, RESTARTING_ALL, by_name};
 use crate::{is_sidecar, should_restart};
 
 /// `terminal` means that no container will start again, and `initialized` that a regular container exists. Source:
@@ -15,6 +15,7 @@ pub(crate) fn phase(
     is_static: bool,
 ) -> &'static str {
     let policy = spec.restart_policy.as_deref();
+    let statuses = &by_name(statuses.iter().copied());
     let init = InitCounts::of(spec, statuses, policy);
     let counts = ContainerCounts::of(spec, statuses, policy);
     if init.failed_permanently > 0 {
@@ -37,12 +38,12 @@ pub(crate) fn phase(
     if counts.stopped == counts.succeeded { "Succeeded" } else { "Failed" }
 }
 
-fn status_of<'a>(statuses: &[&'a ContainerStatus], name: &str) -> Option<&'a ContainerState> {
-    statuses.iter().find(|status| status.name == name)?.state.as_ref()
+fn status_of<'a>(statuses: &ByName<'a>, name: &str) -> Option<&'a ContainerState> {
+    statuses.get(name)?.state.as_ref()
 }
 
-fn last_termination<'a>(statuses: &[&'a ContainerStatus], name: &str) -> Option<&'a ContainerStateTerminated> {
-    statuses.iter().find(|status| status.name == name)?.last_state.as_ref()?.terminated.as_ref()
+fn last_termination<'a>(statuses: &ByName<'a>, name: &str) -> Option<&'a ContainerStateTerminated> {
+    statuses.get(name)?.last_state.as_ref()?.terminated.as_ref()
 }
 
 fn is_final(container: &Container, policy: Option<&str>, end: &ContainerStateTerminated) -> bool {
@@ -56,7 +57,7 @@ struct InitCounts {
 }
 
 impl InitCounts {
-    fn of(spec: &PodSpec, statuses: &[&ContainerStatus], policy: Option<&str>) -> Self {
+    fn of(spec: &PodSpec, statuses: &ByName<'_>, policy: Option<&str>) -> Self {
         let mut counts = Self::default();
         let init = spec.init_containers.as_deref().unwrap_or_default();
         for container in init.iter().filter(|container| !is_sidecar(container)) {
@@ -88,7 +89,7 @@ struct ContainerCounts {
 }
 
 impl ContainerCounts {
-    fn of(spec: &PodSpec, statuses: &[&ContainerStatus], policy: Option<&str>) -> Self {
+    fn of(spec: &PodSpec, statuses: &ByName<'_>, policy: Option<&str>) -> Self {
         let mut counts = Self::default();
         let init = spec.init_containers.as_deref().unwrap_or_default();
         for container in init.iter().filter(|container| is_sidecar(container)) {
@@ -100,13 +101,13 @@ impl ContainerCounts {
         counts
     }
 
-    fn count_sidecar(&mut self, statuses: &[&ContainerStatus], name: &str) {
+    fn count_sidecar(&mut self, statuses: &ByName<'_>, name: &str) {
         let Some(state) = status_of(statuses, name) else {
             self.unknown += 1;
             return;
         };
         if state.running.is_some() {
-            let started = statuses.iter().any(|status| status.name == name && status.started == Some(true));
+            let started = statuses.get(name).is_some_and(|status| status.started == Some(true));
             self.pending_sidecars += usize::from(!started);
             self.running += 1;
         } else if state.waiting.is_some() {
@@ -120,7 +121,7 @@ impl ContainerCounts {
         }
     }
 
-    fn count(&mut self, statuses: &[&ContainerStatus], container: &Container, policy: Option<&str>) {
+    fn count(&mut self, statuses: &ByName<'_>, container: &Container, policy: Option<&str>) {
         let state = status_of(statuses, &container.name);
         match state {
             Some(ContainerState { running: Some(_), .. }) => self.running += 1,

@@ -168,9 +168,10 @@ pub fn pod_requests(pod: &Pod) -> ResourceList {
         if is_sidecar(container) {
             running.add(requested);
             sidecars.add(requested);
-            init_max.max(&sidecars);
         } else {
-            let mut together = sidecars.clone();
+            // For other resources, the sidecars alone never exceed the total.
+            let names = requested.into_iter().flat_map(BTreeMap::keys);
+            let mut together = Sums(names.filter_map(|name| Some((name.clone(), *sidecars.0.get(name)?))).collect());
             together.add(requested);
             init_max.max(&together);
         }

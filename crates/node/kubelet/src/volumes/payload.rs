@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use coracle_api_types::Object;
+use coracle_budget::Allowance;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{
     ConfigMap, Container, DownwardAPIVolumeFile, KeyToPath, Pod, ProjectedVolumeSource, Secret,
@@ -17,6 +18,29 @@ use crate::{Error, Result};
 const MODE_DEFAULT: i32 = 0o644;
 /// Source: `ServiceAccountTokenProjection.expirationSeconds`.
 const TOKEN_SECONDS_DEFAULT: i64 = 3600;
+/// For all such volumes of a pod together. Each item can repeat a value of a megabyte.
+const POD_BYTES_MAX: usize = 128 << 20;
+/// What a file is charged beside its content.
+const FILE_BYTES: usize = 1 << 10;
+
+/// What the volumes of a pod share while they are set up or refreshed.
+pub(crate) struct Round {
+    /// When a projected token must next be refreshed.
+    pub(crate) refresh: Option<Instant>,
+    allowance: Allowance,
+}
+
+impl Round {
+    pub(crate) fn new() -> Self {
+        Self { refresh: None, allowance: Allowance::new(POD_BYTES_MAX) }
+    }
+
+    fn charge(&mut self, bytes: usize) -> Result<()> {
+        self.allowance
+            .take(FILE_BYTES + bytes)
+            .map_err(|fault| Error::TooLarge("the content of the pod's volumes", fault))
+    }
+}
 
 pub(crate) struct Payload {
     /// The directory name of the volume plugin.
@@ -32,26 +56,26 @@ pub(crate) async fn of(
     pod: &Pod,
     volume: &Volume,
     downward_values: &DownwardApiValues,
-    refresh: &mut Option<Instant>,
+    round: &mut Round,
 ) -> Result<Option<Payload>> {
     if let Some(source) = &volume.config_map {
         let mode = source.default_mode.unwrap_or(MODE_DEFAULT);
-        let files = config_map(ctx, pod, &source.name, source.items.as_deref(), source.optional, mode).await?;
+        let files = config_map(ctx, pod, &source.name, source.items.as_deref(), source.optional, mode, round).await?;
         return Ok(Some(Payload { plugin: "kubernetes.io~configmap", files, in_memory: false }));
     }
     if let Some(source) = &volume.secret {
         let mode = source.default_mode.unwrap_or(MODE_DEFAULT);
         let name = source.secret_name.as_deref().unwrap_or_default();
-        let files = secret(ctx, pod, name, source.items.as_deref(), source.optional, mode).await?;
+        let files = secret(ctx, pod, name, source.items.as_deref(), source.optional, mode, round).await?;
         return Ok(Some(Payload { plugin: "kubernetes.io~secret", files, in_memory: true }));
     }
     if let Some(source) = &volume.downward_api {
         let mode = source.default_mode.unwrap_or(MODE_DEFAULT);
-        let files = downward(pod, source.items.as_deref(), downward_values, mode)?;
+        let files = downward(pod, source.items.as_deref(), downward_values, mode, round)?;
         return Ok(Some(Payload { plugin: "kubernetes.io~downward-api", files, in_memory: true }));
     }
     if let Some(source) = &volume.projected {
-        let files = projected(ctx, pod, source, downward_values, refresh).await?;
+        let files = projected(ctx, pod, source, downward_values, round).await?;
         return Ok(Some(Payload { plugin: "kubernetes.io~projected", files, in_memory: true }));
     }
     Ok(None)
@@ -62,14 +86,15 @@ async fn projected(
     pod: &Pod,
     volume: &ProjectedVolumeSource,
     downward_values: &DownwardApiValues,
-    refresh: &mut Option<Instant>,
+    round: &mut Round,
 ) -> Result<Files> {
     let mode = volume.default_mode.unwrap_or(MODE_DEFAULT);
     let mut files = Files::new();
     let mut errors = Vec::new();
     for source in volume.sources.iter().flatten() {
-        match project(ctx, pod, source, downward_values, mode, refresh).await {
+        match project(ctx, pod, source, downward_values, mode, round).await {
             Ok(more) => files.extend(more),
+            Err(error @ Error::TooLarge(..)) => return Err(error),
             Err(error) => errors.push(error.to_string()),
         }
     }
@@ -86,19 +111,19 @@ async fn project(
     source: &VolumeProjection,
     downward_values: &DownwardApiValues,
     mode: i32,
-    refresh: &mut Option<Instant>,
+    round: &mut Round,
 ) -> Result<Files> {
     if let Some(source) = &source.config_map {
-        return config_map(ctx, pod, &source.name, source.items.as_deref(), source.optional, mode).await;
+        return config_map(ctx, pod, &source.name, source.items.as_deref(), source.optional, mode, round).await;
     }
     if let Some(source) = &source.secret {
-        return secret(ctx, pod, &source.name, source.items.as_deref(), source.optional, mode).await;
+        return secret(ctx, pod, &source.name, source.items.as_deref(), source.optional, mode, round).await;
     }
     if let Some(source) = &source.downward_api {
-        return downward(pod, source.items.as_deref(), downward_values, mode);
+        return downward(pod, source.items.as_deref(), downward_values, mode, round);
     }
     if let Some(source) = &source.service_account_token {
-        return token(ctx, pod, source, mode, refresh).await;
+        return token(ctx, pod, source, mode, round).await;
     }
     if source.cluster_trust_bundle.is_some() || source.pod_certificate.is_some() {
         return Err(super::unsupported(source, &[]));
@@ -112,12 +137,13 @@ async fn token(
     pod: &Pod,
     source: &ServiceAccountTokenProjection,
     mode: i32,
-    refresh: &mut Option<Instant>,
+    round: &mut Round,
 ) -> Result<Files> {
     let seconds = source.expiration_seconds.unwrap_or(TOKEN_SECONDS_DEFAULT);
     let audience = source.audience.as_deref().unwrap_or_default();
     let (text, renew) = ctx.tokens.get(pod, audience, seconds).await?;
-    *refresh = Some(refresh.map_or(renew, |earlier| earlier.min(renew)));
+    round.charge(text.len())?;
+    round.refresh = Some(round.refresh.map_or(renew, |earlier| earlier.min(renew)));
     let user = common_user(pod);
     let mode = if user.is_some() || super::fs_group(pod).is_some() { 0o600 } else { mode };
     let file = File { bytes: text.into_bytes(), mode: bits(mode), user };
@@ -148,16 +174,17 @@ async fn config_map(
     items: Option<&[KeyToPath]>,
     optional: Option<bool>,
     mode: i32,
+    round: &mut Round,
 ) -> Result<Files> {
     let optional = optional == Some(true);
     let Some(map) = ctx.config_maps.get(pod.namespace(), name).await? else {
         return absent(optional, format!("configmap \"{name}\" not found"));
     };
     let map: &ConfigMap = &map;
-    let binary = map.binary_data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone()));
-    let text = map.data.iter().flatten().map(|(key, value)| (key.clone(), value.clone().into_bytes()));
+    let binary = map.binary_data.iter().flatten().map(|(key, value)| (key.as_str(), value.0.as_slice()));
+    let text = map.data.iter().flatten().map(|(key, value)| (key.as_str(), value.as_bytes()));
     let missing = |key: &str| format!("configmap references non-existent config key: {key}");
-    select_items(binary.chain(text).collect(), items, optional, mode, missing)
+    select_items(binary.chain(text).collect(), items, optional, mode, round, missing)
 }
 
 async fn secret(
@@ -167,14 +194,17 @@ async fn secret(
     items: Option<&[KeyToPath]>,
     optional: Option<bool>,
     mode: i32,
+    round: &mut Round,
 ) -> Result<Files> {
     let optional = optional == Some(true);
     let Some(secret) = ctx.secrets.get(pod.namespace(), name).await? else {
         return absent(optional, format!("secret \"{name}\" not found"));
     };
     let secret: &Secret = &secret;
-    let data = secret.data.iter().flatten().map(|(key, ByteString(value))| (key.clone(), value.clone()));
-    select_items(data.collect(), items, optional, mode, |key| format!("references non-existent secret key: {key}"))
+    let data = secret.data.iter().flatten().map(|(key, ByteString(value))| (key.as_str(), value.as_slice()));
+    select_items(data.collect(), items, optional, mode, round, |key| {
+        format!("references non-existent secret key: {key}")
+    })
 }
 
 fn absent(optional: bool, message: String) -> Result<Files> {
@@ -182,22 +212,29 @@ fn absent(optional: bool, message: String) -> Result<Files> {
 }
 
 fn select_items(
-    data: std::collections::BTreeMap<String, Vec<u8>>,
+    data: std::collections::BTreeMap<&str, &[u8]>,
     items: Option<&[KeyToPath]>,
     optional: bool,
     mode: i32,
+    round: &mut Round,
     missing: impl Fn(&str) -> String,
 ) -> Result<Files> {
+    // Many sources can each select one key of a large object.
+    round.charge(data.len())?;
     let Some(items) = items.filter(|items| !items.is_empty()) else {
-        let all = data.into_iter().map(|(key, bytes)| (key, File { bytes, mode: bits(mode), user: None }));
+        data.values().try_for_each(|bytes| round.charge(bytes.len()))?;
+        let all = data
+            .into_iter()
+            .map(|(key, bytes)| (key.to_owned(), File { bytes: bytes.to_vec(), mode: bits(mode), user: None }));
         return Ok(all.collect());
     };
     let mut files = Files::new();
     for item in items {
-        match data.get(&item.key) {
+        match data.get(item.key.as_str()) {
             Some(bytes) => {
+                round.charge(bytes.len())?;
                 let mode = bits(item.mode.unwrap_or(mode));
-                files.insert(item.path.clone(), File { bytes: bytes.clone(), mode, user: None });
+                files.insert(item.path.clone(), File { bytes: bytes.to_vec(), mode, user: None });
             }
             None if optional => {}
             None => return Err(Error::message(missing(&item.key))),
@@ -211,6 +248,7 @@ fn downward(
     items: Option<&[DownwardAPIVolumeFile]>,
     downward_values: &DownwardApiValues,
     mode: i32,
+    round: &mut Round,
 ) -> Result<Files> {
     let mut files = Files::new();
     for item in items.unwrap_or_default() {
@@ -221,8 +259,27 @@ fn downward(
         } else {
             continue;
         };
+        round.charge(text.len())?;
         let file = File { bytes: text.into_bytes(), mode: bits(item.mode.unwrap_or(mode)), user: None };
         files.insert(item.path.clone(), file);
     }
     Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn items_that_repeat_a_value_share_one_limit() {
+        let value = vec![0; 1 << 20];
+        let items =
+            Vec::from_iter((0..50).map(|path| KeyToPath { key: "k".to_owned(), path: path.to_string(), mode: None }));
+        let mut round = Round::new();
+        let mut volume = || {
+            select_items([("k", value.as_slice())].into(), Some(&items), false, 0, &mut round, str::to_owned)
+                .map(|files| files.len())
+        };
+        assert!(matches!([volume(), volume(), volume()], [Ok(50), Ok(50), Err(Error::TooLarge(..))]));
+    }
 }
