@@ -101,7 +101,13 @@ impl Feed {
 }
 
 fn messages<K>(changes: &[Change<K>], convert: fn(&Change<K>) -> Option<Update>) -> Vec<Message> {
-    changes.iter().filter_map(convert).map(Message::Update).collect()
+    let contained = |change: &Change<K>| {
+        coracle_budget::contain(|| convert(change)).unwrap_or_else(|fault| {
+            tracing::error!(key = %change.key, %fault, "DNS sets an object aside");
+            None
+        })
+    };
+    changes.iter().filter_map(contained).map(Message::Update).collect()
 }
 
 fn namespace(change: &Change<Namespace>) -> Option<Update> {

@@ -220,7 +220,9 @@ impl Watched {
         let ledger = self.compiled_state.as_deref().map(Ledger::of);
         let mut compiler = std::mem::take(&mut self.compiler);
         let view = View { watched: self, missed: Default::default() };
-        let plan = compiler.compile(items, ledger.as_ref(), &view);
+        let mut compile = || compiler.compile(items, ledger.as_ref(), &view);
+        // A cluster without Ingresses and Gateways needs no further thread.
+        let plan = if self.services.is_some() { coracle_tasks::blocking(compile) } else { compile() };
         let has_missed = view.missed.get();
         self.compiler = compiler;
         self.contents.watch(&self.client, &plan.references, &self.wake);

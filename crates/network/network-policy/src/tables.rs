@@ -79,7 +79,8 @@ impl Tables {
 
 impl FamilyTable {
     async fn sync(&mut self, host: &Kernel, name: &str) -> Result<()> {
-        let (family, changes) = (self.planner.family(), self.planner.plan());
+        let family = self.planner.family();
+        let changes = coracle_tasks::blocking(|| self.planner.plan());
         if self.installed {
             let Err(error) = host.apply(family, name, &changes).await else { return Ok(()) };
             tracing::warn!(error = error.chain(), "failed to update the network policy rules; rebuilding them");

@@ -8,6 +8,9 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
 
 use crate::Node;
 
+/// What it costs to parse and sort one endpoint.
+const STEPS_PER_ENDPOINT: usize = 16;
+
 /// An endpoint of one Service port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Candidate {
@@ -45,7 +48,9 @@ impl PortEndpoints {
     ) -> PortEndpoints {
         let mut candidates: BTreeMap<SocketAddr, Candidate> = BTreeMap::new();
         for slice in slices.iter().filter(|slice| slice.address_type == address_type(family)) {
+            coracle_budget::spend(1 + slice.ports.as_ref().map_or(0, Vec::len));
             for number in port_numbers(slice, port, protocol) {
+                coracle_budget::spend(STEPS_PER_ENDPOINT * slice.endpoints.as_ref().map_or(0, Vec::len));
                 for endpoint in slice.endpoints.iter().flatten() {
                     add(&mut candidates, endpoint, number, family, node, unreachable);
                 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use coracle_budget::{Cost, Fault};
 use coracle_nft::{Change, Data, Elements, Key, Parts};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -12,7 +13,7 @@ use crate::base::{CLUSTER_IPS, FIREWALL_IPS, NO_ENDPOINT_SERVICES, SERVICE_IPS, 
 use crate::ipvs::VIRTUAL_SERVERS;
 use crate::ports::{self, ServicePort};
 use crate::service::ServiceView;
-use crate::service_rules::ServiceRules;
+use crate::service_rules::{NAMESPACE_COMBINATIONS_MAX, ServiceRules};
 use crate::{Guard, ServiceName, Settings, Withheld};
 
 /// The response on a Service's health check node port.
@@ -34,6 +35,8 @@ pub struct Planner {
     guard: Guard,
     unreachable_nodes: BTreeSet<String>,
     by_service: BTreeMap<ServiceName, ServiceRules>,
+    /// The Services that use combinations of their namespace or have skipped ports, with how many they use.
+    large: BTreeMap<ServiceName, usize>,
     /// The Services that claim each element. The first by name wins, except at ClusterIPs.
     claims: BTreeMap<ElementKey, BTreeMap<ServiceName, Option<Data>>>,
     /// The valid targets of each UDP destination, by Service.
@@ -49,6 +52,7 @@ impl Planner {
             settings,
             guard: Guard::default(),
             unreachable_nodes: BTreeSet::new(),
+            large: BTreeMap::new(),
             by_service,
             claims,
             udp,
@@ -81,8 +85,12 @@ impl Planner {
     /// which may be none.
     pub fn set(&mut self, name: &ServiceName, service: Option<&Service>, slices: &[&EndpointSlice]) -> Vec<Change> {
         let view = service.and_then(|service| ServiceView::new(service, self.settings.family));
-        let rules = |view| ServiceRules::new(&self.settings, &self.guard, &self.unreachable_nodes, &view, slices);
-        let new = view.map(rules).unwrap_or_default();
+        self.large.remove(name);
+        let new = view.map(|view| self.rules_of(name, &view, slices)).unwrap_or_default();
+        if new.shared_combinations > 0 || new.skipped_ports > 0 {
+            self.large.insert(name.clone(), new.shared_combinations);
+        }
+
         let old = self.by_service.remove(name).unwrap_or_default();
         let mut others = self.at_cluster_ips(&old.parts.elements);
         others.extend(self.at_cluster_ips(&new.parts.elements));
@@ -116,6 +124,32 @@ impl Planner {
             self.by_service.insert(name.clone(), new);
         }
         changes
+    }
+
+    fn rules_of(&self, name: &ServiceName, view: &ServiceView, slices: &[&EndpointSlice]) -> ServiceRules {
+        let used: usize = self.large_in(&name.namespace).map(|(_, used)| used).sum();
+        let left = NAMESPACE_COMBINATIONS_MAX.saturating_sub(used);
+        let rules = || ServiceRules::new(&self.settings, &self.guard, &self.unreachable_nodes, view, slices, left);
+        coracle_budget::run(Cost::OBJECT_MAX, rules).unwrap_or_else(|fault| ServiceRules::set_aside(view, fault))
+    }
+
+    fn large_in(&self, namespace: &str) -> impl Iterator<Item = (&ServiceName, &usize)> {
+        let first = ServiceName { namespace: namespace.to_owned(), name: String::new() };
+        self.large.range(first..).take_while(move |(name, _)| name.namespace == namespace)
+    }
+
+    /// The Services to [`Self::set`] again after this one, because it may leave room for their skipped ports.
+    pub fn waiting_for(&self, name: &ServiceName) -> Vec<ServiceName> {
+        if self.large.get(name).is_none_or(|used| *used == 0) {
+            return Vec::new();
+        }
+        let others = self.large_in(&name.namespace).map(|(other, _)| other);
+        others.filter(|other| *other != name && self.skipped_ports(other) > 0).cloned().collect()
+    }
+
+    /// Why the Service is set aside, if it is.
+    pub fn fault(&self, name: &ServiceName) -> Option<&Fault> {
+        self.by_service.get(name)?.fault.as_ref()
     }
 
     fn effective(&self, keys: &BTreeSet<&ElementKey>) -> Elements {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use coracle_budget::Fault;
 use coracle_nft::{Data, Expr, Family, Field, Parts, Rule, Set, Type, Value, Verdict};
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -29,6 +30,12 @@ const RULES_PER_ENDPOINT_MAX: usize = 8;
 
 /// How many withheld addresses of a Service are reported.
 const WITHHELD_MAX: usize = 4;
+/// The combinations of a port with an external IP or a source range that any Service may have. Each takes kilobytes.
+const COMBINATIONS_FREE: usize = 256;
+/// The further combinations that the Services of a namespace share.
+pub(crate) const NAMESPACE_COMBINATIONS_MAX: usize = 1 << 14;
+/// What an entry is charged.
+const ENTRY_BYTES: usize = 256;
 
 /// The rules of one Service, with its UDP targets and health check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,6 +48,10 @@ pub(crate) struct ServiceRules {
     pub(crate) health_check: Option<(u16, HealthCheck)>,
     /// The number of ports that are not served because of [`ENTRIES_MAX`].
     pub(crate) skipped_ports: usize,
+    /// How many of the namespace's combinations it uses.
+    pub(crate) shared_combinations: usize,
+    /// Why none of its ports is served.
+    pub(crate) fault: Option<Fault>,
     pub(crate) withheld: Vec<Withheld>,
 }
 
@@ -51,6 +62,7 @@ impl ServiceRules {
         unreachable: &BTreeSet<String>,
         service: &ServiceView,
         slices: &[&EndpointSlice],
+        combinations_left: usize,
     ) -> ServiceRules {
         let mut service_rules = ServiceRules::default();
         let (mut local_ready, mut entries) = (0, 0);
@@ -59,10 +71,15 @@ impl ServiceRules {
             let selected =
                 PortEndpoints::of(slices, settings.family, &settings.node, unreachable, &port.name, port.protocol);
             entries += entries_of(service, &selected);
-            if index > 0 && entries > ENTRIES_MAX {
+            let combinations = (index + 1) * (service.external_ips.len() + service.source_ranges.len());
+            let shared = combinations.saturating_sub(COMBINATIONS_FREE);
+            if (index > 0 && entries > ENTRIES_MAX) || shared > combinations_left {
                 service_rules.skipped_ports = service.ports.len() - index;
                 break;
             }
+            service_rules.shared_combinations = shared;
+            coracle_budget::produce(ENTRY_BYTES * entries_of(service, &selected).min(ENTRIES_MAX));
+
             local_ready = local_ready.max(selected.local_ready);
             service_rules.reset_udp_targets(service, port);
             let (service, port) = &guard.screen(service, port, &settings.service_cidrs, &mut service_rules.withheld);
@@ -78,6 +95,13 @@ impl ServiceRules {
             (port, HealthCheck { service, local_endpoints: local_ready })
         });
         service_rules
+    }
+
+    /// The rules of a Service that is set aside. It keeps its ClusterIP, at which connections are refused.
+    pub(crate) fn set_aside(service: &ServiceView, fault: Fault) -> ServiceRules {
+        let mut rules = ServiceRules { fault: Some(fault), ..ServiceRules::default() };
+        rules.parts.element(CLUSTER_IPS, vec![Value::Address(service.cluster_ip)], None);
+        rules
     }
 
     /// Makes all translated flows to the port's external destinations stale, unless targets are added afterwards. They

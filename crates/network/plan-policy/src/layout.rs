@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use coracle_api_meta::ObjectKey;
+use coracle_budget::{Cost, Fault, produce, spend};
 use coracle_nft::{Data, Expr, Field, Key, MARK_INGRESS, Parts, Proto, Rule, Set, Type, Value, Verdict};
 use coracle_well_known::ports;
 use ipnet::IpNet;
@@ -18,6 +19,10 @@ use crate::{Settings, ingress, ingress_address};
 /// Maximum number of pairs of a peer and a port interval in one profile. Overlapping port ranges make this grow with
 /// the square of a policy's size.
 const PROFILE_ENTRIES_MAX: usize = 1 << 17;
+/// What a combination of a peer and a port interval is charged.
+const ENTRY_BYTES: usize = 32;
+/// What an element of a set is charged.
+const ELEMENT_BYTES: usize = 512;
 /// The namespace of the pods that cluster DNS and the Ingress controller count as.
 pub(crate) const SYSTEM_NAMESPACE: &str = "kube-system";
 
@@ -42,6 +47,8 @@ pub(crate) struct Layout {
     pub(crate) pod_sets: BTreeMap<String, PodSet>,
     /// The policies that were left out of a profile because of [`PROFILE_ENTRIES_MAX`].
     pub(crate) oversized: BTreeSet<ObjectKey>,
+    /// The policies of the pods whose rules could not be built, and for which nothing is allowed.
+    pub(crate) set_aside: BTreeMap<ObjectKey, Fault>,
     names: BTreeMap<Identity, String>,
     last_number: u64,
 }
@@ -121,6 +128,7 @@ impl Profile {
     /// Returns `None`, having added only a part, once the profile is too large.
     fn add(&mut self, rule: &Allow, direction: Direction, pod: &Workload) -> Option<()> {
         for port in &rule.ports {
+            spend(peers_size(&rule.peers) + pod.ports.len());
             match (port, direction) {
                 (Port::Any, _) => self.any_port.extend(rule.peers.iter().cloned()),
                 (Port::Range(protocol, first, last), _) => self.add_range(*protocol, *first, *last, &rule.peers)?,
@@ -147,13 +155,16 @@ impl Profile {
             }
         }
         let covered = (protocol, first)..=(protocol, last);
-        self.count(self.by_port.range(covered.clone()).count() * peers.len())?;
+        let intervals = self.by_port.range(covered.clone()).count();
+        self.count(intervals * peers.len())?;
+        spend(intervals * (1 + peers_size(peers)));
         self.by_port.range_mut(covered).for_each(|(_, allowed)| allowed.extend(peers.iter().cloned()));
         Some(())
     }
 
     fn count(&mut self, entries: usize) -> Option<()> {
         self.entries = Some(self.entries + entries).filter(|total| *total <= PROFILE_ENTRIES_MAX)?;
+        produce(entries * ENTRY_BYTES);
         Some(())
     }
 
@@ -179,7 +190,8 @@ impl Layout {
     pub(crate) fn next(&self, inputs: &Inputs<'_>) -> Layout {
         let parts = base::base(&inputs.settings.bridge);
         let layout = Layout { parts, last_number: self.last_number, ..Layout::default() };
-        let mut builder = Builder { inputs, previous: &self.names, layout };
+        let mut builder =
+            Builder { inputs, previous: &self.names, layout, budgets: BTreeMap::new(), added: Vec::new() };
         if let Some(own) = &inputs.own_cidr {
             let pods =
                 builder.block_set(ranges::merge(inputs.peer_cidrs.iter().chain([own]).map(ranges::of_net).collect()));
@@ -208,6 +220,10 @@ struct Builder<'a> {
     inputs: &'a Inputs<'a>,
     previous: &'a BTreeMap<Identity, String>,
     layout: Layout,
+    /// What each namespace has left. Its pods share one budget, because each can have another set of policies.
+    budgets: BTreeMap<String, Cost>,
+    /// The names of the chains and sets, in the order in which they were begun.
+    added: Vec<String>,
 }
 
 impl Builder<'_> {
@@ -221,6 +237,7 @@ impl Builder<'_> {
             format!("{}-{}", identity.prefix(), self.layout.last_number)
         });
         self.layout.names.insert(identity, name.clone());
+        self.added.push(name.clone());
         add(self, &name);
         name
     }
@@ -241,16 +258,60 @@ impl Builder<'_> {
         let ports = if direction == Direction::Ingress { workload.ports.clone() } else { NamedPorts::new() };
         let identity = Identity::Profile { direction, namespace: pod.namespace.clone(), policies, ports };
         Verdict::Goto(self.intern(identity, |builder, chain| {
-            let mut profile = Profile::default();
-            for (name, rules) in selecting {
-                if rules.iter().try_for_each(|rule| profile.add(rule, direction, workload)).is_none() {
-                    builder.layout.oversized.insert(ObjectKey::new(&pod.namespace, name));
-                }
-            }
-            let mut rules = builder.profile_rules(&profile, direction);
+            let mut rules = builder.allowing_rules(&pod.namespace, workload, &selecting, direction);
             rules.push(Rule::new(vec![Expr::Counter, Expr::drop()]).comment(&comment));
             builder.layout.parts.chain(chain, rules);
         }))
+    }
+
+    /// Returns the rules for what the policies allow a pod. After a fault there are none, so that all is dropped.
+    fn allowing_rules(
+        &mut self,
+        namespace: &str,
+        workload: &Workload,
+        policies: &[(&String, &[Allow])],
+        direction: Direction,
+    ) -> Vec<Rule> {
+        let left = self.budgets.get(namespace).copied().unwrap_or(Cost::OBJECT_MAX);
+        let before = coracle_budget::charged();
+        let known = self.added.len();
+        let rules = coracle_budget::run(left, || {
+            let mut profile = Profile::default();
+            for &(name, rules) in policies {
+                if rules.iter().try_for_each(|rule| profile.add(rule, direction, workload)).is_none() {
+                    self.layout.oversized.insert(ObjectKey::new(namespace, name));
+                }
+            }
+            self.profile_rules(&profile, direction)
+        });
+        self.budgets.insert(namespace.to_owned(), left.minus(coracle_budget::charged().minus(before)));
+
+        rules.unwrap_or_else(|fault| {
+            self.discard_from(known);
+            // The Event names the limit of the namespace, not what was left of it.
+            let fault = match fault {
+                Fault::Bytes(_) => Fault::Bytes(Cost::OBJECT_MAX.bytes),
+                Fault::Steps(_) => Fault::Steps(Cost::OBJECT_MAX.steps),
+                other => other,
+            };
+            self.layout
+                .set_aside
+                .extend(policies.iter().map(|&(name, _)| (ObjectKey::new(namespace, name), fault.clone())));
+            Vec::new()
+        })
+    }
+
+    /// Removes the chains and sets that were begun after the first `kept`.
+    fn discard_from(&mut self, kept: usize) {
+        let names: BTreeSet<String> = self.added.drain(kept..).collect();
+        if names.is_empty() {
+            return;
+        }
+        self.layout.names.retain(|_, name| !names.contains(name));
+        self.layout.pod_sets.retain(|name, _| !names.contains(name));
+        self.layout.parts.chains.retain(|name, _| !names.contains(name));
+        self.layout.parts.sets.retain(|name, _| !names.contains(name));
+        self.layout.parts.elements.retain(|(name, _), _| !names.contains(name));
     }
 
     fn profile_rules(&mut self, profile: &Profile, direction: Direction) -> Vec<Rule> {
@@ -297,6 +358,7 @@ impl Builder<'_> {
 
     fn ports_map(&mut self, intervals: Vec<(u16, u16, String)>) -> String {
         self.intern(Identity::Ports(intervals.clone()), |builder, map| {
+            produce(intervals.len() * ELEMENT_BYTES);
             builder.layout.parts.set(map, Set::verdicts(vec![Type::Port]).of_ranges());
             for (first, last, chain) in intervals {
                 let verdict = Some(Data::Verdict(Verdict::Goto(chain)));
@@ -306,6 +368,7 @@ impl Builder<'_> {
     }
 
     fn peers_chain(&mut self, peers: &Peers, direction: Direction) -> String {
+        spend(peers_size(peers));
         self.intern(Identity::Peers(direction, peers.clone()), |builder, chain| {
             let mut rules = builder.peer_rules(peers, direction);
             rules.push(Rule::new(vec![Expr::Counter, Expr::drop()]));
@@ -352,6 +415,7 @@ impl Builder<'_> {
     fn block_set(&mut self, blocks: Vec<Range>) -> String {
         let family = self.inputs.settings.family;
         self.intern(Identity::Blocks(blocks.clone()), |builder, name| {
+            produce(blocks.len() * ELEMENT_BYTES);
             builder.layout.parts.set(name, Set::plain(vec![Type::Address]).of_ranges());
             for (first, last) in blocks {
                 let range = Value::AddressRange(ranges::address(family, first), ranges::address(family, last));
@@ -359,6 +423,10 @@ impl Builder<'_> {
             }
         })
     }
+}
+
+fn peers_size(peers: &Peers) -> usize {
+    peers.iter().map(|peer| peer.size()).sum()
 }
 
 fn allow_if_in(fields: Vec<Field>, set: String) -> Rule {

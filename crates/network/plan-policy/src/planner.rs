@@ -7,6 +7,7 @@ use std::sync::Arc;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::k8s_openapi::api::core::v1::{Namespace, Service};
 use coracle_api_types::k8s_openapi::api::networking::v1::NetworkPolicy;
+use coracle_budget::SET_ASIDE;
 use coracle_nft::{Change, Family, Key, Parts};
 use ipnet::IpNet;
 
@@ -95,7 +96,11 @@ impl Planner {
             }
             return;
         };
-        let policy = Policy::new(policy, self.settings.family);
+        let policy = coracle_budget::contain(|| Policy::new(policy, self.settings.family)).unwrap_or_else(|fault| {
+            let message = format!("the policy isolates all pods of its namespace and allows nothing: {fault}");
+            self.warnings.push(Warning { policy: key.clone(), reason: SET_ASIDE, message });
+            Policy::closed()
+        });
         if let Some(cidr) = policy.invalid_cidrs.first() {
             let message = format!("the ipBlock with {cidr:?} matches nothing: write the CIDR in its standard form");
             self.warnings.push(Warning { policy: key.clone(), reason: "InvalidCIDR", message });
@@ -220,6 +225,10 @@ impl Planner {
             peer_cidrs: &self.peer_cidrs,
             load_balancers: &self.load_balancers,
         });
+        for (policy, fault) in layout.set_aside.iter().filter(|(key, _)| !self.layout.set_aside.contains_key(*key)) {
+            let message = format!("nothing is allowed for some pods that this policy selects: {fault}");
+            self.warnings.push(Warning { policy: policy.clone(), reason: SET_ASIDE, message });
+        }
         for policy in layout.oversized.difference(&self.layout.oversized) {
             let message = "some rules allow nothing: the policies of a pod have too many combinations of peers and \
                 ports; use fewer overlapping port ranges";

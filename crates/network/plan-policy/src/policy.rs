@@ -124,6 +124,16 @@ impl PartialOrd for Selector {
 }
 
 impl Peer {
+    /// Counts its keys, values and ranges, which is what a comparison with another peer costs.
+    pub(crate) fn size(&self) -> usize {
+        1 + match self {
+            Peer::Any => 0,
+            Peer::Block(ranges) => ranges.len(),
+            Peer::Pods(Namespaces::Named(_), pods) => select::size(&pods.0),
+            Peer::Pods(Namespaces::Matching(namespaces), pods) => select::size(&namespaces.0) + select::size(&pods.0),
+        }
+    }
+
     /// Whether a pod of this namespace can match.
     pub(crate) fn covers_namespace(&self, name: &str, labels: Option<&Labels>) -> bool {
         match self {
@@ -165,6 +175,16 @@ impl Policy {
             spec.egress.iter().flatten().map(|rule| parser.allow(rule.to.as_deref(), rule.ports.as_deref())).collect()
         });
         Policy { pods: Selector::new(spec.pod_selector.as_ref()), ingress, egress, invalid_cidrs: parser.invalid_cidrs }
+    }
+
+    /// Replaces a policy that cannot be read: it isolates every pod of its namespace, and allows nothing.
+    pub(crate) fn closed() -> Policy {
+        Policy {
+            pods: Selector::new(None),
+            ingress: Some(Vec::new()),
+            egress: Some(Vec::new()),
+            invalid_cidrs: Vec::new(),
+        }
     }
 
     pub(crate) fn rules(&self, direction: Direction) -> Option<&[Allow]> {

@@ -80,7 +80,9 @@ impl Context<'_> {
         // The proxy's resolver also finds `NAME.NAMESPACE`.
         let at = labels.iter().skip(2).position(|label| *label == "svc");
         if let Some((name, other)) = at.or((labels.len() == 2).then_some(0)).map(|at| (labels[at], labels[at + 1])) {
-            let is_shared = |list: &str| words(list).any(|word| word == "*" || word == namespace);
+            let is_shared = |list: &str| {
+                words(list).inspect(|_| coracle_budget::spend(1)).any(|word| word == "*" || word == namespace)
+            };
             let service = self.cluster.service(other, name);
             if at.is_some() || matches!(service, Known::Found(_)) {
                 self.plan.services.entry((other.to_owned(), name.to_owned())).or_default();
@@ -130,6 +132,7 @@ impl Context<'_> {
         let spec = service.spec.as_ref().ok_or_else(no_port)?;
         let mut ports =
             spec.ports.iter().flatten().filter(|own| own.protocol.as_deref().is_none_or(|name| name == "TCP"));
+        coracle_budget::spend(spec.ports.as_ref().map_or(0, Vec::len));
         let own = ports.find(|own| match port {
             Port::Number(number) => own.port == i32::from(number),
             Port::Name(name) => own.name.as_deref() == Some(name),

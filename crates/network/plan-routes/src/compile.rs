@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_api_meta::ObjectExt as _;
+use coracle_budget::{Cost, SET_ASIDE};
 use foldhash::HashMap;
 
 use crate::access::{self, Purpose};
@@ -24,6 +25,8 @@ pub(crate) const HTTPS_PORT: u16 = 443;
 const NAMESPACE_BYTES_MAX: usize = 64 << 20;
 pub(crate) const RULE_BYTES: usize = 1 << 10;
 pub(crate) const REGEX_BYTES: usize = 10 << 10;
+/// Above the limit of a namespace, which bounds what is kept. This one also counts what is built and dropped.
+const OBJECT_MAX: Cost = Cost { bytes: 4 * NAMESPACE_BYTES_MAX as u64, ..Cost::OBJECT_MAX };
 const PROBLEMS_PER_OBJECT_MAX: usize = 32;
 const MESSAGE_CHARS_MAX: usize = 500;
 
@@ -107,9 +110,12 @@ impl Compiler {
         let mut gateways = gateway::Gateways::new(&mut context, &oldest_first);
         for (age, &item) in oldest_first.iter().enumerate() {
             if item.kind.is_route() {
-                gateways.add_route(&mut context, item, age);
+                context.within_budget(&[item], |context| gateways.add_route(context, item, age));
             } else if item.kind == Kind::Ingress && context.classes.serves(item) {
-                ingress::add(&mut context, item, age);
+                let added = context.within_budget(&[item], |context| ingress::add(context, item, age));
+                if added.is_none() {
+                    ingress::add_closed(&mut context, item, age);
+                }
             }
         }
         let refusals = hosts::merge(&mut context, ledger, &administration.shared_hosts);
@@ -119,6 +125,28 @@ impl Compiler {
 }
 
 impl<'a> Context<'a> {
+    /// Runs one step. If it panics or is over budget, its sites are dropped and `items` are reported as set aside.
+    pub fn within_budget<T>(&mut self, items: &[&Item], step: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        let sites = self.sites.len();
+        let namespace = items.first().map_or("", |item| item.value.namespace());
+        let used_before = self.bytes_used.get(namespace).copied().unwrap_or_default();
+        let fault = match coracle_budget::run(OBJECT_MAX, || step(self)) {
+            Ok(result) => return Some(result),
+            Err(fault) => fault,
+        };
+
+        self.sites.truncate(sites);
+        if let Some(used) = self.bytes_used.get_mut(namespace) {
+            *used = used_before;
+        }
+        for item in items {
+            // Its other problems could leave no room for this one.
+            self.plan.reports.remove(&item.title());
+            self.report(item, SET_ASIDE, &format!("its rules are not served: {fault}"));
+        }
+        None
+    }
+
     pub fn report(&mut self, item: &Item, reason: &'static str, message: &str) {
         let report = || Report { item: item.clone(), problems: Vec::new() };
         let problems = &mut self.plan.reports.entry(item.title()).or_insert_with(report).problems;
@@ -133,6 +161,7 @@ impl<'a> Context<'a> {
         let used = self.bytes_used.entry(item.value.namespace()).or_default();
         let fits = used.saturating_add(bytes) <= NAMESPACE_BYTES_MAX;
         if fits {
+            coracle_budget::produce(bytes);
             *used += bytes;
         } else {
             self.report(
@@ -151,7 +180,7 @@ impl<'a> Context<'a> {
 
     /// Returns whether an object of the Gateway API may refer to one of the core group.
     pub fn may_refer(&self, from: &Item, kind: &str, namespace: &str, name: &str) -> bool {
-        let mut grants = self.grants.get(namespace).into_iter().flatten();
+        let mut grants = self.grants.get(namespace).into_iter().flatten().inspect(|_| coracle_budget::spend(1));
         namespace == from.value.namespace() || grants.any(|grant| access::grants_access(&grant.value, from, kind, name))
     }
 

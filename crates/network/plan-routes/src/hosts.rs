@@ -95,22 +95,32 @@ pub(crate) fn merge(
     }
     let mut hosts = BTreeMap::new();
     for (name, sites) in by_host {
-        let mut host = Host {
-            rules: rules(context, &sites),
-            tls: tls_rules(context, &sites),
-            namespaces: ownership.namespaces(name),
-        };
-        if let Some(namespaces) = &mut host.namespaces {
-            sites.iter().for_each(|site| ownership::add(namespaces, &site.scope.namespace));
-        }
-        add_canaries(context, &mut host, &sites);
-        protect_in_any_case(&mut host);
-        require_client_certificates(context, &mut host, &sites);
+        let items = Vec::from_iter(sites.iter().map(|site| site.item));
+        let host = context.within_budget(&items, |context| merge_host(context, &sites, ownership.namespaces(name)));
+        // A host that admits no namespace does not pass its requests on to wider rules.
+        let host = host.unwrap_or_else(|| Host { namespaces: Some(Vec::new()), ..Host::default() });
         hosts.insert(name.to_owned(), Arc::new(host));
     }
     shorten_authentication(&mut hosts);
     (context.plan.model.hosts, context.plan.ledger) = (hosts, ownership.ledger);
     by_position
+}
+
+/// Estimates the list of namespaces that each host of the object gets from its annotation.
+pub(crate) fn guest_bytes(claimant: &Item) -> usize {
+    // A name and its comma can be as short as two bytes.
+    annotation(&claimant.value, SHARE_ANNOTATION).map_or(0, |list| list.len() * size_of::<String>() / 2)
+}
+
+fn merge_host(context: &mut Context<'_>, sites: &[&Site<'_>], namespaces: Option<Vec<String>>) -> Host {
+    let mut host = Host { rules: rules(context, sites), tls: tls_rules(context, sites), namespaces };
+    if let Some(namespaces) = &mut host.namespaces {
+        sites.iter().for_each(|site| ownership::add(namespaces, &site.scope.namespace));
+    }
+    add_canaries(context, &mut host, sites);
+    protect_in_any_case(&mut host);
+    require_client_certificates(context, &mut host, sites);
+    host
 }
 
 /// Orders rules as both APIs ask: exact paths, longer paths, more conditions, and then older objects.
@@ -185,6 +195,7 @@ fn add_canaries(context: &mut Context<'_>, host: &mut Host, sites: &[&Site<'_>])
                 (rule.matches == *matches || site.canary_paths.get(position) == Some(&rule.matches.path))
                     && rule.route.source.starts_with("Ingress ")
             };
+            coracle_budget::spend(host.rules.len());
             let primary = host.rules.iter_mut().find(is_primary).filter(|rule| rule.route.canary.is_none());
             let Some(primary) = primary.map(|rule| Arc::make_mut(&mut rule.route)) else {
                 let message =
@@ -258,12 +269,15 @@ fn require_client_certificates(context: &mut Context<'_>, host: &mut Host, sites
 /// backend. The name may not resolve on the node, and its certificate may not be trusted there.
 fn shorten_authentication(hosts: &mut BTreeMap<String, Arc<Host>>) {
     let mut shortened = Vec::new();
+    // All rules of an Ingress ask for the same target, which is searched among all rules of its host.
+    let mut found = HashMap::default();
     for (name, host) in hosts.iter() {
         for (position, rule) in host.rules.iter().enumerate() {
             let Some(auth) = &rule.route.external_auth else { continue };
             // Any namespace could claim the name of a service outside the cluster.
             let is_trusted = |other: &&Rule| *name == auth.host || other.scope.namespace == rule.scope.namespace;
-            let other = hosts.get(&auth.host).and_then(|host| public_rule(host, &auth.target)).filter(is_trusted);
+            let search = || hosts.get(&auth.host).and_then(|host| public_rule(host, &auth.target));
+            let other = found.entry((&auth.host, &auth.target)).or_insert_with(search).filter(is_trusted);
             let backend = other.and_then(|other| other.route.backends.first());
             shortened.extend(backend.map(|backend| (name.clone(), position, backend.clone())));
         }

@@ -3,7 +3,7 @@
 //! A name belongs to the namespace that claimed it first. The age of objects cannot tell which that was, because an old
 //! object can be edited, so the control plane records the holders in a [`Ledger`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::Value;
 use coracle_well_known::names;
@@ -136,10 +136,10 @@ impl<'a> Ownership<'a> {
 
     /// Returns the namespaces whose wider rules apply to a name, sorted. `None` admits all.
     pub fn namespaces(&self, key: &str) -> Option<Vec<String>> {
-        let (entry, mut all) = (self.ledger.0.get(key)?, Vec::new());
+        let entry = self.ledger.0.get(key)?;
         let own = entry.holders.iter().chain(&entry.wider).map(String::as_str);
-        own.chain(self.guests(key)).for_each(|namespace| add(&mut all, namespace));
-        Some(all).filter(|all| !all.iter().any(|namespace| namespace == "*"))
+        let all: BTreeSet<&str> = own.chain(self.guests(key)).collect();
+        (!all.contains("*")).then(|| all.into_iter().map(str::to_owned).collect())
     }
 
     /// Records the names as they are used by a cluster that has had no owners.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
+use coracle_budget::Fault;
 use coracle_host_net::{HostNet, RulesetEvent, UdpFlow};
 use coracle_nft::{Change, Family};
 use coracle_plan_network::{HealthCheck, Node, Planner, ServiceName, Settings, Withheld};
@@ -39,6 +40,7 @@ pub struct Rules {
     dirty: BTreeSet<ServiceName>,
     /// See [`Rules::take_skipped_ports`].
     skipped_ports: Vec<(Arc<Service>, usize)>,
+    set_aside: Vec<(Arc<Service>, Fault)>,
     exposure: Exposure,
     unreachable_nodes: BTreeSet<String>,
     /// See [`Rules::take_withheld`].
@@ -85,6 +87,7 @@ impl Rules {
             slices: BTreeMap::new(),
             dirty: BTreeSet::new(),
             skipped_ports: Vec::new(),
+            set_aside: Vec::new(),
             exposure: Exposure::new(config),
             unreachable_nodes: BTreeSet::new(),
             withheld: Vec::new(),
@@ -208,10 +211,28 @@ impl Rules {
         }
     }
 
+    /// Returns the Services to plan: those that changed, and then those for which they may leave room.
+    fn take_dirty(&mut self) -> Vec<ServiceName> {
+        let dirty = std::mem::take(&mut self.dirty);
+        let mut waiting = BTreeSet::new();
+        for family in &self.families {
+            waiting.extend(dirty.iter().flat_map(|name| family.planner.waiting_for(name)));
+        }
+
+        let mut ordered = Vec::from_iter(dirty.difference(&waiting).cloned());
+        ordered.extend(waiting);
+        ordered
+    }
+
+    /// Returns the Services that were set aside since the last call.
+    pub(crate) fn take_set_aside(&mut self) -> Vec<(Arc<Service>, Fault)> {
+        std::mem::take(&mut self.set_aside)
+    }
+
     /// Applies the pending changes to the table, then deletes stale UDP flows.
     pub async fn sync(&mut self) -> Result<(), Error> {
         self.update_guard().await?;
-        let dirty = std::mem::take(&mut self.dirty);
+        let dirty = self.take_dirty();
         let mut changes: Vec<Vec<Change>> = Vec::new();
         for family in &mut self.families {
             let mut of_family = Vec::new();
@@ -221,6 +242,9 @@ impl Rules {
                     self.slices.get(name).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref).collect();
                 let before = family.planner.withheld(name).to_vec();
                 of_family.extend(family.planner.set(name, service, &slices));
+                if let Some((service, fault)) = self.services.get(name).zip(family.planner.fault(name)) {
+                    self.set_aside.push((service.clone(), fault.clone()));
+                }
                 let withheld = family.planner.withheld(name);
                 if !withheld.is_empty() && withheld != before {
                     self.withheld.extend(self.services.get(name).map(|service| (service.clone(), withheld.to_vec())));

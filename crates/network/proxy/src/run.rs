@@ -191,6 +191,10 @@ impl Informers {
                 format!("{ports} ports are not served: all ports together have too many endpoints and addresses");
             self.events.warning(&reference_to(&*service), "TooManyPorts", &message);
         }
+        for (service, fault) in rules.take_set_aside() {
+            let message = format!("no port is served: {fault}");
+            self.events.warning(&reference_to(&*service), coracle_budget::SET_ASIDE, &message);
+        }
         for (service, withheld) in rules.take_withheld() {
             let reasons = Vec::from_iter(withheld.iter().map(ToString::to_string)).join("; ");
             let message = format!("Not served on node {}: {reasons}", self.config.node_name);

@@ -257,3 +257,26 @@ fn bad_policies_allow_less_and_get_a_warning() {
     assert_eq!(warnings, [("cidr", "InvalidCIDR"), ("large", "TooManyRules")]);
     assert!(!fixture.accepts(REMOTE, WEB, Proto::Tcp, 80));
 }
+
+#[test]
+fn a_policy_over_budget_allows_nothing() {
+    let mut fixture = Fixture::with_web();
+    // Each port gets a set of its own, which repeats the ranges of the large block.
+    let except = Vec::from_iter((0..1000).map(|hole| format!("10.{}.{}.1/32", hole / 250, hole % 250)));
+    let mut rules = vec![json!({"from": [{"ipBlock": {"cidr": "10.0.0.0/8", "except": except}}], "ports": [{}]})];
+    rules.extend(
+        (1..250).map(
+            |port| json!({"from": [{"ipBlock": {"cidr": format!("192.0.2.{port}/32")}}], "ports": [{"port": port}]}),
+        ),
+    );
+    let mut spec = ingress(rules[0].clone());
+    spec["ingress"] = json!(rules);
+    fixture.set_policy("x", "large", spec);
+    fixture.plan();
+    assert_eq!(Vec::from_iter(fixture.planner.take_warnings().iter().map(|warning| warning.reason)), ["SetAside"]);
+    assert!(!fixture.accepts(REMOTE, WEB, Proto::Tcp, 80));
+
+    fixture.set_policy("x", "large", ingress(rules[0].clone()));
+    fixture.plan();
+    assert!(fixture.accepts(REMOTE, WEB, Proto::Tcp, 80));
+}

@@ -11,7 +11,7 @@ use super::status::{Condition, Fault, ListenerStatus, Status, Verdict};
 use crate::access::{self, Purpose};
 use crate::class::EXTRA_PORTS;
 use crate::compile::{Context, HTTP_PORT, HTTPS_PORT, RULE_BYTES, Unusable};
-use crate::hosts::Site;
+use crate::hosts::{Site, guest_bytes};
 use crate::model::{ClientCertificates, Scope, Tls};
 use crate::objects::{GATEWAY_GROUP, Item, Kind, Known, Reference, list, port, text};
 use crate::table::covers;
@@ -268,6 +268,7 @@ impl<'a> Listener<'a> {
 
     /// Leaves their names to the more specific listeners of its port, and finds those that it cannot be told from.
     fn compare(&mut self, all: &[Value]) {
+        coracle_budget::spend(all.len());
         for other in
             all.iter().filter(|other| port(&other["port"]) == Some(self.port) && text(&other["name"]) != self.name)
         {
@@ -304,7 +305,10 @@ impl<'a> Listener<'a> {
             ..Site::new(gateway, age, self.hostname, &Arc::new(self.scope.clone()))
         };
         if (site.takes || site.tls.is_some())
-            && context.charge(gateway, RULE_BYTES + self.clients.as_ref().map_or(0, |clients| clients.ca.len()))
+            && context.charge(
+                gateway,
+                RULE_BYTES + guest_bytes(gateway) + self.clients.as_ref().map_or(0, |clients| clients.ca.len()),
+            )
         {
             self.site = Some(context.sites.len());
             context.sites.push(site);

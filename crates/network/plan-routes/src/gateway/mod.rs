@@ -18,7 +18,7 @@ use self::policy::Policies;
 use self::rules::Rules;
 use self::status::{Condition, Fault, Status, Verdict};
 use crate::compile::Context;
-use crate::hosts::Site;
+use crate::hosts::{Site, guest_bytes};
 use crate::model::{Scope, Tls};
 use crate::objects::{GATEWAY_GROUP, Item, Kind, list, port, text};
 use crate::route::Route;
@@ -52,7 +52,8 @@ impl<'a> Gateways<'a> {
         let mut this = Self::default();
         for (age, &item) in oldest_first.iter().enumerate() {
             if item.kind == Kind::Gateway && context.classes.serves(item) {
-                this.gateways.insert((item.value.namespace(), item.value.name()), Gateway::read(context, item, age));
+                let gateway = context.within_budget(&[item], |context| Gateway::read(context, item, age));
+                this.gateways.extend(gateway.map(|gateway| ((item.value.namespace(), item.value.name()), gateway)));
             } else if item.kind == Kind::GatewayClass && context.classes.serves(item) {
                 let has_parameters = !item.value["spec"]["parametersRef"].is_null();
                 let fault =
@@ -142,6 +143,7 @@ impl<'a> Attached<'a> {
     ) -> Result<Vec<(usize, usize)>, Fault> {
         let fault =
             |reason: &'static str, what: &str| (reason, format!("{} has no listener {what}", gateway.item.title()));
+        coracle_budget::spend(gateway.listeners.len());
         let mut listeners = Vec::from_iter(gateway.listeners.iter().enumerate());
         listeners.retain(|(_, listener)| {
             reference["sectionName"].as_str().is_none_or(|name| name == listener.name)
@@ -158,7 +160,8 @@ impl<'a> Attached<'a> {
         for (position, listener) in listeners {
             for host in hosts(listener.hostname, list(&self.item.value["spec"]["hostnames"])) {
                 let ca_bytes = listener.clients.as_ref().map_or(0, |clients| clients.ca.len());
-                if !context.charge(self.item, self.rules.bytes + ca_bytes) {
+                let claimant = if host == listener.hostname { gateway.item } else { self.item };
+                if !context.charge(self.item, self.rules.bytes + ca_bytes + guest_bytes(claimant)) {
                     return Err(("LimitExceeded", "the namespace has too many rules".to_owned()));
                 }
                 sites.push((position, context.sites.len()));

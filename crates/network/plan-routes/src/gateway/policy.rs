@@ -32,9 +32,13 @@ struct Policy<'a> {
 
 impl<'a> Policies<'a> {
     /// Takes the policies oldest first.
-    pub fn add(&mut self, context: &mut Context<'_>, item: &'a Item) {
+    pub fn add(&mut self, context: &mut Context<'a>, item: &'a Item) {
         let (namespace, spec) = (item.value.namespace(), &item.value["spec"]);
-        let mut policy = Policy::read(context, item);
+        // A policy without `tls` closes the backends of its targets.
+        let mut policy = context.within_budget(&[item], |context| Policy::read(context, item)).unwrap_or_else(|| {
+            let refused = Some(("Invalid", "the policy is set aside".to_owned()));
+            Policy { item, tls: None, refused, unresolved: None, ancestors: BTreeSet::new() }
+        });
         for target in list(&spec["targetRefs"]) {
             let (name, port) = (text(&target["name"]), text(&target["sectionName"]));
             if (text(&target["group"]), text(&target["kind"])) != ("", "Service") {
@@ -94,15 +98,18 @@ impl<'a> Policies<'a> {
 }
 
 impl<'a> Policy<'a> {
-    fn read(context: &mut Context<'_>, item: &'a Item) -> Self {
+    fn read(context: &mut Context<'a>, item: &'a Item) -> Self {
         let validation = &item.value["spec"]["validation"];
         let (ca, unresolved) = authorities(context, item, &validation["caCertificateRefs"], "InvalidKind");
+        let ca_bytes = ca.len();
         let (trust, refused) = match validation["wellKnownCACertificates"].as_str() {
             Some("System") => (Some(Trust::System), None),
             Some(other) => (None, Some(("Invalid", format!("the authorities {other} are not known")))),
             None if ca.is_empty() => (None, unresolved.clone().map(|(_, message)| ("NoValidCACertificate", message))),
             None => (unresolved.is_none().then_some(Trust::Authorities(ca)), None),
         };
+        // Each of many small policies can hold a copy of large authorities.
+        let trust = trust.filter(|_| context.charge(item, ca_bytes));
         let name = |entry: &Value| entry["hostname"].as_str().unwrap_or_else(|| text(&entry["uri"])).to_owned();
         let tls = trust.map(|trust| BackendTls {
             server_name: Some(text(&validation["hostname"]).to_owned()),

@@ -15,6 +15,9 @@ use crate::objects::{Item, Kind, list, port, text};
 use crate::route::{Backend, Mirror, Route};
 use crate::{header, normalize};
 
+/// What a condition on a header or a parameter takes beside its text.
+const CONDITION_BYTES: usize = 128;
+
 /// The rules of a route.
 #[derive(Default)]
 pub(super) struct Rules<'a> {
@@ -65,6 +68,7 @@ impl<'a> Reader<'_, 'a> {
         let is_plain = route.backends.iter().all(|backend| backend.tls.is_none())
             && route.backends.len() < 2
             && list(&rule["filters"]).is_empty();
+        self.read.bytes += matches.iter().map(|(length, _)| length).sum::<usize>();
         self.read.bytes += matches.len() * (RULE_BYTES + if is_plain { 0 } else { bytes_of(&route) });
         let route = Arc::new(route);
         self.read.rules.extend(matches.into_iter().map(|(length, matches)| (length, matches, route.clone())));
@@ -218,7 +222,7 @@ impl<'a> Reader<'_, 'a> {
                 "RegularExpression" => TextMatch::Regex(self.regex(text(&entry["value"]))?),
                 _ => TextMatch::Exact(text(&entry["value"]).to_owned()),
             };
-            self.read.bytes += name.len() + text(&entry["value"]).len();
+            self.read.bytes += CONDITION_BYTES + name.len() + text(&entry["value"]).len();
             if all.iter().all(|(earlier, _)| *earlier != name) {
                 all.push((name, value));
             }

@@ -4,7 +4,7 @@ pub(crate) mod annotations;
 mod options;
 mod protection;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_api_meta::{ObjectExt as _, Value};
@@ -14,11 +14,10 @@ use self::options::Options;
 use self::protection::Protection;
 use crate::backends::{self, Port};
 use crate::compile::{Context, HTTP_PORT, HTTPS_PORT, REGEX_BYTES, RULE_BYTES, bytes_of};
-use crate::hosts::Site;
+use crate::hosts::{Site, guest_bytes};
 use crate::model::{Match, PathMatch, Scope, Tls};
 use crate::objects::{Item, list, port, text};
 use crate::route::{Backend, BackendTls, Redirect, Route, Trust};
-use crate::table::covers;
 use crate::{access, normalize};
 
 /// Where a certificate authority looks for the answer to an HTTP-01 challenge.
@@ -54,9 +53,29 @@ pub(crate) fn add<'a>(context: &mut Context<'a>, item: &'a Item, age: usize) {
     let rule_bytes = RULE_BYTES
         + if has_options { bytes_of(route) + bytes_of(&protection.backend_tls) } else { 0 }
         + protection.external.as_ref().map_or(0, protection::External::bytes)
+        + options.rewrite_target.as_ref().map_or(0, String::len)
+        + options.cookie.as_ref().map_or(0, options::Cookie::bytes)
         + options.canary.as_ref().map_or(0, |canary| REGEX_BYTES + bytes_of(canary));
     (route.source, route.closed) = (item.title(), annotations.closed.then_some(503));
     Ingress { context, item, options, protection, rule_bytes, tls: BTreeMap::new() }.add(age);
+}
+
+/// Replaces an Ingress that is set aside. Its hosts stay claimed and answer 503, so that a path that it protects does not
+/// fall to an open rule of another Ingress.
+pub(crate) fn add_closed<'a>(context: &mut Context<'a>, item: &'a Item, age: usize) {
+    let namespace = item.value.namespace().to_owned();
+    let scope = Arc::new(Scope { namespace, ports: vec![HTTP_PORT, HTTPS_PORT], one_label: true, ..Scope::default() });
+    let route = Arc::new(Route { source: item.title(), closed: Some(503), ..Route::default() });
+    let every_path = Match { path: PathMatch::Prefix(String::new()), ..Match::default() };
+
+    for host in BTreeSet::from_iter(list(&item.value["spec"]["rules"]).iter().map(|rule| text(&rule["host"]))) {
+        if !context.charge(item, RULE_BYTES + guest_bytes(item)) {
+            break;
+        }
+        let rules = vec![(usize::MAX, every_path.clone(), route.clone())];
+        context.sites.push(Site { rules, ..Site::new(item, age, host, &scope) });
+    }
+    context.listen(item, HTTP_PORT, false);
 }
 
 impl<'a> Ingress<'_, 'a> {
@@ -79,6 +98,7 @@ impl<'a> Ingress<'_, 'a> {
         });
         let first = paths.iter().find(|(host, _)| !host.is_empty()).map(|(_, paths)| paths.clone()).unwrap_or_default();
         for alias in &self.options.aliases {
+            coracle_budget::spend(first.len());
             paths.entry(alias).or_insert_with(|| first.clone());
         }
         let mut sites = BTreeMap::new();
@@ -105,15 +125,18 @@ impl<'a> Ingress<'_, 'a> {
         for host in self.tls.keys() {
             sites.entry((*host).to_owned()).or_insert_with(|| Site::new(item, age, host, &scope));
         }
+        // Each site has its own copy of these.
+        let site_bytes = RULE_BYTES + guest_bytes(item) + self.options.canary.as_ref().map_or(0, bytes_of);
         for (host, mut site) in sites {
+            if !self.context.charge(item, site_bytes + site.clients.as_ref().map_or(0, |clients| clients.ca.len())) {
+                continue;
+            }
             let key = self.tls.get(&*host).cloned().flatten();
             site.tls = site.tls.or(key.map(|key| Tls::Terminate { certificates: vec![key], clients: None }));
             if let Some(canary) = &self.options.canary {
                 (site.takes, site.tls, site.canary) = (false, None, Some(canary.clone()));
             }
-            if self.context.charge(item, RULE_BYTES + site.clients.as_ref().map_or(0, |clients| clients.ca.len())) {
-                self.context.sites.push(site);
-            }
+            self.context.sites.push(site);
         }
         self.context.listen(item, HTTP_PORT, false);
         if !list(&spec["tls"]).is_empty()
@@ -126,6 +149,8 @@ impl<'a> Ingress<'_, 'a> {
 
     /// An entry without hosts covers those of the rules.
     fn read_certificates(&mut self, rule_hosts: &[&'a str]) {
+        // Whether an earlier entry without hosts had a certificate. A later one matters only if it is the first that has.
+        let mut covered = None;
         for entry in list(&self.item.value["spec"]["tls"]) {
             let has_default = self.context.plan.model.settings.default_certificate.is_some();
             let key = match access::own_secret(self.item.value.namespace(), text(&entry["secretName"])) {
@@ -137,6 +162,12 @@ impl<'a> Ingress<'_, 'a> {
                 self.context.report(self.item, "InvalidCertificate", why);
             }
             let listed = Vec::from_iter(list(&entry["hosts"]).iter().map(text));
+            if listed.is_empty() {
+                if covered >= Some(key.is_ok()) {
+                    continue;
+                }
+                covered = Some(key.is_ok());
+            }
             let hosts = if listed.is_empty() { [rule_hosts, &self.options.aliases].concat() } else { listed };
             for host in hosts {
                 let used = self.tls.entry(host).or_default();
@@ -226,13 +257,20 @@ impl<'a> Ingress<'_, 'a> {
         }
     }
 
+    /// Returns whether a `tls` entry has the host, a wildcard over it, or any host.
+    fn has_tls(&self, host: &str) -> bool {
+        let mut wildcards = host.match_indices('.').map(|(dot, _)| format!("*{}", &host[dot..]));
+        self.tls.contains_key("")
+            || self.tls.contains_key(host)
+            || wildcards.any(|name| self.tls.contains_key(name.as_str()))
+    }
+
     /// Returns what the routes of one host share.
     fn route_of_host(&mut self, host: &str) -> Route {
+        coracle_budget::produce(self.rule_bytes);
         let mut route = self.options.route.clone();
         let asked = self.options.ssl_redirect.unwrap_or_else(|| self.context.classes.redirects(&self.item.value));
-        if self.options.force_ssl_redirect
-            || (asked && (self.options.passthrough || self.tls.keys().any(|listed| covers(listed, host))))
-        {
+        if self.options.force_ssl_redirect || (asked && (self.options.passthrough || self.has_tls(host))) {
             let redirect =
                 Redirect { status: 308, only_plain: true, scheme: Some("https".to_owned()), ..Redirect::default() };
             route.redirects.insert(0, redirect);

@@ -39,6 +39,11 @@ pub(crate) struct Cookie {
 }
 
 impl Cookie {
+    /// What each rule is charged for its copy.
+    pub fn bytes(&self) -> usize {
+        self.name.len() + self.path.as_ref().map_or(0, String::len) + self.attributes.len()
+    }
+
     /// `path` is used unless the annotations name one.
     pub fn affinity(&self, path: &str) -> Affinity {
         let attributes = format!("; Path={}{}", self.path.as_deref().unwrap_or(path), self.attributes);

@@ -185,3 +185,38 @@ fn a_namespace_with_too_many_rules_harms_no_other() {
     assert_eq!(plan.reports["Ingress big/web"].problems[0].0, "LimitExceeded");
     assert!(plan.model.hosts["big.test"].rules.len() < 100 && plan.model.hosts["small.test"].rules.len() == 1);
 }
+
+#[test]
+fn an_ingress_that_panics_closes_its_hosts_and_no_others() {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use coracle_api_types::k8s_openapi::api::core::v1::Service;
+    use coracle_plan_routes::{Cluster, Compiler, Content, Known, Reference};
+
+    struct Broken(Fixture);
+
+    impl Cluster for Broken {
+        fn service(&self, namespace: &str, name: &str) -> Known<Arc<Service>> {
+            assert_ne!(name, "admin");
+            self.0.service(namespace, name)
+        }
+
+        fn content(&self, reference: &Reference) -> Known<Arc<Content>> {
+            self.0.content(reference)
+        }
+
+        fn namespace_labels(&self, name: &str) -> Known<BTreeMap<String, String>> {
+            self.0.namespace_labels(name)
+        }
+    }
+
+    let mut cluster = Fixture::new();
+    cluster.ingress("a/web", &["a.test/"], &[]);
+    cluster.ingress("a/admin", &["a.test/admin"], &[("allowlist-source-range", "10.0.0.0/8")]);
+    cluster.ingress("b/web", &["b.test/"], &[]);
+    let items = Vec::from_iter(cluster.objects.iter().filter_map(Item::of));
+    let plan = Compiler::default().compile(&items, None, &Broken(cluster));
+    assert_eq!(plan.reports["Ingress a/admin"].problems[0].0, "SetAside");
+    assert_eq!(["a.test", "b.test"].map(|host| plan.model.hosts[host].rules[0].route.closed), [Some(503), None]);
+}
