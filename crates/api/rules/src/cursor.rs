@@ -64,6 +64,8 @@ impl<'v> Cursor<'v> {
     }
 
     fn child(&self, value: &'v Value, segment: Segment<'v>) -> Self {
+        // Every rule walks the object through here, so none can loop without paying for it.
+        coracle_budget::spend(1);
         let parent = match &self.node {
             NodeRef::Leaf(node) => Rc::new(node.clone()),
             NodeRef::Inner(node) => Rc::clone(node),
@@ -154,6 +156,7 @@ impl<'v> Cursor<'v> {
     /// Returns the string in `field`, or `""`.
     #[must_use]
     pub fn str_field(&self, field: &str) -> &'v str {
+        coracle_budget::spend(1);
         self.value.get(field).and_then(Value::as_str).unwrap_or_default()
     }
 
@@ -172,6 +175,7 @@ impl<'v> Cursor<'v> {
     /// Returns the integer in `field`, or 0.
     #[must_use]
     pub fn int_field(&self, field: &str) -> i64 {
+        coracle_budget::spend(1);
         self.value.get(field).and_then(Value::as_i64).unwrap_or_default()
     }
 
@@ -223,6 +227,7 @@ impl<'v> Cursor<'v> {
     /// Returns the strings of a list, skipping other items.
     #[must_use]
     pub fn strings(&self) -> Vec<&'v str> {
+        coracle_budget::spend(self.len());
         self.value.as_array().into_iter().flatten().filter_map(Value::as_str).collect()
     }
 

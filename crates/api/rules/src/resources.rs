@@ -99,9 +99,11 @@ pub fn container_total(spec: &Value, field: &str) -> ResourceList {
         if is_sidecar(container) {
             add(&mut total, &resources);
             add(&mut sidecars, &resources);
-            resources.clone_from(&sidecars);
-        } else {
-            add(&mut resources, &sidecars);
+            continue;
+        }
+        // For resources that this container does not name, the sidecars alone never exceed the total.
+        for (name, amount) in &mut resources {
+            *amount = sidecars.get(name).map_or(*amount, |more| amount.plus(more));
         }
         max_into(&mut init_peak, &resources);
     }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use coracle_tasks::spawn_thread;
 use tokio::runtime::{Builder, Handle};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// One I/O thread per two CPUs, which leaves capacity for other work.
 const CPUS_PER_THREAD: usize = 2;
@@ -165,6 +165,16 @@ impl IoThreads {
             Vec::new()
         });
         Self { all, fallback: IoThread::new(Handle::current()), ended }
+    }
+
+    /// Starts a thread that only accepts connections, until the guard is dropped. If that fails, returns the fallback.
+    pub(crate) fn start_acceptor(&self) -> (Handle, DropGuard) {
+        let ended = CancellationToken::new();
+        let thread = IoThread::start(ended.clone()).unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to start the thread that accepts connections");
+            Arc::clone(&self.fallback)
+        });
+        (thread.runtime.clone(), ended.drop_guard())
     }
 
     /// Assigns a new connection to the thread with the fewest connections.

@@ -15,6 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tokio_util::task::TaskTracker;
 
 use crate::access::{Authentication, Authorization};
@@ -30,6 +31,7 @@ use crate::http::impersonate::Impersonation;
 use crate::http::limits::InFlight;
 use crate::http::metrics::Metrics;
 use crate::http::pipeline;
+use crate::http::workers::Workers;
 use crate::io_threads::IoThreads;
 use crate::outgoing::{Dialers, Outgoing};
 use crate::registry::resources::object_key;
@@ -70,7 +72,7 @@ pub struct Server {
     pub(crate) authorities: tokio::sync::watch::Sender<crate::Authorities>,
     pub(crate) addresses: crate::reconfigure::Addresses,
     /// The runtime for requests that would block an I/O thread.
-    pub(crate) workers: Handle,
+    pub(crate) workers: Workers,
     /// Cancelled as soon as shutdown is requested, which fails `/readyz`.
     shutting_down: CancellationToken,
     stopping: CancellationToken,
@@ -123,7 +125,7 @@ impl Server {
             documents: Default::default(),
             resources,
             tls,
-            workers: Handle::current(),
+            workers: Workers::new(Handle::current()),
             shutting_down: CancellationToken::new(),
             stopping: CancellationToken::new(),
         });
@@ -223,13 +225,26 @@ impl Server {
     // A future is compiled in the crate that polls it. The box keeps this one here, since `release` does not optimize the caller.
     #[inline(never)]
     pub fn serve<'a>(self: &'a Arc<Self>, listener: TcpListener) -> BoxFuture<'a, ()> {
-        Box::pin(self.accept(listener))
+        Box::pin(async move {
+            // The caller's runtime may be busy with the work of other components.
+            let io_threads = IoThreads::start();
+            let (runtime, _thread) = io_threads.start_acceptor();
+            let server = Arc::clone(self);
+            let listener = listener.into_std();
+            let accept = async move {
+                match listener.and_then(TcpListener::from_std) {
+                    Ok(listener) => server.accept(listener, io_threads).await,
+                    Err(error) => tracing::error!(%error, "failed to register the listener with its thread"),
+                }
+            };
+            // A panic has been reported by the task.
+            let _ = AbortOnDropHandle::new(Task::finite("API listener", accept).spawn_on(&runtime)).await;
+        })
     }
 
-    async fn accept(self: &Arc<Self>, listener: TcpListener) {
+    async fn accept(self: &Arc<Self>, listener: TcpListener, io_threads: IoThreads) {
         let permits = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
         let connections = TaskTracker::new();
-        let io_threads = IoThreads::start();
         connection::enable_keepalive(&listener)
             .unwrap_or_else(|error| tracing::warn!(%error, "failed to enable TCP keep-alive"));
         loop {

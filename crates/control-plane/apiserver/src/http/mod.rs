@@ -25,6 +25,7 @@ pub(crate) mod negotiate;
 pub(crate) mod pipeline;
 pub(crate) mod reply;
 mod websocket;
+pub(crate) mod workers;
 
 pub(crate) use coracle_api_access::{query, request_info};
 

@@ -20,7 +20,6 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use http_body::Frame;
 use http_body_util::BodyExt;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::authn::{PeerAddress, TokenNotices};
 use super::flow::Seat;
@@ -30,6 +29,7 @@ use super::query::{Query, has_valid_escapes};
 use super::request_info::RequestInfo;
 use super::websocket::WebSocketUpgrade;
 use super::{Ctx, Reply, authz, cors, flow, impersonate, limits, reply};
+use crate::registry::resources::object_key;
 use crate::server::Server;
 use crate::{aggregation, discovery, registry, time};
 
@@ -284,8 +284,9 @@ fn run_isolated<F>(ctx: &Arc<Ctx>, request: Request<Body>, stages: Stages<F>) ->
 where
     F: Future<Output = Reply> + Send + 'static,
 {
-    if needs_worker(ctx, &request) {
-        Box::pin(spawn_on_worker(ctx, request, stages))
+    let is_long = ctx.peer_address.is_some() && is_long_write(ctx, &request);
+    if is_long || needs_worker(ctx, &request) {
+        Box::pin(spawn_on_worker(ctx, request, stages, is_long))
     } else {
         Box::pin(catch_panic(ctx, request, stages))
     }
@@ -297,6 +298,25 @@ fn needs_worker(ctx: &Ctx, request: &Request<Body>) -> bool {
     ctx.peer_address.is_some()
         && (is_expensive(&ctx.info, http_body::Body::size_hint(request.body()).upper())
             || ctx.info.is_mutating() && ctx.server.authorizer.may_block())
+}
+
+/// Returns whether a write may compute for long: its body or the stored object is large, or routes are compiled for it.
+fn is_long_write(ctx: &Ctx, request: &Request<Body>) -> bool {
+    let info = &ctx.info;
+    if !info.is_resource || !matches!(&*info.verb, "create" | "update" | "patch") || info.is_long_running() {
+        return false;
+    }
+    if http_body::Body::size_hint(request.body()).upper().is_none_or(|bytes| bytes > INLINE_BODY_BYTES_MAX) {
+        return true;
+    }
+
+    let Some(resource) = ctx.server.resources().any_version(&info.group, &info.resource) else { return false };
+    let is_route =
+        ctx.server.authorizer.routes.get().is_some_and(|rules| rules.collections.contains(&&*resource.collection));
+    let stored =
+        || ctx.server.store.local_get(&registry::storage::key(&resource, &object_key(&info.namespace, &info.name)));
+    is_route
+        || (!info.name.is_empty() && stored().is_some_and(|entry| entry.value.len() as u64 > INLINE_BODY_BYTES_MAX))
 }
 
 /// Returns whether a request with a body of at most `body_bytes` may take long to process.
@@ -316,15 +336,15 @@ fn is_expensive(info: &RequestInfo, body_bytes: Option<u64>) -> bool {
 }
 
 /// Runs `stages` on the worker runtime. The task is aborted if the connection ends.
-async fn spawn_on_worker<F>(ctx: &Arc<Ctx>, request: Request<Body>, stages: Stages<F>) -> Reply
+async fn spawn_on_worker<F>(ctx: &Arc<Ctx>, request: Request<Body>, stages: Stages<F>, is_long: bool) -> Reply
 where
     F: Future<Output = Reply> + Send + 'static,
 {
     let task_ctx = Arc::clone(ctx);
-    let task = Task::request("API request", async move { catch_panic(&task_ctx, request, stages).await })
-        .spawn_on(&ctx.server.workers);
-    let joined = AbortOnDropHandle::new(task).await;
-    joined.unwrap_or_else(|_| error_response(ctx, &Status::internal("the server ended before the request did")))
+    let work = Box::pin(async move { catch_panic(&task_ctx, request, stages).await });
+    let workers = &ctx.server.workers;
+    let response = if is_long { workers.run_long(&ctx.info.namespace, work).await } else { workers.run(work).await };
+    response.unwrap_or_else(|| error_response(ctx, &Status::internal("the server ended before the request did")))
 }
 
 /// Runs `stages` and turns a panic into a 500.

@@ -70,7 +70,7 @@ async fn create_tracked(
     objects::dedup_owners(ctx, &mut object, false);
     let shares_labels = resource.is("batch", "jobs") && object.labels().is_none_or(|labels| labels.is_empty());
     objects::check_containers(resource, &object)?;
-    objects::default(resource, &mut object);
+    objects::within_budget(|| objects::default(resource, &mut object))?;
     if track {
         objects::track_managed_fields(&ctx.server, resource, None, &mut object, "", options).await;
     }
@@ -187,12 +187,14 @@ async fn create_once(
     let attempt = attempt(ctx, target, &name, options);
     fill_system_fields(&mut object);
     if resource.is("", "pods") {
-        coracle_api_rules::warnings_of_new_pod(&object).into_iter().for_each(|warning| ctx.warn(warning));
+        objects::within_budget(|| coracle_api_rules::warnings_of_new_pod(&object))?
+            .into_iter()
+            .for_each(|warning| ctx.warn(warning));
     }
-    objects::prepare_for_create(resource, &mut object);
+    objects::within_budget(|| objects::prepare_for_create(resource, &mut object))?;
     set_csr_requester(ctx, resource, &mut object);
     let allocated = allocate::on_create(ctx, target, &mut object)?;
-    let mut errors = objects::validate_create(resource, &object);
+    let mut errors = objects::within_budget(|| objects::validate_create(resource, &object))?;
     if object.name().is_empty() && errors.is_empty() {
         let path = FieldPath::new("metadata").child("name");
         errors.push(FieldError::required(&path, "name or generateName is required"));
@@ -201,7 +203,7 @@ async fn create_once(
         return Err(Status::invalid(&objects::error_kind(resource), &name, &errors));
     }
     admit::validate(&attempt, &object).await?;
-    for warning in objects::warnings(resource, "", &object, None) {
+    for warning in objects::within_budget(|| objects::warnings(resource, "", &object, None))? {
         ctx.warn(warning);
     }
     super::unimplemented::warn(ctx, resource, &object, None);

@@ -61,7 +61,7 @@ pub(crate) async fn update(ctx: &Ctx, target: &Target, subresource: &str, body: 
         objects::decode(ctx, content_type(&ctx.headers), &body, resource.gvk(), custom, options.validation)?;
     check_name_and_namespace(target, &mut object)?;
     objects::check_containers(resource, &object)?;
-    objects::default(resource, &mut object);
+    objects::within_budget(|| objects::default(resource, &mut object))?;
     objects::dedup_owners(ctx, &mut object, false);
     let item = object_key(&target.namespace, &target.name);
     if subresource.is_empty()
@@ -195,7 +195,7 @@ async fn apply_once(
     objects::prepare_for_update(resource, subresource, &mut new, &old);
     objects::count_generation(resource, subresource, &mut new, &old);
     let allocated = allocate::on_update(ctx, target, subresource, &mut new, &old)?;
-    let errors = objects::validate_update(ctx, resource, subresource, &new, &old);
+    let errors = objects::within_budget(|| objects::validate_update(ctx, resource, subresource, &new, &old))?;
     if !errors.is_empty() {
         return Err(Status::invalid(&objects::error_kind(resource), &target.name, &errors));
     }
@@ -204,7 +204,7 @@ async fn apply_once(
     } else if !is_internal {
         admit::validate(&attempt, &new).await?;
     }
-    for warning in objects::warnings(resource, subresource, &new, Some(&old)) {
+    for warning in objects::within_budget(|| objects::warnings(resource, subresource, &new, Some(&old)))? {
         ctx.warn(warning);
     }
     super::unimplemented::warn(ctx, resource, &new, Some(&old));

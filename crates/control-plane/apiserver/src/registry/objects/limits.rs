@@ -1,8 +1,9 @@
-//! Limits on the depth and size of objects.
+//! Limits on the depth and size of objects, and on the work of checking them.
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_api_meta::{FieldError, FieldPath, Status, Value};
 use coracle_api_schema::{Limits, REPORTS_MAX, VALUES_MAX};
+use coracle_budget::{Cost, Fault};
 
 use crate::registry::resources::Resource;
 
@@ -59,6 +60,15 @@ pub(crate) fn check_containers(resource: &Resource, object: &Value) -> Result<()
         }
     }
     Ok(())
+}
+
+/// Runs a step of a write that changes nothing but the object. Rejects the object if the step is over budget.
+pub(crate) fn within_budget<T>(step: impl FnOnce() -> T) -> Result<T, Status> {
+    coracle_budget::run(Cost::OBJECT_MAX, step).map_err(|fault| match fault {
+        // The handler chain logs and audits it.
+        Fault::Panic(message) => std::panic::resume_unwind(Box::new(message)),
+        fault => Status::failure(413, "RequestEntityTooLarge", format!("the object is too complex to check: {fault}")),
+    })
 }
 
 pub(crate) fn too_deep() -> Status {
