@@ -1,0 +1,147 @@
+//! Grows pairs of lists, maps, texts and counts in each namespaced kind, and takes the objects through admission and
+//! the planners. Ten times the input may cost fifteen times as much, unless the excess is charged to the budget.
+//!
+//! `cargo test -p coracle-growth -- --ignored --nocapture` tries all pairs. These variables change a run:
+//!
+//! | Variable | Meaning |
+//! | --- | --- |
+//! | `GROWTH_SEED`, `GROWTH_PAIRS` | The seed of the sample, and its pairs for each kind |
+//! | `GROWTH_KIND` | Only this kind |
+//! | `GROWTH_SIZE` | The items of a list in the small object |
+//! | `GROWTH_WRITTEN=true` | Of all pairs, only those of parts that `seeds.yaml` has |
+
+mod admission;
+mod generate;
+mod limits;
+mod measure;
+mod planners;
+
+use coracle_plan_core::rng::Rng;
+
+use crate::generate::{Part, Seed};
+use crate::measure::{Costs, SCALE};
+
+/// Pairs whose product was once unbounded.
+const KNOWN_PAIRS: [(&str, &str, &str); 12] = [
+    ("Pod", "spec.containers.0.env.0.value", "spec.containers.0.args"),
+    ("Pod", "spec.initContainers", "spec.initContainers.0.resources.limits"),
+    ("Pod", "spec.topologySpreadConstraints", "spec.tolerations"),
+    ("ReplicaSet", "spec.replicas", "spec.template.spec.containers.0.env"),
+    ("StatefulSet", "spec.replicas", "spec.volumeClaimTemplates"),
+    ("Job", "spec.parallelism", "spec.template.spec.containers.0.env"),
+    ("Service", "spec.ports", "spec.externalIPs"),
+    ("Endpoints", "subsets.0.addresses", "subsets.0.ports"),
+    ("NetworkPolicy", "spec.ingress", "spec.ingress.0.from.0.ipBlock.except"),
+    ("Ingress", "spec.rules", "spec.tls"),
+    ("Ingress", "spec.rules", "metadata.annotations.coracle.local/share-with"),
+    ("Ingress", "spec.rules.0.http.paths", "metadata.annotations.nginx.ingress.kubernetes.io/rewrite-target"),
+];
+
+fn setting<T: std::str::FromStr>(name: &str, default: T) -> T {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is invalid")))
+}
+
+fn chosen_seeds() -> Vec<Seed> {
+    let kind = setting("GROWTH_KIND", String::new());
+    generate::seeds().into_iter().filter(|seed| kind.is_empty() || seed.gvk.kind == kind).collect()
+}
+
+fn measure(seed: &Seed, parts: &[&Part], size: usize) -> Costs {
+    let mut costs = Costs::default();
+    match admission::admit(&seed.gvk, seed.build(parts, size), &mut costs) {
+        Ok(object) => planners::plan(&object, &mut costs),
+        Err(why) => costs.rejection = Some(why),
+    }
+    costs
+}
+
+/// Collects the problems of a run.
+#[derive(Default)]
+struct Judge {
+    compares_time: bool,
+    tried: usize,
+    problems: Vec<String>,
+}
+
+impl Judge {
+    /// Grows the parts together. Returns whether the large object is valid and has no problem.
+    fn check(&mut self, seed: &Seed, parts: &[&Part]) -> bool {
+        let size = setting("GROWTH_SIZE", 25);
+        let small = measure(seed, parts, size);
+        let large = measure(seed, parts, size * SCALE as usize);
+        let mut problems = small.problems(&large, self.compares_time);
+        if self.compares_time && !problems.is_empty() {
+            // Other processes can disturb one measurement.
+            problems = small.problems(&measure(seed, parts, size * SCALE as usize), true);
+        }
+
+        self.tried += 1;
+        if !problems.is_empty() {
+            let names = Vec::from_iter(parts.iter().map(|part| part.name())).join(" with ");
+            let line = format!("{} {names}: {}", seed.gvk.kind, problems.join("; "));
+            println!("{line}");
+            self.problems.push(line);
+        }
+        problems.is_empty() && large.rejection.is_none()
+    }
+
+    fn finish(self) {
+        assert!(self.tried > 0, "nothing was tried");
+        assert!(self.problems.is_empty(), "{} of {} grow too fast, as printed above", self.problems.len(), self.tried);
+    }
+}
+
+/// A seed that is rejected would reach no planner.
+#[test]
+fn written_seeds_are_valid() {
+    let written = generate::seeds().into_iter().filter(|seed| seed.is_written);
+    let rejected = Vec::from_iter(written.filter_map(|seed| Some((measure(&seed, &[], 1).rejection?, seed.gvk.kind))));
+    assert_eq!(rejected, []);
+}
+
+#[test]
+fn known_pairs_are_linear_or_charged() {
+    let seeds = generate::seeds();
+    for (kind, one, other) in KNOWN_PAIRS {
+        let seed = seeds.iter().find(|seed| seed.gvk.kind == kind).expect("a seed");
+        let parts = seed.parts();
+        let pair = [one, other].map(|name| parts.iter().find(|part| part.name() == name).expect(name));
+        assert!(Judge::default().check(seed, &pair), "{kind} {one} with {other} is invalid or grows too fast");
+    }
+}
+
+#[test]
+fn a_sample_of_pairs_is_linear_or_charged() {
+    let mut judge = Judge::default();
+    for seed in chosen_seeds() {
+        let mut rng = Rng::new(setting("GROWTH_SEED", 1));
+        let parts = seed.parts();
+        // Most parts are names, which validation keeps short. So one of each pair is a list.
+        let lists = Vec::from_iter(parts.iter().filter(|part| part.has_items && (part.is_written || !seed.is_written)));
+        for _ in 0..setting("GROWTH_PAIRS", 8) {
+            judge.check(&seed, &[lists[rng.below(lists.len())], &parts[rng.below(parts.len())]]);
+        }
+    }
+    judge.finish();
+}
+
+#[test]
+#[ignore = "it takes long, and compares processor time"]
+fn all_pairs_are_linear_or_charged() {
+    let mut judge = Judge { compares_time: true, ..Judge::default() };
+    let only_written = setting("GROWTH_WRITTEN", false);
+    for seed in chosen_seeds() {
+        // A text or a number that is invalid alone is so in every pair. A list may need another to grow with it.
+        let mut parts = seed.parts();
+        parts.retain(|part| part.is_written || !only_written);
+        parts.retain(|part| judge.check(&seed, &[part]) || (part.has_items && part.is_written));
+
+        for (position, one) in parts.iter().enumerate() {
+            for other in &parts[..position] {
+                judge.check(&seed, &[one, other]);
+            }
+        }
+        println!("done: {}, {} parts, {} tried so far", seed.gvk.kind, parts.len(), judge.tried);
+    }
+    judge.finish();
+}
