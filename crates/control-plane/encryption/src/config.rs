@@ -137,11 +137,16 @@ pub(crate) fn parse(text: &str) -> Result<EncryptionConfiguration, ConfigError> 
     Ok(config)
 }
 
-/// Converts a parse error, dropping the source excerpt because it may contain keys.
+/// Converts a parse error without quoting the file. After a typing mistake, even the name of a field can be a key.
 fn parse_error(error: &serde_saphyr::Error) -> ConfigError {
-    let text = error.to_string();
-    let first = text.lines().next().unwrap_or_default();
-    ConfigError::new(format!("failed to parse the encryption configuration: {}", first.trim_start_matches("error: ")))
+    use serde_saphyr::Error::{SerdeMissingField, SerdeUnknownField};
+    let cause = match error.without_snippet() {
+        SerdeUnknownField { expected, .. } => format!("unknown field, expected one of {}", expected.join(", ")),
+        SerdeMissingField { field, .. } => format!("missing field `{field}`"),
+        _ => "not valid YAML, a repeated field, or a value of the wrong type".to_owned(),
+    };
+    let place = error.location().map(|at| format!("line {} column {}: ", at.line(), at.column())).unwrap_or_default();
+    ConfigError::new(format!("failed to parse the encryption configuration: {place}{cause}"))
 }
 
 /// Returns the first validation error.
@@ -405,7 +410,7 @@ mod tests {
         check(
             "resources: [{resources: [secrets], providers: [{rot13: {}}]}]",
             expect![
-                "failed to parse the encryption configuration: line 3 column 49: unknown field `rot13`, expected one of aesgcm, aescbc, secretbox, identity, kms"
+                "failed to parse the encryption configuration: line 3 column 49: unknown field, expected one of aesgcm, aescbc, secretbox, identity, kms"
             ],
         );
     }

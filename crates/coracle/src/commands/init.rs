@@ -15,6 +15,7 @@ use coracle_supervisor::{Endpoint, StorageOptions};
 use ipnet::IpNet;
 
 use crate::flags::ip_families::primary;
+use crate::flags::secret::Secret;
 
 const TOKEN_DESCRIPTION: &str = "Created by coracle init";
 /// A token of an earlier run is shown again if it is valid for at least this long.
@@ -49,7 +50,7 @@ pub struct InitFlags {
     #[arg(long, value_name = "CIDR[,CIDR]")]
     pod_network_cidr: Option<String>,
     /// Bootstrap token for the join command, such as abcdef.0123456789abcdef [default: a random one].
-    #[arg(long, value_name = "TOKEN", value_parser = BootstrapToken::parse)]
+    #[arg(long, value_name = "TOKEN", value_parser = Secret(BootstrapToken::parse))]
     token: Option<BootstrapToken>,
     /// How long the token is valid; 0 for ever.
     #[arg(long, value_name = "DURATION", value_parser = crate::flags::api::duration, default_value = "24h")]
@@ -65,7 +66,7 @@ pub struct InitFlags {
     #[arg(long)]
     upload_certs: bool,
     /// Key that encrypts the upload: 64 hexadecimal digits [default: a random one].
-    #[arg(long, value_name = "KEY", value_parser = CertificateKey::parse, requires = "upload_certs")]
+    #[arg(long, value_name = "KEY", value_parser = Secret(CertificateKey::parse), requires = "upload_certs")]
     certificate_key: Option<CertificateKey>,
     /// Unused address in the control planes' subnet that a healthy one of them holds, and the default of
     /// --control-plane-endpoint; `none` removes it.

@@ -13,6 +13,7 @@ use coracle_supervisor::tokens::BootstrapToken;
 use coracle_supervisor::{CaSource, Discovery, Endpoint, Proxies, Worker, WorkerConfig};
 use coracle_well_known::ports;
 
+use crate::flags::secret::Secret;
 use crate::signals::Signals;
 
 const FOREGROUND: &str = "--foreground";
@@ -77,7 +78,7 @@ pub struct DiscoveryFlags {
     #[arg(value_name = "HOST:PORT", requires = "token", group = "cluster")]
     endpoint: Option<String>,
     /// Bootstrap token from `coracle init` or `coracle token create`. It is not stored.
-    #[arg(long, value_name = "TOKEN", value_parser = BootstrapToken::parse, requires = "cluster", alias = "discovery-token")]
+    #[arg(long, value_name = "TOKEN", value_parser = Secret(BootstrapToken::parse), requires = "cluster", alias = "discovery-token")]
     token: Option<BootstrapToken>,
     /// A kubeconfig, or its https:// URL, with the cluster's address and CA, instead of HOST:PORT and a hash. Without a
     /// token, its credentials are used.
@@ -85,7 +86,7 @@ pub struct DiscoveryFlags {
         conflicts_with_all = ["endpoint", "discovery_token_ca_cert_hash", "discovery_token_unsafe_skip_ca_verification"])]
     discovery_file: Option<PathBuf>,
     /// Bootstrap token with which the node requests its certificate [default: --token].
-    #[arg(long, value_name = "TOKEN", value_parser = BootstrapToken::parse, requires = "cluster")]
+    #[arg(long, value_name = "TOKEN", value_parser = Secret(BootstrapToken::parse), requires = "cluster")]
     tls_bootstrap_token: Option<BootstrapToken>,
     /// Hash of the public key of the cluster's CA. May be repeated.
     #[arg(long, value_name = "sha256:HEX", value_delimiter = ',', value_parser = ca_hash, requires = "endpoint")]

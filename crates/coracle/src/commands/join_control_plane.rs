@@ -11,6 +11,7 @@ use coracle_bootstrap::DataDir;
 use coracle_supervisor::ha::{self, CertificateKey, Joining};
 
 use crate::flags::agent_kubelet::name_of;
+use crate::flags::secret::Secret;
 use crate::signals::Signals;
 
 /// The name of the hidden command.
@@ -25,7 +26,7 @@ pub struct Options {
     #[command(flatten)]
     discovery: crate::commands::join::DiscoveryFlags,
     /// Key of the uploaded certificates, from `coracle init --upload-certs` or `coracle token create --control-plane`.
-    #[arg(long, value_name = "KEY", value_parser = CertificateKey::parse)]
+    #[arg(long, value_name = "KEY", value_parser = Secret(CertificateKey::parse))]
     certificate_key: Option<CertificateKey>,
     /// Address that this API server and its etcd member publish [default: this node's address].
     #[arg(long, value_name = "IP")]

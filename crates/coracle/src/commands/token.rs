@@ -10,12 +10,14 @@ use coracle_client::{Client, Kubeconfig};
 use coracle_supervisor::ha::{self, CertificateKey};
 use coracle_supervisor::tokens::{self, BootstrapToken};
 
+use crate::flags::secret::Secret;
+
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Creates a token and prints it.
     Create {
         /// The token, such as abcdef.0123456789abcdef [default: a random one].
-        #[arg(value_parser = BootstrapToken::parse)]
+        #[arg(value_parser = Secret(BootstrapToken::parse))]
         token: Option<BootstrapToken>,
         /// Prints the whole `coracle join` command instead of the token.
         #[arg(long)]

@@ -20,6 +20,7 @@ pub mod proxy;
 pub mod reclaim;
 pub mod registries;
 pub mod runtime;
+pub mod secret;
 pub mod serving;
 pub mod simulated;
 pub mod tls;
