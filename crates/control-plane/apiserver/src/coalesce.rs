@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::OwnedSemaphorePermit;
 
 /// Buffer size above which writers are blocked.
 const PENDING_BYTES_MAX: usize = 64 * 1024;
@@ -27,8 +26,6 @@ struct State<S> {
     is_unflushed: bool,
     /// Bypasses the buffer: the protocol decides when to flush.
     is_direct: bool,
-    /// Released with the stream, which outlives the HTTP connection after an upgrade.
-    _permit: Option<OwnedSemaphorePermit>,
 }
 
 /// A buffering stream for a protocol that flushes on every poll.
@@ -42,14 +39,9 @@ fn lock_state<S>(state: &Mutex<State<S>>) -> MutexGuard<'_, State<S>> {
 }
 
 /// Wraps `stream`, buffering writes only for HTTP/2: HTTP/1.1 hands the stream off on an upgrade, after which nothing
-/// would flush it. `permit` counts the stream against the connection limit.
-pub(crate) fn coalescing<S>(
-    stream: S,
-    is_h2: bool,
-    permit: Option<OwnedSemaphorePermit>,
-) -> (Coalescing<S>, Flusher<S>) {
-    let state =
-        State { stream, pending: Vec::new(), offset: 0, is_unflushed: false, is_direct: !is_h2, _permit: permit };
+/// would flush it.
+pub(crate) fn coalescing<S>(stream: S, is_h2: bool) -> (Coalescing<S>, Flusher<S>) {
+    let state = State { stream, pending: Vec::new(), offset: 0, is_unflushed: false, is_direct: !is_h2 };
     let state = Arc::new(Mutex::new(state));
     (Coalescing(Arc::clone(&state)), Flusher(state))
 }
@@ -217,21 +209,10 @@ mod tests {
     }
 
     #[test]
-    fn upgraded_stream_keeps_its_connection_permit() {
-        let permits = Arc::new(tokio::sync::Semaphore::new(1));
-        let permit = Arc::clone(&permits).try_acquire_owned().ok();
-        let (upgraded, pending) = coalescing(tokio::io::duplex(1).0, false, permit);
-        drop(pending);
-        assert_eq!(permits.available_permits(), 0);
-        drop(upgraded);
-        assert_eq!(permits.available_permits(), 1);
-    }
-
-    #[test]
     fn flushes_bytes_buffered_by_the_stream_when_writable() {
         let (space, sent) = (Arc::new(AtomicUsize::new(2)), Arc::new(AtomicUsize::new(0)));
         let buffering = Buffering { buffered: 0, space: Arc::clone(&space), sent: Arc::clone(&sent) };
-        let (mut stream, pending) = coalescing(buffering, true, None);
+        let (mut stream, pending) = coalescing(buffering, true);
         let mut cx = Context::from_waker(std::task::Waker::noop());
         assert!(Pin::new(&mut stream).poll_write(&mut cx, b"event").is_ready());
         pending.write_out(&mut cx);
@@ -245,7 +226,7 @@ mod tests {
     async fn coalesces_small_writes_and_applies_backpressure() {
         let (near, mut far) = tokio::io::duplex(1024);
         let writes = Arc::new(AtomicUsize::new(0));
-        let (mut stream, pending) = coalescing(Counting(near, Arc::clone(&writes)), true, None);
+        let (mut stream, pending) = coalescing(Counting(near, Arc::clone(&writes)), true);
         let large = vec![b'x'; 3 * PENDING_BYTES_MAX];
         let total = 300 + large.len();
         let (written, expected) = (Arc::clone(&writes), large.clone());

@@ -162,7 +162,7 @@ pub struct RequestHeader {
 }
 
 impl RequestHeader {
-    /// Returns a configuration with upstream's standard `X-Remote-*` headers.
+    /// Returns a configuration with upstream's standard `X-Remote-*` headers. As there, none gives the UID by default.
     #[must_use]
     pub fn new(client_ca_pem: String, allowed_names: Vec<String>) -> Self {
         let one = |name: &str| vec![name.to_owned()];
@@ -170,7 +170,7 @@ impl RequestHeader {
             client_ca_pem,
             allowed_names,
             username_headers: one("X-Remote-User"),
-            uid_headers: one("X-Remote-Uid"),
+            uid_headers: Vec::new(),
             group_headers: one("X-Remote-Group"),
             extra_header_prefixes: one("X-Remote-Extra-"),
         }

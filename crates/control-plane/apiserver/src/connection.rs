@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_client::Body;
+use coracle_fair_share::Busy;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -14,7 +15,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
@@ -23,6 +24,7 @@ use crate::driver::{ConnectionDriver, RequestExecutor};
 use crate::http::authn::{GoAway, Peer, PeerAddress};
 use crate::http::{body, pipeline, reply};
 use crate::io_threads::{self, ThreadAssignment};
+use crate::pools::{Connection, Revocable};
 use crate::server::Server;
 
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -47,6 +49,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 1 << 24;
 /// Tracks the requests on a connection.
 struct Activity {
     thread: ThreadAssignment,
+    place: Arc<Connection>,
     running: AtomicUsize,
     /// Whether any request has arrived.
     begun: AtomicBool,
@@ -56,12 +59,16 @@ struct Activity {
 }
 
 /// Counts a request as active until its response is complete.
-struct ActiveRequest(Arc<Activity>);
+struct ActiveRequest {
+    activity: Arc<Activity>,
+    _busy: Busy,
+}
 
 impl Activity {
-    fn new(thread: ThreadAssignment) -> Arc<Self> {
+    fn new(thread: ThreadAssignment, place: Arc<Connection>) -> Arc<Self> {
         Arc::new(Self {
             thread,
+            place,
             running: AtomicUsize::new(0),
             begun: AtomicBool::new(false),
             idle_since: Mutex::new(Instant::now()),
@@ -73,7 +80,7 @@ impl Activity {
         self.thread.begin_request();
         self.running.fetch_add(1, Ordering::Relaxed);
         self.begun.store(true, Ordering::Relaxed);
-        ActiveRequest(Arc::clone(self))
+        ActiveRequest { activity: Arc::clone(self), _busy: self.place.activity.busy() }
     }
 
     fn is_idle(&self) -> bool {
@@ -87,9 +94,9 @@ impl Activity {
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        self.0.thread.end_request();
-        if self.0.running.fetch_sub(1, Ordering::Relaxed) == 1 {
-            *self.0.idle_since.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        self.activity.thread.end_request();
+        if self.activity.running.fetch_sub(1, Ordering::Relaxed) == 1 {
+            *self.activity.idle_since.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         }
     }
 }
@@ -150,7 +157,7 @@ pub(crate) async fn serve(
     stream: TcpStream,
     address: PeerAddress,
     thread: ThreadAssignment,
-    permit: OwnedSemaphorePermit,
+    place: Arc<Connection>,
 ) {
     let _ = stream.set_nodelay(true);
     let mut stream = stream;
@@ -158,7 +165,7 @@ pub(crate) async fn serve(
         server.metrics.handshake_errors.fetch_add(1, Ordering::Relaxed);
         return;
     }
-    let handshake = tokio::time::timeout(HANDSHAKE_TIME_MAX, acceptor.accept(stream)).await;
+    let handshake = tokio::time::timeout(HANDSHAKE_TIME_MAX, acceptor.accept(Revocable::new(stream, &place))).await;
     let Ok(Ok(stream)) = handshake else {
         server.metrics.handshake_errors.fetch_add(1, Ordering::Relaxed);
         return;
@@ -169,7 +176,7 @@ pub(crate) async fn serve(
     if let Some(expires) = peer.expires.filter(|_| peer.user.is_some()) {
         server.metrics.record_client_certificate(expires);
     }
-    let activity = Activity::new(thread);
+    let activity = Activity::new(thread, place);
     let (service_server, service_activity) = (Arc::clone(&server), Arc::clone(&activity));
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let running = service_activity.enter();
@@ -184,7 +191,7 @@ pub(crate) async fn serve(
     });
     let started = RequestExecutor::default();
     let builder = builder(&server, is_h2, started.clone());
-    let (stream, flusher) = coalescing(stream, is_h2, Some(permit));
+    let (stream, flusher) = coalescing(stream, is_h2);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     let mut connection = ConnectionDriver::new(Box::pin(connection), started, flusher);
     let options = &server.config.options;
@@ -228,7 +235,7 @@ async fn handle_request(
 ) -> Response<Body> {
     let chance = server.config.options.goaway_chance;
     if chance > 0.0 && request.version() == Version::HTTP_2 && rand::random::<f64>() < chance {
-        running.0.go_away.notify_one();
+        running.activity.go_away.notify_one();
     }
     if request.version() == Version::HTTP_11 && !request.headers().contains_key(header::HOST) {
         // RFC 9112, section 3.2, with Go's message.
@@ -245,10 +252,14 @@ async fn handle_request(
     let (mut request, unread) = body::reclaimable(request);
     request.extensions_mut().insert(peer);
     request.extensions_mut().insert(address);
+    request.extensions_mut().insert(Arc::clone(&running.activity.place));
     if request.version() == Version::HTTP_2 {
-        request.extensions_mut().insert(GoAway(Arc::clone(&running.0.go_away)));
+        request.extensions_mut().insert(GoAway(Arc::clone(&running.activity.go_away)));
     }
     let mut response = server.handle(request).await;
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        running.activity.place.set_upgraded();
+    }
     if let Some(Ok(unread)) = unread.map(|mut unread| unread.try_recv()) {
         Box::pin(body::drain(unread)).await;
     }

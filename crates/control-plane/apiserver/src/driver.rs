@@ -200,7 +200,7 @@ mod tests {
             late.execute(async move { done.send("done").expect("sent") });
             ended.await.expect("received")
         };
-        let (_stream, flusher) = coalescing(tokio::io::duplex(64).0, true, None);
+        let (_stream, flusher) = coalescing(tokio::io::duplex(64).0, true);
         let driver = ConnectionDriver::new(Box::pin(connection), executor, flusher);
         assert_eq!(tokio::time::timeout(Duration::from_secs(60), driver).await, Ok("done"));
     }
@@ -215,7 +215,7 @@ mod tests {
         });
         let (end, ended) = oneshot::channel::<()>();
         let other = tokio::spawn(async move { end.send(()) });
-        let (_stream, flusher) = coalescing(tokio::io::duplex(64).0, true, None);
+        let (_stream, flusher) = coalescing(tokio::io::duplex(64).0, true);
         let driver = ConnectionDriver::new(Box::pin(ended), executor, flusher);
         assert_eq!(tokio::time::timeout(Duration::from_secs(60), driver).await, Ok(Ok(())));
         assert_eq!(other.await.expect("ran"), Ok(()));

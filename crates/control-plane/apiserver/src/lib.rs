@@ -28,6 +28,7 @@ mod http;
 mod io_threads;
 mod node_tunnels;
 mod outgoing;
+mod pools;
 mod reconfigure;
 mod registry;
 mod reviews;

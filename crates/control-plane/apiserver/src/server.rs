@@ -34,15 +34,13 @@ use crate::http::pipeline;
 use crate::http::workers::Workers;
 use crate::io_threads::IoThreads;
 use crate::outgoing::{Dialers, Outgoing};
+use crate::pools::{Connection, Pools};
 use crate::registry::resources::object_key;
 use crate::registry::resources::{CRDS, Resources};
 use crate::registry::storage;
 use crate::subresources::crd_finalizer;
 use crate::{aggregation, bootstrap, connection, tls};
 
-/// Limit on open connections, including upgraded ones such as exec streams. It allows several each for thousands of
-/// nodes, and exceeds the ports of one machine, because no other client can connect once it is reached.
-const CONNECTIONS_MAX: usize = 100_000;
 /// How long in-flight requests may continue after shutdown begins.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -54,6 +52,7 @@ pub struct Server {
     pub(crate) authorizer: Authorizer,
     pub(crate) flow_control: Arc<FlowController>,
     pub(crate) in_flight: InFlight,
+    pub(crate) pools: Pools,
     pub(crate) metrics: Metrics,
     pub(crate) impersonation: Impersonation,
     pub(crate) audit: Audit,
@@ -83,7 +82,7 @@ impl Server {
     pub async fn new(config: Config, store: Arc<dyn Store>) -> Result<Arc<Self>, StartError> {
         let tls = tls::Tls::new(&config)?;
         let authenticator = Authenticator::new(&config)?;
-        let authorizer = Authorizer::new(&config.access.authorization)?;
+        let authorizer = Authorizer::new(&config.access.authorization, config.options.node_isolation.clone())?;
         let audit = Audit::start(config.audit.as_ref()).map_err(|source| StartError::Audit {
             path: config.audit.as_ref().map(|audit| audit.path.clone()).unwrap_or_default(),
             source,
@@ -106,6 +105,7 @@ impl Server {
             flow_control: Arc::new(FlowController::new(config.options.seats())),
             authorities: tokio::sync::watch::Sender::new(crate::Authorities::of(&config)),
             addresses: crate::reconfigure::Addresses::new(&config),
+            pools: Pools::new(&config.options),
             config,
             store,
             authenticator,
@@ -243,12 +243,10 @@ impl Server {
     }
 
     async fn accept(self: &Arc<Self>, listener: TcpListener, io_threads: IoThreads) {
-        let permits = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
         let connections = TaskTracker::new();
         connection::enable_keepalive(&listener)
             .unwrap_or_else(|error| tracing::warn!(%error, "failed to enable TCP keep-alive"));
         loop {
-            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { break };
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 () = self.stopping.cancelled() => break,
@@ -261,6 +259,10 @@ impl Server {
                     continue;
                 }
             };
+            let Some(place) = Connection::admit(&self.pools, address.ip()) else {
+                warn_limited!(client = %address.ip(), "refused a connection, because too many are open");
+                continue;
+            };
             let server = Arc::clone(self);
             let acceptor = TlsAcceptor::from(self.tls.acceptor(stream.local_addr().ok()));
             let Ok(stream) = stream.into_std() else { continue };
@@ -269,7 +271,12 @@ impl Server {
             let serve = async move {
                 match TcpStream::from_std(stream) {
                     Ok(stream) => {
-                        connection::serve(server, acceptor, stream, PeerAddress(address.ip()), thread, permit).await
+                        let revoked = place.revoked.clone();
+                        tokio::select! {
+                            biased;
+                            () = revoked.cancelled() => {}
+                            () = connection::serve(server, acceptor, stream, PeerAddress(address.ip()), thread, place) => {}
+                        }
                     }
                     Err(error) => tracing::warn!(%error, "failed to register a connection with its I/O thread"),
                 }

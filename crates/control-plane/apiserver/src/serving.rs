@@ -31,6 +31,14 @@ pub struct ServingOptions {
     pub header_timeout: Duration,
     /// Idle connections are closed after this. Source: `IdleTimeout`.
     pub idle_timeout: Duration,
+    /// Open connections, including upgraded ones. They never get more than half of the process's file descriptors.
+    pub connections_max: u64,
+    /// Watches, logs and other long-running responses over the network, apart from those of nodes and `system:masters`.
+    pub streams_max: u64,
+    /// Encoded watch events that clients have not read yet.
+    pub watch_buffer_bytes_max: u64,
+    /// Large responses to reads that clients have not read yet.
+    pub response_buffer_bytes_max: u64,
     /// Whether `/debug/pprof` is served.
     pub profiling: bool,
     /// Flag names and values for `/flagz`.
@@ -63,6 +71,10 @@ impl Default for ServingOptions {
             strict_transport_security_directives: Vec::new(),
             header_timeout: Duration::from_secs(32),
             idle_timeout: Duration::from_secs(90),
+            connections_max: 100_000,
+            streams_max: 20_000,
+            watch_buffer_bytes_max: 64 << 20,
+            response_buffer_bytes_max: 256 << 20,
             profiling: true,
             flags: Vec::new(),
             allowed_origins: AllowedOrigins::default(),

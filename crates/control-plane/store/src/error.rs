@@ -29,6 +29,21 @@ pub enum StoreError {
         /// The file or directory concerned.
         path: PathBuf,
     },
+    /// The write would take a namespace over its share of the store's size limit. It had no effect.
+    #[error(
+        "the store has no more room for {tenant}, which takes {} MiB; {} of {} MiB are in use: delete objects, or raise --store-size-limit",
+        held_bytes >> 20, total_bytes >> 20, bytes_max >> 20
+    )]
+    OverLimit {
+        /// The namespace, or the collection of a name without one.
+        tenant: String,
+        /// The size of its entries.
+        held_bytes: u64,
+        /// The size of all entries.
+        total_bytes: u64,
+        /// The limit.
+        bytes_max: u64,
+    },
     /// A file operation failed for another reason than a full disk.
     #[error("failed to access {path}: {detail}")]
     Io {

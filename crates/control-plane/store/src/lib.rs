@@ -32,6 +32,7 @@ mod mark;
 mod memory;
 mod model;
 mod opening;
+mod quota;
 mod record;
 mod replay;
 mod reserve;
@@ -47,8 +48,8 @@ pub use export::Export;
 pub use index::{Extract, Indexed};
 pub use memory::Limits;
 pub use model::{
-    Condition, Content, Durability, Entry, Event, Expectation, Guard, Key, Outcome, Page, Range, Revision, Store,
-    Transaction, Write,
+    Allowance, Condition, Content, Durability, Entry, Event, Expectation, Guard, Key, Outcome, Page, Range, Revision,
+    Store, Transaction, Write,
 };
 pub use seal::{Encryptor, Opened, SealError, SealId, Sealed};
 pub use watch::{Batch, Watch};

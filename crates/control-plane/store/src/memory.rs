@@ -16,6 +16,8 @@ use crate::{Entry, Event, Key, Page, Range, Revision, StoreError};
 /// Size and retention limits of a store.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
+    /// Maximum size of the current entries of an embedded store. See [`crate::Allowance`].
+    pub bytes_max: u64,
     /// Events younger than this are kept, subject to the count and size limits.
     pub history_age_min: Duration,
     /// Maximum number of events per collection.
@@ -48,6 +50,8 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
+            // Source: etcd's `--quota-backend-bytes`.
+            bytes_max: 2 << 30,
             history_age_min: Duration::from_secs(10 * 60),
             history_events_max: 100_000,
             history_bytes_max: 16 * 1024 * 1024,

@@ -252,6 +252,19 @@ pub enum Durability {
     Relaxed,
 }
 
+/// How far a transaction may grow the embedded store. It counts for the namespace of its first write, which is the part
+/// of the name before a slash. A transaction that adds no bytes is always accepted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Allowance {
+    /// Up to the namespace's share of [`crate::Limits::bytes_max`].
+    Share,
+    /// Also into a reserve above that limit.
+    Reserve,
+    /// By any amount.
+    #[default]
+    Unlimited,
+}
+
 /// A guard that is kept alive until a transaction completes.
 pub type Guard = Arc<dyn Any + Send + Sync>;
 
@@ -264,6 +277,8 @@ pub struct Transaction {
     pub writes: Vec<Write>,
     /// Whether the writes must be on disk before they are acknowledged.
     pub durability: Durability,
+    /// How far the writes may grow the store.
+    pub allowance: Allowance,
     /// The caller's thread may block on the disk, which is cheaper than handing the write to the writer thread.
     pub may_block: bool,
     /// Dropped when the transaction is committed or fails, which may be long after the caller was cancelled.

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::disk::{Disk, unix_now};
 use crate::memory::{Change, Memory};
+use crate::quota::{self, Quota};
 use crate::record::Row;
 use crate::seal::Sealed;
 use crate::{Durability, Encryptor, Entry, Guard, Key, Outcome, Revision, SealError, StoreError, Transaction, Write};
@@ -56,6 +57,8 @@ pub(crate) enum Request {
 pub(crate) struct Writer {
     disk: Disk,
     memory: Arc<Memory>,
+    /// Includes the batch in progress.
+    quota: Quota,
     revision: Revision,
     /// The latest version of each key that is acknowledged but not yet on disk.
     pending: BTreeMap<Key, Pending>,
@@ -116,6 +119,7 @@ impl Writer {
         let is_full = matches!(reserve, Err(StoreError::DiskFull { .. }));
         Self {
             disk,
+            quota: Quota::new(&memory),
             memory,
             revision,
             pending: BTreeMap::new(),
@@ -196,6 +200,11 @@ impl Writer {
             reply.send(Err(error));
             return;
         }
+        if let Err(error) = self.check_size(&transaction, batch) {
+            coracle_tasks::warn_limited!(%error, "refused a write");
+            reply.send(Err(error));
+            return;
+        }
         batch.frees_space &= frees_space;
         let revision = Revision(self.revision.0 + 1);
         let staged = match transaction.writes.into_iter().map(|write| self.prepare(write, revision)).collect() {
@@ -213,6 +222,19 @@ impl Writer {
         }
         let entries = staged.into_iter().map(|write| self.stage(write, revision, batch)).collect();
         batch.replies.push((reply, Outcome::Committed { revision, entries }));
+    }
+
+    fn check_size(&self, transaction: &Transaction, batch: &CommitBatch) -> Result<(), StoreError> {
+        let Some(first) = transaction.writes.first() else { return Ok(()) };
+        let mut before = 0;
+        let mut after = 0_u64;
+        for write in &transaction.writes {
+            before += quota::stored_bytes(write.key(), self.current(batch, write.key()).as_deref());
+            if let Write::Put { key, content, .. } = write {
+                after += quota::bytes(key, content.bytes.len());
+            }
+        }
+        self.quota.check(first.key(), after.saturating_sub(before), transaction.allowance)
     }
 
     /// Records new relaxed collections, which must be on disk before any of their writes is acknowledged.
@@ -285,6 +307,7 @@ impl Writer {
         if entry.is_none() && current.is_none() {
             return None;
         }
+        self.quota.replace(&key, current.as_deref(), entry.as_deref());
         batch.overlay.insert(key.clone(), entry.clone());
         batch.changes.push(Change { key, entry: entry.clone(), revision });
         batch.sealed.push(sealed);
@@ -324,6 +347,9 @@ impl Writer {
         if must_sync && let Err(error) = self.flush_with_reserve(&batch) {
             tracing::error!(%error, "failed to commit to disk");
             self.revision = self.memory.read().revision;
+            for (key, staged) in &batch.overlay {
+                self.quota.replace(key, staged.as_deref(), self.memory.get(key).as_deref());
+            }
             self.requeue_expiries(batch.changes);
             for (reply, _) in batch.replies {
                 reply.send(Err(error.clone()));

@@ -15,6 +15,9 @@ pub struct ApiFlags {
     /// How often etcd's history is compacted; 0 disables compaction [default: 5m].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     etcd_compaction_interval: Option<Duration>,
+    /// Size limit of the objects in the embedded store [default: 2Gi, or a quarter of the memory if that is less].
+    #[arg(long, value_name = "SIZE", value_parser = store_size)]
+    store_size_limit: Option<u64>,
     /// Configuration of encryption at rest (EncryptionConfiguration), reloaded on change. Without it, Secrets are
     /// encrypted with the cluster's own key.
     #[arg(long, value_name = "FILE")]
@@ -54,6 +57,9 @@ pub struct ApiFlags {
     /// Common names allowed in the authenticating proxy's certificate; any if empty.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     requestheader_allowed_names: Vec<String>,
+    /// Headers from which the authenticating proxy's UID of a user is taken. X-Remote-Uid must be one [default: none].
+    #[arg(long, value_name = "HEADERS", value_delimiter = ',')]
+    requestheader_uid_headers: Vec<String>,
     /// Configuration of the authorizer chain (AuthorizationConfiguration), reloaded on change.
     #[arg(long, value_name = "FILE")]
     authorization_config: Option<PathBuf>,
@@ -185,6 +191,11 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     coracle_api_meta::duration::parse_setting(text).ok_or_else(|| "not a duration such as 30s or 2m".to_owned())
 }
 
+/// A smaller store could not hold the objects that a cluster starts with.
+fn store_size(text: &str) -> Result<u64, String> {
+    Some(super::kubelet::bytes(text)?).filter(|bytes| *bytes >= 4 << 20).ok_or_else(|| "less than 4Mi".to_owned())
+}
+
 impl ApiFlags {
     pub fn options(&self) -> Result<ApiOptions> {
         let own = self.clone();
@@ -194,7 +205,11 @@ impl ApiFlags {
             other => file(other)?,
         };
         Ok(ApiOptions {
-            storage: StorageOptions { compaction_interval: own.etcd_compaction_interval, ..own.etcd.options()? },
+            storage: StorageOptions {
+                compaction_interval: own.etcd_compaction_interval,
+                bytes_max: own.store_size_limit,
+                ..own.etcd.options()?
+            },
             encryption_provider_config: file(own.encryption_provider_config)?,
             encryption_provider_config_automatic_reload: own.encryption_provider_config_automatic_reload,
             authentication_config: file(own.authentication_config)?,
@@ -230,6 +245,7 @@ impl ApiFlags {
             },
             requestheader_client_ca_file: file(own.requestheader_client_ca_file)?,
             requestheader_allowed_names: own.requestheader_allowed_names,
+            requestheader_uid_headers: own.requestheader_uid_headers,
             authorization_config: file(own.authorization_config)?,
             authorization_mode: own.authorization_mode,
             authorization_webhook_config_file: file(own.authorization_webhook_config_file)?,

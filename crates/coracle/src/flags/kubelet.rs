@@ -136,7 +136,7 @@ fn pids_max(requested: i64) -> Result<Option<u64>> {
     }
 }
 
-fn bytes(text: &str) -> Result<u64, String> {
+pub(super) fn bytes(text: &str) -> Result<u64, String> {
     let value = Quantity::parse(text).ok().and_then(|quantity| u64::try_from(quantity.value()).ok());
     value.ok_or_else(|| "not a quantity such as 100Mi".to_owned())
 }

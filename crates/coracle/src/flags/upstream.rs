@@ -32,7 +32,6 @@ const FIXED: &[(&str, &str)] = &[
     ("permit-port-sharing", "false"),
     ("requestheader-extra-headers-prefix", "X-Remote-Extra-"),
     ("requestheader-group-headers", "X-Remote-Group"),
-    ("requestheader-uid-headers", "X-Remote-Uid"),
     ("requestheader-username-headers", "X-Remote-User"),
     ("runtime-config-emulation-forward-compatible", "false"),
     ("send-retry-after-while-not-ready-once", "false"),

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use coracle_bootstrap::{ClusterSettings, DataDir, EtcdLocation};
 use coracle_encryption::{ClusterKey, Encryption};
 use coracle_instance::{STOP_TIMEOUT, Scope};
-use coracle_store::{Embedded, Etcd, EtcdOptions, Options, Store};
+use coracle_store::{Embedded, Etcd, EtcdOptions, Limits, Options, Store};
 use sha2::{Digest as _, Sha256};
 
 /// The `--etcd-*` flags. Without `servers`, the cluster uses the store that it used before.
@@ -29,6 +29,8 @@ pub struct StorageOptions {
     pub prefix: Option<String>,
     /// `None` for the store's default.
     pub compaction_interval: Option<Duration>,
+    /// The size limit of the embedded store; `None` for one that suits the machine.
+    pub bytes_max: Option<u64>,
     /// Whether to run an etcd member, if the cluster has none yet.
     pub stacked: bool,
     /// The program of a stacked etcd; `None` for the stored one or that in `$PATH`.
@@ -142,6 +144,7 @@ pub async fn open(
         return open_embedded(config, encryption, opened, scope).await;
     };
     check_not_embedded(data_dir, config.accept_data_loss)?;
+    ensure!(storage.bytes_max.is_none(), "--store-size-limit is only for the embedded store: etcd has its own quota");
     location.encryption_provider_config.clone_from(&config.encryption_provider_config);
     let mut options = etcd_options(&location, config.cluster_key, encryption);
     options.must_exist = config.must_exist;
@@ -163,6 +166,7 @@ async fn open_embedded(
     scope: &Scope,
 ) -> Result<Arc<dyn Store>> {
     let options = Options {
+        limits: Limits { bytes_max: config.storage.bytes_max.unwrap_or_else(default_bytes_max), ..Limits::default() },
         seal: Some(encryption),
         must_exist: config.must_exist,
         accept_data_loss: config.accept_data_loss,
@@ -176,6 +180,13 @@ async fn open_embedded(
         Ok::<_, coracle_store::StoreError>(store)
     });
     Ok(opening.await?.context("open the store")?)
+}
+
+/// The store keeps all objects in memory, so a small machine gets a lower limit.
+fn default_bytes_max() -> u64 {
+    let machine = rustix::system::sysinfo();
+    let memory_bytes = machine.totalram.saturating_mul(machine.mem_unit.into());
+    Limits::default().bytes_max.min(memory_bytes / 4)
 }
 
 /// Copies a cluster's data, from either kind of store, to an embedded store in `to`. The cluster may be running. Blocks.

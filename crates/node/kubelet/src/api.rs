@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_client::{Body, full_body};
+use coracle_fair_share::{Activity, Pool};
 use coracle_pki::CertificateInfo;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -24,7 +25,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, watch};
 use tokio_rustls::TlsAcceptor;
 
 use crate::context::Ctx;
@@ -42,7 +43,7 @@ const HANDSHAKE_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(1
 /// The timeout for a request's headers, measured from the previous response. Source: `ListenAndServeKubeletServer`.
 const IDLE_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(90);
 /// The limit of concurrent TCP connections. Any pod can reach the port.
-const CONNECTIONS_MAX: usize = 2000;
+const CONNECTIONS_MAX: u64 = 2000;
 
 /// A bidirectional byte stream.
 pub trait BoxIo: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -94,11 +95,13 @@ impl Listener {
     }
 
     pub(crate) async fn serve(self, ctx: Ctx) {
-        let work = |tcp: TcpStream| {
+        let work = |tcp: TcpStream, activity: Arc<Activity>| {
             let (tls, ctx) = (TlsAcceptor::from(self.tls.borrow().clone()), ctx.clone());
             async move {
                 let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_WAIT_MAX, tls.accept(tcp)).await else { return };
                 let peer = peer_of(stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()));
+                // Clients without a certificate yield first.
+                let _busy = (!matches!(peer, Peer::Other(None))).then(|| activity.busy());
                 serve(ctx, stream, peer).await;
             }
         };
@@ -106,21 +109,29 @@ impl Listener {
     }
 }
 
-/// Serves up to `connections_max` connections at once. Further ones wait in the backlog.
-async fn accept<F>(listener: &TcpListener, connections_max: usize, work: impl Fn(TcpStream) -> F)
+/// Serves up to `connections_max` connections at once, shared fairly among the clients' addresses.
+async fn accept<F>(listener: &TcpListener, connections_max: u64, work: impl Fn(TcpStream, Arc<Activity>) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let permits = Arc::new(Semaphore::new(connections_max));
-    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
-        let Ok((tcp, _)) = listener.accept().await else {
+    let pool = Pool::new(connections_max);
+    loop {
+        let Ok((tcp, client)) = listener.accept().await else {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             continue;
         };
-        let work = work(tcp);
+        let revoked = Arc::new(Notify::new());
+        let notify = revoked.clone();
+        let activity = Activity::new(move || notify.notify_one());
+        let Some(lease) = pool.take(&client.ip().to_string(), activity.clone()) else { continue };
+
+        let work = work(tcp, activity);
         coracle_tasks::Task::request("kubelet connection", async move {
-            work.await;
-            drop(permit);
+            tokio::select! {
+                () = work => {}
+                () = revoked.notified() => {}
+            }
+            drop(lease);
         })
         .spawn();
     }
@@ -301,33 +312,26 @@ fn decoded(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
 
     #[tokio::test]
-    async fn limits_concurrent_connections() {
+    async fn an_idle_connection_yields_to_a_new_one() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let address = listener.local_addr().expect("address");
-        let (started, mut seen) = tokio::sync::mpsc::channel(8);
-        let work = move |mut tcp: TcpStream| {
-            let started = started.clone();
-            async move {
-                started.send(()).await.expect("the receiver is open");
-                let _ = tcp.read_u8().await;
-            }
+        let work = |mut tcp: TcpStream, _: Arc<Activity>| async move {
+            tcp.write_u8(1).await.expect("sent");
+            let _ = tcp.read_u8().await;
         };
         tokio::spawn(async move { accept(&listener, 2, work).await });
         let mut clients = Vec::new();
         for _ in 0..3 {
-            clients.push(TcpStream::connect(address).await.expect("connected"));
+            let mut client = TcpStream::connect(address).await.expect("connected");
+            client.read_u8().await.expect("served");
+            clients.push(client);
         }
-        seen.recv().await.expect("first connection");
-        seen.recv().await.expect("second connection");
-        let third = tokio::time::timeout(std::time::Duration::from_millis(50), seen.recv()).await;
-        assert!(third.is_err(), "only two connections are served at once");
-        clients.clear();
-        seen.recv().await.expect("third connection");
+        assert!(clients[0].read_u8().await.is_err());
     }
 
     #[test]

@@ -42,11 +42,9 @@ use crate::time;
 /// How long pod creation waits for the namespace's default ServiceAccount.
 const ACCOUNT_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Returns whether the server itself is writing, which skips plugins that restrict clients. The user name alone is not
-/// proof, so the group is checked too.
+/// Returns whether the server itself is writing, which skips plugins that restrict clients.
 fn is_internal(attempt: &Attempt<'_>) -> bool {
-    let user = &attempt.ctx.user;
-    user.username == "system:apiserver" && user.in_group("system:masters")
+    attempt.ctx.is_internal
 }
 
 /// The plugins' read-only view of the cluster.

@@ -43,7 +43,12 @@ fn merged_data(config: &Config, own: &Authorities, existing: &Value) -> Value {
     // An empty list allows any name.
     let any = configured.is_some_and(|proxy| proxy.allowed_names.is_empty());
     let names = if any { Vec::new() } else { vec![FRONT_PROXY_NAME.to_owned()] };
-    let aggregator = config.front_proxy.as_ref().map(|proxy| RequestHeader::new(proxy.ca_pem.clone(), names));
+    // The aggregator always sets this header itself.
+    let uid_headers = vec!["X-Remote-Uid".to_owned()];
+    let aggregator = config
+        .front_proxy
+        .as_ref()
+        .map(|proxy| RequestHeader { uid_headers, ..RequestHeader::new(proxy.ca_pem.clone(), names) });
     let proxies: Vec<&RequestHeader> = aggregator.iter().chain(configured).collect();
 
     let (text, now) = (|key: &str| existing[key].as_str().unwrap_or_default(), time::now());

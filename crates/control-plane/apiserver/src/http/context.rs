@@ -13,6 +13,7 @@ use super::authz;
 use super::negotiate::Accept;
 use super::query::Query;
 use super::request_info::RequestInfo;
+use crate::pools::Connection;
 use crate::registry::resources::Resource;
 use crate::server::Server;
 
@@ -35,6 +36,10 @@ pub(crate) struct Ctx {
     pub started: Instant,
     /// The client's address. `None` for in-process requests.
     pub peer_address: Option<std::net::IpAddr>,
+    /// The client's connection. `None` for in-process requests.
+    pub connection: Option<Arc<Connection>>,
+    /// The server itself acts. No request can claim that, whatever its user is called.
+    pub is_internal: bool,
     /// The selectors of a list, watch or deletecollection, for authorizers.
     pub selectors: Option<Selectors>,
     /// The authenticated user, if `user` is impersonated.
@@ -69,6 +74,8 @@ impl Ctx {
             received: crate::time::now(),
             started: Instant::now(),
             peer_address: None,
+            connection: None,
+            is_internal: false,
             impersonator: None,
             constraint: None,
             server,
@@ -90,7 +97,7 @@ impl Ctx {
     /// Returns a context for an operation of the server itself.
     pub(crate) fn internal(server: Arc<Server>) -> Self {
         let user = UserInfo::authenticated("system:apiserver", &["system:masters"]);
-        Self::new(
+        let ctx = Self::new(
             server,
             user.into(),
             RequestInfo::default(),
@@ -98,7 +105,8 @@ impl Ctx {
             Default::default(),
             HeaderMap::new(),
             String::new(),
-        )
+        );
+        Self { is_internal: true, ..ctx }
     }
 
     /// Adds an annotation to the request's audit events.

@@ -31,7 +31,7 @@ use super::websocket::WebSocketUpgrade;
 use super::{Ctx, Reply, authz, cors, flow, impersonate, limits, reply};
 use crate::registry::resources::object_key;
 use crate::server::Server;
-use crate::{aggregation, discovery, registry, time};
+use crate::{aggregation, discovery, pools, registry, time};
 
 const PATH_BYTES_MAX: usize = 64 * 1024;
 /// Requests with larger bodies move to a worker thread, so that they do not stall the I/O thread.
@@ -168,6 +168,10 @@ async fn build_context(
     let mut ctx = Ctx::new(Arc::clone(server), user, info, method, query, headers, audit_id.to_owned());
     (ctx.received, ctx.started) = (received, started);
     ctx.peer_address = parts.extensions.get::<PeerAddress>().map(|address| address.0);
+    ctx.connection = parts.extensions.remove();
+    if let Some(connection) = &ctx.connection {
+        connection.set_user(&ctx.user);
+    }
     ctx.audit = server.audit.context(&ctx.info, &ctx.user);
     if let Some(notices) = parts.extensions.get::<TokenNotices>() {
         notices.apply(&ctx);
@@ -271,7 +275,7 @@ async fn route(ctx: &Arc<Ctx>, mut request: Request<Body>) -> Result<Reply, Stat
     }?;
     match upgrade {
         Some(upgrade) => upgrade.switch(ctx, response),
-        None => Ok(response),
+        None => pools::charge(ctx, response).await,
     }
 }
 

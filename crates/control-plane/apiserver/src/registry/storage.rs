@@ -43,6 +43,7 @@ pub(crate) fn error_status(error: &StoreError) -> Status {
         StoreError::Closed => Status::unavailable("the server is shutting down"),
         StoreError::Unavailable { .. } => Status::unavailable(error.to_string()),
         StoreError::Unconfirmed { .. } => Status::timeout(error.to_string()),
+        StoreError::OverLimit { .. } => Status::failure(507, "InsufficientStorage", error.to_string()),
         StoreError::Compacted { .. } => expired(),
         StoreError::Future { requested, latest } => too_large(requested.0, latest.0),
         other => Status::internal(other),
@@ -266,7 +267,8 @@ pub(crate) async fn commit(
     let is_relaxed = preconditions.is_renewal || resource.is_event();
     let durability = if is_relaxed { Durability::Relaxed } else { Durability::Synced };
     let may_block = exclusive.is_some();
-    let transaction = Transaction { expect, writes, durability, may_block, guard: preconditions.held };
+    let allowance = crate::pools::allowance(ctx, resource, item);
+    let transaction = Transaction { expect, writes, durability, allowance, may_block, guard: preconditions.held };
     let operation = operation(condition, &transaction.writes);
     let started = std::time::Instant::now();
     let history = History::of(ctx, resource).map(|history| (history, server.store.local_get(&key(resource, item))));

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api_meta::object::ObjectExt;
-use coracle_api_meta::{Status, Value};
+use coracle_api_meta::{Status, UserInfo, Value};
 use coracle_client::BoxError;
+use coracle_fair_share::Lease;
 use coracle_json::json;
 use coracle_store::{Entry, Event, Revision, StoreError, Watch};
 use http::header;
@@ -24,6 +25,7 @@ use super::{Target, conversion, objects, storage, transform};
 use crate::http::flow::WatchGuard;
 use crate::http::negotiate::{Accept, Encoding, Form, JSON};
 use crate::http::{Ctx, Reply, reply};
+use crate::pools::{self, WatchBuffers};
 use crate::server::Server;
 use crate::serving::ServingOptions;
 
@@ -54,6 +56,10 @@ struct Start {
 struct WatchStream {
     server: Arc<Server>,
     resource: Arc<Resource>,
+    user: Arc<UserInfo>,
+    buffers: Option<WatchBuffers>,
+    /// For the chunk that is being encoded.
+    lease: Option<Lease>,
     selection: Selection,
     accept: Accept,
     include: transform::Include,
@@ -186,6 +192,9 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
     let running = WatchStream {
         server: Arc::clone(&ctx.server),
         resource: Arc::clone(&target.resource),
+        user: Arc::clone(&ctx.user),
+        buffers: WatchBuffers::of(ctx),
+        lease: None,
         selection,
         include,
         accept,
@@ -202,7 +211,10 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
         crds,
     };
     let stream = futures::stream::unfold(Box::new(running), |mut running| async move {
-        let chunk = running.next().await?;
+        let mut chunk = running.next().await?;
+        if let Some(lease) = running.lease.take() {
+            chunk = pools::leased(chunk, lease);
+        }
         Some((Ok::<_, BoxError>(Frame::data(chunk)), running))
     });
     let mut reply = Reply::new(StreamBody::new(stream).boxed_unsync());
@@ -246,7 +258,7 @@ impl WatchStream {
         if self.done {
             return None;
         }
-        if let Some(chunk) = self.initial_chunk() {
+        if let Some(chunk) = self.initial_chunk().await {
             return Some(chunk);
         }
         loop {
@@ -287,10 +299,10 @@ impl WatchStream {
             self.throttle.woken(Instant::now(), self.watched.as_ref().map_or(0, WatchGuard::count));
             match batch {
                 Ok(batch) => {
-                    if let Err(status) = self.warm(&batch.events).await {
-                        return Some(self.fail(&status));
-                    }
-                    let out = self.events(&batch.events);
+                    let out = match self.events(batch.events).await {
+                        Ok(out) => out,
+                        Err(status) => return Some(self.fail(&status)),
+                    };
                     if !out.is_empty() {
                         return Some(out.into());
                     }
@@ -318,9 +330,30 @@ impl WatchStream {
         CrdState::Unchanged
     }
 
-    fn initial_chunk(&mut self) -> Option<Bytes> {
-        let mut out = Vec::new();
-        while out.len() < CHUNK_BYTES {
+    /// Returns a buffer for objects of this size, once there is room for it and if the client may still have them.
+    async fn buffer(&mut self, bytes: usize) -> Result<Vec<u8>, Status> {
+        if self.resource.is("", "secrets") && self.server.authorizer.is_deleted_node(&*self.server.store, &self.user) {
+            return Err(Status::forbidden(self.resource.gvr(), "", "the client's Node has been deleted"));
+        }
+        if let Some(buffers) = self.buffers.as_ref().filter(|_| bytes > 0) {
+            self.lease = Some(buffers.reserve(bytes).await?);
+        }
+        Ok(Vec::with_capacity(bytes))
+    }
+
+    async fn initial_chunk(&mut self) -> Option<Bytes> {
+        let mut count = 0;
+        let mut bytes = 0;
+        while let Some(entry) = self.initial.as_slice().get(count).filter(|_| bytes < CHUNK_BYTES) {
+            count += 1;
+            bytes += entry.value.len() + FRAME_BYTES;
+        }
+        let mut out = match self.buffer(bytes).await {
+            Ok(out) => out,
+            Err(status) => return Some(self.fail(&status)),
+        };
+
+        for _ in 0..count {
             let Some(entry) = self.initial.next() else { break };
             let served = storage::served_bytes(&self.resource, &entry);
             self.put(&mut out, "ADDED", served);
@@ -334,16 +367,22 @@ impl WatchStream {
     }
 
     /// Encodes the events that match the selection.
-    fn events(&mut self, events: &[Arc<Event>]) -> Vec<u8> {
-        let entries = || events.iter().filter_map(|event| event.entry.as_ref().or(event.prev.as_ref()));
-        let sees_all = self.selection.is_everything();
-        let bytes = if sees_all { entries().map(|entry| entry.value.len() + FRAME_BYTES).sum() } else { 0 };
-        let mut out = Vec::with_capacity(bytes);
+    async fn events(&mut self, mut events: Vec<Arc<Event>>) -> Result<Vec<u8>, Status> {
+        self.warm(&events).await?;
+        if !self.selection.is_everything() {
+            let is_selected = |entry: &Arc<Entry>| self.selection.matches(&self.resource, entry);
+            events.retain(|event| event.entry.iter().chain(&event.prev).any(is_selected));
+        }
+
+        // An object that leaves the selection is sent as it was before.
+        let size = |event: &Arc<Event>| event.entry.iter().chain(&event.prev).map(|entry| entry.value.len()).max();
+        let bytes = events.iter().filter_map(size).map(|bytes| bytes + FRAME_BYTES).sum();
+        let mut out = self.buffer(bytes).await?;
         let as_stored = self.accept.form == Form::Whole && self.resource.is_storage_version();
-        for event in events {
+        for event in &events {
             self.put_event(&mut out, event, as_stored);
         }
-        out
+        Ok(out)
     }
 
     fn put_event(&mut self, out: &mut Vec<u8>, event: &Event, as_stored: bool) {
@@ -402,10 +441,10 @@ impl WatchStream {
     async fn catch_up(&mut self, bookmark: bool) -> Bytes {
         match self.watch.try_next() {
             Ok(batch) => {
-                if let Err(status) = self.warm(&batch.events).await {
-                    return self.fail(&status);
-                }
-                let mut out = self.events(&batch.events);
+                let mut out = match self.events(batch.events).await {
+                    Ok(out) => out,
+                    Err(status) => return self.fail(&status),
+                };
                 // A client cannot resume from a future revision.
                 if bookmark && batch.revision <= self.server.store.local_revision() {
                     self.put_bookmark(&mut out, batch.revision, false);

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{FieldError, FieldPath, Status, Value};
 use coracle_api_rules::formats::parse_ip_sloppy;
+use coracle_fair_share::Shares;
 use coracle_json::json;
 use coracle_store::{Guard, Store, Write};
 use ipnet::IpNet;
@@ -77,6 +78,14 @@ impl Allocator {
     /// Returns the configured range of each IP family, the primary one first.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = IpNet> {
         [self.range].into_iter().chain(self.secondary_range).map(|range| range.trunc())
+    }
+
+    /// A namespace may have all node ports while no other has any. `reserved` are those of writes in flight.
+    fn has_ports_for(&self, namespace: &str, count: usize, stored: &Shares, reserved: usize) -> bool {
+        let capacity = self.ports.len().saturating_sub(reserved) as u64;
+        // A port can be both reserved and stored for a moment, so the allocation itself says whether the range is full.
+        let capacity = capacity.max(stored.total() + count as u64);
+        stored.held(namespace) == stored.total() || stored.leaves_room(namespace, count as u64, capacity)
     }
 
     /// Returns the addresses that are allocated or reserved.
@@ -233,6 +242,12 @@ fn choose(ctx: &Ctx, target: &Target, service: &mut Value, old: Option<&Value>) 
     allocation.node_ports(service, old.is_none()).map_err(|error| error.status(&invalid))?;
     allocation.health_port(service, old).map_err(|error| error.status(&invalid))?;
     let Allocation { chosen, previous, .. } = allocation;
+    let added =
+        if chosen.ports.is_empty() { 0 } else { Taken::by(service).ports.len().saturating_sub(previous.ports.len()) };
+    if added > 0 && !allocator.has_ports_for(service.namespace(), added, &stored.port_shares(), held.ports.len()) {
+        let message = "the namespace has its share of node ports, and the rest is kept for other namespaces";
+        return Err(Status::forbidden(target.resource.gvr(), &name, message));
+    }
     drop(stored);
     held.addresses.extend(&chosen.addresses);
     held.ports.extend(&chosen.ports);

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
+use coracle_fair_share::Shares;
 use coracle_store::{Entry, Key, Store, Watch};
 
 use super::allocate::{addresses, node_ports};
@@ -58,6 +59,15 @@ impl Owners {
         store
             .local_get(&Key::new(ADDRESSES, address.to_string()))
             .is_some_and(|entry| *EntryCache::derived(&entry, is_foreign))
+    }
+
+    /// Counts the node ports of each namespace.
+    pub(super) fn port_shares(&self) -> Shares {
+        let mut shares = Shares::default();
+        for (_, service) in self.by_claim.iter().filter(|(claim, _)| matches!(claim, Claim::Port(_))) {
+            shares.add(service.split('/').next().unwrap_or_default(), 1);
+        }
+        shares
     }
 
     fn refresh(&mut self, store: &dyn Store) {

@@ -261,14 +261,7 @@ async fn user_with_the_servers_name_does_not_bypass_admission() {
     let cluster = Cluster::start().await;
     let admin = cluster.admin();
     let base = namespace(&admin, "named", json!({"pod-security.kubernetes.io/enforce": "baseline"})).await;
-    let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/named";
-    let rules = json!([{"apiGroups": [""], "resources": ["pods"], "verbs": ["create"]}]);
-    let role = json!({"metadata": {"name": "maker"}, "rules": rules});
-    create(&admin, &format!("{rbac}/roles"), role).await.expect("a role");
-    let binding = json!({"metadata": {"name": "maker"}, "subjects": [{"kind": "User", "name": "system:apiserver"}],
-        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "maker"}});
-    create(&admin, &format!("{rbac}/rolebindings"), binding).await.expect("a binding");
-    let named = cluster.client(coracle_api_meta::UserInfo::authenticated("system:apiserver", &[]));
+    let named = cluster.client(coracle_api_meta::UserInfo::authenticated("system:apiserver", &["system:masters"]));
     let mut host = pod("p", json!({}));
     host["spec"]["hostPID"] = true.into();
     let rejected = create(&named, &format!("{base}/pods"), host).await.expect_err("rejected");

@@ -313,7 +313,10 @@ async fn webhook_authenticates_tokens() {
 async fn trusts_front_proxy_headers() {
     let cluster = Cluster::start_with("127.0.0.1:0", |config| {
         let proxy = config.front_proxy.as_ref().expect("a front proxy");
-        config.access.request_header = Some(RequestHeader::new(proxy.ca_pem.clone(), vec![FRONT_PROXY.to_owned()]));
+        config.access.request_header = Some(RequestHeader {
+            uid_headers: vec!["X-Remote-Uid".to_owned()],
+            ..RequestHeader::new(proxy.ca_pem.clone(), vec![FRONT_PROXY.to_owned()])
+        });
     })
     .await;
     let proxy = cluster.config.front_proxy.as_ref().expect("a front proxy");

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod damage;
+mod quota;
 #[path = "../suite/mod.rs"]
 mod suite;
 

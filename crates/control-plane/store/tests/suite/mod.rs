@@ -56,6 +56,7 @@ async fn transactions(store: &dyn Store) {
     let again = store.commit(create).await.expect("commit");
     assert!(matches!(again, Outcome::Refused { index: 0, current: Some(_) }), "{again:?}");
     let update = |at| Transaction {
+        allowance: Default::default(),
         expect: expect(Condition::Modified(at)),
         writes: vec![write("pods", "a/b", "2"), write("nodes", "n", "3")],
         durability: Durability::Relaxed,

@@ -67,6 +67,8 @@ pub struct ApiOptions {
     pub requestheader_client_ca_file: Option<PathBuf>,
     /// The common names that such a proxy may have. Empty allows any.
     pub requestheader_allowed_names: Vec<String>,
+    /// The headers in which it may give the user's UID.
+    pub requestheader_uid_headers: Vec<String>,
     /// The AuthorizationConfiguration, as an alternative to `authorization_mode`.
     pub authorization_config: Option<PathBuf>,
     /// The authorizers in order, such as `Node` and `RBAC`.
@@ -328,13 +330,22 @@ impl ApiOptions {
                         path.display()
                     );
                 }
-                Ok(RequestHeader::new(pem, self.requestheader_allowed_names.clone()))
+                self.with_uid_headers(RequestHeader::new(pem, self.requestheader_allowed_names.clone()))
             }
             None => {
                 let names = vec![FRONT_PROXY_NAME.to_owned()];
-                Ok(RequestHeader::new(credentials.front_proxy_ca_cert_pem.clone(), names))
+                self.with_uid_headers(RequestHeader::new(credentials.front_proxy_ca_cert_pem.clone(), names))
             }
         }
+    }
+
+    /// Source: `RequestHeaderAuthenticationOptions.Validate`.
+    fn with_uid_headers(&self, proxy: RequestHeader) -> Result<RequestHeader> {
+        let uid_headers = self.requestheader_uid_headers.clone();
+        if !uid_headers.is_empty() && !uid_headers.iter().any(|name| name.eq_ignore_ascii_case("X-Remote-Uid")) {
+            bail!("--requestheader-uid-headers must include X-Remote-Uid, which aggregated servers get");
+        }
+        Ok(RequestHeader { uid_headers, ..proxy })
     }
 
     /// Loads `--token-auth-file`.

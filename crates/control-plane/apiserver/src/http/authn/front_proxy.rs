@@ -59,6 +59,7 @@ pub(super) fn strip(config: &RequestHeader, headers: &mut HeaderMap) {
     let named = [&config.username_headers, &config.uid_headers, &config.group_headers];
     let is_credential = |name: &&HeaderName| {
         *name == header::AUTHORIZATION
+            || *name == "x-remote-uid"
             || named.into_iter().flatten().any(|configured| configured.eq_ignore_ascii_case(name.as_str()))
             || extra_key(config, name).is_some()
     };
@@ -71,6 +72,20 @@ pub(super) fn strip(config: &RequestHeader, headers: &mut HeaderMap) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn takes_the_uid_only_from_a_configured_header() {
+        let mut headers = HeaderMap::new();
+        headers.insert("x-remote-user", HeaderValue::from_static("ann"));
+        headers.insert("x-remote-uid", HeaderValue::from_static("u1"));
+        let default = RequestHeader::new(String::new(), Vec::new());
+        let configured = RequestHeader { uid_headers: vec!["X-Remote-Uid".to_owned()], ..default.clone() };
+        let uids = [&default, &configured].map(|config| identify(config, "proxy", &headers).expect("a user").uid);
+        assert_eq!(uids, ["", "u1"]);
+
+        strip(&default, &mut headers);
+        assert!(headers.is_empty());
+    }
 
     #[test]
     fn ignores_empty_group_headers() {

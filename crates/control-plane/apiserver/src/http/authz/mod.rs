@@ -11,7 +11,7 @@ use arc_swap::ArcSwap;
 use coracle_api_access::{
     Attributes, Binding, ClusterRbac, NamespacedRbac, Rbac, Requirement, Rules, Selectors, node, rules_of,
 };
-use coracle_api_meta::{FieldSelector, LabelSelector, Status, Value, selector};
+use coracle_api_meta::{FieldSelector, LabelSelector, Status, UserInfo, Value, selector};
 use coracle_store::{Key, Store};
 
 use super::Ctx;
@@ -22,12 +22,14 @@ use crate::config::StartError;
 use crate::derived::Derived;
 use crate::registry::entry_cache::EntryCache;
 use crate::routes::RouteRules;
+use crate::serving::NodeIsolation;
 use node_graph::Graph;
 use webhook::Webhook;
 
 pub(crate) struct Authorizer {
     rbac: Derived<ClusterRbac>,
     graph: Graph,
+    isolation: Option<NodeIsolation>,
     pub routes: OnceLock<RouteRules>,
     chain: ArcSwap<Vec<Link>>,
 }
@@ -102,12 +104,12 @@ fn links(configuration: &Authorization) -> Result<Vec<Link>, String> {
 }
 
 impl Authorizer {
-    pub(crate) fn new(configuration: &Authorization) -> Result<Self, StartError> {
+    pub(crate) fn new(configuration: &Authorization, isolation: Option<NodeIsolation>) -> Result<Self, StartError> {
         let rbac = Derived::new(&[CLUSTER_ROLES, CLUSTER_ROLE_BINDINGS], |store| {
             ClusterRbac::new(&objects(store, CLUSTER_ROLES), &objects(store, CLUSTER_ROLE_BINDINGS))
         });
         let chain = ArcSwap::from_pointee(links(configuration).map_err(StartError::Access)?);
-        Ok(Self { rbac, graph: Graph::default(), routes: OnceLock::new(), chain })
+        Ok(Self { rbac, graph: Graph::default(), isolation, routes: OnceLock::new(), chain })
     }
 
     /// Replaces the chain for new requests.
@@ -175,6 +177,9 @@ impl Authorizer {
                 Some(_) if attributes.path == Some(coracle_node_tunnel::PATH) && attributes.verb == "get" => {
                     Verdict::Allow(String::new())
                 }
+                Some(name) if gives_credentials(attributes) && self.is_deleted_node(store, attributes.user) => {
+                    no_opinion(format!("node '{name}' does not exist"))
+                }
                 Some(name) => {
                     let decision = node::authorize(name, attributes, &self.graph.of(store));
                     match decision {
@@ -189,6 +194,13 @@ impl Authorizer {
             }
             Link::Webhook(_) => no_opinion(String::new()),
         }
+    }
+
+    /// Returns whether the user is a node without a Node. Its certificate stays valid, and its pods stay for a while.
+    pub(crate) fn is_deleted_node(&self, store: &dyn Store, user: &UserInfo) -> bool {
+        let Some((isolation, name)) = self.isolation.as_ref().zip(node::node_name(user)) else { return false };
+        // The node in this process serves its routes before it has registered.
+        isolation.local_node.as_deref() != Some(name) && store.local_get(&Key::new("nodes", name)).is_none()
     }
 
     /// Returns whether a node reads one Secret or ConfigMap that it needs to serve an Ingress or a Gateway.
@@ -225,6 +237,10 @@ impl Authorizer {
         };
         self.chain.load().iter().filter_map(error).collect()
     }
+}
+
+fn gives_credentials(attributes: &Attributes<'_>) -> bool {
+    matches!((attributes.resource, attributes.subresource), ("secrets", _) | ("serviceaccounts", "token"))
 }
 
 /// The reasons and errors of the authorizers that had no opinion.

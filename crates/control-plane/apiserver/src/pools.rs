@@ -1,0 +1,98 @@
+//! What all clients share, divided among tenants: connections, streams, buffers and the store's bytes.
+
+mod buffers;
+mod connections;
+
+use coracle_api_meta::{Status, UserInfo};
+use coracle_fair_share::Pool;
+use coracle_store::Allowance;
+use http_body_util::BodyExt as _;
+use rustix::process::{Resource as Limit, getrlimit};
+
+pub(crate) use self::buffers::{WatchBuffers, leased};
+pub(crate) use self::connections::{Connection, Revocable};
+use crate::http::{Ctx, Reply, pipeline};
+use crate::registry::resources::Resource;
+use crate::serving::ServingOptions;
+
+const SYSTEM_NAMESPACES: [&str; 3] = ["kube-system", "kube-node-lease", "kube-public"];
+
+pub(crate) struct Pools {
+    connections: Pool,
+    streams: Pool,
+    watch_buffers: Pool,
+    response_buffers: Pool,
+}
+
+impl Pools {
+    pub(crate) fn new(options: &ServingOptions) -> Self {
+        // The store and the other components of the process need descriptors too.
+        let descriptors = getrlimit(Limit::Nofile).current.unwrap_or(u64::MAX);
+        Self {
+            connections: Pool::new(options.connections_max.min(descriptors / 2)),
+            streams: Pool::new(options.streams_max),
+            watch_buffers: Pool::new(options.watch_buffer_bytes_max),
+            response_buffers: Pool::new(options.response_buffer_bytes_max),
+        }
+    }
+}
+
+/// Counts the response to a read for its tenant until it is sent. Fails with 429 if the tenant has had its share.
+pub(crate) async fn charge(ctx: &Ctx, response: Reply) -> Result<Reply, Status> {
+    let Some(connection) = ctx.connection.as_ref().filter(|_| ctx.info.is_resource && ctx.method == http::Method::GET)
+    else {
+        return Ok(response);
+    };
+    if pipeline::is_buffered(&response) {
+        return buffers::charge_response(ctx, connection, response).await;
+    }
+    // A node needs a watch for each Secret and ConfigMap of its pods.
+    if !ctx.info.is_long_running() || ctx.user.in_group("system:nodes") || ctx.user.in_group("system:masters") {
+        return Ok(response);
+    }
+
+    let lease = ctx.server.pools.streams.take(tenant(&ctx.user), connection.activity.clone());
+    let lease =
+        lease.ok_or_else(|| Status::too_many_requests("this user has too many watches and other streams", 1))?;
+    Ok(response.map(|body| {
+        let body = body.map_err(move |error| {
+            let _ = &lease;
+            error
+        });
+        body.boxed_unsync()
+    }))
+}
+
+/// Decides how far a write to the object with the key `item` may grow the store.
+pub(crate) fn allowance(ctx: &Ctx, resource: &Resource, item: &str) -> Allowance {
+    // Marking an object as deleted makes it larger, once.
+    if ctx.method == http::Method::DELETE || ctx.info.subresource == "eviction" {
+        return Allowance::Unlimited;
+    }
+    let is_system = item.split_once('/').is_none_or(|(namespace, _)| SYSTEM_NAMESPACES.contains(&namespace));
+    // Pods and Jobs are removed only after their last status.
+    let is_upkeep = matches!(&*ctx.info.subresource, "status" | "scale" | "binding");
+    let is_essential = ctx.is_internal || is_system || is_upkeep;
+    if is_essential && !resource.is_event() { Allowance::Reserve } else { Allowance::Share }
+}
+
+/// The service accounts of a namespace are one tenant, because its users can create any number of them.
+fn tenant(user: &UserInfo) -> &str {
+    match user.username.rsplit_once(':') {
+        Some((namespace, _)) if namespace.starts_with("system:serviceaccount:") => namespace,
+        _ => &user.username,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_service_accounts_of_a_namespace_are_one_tenant() {
+        let of = |name: &str| tenant(&UserInfo::authenticated(name, &[])).to_owned();
+        assert_eq!(of("system:serviceaccount:shop:a"), of("system:serviceaccount:shop:b"));
+        assert_ne!(of("system:serviceaccount:shop:a"), of("system:serviceaccount:bank:a"));
+        assert_ne!(of("system:node:a"), of("system:node:b"));
+    }
+}

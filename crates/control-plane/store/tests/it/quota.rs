@@ -1,0 +1,57 @@
+//! The size limit.
+
+use coracle_store::{Allowance, Content, Embedded, Key, Limits, Options, Store, StoreError, Transaction, Write};
+
+use crate::suite::delete;
+
+fn open(dir: &std::path::Path, bytes_max: u64) -> Embedded {
+    let limits = Limits { bytes_max, ..Limits::default() };
+    Embedded::open(dir, Options { limits, ..Options::default() }).expect("open")
+}
+
+async fn fits(store: &Embedded, name: &str, bytes: usize, allowance: Allowance) -> bool {
+    let content = Content { bytes: vec![b'x'; bytes].into(), revision_at: Some(0) };
+    let writes = vec![Write::Put { key: Key::new("maps", name), content, ttl: None }];
+    match store.commit(Transaction { writes, allowance, ..Transaction::default() }).await {
+        Ok(_) => true,
+        Err(StoreError::OverLimit { .. }) => false,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+#[tokio::test]
+async fn concurrent_writes_stop_at_their_share_and_leave_room_for_others() {
+    let dir = tempfile::tempdir().expect("directory");
+    let store = open(dir.path(), 100_000);
+    let names = Vec::from_iter((0..20).map(|number| format!("greedy/{number}")));
+    futures::future::join_all(names.iter().map(|name| fits(&store, name, 10_000, Allowance::Share))).await;
+    assert_eq!(store.local_count("maps"), 8);
+    assert!(store.write_error().is_none(), "the server stays ready");
+    assert!(fits(&store, "other/a", 10_000, Allowance::Share).await);
+
+    delete(&store, "maps", "other/a").await;
+    delete(&store, "maps", "greedy/0").await;
+    assert!(fits(&store, "greedy/new", 10_000, Allowance::Share).await);
+}
+
+#[tokio::test]
+async fn a_larger_store_opens_and_can_shrink() {
+    let dir = tempfile::tempdir().expect("directory");
+    let store = open(dir.path(), 1_000_000);
+    assert!(fits(&store, "a/large", 100_000, Allowance::Share).await);
+    store.close().await;
+
+    let store = open(dir.path(), 10_000);
+    for (name, bytes, allowance, expected) in [
+        ("a/large", 100_000, Allowance::Share, true),
+        ("a/large", 100_001, Allowance::Share, false),
+        ("b/new", 1, Allowance::Share, false),
+        ("system/lease", 1000, Allowance::Reserve, true),
+        ("system/large", 30_000, Allowance::Reserve, false),
+        ("a/large", 200_000, Allowance::Unlimited, true),
+        ("a/large", 1, Allowance::Share, true),
+        ("b/new", 1, Allowance::Share, true),
+    ] {
+        assert_eq!(fits(&store, name, bytes, allowance).await, expected, "{name} with {bytes} bytes");
+    }
+}
