@@ -11,6 +11,7 @@ use crate::access::{self, Purpose};
 use crate::backends::ServicePort;
 use crate::class::{self, Administration, Classes};
 use crate::gateway::address::ServiceWrite;
+use crate::gateway::ports::Ports;
 use crate::gateway::status::Status;
 use crate::hosts::{self, Site};
 use crate::model::{Listener, Model};
@@ -79,6 +80,7 @@ pub(crate) struct Context<'a> {
     pub patterns: &'a mut Patterns,
     pub plan: Plan,
     pub sites: Vec<Site<'a>>,
+    pub ports: Ports<'a>,
     /// By namespace.
     grants: HashMap<&'a str, Vec<&'a Item>>,
     bytes_used: HashMap<&'a str, usize>,
@@ -94,6 +96,7 @@ impl Compiler {
             patterns: &mut self.patterns,
             plan: Plan::default(),
             sites: Vec::new(),
+            ports: Ports::default(),
             grants: HashMap::default(),
             bytes_used: HashMap::default(),
         };
@@ -104,6 +107,11 @@ impl Compiler {
             match item.kind {
                 Kind::ReferenceGrant => context.grants.entry(item.value.namespace()).or_default().push(item),
                 Kind::IngressClass if context.classes.serves(item) => context.read_class(item, &mut administration),
+                Kind::Gateway if context.classes.serves(item) => {
+                    if let Some(ledger) = ledger {
+                        context.ports.keep(item, ledger);
+                    }
+                }
                 _ => {}
             }
         }
@@ -119,6 +127,7 @@ impl Compiler {
             }
         }
         let refusals = hosts::merge(&mut context, ledger, &administration.shared_hosts);
+        context.ports.record(&mut context.plan.ledger);
         gateways.finish(&mut context, &refusals);
         context.plan
     }

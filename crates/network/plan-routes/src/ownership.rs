@@ -19,7 +19,7 @@ pub(crate) const ANY_HOST: &str = "*";
 /// Below the 1 MiB of a ConfigMap.
 const LEDGER_BYTES_MAX: usize = 900 << 10;
 
-/// The namespaces that hold each host name.
+/// The namespaces that hold each host name, and each port of a Gateway.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ledger(BTreeMap<String, Entry>);
 
@@ -94,6 +94,14 @@ impl Ledger {
         }
         data.retain(|_, lines| !lines.is_empty());
         data
+    }
+
+    pub(crate) fn holds_port(&self, namespace: &str, port: u16, tls: bool) -> bool {
+        self.0.get(&port_key(port, tls)).is_some_and(|entry| entry.holders.iter().any(|holder| holder == namespace))
+    }
+
+    pub(crate) fn add_port(&mut self, namespace: &str, port: u16, tls: bool) {
+        add(&mut self.0.entry(port_key(port, tls)).or_default().holders, namespace);
     }
 
     /// Returns the namespaces that hold a name of `other`, or a wildcard over one.
@@ -215,6 +223,11 @@ impl<'a> Ownership<'a> {
         let by_administrator = self.shared.iter().filter(move |(pattern, _)| covers(pattern, key)).map(|pair| pair.1);
         by_holders.chain(by_administrator).map(|namespace| -> &'s str { namespace })
     }
+}
+
+/// No host name looks like this, so a release that records no ports drops it as a name that is no longer claimed.
+fn port_key(port: u16, tls: bool) -> String {
+    format!(":{port}/{}", if tls { "tls" } else { "plain" })
 }
 
 /// Returns the wildcards over a name, from the longest, each with the number of labels that it covers beyond one.

@@ -305,6 +305,11 @@ pub struct Canary {
 }
 
 impl Route {
+    /// Returns the namespace of the object that it comes from.
+    pub fn namespace(&self) -> &str {
+        self.source.split([' ', '/']).nth(1).unwrap_or_default()
+    }
+
     /// Returns whether it refuses some clients.
     pub(crate) fn is_protected(&self) -> bool {
         self.closed.is_some()

@@ -287,16 +287,14 @@ impl<'a> Listener<'a> {
     /// Takes the port, and claims the host name.
     fn open(&mut self, context: &mut Context<'a>, gateway: &'a Item, age: usize) {
         let tls = self.mode != Some(Mode::Http);
-        let taken = match self.port {
-            HTTP_PORT | HTTPS_PORT => Some(self.port == HTTPS_PORT),
-            port => context.plan.model.listeners.get(&port).map(|listener| listener.tls),
-        };
+        let taken = context.ports.has_tls(self.port);
         if self.mode.is_some() && taken.is_some_and(|taken| taken != tls) {
             let message = format!("port {} is for connections {} TLS", self.port, if tls { "without" } else { "with" });
             self.conflict = Some(("ProtocolConflict", message));
         }
         self.serves &= self.conflict.is_none();
         if self.serves {
+            context.ports.take(gateway, self.port, tls);
             context.listen(gateway, self.port, tls);
         }
         let site = Site {
@@ -349,7 +347,7 @@ impl<'a> Listener<'a> {
     }
 }
 
-fn mode(listener: &Value) -> Option<Mode> {
+pub(super) fn mode(listener: &Value) -> Option<Mode> {
     match (text(&listener["protocol"]), text(&listener["tls"]["mode"])) {
         ("HTTP", _) => Some(Mode::Http),
         ("HTTPS", "" | "Terminate") => Some(Mode::Https),

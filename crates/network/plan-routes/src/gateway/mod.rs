@@ -5,6 +5,7 @@ pub(crate) mod address;
 mod filters;
 mod listener;
 mod policy;
+pub(crate) mod ports;
 mod rules;
 pub(crate) mod status;
 

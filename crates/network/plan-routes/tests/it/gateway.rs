@@ -36,6 +36,28 @@ fn faults(holder: &Value) -> String {
 }
 
 #[test]
+fn a_port_keeps_its_protocol_when_an_older_gateway_is_edited() {
+    let spec = |listener: &str| {
+        format!("spec: {{gatewayClassName: coracle, listeners: [{{name: a, port: 8080, {listener}}}]}}")
+    };
+    let mut cluster = with_gateway(HTTP);
+    cluster.add("Gateway", "shop/edge", &spec("protocol: HTTP"));
+    assert_eq!(cluster.compile().plan.ledger.to_data()["shop"], ":8080/plain\n");
+
+    cluster.add("Gateway", "ns/edge", &spec("protocol: TLS, tls: {mode: Passthrough}"));
+    for _ in 0..2 {
+        let compiled = cluster.compile();
+        assert!(!compiled.plan.model.listeners[&8080].tls);
+        assert!(faults(&status(&compiled, "Gateway ns/edge")["listeners"][0]).contains("ProtocolConflict"));
+    }
+
+    cluster.remove("Gateway", "shop/edge");
+    assert!(cluster.compile().plan.model.listeners[&8080].tls);
+    cluster.add("Gateway", "ns/edge", &spec("protocol: HTTP"));
+    assert!(!cluster.compile().plan.model.listeners[&8080].tls, "its only user may change it");
+}
+
+#[test]
 fn matches_in_the_order_of_precedence() {
     let mut cluster = with_gateway(HTTP);
     route(
