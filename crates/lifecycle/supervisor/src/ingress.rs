@@ -12,7 +12,7 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Node;
 use coracle_bootstrap::Addon;
 use coracle_client::{Client, Informer};
-use coracle_http_proxy::Model;
+use coracle_http_proxy::{Marks, Model};
 use coracle_ingress::{agent, control_plane};
 use coracle_instance::Scope;
 use coracle_instance::cluster_network::ClusterNetwork;
@@ -110,7 +110,9 @@ fn proxy_config(context: &AgentContext<'_>) -> Result<coracle_http_proxy::Config
         is_host_guarded: true,
         name_servers: name_servers.into_iter().map(|address| SocketAddr::new(address, DNS_PORT)).collect(),
         cluster_domain: config.settings.cluster_domain.clone(),
-        mark: Some(coracle_nft::MARK_INGRESS),
+        marks: Some(Marks { service: coracle_nft::MARK_INGRESS, external: coracle_nft::MARK_EXTERNAL }),
+        // The process lowers it to its own limit.
+        open_files_max: u64::MAX,
         head_timeout: HEAD_TIMEOUT,
     })
 }

@@ -19,6 +19,8 @@ pub(crate) struct Balancer {
     pub addresses: Vec<SocketAddr>,
     pub external_name: Option<(String, u16)>,
     pub service_name: Option<String>,
+    /// Whether the addresses come from a name that is not that of a Service.
+    pub is_external: bool,
     next: AtomicUsize,
 }
 

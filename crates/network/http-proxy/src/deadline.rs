@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use crate::client_stream::Turn;
 use crate::limits::Slot;
 use crate::server::Connection;
+use crate::shares::InFlight;
 
 const IDLE_TIME_DEFAULT: Duration = Duration::from_secs(60);
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
@@ -43,6 +44,8 @@ pub(crate) struct Progress {
     pub turn: Option<Turn>,
     /// Counts the request against its client's limit.
     pub slot: OnceLock<Slot>,
+    /// Counts it against its namespace's share.
+    pub in_flight: OnceLock<InFlight>,
 }
 
 #[derive(Default)]

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use coracle_resolve::ResolvConf;
 use coracle_tasks::{locked, warn_limited};
+use coracle_well_known::ports::NODE_PORTS;
 use foldhash::HashMap;
 use tokio::sync::OnceCell;
 
@@ -48,7 +49,7 @@ impl Names {
     ) -> Option<Arc<Balancer>> {
         let look_up = || async {
             match look_up(&key.0, key.1, service_name, shared).await {
-                Ok(addresses) => (Some(Arc::new(Balancer::new(addresses))), Instant::now() + CACHE_TIME),
+                Ok(balancer) => (Some(Arc::new(balancer)), Instant::now() + CACHE_TIME),
                 Err(error) => {
                     warn_limited!(%error, name = key.0, port = key.1, "failed to resolve a backend");
                     (None, Instant::now() + FAILURE_CACHE_TIME)
@@ -72,7 +73,7 @@ impl Names {
     }
 }
 
-async fn look_up(name: &str, port: u16, service_name: Option<&str>, shared: &Shared) -> Result<Vec<SocketAddr>, Error> {
+async fn look_up(name: &str, port: u16, service_name: Option<&str>, shared: &Shared) -> Result<Balancer, Error> {
     let config = &shared.config;
     let own = service_name.and_then(|service_name| in_cluster_zone(name, service_name, &config.cluster_domain));
     let name = own.as_deref().unwrap_or(name);
@@ -92,15 +93,21 @@ async fn look_up(name: &str, port: u16, service_name: Option<&str>, shared: &Sha
     let addresses = found.into_iter().map(|address| SocketAddr::new(address.to_canonical(), port));
     let mut addresses =
         Vec::from_iter(addresses.filter(|address| is_permitted(*address, own.is_some(), config)).take(ADDRESSES_MAX));
-    // A connection to the node's own address does not pass its firewall.
-    if config.is_host_guarded && !locked(&shared.bound).contains(&port) {
+    // A connection to the node's own address does not pass its firewall, and a node port leads to any Service.
+    let is_node_port = own.is_none() && NODE_PORTS.contains(&port);
+    if is_node_port || (config.is_host_guarded && !locked(&shared.bound).contains(&port)) {
         addresses.retain(|address| !is_local(*address));
     }
     // A node may have no route for the other family.
     if addresses.iter().any(|address| address.is_ipv4() == config.listen.is_ipv4()) {
         addresses.retain(|address| address.is_ipv4() == config.listen.is_ipv4());
     }
-    if addresses.is_empty() { Err(Error::Forbidden) } else { Ok(addresses) }
+    if addresses.is_empty() {
+        return Err(Error::Forbidden);
+    }
+    let mut balancer = Balancer::new(addresses);
+    balancer.is_external = own.is_none();
+    Ok(balancer)
 }
 
 /// Returns the absolute name of a Service, for which no server outside the cluster answers, if `name` is a form of it.
@@ -143,7 +150,8 @@ mod tests {
             is_host_guarded: false,
             name_servers: Vec::new(),
             cluster_domain: String::new(),
-            mark: None,
+            marks: None,
+            open_files_max: 0,
             head_timeout: Duration::ZERO,
         };
         let permitted = |text: &&str| is_permitted(text.parse().expect("an address"), false, &config);

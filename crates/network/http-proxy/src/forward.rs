@@ -85,7 +85,8 @@ impl Destination<'_> {
             shared.connectors.get(tls, name, is_http2, &shared.state()).ok_or(StatusCode::BAD_GATEWAY)
         });
         let timeout = deadline::duration(self.route.timeouts.connect_ms).unwrap_or(CONNECT_TIMEOUT_DEFAULT);
-        Ok((Target { address, tls: tls.transpose()?, timeout }, has_further))
+        let mark = shared.config.marks.map(|marks| if balancer.is_external { marks.external } else { marks.service });
+        Ok((Target { address, mark, tls: tls.transpose()?, timeout }, has_further))
     }
 
     async fn try_endpoints(

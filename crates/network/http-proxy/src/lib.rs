@@ -31,13 +31,14 @@ mod proxy;
 mod proxy_protocol;
 mod relay;
 mod server;
+mod shares;
 mod state;
 mod steps;
 mod tls;
 mod worker;
 
 pub use coracle_plan_routes::Model;
-pub use proxy::{Config, Proxy};
+pub use proxy::{Config, Marks, Proxy};
 
 /// The target of the access log, which has one event of the level `INFO` for each request.
 pub const ACCESS_LOG: &str = "coracle_ingress::access";

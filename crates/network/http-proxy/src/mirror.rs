@@ -83,6 +83,7 @@ pub(crate) fn start(context: &Context, route: &Arc<Route>, head: &Parts, hops: H
             continue;
         }
         let Some(slot) = context.shared.limits.reserve(&route.source, Purpose::Mirror, IN_FLIGHT_MAX) else { break };
+        let Some((lease, revoked)) = context.shared.pools.admit_mirror(route) else { break };
         let mut head = head.clone();
         if headers::finish(&mut head, &mirror.backend, hops.counted(), !body.is_end_stream()).is_err() {
             continue;
@@ -91,8 +92,9 @@ pub(crate) fn start(context: &Context, route: &Arc<Route>, head: &Parts, hops: H
         let recorded = finished.subscribe();
         let copy = async move {
             let backend = &route.mirrors[position].backend;
-            send(Destination { shared: &shared, pool: &pool, route: &route, backend }, head, recorded).await;
-            drop(slot);
+            let destination = Destination { shared: &shared, pool: &pool, route: &route, backend };
+            revoked.run_until_cancelled(send(destination, head, recorded)).await;
+            drop((slot, lease));
         };
         Task::request("Ingress mirror", copy).spawn();
     }

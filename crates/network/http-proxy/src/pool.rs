@@ -28,12 +28,13 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTINGS_POLL_DELAY_MAX: Duration = Duration::from_millis(50);
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
-/// An address, and the number of the connector if it has TLS.
-type Key = (SocketAddr, Option<u64>);
+/// An address, the mark, and the number of the connector if it has TLS.
+type Key = (SocketAddr, Option<u32>, Option<u64>);
 
 /// Where and how to connect.
 pub(crate) struct Target {
     pub address: SocketAddr,
+    pub mark: Option<u32>,
     pub tls: Option<Arc<Connector>>,
     pub timeout: Duration,
 }
@@ -49,7 +50,6 @@ pub(crate) struct Failure {
 /// Each connection is stored with the time of its last use.
 #[derive(Default)]
 pub(crate) struct Pool {
-    mark: Option<u32>,
     http1: Mutex<HashMap<Key, Vec<(Instant, http1::SendRequest<Body>)>>>,
     http2: Mutex<HashMap<Key, Vec<(Instant, Multiplexed)>>>,
 }
@@ -65,7 +65,7 @@ struct Multiplexed {
 
 impl Target {
     fn key(&self) -> Key {
-        (self.address, self.tls.as_ref().map(|connector| connector.number))
+        (self.address, self.mark, self.tls.as_ref().map(|connector| connector.number))
     }
 }
 
@@ -85,10 +85,6 @@ impl Failure {
 }
 
 impl Pool {
-    pub fn new(mark: Option<u32>) -> Self {
-        Self { mark, ..Self::default() }
-    }
-
     /// Sends a request in the HTTP version that it names.
     pub async fn send(
         self: &Arc<Self>,
@@ -119,7 +115,7 @@ impl Pool {
 
     /// Opens a connection that is not pooled.
     pub async fn connect(&self, target: &Target) -> Result<Box<dyn Stream>, Box<Failure>> {
-        let stream = tokio::time::timeout(target.timeout, self.connect_tcp(target.address)).await;
+        let stream = tokio::time::timeout(target.timeout, Self::connect_tcp(target.address, target.mark)).await;
         let stream = stream.map_err(io::Error::from).flatten();
         let stream = stream.map_err(|error| Failure { error: error.into(), unsent: None, is_unreachable: true })?;
         let Some(connector) = &target.tls else { return Ok(Box::new(stream)) };
@@ -140,9 +136,9 @@ impl Pool {
         });
     }
 
-    async fn connect_tcp(&self, address: SocketAddr) -> io::Result<TcpStream> {
+    async fn connect_tcp(address: SocketAddr, mark: Option<u32>) -> io::Result<TcpStream> {
         let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        if let Some(mark) = self.mark {
+        if let Some(mark) = mark {
             socket2::SockRef::from(&socket).set_mark(mark)?;
         }
         socket.set_nodelay(true)?;

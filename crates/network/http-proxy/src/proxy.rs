@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use coracle_plan_routes::{Change, Model, Range};
-use coracle_tasks::locked;
+use coracle_tasks::{Task, locked};
 use serde::{Deserialize, Serialize};
 use tokio_util::task::TaskTracker;
 
@@ -34,10 +34,21 @@ pub struct Config {
     pub name_servers: Vec<SocketAddr>,
     /// The DNS domain, such as `cluster.local`.
     pub cluster_domain: String,
-    /// The mark of packets to backends, by which NetworkPolicies know them. It needs `CAP_NET_ADMIN`.
-    pub mark: Option<u32>,
+    /// The marks of packets to backends, by which NetworkPolicies know them. They need `CAP_NET_ADMIN`.
+    pub marks: Option<Marks>,
+    /// The file descriptors that connections may take, which bounds their number.
+    pub open_files_max: u64,
     /// Time for the TLS handshake and the head of the first request.
     pub head_timeout: Duration,
+}
+
+/// The packet marks of connections to backends.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Marks {
+    /// For the Services that a route may use: the proxy's identity.
+    pub service: u32,
+    /// For addresses that a route's author chose. The kernel may translate those to a pod of any namespace.
+    pub external: u32,
 }
 
 /// A running proxy. Dropping it closes its ports.
@@ -51,7 +62,7 @@ pub struct Proxy {
 impl Proxy {
     /// Starts the threads. The first change takes those of the `inherited` listeners that it needs, and closes the others.
     pub fn new(config: Config, inherited: Vec<TcpListener>) -> io::Result<Proxy> {
-        let workers = Worker::start_all(config.mark)?.into();
+        let workers = Worker::start_all()?.into();
         let server = Server { shared: Arc::new(Shared::new(config)), workers, connections: TaskTracker::new() };
         Ok(Proxy { server, model: Mutex::default(), ports: Mutex::new(Ports::new(inherited)) })
     }
@@ -76,6 +87,13 @@ impl Proxy {
     /// Returns the metrics in Prometheus' text format.
     pub fn metrics(&self) -> String {
         self.server.shared.metrics.encode()
+    }
+
+    /// Completes once every thread that serves connections has run a task.
+    pub async fn probe(&self) {
+        for worker in self.server.workers.iter() {
+            let _ = Task::request("Ingress probe", async {}).spawn_on(&worker.runtime).await;
+        }
     }
 
     /// Closes the ports at once. The future waits until every connection has ended. HTTP connections end after their next

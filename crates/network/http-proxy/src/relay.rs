@@ -17,13 +17,14 @@ use crate::server::{Connection, Context, Stream};
 const BUFFER_BYTES: usize = 8 << 10;
 
 /// Relays an upgraded connection, which counts against the connection limit until it ends.
-pub(crate) async fn upgraded([client, backend]: [OnUpgrade; 2], progress: Arc<Progress>, _connection: Arc<Connection>) {
+pub(crate) async fn upgraded([client, backend]: [OnUpgrade; 2], progress: Arc<Progress>, connection: Arc<Connection>) {
     let relay = async {
         let (client, backend) = tokio::try_join!(client, backend).map_err(io::Error::other)?;
         both_ways(Box::new(TokioIo::new(client)), Box::new(TokioIo::new(backend)), &progress).await
     };
     tokio::select! {
         _ = relay => {}
+        () = connection.context.place.revoked.cancelled() => {}
         () = progress.expired() => {}
     }
 }
@@ -38,6 +39,8 @@ pub(crate) async fn to_backend(
 ) -> io::Result<()> {
     let is_admitted = route.closed.is_none() && route.admits(peer.remote.ip());
     let backend = route.pick(rand::random()).filter(|_| is_admitted).ok_or(io::ErrorKind::ConnectionRefused)?;
+    let in_flight = context.shared.pools.admit_request(&context.place, route, false);
+    let _in_flight = in_flight.ok_or(io::ErrorKind::ConnectionRefused)?;
     let destination = Destination { shared: &context.shared, pool: &context.pool, route, backend };
     let progress = Progress::started(Some(context.deadline.clone()), &route.timeouts);
     let relay = async {

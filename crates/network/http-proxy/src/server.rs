@@ -12,7 +12,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -21,6 +21,7 @@ use crate::client_stream::{ClientStream, Turns};
 use crate::deadline::{Deadline, Progress};
 use crate::peer::Peer;
 use crate::pool::Pool;
+use crate::shares::Place;
 use crate::state::Shared;
 use crate::tls::{self, Accepted, Session};
 use crate::worker::Worker;
@@ -28,8 +29,6 @@ use crate::{handler, proxy_protocol, relay};
 
 pub(crate) const HEAD_BYTES_MAX: u32 = 64 << 10;
 pub(crate) const HEADERS_MAX: usize = 1000;
-/// Per port. Further clients wait in the listen backlog.
-const CONNECTIONS_MAX: usize = 4096;
 const STREAMS_MAX: u32 = 128;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a draining connection waits for a request, whose response tells the client that it closes. A close without
@@ -53,7 +52,8 @@ pub(crate) struct Context {
     pub shared: Arc<Shared>,
     pub pool: Arc<Pool>,
     pub deadline: Arc<Deadline>,
-    _counted: (OwnedSemaphorePermit, TaskTrackerToken),
+    pub place: Place,
+    _tracked: TaskTrackerToken,
 }
 
 /// What the requests of a connection share.
@@ -77,14 +77,14 @@ impl Server {
 
     /// Hands the connections to the workers in turn.
     async fn run(self, listener: TcpListener, stop: CancellationToken) {
-        let (permits, tracked) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), self.connections.token());
+        let tracked = self.connections.token();
         for worker in self.workers.iter().cycle() {
-            let Ok(permit) = permits.clone().acquire_owned().await else { return };
             match listener.accept().await.and_then(|(stream, remote)| Ok((stream.into_std()?, remote))) {
                 Ok((stream, remote)) => {
+                    let Some(place) = self.shared.pools.admit_connection(remote.ip()) else { continue };
                     let deadline = Arc::new(Deadline::after(self.shared.config.head_timeout));
                     let (shared, pool) = (self.shared.clone(), worker.pool.clone());
-                    let context = Context { shared, pool, deadline, _counted: (permit, tracked.clone()) };
+                    let context = Context { shared, pool, deadline, place, _tracked: tracked.clone() };
                     // Polling a token takes its lock, so each connection gets its own.
                     let serving = serve_in_time(stream, remote, context, stop.child_token());
                     Task::request("Ingress connection", serving).spawn_on(&worker.runtime);
@@ -111,8 +111,10 @@ impl Connection {
 
 async fn serve_in_time(stream: std::net::TcpStream, remote: SocketAddr, context: Context, stop: CancellationToken) {
     let deadline = context.deadline.clone();
+    let revoked = context.place.revoked.clone();
     tokio::select! {
         biased;
+        () = revoked.cancelled() => {}
         result = serve(stream, remote, context, stop) => {
             if let Err(error) = result {
                 tracing::debug!(%error, client = %remote, "client connection failed");

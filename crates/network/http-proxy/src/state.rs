@@ -10,6 +10,7 @@ use foldhash::HashMap;
 use crate::balance::{Avoided, Balancer};
 use crate::limits::Limits;
 use crate::metrics::Metrics;
+use crate::shares::Pools;
 use crate::tls::Identity;
 use crate::{Config, backend_tls, basic_auth, external_name, mirror, tls};
 
@@ -18,6 +19,7 @@ pub(crate) struct Shared {
     state: Mutex<Arc<State>>,
     /// The ports that have a listener.
     pub bound: Mutex<BTreeSet<u16>>,
+    pub pools: Pools,
     pub avoided: Avoided,
     pub limits: Arc<Limits>,
     pub metrics: Metrics,
@@ -41,6 +43,7 @@ pub(crate) struct State {
 impl Shared {
     pub fn new(config: Config) -> Self {
         Self {
+            pools: Pools::new(config.open_files_max),
             config,
             state: Mutex::default(),
             bound: Mutex::default(),

@@ -70,6 +70,8 @@ pub(crate) async fn decide(
     };
     let found = find(&state, &request, connection)?;
     let route = found.route;
+    let in_flight = shared.pools.admit_request(&connection.context.place, route, head.version == http::Version::HTTP_2);
+    let _ = progress.in_flight.set(in_flight.ok_or(StatusCode::SERVICE_UNAVAILABLE)?);
     progress.start(&route.timeouts);
     check(found, &request, connection, progress, added)?;
     if let Some(auth) = &route.basic_auth {

@@ -24,13 +24,13 @@ pub(crate) struct Worker {
 
 impl Worker {
     /// Starts one worker per core.
-    pub fn start_all(mark: Option<u32>) -> io::Result<Vec<Worker>> {
+    pub fn start_all() -> io::Result<Vec<Worker>> {
         let count = std::thread::available_parallelism().map_or(1, NonZero::get).min(WORKERS_MAX);
-        (0..count).map(|_| Worker::start(mark)).collect()
+        (0..count).map(|_| Worker::start()).collect()
     }
 
-    fn start(mark: Option<u32>) -> io::Result<Worker> {
-        let (pool, stop) = (Arc::new(Pool::new(mark)), CancellationToken::new());
+    fn start() -> io::Result<Worker> {
+        let (pool, stop) = (Arc::new(Pool::default()), CancellationToken::new());
         let (sender, started) = std::sync::mpsc::sync_channel(1);
         let work = stop.clone().run_until_cancelled_owned(sweep(pool.clone()));
         // The runtime is built on its thread, because dropping one in a task panics.

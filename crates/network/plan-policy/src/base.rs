@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use coracle_nft::{ChainHook, Expr, Field, Hook, MARK_INGRESS, MARK_MASQUERADE, Parts, Rule, Set, Type};
+use coracle_nft::{ChainHook, Expr, Field, Hook, MARK_EXTERNAL, MARK_INGRESS, MARK_MASQUERADE, Parts, Rule, Set, Type};
 
 use crate::policy::Direction;
 
@@ -50,9 +50,12 @@ pub(crate) fn base(bridge: &str) -> Parts {
     parts.base_chain("filter-forward", hook(Hook::Forward), vec![established(), hairpin(), egress(), ingress()]);
     parts.base_chain("filter-input", hook(Hook::Input), vec![established(), egress()]);
     // IPVS forwards through the output hook, with the client's address as the source.
-    let from_node =
-        Rule::new(vec![Expr::marked(MARK_INGRESS, false), Expr::SourceLocal { not: false }, Expr::accept()])
-            .comment("from the node, but not from its Ingress controller");
+    let from_node = Rule::new(vec![
+        Expr::marked(MARK_INGRESS | MARK_EXTERNAL, false),
+        Expr::SourceLocal { not: false },
+        Expr::accept(),
+    ])
+    .comment("from the node, but not from its Ingress controller");
     let output = vec![established(), from_node, hairpin(), Rule::new(vec![Expr::jump("egress-if-pod")]), ingress()];
     parts.base_chain("filter-output", hook(Hook::Output), output);
     parts

@@ -43,7 +43,8 @@ pub fn config() -> Config {
         is_host_guarded: false,
         name_servers: Vec::new(),
         cluster_domain: "cluster.test".to_owned(),
-        mark: None,
+        marks: None,
+        open_files_max: 1 << 20,
         head_timeout: TIMEOUT,
     }
 }

@@ -5,5 +5,6 @@
 mod fixture;
 mod lifecycle;
 mod messages;
+mod shares;
 mod steps;
 mod tls;

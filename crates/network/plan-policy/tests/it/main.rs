@@ -245,6 +245,20 @@ fn the_ingress_controller_and_the_load_balancer_are_one_pod_on_every_node() {
 }
 
 #[test]
+fn a_connection_to_an_external_name_is_neither_the_proxy_nor_the_node() {
+    let mut fixture = Fixture::with_web();
+    fixture.planner.set_pod_cidrs(&["10.244.0.0/24".parse().expect("a CIDR")], &[].into());
+    fixture.set_namespace("kube-system", json!({}));
+    fixture.set_policy("x", "p", ingress(json!({"from": [{"namespaceSelector": {}}]})));
+    fixture.plan();
+    let admitted = [0, coracle_nft::MARK_INGRESS, coracle_nft::MARK_EXTERNAL].map(|mark| {
+        let translated = packet(ip("192.0.2.10"), ip(WEB), Some(Proto::Tcp), 80);
+        fixture.kernel.evaluate("filter-output", &Packet { mark, from_host: true, from_bridge: false, ..translated }).0
+    });
+    assert_eq!(admitted, [true, true, false]);
+}
+
+#[test]
 fn bad_policies_allow_less_and_get_a_warning() {
     let mut fixture = Fixture::with_web();
     let block = json!({"cidr": "10.0.0.0/8", "except": ["10.244.0001.0/24"]});
