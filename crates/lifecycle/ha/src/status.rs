@@ -2,6 +2,7 @@
 //! when some cannot be.
 
 mod etcd;
+mod nodes;
 
 use std::time::Duration;
 
@@ -131,7 +132,7 @@ impl Status {
         let certificates = coracle_bootstrap::expiration_times(data_dir)?.into_iter();
         status.certificates = certificates.map(|(name, expires)| Certificate { name, expires }).collect();
         let is_stacked = matches!(StackedMember::load(data_dir), Ok(Some(_)));
-        status.problems = status.find_problems(Timestamp::now());
+        status.problems.extend(status.find_problems(Timestamp::now()));
         status.problems.extend(etcd::problems(&status.etcd_members, &status.nodes, is_stacked));
         status.problems.extend(is_removed(data_dir).then(|| REMOVED.to_owned()));
         status.problems.extend([api, etcd].into_iter().filter_map(Result::err).map(|error| format!("{error:#}")));
@@ -147,7 +148,7 @@ impl Status {
     pub async fn read_through_api(config: ClientConfig) -> Self {
         let mut status = Self::default();
         let api = status.read_api(config, false).await;
-        status.problems = status.find_problems(Timestamp::now());
+        status.problems.extend(status.find_problems(Timestamp::now()));
         status.problems.extend(api.err().map(|error| format!("{error:#}")));
         status
             .warnings
@@ -194,6 +195,12 @@ impl Status {
                 })
                 .spawn(),
             );
+        }
+        // A node's credential has no right to ask a kubelet.
+        if !is_worker {
+            let agents = self.nodes.iter().filter(|node| node.ready && node.coracle_version.is_some());
+            let names = agents.map(|node| node.name.clone()).collect();
+            nodes::ask(&client, names, self).await;
         }
         for probe in probes {
             self.api_servers.push(probe.await?);

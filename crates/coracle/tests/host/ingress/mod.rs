@@ -1,6 +1,7 @@
 //! An Ingress with TLS on two machines, called through the worker.
 
 pub mod gateway;
+mod hung;
 mod restart;
 mod tenants;
 

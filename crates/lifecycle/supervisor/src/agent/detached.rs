@@ -6,12 +6,18 @@
 //!
 //! Only the handover is spoken between releases: a process sends its sockets to every client of `NAME.sock`, in messages
 //! whose text is its network namespace, and drains and exits on SIGTERM.
+//!
+//! A process that hangs is killed: by its supervisor if it fails the [`probe`], or by whoever waits for its sockets.
+
+pub(crate) mod probe;
 
 use std::convert::Infallible;
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -19,7 +25,8 @@ use coracle_backoff::Backoff;
 use coracle_host::cgroup::Cgroups;
 use coracle_host::{process, unix};
 use coracle_instance::HostNames;
-use coracle_tasks::Task;
+use coracle_tasks::{Task, locked};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Interest};
 use tokio::net::{UnixListener, UnixStream};
@@ -28,7 +35,9 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 /// How long the previous process may take to send its sockets.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a killed process is waited for. One that hangs in the kernel may never exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const RESTART: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
@@ -45,7 +54,18 @@ pub(crate) struct Detached {
 pub(crate) struct Spawned {
     child: Child,
     /// The processes that were in the cgroup before.
-    predecessors: Vec<OwnedFd>,
+    predecessors: Mutex<Vec<OwnedFd>>,
+    serves: AtomicBool,
+    probe: std::os::unix::net::UnixStream,
+}
+
+/// What a process gets from its supervisor.
+pub(crate) struct Entered {
+    pub setup: Vec<u8>,
+    /// The stream for the state.
+    pub feed: std::os::unix::net::UnixStream,
+    pub probe: std::os::unix::net::UnixStream,
+    pub sockets: Vec<OwnedFd>,
 }
 
 /// What a process is started with.
@@ -69,7 +89,8 @@ impl Detached {
     pub async fn spawn(&self, start: Start<'_>, tasks: &TaskTracker) -> Result<(Spawned, UnixStream)> {
         let (setup_socket, stdin) = unix::pair()?;
         let (stream, peer) = std::os::unix::net::UnixStream::pair()?;
-        unix::send(&setup_socket, start.setup, &[&[peer.as_fd()][..], start.sockets].concat())?;
+        let (probe, probed) = std::os::unix::net::UnixStream::pair()?;
+        unix::send(&setup_socket, start.setup, &[&[peer.as_fd(), probed.as_fd()][..], start.sockets].concat())?;
         // The file on disk may already be another release, with another format of the state.
         let mut child = Command::new("/proc/self/exe")
             .arg0("coracle")
@@ -87,7 +108,9 @@ impl Detached {
         let (pid, this) = (child.id().context("the process has no ID")?.cast_signed(), self.clone());
         let predecessors = tasks.spawn_blocking(move || this.enter_cgroup(pid)).await??;
         stream.set_nonblocking(true)?;
-        Ok((Spawned { child, predecessors }, UnixStream::from_std(stream)?))
+        probe.set_nonblocking(true)?;
+        let spawned = Spawned { child, predecessors: Mutex::new(predecessors), serves: AtomicBool::new(false), probe };
+        Ok((spawned, UnixStream::from_std(stream)?))
     }
 
     /// Asks all processes to drain. Returns whether there are any.
@@ -125,15 +148,24 @@ impl Detached {
 
 impl Spawned {
     /// Call it once the process serves.
-    pub fn terminate_predecessors(&mut self) -> Result<()> {
-        terminate(&std::mem::take(&mut self.predecessors))
+    pub fn terminate_predecessors(&self) -> Result<()> {
+        self.serves.store(true, Ordering::Relaxed);
+        terminate(&std::mem::take(&mut *locked(&self.predecessors)))
     }
 
-    /// Ends the process after a failure of its stream, and returns that failure with the exit status.
+    /// Fails once the process hangs or exits. While it is slow to respond, the health endpoints report it as `name`.
+    pub async fn probe(&self, name: &'static str) -> Result<Infallible> {
+        Ok(probe::ask(UnixStream::from_std(self.probe.try_clone()?)?, name, &self.serves).await?)
+    }
+
+    /// Ends the process after a failure of its stream or probe, and returns that failure with the exit status.
     pub async fn end(mut self, cause: anyhow::Error) -> Result<Infallible> {
         // A process that has exited keeps its own status.
         let _ = self.child.start_kill();
-        Err(cause.context(format!("the process ended ({})", self.child.wait().await?)))
+        match tokio::time::timeout(EXIT_TIMEOUT, self.child.wait()).await {
+            Ok(status) => Err(cause.context(format!("the process ended ({})", status?))),
+            Err(_) => Err(cause.context("the process was killed, but has not ended")),
+        }
     }
 }
 
@@ -145,12 +177,15 @@ pub(crate) async fn back_off(spawned_at: Instant, last_delay: Option<Duration>) 
     delay
 }
 
-/// Returns the sockets of the previous process, if one runs in this network namespace.
+/// Returns the sockets of the previous process, if one runs in this network namespace. Kills one that hangs, because
+/// it would keep its ports.
 pub(crate) async fn inherit_sockets(handover_socket: &Path) -> Vec<OwnedFd> {
     let mut sockets = Vec::new();
+    let mut previous = None;
     let receive_all = async {
         // Only used to wait for readiness, which works for any type of socket.
         let connection = UnixStream::from_std(unix::connect(handover_socket)?.into())?;
+        previous = connection.peer_cred()?.pid().and_then(|pid| process::pidfd(pid).ok());
         let receive = || unix::receive(&connection).map_err(|error| io::Error::from_raw_os_error(error.errno()));
         while let Some(message) = connection.async_io(Interest::READABLE, receive).await?
             && message.bytes == network_namespace()?
@@ -160,21 +195,37 @@ pub(crate) async fn inherit_sockets(handover_socket: &Path) -> Vec<OwnedFd> {
         anyhow::Ok(())
     };
     // Usually there is no previous process.
-    let _ = tokio::time::timeout(HANDOVER_TIMEOUT, receive_all).await;
+    let is_hung = tokio::time::timeout(HANDOVER_TIMEOUT, receive_all).await.is_err();
+    if let Some(previous) = previous.filter(|_| is_hung) {
+        tracing::warn!(socket = %handover_socket.display(), "killing the previous process, which does not respond");
+        if let Err(error) = kill_and_wait(previous).await {
+            tracing::warn!(%error, "failed to end the previous process");
+        }
+    }
     sockets
 }
 
-/// The first thing that a process does: no thread may have been started and no file opened before. Returns the setup, the
-/// stream for the state, and the sockets.
-pub(crate) fn enter(name: &str) -> Result<(Vec<u8>, std::os::unix::net::UnixStream, Vec<OwnedFd>)> {
+async fn kill_and_wait(pidfd: OwnedFd) -> Result<()> {
+    process::pidfd_kill(&pidfd, Signal::KILL.as_raw())?;
+    let timeout = Timespec { tv_sec: EXIT_TIMEOUT.as_secs().cast_signed(), tv_nsec: 0 };
+    let wait = move || poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&timeout));
+    anyhow::ensure!(tokio::task::spawn_blocking(wait).await?? > 0, "it has not exited");
+    Ok(())
+}
+
+/// The first thing that a process does: no thread may have been started and no file opened before.
+pub(crate) fn enter(name: &str) -> Result<Entered> {
     process::new_session()?;
     process::close_inherited()?;
     process::set_name(name);
     let message = unix::receive(io::stdin())?.context("no setup on standard input")?;
     let mut descriptors = message.descriptors.into_iter();
-    let stream = std::os::unix::net::UnixStream::from(descriptors.next().context("no feed")?);
-    stream.set_nonblocking(true)?;
-    Ok((message.bytes, stream, descriptors.collect()))
+    let mut next_stream = || {
+        let stream = std::os::unix::net::UnixStream::from(descriptors.next().context("too few descriptors")?);
+        stream.set_nonblocking(true)?;
+        anyhow::Ok(stream)
+    };
+    Ok(Entered { setup: message.bytes, feed: next_stream()?, probe: next_stream()?, sockets: descriptors.collect() })
 }
 
 /// Takes the place of the previous process for successors.
@@ -213,7 +264,11 @@ pub(crate) fn release_memory() {
 }
 
 fn terminate(processes: &[OwnedFd]) -> Result<()> {
-    Ok(processes.iter().try_for_each(|pidfd| process::pidfd_kill(pidfd, Signal::TERM.as_raw()))?)
+    // A stopped process handles no signal until it continues.
+    for signal in [Signal::TERM, Signal::CONT] {
+        processes.iter().try_for_each(|pidfd| process::pidfd_kill(pidfd, signal.as_raw()))?;
+    }
+    Ok(())
 }
 
 /// Identifies the network namespace of this thread: `net:[4026531840]`.

@@ -40,7 +40,7 @@ struct Supervisor {
     tasks: TaskTracker,
 }
 
-/// Starts the DNS process, waits until it serves, and restarts it whenever it exits.
+/// Starts the DNS process, waits until it serves, and restarts it whenever it exits or hangs.
 pub(crate) async fn start(
     config: coracle_dns::Config,
     monitor: SocketAddr,
@@ -145,7 +145,7 @@ impl Supervisor {
         let log_level = if tracing::enabled!(target: "coracle_dns", tracing::Level::DEBUG) { "debug" } else { "warn" };
         let start =
             Start { setup: &coracle_json::to_vec(&self.setup)?, sockets: &self.sockets.as_fds(), log_level, log };
-        let (mut process, mut stream) = self.server.spawn(start, &self.tasks).await?;
+        let (process, mut stream) = self.server.spawn(start, &self.tasks).await?;
         let (mut reader, writer) = stream.split();
         let serving = async {
             reader.read_u8().await?;
@@ -158,6 +158,7 @@ impl Supervisor {
         };
         let cause = tokio::select! {
             Err(error) = self.feed.write_to(writer) => error.into(),
+            Err(error) = process.probe("DNS server") => error,
             result = serving => result.err().unwrap_or_else(|| anyhow!("unexpected message")),
         };
         process.end(cause).await

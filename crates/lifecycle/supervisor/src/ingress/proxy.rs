@@ -1,5 +1,6 @@
 //! Runs the Ingress proxy as a [`Detached`] server while the model has a listener.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::TcpListener;
@@ -129,7 +130,7 @@ impl Supervisor {
     async fn run_process(&self, config: Config) -> Result<Infallible> {
         let setup = Setup { config, handover_socket: self.server.handover_socket.clone() };
         let start = Start { setup: &coracle_json::to_vec(&setup)?, sockets: &[], log_level: log_level(), log };
-        let (mut process, stream) = self.server.spawn(start, &self.tasks).await?;
+        let (process, stream) = self.server.spawn(start, &self.tasks).await?;
         let (mut reader, writer) = stream.into_split();
         let reports = async {
             let mut opened = None;
@@ -145,6 +146,7 @@ impl Supervisor {
         let Err(cause): Result<Infallible> = tokio::select! {
             Err(error) = feed::send_models(writer, self.models.clone()) => Err(error.into()),
             result = reports => result,
+            result = process.probe("Ingress proxy") => result,
         };
         // The model's sender is gone when Coracle stops, which must not end the process.
         if self.models.has_changed().is_err() {
@@ -200,27 +202,37 @@ fn log(level: &str, text: &str) {
 
 /// Runs the proxy's process until SIGTERM. No thread may have been started and no file opened before.
 pub fn ingress_proxy_main() -> Result<()> {
-    let (setup, stream, _) = detached::enter("coracle-ingress")?;
-    coracle_host::process::raise_open_files();
+    let entered = detached::enter("coracle-ingress")?;
+    let mut setup: Setup = coracle_json::from_slice(&entered.setup)?;
+    setup.config.open_files_max = coracle_host::process::raise_open_files();
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let result = runtime.block_on(serve(coracle_json::from_slice(&setup)?, stream));
+    let proxy = OnceCell::<Proxy>::new();
+    let check = async || {
+        if let Some(proxy) = proxy.get() {
+            proxy.probe().await;
+        }
+    };
+    let result =
+        runtime.block_on(detached::probe::respond_during(entered.probe, check, serve(setup, entered.feed, &proxy)));
     coracle_tasks::stop_supervising();
     result
 }
 
-async fn serve(setup: Setup, stream: std::os::unix::net::UnixStream) -> Result<()> {
+async fn serve(setup: Setup, stream: std::os::unix::net::UnixStream, started: &OnceCell<Proxy>) -> Result<()> {
     let (mut reader, writer) = UnixStream::from_std(stream)?.into_split();
     let model = feed::receive_change(&mut reader).await.context("load the routes")?;
     let mut terminate = signal(SignalKind::terminate())?;
     let inherited = detached::inherit_sockets(&setup.handover_socket).await;
     let proxy = Proxy::new(setup.config, inherited.into_iter().map(Into::into).collect())?;
+    let proxy = started.get_or_init(|| proxy);
     let successors = detached::listen(&setup.handover_socket)?;
     proxy.apply(model);
     detached::release_memory();
     let sockets = || proxy.sockets();
     tokio::select! {
         _ = terminate.recv() => {}
-        Err(error) = feed::follow(&proxy, reader, writer) => return Err(error).context("read the routes"),
+        Err(error) = feed::follow(proxy, reader, writer) => return Err(error).context("read the routes"),
         result = detached::hand_over(successors, &sockets) => return result,
     }
     let _ = tokio::time::timeout(DRAIN_TIME_MAX, proxy.drain()).await;

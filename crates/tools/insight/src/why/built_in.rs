@@ -87,6 +87,7 @@ pub fn check(exam: &mut Exam<'_>) {
             }
         }
     }
+    super::helpers::check_proxies(exam);
     match is_whole {
         true => exam.checked("its annotations and paths are valid, and no other object has its hosts and paths"),
         false => exam.skipped("the Ingresses and routes of other namespaces: no right".to_owned()),

@@ -28,6 +28,10 @@ pub enum Want {
         container: String,
         previous: bool,
     },
+    /// What hangs on a node, by its kubelet.
+    Stuck {
+        node: String,
+    },
     /// The verdicts of the scheduler's plugins on a pod.
     Schedule(Subject),
     Listener {
@@ -50,6 +54,7 @@ pub enum Answer {
     Schedule(Box<Fault>, bool),
     Listener(Listener),
     Tls(bool),
+    Stuck(Option<String>),
     /// It cannot be read, for this reason.
     Failed(String),
 }

@@ -24,6 +24,7 @@ const PARALLEL_MAX: usize = 8;
 const LISTENER_CHECKS_MAX: usize = 256;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const LOG_TIMEOUT: Duration = Duration::from_secs(15);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 const LOG_LINES: usize = 10;
 const LOG_BYTES_MAX: usize = 8192;
 const METADATA: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
@@ -62,7 +63,7 @@ impl Inquiry<'_> {
             // Examinations that lack objects may ask for more than they will need, so the costly steps wait.
             let step = |want: &Want| match want {
                 Want::List { .. } => 0,
-                Want::Object(_) | Want::Log { .. } => 1,
+                Want::Object(_) | Want::Log { .. } | Want::Stuck { .. } => 1,
                 Want::Schedule(_) => 2,
                 Want::Listener { .. } | Want::Tls { .. } => 3,
             };
@@ -111,10 +112,16 @@ impl Inquiry<'_> {
             let answer = speaks_tls(self.client, pod, *port).await;
             return answer.map_or_else(|error| Answer::Failed(format!("{error:#}")), Answer::Tls);
         }
-        let limit = if matches!(want, Want::Log { .. }) { LOG_TIMEOUT } else { READ_TIMEOUT };
+        let limit = match want {
+            Want::Log { .. } => LOG_TIMEOUT,
+            Want::Stuck { .. } => HEALTH_TIMEOUT,
+            _ => READ_TIMEOUT,
+        };
         match tokio::time::timeout(limit, self.request(want)).await {
             Ok(Ok(answer)) => answer,
-            Ok(Err(error)) if error.is_not_found() && !matches!(want, Want::Log { .. }) => Answer::Objects(Vec::new()),
+            Ok(Err(error)) if error.is_not_found() && !matches!(want, Want::Log { .. } | Want::Stuck { .. }) => {
+                Answer::Objects(Vec::new())
+            }
             Ok(Err(error)) => Answer::Failed(reason(&error)),
             Err(_) => Answer::Failed("no response".to_owned()),
         }
@@ -135,6 +142,7 @@ impl Inquiry<'_> {
                 let log = self.client.get(&format!("{path}?{query}&limitBytes={LOG_BYTES_MAX}")).await?;
                 return Ok(Answer::Text(String::from_utf8_lossy(&log).into_owned()));
             }
+            Want::Stuck { node } => return Ok(Answer::Stuck(self.client.stuck_on_node(node).await?)),
             Want::Object(subject) => match api(&subject.resource, &subject.namespace) {
                 Some(api) => vec![coracle_json::from_slice(&api.get(&subject.name).await?)?],
                 None => Vec::new(),

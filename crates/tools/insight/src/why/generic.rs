@@ -55,6 +55,7 @@ pub fn node(exam: &mut Exam<'_>) {
     for trouble in items(&node["status"]["conditions"]).iter().filter(is_trouble) {
         exam.fault(Fault::new(format!("has {}", trouble.str_at(&["type"]))).details([message(trouble)]));
     }
+    super::helpers::check_node(exam);
     if node["spec"]["unschedulable"] == true {
         exam.fault(Fault::new("is cordoned").remedy(format!("kubectl uncordon {}", node.name())).deliberate());
     }

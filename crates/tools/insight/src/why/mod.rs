@@ -18,6 +18,7 @@ mod fields;
 mod gateway;
 mod generic;
 mod graph;
+mod helpers;
 mod image;
 mod ingress;
 mod job;

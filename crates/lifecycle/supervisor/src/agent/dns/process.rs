@@ -16,10 +16,11 @@ use crate::agent::detached;
 /// Runs the DNS process until SIGTERM. Standard input is a socket that carries the setup, the feed and the sockets. No
 /// thread may have been started and no file opened before.
 pub fn dns_server_main() -> Result<()> {
-    let (setup, feed, sockets) = detached::enter("coracle-dns")?;
+    let detached::Entered { setup, feed, probe, sockets } = detached::enter("coracle-dns")?;
     let setup: Setup = coracle_json::from_slice(&setup)?;
     let sockets = Sockets::from_fds(sockets).context("no sockets")?;
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(serve(setup, feed, sockets))
+    let serving = detached::probe::respond_during(probe, async || {}, serve(setup, feed, sockets));
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(serving)
 }
 
 async fn serve(setup: Setup, feed: std::os::unix::net::UnixStream, sockets: Sockets) -> Result<()> {
