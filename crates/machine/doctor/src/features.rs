@@ -30,7 +30,7 @@ pub(crate) struct Features {
     loaded: Vec<&'static str>,
     /// `modules.builtin` and `modules.dep` of the running kernel.
     index: Option<(String, String)>,
-    /// The kernel configuration; only read if there is no index.
+    /// The kernel configuration.
     config: Option<String>,
     /// The sysctl `kernel.modules_disabled`.
     loading_disabled: bool,
@@ -49,13 +49,13 @@ enum State {
 pub(crate) fn probe() -> Features {
     let names = MODULES.iter().map(|(_, name, _)| *name);
     let loaded: Vec<&str> = names.filter(|name| Path::new("/sys/module").join(name).exists()).collect();
-    if loaded.len() == MODULES.len() {
-        return Features { loaded, ..Features::default() };
-    }
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    let config = read_config(&release);
+    if loaded.len() == MODULES.len() {
+        return Features { loaded, config, ..Features::default() };
+    }
     let index = |name: &str| std::fs::read_to_string(Path::new("/lib/modules").join(&release).join(name)).ok();
     let index = index("modules.builtin").zip(index("modules.dep"));
-    let config = if index.is_some() { None } else { read_config(&release) };
     Features { loaded, index, config, loading_disabled: read_number("/proc/sys/kernel/modules_disabled") == Some(1) }
 }
 
@@ -113,6 +113,14 @@ pub(crate) fn check(features: &Features) -> Vec<Finding> {
             "found neither /lib/modules nor the kernel configuration: if pods fail, run `modprobe -a {unknown}`"
         )));
     }
+    // This option has no module of its own, so only the configuration shows it.
+    let lacks_bridge_family =
+        |config: &String| config.contains("\nCONFIG_NF_TABLES=") && !config.contains("\nCONFIG_NF_TABLES_BRIDGE=");
+    if features.config.as_ref().is_some_and(lacks_bridge_family) {
+        findings.push(Check::Features.warning(
+            "pods can send under each other's addresses and bypass NetworkPolicies: use a kernel with CONFIG_NF_TABLES_BRIDGE",
+        ));
+    }
     if findings.is_empty() {
         findings.push(Check::Features.ok("overlayfs, nftables, conntrack, bridge and veth are available"));
     }
@@ -143,6 +151,18 @@ mod tests {
             error   features   no veth (module veth): install the kernel's extra modules, or use a kernel with CONFIG_VETH
             error   features   kernel.modules_disabled is set: list veth in /etc/modules-load.d and reboot
         "#]].assert_eq(&lines([loadable, absent, locked].iter().flat_map(check)));
+    }
+
+    #[test]
+    fn warns_if_nftables_cannot_filter_on_a_bridge() {
+        let hosts = ["CONFIG_NF_TABLES_BRIDGE=m", "# CONFIG_NF_TABLES_BRIDGE is not set"].map(|line| Features {
+            config: Some(format!("\nCONFIG_OVERLAY_FS=y\nCONFIG_VETH=y\nCONFIG_NF_TABLES=y\n{line}\n")),
+            ..host()
+        });
+        expect![[r#"
+            ok      features   overlayfs, nftables, conntrack, bridge and veth are available
+            warning features   pods can send under each other's addresses and bypass NetworkPolicies: use a kernel with CONFIG_NF_TABLES_BRIDGE
+        "#]].assert_eq(&lines(hosts.iter().flat_map(check)));
     }
 
     #[test]
