@@ -93,6 +93,18 @@ fn format_1_opens_and_one_namespace_of_it_goes_into_another_cluster() {
 }
 
 #[test]
+fn format_2_opens_and_says_what_it_lacks() {
+    let dir = TestDir::new();
+    let verify = format!("backup --verify {FIXTURE}/../backup-2");
+    let summary = dir.succeeds(&format!("{verify}/whole.backup"));
+    assert!(summary.contains("Volumes:  1 (5B)") && summary.contains("and 1 of containers (6B)"), "{summary}");
+
+    let (is_success, summary) = dir.coracle(&format!("{verify}/incomplete.backup"));
+    assert!(!is_success && summary.contains("Volumes:  1 (5B)"), "{summary}");
+    assert!(summary.contains("Failed:   container volume notes on node node-1"), "{summary}");
+}
+
+#[test]
 fn backups_happen_by_themselves_and_bring_a_lost_store_back() {
     let (dir, flags) = (TestDir::new(), ["--backup-interval=1s", "--backup-keep=2"]);
     let running = dir.start_with(&dir.path("data"), &flags);
