@@ -16,13 +16,23 @@ const MICROS_PER_SECOND: u64 = 1_000_000;
 const METHOD_CALL: u8 = 1;
 const METHOD_RETURN: u8 = 2;
 const ERROR: u8 = 3;
+/// The code of the header field that names an error.
+const ERROR_NAME: u8 = 4;
+
+/// An error response.
+#[derive(Debug, thiserror::Error)]
+#[error("{name}: {message}")]
+struct BusError {
+    name: String,
+    message: String,
+}
 
 /// Starts the slice unless it exists, and sets its properties.
 pub(super) fn set_slice(name: &str, properties: &[(&str, u64)]) -> Result<()> {
     let mut start = Writer::default();
     start.string(name).string("replace").properties(properties).array(|_| {});
     let result = match call("StartTransientUnit", "ssa(sv)a(sa(sv))", &start.0) {
-        Err(error) if error.to_string().contains("UnitExists") => {
+        Err(error) if is_named(&error, "org.freedesktop.systemd1.UnitExists") => {
             let mut set = Writer::default();
             // True: until the next boot.
             set.string(name).number(1).properties(properties);
@@ -35,9 +45,13 @@ pub(super) fn set_slice(name: &str, properties: &[(&str, u64)]) -> Result<()> {
 
 pub(super) fn stop_slice(name: &str) -> Result<()> {
     match call("StopUnit", "ss", &Writer::default().string(name).string("replace").0) {
-        Err(error) if !error.to_string().contains("NoSuchUnit") => Err(failed("stop", name, &error)),
+        Err(error) if !is_named(&error, "org.freedesktop.systemd1.NoSuchUnit") => Err(failed("stop", name, &error)),
         _ => Ok(()),
     }
+}
+
+fn is_named(error: &io::Error, name: &str) -> bool {
+    error.get_ref().and_then(|inner| inner.downcast_ref::<BusError>()).is_some_and(|error| error.name == name)
 }
 
 fn failed(verb: &str, name: &str, error: &io::Error) -> Error {
@@ -78,8 +92,8 @@ fn call(method: &str, signature: &str, body: &[u8]) -> io::Result<()> {
     // Signals may come first.
     loop {
         match receive(&mut stream)? {
-            (METHOD_RETURN, _) => return Ok(()),
-            (ERROR, content) => return Err(io::Error::other(error_text(&content))),
+            (METHOD_RETURN, ..) => return Ok(()),
+            (ERROR, fields, body) => return Err(parse_error(&fields, &body)),
             _ => {}
         }
     }
@@ -106,8 +120,8 @@ fn message(method: &str, signature: &str, body: &[u8]) -> Vec<u8> {
     [&writer.align(8).0, body].concat()
 }
 
-/// Returns the type of the next message, and its header fields followed by its body.
-fn receive(stream: &mut UnixStream) -> io::Result<(u8, Vec<u8>)> {
+/// Returns the type of the next message, its header fields and its body.
+fn receive(stream: &mut UnixStream) -> io::Result<(u8, Vec<u8>, Vec<u8>)> {
     let mut header = [0; 16];
     stream.read_exact(&mut header)?;
     let [_, kind, _, _, b0, b1, b2, b3, _, _, _, _, f0, f1, f2, f3] = header;
@@ -117,13 +131,33 @@ fn receive(stream: &mut UnixStream) -> io::Result<(u8, Vec<u8>)> {
     }
     let mut content = vec![0; fields.next_multiple_of(8) + body];
     stream.read_exact(&mut content)?;
-    Ok((kind, content))
+    let body = content.split_off(content.len() - body);
+    Ok((kind, content, body))
 }
 
-/// Picks the error's name and message, which are the only long strings in its header and body.
-fn error_text(content: &[u8]) -> String {
-    let strings = content.split(|byte| *byte == 0).filter(|text| text.len() > 8).map(String::from_utf8_lossy);
-    strings.filter(|text| text != "org.freedesktop.systemd1").collect::<Vec<_>>().join(": ")
+fn parse_error(fields: &[u8], body: &[u8]) -> io::Error {
+    let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
+    io::Error::other(BusError { name: text(error_name(fields)), message: text(leading_string(body)) })
+}
+
+/// Each header field is aligned to 8 bytes, and has a code, a signature of one type, and a value.
+fn error_name(mut fields: &[u8]) -> Option<&[u8]> {
+    loop {
+        let (&[code, _, kind, _], value) = fields.split_first_chunk::<4>()?;
+        let value_bytes = match kind {
+            b's' if code == ERROR_NAME => return leading_string(value),
+            b's' | b'o' => 4 + leading_string(value)?.len() + 1,
+            b'g' => 1 + usize::from(*value.first()?) + 1,
+            b'u' => 4,
+            _ => return None,
+        };
+        fields = fields.get((4 + value_bytes).next_multiple_of(8)..)?;
+    }
+}
+
+fn leading_string(bytes: &[u8]) -> Option<&[u8]> {
+    let (length, rest) = bytes.split_first_chunk::<4>()?;
+    rest.get(..u32::from_ne_bytes(*length) as usize)
 }
 
 #[derive(Default)]
@@ -196,5 +230,14 @@ mod tests {
         let mut writer = Writer::default();
         writer.array(|writer| _ = writer.string("a"));
         assert_eq!(writer.0, b"\x06\0\0\0\0\0\0\0\x01\0\0\0a\0");
+    }
+
+    #[test]
+    fn an_error_is_known_by_its_name_and_not_by_its_message() {
+        let fields = b"\x05\x01u\0\x01\0\0\0\x08\x01g\0\x01s\0\0\x07\x01s\0\x02\0\0\0:1\0\0\0\0\0\0\x04\x01s\0\x06\0\0\0Denied\0";
+        let error = parse_error(fields, &Writer::default().string("UnitExists").0);
+        assert_eq!(error.to_string(), "Denied: UnitExists");
+        assert!(is_named(&error, "Denied") && !is_named(&error, "UnitExists"));
+        assert_eq!(error_name(&fields[..42]), None);
     }
 }
