@@ -180,7 +180,7 @@ async fn remove_target(ctx: &Context, driver: &str, path: &Path) -> Result<()> {
     let was_mounted = super::blocking(move || {
         let was_mounted = super::is_mounted(&target)?;
         if was_mounted {
-            coracle_host::mount::umount_detach(&target)?;
+            coracle_host::mount::umount_tree(&target)?;
         }
         record::remove_entry(&target).map(|()| was_mounted)
     });

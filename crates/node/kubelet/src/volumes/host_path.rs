@@ -19,7 +19,8 @@ pub(crate) fn check(path: &Path, kind: &str) -> Result<()> {
             set_mode(path, 0o755)
         }
         ("FileOrCreate", None) => {
-            std::fs::File::create(path).context(|| format!("create {display}"))?;
+            // Does not truncate a file that another process has created since the check.
+            std::fs::File::options().append(true).create(true).open(path).context(|| format!("create {display}"))?;
             set_mode(path, 0o644)
         }
         ("DirectoryOrCreate" | "Directory", Some(found)) if found.is_dir() => Ok(()),

@@ -13,18 +13,16 @@ pub(crate) fn prepare(volume: &Path, sub_path: &str, target: &Path) -> Result<Pa
     let found = open(volume, sub_path)?;
     let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&found));
     let is_directory = std::fs::metadata(&path).context(|| format!("stat {sub_path}"))?.is_dir();
-    if coracle_host::mount::is_mountpoint(target).unwrap_or(false) {
-        coracle_host::mount::umount_detach(target)?;
-    }
+    coracle_host::mount::umount_tree(target)?;
     if let Some(parent) = target.parent() {
         std::fs::create_dir_all(parent).context(|| format!("create {}", parent.display()))?;
     }
     if is_directory {
         std::fs::create_dir_all(target).context(|| format!("create {}", target.display()))?;
-    } else {
-        std::fs::File::create(target).context(|| format!("create {}", target.display()))?;
+    } else if !target.exists() {
+        std::fs::File::create_new(target).context(|| format!("create {}", target.display()))?;
     }
-    // Not recursive, as upstream: unmounting the copy of a shared mount would unmount the host's too.
+    // Not recursive, as upstream.
     let tree = coracle_host::mount::clone_tree_of(&found, false)?;
     coracle_host::mount::attach_at(&tree, target)?;
     Ok(target.to_owned())
