@@ -237,12 +237,6 @@ impl Devices {
         [self.cpus.holders(), self.plugins.holders(), self.dra.holders()].into_iter().flatten().collect()
     }
 
-    /// Returns whether a claim is still prepared for the pod.
-    #[must_use]
-    pub fn has_prepared_claims(&self, uid: &str) -> bool {
-        self.dra.holders().iter().any(|holder| holder == uid)
-    }
-
     /// Sets `allocatedResourcesStatus` of each container to the health of its devices.
     pub fn set_health(&self, pod: &Pod, status: &mut PodStatus) {
         let statuses = [&mut status.container_statuses, &mut status.init_container_statuses];

@@ -166,7 +166,7 @@ impl Worker {
     pub(crate) async fn release_devices(&mut self) {
         while let Err(failure) = self.ctx.devices.release(self.pod.uid()).await {
             let retry = self.devices_failed(&failure);
-            if self.gone {
+            if self.termination.is_gone() {
                 return;
             }
             tokio::select! {
@@ -174,11 +174,6 @@ impl Worker {
                 () = crate::clock::sleep_until(Some(retry)) => {}
             }
         }
-    }
-
-    /// Returns whether reporting `status` must wait: a terminal phase frees the pod's claims for other pods.
-    pub(crate) fn must_unprepare_before(&self, status: &PodStatus) -> bool {
-        is_terminal(status) && self.ctx.devices.has_prepared_claims(self.pod.uid())
     }
 
     /// Emits the event, and returns the time of the next attempt.

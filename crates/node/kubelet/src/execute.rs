@@ -35,8 +35,14 @@ impl Worker {
             self.ctx.normal(&self.pod, None, "SandboxChanged", message);
         }
         if plan.kill_pod {
-            self.unless_terminating(self.kill_all_containers()).await?;
-            return Ok(true);
+            return self.unless_terminating(self.kill_all_containers()).await;
+        }
+        // A sandbox that is not ready may still have processes.
+        if plan.create_sandbox.is_some()
+            && let Err(error) = kill::stop_sandboxes(&self.ctx, &self.runtime).await
+        {
+            kill::report_failure(&self.ctx, &self.pod, &error);
+            return Ok(false);
         }
         for victim in &plan.kill {
             let pod_ip = self.pod_ip();

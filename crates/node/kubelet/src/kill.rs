@@ -46,14 +46,6 @@ pub(crate) async fn kill_one(
     stop(ctx.clone(), pod.clone(), target, pod_ip.to_owned(), deadline, None).await
 }
 
-/// Returns a pod's grace period in seconds. `evicted` is the eviction's grace period, which also shortens that of a pod
-/// being deleted. Source: kubelet `calculateEffectiveGracePeriod`.
-pub(crate) fn grace_of(pod: &Pod, evicted: Option<i64>) -> i64 {
-    let spec = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
-    let given = pod.metadata.deletion_grace_period_seconds.into_iter().chain(evicted).min();
-    given.or(spec).unwrap_or(30)
-}
-
 /// Returns the deadline for a grace period, capped at about a century so that the clock cannot overflow.
 pub(crate) fn deadline_in(seconds: i64) -> Instant {
     let seconds = u32::try_from(seconds.max(0)).unwrap_or(u32::MAX);
@@ -100,10 +92,23 @@ pub(crate) async fn kill_pod(
         before = Some(done);
     }
     while tasks.join_next().await.is_some() {}
+    stop_sandboxes(ctx, runtime).await
+}
+
+/// Stops all sandboxes of a pod. The runtime fails this while a process of theirs is left.
+pub(crate) async fn stop_sandboxes(ctx: &Ctx, runtime: &RuntimePod) -> coracle_cri::Result<()> {
     for sandbox in &runtime.sandboxes {
-        ctx.runtime.stop_pod_sandbox(&sandbox.id).await?;
+        match ctx.runtime.stop_pod_sandbox(&sandbox.id).await {
+            Err(coracle_cri::Error::NotFound(_)) => {}
+            result => result?,
+        }
     }
     Ok(())
+}
+
+/// Emits the Event for a pod that could not be stopped.
+pub(crate) fn report_failure(ctx: &Ctx, pod: &Pod, error: &dyn std::fmt::Display) {
+    ctx.warning(pod, None, "FailedKillPod", &format!("error killing pod: {error}"));
 }
 
 /// Stops a container and returns whether that succeeded. The signal is not sent until `predecessor` is cancelled.
@@ -184,14 +189,6 @@ async fn deadline_shortened(deadline: &mut watch::Receiver<Instant>, given: Dura
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn eviction_shortens_the_deletion_grace_period() {
-        let mut pod = Pod::default();
-        assert_eq!([grace_of(&pod, None), grace_of(&pod, Some(1))], [30, 1]);
-        pod.metadata.deletion_grace_period_seconds = Some(9000);
-        assert_eq!([grace_of(&pod, None), grace_of(&pod, Some(1))], [9000, 1]);
-    }
 
     #[test]
     fn extreme_grace_periods_do_not_overflow() {

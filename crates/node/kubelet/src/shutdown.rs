@@ -7,6 +7,7 @@ use std::time::Duration;
 use coracle_api_types::Object;
 use coracle_client::Api;
 use coracle_plan_pods::admission::is_static;
+use coracle_plan_pods::termination::grace_of;
 use coracle_plan_pods::{Ended, SHUTDOWN_REASON};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
@@ -14,7 +15,6 @@ use tokio::time::timeout;
 
 use crate::context::{Context, Ctx};
 use crate::devices::is_terminal;
-use crate::kill::grace_of;
 
 /// What each group gets beyond its period, to kill what is left and to write the statuses.
 const SLACK: Duration = Duration::from_secs(5);

@@ -1,5 +1,7 @@
 //! The pod worker: one task that manages a pod from its first update to the removal of its files.
 
+mod end;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
@@ -8,19 +10,19 @@ use std::time::{Duration, Instant};
 use coracle_api_types::Object;
 use coracle_cri::{ContainerState, ContainerStatus};
 use coracle_plan_pods::admission::Rejection;
-use coracle_plan_pods::eviction::EVICTED;
 use coracle_plan_pods::resize::{InProgress, Pending, is_in_progress, summary};
+use coracle_plan_pods::termination::{Step, Termination};
 use coracle_plan_pods::{
-    Backoff, Ended, MINIMUM_GRACE_SECONDS, Probes, Resize, RuntimePod, View, Waiting, is_sidecar, plan, pod_status,
-    rejected_status,
+    Backoff, Ended, Probes, Resize, RuntimePod, View, Waiting, is_sidecar, plan, pod_status, rejected_status,
 };
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 use crate::admission::Resized;
 use crate::clock::{instant_of, sleep_until};
 use crate::context::{Ctx, blocking};
+use crate::devices::is_terminal;
 use crate::execute::Interrupted;
 use crate::fieldpath::{DownwardApiValues, find_container};
 use crate::log_dirs::LogLinks;
@@ -28,8 +30,8 @@ use crate::metrics::{POD_START_DURATION, POD_WORKER_DURATION};
 use crate::probes::{ProbeSet, ProbeTarget};
 use crate::reporter::Reporter;
 use crate::source::{Inbox, PendingUpdates, Verdict};
+use crate::termination;
 use crate::volumes::{self, Volumes};
-use crate::{kill, termination};
 
 /// The initial and maximum delay between attempts to set up volumes. Source: upstream's `goroutinemap` backoff.
 const VOLUME_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(122));
@@ -39,13 +41,6 @@ const RETRY_SECONDS: u64 = 10;
 const RUNTIME_RETRY_SECONDS: u64 = 2;
 /// The limit of plans executed in one sync.
 const CONSECUTIVE_PLANS_MAX: usize = 32;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    Active,
-    /// All containers have stopped; files may remain.
-    Ended,
-}
 
 /// The outcome of a sync: when to sync again at the latest, or that the pod is gone.
 enum Next {
@@ -78,11 +73,9 @@ pub(crate) struct Worker {
     log_links: LogLinks,
     status: PodStatus,
     reporter: Option<Reporter>,
-    stage: Stage,
-    ended: Option<Ended>,
-    /// The pod failed admission.
-    rejected: bool,
-    pub(crate) gone: bool,
+    pub(crate) termination: Termination,
+    /// When the grace period ends, from the first attempt to stop the pod on.
+    kill_at: Option<tokio::time::Instant>,
     pub(crate) devices: crate::devices::PodDevices,
     volumes_stale: bool,
     volume_backoff: Backoff,
@@ -94,7 +87,6 @@ pub(crate) struct Worker {
     active_since: Option<Instant>,
     /// The eviction manager waits for the pod's containers and files to be removed.
     disk_request: Option<oneshot::Sender<()>>,
-    is_disk_freed: bool,
     /// After a failure, nothing is retried before this time unless something changes.
     retry_at: Option<Instant>,
     /// When the worker got the pod, until the pod leaves the Pending phase.
@@ -126,10 +118,8 @@ impl Worker {
             log_links: LogLinks::default(),
             status,
             reporter,
-            stage: Stage::Active,
-            ended: None,
-            rejected: false,
-            gone: false,
+            termination: Termination::default(),
+            kill_at: None,
             devices: Default::default(),
             volumes_stale: true,
             volume_backoff: Backoff::new(VOLUME_BACKOFF.0, VOLUME_BACKOFF.1),
@@ -138,7 +128,6 @@ impl Worker {
             exits: BTreeMap::new(),
             active_since: None,
             disk_request: None,
-            is_disk_freed: false,
             retry_at: None,
             pending_since,
             reported_backoffs: BTreeMap::new(),
@@ -153,9 +142,11 @@ impl Worker {
     pub(crate) fn reject(&mut self, rejection: Rejection) {
         let Rejection { reason, message } = rejection;
         self.ctx.warning(&self.pod, None, &reason, &message);
-        self.ended = Some(Ended { reason, message: format!("Pod was rejected: {message}"), ..Ended::default() });
-        self.rejected = true;
-        self.stage = Stage::Ended;
+        self.termination = Termination::rejected(Ended {
+            reason,
+            message: format!("Pod was rejected: {message}"),
+            ..Ended::default()
+        });
         self.publish();
     }
 
@@ -164,9 +155,7 @@ impl Worker {
         let PodStatus { reason, message, container_statuses, init_container_statuses, .. } = &self.status;
         if let (Some(reason), None, None) = (reason, container_statuses, init_container_statuses) {
             let (reason, message) = (reason.clone(), message.clone().unwrap_or_default());
-            self.ended = Some(Ended { reason, message, ..Ended::default() });
-            self.rejected = true;
-            self.stage = Stage::Ended;
+            self.termination = Termination::rejected(Ended { reason, message, ..Ended::default() });
             self.publish();
         }
     }
@@ -189,7 +178,7 @@ impl Worker {
         // This comes last, because a static pod whose manifest reappears is restarted with the same UID.
         self.ctx.workers.close(&uid);
         if let Some(reporter) = self.reporter.take() {
-            if self.pod.is_deleting() && !self.gone {
+            if self.pod.is_deleting() && !self.termination.is_gone() {
                 reporter.delete();
             }
             reporter.finish(&stop).await;
@@ -255,23 +244,16 @@ impl Worker {
         if let (Some(mirror), Some(reporter)) = (mirror, &self.reporter) {
             reporter.seen(&mirror);
         }
-        self.gone |= gone;
+        if gone {
+            self.termination.record_gone();
+        }
         self.volumes_stale |= objects;
         add_new(&mut self.known_sandboxes, sandboxes);
         add_new(&mut self.known_containers, containers);
         self.take_verdicts(verdicts);
         self.disk_request = free_disk.or(self.disk_request.take());
-        if let Some(ended) = evict.filter(|_| self.stage == Stage::Active) {
-            match &mut self.ended {
-                // It is already terminating, so only shorten the grace period.
-                Some(existing) => {
-                    existing.grace_seconds = existing.grace_seconds.into_iter().chain(ended.grace_seconds).min()
-                }
-                None => {
-                    self.ctx.warning(&self.pod, None, &ended.reason, &ended.message);
-                    self.ended = Some(ended);
-                }
-            }
+        if let Some(cause) = evict.filter(|cause| self.termination.request(cause)) {
+            self.ctx.warning(&self.pod, None, &cause.reason, &cause.message);
         }
         if needs_sync {
             self.retry_at = None;
@@ -285,7 +267,7 @@ impl Worker {
 
     /// Requests an allocation for the pod's desired resources, and updates the resize state.
     fn allocate_resources(&mut self) {
-        if self.stage == Stage::Ended || self.desired_pod.is_deleting() {
+        if self.termination.has_ended() || self.desired_pod.is_deleting() {
             self.pod = self.desired_pod.clone();
             return;
         }
@@ -338,7 +320,7 @@ impl Worker {
     }
 
     fn should_terminate(&self) -> bool {
-        self.gone || self.pod.is_deleting() || self.ended.is_some()
+        self.termination.is_requested(&self.pod)
     }
 
     async fn step(&mut self) -> Result<Next, Interrupted> {
@@ -347,40 +329,33 @@ impl Worker {
         if self.runtime_is_down {
             return retry();
         }
-        if self.stage == Stage::Active {
-            let deadline = self.check_deadline();
+
+        let mut deadline = None;
+        if !self.termination.has_ended() {
+            deadline = self.check_deadline();
             self.publish();
             // The first status sets the start time.
-            let deadline = deadline.or_else(|| self.check_deadline());
-            let phase_ended = matches!(self.status.phase.as_deref(), Some("Succeeded" | "Failed"));
-            if !self.should_terminate() && !phase_ended {
-                let wake = self.sync_running().await?;
-                return Ok(Next::At(earliest(wake, deadline)));
-            }
-            if !self.end().await {
-                return retry();
+            deadline = deadline.or_else(|| self.check_deadline());
+        }
+
+        loop {
+            match self.next_step() {
+                Step::Run => return Ok(Next::At(earliest(self.sync_running().await?, deadline))),
+                Step::Stop => self.end().await,
+                Step::RetryAt(at) => return Ok(Next::At(Some(at))),
+                Step::FreeDisk => {
+                    if !self.free_disk().await {
+                        return retry();
+                    }
+                }
+                Step::Remove => return if self.clean_up().await { Ok(Next::Done) } else { retry() },
+                Step::Keep => return Ok(Next::At(None)),
             }
         }
-        if self.gone || self.pod.is_deleting() {
-            return if self.clean_up().await { Ok(Next::Done) } else { retry() };
-        }
-        if self.free_disk().await { Ok(Next::At(None)) } else { retry() }
     }
 
-    /// Removes the containers and files of a terminated pod if it was evicted, or if the node needs the space. Its status
-    /// stays as it is. Returns `false` if the runtime is down.
-    async fn free_disk(&mut self) -> bool {
-        let is_evicted = self.status.reason.as_deref() == Some(EVICTED);
-        if self.disk_request.is_none() && (self.is_disk_freed || !is_evicted) {
-            return true;
-        }
-        if !self.remove_local_data().await {
-            return false;
-        }
-        self.refresh_runtime_status().await;
-        self.inbox.publish(&self.pod, &self.status, &self.runtime);
-        (self.disk_request, self.is_disk_freed) = (None, true);
-        true
+    fn next_step(&self) -> Step {
+        self.termination.next(&self.pod, &self.status, self.disk_request.is_some(), Instant::now())
     }
 
     /// Terminates the pod if its deadline has passed, and otherwise returns the deadline. Source:
@@ -393,11 +368,11 @@ impl Worker {
         if Instant::now() < deadline {
             return Some(deadline);
         }
-        if self.ended.is_none() && !self.pod.is_deleting() {
+        if self.termination.cause().is_none() && !self.pod.is_deleting() {
             let message = "Pod was active on the node longer than the specified deadline";
             self.ctx.normal(&self.pod, None, "DeadlineExceeded", message);
             let (reason, message) = ("DeadlineExceeded".to_owned(), message.to_owned());
-            self.ended = Some(Ended { reason, message, ..Ended::default() });
+            self.termination.request(&Ended { reason, message, ..Ended::default() });
         }
         None
     }
@@ -429,6 +404,10 @@ impl Worker {
             }
             self.drain_inbox();
             self.publish();
+            if self.next_step() != Step::Run {
+                // The next sync terminates the pod.
+                return Ok(Some(Instant::now()));
+            }
             if !succeeded {
                 self.retry_at = Some(seconds_from_now(RETRY_SECONDS));
                 retry = self.retry_at;
@@ -437,10 +416,6 @@ impl Worker {
             if plan.is_idle() {
                 retry = plan.wake_at();
                 break;
-            }
-            if self.should_terminate() || matches!(self.status.phase.as_deref(), Some("Succeeded" | "Failed")) {
-                // The next sync terminates the pod.
-                return Ok(Some(Instant::now()));
             }
         }
         Ok(earliest(retry, self.volumes.refresh))
@@ -507,79 +482,6 @@ impl Worker {
             self.inbox.post(|_| {});
         }
         result
-    }
-
-    /// Stops all containers in order. In the meantime it reports status and honors a shortened grace period. Returns
-    /// `false` if the runtime is down: containers may then still be running, and their volumes must stay.
-    async fn end(&mut self) -> bool {
-        let seconds = self.grace();
-        let (sender, deadline) = watch::channel(kill::deadline_in(seconds));
-        let (ctx, pod, runtime, pod_ip) = (self.ctx.clone(), self.pod.clone(), self.runtime.clone(), self.pod_ip());
-        let killing = kill::kill_pod(&ctx, &pod, &runtime, &pod_ip, deadline);
-        tokio::pin!(killing);
-        loop {
-            tokio::select! {
-                result = &mut killing => {
-                    if let Err(error) = result {
-                        self.ctx.warning(&self.pod, None, "FailedKillPod", &format!("error killing pod: {error}"));
-                        if is_down(&error) {
-                            return false;
-                        }
-                    }
-                    break;
-                }
-                () = self.inbox.woken() => {
-                    self.drain_inbox();
-                    self.refresh_runtime_status().await;
-                    self.publish();
-                    let sooner = kill::deadline_in(self.grace());
-                    sender.send_if_modified(|at| {
-                        let earlier = sooner < *at;
-                        if earlier {
-                            *at = sooner;
-                        }
-                        earlier
-                    });
-                }
-            }
-        }
-        self.probe_set.clear();
-        self.refresh_runtime_status().await;
-        if self.runtime_is_down {
-            return false;
-        }
-        self.release_devices().await;
-        self.stage = Stage::Ended;
-        self.publish();
-        self.ctx.metrics.set_volumes(self.pod.uid(), Vec::new());
-        // Before the CSI drivers, which may take any time. If this fails, the caller tries again.
-        self.free_disk().await;
-        volumes::unpublish(&self.ctx, self.pod.uid()).await;
-        if let Err(error) = volumes::tear_down_volumes(&self.ctx.pod_dir(self.pod.uid())).await {
-            tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
-        }
-        true
-    }
-
-    fn grace(&self) -> i64 {
-        let requested = kill::grace_of(&self.pod, self.ended.as_ref().and_then(|ended| ended.grace_seconds));
-        // A pod that left the API before its containers stopped was force-deleted, so its grace period does not apply.
-        let is_static = self.pod.annotation("kubernetes.io/config.source").is_some_and(|source| source != "api");
-        let forced = self.gone && !is_static;
-        if forced { MINIMUM_GRACE_SECONDS } else { requested }
-    }
-
-    /// Stops all containers and sandboxes without terminating the worker: before a new sandbox, or when nothing is left
-    /// to run.
-    pub(crate) fn kill_all_containers(&self) -> impl Future<Output = ()> + use<> {
-        let (ctx, pod, runtime, pod_ip) = (self.ctx.clone(), self.pod.clone(), self.runtime.clone(), self.pod_ip());
-        async move {
-            let seconds = coracle_plan_pods::grace_seconds(&pod, None, coracle_plan_pods::KillReason::Other);
-            let (_sender, deadline) = watch::channel(kill::deadline_in(seconds));
-            if let Err(error) = kill::kill_pod(&ctx, &pod, &runtime, &pod_ip, deadline).await {
-                tracing::warn!(%error, pod = pod.name(), "failed to stop pod");
-            }
-        }
     }
 
     /// Refreshes the statuses of the pod's sandboxes and containers from the runtime.
@@ -686,34 +588,32 @@ impl Worker {
 
     /// Computes the pod's status, passes it to the reporter, and starts or stops probes to match.
     pub(crate) fn publish(&mut self) {
-        let terminal = self.stage == Stage::Ended;
+        let terminal = self.termination.has_ended();
         self.check_resize();
         self.probes.is_frozen = crate::api::backup::is_reported_frozen(&self.ctx, &self.pod);
-        let mut status = match &self.ended {
-            Some(ended) if self.rejected => {
+        let mut status = match self.termination.cause() {
+            Some(ended) if self.termination.is_rejected() => {
                 rejected_status(&self.desired_pod, &self.status, ended, self.ctx.config.clock.now())
             }
-            ended => self.with_view(|view| pod_status(view, &self.status, terminal, ended.as_ref())),
+            ended => self.with_view(|view| pod_status(view, &self.status, terminal, ended)),
         };
-        let has_devices = self.ctx.devices.concern(&self.pod);
-        if has_devices {
+        if self.ctx.devices.concern(&self.pod) {
             self.ctx.devices.set_health(&self.pod, &mut status);
         }
-        if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+        if (terminal && is_terminal(&status)) || self.desired_pod.status.as_ref().is_some_and(is_terminal) {
             // Release before reporting, because the scheduler may then bind another pod.
             self.ctx.admission.release(self.desired_pod.uid());
         }
         if let Some(since) = self.pending_since.take_if(|_| status.phase.as_deref() == Some("Running")) {
             self.ctx.metrics.observe(POD_START_DURATION, &[], since.elapsed());
         }
-        if status != self.status || !terminal || has_devices {
-            if let Some(reporter) = self.reporter.as_ref().filter(|_| terminal || !self.must_unprepare_before(&status))
-            {
-                reporter.report(&status);
-            }
-            self.ctx.metrics.record_terminations(&self.status, &status);
-            self.status = status;
+        if let Some(reporter) = &self.reporter
+            && let Some(status) = self.termination.reportable(&self.desired_pod, &status)
+        {
+            reporter.report(&status);
         }
+        self.ctx.metrics.record_terminations(&self.status, &status);
+        self.status = status;
         self.inbox.publish(&self.pod, &self.status, &self.runtime);
         self.adjust_probes();
     }
@@ -736,7 +636,7 @@ impl Worker {
                 started: status.started == Some(true),
             });
         }
-        let ending = self.gone || self.pod.is_deleting() || self.ended.is_some();
+        let ending = self.termination.is_requested(&self.pod);
         let pod_ip = self.pod_ip();
         if pod_ip != self.probed_ip {
             // A hostNetwork pod follows the node's address.

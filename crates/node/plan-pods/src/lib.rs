@@ -25,6 +25,7 @@ pub mod resources;
 mod restart;
 mod status;
 pub mod sysctls;
+pub mod termination;
 mod view;
 
 pub use backoff::{Backoff, CONTAINER_BACKOFF_FIRST, CONTAINER_BACKOFF_MAX};

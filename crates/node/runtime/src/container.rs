@@ -23,7 +23,7 @@ use crate::spec::{Call, ContainerSpec, Response, RunState, SPEC_FILE};
 /// Exit code of a container whose exit was not observed. Source: containerd `unknownExitCode`.
 const UNKNOWN_EXIT_CODE: i32 = 255;
 /// How long to wait for a killed process to exit.
-const KILL_WAIT_MAX: Duration = Duration::from_secs(120);
+const KILL_WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl Runtime {
     pub(crate) async fn add_container(
@@ -242,6 +242,27 @@ impl Runtime {
         }
     }
 
+    /// Kills the processes of a sandbox's containers, and fails unless all have exited. That includes the containers whose
+    /// first process has exited, since without a PID namespace of their own the others can outlive it.
+    pub(crate) async fn kill_processes(self: &Arc<Self>, sandbox_id: &str) -> Result<()> {
+        let cgroups: Vec<String> = {
+            let state = self.state();
+            let in_sandbox = state.containers.values().filter(|container| container.record.sandbox_id == sandbox_id);
+            in_sandbox.map(|container| container.record.cgroup.clone()).collect()
+        };
+        self.empty_cgroups(cgroups).await
+    }
+
+    async fn empty_cgroups(self: &Arc<Self>, cgroups: Vec<String>) -> Result<()> {
+        let runtime = self.clone();
+        blocking(move || {
+            // One process that hangs must not keep the other containers from being killed.
+            let results: Vec<_> = cgroups.iter().map(|path| runtime.cgroups.group(path)?.kill_and_wait()).collect();
+            results.into_iter().try_for_each(|result| result.map_err(internal))
+        })
+        .await
+    }
+
     async fn kill_leftovers(self: &Arc<Self>, cgroup: &str) {
         let (runtime, cgroup) = (self.clone(), cgroup.to_owned());
         let killed = blocking(move || {
@@ -283,6 +304,8 @@ impl Runtime {
         if self.container(id).is_err() {
             return Ok(());
         }
+        // The record is all that leads to a process that hangs.
+        self.empty_cgroups(vec![container.record.cgroup.clone()]).await?;
         if let Ok(shim) = self.shim_of(&container) {
             shim.call_unit(Call::Forget { container: id.to_owned() }).await?;
         }

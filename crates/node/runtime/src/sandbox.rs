@@ -264,6 +264,8 @@ impl Runtime {
         }
         if let Err(error) = self.stop_sandbox(sandbox_id).await {
             tracing::warn!(sandbox = sandbox_id, %error, "failed to stop sandbox without a shim");
+            // The exits wake the kubelet, which tries again.
+            self.mark_containers_lost(sandbox_id).await;
         }
     }
 
@@ -274,6 +276,9 @@ impl Runtime {
         if sandbox.record.phase == Phase::NotReady {
             return Ok(());
         }
+        // A process that cannot be killed keeps the sandbox, with its shim, address and mounts.
+        self.kill_processes(id).await?;
+
         // From here on the shim's exit is expected.
         if let Some(sandbox) = self.state().sandboxes.get_mut(id) {
             sandbox.shim = None;

@@ -4,6 +4,7 @@ mod clocks;
 mod node;
 mod pressure;
 mod runtime;
+mod termination;
 
 use coracle_json::{Value, json};
 use http::Method;

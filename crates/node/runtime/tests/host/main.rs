@@ -4,6 +4,7 @@
 
 mod adoption;
 mod host;
+mod hung_disk;
 mod isolation;
 mod layers;
 mod runtime;
