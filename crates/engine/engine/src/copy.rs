@@ -4,6 +4,7 @@
 //! the container can lead to a file of the host.
 
 mod archive;
+mod pack;
 mod stat;
 
 use std::io::{self, Read as _, Write as _};
@@ -12,7 +13,8 @@ use coracle_host::Context as _;
 use coracle_host::process::{self, Cloned};
 use coracle_runtime::standalone::enter_running;
 
-use self::archive::{Unpack, pack};
+use self::archive::Unpack;
+use self::pack::pack;
 pub use self::stat::PathStat;
 use crate::{Container, Engine, Error, Phase, Result};
 

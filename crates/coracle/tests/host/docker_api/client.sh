@@ -37,6 +37,12 @@ echo text > files/sub/file
 docker cp -q files web:/copied
 docker cp -q web:/copied/sub back-again
 prints text cat back-again/file
+# The contents of a directory go into a new one, and not beside it.
+long=$(printf 'x%.0s' {1..120}).html
+docker exec web sh -c "mkdir /dist; touch /dist/LICENSE /dist/$long"
+echo mine > LICENSE
+docker cp -q web:/dist/. contents
+prints mine cat LICENSE "contents/LICENSE" "contents/$long"
 exits 1 'Could not find the file' docker cp web:/missing .
 
 # Images.

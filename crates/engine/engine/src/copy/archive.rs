@@ -1,14 +1,16 @@
-//! Packs and unpacks the tar stream of a copy. Devices, FIFOs and sockets are not copied.
+//! Unpacks the tar stream of a copy. Devices, FIFOs and sockets are not copied.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, lchown};
 use std::path::{Component, Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
-use tar::{Archive, Builder, Entry, EntryType, Header};
+use coracle_host::info;
+use tar::{Archive, Entry, EntryType, Header};
 
 /// Prefixes an error with the path that it concerns.
-fn at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| {
         let cause = error.raw_os_error().map_or_else(|| error.to_string(), coracle_host::describe);
         io::Error::new(error.kind(), format!("{}: {cause}", path.display()))
@@ -19,53 +21,13 @@ fn invalid(path: &Path, problem: &str) -> io::Error {
     at(path)(io::Error::new(ErrorKind::InvalidInput, problem))
 }
 
-/// Writes `source` under its base name, or under `.` if it ends with `/.` and so means a directory's contents.
-pub(super) fn pack(source: &str, follow_link: bool, output: impl Write) -> io::Result<()> {
-    let path = Path::new(source);
-    let name = path.file_name().filter(|_| !source.ends_with("/.")).unwrap_or(".".as_ref());
-    let resolved = if follow_link { path.canonicalize().map_err(at(path))? } else { path.to_owned() };
-    // Checked first, because even an unfinished builder writes the end of an archive.
-    resolved.symlink_metadata().map_err(at(path))?;
-    let mut builder = Builder::new(io::BufWriter::new(output));
-    let mut pending = vec![(resolved, PathBuf::from(name))];
-    while let Some((path, name)) = pending.pop() {
-        if append(&mut builder, &path, &name).map_err(at(&path))? {
-            for entry in fs::read_dir(&path).map_err(at(&path))? {
-                let entry = entry.map_err(at(&path))?;
-                pending.push((entry.path(), name.join(entry.file_name())));
-            }
-        }
-    }
-    builder.into_inner()?.flush()
-}
-
-/// Appends one file. Returns whether it is a directory.
-fn append(builder: &mut Builder<impl Write>, path: &Path, name: &Path) -> io::Result<bool> {
-    let metadata = path.symlink_metadata()?;
-    let mut header = Header::new_gnu();
-    header.set_metadata(&metadata);
-    if metadata.is_dir() {
-        builder.append_data(&mut header, name, io::empty())?;
-    } else if metadata.is_symlink() {
-        builder.append_link(&mut header, name, fs::read_link(path)?)?;
-    } else if metadata.is_file() {
-        // A running container may replace the file or change its size at any time.
-        let file = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
-        if !file.metadata()?.is_file() {
-            return Err(io::Error::new(ErrorKind::InvalidInput, "the file changed while it was copied"));
-        }
-        builder.append_data(&mut header, name, file.chain(io::repeat(0)).take(metadata.len()))?;
-    }
-    Ok(metadata.is_dir())
-}
-
 /// How an archive is unpacked.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Unpack {
     pub keep_owners: bool,
     /// Nothing may be written outside of the destination, not even through a symlink.
     pub is_confined: bool,
-    /// The archive is from [`pack`], so its top entry is renamed unless the destination is a directory.
+    /// The archive is from [`super::pack::pack`], so its top entry is renamed unless the destination is a directory.
     pub is_single_source: bool,
 }
 
@@ -94,7 +56,7 @@ impl Unpack {
     /// Returns the path that the entries go to, and how many leading components of their names it replaces.
     fn resolve(self, destination: &str, top: &Path, is_dir: bool) -> io::Result<(PathBuf, usize)> {
         let path = Path::new(destination);
-        let skipped = usize::from(top != Path::new("."));
+        let skipped = usize::from(top.file_name().is_some());
         match path.canonicalize() {
             Ok(existing) if existing.is_dir() => Ok((existing, 0)),
             _ if !self.is_single_source => Err(invalid(path, "the destination of an archive must be a directory")),
@@ -132,21 +94,30 @@ impl Unpack {
             (EntryType::Directory, Some(false)) => return conflict("cannot overwrite a file with a directory"),
             (_, Some(true)) => return conflict("cannot overwrite a directory with a file"),
             (EntryType::Link, _) if self.is_confined => return conflict("unexpected hard link"),
-            (EntryType::Link, exists) => {
-                exists.map(|_| fs::remove_file(path)).transpose()?;
-                return fs::hard_link(below(root, &entry.link_name()?.unwrap_or_default(), 0)?, path);
+            (_, None) => return self.create(entry, root, path),
+            (_, Some(false)) => {
+                // A copy that fails half way must leave the earlier file.
+                let new = path.with_file_name(format!(".coracle-cp-{}-{}", std::process::id(), info::now_nanos()));
+                let replaced = self.create(entry, root, &new).and_then(|()| fs::rename(&new, path));
+                fs::remove_file(&new).ok();
+                return replaced;
             }
-            (EntryType::Symlink, exists) => {
-                exists.map(|_| fs::remove_file(path)).transpose()?;
-                std::os::unix::fs::symlink(entry.link_name()?.unwrap_or_default(), path)?;
-            }
-            (_, exists) => {
-                exists.map(|_| fs::remove_file(path)).transpose()?;
+        }
+        self.set_metadata(entry.header(), path)
+    }
+
+    /// Creates a file or a link that does not exist yet.
+    fn create(self, entry: &mut Entry<'_, impl Read>, root: &Path, path: &Path) -> io::Result<()> {
+        match entry.header().entry_type() {
+            EntryType::Link => return fs::hard_link(below(root, &entry.link_name()?.unwrap_or_default(), 0)?, path),
+            EntryType::Symlink => std::os::unix::fs::symlink(entry.link_name()?.unwrap_or_default(), path)?,
+            _ => {
                 let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-                io::copy(entry, &mut file)?;
-                let modified =
-                    std::time::UNIX_EPOCH.checked_add(std::time::Duration::from_secs(entry.header().mtime()?));
-                file.set_modified(modified.unwrap_or(std::time::UNIX_EPOCH))?;
+                if io::copy(entry, &mut file)? < entry.size() {
+                    return Err(ErrorKind::UnexpectedEof.into());
+                }
+                let modified = UNIX_EPOCH.checked_add(Duration::from_secs(entry.header().mtime()?));
+                file.set_modified(modified.unwrap_or(UNIX_EPOCH))?;
             }
         }
         self.set_metadata(entry.header(), path)
@@ -178,7 +149,10 @@ fn below(root: &Path, name: &Path, skipped: usize) -> io::Result<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use tar::Builder;
+
     use super::*;
+    use crate::copy::pack::pack;
 
     const ON_HOST: Unpack = Unpack { keep_owners: false, is_confined: true, is_single_source: true };
 
@@ -226,6 +200,21 @@ mod tests {
         let result = ON_HOST.run(builder.into_inner()?.as_slice(), &dir.path().to_string_lossy());
         assert!(result.is_err_and(|error| error.to_string().contains("leads out")));
         assert_eq!(fs::read_dir(outside.path())?.count(), 0);
+        Ok(())
+    }
+
+    #[test]
+    fn a_copy_that_breaks_off_leaves_the_earlier_file() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let path = |name: &str| format!("{}/{name}", dir.path().display());
+        fs::write(path("source"), [1; 4096])?;
+        fs::write(path("target"), "mine")?;
+        let mut archive = Vec::new();
+        pack(&path("source"), false, &mut archive)?;
+
+        assert!(ON_HOST.run(&archive[..2048], &path("target")).is_err());
+        assert_eq!(fs::read_to_string(path("target"))?, "mine");
+        assert_eq!(fs::read_dir(dir.path())?.count(), 2);
         Ok(())
     }
 }
