@@ -1,5 +1,7 @@
 //! Errors of the engine.
 
+use coracle_runtime::standalone::{Cause, Failure};
+
 /// The result of an engine call.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -33,6 +35,9 @@ pub enum Error {
     /// The runtime or the container's shim failed.
     #[error(transparent)]
     Runtime(#[from] coracle_cri::Error),
+    /// A process could not be started in the container.
+    #[error(transparent)]
+    Start(#[from] Failure),
     /// An operation of the image store failed.
     #[error(transparent)]
     Image(#[from] coracle_image::Error),
@@ -60,22 +65,45 @@ impl Error {
             Self::NoSuchContainer(_) | Self::NoSuchVolume(_) | Self::NoSuchNetwork(_) => 404,
             Self::Image(coracle_image::Error::NotFound(_)) => 404,
             Self::Conflict(_) => 409,
-            _ if self.program_exit_code().is_some() => 400,
+            Self::Start(Failure { cause: Cause::Program(_) | Cause::Invalid, .. }) => 400,
             _ => 500,
         }
     }
 
-    /// Errors of the shim and the runtime arrive as text.
     pub(crate) fn is_disk_full(&self) -> bool {
-        let text = self.to_string().to_lowercase();
-        text.contains("no space left on device") || text.contains("quota exceeded")
+        let errno = match self {
+            Self::Host(error) | Self::Image(coracle_image::Error::Host(error)) => error.errno(),
+            Self::Start(Failure { cause: Cause::Setup(errno), .. }) => *errno,
+            _ => return false,
+        };
+        [libc::ENOSPC, libc::EDQUOT].contains(&errno)
     }
 
     /// Returns 127 if the container's program does not exist, and 126 if it cannot be executed.
     #[must_use]
     pub fn program_exit_code(&self) -> Option<u8> {
-        let text = self.to_string();
-        let is_missing = text.ends_with("no such file or directory") || text.ends_with("not found in $PATH");
-        (text.starts_with("exec: ") || text.starts_with("exec ")).then_some(if is_missing { 127 } else { 126 })
+        match self {
+            Self::Start(Failure { cause: Cause::Program(libc::ENOENT), .. }) => Some(127),
+            Self::Start(Failure { cause: Cause::Program(_), .. }) => Some(126),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decides_by_the_cause_whatever_the_message_says() {
+        for (cause, expected) in [
+            (Cause::Program(libc::ENOENT), (Some(127), false, 400)),
+            (Cause::Program(libc::EACCES), (Some(126), false, 400)),
+            (Cause::Setup(libc::EDQUOT), (None, true, 500)),
+            (Cause::Other, (None, false, 500)),
+        ] {
+            let error = Error::Start(Failure { cause, message: "exec: no space left on device".to_owned() });
+            assert_eq!((error.program_exit_code(), error.is_disk_full(), error.status()), expected, "{cause:?}");
+        }
     }
 }

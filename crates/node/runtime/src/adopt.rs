@@ -216,7 +216,9 @@ impl Runtime {
                 }
                 Err(error) => leftovers.push(error.to_string()),
             }
-            leftovers.extend(host_fs::remove_all(dir).err().map(|error| error.to_string()));
+            // The directory may be a disk of its own.
+            let is_disk = || mount::is_mountpoint(dir).unwrap_or(false);
+            leftovers.extend(host_fs::remove_all(dir).err().filter(|_| !is_disk()).map(|error| error.to_string()));
         }
         leftovers
     }

@@ -143,7 +143,7 @@ async fn read(socket: Arc<AsyncFd<OwnedFd>>, shared: Arc<Shared>, events: mpsc::
         });
         let Ok(Some(message)) = received.await else { break };
         match coracle_json::from_slice(&message.bytes) {
-            Ok(ShimMessage::Response { id, response }) => {
+            Ok(ShimMessage::Response { id, response, .. }) => {
                 let waiting = locked(&shared.waiting).as_mut().and_then(|waiting| waiting.remove(&id));
                 if let Some(sender) = waiting {
                     sender.send((response, message.descriptors)).ok();

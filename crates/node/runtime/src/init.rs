@@ -24,6 +24,7 @@ use coracle_host::{Context as _, fs as host_fs, huge_pages, lsm, pty, rootless, 
 use self::cgroups::CgroupFiles;
 pub(crate) use self::identity::enter_user_namespace;
 pub(crate) use self::rootfs::{enter_files, mount_idmapped_layers};
+use crate::failure::Failure;
 use crate::shim::Streams;
 use crate::spec::{ContainerSpec, InitMessage, OciSpec, ProcessSpec};
 use crate::ulimits::Ulimit;
@@ -32,9 +33,6 @@ use crate::ulimits::Ulimit;
 const NOBODY: u32 = 65535;
 /// The capabilities needed to switch user, enter the working directory and take a terminal.
 const INIT_CAPABILITIES: [&str; 5] = ["CHOWN", "DAC_OVERRIDE", "SETGID", "SETPCAP", "SETUID"];
-
-/// The user-facing reason why a process could not be started.
-type Failure = String;
 
 /// An existing PID namespace that a container joins.
 pub(crate) struct SharedPidNamespace {
@@ -101,6 +99,10 @@ fn fail(socket: &OwnedFd, result: Result<std::convert::Infallible, Failure>) -> 
     process::exit_now(1)
 }
 
+fn init_failed(error: impl Into<Failure>) -> Failure {
+    Failure::during("error during container init", error)
+}
+
 fn start_container(
     spec: &ContainerSpec,
     users: Option<&OwnedFd>,
@@ -108,15 +110,13 @@ fn start_container(
     streams: Streams,
     socket: &OwnedFd,
 ) -> Result<std::convert::Infallible, Failure> {
-    let init_failed = |error: coracle_host::Error| format!("error during container init: {error}");
     process::new_session().map_err(init_failed)?;
     CgroupFiles::open(spec)?.add(0)?;
     enter_cgroup_namespace(spec).map_err(init_failed)?;
     set_process_attributes(&spec.process).map_err(init_failed)?;
     set_streams(&streams, spec, &spec.process)?;
     drop(streams);
-    rootfs::enter(spec, users, shared_pids.as_ref())
-        .map_err(|reason| format!("error during container init: {reason}"))?;
+    rootfs::enter(spec, users, shared_pids.as_ref()).map_err(init_failed)?;
     let terminal = if spec.process.tty { Some(open_terminal(spec, &spec.process, socket)?) } else { None };
     if let Some(terminal) = &terminal {
         dev::bind_console(terminal).map_err(init_failed)?;
@@ -193,7 +193,7 @@ fn start_command(
     streams: Streams,
     socket: &OwnedFd,
 ) -> Result<std::convert::Infallible, Failure> {
-    let init_failed = |error: coracle_host::Error| error.to_string();
+    let init_failed = |error: coracle_host::Error| Failure::from(error);
     let cgroups = CgroupFiles::open_for_exec(spec, init_pid)?;
     set_process_attributes(process).map_err(init_failed)?;
     set_streams(&streams, spec, process)?;
@@ -222,7 +222,7 @@ fn fork_into_pid_namespace(
     cgroups: CgroupFiles,
     socket: &OwnedFd,
 ) -> Result<(), Failure> {
-    let init_failed = |error: coracle_host::Error| error.to_string();
+    let init_failed = |error: coracle_host::Error| Failure::from(error);
     let (mut moved_reader, moved_writer) = std::io::pipe().map_err(|error| format!("create a pipe: {error}"))?;
     let mut kept = vec![socket.as_fd(), moved_reader.as_fd(), moved_writer.as_fd()];
     kept.extend([users, terminal].into_iter().flatten().map(AsFd::as_fd));
@@ -237,7 +237,7 @@ fn fork_into_pid_namespace(
         let result = cgroups.add(pid).and_then(|()| {
             let bytes = coracle_json::to_vec(&InitMessage::Process(pid)).map_err(|error| error.to_string())?;
             unix::send(socket, &bytes, &[]).map_err(init_failed)?;
-            (&moved_writer).write_all(&[1]).map_err(|error| format!("signal the child process: {error}"))
+            (&moved_writer).write_all(&[1]).map_err(|error| Failure::during("signal the child process", error))
         });
         if result.is_err() {
             process::kill(pid, libc::SIGKILL).ok();
@@ -314,7 +314,6 @@ fn owner(spec: &ContainerSpec, process: &ProcessSpec) -> (u32, u32) {
 
 /// Sets the standard streams of a process without a terminal. Unused streams become `/dev/null`.
 fn set_streams(streams: &Streams, spec: &ContainerSpec, process: &ProcessSpec) -> Result<(), Failure> {
-    let failed = |error: coracle_host::Error| format!("error during container init: {error}");
     let null =
         File::options().read(true).write(true).open("/dev/null").map_err(|error| format!("/dev/null: {error}"))?;
     for (number, stream) in [(0, &streams.stdin), (1, &streams.stdout), (2, &streams.stderr)] {
@@ -323,9 +322,9 @@ fn set_streams(streams: &Streams, spec: &ContainerSpec, process: &ProcessSpec) -
                 // Lets an unprivileged program reopen /dev/stdout.
                 let (uid, gid) = owner(spec, process);
                 host_fs::chown(stream, uid, gid).ok();
-                process::set_standard_stream(stream, number).map_err(failed)?;
+                process::set_standard_stream(stream, number).map_err(init_failed)?;
             }
-            None => process::set_standard_stream(&null, number).map_err(failed)?,
+            None => process::set_standard_stream(&null, number).map_err(init_failed)?,
         }
     }
     Ok(())
@@ -333,21 +332,19 @@ fn set_streams(streams: &Streams, spec: &ContainerSpec, process: &ProcessSpec) -
 
 /// Opens a pseudo-terminal in the container and sends its controlling end to the shim.
 fn open_terminal(spec: &ContainerSpec, process: &ProcessSpec, socket: &OwnedFd) -> Result<OwnedFd, Failure> {
-    let failed = |error: coracle_host::Error| format!("error during container init: {error}");
-    let pty::Pty { controller, terminal } = pty::open().map_err(failed)?;
+    let pty::Pty { controller, terminal } = pty::open().map_err(init_failed)?;
     let (uid, gid) = owner(spec, process);
     host_fs::chown(&terminal, uid, gid).ok();
     if let Some((width, height)) = process.terminal_size {
-        pty::resize(&controller, width, height).map_err(failed)?;
+        pty::resize(&controller, width, height).map_err(init_failed)?;
     }
     let bytes = coracle_json::to_vec(&InitMessage::Terminal).map_err(|error| error.to_string())?;
-    unix::send(socket, &bytes, &[controller.as_fd()]).map_err(failed)?;
+    unix::send(socket, &bytes, &[controller.as_fd()]).map_err(init_failed)?;
     Ok(terminal)
 }
 
 /// Makes `terminal` the controlling terminal and the standard streams.
 fn take_terminal(terminal: &OwnedFd) -> Result<(), Failure> {
-    let failed = |error: coracle_host::Error| format!("error during container init: {error}");
-    pty::make_controlling(terminal).map_err(failed)?;
-    (0..3).try_for_each(|number| process::set_standard_stream(terminal, number).map_err(failed))
+    pty::make_controlling(terminal).map_err(init_failed)?;
+    (0..3).try_for_each(|number| process::set_standard_stream(terminal, number).map_err(init_failed))
 }

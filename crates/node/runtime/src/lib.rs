@@ -17,6 +17,7 @@ mod apparmor;
 mod cdi;
 mod client;
 mod container;
+mod failure;
 mod features;
 mod handlers;
 mod host_shutdown;

@@ -26,7 +26,8 @@
 //! 2. It has a shim started, usually by the [`fork_server`]. The shim enters the pod's namespaces, listens, and reports
 //!    that it is ready. The pod's network is set up meanwhile, or afterwards if the pod has a user namespace.
 //! 3. It records the phase `Ready`. Containers start, and exit, as children of the shim.
-//! 4. To stop the sandbox it sends `Shutdown`. The shim kills all containers, answers once they are reaped, and exits.
+//! 4. To stop the sandbox it kills all processes, waits until they are gone, and sends `Shutdown`. The shim answers once
+//!    they are reaped, and exits.
 //!    The runtime releases the network and the mounts, and only then records `NotReady`.
 //!
 //! # Crashes
@@ -68,6 +69,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
+use crate::failure::{self, Cause};
 use crate::records::PROC_DIR;
 use crate::spec::{SHIM_FILE, ShimSpec};
 
@@ -82,7 +84,7 @@ const CONNECT_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 type Failure = Box<dyn std::error::Error>;
 
 /// Starts the shim for the sandbox directory in `arguments`. The calling process exits with 0 once the shim is ready,
-/// or with 1 and the reason on stderr.
+/// or with 1, the reason on stderr and its [`Cause`] as JSON on stdout.
 pub(crate) fn main(arguments: &[String]) -> i32 {
     let [dir] = arguments else {
         eprintln!("usage: shim DIR");
@@ -93,6 +95,7 @@ pub(crate) fn main(arguments: &[String]) -> i32 {
         Ok(()) => 0,
         Err(error) => {
             eprintln!("{error}");
+            println!("{}", coracle_json::to_string(&cause_of(&*error)).unwrap_or_default());
             1
         }
     }
@@ -110,7 +113,11 @@ fn start(dir: &Path, parent_only: Option<&OwnedFd>) -> Result<(), Failure> {
             drop(status_pipe);
             let mut text = String::new();
             ready.read_to_string(&mut text)?;
-            if text == "ready" { Ok(()) } else { Err(format!("start the shim: {text}").into()) }
+            if text == "ready" {
+                return Ok(());
+            }
+            let reported: failure::Failure = coracle_json::from_str(&text).unwrap_or_else(|_| text.clone().into());
+            Err(failure::Failure::during("start the shim", reported).into())
         }
         Cloned::Child => {
             drop(ready);
@@ -126,6 +133,13 @@ fn start(dir: &Path, parent_only: Option<&OwnedFd>) -> Result<(), Failure> {
     }
 }
 
+fn cause_of(error: &(dyn std::error::Error + 'static)) -> Cause {
+    match error.downcast_ref::<coracle_host::Error>() {
+        Some(error) => Cause::Setup(error.errno()),
+        None => error.downcast_ref::<failure::Failure>().map_or(Cause::Other, |failure| failure.cause),
+    }
+}
+
 fn background(spec: ShimSpec, status_pipe: OwnedFd) -> Result<(), Failure> {
     let mut status_pipe = std::fs::File::from(status_pipe);
     match prepare(spec) {
@@ -135,7 +149,8 @@ fn background(spec: ShimSpec, status_pipe: OwnedFd) -> Result<(), Failure> {
             Ok(shim.run()?)
         }
         Err(error) => {
-            status_pipe.write_all(error.to_string().as_bytes())?;
+            let reported = failure::Failure { cause: cause_of(&*error), message: error.to_string() };
+            status_pipe.write_all(&coracle_json::to_vec(&reported)?)?;
             Err(error)
         }
     }

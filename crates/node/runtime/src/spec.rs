@@ -10,6 +10,8 @@ use coracle_host::seccomp::Instruction;
 use coracle_host::userns::IdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::failure::{Cause, Failure};
+
 /// The [`ShimSpec`], in a sandbox's directory. The shim reads it once.
 pub(crate) const SHIM_FILE: &str = "shim.json";
 /// The [`ContainerSpec`], in a container's directory.
@@ -362,6 +364,9 @@ pub(crate) enum ShimMessage {
         id: u64,
         #[serde(rename = "answer")]
         response: Response,
+        /// Why a start or an exec has failed. Earlier releases neither send nor read it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<Cause>,
     },
     Exited {
         container: String,
@@ -390,5 +395,5 @@ pub(crate) enum InitMessage {
     Terminal,
     /// The process forked again and continues with this PID.
     Process(i32),
-    Failed(String),
+    Failed(Failure),
 }

@@ -18,6 +18,7 @@ use coracle_image::ImageConfig;
 
 pub use self::client::{Exec, Exit, Shim, Streams};
 pub use self::root::{Mount, MountSource, Root, enter_running};
+pub use crate::failure::{Cause, Failure};
 use crate::prepare::{self, ProcessHost};
 use crate::records::{SOCKET_FILE, save};
 use crate::runtime::{internal, read_only};
@@ -83,23 +84,28 @@ impl ShimProgram {
 
 impl Shim {
     /// Prepares the container and starts its shim. The container runs once [`Shim::start`] is called.
-    pub fn spawn(program: &ShimProgram, container: &Container, cgroups: &Cgroups) -> Result<Self> {
+    pub fn spawn(
+        program: &ShimProgram,
+        container: &Container,
+        cgroups: &Cgroups,
+    ) -> std::result::Result<Self, Failure> {
         let dir = &container.root.dir;
-        save(&dir.join(SPEC_FILE), &container_spec(container, cgroups)?).map_err(internal)?;
-        save(&dir.join(SHIM_FILE), &shim_spec(container)).map_err(internal)?;
+        save(&dir.join(SPEC_FILE), &container_spec(container, cgroups)?)?;
+        save(&dir.join(SHIM_FILE), &shim_spec(container))?;
         let mut command = Command::new(format!("/proc/self/fd/{}", program.0.as_raw_fd()));
         command.arg0("coracle").arg("shim").arg(dir).env_clear().envs(SHIM_ENVIRONMENT).stdin(Stdio::null());
-        let output = command.output().context(|| "start the shim".to_owned()).map_err(internal)?;
+        let output = command.output().context(|| "start the shim".to_owned())?;
         // Each run writes it anew, and replacing a file makes ext4 write it to disk.
         std::fs::remove_file(dir.join(SHIM_FILE)).ok();
         if !output.status.success() {
-            return Err(internal(String::from_utf8_lossy(&output.stderr).trim()));
+            let cause = coracle_json::from_slice(&output.stdout).unwrap_or(Cause::Other);
+            return Err(Failure { cause, message: String::from_utf8_lossy(&output.stderr).trim().to_owned() });
         }
-        Self::connect(dir)
+        Ok(Self::connect(dir)?)
     }
 }
 
-fn container_spec(container: &Container, cgroups: &Cgroups) -> Result<ContainerSpec> {
+fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Result<ContainerSpec, Failure> {
     let Container { root, config, .. } = container;
     let context = &config.linux.security_context;
     let base = root.prepare()?;

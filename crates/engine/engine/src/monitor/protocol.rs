@@ -3,6 +3,7 @@
 use std::os::fd::AsFd;
 
 use coracle_host::unix;
+use coracle_runtime::standalone::Failure;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +54,8 @@ pub(crate) enum Reply {
 pub(crate) enum Refusal {
     NoSuchContainer(String),
     NoSuchNetwork(String),
+    /// Only for the command that started the monitor, which is of the same release.
+    Start(Failure),
     /// The status of [`Error::status`], and the message.
     Other(u16, String),
 }
@@ -62,6 +65,7 @@ impl From<&Error> for Refusal {
         match error {
             Error::NoSuchContainer(name) => Self::NoSuchContainer(name.clone()),
             Error::NoSuchNetwork(name) => Self::NoSuchNetwork(name.clone()),
+            Error::Start(failure) => Self::Start(failure.clone()),
             other => Self::Other(other.status(), other.to_string()),
         }
     }
@@ -72,6 +76,7 @@ impl From<Refusal> for Error {
         match refusal {
             Refusal::NoSuchContainer(name) => Self::NoSuchContainer(name),
             Refusal::NoSuchNetwork(name) => Self::NoSuchNetwork(name),
+            Refusal::Start(failure) => Self::Start(failure),
             Refusal::Other(400, text) => Self::Invalid(text),
             Refusal::Other(403, text) => Self::Forbidden(text),
             Refusal::Other(409, text) => Self::Conflict(text),

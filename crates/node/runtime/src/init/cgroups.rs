@@ -58,7 +58,7 @@ fn nested_procs_file(spec: &ContainerSpec, membership: &str) -> Option<PathBuf> 
 
 fn write_failed(path: &Path, error: &std::io::Error) -> Failure {
     let reason = coracle_host::describe(error.raw_os_error().unwrap_or(libc::EIO));
-    format!("unable to apply cgroup configuration: failed to write {}: {reason}", path.display())
+    format!("unable to apply cgroup configuration: failed to write {}: {reason}", path.display()).into()
 }
 
 #[cfg(test)]

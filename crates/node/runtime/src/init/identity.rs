@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use coracle_host::{caps, fs as host_fs, process, seccomp};
 
-use super::Failure;
+use super::{Failure, init_failed};
+use crate::failure::Cause;
 use crate::spec::ProcessSpec;
 use crate::ulimits::Ulimit;
 
@@ -27,30 +28,28 @@ pub(super) fn create_working_dir(process: &ProcessSpec) -> coracle_host::Result<
 
 /// Drops privileges and executes the program.
 pub(super) fn exec_program(process: &ProcessSpec) -> Result<std::convert::Infallible, Failure> {
-    let failed = |error: coracle_host::Error| format!("error during container init: {error}");
     drop_privileges(process)?;
     // Set this late, because a low limit would keep the container from being set up.
-    process.ulimits.iter().try_for_each(Ulimit::apply).map_err(failed)?;
+    process.ulimits.iter().try_for_each(Ulimit::apply).map_err(init_failed)?;
     let program = find_program(process)?;
-    process::close_on_exec_from(3).map_err(failed)?;
+    process::close_on_exec_from(3).map_err(init_failed)?;
     let error = process::exec(&program, &process.arguments, &process.environment);
-    Err(format!("exec {}: {}", program.display(), coracle_host::describe(error.errno())))
+    Err(Failure { cause: Cause::Program(error.errno()), message: error.to_string() })
 }
 
 /// Takes on the program's user, capabilities, system call filter and working directory.
 pub(super) fn drop_privileges(process: &ProcessSpec) -> Result<(), Failure> {
-    let failed = |error: coracle_host::Error| format!("error during container init: {error}");
     process::set_umask(0o022);
-    process::new_keyring().map_err(failed)?;
+    process::new_keyring().map_err(init_failed)?;
     let early = process::change_dir_inside(Path::new(&process.working_dir));
-    caps::set_keep_caps(true).map_err(failed)?;
-    caps::limit_bounding(process.caps).map_err(failed)?;
+    caps::set_keep_caps(true).map_err(init_failed)?;
+    caps::limit_bounding(process.caps).map_err(init_failed)?;
     if let (Some(filter), false) = (&process.seccomp, process.no_new_privs) {
         // Needs CAP_SYS_ADMIN, which is dropped below.
-        seccomp::install(filter).map_err(failed)?;
+        seccomp::install(filter).map_err(init_failed)?;
     }
-    process::set_identity(process.uid, process.gid, &process.groups).map_err(failed)?;
-    caps::apply(process.caps).map_err(failed)?;
+    process::set_identity(process.uid, process.gid, &process.groups).map_err(init_failed)?;
+    caps::apply(process.caps).map_err(init_failed)?;
     if early.is_err() {
         // Some directories are accessible to their owner but not to root, for example on NFS.
         let dir = &process.working_dir;
@@ -60,9 +59,9 @@ pub(super) fn drop_privileges(process: &ProcessSpec) -> Result<(), Failure> {
         })?;
     }
     if process.no_new_privs {
-        seccomp::set_no_new_privs().map_err(failed)?;
+        seccomp::set_no_new_privs().map_err(init_failed)?;
         if let Some(filter) = &process.seccomp {
-            seccomp::install(filter).map_err(failed)?;
+            seccomp::install(filter).map_err(init_failed)?;
         }
     }
     Ok(())
@@ -71,11 +70,13 @@ pub(super) fn drop_privileges(process: &ProcessSpec) -> Result<(), Failure> {
 /// Looks the program up like a shell. The error messages are runc's, which users and tests rely on.
 fn find_program(process: &ProcessSpec) -> Result<PathBuf, Failure> {
     let name = process.arguments.first().map(String::as_str).unwrap_or_default();
+    let failed =
+        |errno, reason: &str| Failure { cause: Cause::Program(errno), message: format!("exec: {name:?}: {reason}") };
     if name.contains('/') {
         return match check_program(Path::new(name)) {
             Ok(()) => Ok(PathBuf::from(name)),
-            Err(libc::ENOENT) => Err(format!("exec: {name:?}: stat {name}: no such file or directory")),
-            Err(errno) => Err(format!("exec: {name:?}: {}", coracle_host::describe(errno))),
+            Err(libc::ENOENT) => Err(failed(libc::ENOENT, &format!("stat {name}: no such file or directory"))),
+            Err(errno) => Err(failed(errno, &coracle_host::describe(errno))),
         };
     }
     let variable = process.environment.iter().find_map(|entry| entry.strip_prefix("PATH="));
@@ -89,8 +90,8 @@ fn find_program(process: &ProcessSpec) -> Result<PathBuf, Failure> {
         }
     }
     match refused {
-        Some(errno) => Err(format!("exec: {name:?}: {}", coracle_host::describe(errno))),
-        None => Err(format!("exec: {name:?}: executable file not found in $PATH")),
+        Some(errno) => Err(failed(errno, &coracle_host::describe(errno))),
+        None => Err(failed(libc::ENOENT, "executable file not found in $PATH")),
     }
 }
 

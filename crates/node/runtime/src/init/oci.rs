@@ -28,7 +28,7 @@ pub(super) fn start_container(
     write(&cli.bundle.join("config.json"), &container_config(spec, oci, &rootfs, &volumes, (shim_pid, joined_pid)))?;
     // In two steps, so that the shim knows the PID before the program can exit.
     let (pid, terminal) = cli.spawn(&["create"], spec.process.tty)?;
-    let started = report(socket, pid, terminal).and_then(|()| cli.run(&["start"]));
+    let started = report(socket, pid, terminal).and_then(|()| Ok(cli.run(&["start"])?));
     if let Err(reason) = started {
         // The reason must arrive before the exit.
         send(socket, &InitMessage::Failed(reason), None).ok();
@@ -60,7 +60,7 @@ fn prepare<'a>(
     process: &ProcessSpec,
     streams: Streams,
 ) -> Result<Cli<'a>, Failure> {
-    let bundle = spec.rootfs.parent().ok_or("the container has no directory")?;
+    let bundle = spec.rootfs.parent().ok_or_else(|| "the container has no directory".to_owned())?;
     set_oom_score(process.oom_score_adj);
     process::reset_resource_limits();
     set_streams(&streams, spec, process)?;
@@ -69,7 +69,7 @@ fn prepare<'a>(
 }
 
 fn write(path: &Path, config: &Value) -> Result<(), Failure> {
-    host_fs::replace(path, config.to_string().as_bytes(), false).map_err(|error| error.to_string())
+    host_fs::replace(path, config.to_string().as_bytes(), false).map_err(Failure::from)
 }
 
 fn report(socket: &OwnedFd, pid: i32, terminal: Option<OwnedFd>) -> Result<(), Failure> {
@@ -79,5 +79,5 @@ fn report(socket: &OwnedFd, pid: i32, terminal: Option<OwnedFd>) -> Result<(), F
 
 fn send(socket: &OwnedFd, message: &InitMessage, file: Option<&OwnedFd>) -> Result<(), Failure> {
     let bytes = coracle_json::to_vec(message).map_err(|error| error.to_string())?;
-    unix::send(socket, &bytes, file.map(AsFd::as_fd).as_slice()).map_err(|error| error.to_string())
+    unix::send(socket, &bytes, file.map(AsFd::as_fd).as_slice()).map_err(Failure::from)
 }

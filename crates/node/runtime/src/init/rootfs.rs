@@ -22,19 +22,19 @@ pub(super) fn enter(
 ) -> std::result::Result<(), Failure> {
     // Host paths are cloned first, while the mounts of this namespace are still peers of the host's.
     let host_trees = open_host_trees(spec, users)?;
-    let shm = spec.shm.as_deref().map(|path| mount::clone_tree(path, false)).transpose().map_err(to_failure)?;
+    let shm = spec.shm.as_deref().map(|path| mount::clone_tree(path, false)).transpose()?;
     let proc = match shared_pids {
         None if spec.pid == PidMode::Host => new_or_of_host("proc", "/proc", RESTRICTED),
         None => own_proc(),
         Some(shared_pids) => proc_of(shared_pids),
     };
-    let proc = proc.map_err(to_failure)?;
-    mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true).map_err(to_failure)?;
+    let proc = proc?;
+    mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true)?;
     let volumes = open_volumes(spec, users, host_trees)?;
     let upper = OverlayUpper { upper: &spec.upper, work: &spec.work, options: &spec.overlay_options };
-    mount_layers(&spec.layers, Some(upper), spec, users).map_err(|error| format!("mount the root: {error}"))?;
-    let root = host_fs::open_dir(&spec.rootfs).map_err(to_failure)?;
-    mount_system_file_systems(&root, spec, shm, &proc).map_err(to_failure)?;
+    mount_layers(&spec.layers, Some(upper), spec, users).map_err(|error| Failure::during("mount the root", error))?;
+    let root = host_fs::open_dir(&spec.rootfs)?;
+    mount_system_file_systems(&root, spec, shm, &proc)?;
     for (volume, tree) in spec.mounts.iter().zip(volumes) {
         attach_volume(&root, volume, &tree).map_err(|error| {
             let source = match &volume.source {
@@ -42,45 +42,48 @@ pub(super) fn enter(
                 MountSource::Image { .. } => "image".to_owned(),
                 MountSource::Tmpfs { .. } => "tmpfs".to_owned(),
             };
-            format!("error mounting {source:?} to rootfs at {:?}: {error}", volume.target.display().to_string())
+            Failure::during(
+                &format!("error mounting {source:?} to rootfs at {:?}", volume.target.display().to_string()),
+                error,
+            )
         })?;
     }
     for path in &spec.readonly_paths {
-        make_path_readonly(&root, Path::new(path)).map_err(to_failure)?;
+        make_path_readonly(&root, Path::new(path))?;
     }
     let mut empty_dir = None;
     for path in &spec.masked_paths {
-        mask(&root, Path::new(path), &mut empty_dir).map_err(to_failure)?;
+        mask(&root, Path::new(path), &mut empty_dir)?;
     }
     drop(root);
     super::hooks::run(spec)?;
-    process::pivot_root(&spec.rootfs).map_err(to_failure)
+    process::pivot_root(&spec.rootfs).map_err(Failure::from)
 }
 
 /// Moves this process into a new mount namespace whose root has only the layers and host paths of a stopped container.
 pub(crate) fn enter_files(spec: &ContainerSpec, users: Option<&OwnedFd>) -> std::result::Result<(), Failure> {
-    process::unshare(&[process::Namespace::Mount]).map_err(to_failure)?;
-    mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true).map_err(to_failure)?;
+    process::unshare(&[process::Namespace::Mount])?;
+    mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true)?;
     let upper = OverlayUpper { upper: &spec.upper, work: &spec.work, options: &spec.overlay_options };
-    mount_layers(&spec.layers, Some(upper), spec, users).map_err(to_failure)?;
-    let root = host_fs::open_dir(&spec.rootfs).map_err(to_failure)?;
+    mount_layers(&spec.layers, Some(upper), spec, users)?;
+    let root = host_fs::open_dir(&spec.rootfs)?;
     for volume in &spec.mounts {
         if let MountSource::Path(path) = &volume.source {
-            attach_volume(&root, volume, &open_host_path(volume, path, users)?).map_err(to_failure)?;
+            attach_volume(&root, volume, &open_host_path(volume, path, users)?)?;
         }
     }
-    process::pivot_root(&spec.rootfs).map_err(to_failure)?;
-    if spec.readonly_rootfs { make_readonly().map_err(to_failure) } else { Ok(()) }
+    process::pivot_root(&spec.rootfs)?;
+    if spec.readonly_rootfs { make_readonly().map_err(Failure::from) } else { Ok(()) }
 }
 
 /// Mounts the root file system and the volumes in this process's mount namespace, for an OCI runtime to bind them from.
 /// Returns the mount point of each volume.
 pub(super) fn mount_for_oci_runtime(spec: &ContainerSpec) -> std::result::Result<Vec<PathBuf>, Failure> {
     let host_trees = open_host_trees(spec, None)?;
-    mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true).map_err(to_failure)?;
+    mount::set_propagation(Path::new("/"), mount::Propagation::Slave, true)?;
     let volumes = open_volumes(spec, None, host_trees)?;
     let upper = OverlayUpper { upper: &spec.upper, work: &spec.work, options: &spec.overlay_options };
-    mount_layers(&spec.layers, Some(upper), spec, None).map_err(|error| format!("mount the root: {error}"))?;
+    mount_layers(&spec.layers, Some(upper), spec, None).map_err(|error| Failure::during("mount the root", error))?;
     let attach_all = || {
         std::fs::create_dir_all(&spec.lower).context(|| format!("create {}", spec.lower.display()))?;
         mount::tmpfs(&spec.lower, 0, 0o700)?;
@@ -91,7 +94,7 @@ pub(super) fn mount_for_oci_runtime(spec: &ContainerSpec) -> std::result::Result
         });
         attached.collect::<Result<_>>()
     };
-    attach_all().map_err(to_failure)
+    attach_all().map_err(Failure::from)
 }
 
 /// Returns a detached mount for each volume but the images.
@@ -117,15 +120,12 @@ fn open_volumes(
     for (volume, host_tree) in spec.mounts.iter().zip(host_trees) {
         volumes.extend(host_tree);
         if let MountSource::Image { layers, sub_path } = &volume.source {
-            let failed = |error| format!("error mounting image to rootfs at {:?}: {error}", volume.target);
+            let failed =
+                |error| Failure::during(&format!("error mounting image to rootfs at {:?}", volume.target), error);
             volumes.push(open_image(layers, sub_path, spec, users).map_err(failed)?);
         }
     }
     Ok(volumes)
-}
-
-fn to_failure(error: Error) -> Failure {
-    error.to_string()
 }
 
 /// Mounts an overlay of `layers` at `spec.rootfs`. With a user namespace each layer is idmapped, because the kernel cannot
@@ -275,8 +275,9 @@ fn cgroups(root: &OwnedFd, spec: &ContainerSpec) -> Result<()> {
 }
 
 fn open_host_path(volume: &MountSpec, path: &Path, users: Option<&OwnedFd>) -> std::result::Result<OwnedFd, Failure> {
-    let tree = mount::clone_tree(path, true)
-        .map_err(|error| format!("error mounting {:?} to rootfs at {:?}: {error}", path, volume.target))?;
+    let tree = mount::clone_tree(path, true).map_err(|error| {
+        Failure::during(&format!("error mounting {:?} to rootfs at {:?}", path, volume.target), error)
+    })?;
     if let Some(users) = users {
         mount::set_id_map(&tree, users).map_err(|error| {
             let source = path.display();
@@ -289,10 +290,10 @@ fn open_host_path(volume: &MountSpec, path: &Path, users: Option<&OwnedFd>) -> s
         Propagation::Bidirectional => None,
     };
     let attributes = Attributes { readonly: false, recursive: true, propagation };
-    mount::set_attributes(&tree, attributes).map_err(to_failure)?;
+    mount::set_attributes(&tree, attributes)?;
     if volume.readonly {
         let attributes = Attributes { readonly: true, recursive: volume.recursive_readonly, propagation: None };
-        mount::set_attributes(&tree, attributes).map_err(to_failure)?;
+        mount::set_attributes(&tree, attributes)?;
     }
     Ok(tree)
 }
@@ -301,7 +302,7 @@ fn open_tmpfs(volume: &MountSpec, options: &[(String, String)], exec: bool) -> s
     let options = options.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect::<Vec<_>>();
     let attributes = NewAttributes { readonly: volume.readonly, noexec: !exec, ..RESTRICTED };
     mount::filesystem("tmpfs", &options, attributes)
-        .map_err(|error| format!("error mounting \"tmpfs\" to rootfs at {:?}: {error}", volume.target))
+        .map_err(|error| Failure::during(&format!("error mounting \"tmpfs\" to rootfs at {:?}", volume.target), error))
 }
 
 /// Returns a detached, read-only mount of an image volume. `spec.rootfs` serves as a temporary mount point.

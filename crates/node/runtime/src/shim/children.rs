@@ -11,6 +11,7 @@ use super::events::{Shim, Source};
 use super::io::Sink;
 use super::log::{Lines, Log};
 use super::{End, pipe, proc_of, set_nonblocking};
+use crate::failure::Failure;
 use crate::init;
 use crate::spec::{
     ContainerSpec, ExecOverrides, InitMessage, PidMode, ProcessSpec, Response, RunState, SPEC_FILE, STATE_FILE,
@@ -77,7 +78,7 @@ pub(super) struct Launch {
     requester: (u64, u64),
     kind: LaunchKind,
     terminal: Option<OwnedFd>,
-    failed: Option<String>,
+    failed: Option<Failure>,
 }
 
 enum LaunchKind {
@@ -341,8 +342,7 @@ impl Shim {
                 registered.inspect_err(|_| drop(process::kill(pid, libc::SIGKILL)))
             }
             Some(InitMessage::Failed(reason)) => {
-                let (connection, id) = requester;
-                self.send(connection, &ShimMessage::Response { id, response: Response::Failed(reason) }, &[]);
+                self.refuse(requester, reason);
                 Ok(())
             }
             _ => Err(Error::new("start a command in the container", libc::ESRCH)),
@@ -400,7 +400,7 @@ impl Shim {
                                 }
                                 // It was already reaped. The exit of the first process is still to come and will end
                                 // the container.
-                                None => launch.failed = Some("the process was killed".to_owned()),
+                                None => launch.failed = Some("the process was killed".to_owned().into()),
                             }
                         }
                     }
@@ -422,12 +422,12 @@ impl Shim {
         self.deregister(&launch.socket, token);
         match &launch.kind {
             LaunchKind::Container(id) => self.container_launched(&id.clone(), launch),
-            LaunchKind::Exec => {
-                let (connection, id) = launch.requester;
-                let response = launch.failed.map_or(Response::Done, Response::Failed);
-                let files = launch.terminal.iter().map(AsFd::as_fd).collect::<Vec<_>>();
-                self.send(connection, &ShimMessage::Response { id, response }, &files);
-            }
+            LaunchKind::Exec => match launch.failed {
+                Some(failure) => self.refuse(launch.requester, failure),
+                None => {
+                    self.respond(launch.requester, Response::Done, launch.terminal.as_ref().map(AsFd::as_fd).as_slice())
+                }
+            },
         }
     }
 
@@ -437,17 +437,19 @@ impl Shim {
         let Some(container) = self.containers.get_mut(id) else { return };
         container.state.started_at = info::now_nanos();
         container.terminal = terminal;
-        let (connection, request) = launch.requester;
-        let response = match launch.failed {
-            None => Response::Started(container.state.clone()),
-            Some(reason) => {
-                let reason = format!("failed to start container {id:?}: unable to start container process: {reason}");
-                container.state.error = Some(reason.clone());
-                Response::Failed(reason)
-            }
-        };
+        // The engine names the container itself.
+        let operation = format!("failed to start container {id:?}: unable to start container process");
+        let is_in_pod = self.spec.standalone.is_none();
+        let failure =
+            launch.failed.map(|failure| if is_in_pod { Failure::during(&operation, failure) } else { failure });
+        container.state.error = failure.as_ref().map(Failure::to_string);
+
+        let state = container.state.clone();
         self.save_by_id(id);
-        self.send(connection, &ShimMessage::Response { id: request, response }, &[]);
+        match failure {
+            Some(failure) => self.refuse(launch.requester, failure),
+            None => self.respond(launch.requester, Response::Started(state), &[]),
+        }
     }
 
     /// Registers a terminal as both output and input. It is edge-triggered, because the kernel reports a hangup

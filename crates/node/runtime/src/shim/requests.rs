@@ -1,6 +1,6 @@
 //! Handles the runtime's requests in the shim.
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use coracle_host::{Result, process, pty, unix};
 use rustix::event::epoll::EventFlags;
@@ -9,6 +9,7 @@ use super::children::{Attached, Streams};
 use super::events::{Shim, Source};
 use super::io::Sink;
 use super::{End, connect, pipe};
+use crate::failure::Failure;
 use crate::spec::{Call, Request, Response, RunState, ShimMessage};
 
 /// Maximum number of clients attached to one container.
@@ -36,7 +37,7 @@ impl Shim {
             Call::List => Response::States(self.states()),
             Call::Start { container, attach } => match self.start(&container, take_streams(files, attach), requester) {
                 Ok(()) => return,
-                Err(error) => Response::Failed(error.to_string()),
+                Err(error) => return self.refuse(requester, error.into()),
             },
             Call::Exec { container, exec, arguments, tty, stdin, stdout, stderr, overrides } => {
                 if !self.is_running(&container) {
@@ -47,7 +48,7 @@ impl Shim {
                     let streams = take_streams(files, [stdin, stdout, stderr]);
                     match self.exec(&container, exec, (arguments, tty, overrides), streams, requester) {
                         Ok(()) => return,
-                        Err(error) => Response::Failed(error.to_string()),
+                        Err(error) => return self.refuse(requester, error.into()),
                     }
                 }
             }
@@ -58,7 +59,20 @@ impl Shim {
             Call::Shutdown => return self.begin_shutdown(requester),
             other => self.simple(other),
         };
-        self.send(connection, &ShimMessage::Response { id, response }, &[]);
+        self.respond((connection, id), response, &[]);
+    }
+
+    pub(super) fn respond(&mut self, (connection, id): (u64, u64), response: Response, files: &[BorrowedFd<'_>]) {
+        self.send(connection, &ShimMessage::Response { id, response, cause: None }, files);
+    }
+
+    /// Responds to a start or an exec that has failed.
+    pub(super) fn refuse(&mut self, (connection, id): (u64, u64), Failure { cause, message }: Failure) {
+        self.send(
+            connection,
+            &ShimMessage::Response { id, response: Response::Failed(message), cause: Some(cause) },
+            &[],
+        );
     }
 
     /// Handles calls whose response has no payload.
@@ -130,34 +144,30 @@ impl Shim {
         if let Some(pid) = self.pod_pid.take() {
             process::kill(pid, libc::SIGKILL).ok();
         }
-        self.send(connection, &ShimMessage::Response { id, response: Response::Done }, &[]);
+        self.respond((connection, id), Response::Done, &[]);
         self.exiting = true;
     }
 
     fn connect(&mut self, port: u16, (connection, id): (u64, u64)) {
         match connect(port) {
-            Ok(stream) => {
-                self.send(connection, &ShimMessage::Response { id, response: Response::Done }, &[stream.as_fd()])
-            }
-            Err(reason) => {
-                self.send(connection, &ShimMessage::Response { id, response: Response::Failed(reason) }, &[])
-            }
+            Ok(stream) => self.respond((connection, id), Response::Done, &[stream.as_fd()]),
+            Err(reason) => self.respond((connection, id), Response::Failed(reason), &[]),
         }
     }
 
     fn attach(&mut self, container: &str, selected: [bool; 3], (connection, id): (u64, u64)) {
         if !self.is_running(container) {
             let response = Response::NotRunning(container.to_owned());
-            return self.send(connection, &ShimMessage::Response { id, response }, &[]);
+            return self.respond((connection, id), response, &[]);
         }
         match self.add_attached(container, selected) {
             Ok(files) => {
                 let files = files.iter().map(AsFd::as_fd).collect::<Vec<_>>();
-                self.send(connection, &ShimMessage::Response { id, response: Response::Done }, &files);
+                self.respond((connection, id), Response::Done, &files);
             }
             Err(error) => {
                 let response = Response::Failed(error.to_string());
-                self.send(connection, &ShimMessage::Response { id, response }, &[]);
+                self.respond((connection, id), response, &[]);
             }
         }
     }

@@ -7,6 +7,7 @@ use coracle_cri::{ContainerSecurityContext, Error, Result};
 use coracle_host::{fs as host_fs, unix};
 
 use crate::client::into_result;
+use crate::failure::{Cause, Failure};
 use crate::records::SOCKET_FILE;
 use crate::runtime::internal;
 use crate::spec::{Call, ExecOverrides, Request, Response, RunState, ShimMessage};
@@ -95,6 +96,12 @@ pub struct Shim {
     exec_code: Option<i32>,
 }
 
+struct Reply {
+    response: Response,
+    cause: Option<Cause>,
+    descriptors: Vec<OwnedFd>,
+}
+
 impl AsFd for Shim {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
@@ -115,15 +122,11 @@ impl Shim {
     }
 
     /// Starts the container with a client attached to `streams`, and returns the PID of its first process.
-    pub fn start(&mut self, streams: &Streams) -> Result<i32> {
+    pub fn start(&mut self, streams: &Streams) -> std::result::Result<i32, Failure> {
         let call = Call::Start { container: self.container.clone(), attach: streams.selected() };
-        match self.request(call, &streams.descriptors())?.0 {
+        match self.launch(call, streams)?.response {
             Response::Started(state) => Ok(state.pid),
-            Response::Failed(reason) => {
-                let cause = reason.split_once("unable to start container process: ").map(|(_, cause)| cause);
-                Err(internal(cause.unwrap_or(&reason)))
-            }
-            _ => Err(internal("unexpected response from the shim")),
+            _ => Err(internal("unexpected response from the shim").into()),
         }
     }
 
@@ -146,7 +149,12 @@ impl Shim {
 
     /// Starts this connection's only exec, in the container whose first process is `init_pid`. Returns the controlling end
     /// of its terminal if it has one; otherwise it uses `streams`.
-    pub fn exec(&mut self, init_pid: i32, exec: Exec, streams: &Streams) -> Result<Option<OwnedFd>> {
+    pub fn exec(
+        &mut self,
+        init_pid: i32,
+        exec: Exec,
+        streams: &Streams,
+    ) -> std::result::Result<Option<OwnedFd>, Failure> {
         let Exec { arguments, mut environment, working_dir, user, tty, terminal_size, detached } = exec;
         let user = user.map(|name| {
             let root = host_fs::open_dir(Path::new(&format!("/proc/{init_pid}/root"))).map_err(internal)?;
@@ -161,7 +169,9 @@ impl Shim {
         let exec = u64::from(std::process::id()) << 40 ^ coracle_host::info::now_nanos().cast_unsigned();
         let container = self.container.clone();
         let call = Call::Exec { container, exec, arguments, tty, stdin, stdout, stderr, overrides };
-        Ok(self.call(call, &streams.descriptors())?.pop())
+        let mut reply = self.launch(call, streams)?;
+        into_result(reply.response)?;
+        Ok(reply.descriptors.pop())
     }
 
     /// Waits for the exit code of [`Self::exec`].
@@ -196,12 +206,20 @@ impl Shim {
         self.call(Call::Shutdown, &[]).map(drop)
     }
 
+    /// Makes a call that starts a process.
+    fn launch(&mut self, call: Call, streams: &Streams) -> std::result::Result<Reply, Failure> {
+        match self.request(call, &streams.descriptors())? {
+            Reply { response: Response::Failed(message), cause, .. } => Err(Failure::of_shim(message, cause)),
+            reply => Ok(reply),
+        }
+    }
+
     fn call(&mut self, call: Call, descriptors: &[BorrowedFd<'_>]) -> Result<Vec<OwnedFd>> {
-        let (response, descriptors) = self.request(call, descriptors)?;
+        let Reply { response, descriptors, .. } = self.request(call, descriptors)?;
         into_result(response).map(|()| descriptors)
     }
 
-    fn request(&mut self, call: Call, descriptors: &[BorrowedFd<'_>]) -> Result<(Response, Vec<OwnedFd>)> {
+    fn request(&mut self, call: Call, descriptors: &[BorrowedFd<'_>]) -> Result<Reply> {
         let bytes = coracle_json::to_vec(&Request { id: 0, call }).map_err(internal)?;
         if bytes.len() > unix::MESSAGE_BYTES_MAX {
             return Err(Error::InvalidArgument("argument list too long".into()));
@@ -215,10 +233,12 @@ impl Shim {
     }
 
     /// Receives one message. Returns it if it is a response, and records it otherwise.
-    fn receive(&mut self) -> Result<Option<(Response, Vec<OwnedFd>)>> {
+    fn receive(&mut self) -> Result<Option<Reply>> {
         let message = unix::receive(&self.socket).map_err(internal)?.ok_or_else(lost)?;
         match coracle_json::from_slice(&message.bytes).map_err(internal)? {
-            ShimMessage::Response { response, .. } => return Ok(Some((response, message.descriptors))),
+            ShimMessage::Response { response, cause, .. } => {
+                return Ok(Some(Reply { response, cause, descriptors: message.descriptors }));
+            }
             ShimMessage::Exited { state: RunState { exit_code, oom_killed, shim_terminated, .. }, .. } => {
                 self.exit = Some(Exit { code: exit_code, oom_killed, shim_terminated });
             }

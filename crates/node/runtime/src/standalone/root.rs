@@ -7,6 +7,7 @@ use coracle_host::process::{self, Namespace};
 use coracle_host::userns::{self, IdMap};
 use coracle_host::{fs as host_fs, mount, rootless};
 
+use crate::failure::Failure;
 use crate::records::create_public_dir;
 use crate::runtime::internal;
 use crate::spec::{self, ContainerSpec, MountSpec};
@@ -77,7 +78,7 @@ impl Root {
     /// process must have one thread.
     pub fn enter(&self) -> Result<()> {
         rootless::detect();
-        let spec = self.prepare()?;
+        let spec = self.prepare().map_err(internal)?;
         let users = self.users.as_ref().map(|map| userns::create(map, &[])).transpose().map_err(internal)?;
         let users = users.map(|owned| owned.user);
         init::enter_files(&spec, users.as_ref()).map_err(internal)?;
@@ -85,16 +86,16 @@ impl Root {
     }
 
     /// Creates the directories of the overlay, and returns the part of a spec that describes the root.
-    pub(super) fn prepare(&self) -> Result<ContainerSpec> {
+    pub(super) fn prepare(&self) -> std::result::Result<ContainerSpec, Failure> {
         let [rootfs, lower, empty] = ["rootfs", "lower", "empty"].map(|name| self.dir.join(name));
         // A volatile overlay leaves a marker there that prevents the next mount.
-        host_fs::remove_all(&self.work.join("work")).map_err(internal)?;
+        host_fs::remove_all(&self.work.join("work"))?;
         let is_new = !self.upper.exists();
         let optional = [(is_new, &self.upper), (self.users.is_some(), &lower), (self.layers.is_empty(), &empty)];
         let needed = optional.into_iter().filter_map(|(is_needed, dir)| is_needed.then_some(dir));
-        needed.chain([&self.work, &rootfs]).try_for_each(|dir| create_public_dir(dir)).map_err(internal)?;
+        needed.chain([&self.work, &rootfs]).try_for_each(|dir| create_public_dir(dir))?;
         if let Some(map) = self.users.as_ref().filter(|_| is_new) {
-            std::os::unix::fs::chown(&self.upper, Some(map.uid(0)), Some(map.gid(0))).map_err(internal)?;
+            std::os::unix::fs::chown(&self.upper, Some(map.uid(0)), Some(map.gid(0)))?;
         }
         let mut mounts = self.mounts.iter().map(|mount| self.mount_spec(mount)).collect::<Result<Vec<_>>>()?;
         mounts.sort_by_key(|mount| mount.target.components().count());
