@@ -136,6 +136,9 @@ pub struct Config {
     pub log: LogConfig,
     /// Mounts the files of lxcfs, so that `/proc` shows the container's limits.
     pub lxcfs: bool,
+    /// The anonymous volumes that were created for this container, which alone may be removed with it. `None` in a record
+    /// of release 0.3.0 or earlier.
+    pub own_volumes: Option<Vec<String>>,
     /// Stored for the creator, and not read by the engine.
     pub client_settings: coracle_json::Value,
 }

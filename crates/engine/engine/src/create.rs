@@ -37,7 +37,7 @@ impl Engine {
         if let Err(error) = self.create_files(&mut record, images, image) {
             // The first error is the one to report.
             host_fs::remove_all(&self.name_link(&record.config.name)).ok();
-            self.delete_files(&record.id).and_then(|()| self.remove_anonymous_volumes(&record.config)).ok();
+            self.delete_files(&record.id).and_then(|()| self.remove_anonymous_volumes(&record)).ok();
             return Err(error);
         }
         let container = Container { record, status: Status::default(), dir };
@@ -111,9 +111,13 @@ impl Engine {
     fn create_files(&self, record: &mut Record, images: &ImageStore, image: &ImageRecord) -> Result<()> {
         images.add_lease(&record.id, image)?;
         let root = Root { layers: images.layer_dirs(&image.layers), ..Root::default() };
+        let own_volumes = record.config.own_volumes.get_or_insert_default();
         for mount in &mut record.config.mounts {
             let MountSource::Volume { name, populate } = &mut mount.source else { continue };
+            let is_anonymous = name.is_empty();
             *name = self.ensure_volume(Volume { name: name.clone(), ..Volume::default() })?.name;
+            own_volumes.extend(is_anonymous.then(|| name.clone()));
+
             let path = self.volume_source(name);
             if *populate && std::fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none()) {
                 root.copy_from_layers(&mount.target, &path).inspect_err(|_| {

@@ -80,6 +80,7 @@ impl Engine {
     pub fn prune_volumes(&self, filters: &[(String, String)]) -> Result<(Vec<String>, u64)> {
         let (all, filters): (Vec<_>, Vec<_>) = filters.iter().cloned().partition(|(key, _)| key == "all");
         let all = all.last().map_or(Ok(false), |(_, value)| parse::boolean(value))?;
+        self.check_records()?;
         let (mut volumes, is_unused) = (self.volumes()?, self.volume_filter("dangling", "true")?);
         volumes.retain(|volume| (all || volume.is_anonymous()) && is_unused(volume));
         let selected = select(volumes, &filters, &["label", "label!"], |key, value| self.volume_filter(key, value))?;

@@ -115,6 +115,11 @@ impl Engine {
         Ok(self.ids()?.iter().filter_map(|id| self.read_record(id).ok().flatten()).collect())
     }
 
+    /// Fails if a container's record cannot be read, so that it is not known which volumes are in use.
+    pub(crate) fn check_records(&self) -> Result<()> {
+        self.ids()?.iter().try_for_each(|id| self.read_record(id).map(drop))
+    }
+
     fn read_record(&self, id: &str) -> Result<Option<Record>> {
         Ok(read_json(&self.container_dir(id).join(CONFIG_FILE))?.map(Record::migrate))
     }
@@ -214,7 +219,7 @@ impl Engine {
                 host_fs::remove_all(&self.name_link(&container.config().name))?;
             }
             if volumes {
-                self.remove_anonymous_volumes(container.config())?;
+                self.remove_anonymous_volumes(&container.record)?;
             }
         }
         let deleted = self.delete_files(container.id());

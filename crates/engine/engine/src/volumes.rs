@@ -6,14 +6,17 @@ use std::path::PathBuf;
 
 use coracle_host::{Context as _, fs as host_fs, info};
 use coracle_runtime::standalone::new_id;
+use coracle_volumes::{VolumeId, Volumes};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{entry_names, read_json};
-use crate::{Config, Engine, Error, Event, Result, names};
+use crate::{Engine, Error, Event, Record, Result, names};
 
 const VOLUME_FILE: &str = "volume.json";
 /// Source: Docker's `volume/service` `AnonymousLabel`.
 const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
+/// How long after a container of an earlier release one of its own volumes can have been created.
+const CREATION_NANOS_MAX: i64 = 60 * 1_000_000_000;
 
 /// A volume.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -33,7 +36,19 @@ impl Volume {
     /// Returns whether the volume was created without a name.
     #[must_use]
     pub fn is_anonymous(&self) -> bool {
-        self.labels.contains_key(ANONYMOUS_LABEL)
+        // A named volume gets the label too when a tool copies the labels of another.
+        let is_id = self.name.len() == 64 && self.name.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_id && self.labels.contains_key(ANONYMOUS_LABEL)
+    }
+
+    /// Returns whether the volume was created for this container, rather than mounted by its name.
+    fn belongs_to(&self, container: &Record) -> bool {
+        if let Some(own) = &container.config.own_volumes {
+            return own.contains(&self.name);
+        }
+
+        // A volume that was mounted by its name is older than the container.
+        self.is_anonymous() && (0..CREATION_NANOS_MAX).contains(&self.created_at.saturating_sub(container.created_at))
     }
 
     fn validate_options(&self) -> Result<()> {
@@ -128,10 +143,11 @@ impl Engine {
         }
     }
 
-    /// Removes the anonymous volumes in `config` that no container mounts. The engine must be locked.
-    pub(crate) fn remove_anonymous_volumes(&self, config: &Config) -> Result<()> {
-        for name in config.volume_names() {
-            if self.volume(name).is_ok_and(|volume| volume.is_anonymous()) && self.volume_users(name)?.is_empty() {
+    /// Removes the volumes that were created for a container and that no other mounts. The engine must be locked.
+    pub(crate) fn remove_anonymous_volumes(&self, container: &Record) -> Result<()> {
+        for name in container.config.volume_names() {
+            if self.volume(name).is_ok_and(|volume| volume.belongs_to(container)) && self.volume_users(name)?.is_empty()
+            {
                 self.delete_volume(name)?;
             }
         }
@@ -139,9 +155,8 @@ impl Engine {
     }
 
     fn delete_volume(&self, name: &str) -> Result<()> {
-        // The files go first, so that an interrupted removal leaves a volume that can be removed again.
-        host_fs::remove_all(&self.volume_path(name))?;
-        host_fs::remove_all(&self.volume_dir(name))?;
+        let removed = Volumes::in_data_dir(&self.data_dir).remove(&VolumeId::Container(name.to_owned()));
+        removed.map_err(|error| Error::Failed(format!("remove {name}: {error}")))?;
         self.record(Event::new("volume", "destroy", name, &[("driver", "local")]));
         Ok(())
     }

@@ -52,7 +52,7 @@ pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Resul
     if let Some(profile) = seccomp_profile {
         config.security.seccomp = store_seccomp_profile(service, &profile)?;
     }
-    config.mounts = mounts.prepare(&service.engine)?;
+    mounts.prepare(&service.engine, &mut config)?;
     let container = service.engine.create(config, &store, &image)?;
     Ok(Response::json(201, &json!({"Id": container.id(), "Warnings": warnings})))
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use bollard_stubs::models::{self, HostConfig, MountBindOptionsPropagationEnum as Sharing, MountType};
-use coracle_engine::{Engine, Mount, MountSource, Propagation, Volume, parse};
+use coracle_engine::{Config, Engine, Mount, MountSource, Propagation, Volume, parse};
 
 use super::settings::convert_number;
 use crate::error::{Error, Result, reject_settings};
@@ -46,8 +46,8 @@ impl Mounts {
         Ok(all)
     }
 
-    /// Creates the directories and volumes that the engine does not create.
-    pub fn prepare(mut self, engine: &Engine) -> Result<Vec<Mount>> {
+    /// Creates the directories and volumes that the engine does not create, and puts the mounts into `config`.
+    pub fn prepare(mut self, engine: &Engine, config: &mut Config) -> Result<()> {
         for path in self.host_dirs.iter().filter(|path| path.symlink_metadata().is_err()) {
             // A directory there would keep Docker from starting.
             if is_dockers(path) {
@@ -59,10 +59,13 @@ impl Mounts {
         }
         for (index, volume) in self.volumes {
             if let MountSource::Volume { name, .. } = &mut self.mounts[index].source {
+                let is_anonymous = name.is_empty();
                 *name = engine.create_volume_from(volume)?.name;
+                config.own_volumes.get_or_insert_default().extend(is_anonymous.then(|| name.clone()));
             }
         }
-        Ok(self.mounts)
+        config.mounts = self.mounts;
+        Ok(())
     }
 
     fn add(&mut self, mount: models::Mount) -> Result<()> {

@@ -78,8 +78,14 @@ fn only_unused_anonymous_volumes_go_with_a_container() {
     let create = |name| engine.create_volume(name, BTreeMap::new()).expect("a volume").name;
     let (named, shared, own) = (create("data"), create(""), create(""));
     add(&engine, "aa11", "other", mounting(&[&shared]));
-    engine.remove_anonymous_volumes(&mounting(&[&named, &shared, &own])).expect("a removal");
-    assert_eq!([&named, &shared, &own].map(|name| engine.volume_path(name).exists()), [true, true, false]);
+    let by_name = create("");
+    let mut config = mounting(&[&named, &shared, &by_name, &own]);
+    config.own_volumes = Some(vec![shared.clone(), own.clone()]);
+    engine.remove_anonymous_volumes(&Record { config, ..Record::default() }).expect("a removal");
+    assert_eq!(
+        [&named, &shared, &by_name, &own].map(|name| engine.volume_path(name).exists()),
+        [true, true, true, false]
+    );
     let error = engine.remove_volume(&shared).expect_err("it is mounted").to_string();
     assert!(error.ends_with("volume is in use - [aa11]"), "{error}");
 }
@@ -98,4 +104,27 @@ fn a_container_of_release_553b1240_is_on_the_default_network() {
     // A container that has left all its networks is not taken for an old one.
     record.config.networks.clear();
     assert!(record.migrate().config.networks.is_empty());
+}
+
+#[test]
+fn a_container_of_an_earlier_release_owns_no_volume_that_is_older() {
+    let (_dir, engine) = engine();
+    let volume = engine.create_volume("", BTreeMap::new()).expect("a volume");
+    for (created_at, stays) in [(volume.created_at + 1, true), (volume.created_at - 1, false)] {
+        let record = Record { created_at, config: mounting(&[&volume.name]), ..Record::default() };
+        engine.remove_anonymous_volumes(&record).expect("a removal");
+        assert_eq!(engine.volume_path(&volume.name).exists(), stays);
+    }
+}
+
+#[test]
+fn prune_spares_a_named_volume_with_copied_labels_and_those_of_a_damaged_container() {
+    let (_dir, engine) = engine();
+    let anonymous = engine.create_volume("", BTreeMap::new()).expect("a volume");
+    engine.create_volume("clone", anonymous.labels).expect("a volume");
+    add(&engine, "aa11", "db", mounting(&[&anonymous.name]));
+    assert_eq!(engine.prune_volumes(&[]).expect("a prune").0, [""; 0]);
+
+    std::fs::write(engine.container_dir("aa11").join(CONFIG_FILE), "{").expect("a damaged record");
+    assert!(engine.prune_volumes(&[]).is_err() && engine.volume_path(&anonymous.name).exists());
 }
