@@ -273,10 +273,10 @@ async fn install(
     let installed = crate::commands::service::activate("join", &member_flags(matches)?, data_dir, false);
     if installed.is_err() && is_first {
         let _lock = data_dir.lock().context("clean up after the failed start")?;
-        if let Err(error) = coracle_supervisor::leave(data_dir).await {
+        if let Err(error) = coracle_reset::leave(data_dir).await {
             eprintln!("coracle: {error:#}");
         }
-        for leftover in coracle_supervisor::reset_keeping_volumes(data_dir).await? {
+        for leftover in coracle_reset::reset(data_dir, coracle_reset::Keep::Workloads).await? {
             eprintln!("coracle: failed to remove {leftover}");
         }
     }

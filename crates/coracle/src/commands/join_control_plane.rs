@@ -125,11 +125,11 @@ async fn enroll(options: &Options, data_dir: &DataDir) -> Result<Option<ExitCode
 async fn undo(data_dir: &DataDir) {
     // Another process may be starting it.
     let Ok(_lock) = data_dir.lock() else { return };
-    if let Err(error) = coracle_supervisor::leave(data_dir).await {
+    if let Err(error) = coracle_reset::leave(data_dir).await {
         eprintln!("coracle: {error:#}");
     }
     // The volumes may be from before a `coracle reset --keep-volumes`.
-    let leftovers = coracle_supervisor::reset_keeping_volumes(data_dir).await;
+    let leftovers = coracle_reset::reset(data_dir, coracle_reset::Keep::Workloads).await;
     for leftover in leftovers.unwrap_or_else(|error| vec![format!("{error:#}")]) {
         eprintln!("coracle: failed to remove {leftover}");
     }

@@ -1,12 +1,17 @@
 //! `coracle reset`: removes a cluster and its changes to the host.
 
+mod target;
+
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use coracle_bootstrap::DataDir;
-use coracle_supervisor::HostCluster;
+use coracle_reset::{Keep, Plan};
+use coracle_supervisor::{HostCluster, is_root};
+
+use self::target::{Target, find_on_host};
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -18,9 +23,12 @@ pub struct Options {
     /// Stops the pods and frees the cluster's networks, ports and paths for a copy of it. Keeps the data directory.
     #[arg(long, conflicts_with = "all")]
     keep_data: bool,
-    /// Keeps the data of PersistentVolumes, which pods find again if the machine joins the same cluster under the same name.
+    /// Keeps the volumes of PVCs and of containers. Pods find theirs again if the machine joins the same cluster under the same name.
     #[arg(long, conflicts_with_all = ["all", "keep_data"])]
     keep_volumes: bool,
+    /// Lists the volumes and backups that would be deleted and the files that would stay, and changes nothing.
+    #[arg(long)]
+    dry_run: bool,
     /// Skips the confirmation prompt.
     #[arg(long, short)]
     yes: bool,
@@ -30,147 +38,79 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     if options.all {
         return reset_all(&options).await;
     }
-    let data_dir = options.location.data_dir(coracle_supervisor::is_root())?;
+    let data_dir = options.location.data_dir(is_root())?;
     if options.keep_data {
-        return release(&data_dir).await;
+        return release(&data_dir, &options).await;
     }
-    if !data_dir.exists() {
-        return reset_without_settings(&data_dir, &options).await;
+    // The prompt names the cluster, so only `--yes` can reach one unawares.
+    if options.yes && options.location.data_dir.is_none() && data_dir.has_reset_guard() {
+        let root = data_dir.root().display();
+        bail!(
+            "nothing was removed: the cluster in {root} is selected only because another was reset; to remove it too, pass --data-dir {root}"
+        );
     }
-    let is_damaged =
-        matches!(coracle_bootstrap::load_settings(&data_dir), Err(coracle_bootstrap::Error::Damaged { .. }));
-    if is_damaged && !data_dir.is_recognized() {
-        bail!("{} is no file of a cluster: pass its data directory with --data-dir", data_dir.settings().display());
+
+    let keep = if options.keep_volumes { Keep::Volumes } else { Keep::Nothing };
+    let target = Target::of_dir(data_dir.clone()).await?;
+    if options.dry_run {
+        return preview(&target, keep).map(|()| ExitCode::SUCCESS);
     }
-    let lock = data_dir.lock()?;
-    let description = describe_data_dir(&data_dir);
-    if !options.yes && !confirm(&(description.clone() + &describe_volumes(&data_dir, &options)))? {
-        println!("Nothing was changed.");
-        return Ok(ExitCode::FAILURE);
+    let _lock = target.lock()?;
+    if !options.yes {
+        preview(&target, keep)?;
+        if !confirm(&target.describe())? {
+            println!("Nothing was changed.");
+            return Ok(ExitCode::FAILURE);
+        }
     }
-    stop_containers(&data_dir).await?;
-    leave(&data_dir).await;
-    let leftovers = match coracle_bootstrap::load_settings(&data_dir) {
-        _ if options.keep_volumes => coracle_supervisor::reset_keeping_volumes(&data_dir).await?,
-        Err(coracle_bootstrap::Error::Damaged { .. }) => coracle_supervisor::reset_without_settings(&data_dir).await?,
-        _ => coracle_supervisor::reset(&data_dir).await?,
-    };
-    drop(lock);
-    let code = report(&description, &leftovers);
-    if options.keep_volumes && data_dir.volumes().exists() {
-        println!("The volumes were kept in {}.", data_dir.volumes().display());
-    } else if leftovers.is_empty() && data_dir.root().exists() {
+
+    let guarded = guard_others(&options, &data_dir)?;
+    let removed = remove(&target, keep).await;
+    let next = options.location.data_dir(is_root()).ok();
+    guarded.iter().filter(|other| Some(*other) != next.as_ref()).for_each(DataDir::remove_reset_guard);
+
+    let code = removed?;
+    let volumes = [data_dir.volumes(), data_dir.root().join("engine/volumes")];
+    if options.keep_volumes && volumes.iter().any(|dir| dir.exists()) {
+        for dir in volumes.iter().filter(|dir| dir.exists()) {
+            println!("The volumes were kept in {}.", dir.display());
+        }
+    } else if code == ExitCode::SUCCESS && data_dir.root().exists() {
         println!("The directory was kept because it contains other files.");
     }
     Ok(code)
 }
 
-/// Deletes the machine's Node and etcd member from a cluster that lives on. The machine is reset even if its cluster is gone.
-async fn leave(data_dir: &DataDir) {
-    if let Err(error) = coracle_supervisor::leave(data_dir).await {
-        eprintln!("coracle: {error:#}");
-    }
-}
-
-/// Kills the containers of `coracle run`, whose files go with the data directory.
-async fn stop_containers(data_dir: &DataDir) -> Result<()> {
-    if !coracle_supervisor::is_root() {
-        return Ok(());
-    }
-    let leftovers = coracle_engine::reset(data_dir.root()).await;
-    anyhow::ensure!(leftovers.is_empty(), "failed to remove the containers: {}", leftovers.join("; "));
-    Ok(())
-}
-
-/// Returns the clusters on this host, and the data directories that have only run containers.
-async fn find_on_host() -> Result<Vec<HostCluster>> {
-    let mut traces = coracle_supervisor::find_host_clusters().await?;
-    for path in coracle_engine::data_dirs_on_host() {
-        let instance = coracle_supervisor::instance_name(&path);
-        let is_same = |known: &std::path::Path| known == path || known.canonicalize().is_ok_and(|known| known == path);
-        if !traces.iter().any(|trace| trace.data_dir.as_deref().is_some_and(is_same)) {
-            traces.push(HostCluster { instance, data_dir: Some(path) });
+/// Marks the clusters that the same command line might select next, and returns those that had no mark. This comes first,
+/// because the reset may be killed as soon as it has removed its context.
+fn guard_others(options: &Options, data_dir: &DataDir) -> Result<Vec<DataDir>> {
+    let mut guarded = Vec::new();
+    for other in options.location.candidates(is_root()) {
+        if other != *data_dir
+            && other.add_reset_guard().context("nothing was removed: name the cluster with --data-dir")?
+        {
+            guarded.push(other);
         }
     }
-    Ok(traces)
+    Ok(guarded)
 }
 
-async fn release(data_dir: &DataDir) -> Result<ExitCode> {
-    if !coracle_supervisor::is_root() {
-        bail!("stopping pods needs root");
-    }
+async fn release(data_dir: &DataDir, options: &Options) -> Result<ExitCode> {
+    ensure!(is_root(), "stopping pods needs root");
     // Read before locking, which would create a missing directory.
     let settings = coracle_bootstrap::load_settings(data_dir)?;
+    let description = format!("the pods and networks of the cluster in {}", data_dir.root().display());
+    if options.dry_run {
+        println!("Would remove {description}.");
+        return Ok(ExitCode::SUCCESS);
+    }
+
     let _lock = data_dir.lock()?;
-    let leftovers = coracle_supervisor::release(data_dir, settings).await?;
-    Ok(report(&format!("the pods and networks of the cluster in {}", data_dir.root().display()), &leftovers))
-}
-
-/// Resets a data directory without settings. It and the host may still hold the rest of a cluster.
-async fn reset_without_settings(data_dir: &DataDir, options: &Options) -> Result<ExitCode> {
-    if let Err(error) = std::fs::read_dir(data_dir.root())
-        && error.kind() != std::io::ErrorKind::NotFound
-    {
-        return Err(error).with_context(|| format!("read {}", data_dir.root().display()));
-    }
-    let instance = coracle_supervisor::instance_name(data_dir.root());
-    let traces = if coracle_supervisor::is_root() { find_on_host().await? } else { Vec::new() };
-    let trace = traces.into_iter().find(|trace| trace.instance == instance);
-    if trace.is_none() && !data_dir.is_recognized() {
-        bail!("there is no cluster in {}: pass its data directory with --data-dir", data_dir.root().display());
-    }
-    let description = format!("what is left of the cluster in {}", data_dir.root().display());
-    if trace.is_some_and(|trace| trace.is_running()) {
-        bail!(
-            "the cluster of {} is still running, though its settings are gone: stop it first",
-            data_dir.root().display()
-        );
-    }
-    if !options.yes && !confirm(&(description.clone() + &describe_volumes(data_dir, options)))? {
-        println!("Nothing was changed.");
-        return Ok(ExitCode::FAILURE);
-    }
-    stop_containers(data_dir).await?;
-    let leftovers = match options.keep_volumes {
-        true => coracle_supervisor::reset_keeping_volumes(data_dir).await?,
-        false => coracle_supervisor::reset_without_settings(data_dir).await?,
-    };
-    Ok(report(&description, &leftovers))
-}
-
-/// Returns the words that the confirmation adds about volumes that would be deleted.
-fn describe_volumes(data_dir: &DataDir, options: &Options) -> String {
-    match data_dir.volumes().read_dir().map_or(0, Iterator::count) {
-        count if count == 0 || options.keep_volumes => String::new(),
-        count => format!(", with the data of its PersistentVolumes ({count}; --keep-volumes keeps them)"),
-    }
-}
-
-fn describe_data_dir(data_dir: &DataDir) -> String {
-    let root = data_dir.root().display();
-    match coracle_bootstrap::load_settings(data_dir) {
-        Ok(settings) if settings.server.is_some() => format!("the worker node {} in {root}", settings.node_name),
-        Ok(settings) if has_other_members(data_dir) => format!("the control plane {} in {root}", settings.node_name),
-        _ => format!("the cluster in {root}"),
-    }
-}
-
-fn has_other_members(data_dir: &DataDir) -> bool {
-    matches!(coracle_bootstrap::StackedMember::load(data_dir), Ok(Some(member)) if !member.others.is_empty())
-}
-
-fn describe(trace: &HostCluster) -> String {
-    match &trace.data_dir {
-        Some(path) if trace.existing_data_dir().is_some() => describe_data_dir(&DataDir::new(path)),
-        Some(path) => format!("what is left of the cluster in {}", path.display()),
-        None => format!("what is left of {}", trace.instance),
-    }
+    Ok(report(&description, &coracle_reset::release(data_dir, settings).await?))
 }
 
 async fn reset_all(options: &Options) -> Result<ExitCode> {
-    if !coracle_supervisor::is_root() {
-        bail!("finding every cluster of this host needs root");
-    }
+    ensure!(is_root(), "finding every cluster of this host needs root");
     let (running, traces): (Vec<_>, Vec<_>) = find_on_host().await?.into_iter().partition(HostCluster::is_running);
     for trace in &running {
         println!("Skipped {}, which is running.", trace.instance);
@@ -179,40 +119,65 @@ async fn reset_all(options: &Options) -> Result<ExitCode> {
         println!("There is nothing to remove.");
         return Ok(ExitCode::SUCCESS);
     }
-    let all: Vec<String> = traces.iter().map(describe).collect();
-    if !options.yes && !confirm(&all.join(", "))? {
+
+    let targets: Vec<_> = traces.into_iter().map(Target::of_trace).collect();
+    for target in targets.iter().filter(|_| options.dry_run || !options.yes) {
+        if let Err(error) = preview(target, Keep::Nothing) {
+            println!("Cannot remove {} now: {error:#}", target.describe());
+        }
+    }
+    if options.dry_run {
+        return Ok(ExitCode::SUCCESS);
+    }
+    if !options.yes && !confirm(&targets.iter().map(Target::describe).collect::<Vec<_>>().join(", "))? {
         println!("Nothing was changed.");
         return Ok(ExitCode::FAILURE);
     }
+
     let mut all_removed = true;
-    for trace in &traces {
-        let description = describe(trace);
-        match remove(trace).await {
-            Ok(leftovers) => all_removed &= report(&description, &leftovers) == ExitCode::SUCCESS,
-            // Continue with the other clusters.
-            Err(error) => {
-                println!("Kept {description}: {error:#}");
-                all_removed = false;
-            }
-        }
+    for target in &targets {
+        let removed = match target.lock() {
+            Ok(_lock) => remove(target, Keep::Nothing).await,
+            Err(error) => Err(error),
+        };
+        // Continue with the other clusters.
+        let removed = removed.inspect_err(|error| println!("Kept {}: {error:#}", target.describe()));
+        all_removed &= removed.is_ok_and(|code| code == ExitCode::SUCCESS);
     }
     Ok(if all_removed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn remove(trace: &HostCluster) -> Result<Vec<String>> {
-    let Some(data_dir) = trace.existing_data_dir() else {
-        if let Some(data_dir) = trace.data_dir.as_deref().map(DataDir::new) {
-            stop_containers(&data_dir).await?;
-            if data_dir.root().join("engine").exists() && !data_dir.store().exists() {
-                return coracle_supervisor::reset_without_settings(&data_dir).await;
-            }
-        }
-        return coracle_supervisor::remove_host_resources(trace).await;
-    };
-    let _lock = data_dir.lock()?;
-    stop_containers(&data_dir).await?;
-    leave(&data_dir).await;
-    coracle_supervisor::reset(&data_dir).await
+fn preview(target: &Target, keep: Keep) -> Result<()> {
+    let plan = target.plan(keep)?;
+    println!("Would remove {}.", target.describe());
+
+    let Some(plan) = plan else { return Ok(()) };
+    print_list("Would delete these volumes and backups:", plan.losses()?.iter().map(with_size).collect());
+    print_list("Would keep:", plan.kept().iter().map(|path| path.display().to_string()).collect());
+    Ok(())
+}
+
+async fn remove(target: &Target, keep: Keep) -> Result<ExitCode> {
+    let description = target.describe();
+    let losses = target.plan(keep)?.as_ref().map(Plan::losses).transpose()?;
+
+    let code = report(&description, &target.remove(keep).await?);
+    let deleted = losses.iter().flatten().filter(|(path, _)| !path.exists());
+    print_list("Deleted these volumes and backups:", deleted.map(with_size).collect());
+    Ok(code)
+}
+
+fn with_size((path, bytes): &(std::path::PathBuf, u64)) -> String {
+    format!("{:>9}  {}", coracle_format::human_size(*bytes), path.display())
+}
+
+fn print_list(heading: &str, lines: Vec<String>) {
+    if !lines.is_empty() {
+        println!("{heading}");
+    }
+    for line in lines {
+        println!("  {line}");
+    }
 }
 
 fn report(description: &str, leftovers: &[String]) -> ExitCode {

@@ -162,9 +162,9 @@ fn instance_of(name: &str) -> Option<String> {
 /// Removes a stopped cluster's pods, mounts and network. Returns what could not be removed.
 pub async fn remove_node_resources(cluster: &HostCluster) -> Result<Vec<String>> {
     let names = HostNames::of(&cluster.instance);
-    let mut dirs = vec![names.run_dir.clone()];
-    dirs.extend(cluster.data_dir.clone());
-    let mut leftovers = coracle_runtime::remove_leftovers(&names.cgroup_root, &cluster.instance, &dirs);
+    let mut leftovers =
+        coracle_runtime::remove_leftovers(&names.cgroup_root, &cluster.instance, std::slice::from_ref(&names.run_dir));
+    leftovers.extend(cluster.data_dir.iter().flat_map(|root| unmount_volumes(&DataDir::new(root))));
     let host = Kernel::new().context("open netlink")?;
     if let Err(error) = coracle_proxy::reset(&names.proxy_config(""), &host).await {
         leftovers.push(format!("service rules: {error:#}"));
@@ -179,11 +179,20 @@ pub async fn remove_node_resources(cluster: &HostCluster) -> Result<Vec<String>>
 
 /// Removes a directory. Returns what could not be removed.
 pub fn remove_dir(path: &Path) -> Option<String> {
-    match std::fs::remove_dir_all(path) {
-        Ok(()) => None,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-        Err(error) => Some(format!("{}: {error}", path.display())),
-    }
+    coracle_host::fs::remove_all(path).err().map(|error| error.to_string())
+}
+
+/// Unmounts what the kubelet and its drivers have mounted. All other mounts in a data directory are the user's. Returns
+/// what could not be unmounted.
+#[must_use]
+pub fn unmount_volumes(data_dir: &DataDir) -> Vec<String> {
+    let dir = reservations::kubelet_dir(data_dir);
+    let errors = match coracle_host::mount::umount_below(&dir) {
+        Ok(failed) if failed.is_empty() => coracle_host::mount::umount_self_bind(&dir).err().into_iter().collect(),
+        Ok(failed) => failed.into_iter().map(|(_, error)| error).collect(),
+        Err(error) => vec![error],
+    };
+    errors.iter().map(ToString::to_string).collect()
 }
 
 /// Removes the rules of NetworkPolicies. Returns what could not be removed.

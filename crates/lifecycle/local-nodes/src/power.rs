@@ -37,8 +37,7 @@ pub(crate) async fn power_off(instance: &str, data_dir: Option<&DataDir>, netns:
     if let Some(data_dir) = data_dir {
         kill_agent(data_dir).await?;
     }
-    // Mounts outside the node directory are the user's.
-    let cluster = HostCluster { instance: instance.to_owned(), data_dir: data_dir.map(DataDir::node) };
+    let cluster = HostCluster { instance: instance.to_owned(), data_dir: data_dir.map(|dir| dir.root().to_owned()) };
     tokio::task::spawn_blocking(move || remove_resources(&cluster, &netns)).await?
 }
 

@@ -1,5 +1,7 @@
 //! Removes a cluster from the host.
 
+mod plan;
+
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
@@ -14,94 +16,54 @@ use coracle_instance::{HostCluster, HostNames, Names, instance_name, is_root, re
 use coracle_network::Network;
 use coracle_runtime::Runtime;
 
-/// Kills the pods of a stopped cluster and removes everything it created. The caller must hold the data directory's
-/// lock. Returns what could not be removed.
-pub async fn reset(data_dir: &DataDir) -> Result<Vec<String>> {
-    reset_with(data_dir, Volumes::Delete).await
-}
+pub use crate::plan::{Keep, Plan};
 
-/// Like [`reset`], but leaves the directories of PersistentVolumes in place, even if the settings are unreadable.
-pub async fn reset_keeping_volumes(data_dir: &DataDir) -> Result<Vec<String>> {
+/// Fails if a reset must not start. It changes nothing.
+pub fn check(data_dir: &DataDir, keep: Keep) -> Result<()> {
+    let instance = match own_settings(data_dir)? {
+        Some(settings) => settings.instance,
+        None => instance_name(data_dir.root()),
+    };
+    if keep == Keep::Nothing {
+        // A copy has its original's marker of `--keep-data`, but not the volumes that it protects.
+        let is_a_copy = load_settings(data_dir).is_ok_and(|settings| is_copy(data_dir, &settings));
+        return if is_a_copy { Ok(()) } else { host_resources::check_volumes_unused(data_dir, &instance) };
+    }
     anyhow::ensure!(
         !data_dir.local_nodes().exists(),
         "nothing was removed: the nodes of `up --nodes` have volumes of their own, which only --keep-data keeps"
     );
-    match load_settings(data_dir) {
-        Ok(_) => reset_with(data_dir, Volumes::Keep).await,
-        Err(_) => reset_unknown(data_dir, Volumes::Keep).await,
-    }
+    Ok(())
 }
 
-/// What a reset does with the directories of PersistentVolumes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Volumes {
-    Delete,
-    Keep,
-}
-
-async fn reset_with(data_dir: &DataDir, volumes: Volumes) -> Result<Vec<String>> {
-    let settings = load_settings(data_dir)?;
-    if is_copy(data_dir, &settings) {
-        return reset_copied_dir(data_dir, volumes).await;
-    }
+/// Kills the pods of a stopped cluster and removes everything that it created, except `keep`. The caller must hold the
+/// data directory's lock, unless the settings are gone. Returns what could not be removed.
+pub async fn reset(data_dir: &DataDir, keep: Keep) -> Result<Vec<String>> {
+    check(data_dir, keep)?;
     coracle_storage::etcd::stop_orphan(data_dir).await?;
-    if settings.pod_cidr.is_empty() {
-        // A worker whose join was interrupted before it had a network.
-        return reset_unknown(data_dir, volumes).await;
-    }
-    if volumes == Volumes::Delete {
-        host_resources::check_volumes_unused(data_dir, &settings.instance)?;
-    }
-    let names = Names::of(&settings)?;
-    let mut leftovers = Vec::new();
-    if is_root() && settings.local_nodes_cidr.is_some() {
-        leftovers.extend(coracle_local_nodes::power_off_all(&settings.instance).await?);
-    }
-    // The bridge is created before the node directory.
-    if is_root() && (data_dir.node().exists() || names.host.run_dir.exists()) {
-        leftovers.extend(reset_node(data_dir, &settings, &names).await?);
-    }
-    if is_root() && (data_dir.claims().exists() || data_dir.node().exists() || names.host.run_dir.exists()) {
-        leftovers.extend(reservations::release(Some(data_dir), &settings.instance, Logs::Remove).await);
-    }
-    for record in recorded_kubeconfigs(data_dir)? {
-        if let Err(error) = remove_from_kubeconfig(&record, "coracle", data_dir.root()) {
-            leftovers.push(format!("the context in {}: {error:#}", record.path.display()));
-        }
-    }
-    leftovers.extend(remove_dir(&names.host.run_dir));
-    leftovers.extend(remove_data(data_dir, volumes));
-    Ok(leftovers)
-}
 
-/// Like [`reset`], for a data directory whose settings are unreadable. Host resources are found by the instance name
-/// derived from its path, and only the cluster's own entries are removed from the directory.
-pub async fn reset_without_settings(data_dir: &DataDir) -> Result<Vec<String>> {
-    reset_unknown(data_dir, Volumes::Delete).await
-}
-
-async fn reset_unknown(data_dir: &DataDir, volumes: Volumes) -> Result<Vec<String>> {
-    if volumes == Volumes::Delete {
-        host_resources::check_volumes_unused(data_dir, &instance_name(data_dir.root()))?;
+    // A worker whose join was interrupted has no network yet.
+    let settings = own_settings(data_dir)?.filter(|settings| !settings.pod_cidr.is_empty());
+    let instance = settings.as_ref().map_or_else(|| instance_name(data_dir.root()), |own| own.instance.clone());
+    let cluster = HostCluster { instance, data_dir: Some(data_dir.root().to_owned()) };
+    let mut leftovers = match &settings {
+        Some(settings) => reset_host(data_dir, settings).await?,
+        None if is_root() => remove_host_resources(&cluster).await?,
+        None => Vec::new(),
+    };
+    if !leftovers.is_empty() {
+        check_pods_ended(&cluster.instance)?;
     }
-    let mut contexts = Vec::new();
-    for record in recorded_kubeconfigs(data_dir).unwrap_or_default() {
-        if let Err(error) = remove_from_kubeconfig(&record, "coracle", data_dir.root()) {
-            contexts.push(format!("the context in {}: {error:#}", record.path.display()));
-        }
-    }
-    let mut leftovers = reset_copied_dir(data_dir, volumes).await?;
-    leftovers.extend(contexts);
-    Ok(leftovers)
-}
 
-/// Like [`reset`], for a copy of another cluster's data directory. The kubeconfig context belongs to the original and
-/// is kept.
-async fn reset_copied_dir(data_dir: &DataDir, volumes: Volumes) -> Result<Vec<String>> {
-    coracle_storage::etcd::stop_orphan(data_dir).await?;
-    let cluster = HostCluster { instance: instance_name(data_dir.root()), data_dir: Some(data_dir.root().to_owned()) };
-    let mut leftovers = if is_root() { remove_host_resources(&cluster).await? } else { Vec::new() };
-    leftovers.extend(remove_data(data_dir, volumes));
+    // Planned only now, because stopping the node writes files too.
+    let plan = Plan::of(data_dir, keep)?;
+    let failures = plan.remove_data();
+    if failures.is_empty() {
+        // Until here, the same command finds this cluster again.
+        leftovers.extend(remove_contexts(data_dir));
+        leftovers.extend(plan.finish().err().map(|error| format!("{error:#}")));
+    }
+    leftovers.extend(failures);
     Ok(leftovers)
 }
 
@@ -109,8 +71,7 @@ async fn reset_copied_dir(data_dir: &DataDir, volumes: Volumes) -> Result<Vec<St
 /// behaves as after a reboot. The caller must hold the data directory's lock. Returns what could not be removed.
 pub async fn release(data_dir: &DataDir, settings: ClusterSettings) -> Result<Vec<String>> {
     let instance = if is_copy(data_dir, &settings) { instance_name(data_dir.root()) } else { settings.instance };
-    // Mounts outside the node directory are the user's: volumes may be on a separate disk.
-    let cluster = HostCluster { instance, data_dir: Some(data_dir.node()) };
+    let cluster = HostCluster { instance, data_dir: Some(data_dir.root().to_owned()) };
     let mut leftovers = coracle_local_nodes::power_off_all(&cluster.instance).await?;
     leftovers.extend(remote_runtime::release(data_dir, &HostNames::of(&cluster.instance)).await);
     leftovers.extend(host_resources::remove_node_resources(&cluster).await?);
@@ -145,6 +106,58 @@ pub async fn leave(data_dir: &DataDir) -> Result<()> {
     }
 }
 
+/// Returns `None` if the settings are lost or are those of another directory, of which this is a copy. Host resources are
+/// then found by the name that derives from the path.
+fn own_settings(data_dir: &DataDir) -> Result<Option<ClusterSettings>> {
+    match load_settings(data_dir) {
+        Ok(settings) => Ok(Some(settings).filter(|settings| !is_copy(data_dir, settings))),
+        Err(coracle_bootstrap::Error::Damaged { .. }) => Ok(None),
+        Err(_) if !data_dir.exists() => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Fails if a process has survived the kill. It keeps its volumes, and the records that lead to it.
+fn check_pods_ended(instance: &str) -> Result<()> {
+    let Ok(groups) = coracle_host::cgroup::Cgroups::discover() else { return Ok(()) };
+    match groups.group(&HostNames::of(instance).cgroup_root)?.pids().last() {
+        Some(pid) => anyhow::bail!(
+            "no volume was removed: process {pid} of a pod cannot be killed; run this again once it has exited"
+        ),
+        None => Ok(()),
+    }
+}
+
+/// A context names its data directory, so that of a copy's original stays.
+fn remove_contexts(data_dir: &DataDir) -> Vec<String> {
+    let records = match recorded_kubeconfigs(data_dir) {
+        Ok(records) => records,
+        Err(error) => return vec![format!("the contexts in kubeconfigs: {error}")],
+    };
+    let failures = records.iter().filter_map(|record| {
+        let error = remove_from_kubeconfig(record, "coracle", data_dir.root()).err()?;
+        Some(format!("the context in {}: {error:#}", record.path.display()))
+    });
+    failures.collect()
+}
+
+async fn reset_host(data_dir: &DataDir, settings: &ClusterSettings) -> Result<Vec<String>> {
+    let names = Names::of(settings)?;
+    let mut leftovers = Vec::new();
+    if is_root() && settings.local_nodes_cidr.is_some() {
+        leftovers.extend(coracle_local_nodes::power_off_all(&settings.instance).await?);
+    }
+    // The bridge is created before the node directory.
+    if is_root() && (data_dir.node().exists() || names.host.run_dir.exists()) {
+        leftovers.extend(reset_node(data_dir, settings, &names).await?);
+    }
+    if is_root() && (data_dir.claims().exists() || data_dir.node().exists() || names.host.run_dir.exists()) {
+        leftovers.extend(reservations::release(Some(data_dir), &settings.instance, Logs::Remove).await);
+    }
+    leftovers.extend(remove_dir(&names.host.run_dir));
+    Ok(leftovers)
+}
+
 async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Names) -> Result<Vec<String>> {
     let mut leftovers = remote_runtime::release(data_dir, &names.host).await;
     let host = Arc::new(Kernel::new().context("open netlink")?);
@@ -172,7 +185,7 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
         Err(error) => {
             // Another cluster may have taken the CIDRs. Remove the remaining pods without their network.
             tracing::debug!(%error, "failed to start the pod network");
-            let dirs = [names.host.run_dir.clone(), data_dir.node()];
+            let dirs = [names.host.run_dir.clone()];
             leftovers.extend(coracle_runtime::remove_leftovers(&names.host.cgroup_root, &settings.instance, &dirs));
         }
     }
@@ -189,69 +202,6 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
     leftovers.extend(host_resources::remove_load_balancer(&names.host).await);
     let network = coracle_network::reset(&network_config, &*host).await;
     leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.reason)));
-    let mounts = coracle_host::mount::umount_below(data_dir.root());
-    match mounts {
-        Ok(failed) => leftovers.extend(failed.into_iter().map(|(path, error)| format!("{}: {error}", path.display()))),
-        Err(error) => leftovers.push(error.to_string()),
-    }
+    leftovers.extend(host_resources::unmount_volumes(data_dir));
     Ok(leftovers)
-}
-
-/// Removes the cluster's entries, and the data directory itself unless it holds other files. The settings go last, so
-/// that an interrupted reset can be rerun.
-fn remove_data(data_dir: &DataDir, volumes: Volumes) -> Vec<String> {
-    let settings = data_dir.settings();
-    let mut entries = data_dir.entries();
-    if volumes == Volumes::Keep {
-        // Fails unless it is empty.
-        let _ = std::fs::remove_dir(data_dir.volumes());
-        entries.retain(|path| *path != data_dir.volumes());
-    }
-    let leftovers: Vec<String> =
-        entries.iter().filter(|path| **path != settings).filter_map(|path| remove_path(path)).collect();
-    if leftovers.is_empty() {
-        let leftovers = remove_path(&settings);
-        let _ = std::fs::remove_dir(data_dir.root());
-        return leftovers.into_iter().collect();
-    }
-    leftovers
-}
-
-fn remove_path(path: &std::path::Path) -> Option<String> {
-    coracle_host::fs::remove_all(path).err().map(|error| error.to_string())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keeps_only_the_volumes_on_request() -> Result<()> {
-        let dir = tempfile::tempdir()?;
-        let data_dir = DataDir::new(dir.path());
-        for path in [data_dir.store().join("wal"), data_dir.settings(), data_dir.volumes().join("pvc/rows")] {
-            coracle_bootstrap::write_private(&path, b"")?;
-        }
-        assert_eq!(remove_data(&data_dir, Volumes::Keep), [""; 0]);
-        assert_eq!(data_dir.entries(), [data_dir.volumes()]);
-        assert!(data_dir.volumes().join("pvc/rows").exists());
-        Ok(())
-    }
-
-    #[test]
-    fn removes_the_directory_unless_it_holds_files_of_the_user() -> Result<()> {
-        let dir = tempfile::tempdir()?;
-        for has_notes in [false, true] {
-            let data_dir = DataDir::new(&dir.path().join(has_notes.to_string()));
-            std::fs::create_dir_all(data_dir.store())?;
-            std::fs::write(data_dir.settings(), "")?;
-            if has_notes {
-                std::fs::write(data_dir.root().join("notes.txt"), "")?;
-            }
-            assert_eq!(remove_data(&data_dir, Volumes::Delete), [""; 0]);
-            assert!(!data_dir.store().exists() && !data_dir.settings().exists());
-            assert_eq!((data_dir.root().exists(), data_dir.root().join("notes.txt").exists()), (has_notes, has_notes));
-        }
-        Ok(())
-    }
 }

@@ -56,7 +56,6 @@ pub use coracle_network::conntrack::Settings as ConntrackSettings;
 pub use coracle_network::overlay::Backend;
 pub use coracle_network::{OpenToPods, Proto};
 pub use coracle_proxy::{IPVS_SCHEDULERS, Mode as ProxyMode};
-pub use coracle_reset::{leave, release, remove_host_resources, reset, reset_keeping_volumes, reset_without_settings};
 pub use coracle_scheduler::{CONFIG_FIELDS as SCHEDULER_FIELDS, Config as SchedulerSettings};
 pub use coracle_simulated::{Config as SimulatedNodes, NODES_MAX as SIMULATED_NODES_MAX};
 pub use coracle_storage::{StorageOptions, copy_store, move_to_etcd, restore_to_etcd};

@@ -225,7 +225,7 @@ async fn register(
     if settings.begun && (settings.pod_cidr != pod_cidr || second_changed) {
         // The Node was deleted, and its pods with it. Another node may have their addresses by now.
         tracing::warn!(from = settings.pod_cidr, to = pod_cidr, "the node has a new pod CIDR; stopping its old pods");
-        let cluster = HostCluster { instance: settings.instance.clone(), data_dir: Some(data_dir.node()) };
+        let cluster = HostCluster { instance: settings.instance.clone(), data_dir: Some(data_dir.root().to_owned()) };
         for leftover in coracle_instance::host_resources::remove_node_resources(&cluster).await? {
             tracing::warn!("failed to remove {leftover}");
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::files::{create_dir, failed};
 use crate::snapshot::DirSnapshot;
-use crate::{Error, Result};
+use crate::{Error, Ownership, Result};
 
 /// How long to wait for a killed process to release the lock.
 const EXIT_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -185,16 +185,22 @@ impl DataDir {
             "node/images/leases",
             "node/runtime",
             "engine/names",
+            crate::ownership::FILE,
         ];
         let is_lock = |text: String| text.trim().bytes().all(|byte| byte.is_ascii_digit());
-        let is_volume = |entry: std::fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b"pvc-");
         marks.iter().any(|mark| self.0.join(mark).exists())
             || std::fs::read_to_string(self.0.join("lock")).is_ok_and(is_lock)
-            // What `reset --keep-volumes` leaves.
-            || (self.entries() == [self.volumes()] && self.volumes().read_dir().into_iter().flatten().flatten().any(is_volume))
+            || self.has_only_volumes()
     }
 
-    /// Returns the cluster's entries that exist, the settings last.
+    /// Returns whether it is as `reset --keep-volumes` of release 0.3.0 leaves it.
+    pub(crate) fn has_only_volumes(&self) -> bool {
+        let is_volume = |entry: std::fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b"pvc-");
+        self.entries() == [self.volumes()] && self.volumes().read_dir().into_iter().flatten().flatten().any(is_volume)
+    }
+
+    /// Returns the entries that exist and that a cluster uses, the settings last. They may hold files of the user, which
+    /// [`Ownership`] tells apart.
     #[must_use]
     pub fn entries(&self) -> Vec<PathBuf> {
         let names = [
@@ -215,6 +221,7 @@ impl DataDir {
             "kubeconfigs.json",
             "host.json",
             crate::flags::FILE,
+            crate::ownership::FILE,
             "lock",
         ];
         let found = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
@@ -230,6 +237,8 @@ impl DataDir {
         if let Some(file) = self.0.ancestors().find(|path| path.exists()).filter(|path| !path.is_dir()) {
             return Err(Error::NotADirectory(file.to_owned()));
         }
+        Ownership::check(self)?;
+
         let snapshot = DirSnapshot::of(self);
         let path = self.0.join("lock");
         let mut file = self.open_lock(&path)?;
@@ -251,6 +260,9 @@ impl DataDir {
                 Err(TryLockError::Error(error)) => return Err(failed("lock", &path)(error)),
             }
         }
+
+        // Before the process ID, which marks the directory as used.
+        Ownership::claim(self)?;
         let written = file
             .set_len(0)
             .and_then(|()| file.rewind())

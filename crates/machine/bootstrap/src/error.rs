@@ -79,6 +79,9 @@ pub enum Error {
     /// A directory that must be new has content.
     #[error("{} is not empty: choose a new directory", .0.display())]
     NotEmpty(PathBuf),
+    /// A new data directory holds a file of the user that a start would overwrite.
+    #[error("{} is no file of a cluster, and would be overwritten: move it away, or choose another --data-dir", .0.display())]
+    Foreign(PathBuf),
     /// The path of the data directory is a file.
     #[error("data directory {} is a file: pass a directory with --data-dir", .0.display())]
     NotADirectory(PathBuf),

@@ -255,7 +255,8 @@ pub fn remove_from_kubeconfig(record: &KubeconfigRecord, name: &str, data_dir: &
 }
 
 /// Returns the data directories of the local clusters in a kubeconfig.
-fn data_dirs(config: &Kubeconfig) -> BTreeSet<PathBuf> {
+#[must_use]
+pub fn data_dirs(config: &Kubeconfig) -> BTreeSet<PathBuf> {
     config.contexts.iter().filter_map(|context| data_dir_of(config, Some(&context.name))).collect()
 }
 
@@ -285,6 +286,8 @@ fn write_records(dir: &DataDir, record: &[KubeconfigRecord]) -> Result<()> {
 /// Records in the data directory what [`merge_kubeconfig`] changed, so that a reset can undo it. The previous context
 /// is ignored if it is the cluster's own.
 pub fn record_kubeconfig(dir: &DataDir, mut new: KubeconfigRecord, name: &str) -> Result<()> {
+    dir.remove_reset_guard();
+
     let mut record = recorded_kubeconfigs(dir)?;
     let before = record.clone();
     if new.former_context == name {

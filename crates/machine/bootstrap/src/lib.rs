@@ -15,7 +15,10 @@ mod etcd;
 mod files;
 mod flags;
 mod kubeconfig;
+mod layout;
+mod ownership;
 mod renewal;
+mod reset_guard;
 mod rotation;
 mod settings;
 mod snapshot;
@@ -36,9 +39,11 @@ pub use etcd::{EtcdLocation, retire_embedded_store};
 pub use files::write_private;
 pub use flags::{RunningFlags, Setting, Source};
 pub use kubeconfig::{
-    KubeconfigContext, KubeconfigRecord, KubeconfigTarget, check_kubeconfig, data_dir_of, merge_kubeconfig,
+    KubeconfigContext, KubeconfigRecord, KubeconfigTarget, check_kubeconfig, data_dir_of, data_dirs, merge_kubeconfig,
     merge_kubeconfig_into, record_kubeconfig, recorded_kubeconfigs, remove_from_kubeconfig,
 };
+pub use layout::Contents;
+pub use ownership::Ownership;
 pub use renewal::{expiration_times, renew_admin, renew_leaves, update_kubeconfigs};
 pub use rotation::{CROSS_FILE, Phase, RETIRED_FILE, Rotation, record_retired, retired_cas};
 pub use settings::{

@@ -27,7 +27,13 @@ impl DirSnapshot {
         if had_cluster || load_settings(&self.data_dir).is_ok_and(|settings| settings.begun) {
             return Ok(());
         }
-        for path in entries(&self.data_dir).iter().filter(|path| !self.entries.contains(*path)) {
+        // The commands for containers take no lock, and may have created volumes meanwhile.
+        let engine = self.data_dir.root().join("engine");
+        let has_containers = engine.join("names").exists();
+        let is_of_containers = |path: &PathBuf| has_containers && (*path == engine || *path == self.data_dir.node());
+        for path in
+            entries(&self.data_dir).iter().filter(|path| !self.entries.contains(*path) && !is_of_containers(path))
+        {
             let removed = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
             match removed {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -36,7 +42,7 @@ impl DirSnapshot {
                 _ => {}
             }
         }
-        for path in &self.missing {
+        for path in self.missing.iter().filter(|_| !has_containers) {
             std::fs::remove_dir(path).map_err(failed("remove", path))?;
         }
         Ok(())
@@ -101,5 +107,16 @@ mod tests {
         mark_has_data(&data_dir).expect("noted");
         lock.undo_first_start().expect("nothing to do");
         assert!(data_dir.exists() && data_dir.pki("sa.key").exists());
+    }
+
+    #[test]
+    fn rollback_keeps_the_containers_that_were_created_meanwhile() {
+        let temporary = tempfile::tempdir().expect("directory");
+        let data_dir = DataDir::new(&temporary.path().join("data"));
+        let lock = data_dir.lock().expect("lock");
+        begin(&data_dir);
+        std::fs::create_dir_all(data_dir.root().join("engine/names")).expect("directory");
+        lock.undo_first_start().expect("undone");
+        assert_eq!(data_dir.entries(), [data_dir.root().join("engine")]);
     }
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::{ArgMatches, Args};
-use coracle_bootstrap::{DataDir, data_dir_of};
+use coracle_bootstrap::{DataDir, data_dir_of, data_dirs};
 use coracle_client::Kubeconfig;
 use coracle_rootless::Reach;
 
@@ -48,6 +48,18 @@ impl ClusterLocation {
             Ok(data_dir) if coracle_rootless::may_own(data_dir.root()) => coracle_rootless::enter(reach),
             _ => Ok(()),
         }
+    }
+
+    /// Returns the data directories that this location may come to select when contexts are removed.
+    #[must_use]
+    pub fn candidates(&self, is_root: bool) -> Vec<DataDir> {
+        if self.data_dir.is_some() {
+            return Vec::new();
+        }
+        let config = Kubeconfig::load(&self.kubeconfig.clone().unwrap_or_else(Kubeconfig::default_path));
+        let is_implicit = self.kubeconfig.is_none() && self.context.is_none();
+        let paths = config.iter().flat_map(data_dirs).chain(is_implicit.then(|| default_data_dir(is_root)));
+        paths.map(|path| DataDir::new(&path)).filter(|dir| dir.exists() || dir.is_recognized()).collect()
     }
 
     /// Returns the data directory. A missing kubeconfig or context is an error only if it was specified explicitly.

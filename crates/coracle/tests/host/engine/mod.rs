@@ -53,5 +53,6 @@ scripts! {
     accepts_or_names_dockers_other_flags: "flags.sh",
     reports_a_closed_pipe_and_limits_the_log: "output.sh",
     manages_images_without_a_cluster: "images.sh",
+    removes_only_what_it_made_and_was_named: "ownership.sh",
     coexists_with_a_cluster_until_reset: "cluster.sh",
 }

@@ -26,9 +26,19 @@ impl HistoryOptions {
         if !age_max.is_zero() && bytes_max > 0 {
             server.keep_history(HistoryConfig { dir, age_max, bytes_max, seal });
         } else if dir.exists()
-            && let Err(error) = std::fs::remove_dir_all(&dir)
+            && let Err(error) = delete(data_dir)
         {
             tracing::warn!(%error, dir = %dir.display(), "failed to delete the history");
         }
     }
+}
+
+/// Deletes the files of the history, and their directory unless it holds others.
+fn delete(data_dir: &DataDir) -> anyhow::Result<()> {
+    let own = coracle_bootstrap::Ownership::of(data_dir)?.contents(data_dir)?.own;
+    let paths = own.iter().map(|path| data_dir.root().join(path));
+    paths.filter(|path| path.starts_with(data_dir.history())).try_for_each(std::fs::remove_file)?;
+
+    let _ = std::fs::remove_dir(data_dir.history());
+    Ok(())
 }
