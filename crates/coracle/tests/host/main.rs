@@ -9,6 +9,7 @@ mod cluster;
 mod components;
 mod control_plane;
 mod dashboard;
+mod data_loss;
 mod devices;
 mod disk;
 mod dns;

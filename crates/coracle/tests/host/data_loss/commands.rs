@@ -1,0 +1,240 @@
+//! The commands of a sequence. Each tells the model which files it marks, and which may go.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use coracle_testkit::try_wait_for;
+
+use super::world::{CORACLE, Cluster, Holder, World};
+
+const WAIT_MAX: Duration = Duration::from_secs(180);
+
+pub struct Command {
+    pub name: &'static str,
+    pub weight: usize,
+    pub is_possible: fn(&Cluster) -> bool,
+    pub run: fn(&mut World, usize) -> Result<()>,
+}
+
+macro_rules! commands {
+    ($($run:ident: $weight:literal if $is_possible:expr;)*) => {
+        &[$(Command { name: stringify!($run), weight: $weight, is_possible: $is_possible, run: $run }),*]
+    };
+}
+
+pub const ALL: &[Command] = commands! {
+    up: 5 if |it| it.process.is_none();
+    kill: 1 if |it| it.process.is_some();
+    write_file: 3 if |_| true;
+    create_pod: 6 if |it| it.process.is_some() && it.namespaces.is_empty();
+    backup: 6 if |it| it.process.is_some() && !it.namespaces.is_empty() && it.saved.is_empty();
+    delete_pod: 3 if |it| it.process.is_some() && !it.namespaces.is_empty();
+    restore: 20 if |it| it.process.is_some() && it.namespaces.is_empty() && !it.saved.is_empty();
+    run: 3 if |_| true;
+    run_and_remove: 3 if |it| !volume_names(it).is_empty();
+    copy: 2 if |it| !it.containers.is_empty();
+    remove: 3 if |it| !it.containers.is_empty();
+    prune: 2 if |it| it.has_image;
+    dry_run: 1 if |it| it.has_image;
+    reset: 1 if |it| it.has_image;
+    reset_keeping_volumes: 1 if |it| it.has_image;
+    reset_twice_by_context: 1 if |it| it.is_current;
+};
+
+fn up(world: &mut World, index: usize) -> Result<()> {
+    load_image(world, index)?;
+    let arguments = format!(
+        "up --data-dir data-{index} --listen 127.0.0.1:744{index} --pod-cidr 10.20{index}.0.0/24 \
+         --service-cidr 10.21{index}.0.0/24 --backup-interval 0s"
+    );
+    world.maybe_interrupt(index, &format!("$C {arguments}"))?;
+
+    let mut process =
+        world.machine.spawn(&format!("up-{index}"), world.machine.command(CORACLE).args(arguments.split(' ')))?;
+    process.wait_for_log("Ready after", WAIT_MAX)?;
+    world.clusters[index].process = Some(process);
+    world.clusters[index].is_current = true;
+    world.clusters[1 - index].is_current = false;
+    Ok(())
+}
+
+fn kill(world: &mut World, index: usize) -> Result<()> {
+    world.clusters[index].process.take().map_or(Ok(()), |mut process| process.stop("KILL").map(drop))
+}
+
+fn write_file(world: &mut World, index: usize) -> Result<()> {
+    let dirs = [
+        "audit",
+        "backups",
+        "engine",
+        "engine/volumes/notes",
+        "history",
+        "manifests/drafts",
+        "node",
+        "notes",
+        "pki/mine",
+        "volumes/photos",
+    ];
+    let dir = world.pick(&dirs);
+    world.write_users_file(index, &format!("data-{index}/{dir}"))
+}
+
+fn create_pod(world: &mut World, index: usize) -> Result<()> {
+    let id = world.next_id();
+    world.sh(index, &format!("$K create namespace n{id}"))?;
+    try_wait_for("the service account", WAIT_MAX, || world.sh(index, &format!("$K -n n{id} get sa default")))?;
+    let objects = include_str!("pod.yaml");
+    world.sh(index, &format!("ID={id}; $K -n n{id} create --validate=false -f - <<END\n{objects}END"))?;
+    mark_pod(world, index, id)?;
+
+    // The host mounts a disk below the pod's subPath.
+    let disk = format!("home/pod-{id}/disk");
+    world.sh(index, &format!("mkdir {disk}; mount -t tmpfs disk {disk}"))?;
+    world.write_users_file(index, &disk)?;
+    world.mark(index, Holder::User, &format!("home/pod-{id}/rows"))
+}
+
+fn mark_pod(world: &mut World, index: usize, id: usize) -> Result<()> {
+    let scratch = format!("data-{index}/node/kubelet/pods/*/volumes/*/scratch/rows-{id}");
+    let claim = format!("data-{index}/volumes/*_n{id}_data/rows");
+    try_wait_for("the pod's files", WAIT_MAX, || world.sh(index, &format!("test -s {scratch}")))?;
+    world.sh(index, &format!("cmp {claim} home/pod-{id}/rows"))?;
+
+    world.clusters[index].namespaces.push(id);
+    world.mark(index, Holder::EmptyDir(id), &scratch)?;
+    world.mark(index, Holder::Claim(id), &claim)
+}
+
+fn delete_pod(world: &mut World, index: usize) -> Result<()> {
+    let id = world.clusters[index].namespaces.remove(0);
+    for (object, holder) in [("pod/db", Holder::EmptyDir(id)), ("pvc/data", Holder::Claim(id))] {
+        let marks = world.release(index, |other| other == holder);
+        world.sh(index, &format!("$K -n n{id} delete {object} --timeout=180s"))?;
+        try_wait_for("the removal", WAIT_MAX, || world.sh(index, &format!("test ! -e {}", marks[0].path)))?;
+        world.check()?;
+    }
+    try_wait_for("the PV's deletion", WAIT_MAX, || world.sh(index, r#"test -z "$($K get pv -o name)""#)).map(drop)
+}
+
+/// A backup that the user asks for is the user's, even beside the automatic ones.
+fn backup(world: &mut World, index: usize) -> Result<()> {
+    let file = format!("data-{index}/backups/manual-{}.backup", world.next_id());
+    let id = world.clusters[index].namespaces[0];
+    world.sh(
+        index,
+        &format!("$K -n n{id} wait --for=condition=Ready pod/db --timeout=180s; $C backup $D {file} --volumes"),
+    )?;
+    world.clusters[index].saved.push((id, file.clone()));
+    world.mark(index, Holder::User, &file)
+}
+
+fn restore(world: &mut World, index: usize) -> Result<()> {
+    let (id, file) = world.clusters[index].saved.remove(0);
+    world.sh(index, &format!("$C restore $D {file} --namespace n{id}"))?;
+    mark_pod(world, index, id)
+}
+
+fn run(world: &mut World, index: usize) -> Result<()> {
+    load_image(world, index)?;
+    let id = world.next_id();
+    let mounts = format!("-v /anonymous -v v{id}:/named -v $HOME/home:/host");
+    let script = format!("for dir in anonymous named host tmp; do echo $dir >/$dir/$dir-{id}; done");
+    world.sh(index, &format!("$C run $D --network none --name c{id} {mounts} busybox:1 sh -c '{script}'"))?;
+
+    world.clusters[index].containers.push(id);
+    let engine = format!("data-{index}/engine");
+    world.mark(index, Holder::AnonymousVolume(id), &format!("{engine}/volumes/*/_data/anonymous-{id}"))?;
+    world.mark(index, Holder::NamedVolume(id), &format!("{engine}/volumes/*/_data/named-{id}"))?;
+    world.mark(index, Holder::WritableLayer(id), &format!("{engine}/containers/*/upper/tmp/tmp-{id}"))?;
+    world.mark(index, Holder::User, &format!("home/host-{id}"))
+}
+
+fn run_and_remove(world: &mut World, index: usize) -> Result<()> {
+    load_image(world, index)?;
+    let mounts: Vec<_> = volume_names(&world.clusters[index]).iter().map(|name| format!("-v {name}:/{name}")).collect();
+    world
+        .sh(index, &format!("$C run $D --rm --network none {} -v $HOME/home:/host busybox:1 true", mounts.join(" ")))
+        .map(drop)
+}
+
+/// Copies a directory's contents to a new one, beside a file of the same name as theirs.
+fn copy(world: &mut World, index: usize) -> Result<()> {
+    let id = world.pick(&world.clusters[index].containers.clone());
+    let dir = format!("home/copy-{}", world.next_id());
+    world.sh(index, &format!("mkdir {dir}; echo mine >{dir}/named-{id}"))?;
+    world.mark(index, Holder::User, &format!("{dir}/named-{id}"))?;
+    world.destroy(index, &format!("$C cp $D c{id}:/named/. {dir}/new"), |_| false)?;
+    world.mark(index, Holder::User, &format!("{dir}/new/named-{id}"))
+}
+
+fn remove(world: &mut World, index: usize) -> Result<()> {
+    let position = world.random(world.clusters[index].containers.len());
+    let id = world.clusters[index].containers.remove(position);
+    let flag = world.pick(&["", "-v"]);
+    let goes = |holder| holder == Holder::WritableLayer(id) || (flag == "-v" && holder == Holder::AnonymousVolume(id));
+    world.destroy(index, &format!("$C rm $D {flag} c{id}"), goes).map(drop)
+}
+
+fn prune(world: &mut World, index: usize) -> Result<()> {
+    let command = world.pick(&["container prune", "system prune", "volume prune", "volume prune -a"]);
+    let of_volumes = command.starts_with("volume");
+    let in_use = world.clusters[index].containers.clone();
+    world.clusters[index].containers.retain(|_| of_volumes);
+
+    let goes = |holder| match holder {
+        Holder::WritableLayer(_) => !of_volumes,
+        Holder::AnonymousVolume(id) => of_volumes && !in_use.contains(&id),
+        Holder::NamedVolume(id) => command.ends_with("-a") && !in_use.contains(&id),
+        _ => false,
+    };
+    world.destroy(index, &format!("$C {command} -f $D"), goes).map(drop)
+}
+
+fn dry_run(world: &mut World, index: usize) -> Result<()> {
+    world.sh(index, "$C reset $D --yes --dry-run").map(drop)
+}
+
+pub fn reset(world: &mut World, index: usize) -> Result<()> {
+    load_image(world, index)?;
+    reset_with(world, index, "$D", |_| true)
+}
+
+fn reset_keeping_volumes(world: &mut World, index: usize) -> Result<()> {
+    reset_with(world, index, "$D --keep-volumes", |holder| {
+        matches!(holder, Holder::EmptyDir(_) | Holder::WritableLayer(_))
+    })
+}
+
+fn reset_twice_by_context(world: &mut World, index: usize) -> Result<()> {
+    // A running cluster would refuse anyway.
+    kill(world, 1 - index)?;
+    let flags = world.pick(&["--kubeconfig .kube/config", "--context coracle"]);
+    reset_with(world, index, flags, |_| true)?;
+    world.sh(index, &format!("! $C reset --yes {flags}"))?;
+
+    // An attempt that was killed after it had removed the context has left the settings.
+    world.sh(index, "$C reset --yes $D || true").map(drop)
+}
+
+fn reset_with(world: &mut World, index: usize, flags: &str, goes: fn(Holder) -> bool) -> Result<()> {
+    kill(world, index)?;
+    for mark in world.destroy(index, &format!("$C reset --yes {flags}"), goes)? {
+        world.sh(index, &format!("test ! -e {}", mark.path))?;
+    }
+    let marks = std::mem::take(&mut world.clusters[index].marks);
+    world.clusters[index] = Cluster { marks, ..Cluster::default() };
+    Ok(())
+}
+
+fn load_image(world: &mut World, index: usize) -> Result<()> {
+    if !std::mem::replace(&mut world.clusters[index].has_image, true) {
+        world.sh(index, "$C load $D -i layout")?;
+    }
+    Ok(())
+}
+
+fn volume_names(cluster: &Cluster) -> Vec<&str> {
+    let marks =
+        cluster.marks.iter().filter(|mark| matches!(mark.holder, Holder::AnonymousVolume(_) | Holder::NamedVolume(_)));
+    marks.filter_map(|mark| mark.path.rsplit('/').nth(2)).collect()
+}
