@@ -33,6 +33,11 @@ pub struct Config {
 
 /// Creates, resizes and removes the directories that the control plane asks for, until `stop` is cancelled.
 pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Result<(), Infallible> {
+    let volumes_dir = config.volumes_dir.clone();
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || coracle_volumes::check_disk(&volumes_dir)).await {
+        tracing::error!("PVCs of local-path cannot be used on this node: {error}");
+    }
+
     let own = ListParams::default().fields(&format!("metadata.name={}", config.node_name));
     let nodes = Informer::<Node>::start(Api::all(&client), own, stop.clone());
     let (tasks, queue) = (TaskTracker::new(), Queue::new());
@@ -106,6 +111,8 @@ impl Directories {
 }
 
 fn execute(path: &Path, operation: Operation) -> std::io::Result<()> {
+    // Also for a removal, which would seem to succeed.
+    path.parent().map_or(Ok(()), coracle_volumes::check_disk)?;
     match operation {
         Operation::Create(bytes) => coracle_volumes::create_volume_dir(path, bytes),
         Operation::Resize(bytes) => coracle_volumes::set_quota(path, bytes),

@@ -9,6 +9,7 @@
 //! All functions block.
 
 mod dirs;
+mod disk;
 mod incoming;
 mod local;
 mod quota;
@@ -18,6 +19,7 @@ pub mod tree;
 pub mod wire;
 
 pub use dirs::{create_volume_dir, remove_volume_dir, set_quota};
+pub use disk::check_disk;
 pub use incoming::{Incoming, Placement, Received, Sink};
 pub use local::{VolumeId, Volumes};
 pub use space::Space;

@@ -100,6 +100,9 @@ impl Volumes {
 
     /// Begins a new volume. Fails with `AlreadyExists` if anything has its name.
     pub fn receive(&self, id: &VolumeId) -> io::Result<Incoming> {
+        if matches!(id, VolumeId::Claim(_)) {
+            crate::check_disk(&self.claims_dir)?;
+        }
         Incoming::begin(id, self.parent(id), self.dir(id)?)
     }
 
