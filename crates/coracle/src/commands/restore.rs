@@ -6,17 +6,17 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use coracle_backup::{Backup, Target};
+use coracle_backup::{Backup, NamespaceOptions, Report, Target};
 use coracle_bootstrap::{DataDir, EtcdLocation, RequestedSettings};
 use coracle_supervisor::ApiOptions;
 use coracle_tasks::blocking;
 
 use crate::commands::etcd::ImportOptions;
 use crate::commands::up::absolute;
-use crate::flags::backup::{AccessFlags, BackupFlags};
+use crate::flags::backup::{AccessFlags, BackupFlags, OtherNodes};
 
-const VOLUMES_AFTER_REPLACE: &str = "A PVC that was deleted since the backup is back without its data. One that was created \
-    since is gone, but its data stays in `volumes` of its node's data directory.";
+const VOLUMES_AFTER_REPLACE: &str = "A PVC that was deleted since the backup is back without its data, which `coracle \
+    restore --volumes` adds. One that was created since is gone, but its data stays in `volumes` of its node's data directory.";
 
 #[derive(Debug, Args)]
 #[group(id = "restore")]
@@ -28,6 +28,16 @@ pub struct Options {
     /// Restores only this namespace, into the running cluster. Objects and PVCs that exist stay as they are.
     #[arg(long, short, value_name = "NAME", conflicts_with_all = ["replace", "etcd_servers"])]
     namespace: Option<String>,
+    /// With --namespace, gives a missing PVC the backup's data even if its volume was retained. That volume stays.
+    #[arg(long, requires = "namespace")]
+    prefer_backup: bool,
+    /// Sends the volumes that nodes of the running cluster have lost back to them, and those of deleted Nodes to others.
+    /// A volume that exists stays as it is.
+    #[arg(long, conflicts_with_all = ["namespace", "replace", "etcd_servers"])]
+    volumes: bool,
+    /// Loads the backup's images on this machine. A name that exists keeps its image.
+    #[arg(long, conflicts_with_all = ["replace", "etcd_servers"])]
+    images: bool,
     #[command(flatten)]
     import: ImportOptions,
     #[command(flatten)]
@@ -39,17 +49,18 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     let (replace, stored) = (options.import.replace, EtcdLocation::load(&data_dir)?);
     let uses_etcd = stored.is_some() || !storage.servers.is_empty();
     let encryption = encryption.or(stored.and_then(|location| location.encryption_provider_config));
-    if let Some(namespace) = &options.namespace {
-        return blocking(|| {
-            restore_namespace(options.access.open(&options.backup)?, namespace, &data_dir, encryption.as_deref())
-        });
+    if options.namespace.is_some() || options.volumes || options.images {
+        return blocking(|| restore_parts(&options, &data_dir, encryption.as_deref()));
     }
+
+    let mut report = Report::default();
+    let replaced = (replace && storage.servers.is_empty()).then_some(&data_dir);
     let mut source = DataDir::new(&absolute(&options.backup)?);
     let scratch = tempfile::Builder::new()
         .prefix("coracle-restore-")
         .permissions(std::fs::Permissions::from_mode(0o700))
         .tempdir()?;
-    if source.exists() && options.access.is_empty() && (uses_etcd || !replace) {
+    if source.exists() && options.access.is_empty() && replaced.is_none() {
         coracle_bootstrap::load_settings(&source)?;
     } else {
         let backup = blocking(|| options.access.open(&options.backup))?;
@@ -60,12 +71,12 @@ pub async fn run(options: Options) -> Result<ExitCode> {
             backup.check_origin(&data_dir)?;
         }
         source = DataDir::new(scratch.path());
-        blocking(|| backup.write_directory(&source, encryption.as_deref()))?;
+        blocking(|| backup.write_directory(&source, replaced, encryption.as_deref(), &mut report))?;
     }
     let count = coracle_supervisor::restore_to_etcd(&source, &data_dir, &storage, encryption, replace).await?;
     say!("Restored {count} keys to etcd. Running API servers reload them, and their clients list again.");
     say!("{VOLUMES_AFTER_REPLACE}");
-    Ok(ExitCode::SUCCESS)
+    conclude(&report)
 }
 
 fn replace_store(backup: Backup, data_dir: &DataDir, encryption: Option<&Path>, replace: bool) -> Result<ExitCode> {
@@ -74,39 +85,61 @@ fn replace_store(backup: Backup, data_dir: &DataDir, encryption: Option<&Path>, 
     ensure!(replace, "this would replace all objects of the cluster in {root}: pass --replace, or --namespace");
     let _lock = data_dir.lock().context("the cluster must be stopped for the restore; its pods keep running")?;
     let location = backup.location().clone();
-    let kept = backup.replace_store(data_dir, encryption)?;
+    let mut report = Report::default();
+    let kept = backup.replace_store(data_dir, encryption, &mut report)?;
     say!("Restored the objects of {location}. Volumes and images are unchanged. Start the cluster as before.");
     say!("{VOLUMES_AFTER_REPLACE}");
     if let Some(kept) = kept {
         say!("The previous store is kept in {}, which you can delete.", kept.display());
     }
-    Ok(ExitCode::SUCCESS)
+    conclude(&report)
 }
 
-fn restore_namespace(
-    backup: Backup,
-    name: &str,
-    data_dir: &DataDir,
-    encryption_config: Option<&Path>,
-) -> Result<ExitCode> {
-    let (client, settings) =
-        (crate::commands::token::admin_client(data_dir)?, coracle_bootstrap::load_settings(data_dir)?);
+/// Restores what `--images`, `--volumes` and `--namespace` select.
+fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Option<&Path>) -> Result<ExitCode> {
+    let mut backup = options.access.open(&options.backup)?;
+    coracle_bootstrap::load_settings(data_dir)?;
     coracle_host::process::set_umask(0o022);
-    let target = Target { data_dir, node_name: &settings.node_name, encryption_config };
-    let report = backup.restore_namespace(name, &client, target)?;
-    say!(
-        "Namespace {name}: created {} objects and restored {} volumes; {} objects existed.",
-        report.created,
-        report.volumes,
-        report.existing
-    );
+    let client = || crate::commands::token::admin_client(data_dir);
+
+    let mut report = Report::default();
+    let mut restore = || {
+        if options.images {
+            backup.restore_images(data_dir, &mut report)?;
+        }
+        if options.volumes {
+            backup.restore_volumes(&client()?, encryption_config, &mut report)?;
+            say!("Restored {} volumes.", report.volumes);
+        }
+        if let Some(name) = &options.namespace {
+            let options = NamespaceOptions { name, prefer_backup: options.prefer_backup, encryption_config };
+            backup.restore_namespace(&client()?, options, &mut report)?;
+            let Report { created, volumes, existing, .. } = report;
+            say!(
+                "Namespace {name}: created {created} objects and restored {volumes} volumes; {existing} objects existed."
+            );
+        }
+        anyhow::Ok(())
+    };
+    let restored = restore();
+    restored.and(conclude(&report))
+}
+
+fn conclude(report: &Report) -> Result<ExitCode> {
     report.notes.iter().for_each(|note| say!("  {note}"));
     ensure!(
         report.failures.is_empty(),
-        "some objects were rejected; remove the cause and run this again:\n  {}",
+        "these were not restored; remove the cause and run this again:\n  {}",
         report.failures.join("\n  ")
     );
     Ok(ExitCode::SUCCESS)
+}
+
+/// What the command with `--from` is about to run.
+#[derive(Debug, Clone, Copy)]
+pub struct Role {
+    pub is_init: bool,
+    pub has_node: bool,
 }
 
 /// Creates the cluster in `data_dir` from the backup of `--from`, if there is one.
@@ -115,6 +148,7 @@ pub async fn create_cluster(
     data_dir: &DataDir,
     requested: &RequestedSettings<'_>,
     api: &ApiOptions,
+    role: Role,
 ) -> Result<()> {
     let Some(from) = &flags.from else { return Ok(()) };
     ensure!(
@@ -131,11 +165,20 @@ pub async fn create_cluster(
         ensure!(requested.is_none_or(|cidr| cidr == stored), "the backup's cluster has {flag} {stored}: omit the flag");
     }
     say!("Restoring {}\n{}", backup.location(), backup.summary());
-    let node_name = requested.node_name.map_or_else(coracle_supervisor::default_node_name, str::to_owned);
     let encryption = api.encryption_provider_config.clone();
     let lock = data_dir.lock()?;
-    let target = Target { data_dir, node_name: &node_name, encryption_config: encryption.as_deref() };
-    match blocking(|| backup.restore_cluster(target, &flags.exclude_volumes)) {
+    let target = Target {
+        data_dir,
+        node_name: requested.node_name,
+        host_name: &coracle_supervisor::default_node_name(),
+        has_node: role.has_node,
+        is_init: role.is_init,
+        keep_nodes: flags.other_nodes.map(|choice| choice == OtherNodes::Keep),
+        excluded_volumes: &flags.exclude_volumes,
+        exclude_images: flags.exclude_images,
+        encryption_config: encryption.as_deref(),
+    };
+    match blocking(|| backup.restore_cluster(target)) {
         Ok(notes) => notes.iter().for_each(|note| say!("  {note}")),
         Err(error) => {
             lock.undo_first_start()?;

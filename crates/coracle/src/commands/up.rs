@@ -199,13 +199,14 @@ impl Options {
     }
 
     /// Creates the cluster from the backup of `--from`, if there is one.
-    async fn restore(&self) -> Result<()> {
+    async fn restore(&self, is_init: bool) -> Result<()> {
         if self.backups.from.is_none() {
             return Ok(());
         }
         self.validate()?;
         let (data_dir, api) = (self.data_dir()?, self.api.options()?);
-        crate::commands::restore::create_cluster(&self.backups, &data_dir, &self.requested(), &api).await
+        let role = crate::commands::restore::Role { is_init, has_node: !self.no_node };
+        crate::commands::restore::create_cluster(&self.backups, &data_dir, &self.requested(), &api, role).await
     }
 
     fn load_balancer(&self, agent: &coracle_supervisor::AgentOptions) -> Result<coracle_supervisor::LoadBalancer> {
@@ -276,7 +277,7 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
     }
     prepare_process(&options.log, !options.no_node)?;
     // Before the signals are handled, so that Ctrl-C ends it.
-    options.restore().await?;
+    options.restore(init.is_some()).await?;
     let mut signals = Signals::new()?;
 
     let kubeconfigs = options.kubeconfigs.targets()?;

@@ -67,15 +67,29 @@ impl AccessFlags {
     }
 }
 
+/// The value of `--other-nodes`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum OtherNodes {
+    Keep,
+    Drop,
+}
+
 #[derive(Debug, Args)]
 pub struct BackupFlags {
-    /// Creates the cluster from a backup, with this machine as its only node: a file, s3://BUCKET/NAME, or a directory of
+    /// Creates the cluster from a backup, with this machine as its control plane: a file, s3://BUCKET/NAME, or a directory of
     /// automatic backups, of which the newest is taken. Later starts omit the flag.
     #[arg(long, value_name = "BACKUP", help_heading = HEADING)]
     pub from: Option<PathBuf>,
     /// With --from, leaves out the data of these PersistentVolumes, such as one that does not fit this disk.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "from", help_heading = HEADING)]
     pub exclude_volumes: Vec<String>,
+    /// With --from, leaves out the images. `coracle restore --images` loads them later.
+    #[arg(long, requires = "from", help_heading = HEADING)]
+    pub exclude_images: bool,
+    /// With --from, whether the other nodes keep their pods and data, or are dropped, so that this machine gets their
+    /// volumes from the backup [default: keep if they have survived].
+    #[arg(long, value_name = "CHOICE", requires = "from", help_heading = HEADING)]
+    pub other_nodes: Option<OtherNodes>,
     /// How often the objects are backed up, if they have changed; 0s for never [default: 1h].
     #[arg(long, value_name = "DURATION", value_parser = crate::flags::api::duration, help_heading = HEADING)]
     backup_interval: Option<Duration>,

@@ -34,7 +34,7 @@ pub use freeze::{Container, ListContainers, THAW_COMMAND, thaw_main};
 pub use location::{Location, S3Options};
 pub use node::NodeData;
 pub use report::{LastBackup, Status};
-pub use restore::{NamespaceReport, Target};
+pub use restore::{NamespaceOptions, Report, Target};
 pub use schedule::Schedule;
 
 /// Runs a future from code that blocks.

@@ -1,30 +1,63 @@
-//! Restores a [`Backup`]: as a new cluster, in place of a cluster's objects, or as one namespace.
+//! Restores a [`Backup`]: as a new cluster, in place of a cluster's objects, as one namespace, or as lost volumes.
+//!
+//! Data that has survived is never replaced by that of the backup, and whatever is not given back is named in a
+//! [`Report`]. The decisions are pure: `succession` and `relocate` for a new data directory; `recreate`, `needs`, `claims`
+//! and `placement` for a running cluster.
 
+mod claims;
 mod cluster;
+mod images;
+mod item;
+mod journal;
 mod namespace;
+mod needs;
+mod placement;
 mod recreate;
+mod refill;
 mod relocate;
-mod staging;
+mod replace;
+mod succession;
+mod transfer;
 
 use std::path::Path;
 
 use anyhow::Result;
-use coracle_bootstrap::DataDir;
 use coracle_json::Value;
 use coracle_storage::objects::{Keys, Object};
 
-pub use self::namespace::NamespaceReport;
+pub use self::cluster::Target;
+pub use self::namespace::NamespaceOptions;
 use crate::Backup;
+use crate::wire::printable;
 
-/// Where a backup is restored.
-#[derive(Debug, Clone, Copy)]
-pub struct Target<'a> {
-    /// The data directory of a control plane.
-    pub data_dir: &'a DataDir,
-    /// The node of that machine, which gets the volumes.
-    pub node_name: &'a str,
-    /// The file of `--encryption-provider-config`, if the backup's cluster had one.
-    pub encryption_config: Option<&'a Path>,
+const NODES: &str = "nodes";
+const PODS: &str = "pods";
+const CLAIMS: &str = "persistentvolumeclaims";
+const VOLUMES: &str = "persistentvolumes";
+
+/// The outcome of a restore.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// How many objects were created.
+    pub created: usize,
+    /// How many existed, and were left as they are.
+    pub existing: usize,
+    /// How many volumes got their data back.
+    pub volumes: usize,
+    /// What the user must know.
+    pub notes: Vec<String>,
+    /// What was not restored, each with its reason.
+    pub failures: Vec<String>,
+}
+
+impl Report {
+    fn note(&mut self, text: impl AsRef<str>) {
+        self.notes.push(printable(text.as_ref()));
+    }
+
+    fn fail(&mut self, text: impl AsRef<str>) {
+        self.failures.push(printable(text.as_ref()));
+    }
 }
 
 impl Backup {
@@ -43,6 +76,25 @@ const DELETION_FIELDS: [&str; 2] = ["deletionTimestamp", "deletionGracePeriodSec
 fn parse(object: &Object) -> Result<Value> {
     use anyhow::Context as _;
     coracle_json::from_slice(&object.value).with_context(|| format!("read {} {}", object.collection, object.name))
+}
+
+fn parse_all(objects: &[Object], collection: &str) -> Result<Vec<Value>> {
+    objects.iter().filter(|object| object.collection == collection).map(parse).collect()
+}
+
+/// Returns the elements of an array that may be absent.
+fn elements(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
+/// Returns `NAMESPACE/NAME` of an object's metadata, or of a reference.
+fn full_name(reference: &Value) -> String {
+    let [namespace, name] = ["namespace", "name"].map(|field| reference[field].as_str().unwrap_or_default());
+    format!("{namespace}/{name}")
+}
+
+fn is_deleting(object: &Value) -> bool {
+    object["metadata"].get("deletionTimestamp").is_some()
 }
 
 /// Removes fields, in a way that keeps the order of the others, from the object at a JSON pointer.

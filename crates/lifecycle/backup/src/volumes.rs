@@ -6,7 +6,7 @@ use std::path::Path;
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
 
-const HOST_NAME: &str = "kubernetes.io/hostname";
+pub(crate) const HOST_NAME: &str = "kubernetes.io/hostname";
 
 /// A PersistentVolume of `local-path`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub(crate) fn move_to(volume: &mut Value, path: &Path, node: &str) {
 }
 
 /// Returns the PVCs of a pod as `NAMESPACE/NAME`, with those of its ephemeral volumes.
-fn claims_of(pod: &Value) -> BTreeSet<String> {
+pub(crate) fn claims_of(pod: &Value) -> BTreeSet<String> {
     let claim = |volume: &Value| {
         let named = volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned);
         let name = named

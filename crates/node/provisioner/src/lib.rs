@@ -22,7 +22,6 @@ mod tests;
 mod volume;
 
 pub use class::{ensure_class, remove_class};
-pub use coracle_volumes::create_volume_dir;
 pub use requests::DIRECTORY_ANNOTATION;
 pub use run::run;
 

@@ -172,6 +172,6 @@ fn one_namespace_comes_back(new: &Host, count: &str) -> Result<()> {
         kubectl patch $(kubectl get pv -o name) -p '{"spec": {"persistentVolumeReclaimPolicy": "Retain"}}'
         kubectl -n shop delete statefulset/db pvc/data-db-0"#)?;
     let output = new.sh("coracle restore objects --data-dir data --namespace shop")?;
-    ensure!(output.contains("waits for the retained PersistentVolume"), "{output}");
-    Ok(())
+    ensure!(output.contains("gets the data that has survived in PersistentVolume"), "{output}");
+    new.prints(count, ROWS)
 }

@@ -1,31 +1,55 @@
-//! Makes a data directory from a backup, or replaces the store of one.
-//!
-//! All is unpacked into `restoring` and moved into place at the end, the settings last. The paths that are about to be
-//! moved are recorded first, so that the next restore can take back those of an interrupted one.
+//! Makes a data directory from a backup. The settings are written last, so that until then it has no cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
-use std::io::Read;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_files::{Durability, Replace};
-use coracle_host::fs::{remove_all, sync_dir};
+use coracle_format::human_size;
+use coracle_instance::names::LOCAL_NODE_FILE;
 use coracle_storage::objects::{Keys, Object, write_store};
+use coracle_volumes::{VolumeId, Volumes};
 
+use super::journal::{Journal, create_dir};
 use super::relocate::{self, Machine};
-use super::staging::{Staging, Unfit, move_new};
-use super::{Target, parse};
-use crate::archive::Section;
-use crate::contents::Setup;
+use super::succession::{Fate, Succession};
+use super::transfer::{Delivery, Source};
+use super::{CLAIMS, NODES, Report, VOLUMES, full_name, is_deleting, parse_all};
 use crate::volumes::LocalVolume;
 use crate::wire::printable;
 use crate::{Backup, wait};
 
-const MOVES_FILE: &str = "moves";
+/// The machine on which a cluster is restored, and what the user asks for.
+#[derive(Debug, Clone, Copy)]
+pub struct Target<'a> {
+    /// It must be locked, and have no cluster.
+    pub data_dir: &'a DataDir,
+    /// `--node-name`.
+    pub node_name: Option<&'a str>,
+    /// The name that a new node has on this machine by default.
+    pub host_name: &'a str,
+    /// Whether this machine runs pods.
+    pub has_node: bool,
+    /// Whether the command is `init`, which expects other machines.
+    pub is_init: bool,
+    /// Whether the other nodes stay. `None`: if they have survived, as far as can be told.
+    pub keep_nodes: Option<bool>,
+    /// The volumes whose data is not unpacked.
+    pub excluded_volumes: &'a [String],
+    /// Whether the images are left out.
+    pub exclude_images: bool,
+    /// The file of `--encryption-provider-config`, if the backup's cluster had one.
+    pub encryption_config: Option<&'a Path>,
+}
+
+/// The volumes that this machine gets.
+#[derive(Default)]
+struct Arrivals {
+    deliveries: Vec<Delivery>,
+    /// The node and the path of each PV whose data it then has.
+    places: BTreeMap<String, (String, PathBuf)>,
+}
 
 impl Backup {
     /// Returns the settings of the backup's cluster.
@@ -34,99 +58,206 @@ impl Backup {
         &self.summary.setup.settings
     }
 
-    /// Makes a cluster with one node, which has all volumes and images, in a data directory that is locked and has no
-    /// cluster. The data of `excluded_volumes` is not unpacked. Returns what the user must know. After a failure there is
-    /// still no cluster.
-    pub fn restore_cluster(mut self, target: Target<'_>, excluded_volumes: &[String]) -> Result<Vec<String>> {
-        if let Some(name) = excluded_volumes.iter().find(|name| !self.summary.volumes.contains_key(*name)) {
-            anyhow::bail!("--exclude-volumes: the backup has no data of a PersistentVolume {name}");
+    /// Makes this machine the control plane of the backup's cluster. Returns what the user must know. Fails if a volume
+    /// or an image cannot be restored, and then there is still no cluster.
+    pub fn restore_cluster(mut self, target: Target<'_>) -> Result<Vec<String>> {
+        let summary = &mut self.summary;
+        let excluded = target.excluded_volumes;
+        let is_known = |name: &String| {
+            summary.volumes.contains_key(name) || summary.container_volumes.keys().any(|(_, known)| known == name)
+        };
+        if let Some(name) = excluded.iter().find(|name| !is_known(name)) {
+            bail!("--exclude-volumes: the backup has no data of a PersistentVolume {name}");
         }
-        self.summary.volumes.retain(|name, _| !excluded_volumes.contains(name));
-        let data_dir = target.data_dir;
-        ensure!(!data_dir.exists(), "{} has a cluster already", data_dir.root().display());
-        take_back(data_dir)?;
-        let restored = self.unpack_cluster(target).map_err(|error| match error.downcast_ref::<Unfit>() {
-            Some(Unfit { name, .. }) => anyhow!("{error:#}: to continue without it, pass --exclude-volumes {name}"),
-            None => error,
-        });
-        let cleaned =
-            if restored.is_ok() { remove_all(&data_dir.restoring()).map_err(Into::into) } else { take_back(data_dir) };
-        restored.and_then(|notes| cleaned.map(|()| notes))
+        summary.volumes.retain(|name, _| !excluded.contains(name));
+        summary.container_volumes.retain(|(_, name), _| !excluded.contains(name));
+        ensure!(!target.data_dir.exists(), "{} has a cluster already", target.data_dir.root().display());
+
+        let mut journal = Journal::begin(target.data_dir)?;
+        let mut report = Report::default();
+        let restored = self.unpack_cluster(target, &mut journal, &mut report);
+        let cleaned = if restored.is_ok() { journal.finish() } else { journal.take_back() };
+        restored.and(cleaned).map(|()| report.notes)
     }
 
-    fn unpack_cluster(&mut self, target: Target<'_>) -> Result<Vec<String>> {
-        let Target { data_dir, node_name, encryption_config } = target;
-        let mut moves = vec![PathBuf::from("store")];
-        moves.extend(self.summary.setup.files.iter().map(|file| Path::new(&file.dir).join(&file.name)));
-        for path in moves.iter().map(|path| data_dir.root().join(path)) {
-            let remedy = "a restore overwrites nothing: choose another --data-dir";
-            ensure!(path.symlink_metadata().is_err(), "{} exists, and {remedy}", path.display());
+    fn unpack_cluster(&mut self, target: Target<'_>, journal: &mut Journal<'_>, report: &mut Report) -> Result<()> {
+        let data_dir = target.data_dir;
+        let moves = self.paths_to_write(data_dir, report)?;
+        let (keys, objects) = self.take_objects(target.encryption_config)?;
+        let nodes = parse_all(&objects, NODES)?;
+        let succession = Succession::find(self.settings(), &nodes, &target);
+        succession.describe(&nodes, report);
+        for claim in parse_all(&objects, CLAIMS)?.iter().filter(|claim| is_deleting(claim)) {
+            report.note(format!("PVC {} was being deleted, and is kept", full_name(&claim["metadata"])));
         }
-        let ((keys, objects), mut notes) = (self.take_objects(encryption_config)?, Vec::new());
-        let (wanted, volumes) = self.find_volumes(&objects, data_dir, &mut notes)?;
-        for object in objects.iter().filter(|object| object.collection == "persistentvolumeclaims") {
-            let note = || printable(&format!("PVC {} was being deleted, and is kept", object.name));
-            notes.extend(parse(object)?["metadata"].get("deletionTimestamp").map(|_| note()));
-        }
-        let staging = Staging::begin(&data_dir.volumes(), wanted, &self.summary)?;
-        let machine = Machine { node_name, volumes_dir: &data_dir.volumes(), volumes: &volumes };
+
+        let mut arrivals = self.find_claims(&objects, &succession, data_dir, report)?;
+        arrivals.deliveries.extend(self.find_container_volumes(&succession, data_dir, report));
+        let machine = Machine { succession: &succession, has_node: target.has_node, volumes: &arrivals.places };
         let objects =
             objects.into_iter().filter_map(|object| machine.adapt(object).transpose()).collect::<Result<_>>()?;
         self.write_dir(&data_dir.restoring(), &keys, objects)?;
-        if !self.summary.volumes.is_empty() || !self.summary.images.is_empty() {
-            self.read_again(&mut |section, body| match section {
-                Section::Volume { name } => staging.unpack(&name, body, &mut notes),
-                Section::Images { node, .. } => load_images(data_dir, &node, body).map(|note| notes.push(note)),
-                _ => Ok(()),
-            })?;
+
+        for (name, address) in &succession.local_nodes {
+            let record = succession.data_dir_of(name, data_dir).root().join(LOCAL_NODE_FILE);
+            if !record.exists() {
+                journal.record(&record)?;
+            }
+            coracle_local_nodes::register(data_dir, name, *address)?;
         }
-        let paths = staging.paths().filter_map(|path| Some(path.strip_prefix(data_dir.root()).ok()?.to_owned()));
-        let record: Vec<Vec<u8>> =
-            paths.chain(moves.clone()).map(|path| path.as_os_str().as_bytes().to_vec()).collect();
-        coracle_bootstrap::write_private(&data_dir.restoring().join(MOVES_FILE), &record.join(&0))?;
-        staging.commit()?;
-        for path in &moves {
-            let to = data_dir.root().join(path);
-            let dir = to.parent().unwrap_or(data_dir.root());
-            create_dir(dir)?;
-            move_new(&data_dir.restoring().join(path), &to)?;
-            sync_dir(dir)?;
+        self.unpack_volumes(&arrivals.deliveries, &succession, journal, report)?;
+        if !target.exclude_images {
+            self.load_images(data_dir, &|node| succession.fate(node) != Fate::Stays, report)?;
+            let remedy = "to continue without images, pass --exclude-images";
+            ensure!(report.failures.is_empty(), "{}: {remedy}", report.failures.join("; "));
         }
-        coracle_bootstrap::save_settings(data_dir, &relocate::settings(self.unstarted_settings(), node_name))?;
-        Ok(notes)
+
+        moves.iter().try_for_each(|path| journal.move_into_place(path))?;
+        let settings = relocate::settings(self.unstarted_settings(), &succession, &nodes)?;
+        Ok(coracle_bootstrap::save_settings(data_dir, &settings)?)
     }
 
-    /// Returns the volumes to unpack, and the names of all whose data this machine then has.
-    fn find_volumes(
-        &self,
-        objects: &[Object],
-        data_dir: &DataDir,
-        notes: &mut Vec<String>,
-    ) -> Result<(BTreeMap<String, LocalVolume>, BTreeSet<String>)> {
-        let (mut wanted, mut present) = (BTreeMap::new(), BTreeSet::new());
-        for object in objects.iter().filter(|object| object.collection == "persistentvolumes") {
-            let Some(volume) = LocalVolume::of(&parse(object)?) else { continue };
-            if self.summary.volumes.contains_key(&volume.name) {
-                present.insert(volume.name.clone());
-                wanted.insert(volume.name.clone(), volume);
-            } else if data_dir.volumes().join(&volume.dir).is_dir() {
-                present.insert(volume.name);
-            } else {
-                let LocalVolume { claim, node, .. } = volume;
-                notes.push(printable(&format!(
-                    "PVC {claim}: its data is not restored, so its pods wait for node {node}"
-                )));
+    /// Returns the store and the files, relative to the data directory. Fails if another store or key is in the way.
+    fn paths_to_write(&self, data_dir: &DataDir, report: &mut Report) -> Result<Vec<PathBuf>> {
+        let files =
+            self.summary.setup.files.iter().map(|file| (Path::new(&file.dir).join(&file.name), Some(&file.content)));
+        let mut paths = Vec::new();
+        for (relative, content) in std::iter::once((PathBuf::from("store"), None)).chain(files) {
+            let path = data_dir.root().join(&relative);
+            if path.symlink_metadata().is_err() {
+                paths.push(relative);
+            } else if !std::fs::read(&path).is_ok_and(|present| Some(&present) == content) {
+                let remedy = "a restore overwrites nothing: choose another --data-dir";
+                ensure!(path.starts_with(data_dir.manifests()), "{} exists, and {remedy}", path.display());
+                report.note(format!("{} differs from the backup, and stays as it is", path.display()));
             }
         }
-        Ok((wanted, present))
+        Ok(paths)
+    }
+
+    fn find_claims(
+        &self,
+        objects: &[Object],
+        succession: &Succession,
+        data_dir: &DataDir,
+        report: &mut Report,
+    ) -> Result<Arrivals> {
+        let mut arrivals = Arrivals::default();
+        for volume in parse_all(objects, VOLUMES)?.iter().filter_map(LocalVolume::of) {
+            let Some(node) = succession.heir_of(&volume.node) else { continue };
+            let path = succession.data_dir_of(node, data_dir).volumes().join(&volume.dir);
+            let is_saved = self.summary.volumes.contains_key(&volume.name);
+            let claim = &volume.claim;
+            match (path.is_dir(), is_saved) {
+                (true, true) => {
+                    report.note(format!("PVC {claim} keeps the data that has survived in {}", path.display()))
+                }
+                (true, false) => {}
+                (false, true) => {
+                    let moved = LocalVolume { node: node.to_owned(), ..volume.clone() };
+                    arrivals.deliveries.push(Delivery::of_claim(&volume.name, &moved));
+                }
+                (false, false) => {
+                    report.note(format!(
+                        "PVC {claim}: its data is not restored, so its pods wait for node {}",
+                        volume.node
+                    ));
+                    continue;
+                }
+            }
+            arrivals.places.insert(volume.name.clone(), (node.to_owned(), path));
+        }
+        Ok(arrivals)
+    }
+
+    fn find_container_volumes(
+        &self,
+        succession: &Succession,
+        data_dir: &DataDir,
+        report: &mut Report,
+    ) -> Vec<Delivery> {
+        let mut saved = Vec::from_iter(self.summary.container_volumes.keys());
+        // This machine's own volumes keep their names.
+        saved.sort_by_key(|(node, _)| succession.fate(node) == Fate::Gone);
+
+        let mut taken = BTreeSet::new();
+        let mut deliveries = Vec::new();
+        for (from, name) in saved {
+            let Some(node) = succession.heir_of(from) else { continue };
+            let mut new_name = name.clone();
+            while !taken.insert((node, new_name.clone())) {
+                new_name = format!("{new_name}-{from}");
+            }
+            if new_name != *name {
+                report.note(format!("Volume {name} of node {from} is now named {new_name}"));
+            }
+
+            let delivery = Delivery::of_container(from, name, node, &new_name);
+            match Volumes::in_data_dir(succession.data_dir_of(node, data_dir).root()).exists(&delivery.id) {
+                true => report.note(format!("Volume {new_name} exists, so it keeps its present data")),
+                false => deliveries.push(delivery),
+            }
+        }
+        deliveries
+    }
+
+    fn unpack_volumes(
+        &self,
+        deliveries: &[Delivery],
+        succession: &Succession,
+        journal: &mut Journal<'_>,
+        report: &mut Report,
+    ) -> Result<()> {
+        let data_dir = journal.data_dir();
+        self.check_space(deliveries, &data_dir.volumes())?;
+        self.deliver(
+            deliveries,
+            &mut |delivery| {
+                let volumes = Volumes::in_data_dir(succession.data_dir_of(&delivery.node, data_dir).root());
+                let incoming = volumes.receive(&delivery.id)?;
+                let mut path = volumes.path(&delivery.id)?;
+                if matches!(delivery.id, VolumeId::Container(_)) {
+                    // Its record is beside its files.
+                    path.pop();
+                }
+                journal.record(&path)?;
+                Ok(Box::new(incoming))
+            },
+            &mut |delivery, outcome| {
+                let received = outcome.map_err(|error| unfit(delivery, &format!("{error:#}")))?;
+                delivery.losses(&received).into_iter().for_each(|loss| report.note(loss));
+                Ok(())
+            },
+        )
+    }
+
+    /// Fails before the disk is filled, if it is too small for the PVs.
+    fn check_space(&self, deliveries: &[Delivery], dir: &Path) -> Result<()> {
+        let claims = deliveries.iter().filter(|delivery| matches!(delivery.source, Source::Claim(_)));
+        let sizes = Vec::from_iter(claims.map(|delivery| (delivery, self.usage(&delivery.source).bytes)));
+        let Some(&(largest, size)) = sizes.iter().max_by_key(|(_, size)| *size) else { return Ok(()) };
+        let needed = sizes.iter().map(|(_, size)| *size).fold(0, u64::saturating_add);
+
+        let disk = rustix::fs::statvfs(dir.ancestors().find(|path| path.exists()).unwrap_or(dir))?;
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        if needed <= free {
+            return Ok(());
+        }
+
+        let [size, needed, free] = [size, needed, free].map(human_size);
+        let dir = dir.display();
+        Err(unfit(
+            largest,
+            &format!("it takes {size} of the {needed} that the volumes need, and {dir} has {free} free"),
+        ))
     }
 
     /// The settings of a copy that has data, and no resources on any host yet.
-    fn unstarted_settings(&self) -> ClusterSettings {
+    pub(super) fn unstarted_settings(&self) -> ClusterSettings {
         ClusterSettings { instance: String::new(), root: PathBuf::new(), begun: true, ..self.settings().clone() }
     }
 
-    fn write_dir(&self, dir: &Path, keys: &Keys, objects: Vec<Object>) -> Result<()> {
+    pub(super) fn write_dir(&self, dir: &Path, keys: &Keys, objects: Vec<Object>) -> Result<()> {
         create_dir(dir)?;
         for file in &self.summary.setup.files {
             let path = dir.join(&file.dir).join(&file.name);
@@ -136,77 +267,10 @@ impl Backup {
         }
         wait(write_store(&DataDir::new(dir).store(), keys, self.summary.revision, objects))
     }
-
-    /// Writes the settings, keys and unchanged objects to an empty directory, as `coracle backup DIR` would have.
-    pub fn write_directory(mut self, dir: &DataDir, encryption_config: Option<&Path>) -> Result<()> {
-        let (keys, objects) = self.take_objects(encryption_config)?;
-        self.write_dir(dir.root(), &keys, objects)?;
-        Ok(coracle_bootstrap::save_settings(dir, &self.unstarted_settings())?)
-    }
-
-    /// Fails unless the backup is of the cluster in `data_dir`.
-    pub fn check_origin(&self, data_dir: &DataDir) -> Result<()> {
-        ensure!(
-            Setup::read(data_dir)?.cluster_key()?.trim() == self.summary.setup.cluster_key()?.trim(),
-            "{} is a backup of another cluster: start it with `coracle up --from`, or restore a --namespace of it",
-            self.location
-        );
-        Ok(())
-    }
-
-    /// Replaces the embedded store of the backup's own cluster, whose data directory must be locked. Volumes and images
-    /// stay as they are. Returns where the old store is kept, if there was one.
-    pub fn replace_store(mut self, data_dir: &DataDir, encryption_config: Option<&Path>) -> Result<Option<PathBuf>> {
-        use rustix::fs::{CWD, RenameFlags, renameat_with};
-        self.check_origin(data_dir)?;
-        let (keys, objects) = self.take_objects(encryption_config)?;
-        // It is written where the old one is kept, and then both change places in one step.
-        let mut places = (1..).map(|number| data_dir.backups().join(format!("replaced-store-{number}")));
-        let kept = places
-            .find(|path| !path.exists() && !path.with_extension("importing").exists())
-            .context("no name is free")?;
-        create_dir(&data_dir.backups())?;
-        if let Err(error) = wait(write_store(&kept, &keys, self.summary.revision, objects)) {
-            remove_all(&kept)?;
-            return Err(error);
-        }
-        let had_store = data_dir.store().exists();
-        let flags = if had_store { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE };
-        renameat_with(CWD, &kept, CWD, data_dir.store(), flags)
-            .with_context(|| format!("replace {}", data_dir.store().display()))?;
-        sync_dir(&data_dir.backups())?;
-        sync_dir(data_dir.root())?;
-        Ok(had_store.then_some(kept))
-    }
 }
 
-fn create_dir(path: &Path) -> Result<()> {
-    std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
-        .with_context(|| format!("create {}", path.display()))
-}
-
-/// Removes what an unfinished restore has written.
-fn take_back(data_dir: &DataDir) -> Result<()> {
-    let record = std::fs::read(data_dir.restoring().join(MOVES_FILE)).unwrap_or_default();
-    for path in record.split(|byte| *byte == 0).filter(|path| !path.is_empty()) {
-        remove_all(&data_dir.root().join(OsStr::from_bytes(path)))?;
-    }
-    Ok(remove_all(&data_dir.restoring())?)
-}
-
-/// Returns a note. A node that sent a bad archive must not keep the cluster from coming back.
-fn load_images(data_dir: &DataDir, node: &str, archive: &mut (dyn Read + Send)) -> Result<String> {
-    let store = wait(coracle_instance::configs::open_images(data_dir, Default::default()))?;
-    let note = match store.load_stream(archive, None) {
-        Ok(images) => {
-            images.iter().try_for_each(|image| store.pin(image.id.as_str()))?;
-            let tags: BTreeSet<&str> = images.iter().flat_map(|image| &image.tags).map(String::as_str).collect();
-            format!("images from node {node}: {}", Vec::from_iter(tags).join(", "))
-        }
-        Err(error) => format!("the images from node {node} were not restored: {:#}", anyhow::Error::from(error)),
-    };
-    Ok(printable(&note))
+fn unfit(delivery: &Delivery, reason: &str) -> anyhow::Error {
+    let (Source::Claim(name) | Source::Container { name, .. }) = &delivery.source;
+    let [label, name] = [&delivery.label, name].map(|text| printable(text));
+    anyhow!("unpack {label}: {reason}: to continue without it, pass --exclude-volumes {name}")
 }

@@ -1,289 +1,296 @@
-//! Restores one namespace into a running cluster. It creates what is missing, and changes nothing that exists.
+//! Restores one namespace into a running cluster. It creates what is missing, and changes nothing that a user has made.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
-use coracle_api_meta::Gvr;
+use anyhow::{Context as _, Result, ensure};
 use coracle_api_meta::object::ObjectExt as _;
-use coracle_client::{Client, DynamicApi, Patch, PatchParams, WriteParams};
+use coracle_client::{Client, ListParams};
 use coracle_json::{Value, json};
-use coracle_storage::objects::Object;
 
-use super::staging::Staging;
-use super::{Target, parse, recreate, remove};
-use crate::archive::Section;
-use crate::volumes::{self, LocalVolume};
-use crate::wire::printable;
+use super::item::{Item, wait_until};
+use super::needs::{self, BINDINGS, CRDS};
+use super::recreate::{self, QUOTAS};
+use super::refill::{Bindings, Purpose};
+use super::{CLAIMS, PODS, Report, elements, full_name, is_deleting, remove};
 use crate::{Backup, wait};
 
-const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
-const CLAIMS: &str = "persistentvolumeclaims";
-const VOLUMES: &str = "persistentvolumes";
-/// How long a new CRD may take until its resource is served.
-const ESTABLISH_POLLS_MAX: u32 = 300;
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The outcome of [`Backup::restore_namespace`].
-#[derive(Debug, Default)]
-pub struct NamespaceReport {
-    /// How many objects were created.
-    pub created: usize,
-    /// How many existed, and were left as they are.
-    pub existing: usize,
-    /// How many volumes got their data back.
-    pub volumes: usize,
-    /// What the user must know.
-    pub notes: Vec<String>,
-    /// The objects that the API server rejected, each with its reason.
-    pub failures: Vec<String>,
-}
-
-/// An object of the backup.
-#[derive(Clone)]
-struct Item {
-    collection: String,
-    value: Value,
-}
-
-impl Item {
-    fn of(object: &Object) -> Result<Self> {
-        Ok(Self { collection: object.collection.clone(), value: parse(object)? })
-    }
-
-    fn api(&self, client: &Client) -> DynamicApi {
-        let (group, version) = self.value.api_version().split_once('/').unwrap_or(("", self.value.api_version()));
-        let plural = self.collection.rsplit('/').next().unwrap_or_default();
-        DynamicApi::namespaced(client, &Gvr::new(group, version, plural), self.value.namespace())
-    }
-
-    /// Returns the object of this name in the cluster.
-    fn current(&self, client: &Client) -> Result<Option<Value>> {
-        match wait(self.api(client).get(self.value.name())) {
-            Ok(bytes) => Ok(Some(coracle_json::from_slice(&bytes)?)),
-            Err(error) if error.status().is_some_and(|status| status.code == 404) => Ok(None),
-            Err(error) => Err(anyhow!(error.with_causes())),
-        }
-    }
-
-    fn label(&self) -> String {
-        format!("{} {}", self.value.kind(), self.value.name())
-    }
+/// What [`Backup::restore_namespace`] restores.
+#[derive(Debug, Clone, Copy)]
+pub struct NamespaceOptions<'a> {
+    /// The name of the namespace.
+    pub name: &'a str,
+    /// Whether a missing PVC gets the backup's data even if its volume has survived. That volume is left alone.
+    pub prefer_backup: bool,
+    /// The file of `--encryption-provider-config`, if the backup's cluster had one.
+    pub encryption_config: Option<&'a Path>,
 }
 
 struct Restore<'a> {
     client: &'a Client,
-    objects: &'a [Object],
-    report: NamespaceReport,
+    /// The cluster-wide objects of the backup.
+    global: &'a [Item],
+    report: &'a mut Report,
     /// The UIDs in the cluster, by those in the backup.
     uids: BTreeMap<String, String>,
-    /// The PersistentVolumes to create, by the name of their PVC.
-    volumes: BTreeMap<String, Item>,
-    /// Those of them that get their data from the backup.
-    unclaimed: BTreeMap<String, Item>,
+    /// The names of the CRDs that this restore has created, and whose resources may not be served yet.
+    new_crds: BTreeSet<String>,
 }
 
 impl Backup {
-    /// Creates the objects of a namespace that the cluster lacks, with the CRDs and volumes that they need. The
-    /// volumes go to the target's node. It can be repeated.
-    pub fn restore_namespace(mut self, name: &str, client: &Client, target: Target<'_>) -> Result<NamespaceReport> {
-        let (_, objects) = self.take_objects(target.encryption_config)?;
-        let (report, uids, volumes, unclaimed) = Default::default();
-        let mut restore = Restore { client, objects: &objects, report, uids, volumes, unclaimed };
-        let namespace = restore.find("namespaces", name)?;
+    /// Creates the objects of a namespace that the cluster lacks, with the cluster-wide objects and the volumes that they
+    /// need. It can be repeated.
+    pub fn restore_namespace(
+        &mut self,
+        client: &Client,
+        options: NamespaceOptions<'_>,
+        report: &mut Report,
+    ) -> Result<()> {
+        let NamespaceOptions { name, prefer_backup, encryption_config } = options;
+        let (_, objects) = self.take_objects(encryption_config)?;
+        let global =
+            objects.iter().filter(|object| !object.name.contains('/')).map(Item::of).collect::<Result<Vec<_>>>()?;
+        let namespace = global.iter().find(|item| item.collection == "namespaces" && item.value.name() == name);
         let namespace = namespace.with_context(|| format!("{} has no namespace {name}", self.location))?;
-        let is_terminating =
-            namespace.current(client)?.is_some_and(|it| it["metadata"].get("deletionTimestamp").is_some());
+        let is_terminating = namespace.current(client)?.as_ref().is_some_and(is_deleting);
         ensure!(!is_terminating, "namespace {name} is being deleted: wait until it is gone");
+
+        let mut restore = Restore { client, global: &global, report, uids: BTreeMap::new(), new_crds: BTreeSet::new() };
         let prefix = format!("{name}/");
         let items = objects.iter().filter(|object| object.name.starts_with(&prefix)).map(Item::of);
-        let mut items = items.collect::<Result<Vec<_>>>()?;
-        items.retain(|item| recreate::is_restored(&item.collection, &item.value));
-        items.sort_by_key(|item| recreate::rank(&item.collection));
-        let mut wanted = BTreeMap::new();
-        for claim in items.iter_mut().filter(|item| item.collection == CLAIMS) {
-            wanted.extend(restore.plan_volume(claim, &self, target)?);
+        let items = restore.select(items.collect::<Result<_>>()?);
+        // What appears from here on was made by a controller, in reaction to this restore.
+        let missing = Vec::from_iter(items.iter().filter(|item| restore.is_missing(item)));
+
+        if restore.is_missing(namespace) {
+            restore.create(namespace).with_context(|| format!("create {}", namespace.label()))?;
         }
-        let restored = restore.unpack(&self, wanted, target).and_then(|()| restore.create_all(&namespace, &items));
-        let discarded = restore.discard_unclaimed();
-        restored.and(discarded).map(|()| restore.report)
+        needs::needed(name, &items, &global).into_iter().for_each(|item| restore.add_global(item));
+
+        let claims = items.iter().filter(|item| item.collection == CLAIMS).map(|item| item.value.clone()).collect();
+        let bindings = self.refill(client, &objects, claims, Purpose::Namespace { prefer_backup }, restore.report)?;
+        let is_whole = restore.create_all(&missing, &bindings);
+
+        // Without their pods, these would make the API server reject requests.
+        for item in global.iter().filter(|item| needs::is_served_by(name, item)) {
+            if is_whole {
+                restore.add_global(item.clone());
+            } else if restore.is_missing(item) {
+                restore.report.fail(format!("{}: it waits for the rest of the namespace", item.label()));
+            }
+        }
+        Ok(())
     }
 }
 
 impl Restore<'_> {
-    fn create_all(&mut self, namespace: &Item, items: &[Item]) -> Result<()> {
-        self.create(namespace).with_context(|| format!("create {}", namespace.label()))?;
-        let mut created = Vec::new();
-        for item in items {
-            match self.create_with_needs(item) {
-                Ok(is_new) => created.extend(is_new.then_some(item)),
-                // Its workload would make an empty one in its place.
-                Err(error) if item.collection == CLAIMS => {
-                    return Err(error.context(format!("create {}", item.label())));
-                }
-                Err(error) => self.report.failures.push(printable(&format!("{}: {error:#}", item.label()))),
+    /// Returns the objects that are restored, in their order.
+    fn select(&mut self, items: Vec<Item>) -> Vec<Item> {
+        let (mut items, skipped): (Vec<_>, Vec<_>) =
+            items.into_iter().partition(|item| recreate::is_restored(&item.collection, &item.value));
+        for item in skipped.iter().filter(|item| recreate::is_missed(&item.collection, &item.value)) {
+            self.report.note(format!("{} is left out: it had finished, or belonged to a pod", item.label()));
+        }
+        items.sort_by_cached_key(|item| recreate::rank(&item.collection, self.is_custom(item)));
+        items
+    }
+
+    fn is_custom(&self, item: &Item) -> bool {
+        let name = needs::crd_name(&item.collection);
+        self.global.iter().any(|crd| crd.collection == CRDS && crd.value.name() == name)
+    }
+
+    /// Returns whether an object is to be created, and reports it if not.
+    fn is_missing(&mut self, item: &Item) -> bool {
+        let Item { collection, value } = item;
+        let label = item.label();
+        let current = match item.current(self.client) {
+            Ok(None) => return true,
+            Ok(Some(current)) => current,
+            Err(error) => {
+                self.report.fail(format!("{label}: {error:#}"));
+                return false;
             }
-        }
-        created.into_iter().for_each(|item| self.set_owners(item));
-        Ok(())
-    }
-
-    /// Removes the volumes whose PVC could not be created, so that the next attempt leaves no second copy.
-    fn discard_unclaimed(&self) -> Result<()> {
-        for (claim, volume) in &self.unclaimed {
-            // A create whose response was lost may have succeeded.
-            let value = json!({"apiVersion": "v1", "metadata": {"name": claim, "namespace": volume.value["spec"]["claimRef"]["namespace"]}});
-            let current = Item { collection: CLAIMS.to_owned(), value }.current(self.client)?;
-            if current.is_some_and(|claim| claim["spec"]["volumeName"] == volume.value.name()) {
-                continue;
-            }
-            coracle_host::fs::remove_all(volume.value.str_at(&["spec", "local", "path"]).as_ref())?;
-            if volume.current(self.client)?.is_some() {
-                wait(volume.api(self.client).delete(volume.value.name(), &Default::default()))?;
-            }
-        }
-        Ok(())
-    }
-
-    fn find(&self, collection: &str, name: &str) -> Result<Option<Item>> {
-        self.objects
-            .iter()
-            .find(|object| object.collection == collection && object.name == name)
-            .map(Item::of)
-            .transpose()
-    }
-
-    /// Decides which PersistentVolume a missing PVC gets. Returns the volume to unpack, by its name in the backup.
-    fn plan_volume(
-        &mut self,
-        claim: &mut Item,
-        backup: &Backup,
-        target: Target<'_>,
-    ) -> Result<Option<(String, LocalVolume)>> {
-        let (name, bound_to) = (claim.value.name().to_owned(), claim.value.str_at(&["spec", "volumeName"]).to_owned());
-        let is_own = |volume: &Item| volume.value.str_at(&["spec", "claimRef", "uid"]) == claim.value.uid();
-        let Some(mut volume) = self.find(VOLUMES, &bound_to)?.filter(is_own) else { return Ok(None) };
-        let local = LocalVolume::of(&volume.value).filter(|_| backup.summary.volumes.contains_key(&bound_to));
-        if claim.current(self.client)?.is_some() {
-            self.report.notes.extend(local.map(|_| format!("PVC {name} exists, so it keeps its present data")));
-            return Ok(None);
-        }
-        if let Some(local) = local {
-            if local.node != target.node_name {
-                let (from, to) = (&local.node, target.node_name);
-                let note =
-                    format!("PVC {name} moves from node {from} to {to}: its pods start only if they may run there");
-                self.report.notes.push(note);
-            }
-            // The old PersistentVolume and its directory may still exist.
-            let new_name = format!("pvc-{}", uuid::Uuid::new_v4());
-            let dir = local.dir.replacen(&local.name, &new_name, 1);
-            volume.value.set_meta("name", new_name.as_str());
-            volumes::move_to(&mut volume.value, &target.data_dir.volumes().join(&dir), target.node_name);
-            claim.value["spec"]["volumeName"] = json!(new_name);
-            self.unclaimed.insert(name.clone(), volume.clone());
-            self.volumes.insert(name, volume);
-            return Ok(Some((bound_to, LocalVolume { name: new_name, dir, ..local })));
-        }
-        // The policy may have changed since the backup.
-        let current = volume.current(self.client)?;
-        let is_retained =
-            current.as_ref().unwrap_or(&volume.value)["spec"]["persistentVolumeReclaimPolicy"] == "Retain";
-        if !is_retained {
-            remove(&mut claim.value, "/spec", &["volumeName"]);
-            self.report.notes.push(format!("PVC {name}: its data is not in the backup, so it gets an empty volume"));
-        } else if current.is_some() {
-            let remedy = "if that is Released, remove `spec.claimRef.uid` from it";
-            self.report.notes.push(format!("PVC {name} waits for the retained PersistentVolume {bound_to}: {remedy}"));
-        } else {
-            self.volumes.insert(name, volume);
-        }
-        Ok(None)
-    }
-
-    fn unpack(&mut self, backup: &Backup, wanted: BTreeMap<String, LocalVolume>, target: Target<'_>) -> Result<()> {
-        if wanted.is_empty() {
-            return Ok(());
-        }
-        let value = json!({"apiVersion": "v1", "metadata": {"name": target.node_name}});
-        let has_node = Item { collection: "nodes".to_owned(), value }.current(self.client)?.is_some();
-        ensure!(has_node, "the volumes go to this machine, which is no node: run this on a control plane that is one");
-        self.report.volumes = wanted.len();
-        let staging = Staging::begin(&target.data_dir.volumes(), wanted, &backup.summary)?;
-        backup.read_again(&mut |section, body| match section {
-            Section::Volume { name } => staging.unpack(&name, body, &mut self.report.notes),
-            _ => Ok(()),
-        })?;
-        staging.commit()
-    }
-
-    /// Like [`Self::create`], after the object's PersistentVolume or CRD.
-    fn create_with_needs(&mut self, item: &Item) -> Result<bool> {
-        if let Some(volume) = (item.collection == CLAIMS).then(|| self.volumes.remove(item.value.name())).flatten() {
-            self.create(&volume)?;
-        }
-        let (group, plural) = item.collection.split_once('/').unwrap_or_default();
-        if let Some(definition) = self.find(CRDS, &format!("{plural}.{group}"))?
-            && !self.uids.contains_key(definition.value.uid())
-        {
-            self.create(&definition).context("create its CRD")?;
-            let params = coracle_client::ListParams { limit: 1, ..Default::default() };
-            for _ in (0..ESTABLISH_POLLS_MAX).take_while(|_| wait(item.api(self.client).list_page(&params)).is_err()) {
-                std::thread::sleep(POLL_INTERVAL);
-            }
-        }
-        self.create(item)
-    }
-
-    /// Creates an object unless it exists. Returns whether it is new.
-    fn create(&mut self, item: &Item) -> Result<bool> {
-        let (api, mut object) = (item.api(self.client), item.value.clone());
-        recreate::strip(&item.collection, &mut object);
-        let send = |object: &Value| wait(api.create(object.to_string().into_bytes(), &WriteParams::default()));
-        let (mut current, mut is_new) = (item.current(self.client)?, false);
-        if current.is_none() {
-            let mut result = send(&object);
-            if item.collection == "services" && result.as_ref().is_err_and(|error| !error.is_already_exists()) {
-                recreate::release_addresses(&mut object);
-                result = send(&object);
-                self.report
-                    .notes
-                    .extend(result.is_ok().then(|| format!("{} has new addresses and node ports", item.label())));
-            }
-            (current, is_new) = match result {
-                Ok(bytes) => (Some(coracle_json::from_slice(&bytes)?), true),
-                // A controller was quicker.
-                Err(error) if error.is_already_exists() => (item.current(self.client)?, false),
-                Err(error) => return Err(anyhow!(error.with_causes())),
-            };
-        }
-        self.uids.extend(current.map(|current| (item.value.uid().to_owned(), current.uid().to_owned())));
-        *(if is_new { &mut self.report.created } else { &mut self.report.existing }) += 1;
-        Ok(is_new)
-    }
-
-    /// An owner that was not restored is dropped, or the garbage collector would delete the object.
-    fn set_owners(&mut self, item: &Item) {
-        let renew = |owner: &Value| {
-            let mut owner = owner.clone();
-            owner["uid"] = json!(self.uids.get(owner["uid"].as_str()?)?);
-            Some(owner)
         };
-        let owners: Vec<Value> =
-            item.value["metadata"]["ownerReferences"].as_array().into_iter().flatten().filter_map(renew).collect();
-        if owners.is_empty() {
+
+        let differs = recreate::content(collection, value) != recreate::content(collection, &current);
+        if differs && recreate::is_placeholder(collection, value, &current) {
+            return true;
+        }
+        if is_deleting(&current) {
+            self.report.fail(format!("{label} is being deleted: wait until it is gone"));
+            return false;
+        }
+        if collection == BINDINGS {
+            let is_bound = |subject: &Value| elements(&current["subjects"]).any(|bound| bound == subject);
+            if current["roleRef"] != value["roleRef"] || !elements(&value["subjects"]).all(is_bound) {
+                let role = value.str_at(&["roleRef", "name"]);
+                self.report.fail(format!("{label} exists, but does not give {role} to {}", value["subjects"]));
+            }
+        } else if differs {
+            self.report.note(format!("{label} differs from the backup, and stays as it is"));
+        }
+        self.uids.insert(value.uid().to_owned(), current.uid().to_owned());
+        self.report.existing += 1;
+        false
+    }
+
+    fn add_global(&mut self, mut item: Item) {
+        if !self.is_missing(&item) {
             return;
         }
-        let patch = Patch::Merge(json!({"metadata": {"ownerReferences": owners}}));
-        match wait(item.api(self.client).patch(item.value.name(), "", &patch, &PatchParams::default())) {
-            Err(error) if !error.is_not_found() => {
-                self.report.failures.push(printable(&format!(
-                    "{}: set its owners: {}",
-                    item.label(),
-                    error.with_causes()
-                )));
+        match self.yield_default(&mut item).and_then(|()| self.create(&item)) {
+            Ok(()) if item.collection == BINDINGS => {
+                self.report.note(format!("Created {}, for this namespace's accounts", item.label()))
             }
-            _ => {}
+            Ok(()) => self.report.note(format!("Created {}", item.label())),
+            Err(error) => self.report.fail(format!("create {}: {error:#}", item.label())),
         }
+    }
+
+    /// Keeps a class from displacing the cluster's default.
+    fn yield_default(&mut self, class: &mut Item) -> Result<()> {
+        if needs::is_default(&class.value)
+            && wait(class.api(self.client).list(&ListParams::default()))?.iter().any(needs::is_default)
+        {
+            needs::clear_default(&mut class.value);
+            self.report.note(format!("{} is no longer the default, because the cluster has another", class.label()));
+        }
+        Ok(())
+    }
+
+    /// Returns whether all were created.
+    fn create_all(&mut self, items: &[&Item], bindings: &Bindings) -> bool {
+        let mut created = Vec::new();
+        let mut blocker = None;
+        for &item in items {
+            let may_start_pods = recreate::rank(&item.collection, self.is_custom(item)) >= recreate::rank(PODS, false);
+            if let Some(blocker) = blocker.as_ref().filter(|_| may_start_pods) {
+                self.report.fail(format!("{}: it waits for {blocker}", item.label()));
+                continue;
+            }
+
+            match if item.collection == CLAIMS { self.create_claim(item, bindings) } else { self.create(item) } {
+                Ok(()) => created.push(item),
+                Err(error) => {
+                    self.report.fail(format!("create {}: {error:#}", item.label()));
+                    // A workload would make an empty PVC in its place, or run without its limits.
+                    if [CLAIMS, QUOTAS, "networking.k8s.io/networkpolicies"].contains(&item.collection.as_str()) {
+                        blocker = Some(item.label());
+                    }
+                }
+            }
+        }
+
+        for item in &created {
+            if let Err(error) = self.set_owners(item) {
+                self.report.fail(format!("{}: set its owners: {error:#}", item.label()));
+            }
+        }
+        created.len() == items.len()
+    }
+
+    fn create_claim(&mut self, saved: &Item, bindings: &Bindings) -> Result<()> {
+        let key = full_name(&saved.value["metadata"]);
+        ensure!(!bindings.failed.contains(&key), "it has no volume");
+        let mut claim = saved.clone();
+        match bindings.volume_names.get(&key) {
+            Some(Some(name)) => claim.value["spec"]["volumeName"] = json!(name),
+            Some(None) => remove(&mut claim.value, "/spec", &["volumeName"]),
+            None => {}
+        }
+
+        let created = self.create(&claim);
+        // A request whose response was lost may have succeeded.
+        if let Some(copy) = bindings.copies.get(&key).filter(|_| created.is_err())
+            && claim.current(self.client)?.is_none()
+        {
+            // The provisioner then removes its directory.
+            copy.patch(self.client, "", json!({"spec": {"persistentVolumeReclaimPolicy": "Delete"}}))?;
+            copy.delete(self.client)?;
+            self.report.volumes = self.report.volumes.saturating_sub(1);
+        }
+        created
+    }
+
+    /// Creates an object. If a controller was quicker, its object gets the content of the backup.
+    fn create(&mut self, saved: &Item) -> Result<()> {
+        if self.new_crds.remove(&needs::crd_name(&saved.collection)) {
+            let params = ListParams { limit: 1, ..ListParams::default() };
+            wait_until("its CRD is served", || Ok(wait(saved.api(self.client).list_page(&params)).is_ok()))?;
+        }
+
+        let mut item = saved.clone();
+        recreate::strip(&item.collection, &mut item.value);
+        // The built-in controllers compute a status again, but an operator may keep its only record there.
+        let status = saved.value.get("status").filter(|_| self.is_custom(saved));
+        if let Some(status) = status {
+            item.value["status"] = status.clone();
+        }
+
+        let current = self.create_or_overwrite(item)?;
+        self.uids.insert(saved.value.uid().to_owned(), current.uid().to_owned());
+        self.report.created += 1;
+        if let Some(status) = status.filter(|status| current["status"] != **status) {
+            saved.patch(self.client, "status", json!({"status": status})).context("set its status")?;
+        }
+        if saved.collection == CRDS {
+            self.new_crds.insert(saved.value.name().to_owned());
+        }
+        if saved.collection == QUOTAS && !saved.value["status"]["hard"].is_null() {
+            // Until then, admission ignores the quota.
+            let is_counted = |quota: Value| !quota["status"]["hard"].is_null();
+            wait_until("its usage is known", || Ok(saved.current(self.client)?.is_some_and(is_counted)))?;
+        }
+        Ok(())
+    }
+
+    fn create_or_overwrite(&mut self, mut item: Item) -> Result<Value> {
+        let mut created = item.create(self.client);
+        if item.collection == "services" && created.is_err() {
+            recreate::release_addresses(&mut item.value);
+            created = item.create(self.client);
+            if created.is_ok() {
+                self.report.note(format!("{} has new addresses and node ports", item.label()));
+            }
+        }
+        if let Some(created) = created? {
+            return Ok(created);
+        }
+
+        let mut patch = recreate::content(&item.collection, &item.value);
+        if let Some(name) = item.value["spec"].get("volumeName") {
+            // This is rejected if the PVC was bound to an empty volume meanwhile.
+            patch["spec"]["volumeName"] = name.clone();
+        }
+        item.patch(self.client, "", patch)?.context("it was created and deleted meanwhile")
+    }
+
+    /// An owner that does not exist is dropped, or the garbage collector would delete the object.
+    fn set_owners(&mut self, item: &Item) -> Result<()> {
+        let mut owners = Vec::new();
+        for mut owner in elements(&item.value["metadata"]["ownerReferences"]).cloned() {
+            let saved_uid = owner.str_at(&["uid"]);
+            let uid = match self.global.iter().find(|global| global.value.uid() == saved_uid) {
+                Some(global) => global.current(self.client)?.map(|current| current.uid().to_owned()),
+                None => self.uids.get(saved_uid).cloned(),
+            };
+            let Some(uid) = uid else {
+                self.report.note(format!(
+                    "{} has lost its owner, {} {}",
+                    item.label(),
+                    owner.kind(),
+                    owner.str_at(&["name"])
+                ));
+                continue;
+            };
+            owner["uid"] = json!(uid);
+            owners.push(owner);
+        }
+
+        if !owners.is_empty() {
+            item.patch(self.client, "", json!({"metadata": {"ownerReferences": owners}}))?;
+        }
+        Ok(())
     }
 }

@@ -3,27 +3,74 @@
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
 
-use super::{DELETION_FIELDS, has_finished, is_managed, remove};
+use super::{CLAIMS, DELETION_FIELDS, PODS, has_finished, is_deleting, is_managed, remove};
 
-/// What others depend on comes first, and what an owner would otherwise create anew comes before that owner.
-const FIRST: [&str; 9] = [
+pub(super) const QUOTAS: &str = "resourcequotas";
+/// Stands for the built-in collections that [`ORDER`] does not name.
+const OTHERS: &str = "*";
+/// What others depend on comes first, and what an owner would otherwise create anew comes before that owner. Limits come
+/// after what was admitted before, and ahead of everything that creates pods. Custom resources are last.
+const ORDER: [&str; 19] = [
     "serviceaccounts",
     "secrets",
     "configmaps",
-    "limitranges",
     "networking.k8s.io/networkpolicies",
-    "persistentvolumeclaims",
+    CLAIMS,
     "services",
+    OTHERS,
+    PODS,
+    "limitranges",
     "apps/controllerrevisions",
+    QUOTAS,
     "apps/replicasets",
+    "batch/jobs",
+    "replicationcontrollers",
+    "apps/deployments",
+    "apps/statefulsets",
+    "apps/daemonsets",
+    "batch/cronjobs",
+    "autoscaling/horizontalpodautoscalers",
 ];
 const JOB_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
 
 /// Returns the position of a collection in the order of creation.
-pub(super) fn rank(collection: &str) -> usize {
-    // A quota rejects everything until its usage has been computed.
-    let rest = FIRST.len() + usize::from(collection == "resourcequotas");
-    FIRST.iter().position(|first| *first == collection).unwrap_or(rest)
+pub(super) fn rank(collection: &str, is_custom: bool) -> usize {
+    let position = |name: &str| ORDER.iter().position(|known| *known == name);
+    position(collection).or(position(OTHERS)).filter(|_| !is_custom).unwrap_or(ORDER.len())
+}
+
+/// Returns whether an object that is not restored will not come back by itself either.
+pub(super) fn is_missed(collection: &str, object: &Value) -> bool {
+    collection == CLAIMS || (matches!(collection, PODS | "batch/jobs") && !is_managed(object) && !is_deleting(object))
+}
+
+/// Returns whether `current` only stands in for the object of the backup: it came with a new namespace, and has no
+/// content of its own.
+pub(super) fn is_placeholder(collection: &str, saved: &Value, current: &Value) -> bool {
+    let is_bare = match collection {
+        "namespaces" => current.labels().is_none_or(|labels| labels.len() <= 1),
+        "serviceaccounts" => {
+            let fields = ["secrets", "imagePullSecrets", "automountServiceAccountToken"];
+            current.name() == "default"
+                && current.labels().is_none()
+                && fields.iter().all(|field| current[*field].is_null())
+        }
+        _ => false,
+    };
+    is_bare && current.annotations().is_none() && current.uid() != saved.uid()
+}
+
+/// Returns what a user has chosen of an object.
+pub(super) fn content(collection: &str, object: &Value) -> Value {
+    let mut content = object.clone();
+    strip(collection, &mut content);
+    remove(&mut content, "/metadata", &["managedFields"]);
+    match collection {
+        "services" => release_addresses(&mut content),
+        CLAIMS => remove(&mut content, "/spec", &["volumeName"]),
+        _ => {}
+    }
+    content
 }
 
 /// Returns whether an object is restored. Those that controllers make, and finished work, are not.
@@ -39,7 +86,6 @@ pub(super) fn is_restored(collection: &str, object: &Value) -> bool {
         "discovery.k8s.io/endpointslices" => {
             labels.str_at(&["endpointslice.kubernetes.io/managed-by"]).ends_with("-controller.k8s.io")
         }
-        "coordination.k8s.io/leases" => true,
         _ => false,
     };
     // A deleted PVC stays in use for as long as its pods run.
@@ -114,7 +160,30 @@ mod tests {
         ] {
             assert_eq!(is_restored(collection, &object), expected, "{collection} {object}");
         }
-        assert!(["secrets", "persistentvolumeclaims", "apps/statefulsets", "resourcequotas"].map(rank).is_sorted());
+    }
+
+    #[test]
+    fn a_quota_is_in_place_before_anything_creates_pods() {
+        let order = [
+            "secrets",
+            CLAIMS,
+            "rbac.authorization.k8s.io/roles",
+            PODS,
+            QUOTAS,
+            "apps/replicasets",
+            "apps/deployments",
+        ];
+        assert!(order.map(|collection| rank(collection, false)).is_sorted_by(|one, next| one < next));
+        assert!(rank("example.com/databases", true) > rank(QUOTAS, false));
+    }
+
+    #[test]
+    fn only_a_new_and_unedited_account_is_overwritten() {
+        let account = |uid: &str, secrets: Value| json!({"metadata": {"name": "default", "uid": uid}, "imagePullSecrets": secrets});
+        let saved = account("old", json!(["a"]));
+        assert!(is_placeholder("serviceaccounts", &saved, &account("new", Value::Null)));
+        assert!(!is_placeholder("serviceaccounts", &saved, &account("new", json!(["b"]))));
+        assert!(!is_placeholder("serviceaccounts", &saved, &account("old", Value::Null)));
     }
 
     #[test]

@@ -1,81 +1,124 @@
-//! Decides how the settings and objects of a cluster change when one new machine replaces all of its nodes.
+//! Decides how the settings and objects of a cluster change when a machine takes the place of its control plane.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::Path;
+use std::path::PathBuf;
 
 use anyhow::Result;
+use coracle_api_meta::object::ObjectExt as _;
 use coracle_bootstrap::ClusterSettings;
-use coracle_json::json;
+use coracle_instance::cluster_network::ClusterNetwork;
+use coracle_json::{Value, json};
 use coracle_storage::objects::Object;
 
-use super::{DELETION_FIELDS, has_finished, is_managed, parse, remove};
-use crate::volumes::{self, LocalVolume};
+use super::succession::{Fate, Succession, endpoint_address};
+use super::{
+    CLAIMS, DELETION_FIELDS, NODES, PODS, VOLUMES, elements, has_finished, is_deleting, is_managed, parse, remove,
+};
+use crate::volumes::{self, HOST_NAME};
 
-/// Forgets the old machine's name and addresses. An endpoint that is a DNS name can follow the cluster, so it stays.
-pub(super) fn settings(mut settings: ClusterSettings, node_name: &str) -> ClusterSettings {
+const LEASES: &str = "coordination.k8s.io/leases";
+const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+
+/// Forgets the addresses that do not lead to this machine. An endpoint that is a DNS name can follow the cluster.
+pub(super) fn settings(
+    mut settings: ClusterSettings,
+    succession: &Succession,
+    nodes: &[Value],
+) -> Result<ClusterSettings> {
+    let is_lost = |address: IpAddr| !succession.keeps_others || succession.lost_addresses.contains(&address);
     if let Ok(listen) = settings.listen.parse::<SocketAddr>()
         && !listen.ip().is_loopback()
+        && is_lost(listen.ip())
     {
         let any: IpAddr = if listen.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         settings.listen = SocketAddr::new(any, listen.port()).to_string();
     }
+    settings.route_target.take_if(|address| is_lost(*address));
     if let Some(init) = &mut settings.init {
-        let is_address = |host: &mut String| {
-            host.parse::<SocketAddr>().is_ok() || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-        };
-        init.control_plane_endpoint.take_if(is_address);
-        (init.advertise_address, init.virtual_ip, init.joining) = (None, None, false);
+        init.control_plane_endpoint.take_if(|endpoint| endpoint_address(endpoint).is_some_and(is_lost));
+        init.advertise_address.take_if(|address| is_lost(*address));
+        init.virtual_ip.take_if(|_| !succession.keeps_others);
+        init.joining = false;
     }
-    ClusterSettings { node_name: node_name.to_owned(), route_target: None, ..settings }
+
+    // The backup was taken on another node of the cluster, which has other pod CIDRs.
+    if let Some(node) =
+        nodes.iter().find(|node| node.name() == succession.predecessor && node.name() != settings.node_name)
+    {
+        let network = ClusterNetwork::of(&settings)?;
+        let mut cidrs = elements(&node["spec"]["podCIDRs"]).filter_map(Value::as_str).map(str::to_owned);
+        settings.cluster_cidr = Some(network.cluster_cidr.to_string());
+        settings.pod_cidr = cidrs.next().unwrap_or(settings.pod_cidr);
+        if let Some((secondary, cidr)) = settings.secondary.as_mut().zip(cidrs.next()) {
+            secondary.cluster_cidr = network.secondary.map(|(pods, _)| pods.to_string());
+            secondary.pod_cidr = cidr;
+        }
+    }
+    Ok(ClusterSettings { node_name: succession.node_name.clone(), ..settings })
+}
+
+/// Returns the node whose state an object describes.
+pub(super) fn node_of(object: &Object) -> Result<Option<String>> {
+    Ok(match object.collection.as_str() {
+        NODES | "storage.k8s.io/csinodes" => Some(object.name.clone()),
+        LEASES => object.name.strip_prefix("kube-node-lease/").map(str::to_owned),
+        "storage.k8s.io/volumeattachments" | "resource.k8s.io/resourceslices" => {
+            parse(object)?["spec"]["nodeName"].as_str().map(str::to_owned)
+        }
+        _ => None,
+    })
 }
 
 /// The machine that takes over.
 pub(super) struct Machine<'a> {
-    pub node_name: &'a str,
-    pub volumes_dir: &'a Path,
-    /// The PersistentVolumes whose data it has. The others keep their old node, so that no pod starts on an empty one.
-    pub volumes: &'a BTreeSet<String>,
+    pub succession: &'a Succession,
+    pub has_node: bool,
+    /// The node and path of the PVs whose data it has. The others keep their node, so that no pod starts on an empty one.
+    pub volumes: &'a BTreeMap<String, (String, PathBuf)>,
 }
 
 impl Machine<'_> {
-    /// Returns an object as the new cluster has it, or `None` if it belongs to the old machines.
+    /// Returns an object as the new cluster has it, or `None` if it belongs to a machine that is gone.
     pub fn adapt(&self, mut object: Object) -> Result<Option<Object>> {
-        let value = match object.collection.as_str() {
-            "nodes" | "storage.k8s.io/csinodes" | "storage.k8s.io/volumeattachments" => return Ok(None),
-            "resource.k8s.io/resourceslices" if parse(&object)?["spec"].get("nodeName").is_some() => return Ok(None),
-            "coordination.k8s.io/leases" if object.name.starts_with("kube-node-lease/") => return Ok(None),
+        let fate = node_of(&object)?.map(|node| self.succession.fate(&node));
+        let value = match (object.collection.as_str(), fate) {
+            (_, Some(Fate::Stays)) => return Ok(Some(object)),
+            (NODES, Some(Fate::Succeeded)) if self.has_node => {
+                object.name.clone_from(&self.succession.node_name);
+                self.adapt_own_node(parse(&object)?)
+            }
+            (NODES, Some(Fate::Recreated)) => {
+                // A new agent may take over only a Node that is not Ready.
+                let mut node = parse(&object)?;
+                remove(&mut node, "/status", &["conditions"]);
+                node
+            }
+            (_, Some(_)) => return Ok(None),
             // Their holders are gone, and the new ones would wait for them to expire.
-            "coordination.k8s.io/leases" if object.name.starts_with("kube-system/") => return Ok(None),
-            "pods" => {
-                let mut pod = parse(&object)?;
-                if has_finished(&pod) || pod["spec"].get("nodeName").is_none() {
-                    return Ok(Some(object));
-                }
-                if is_managed(&pod) || pod["metadata"].get("deletionTimestamp").is_some() {
-                    return Ok(None);
-                }
-                remove(&mut pod, "/spec", &["nodeName", "ephemeralContainers"]);
-                let class = pod["status"]["qosClass"].as_str().map(str::to_owned);
-                pod["status"] = class.map_or_else(|| json!({}), |class| json!({"qosClass": class}));
-                pod["status"]["phase"] = json!("Pending");
+            (LEASES, _) if object.name.starts_with("kube-system/") => return Ok(None),
+            (PODS, _) => {
+                let Some(pod) = self.adapt_pod(parse(&object)?) else { return Ok(None) };
                 pod
             }
-            "persistentvolumeclaims" => {
+            (CLAIMS, _) => {
                 let mut claim = parse(&object)?;
-                remove(&mut claim, "/metadata/annotations", &["volume.kubernetes.io/selected-node"]);
+                if !self.succession.has_name(claim.str_at(&["metadata", "annotations", SELECTED_NODE])) {
+                    remove(&mut claim, "/metadata/annotations", &[SELECTED_NODE]);
+                }
                 // Only its pods have held back its deletion, and with them gone the volume would go at once.
                 remove(&mut claim, "/metadata", &DELETION_FIELDS);
                 claim
             }
-            "persistentvolumes" if self.volumes.contains(&object.name) => {
+            (VOLUMES, _) => {
+                let Some((node, path)) = self.volumes.get(&object.name) else { return Ok(Some(object)) };
                 let mut volume = parse(&object)?;
-                let Some(local) = LocalVolume::of(&volume) else { return Ok(Some(object)) };
-                volumes::move_to(&mut volume, &self.volumes_dir.join(local.dir), self.node_name);
+                volumes::move_to(&mut volume, path, node);
                 volume
             }
             _ => return Ok(Some(object)),
         };
+
         // The API server stores these two escaped, and only names come before the resource version.
         let text = value.to_string().replace('\u{2028}', "\\u2028").replace('\u{2029}', "\\u2029");
         let field = r#""resourceVersion":""#;
@@ -83,19 +126,57 @@ impl Machine<'_> {
         object.value = text.into_bytes();
         Ok(Some(object))
     }
+
+    fn adapt_own_node(&self, mut node: Value) -> Value {
+        let name = self.succession.node_name.as_str();
+        node.set_meta("name", name);
+        node["metadata"]["labels"][HOST_NAME] = json!(name);
+        remove(&mut node, "/spec", &["providerID"]);
+        if self.succession.has_lost_nodes {
+            remove(&mut node, "/spec", &["taints", "unschedulable"]);
+        }
+        node
+    }
+
+    fn adapt_pod(&self, mut pod: Value) -> Option<Value> {
+        let node = pod.str_at(&["spec", "nodeName"]);
+        if has_finished(&pod) || node.is_empty() || self.succession.fate(node) == Fate::Stays {
+            return Some(pod);
+        }
+        if is_managed(&pod) || is_deleting(&pod) {
+            return None;
+        }
+
+        if !self.succession.has_name(node) {
+            remove(&mut pod, "/spec", &["nodeName"]);
+        }
+        remove(&mut pod, "/spec", &["ephemeralContainers"]);
+        let class = pod["status"]["qosClass"].as_str().map(str::to_owned);
+        pod["status"] = class.map_or_else(|| json!({}), |class| json!({"qosClass": class}));
+        pod["status"]["phase"] = json!("Pending");
+        Some(pod)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use coracle_bootstrap::InitSettings;
-    use coracle_json::Value;
 
     use super::*;
+    use crate::volumes::LocalVolume;
     use crate::volumes::tests::volume;
 
     fn adapt(collection: &str, name: &str, value: &Value) -> Option<Value> {
-        let volumes = BTreeSet::from(["pv-a".to_owned()]);
-        let machine = Machine { node_name: "new", volumes_dir: Path::new("/new"), volumes: &volumes };
+        adapt_for(&succession(false), collection, name, value)
+    }
+
+    fn succession(keeps_others: bool) -> Succession {
+        Succession { predecessor: "first".to_owned(), node_name: "new".to_owned(), keeps_others, ..Default::default() }
+    }
+
+    fn adapt_for(succession: &Succession, collection: &str, name: &str, value: &Value) -> Option<Value> {
+        let volumes = BTreeMap::from([("pv-a".to_owned(), ("new".to_owned(), PathBuf::from("/new/pv-a_shop_a")))]);
+        let machine = Machine { succession, has_node: true, volumes: &volumes };
         let (collection, name, text) = (collection.to_owned(), name.to_owned(), value.to_string());
         let revision_at = text.find(r#"7""#);
         let adapted = machine.adapt(Object { collection, name, value: text.into(), revision: 7, revision_at });
@@ -140,6 +221,40 @@ mod tests {
     }
 
     #[test]
+    fn nothing_of_a_node_that_stays_is_changed() {
+        let pod = json!({"metadata": {"ownerReferences": [{"controller": true}]}, "spec": {"nodeName": "old"}});
+        for (collection, name, value) in [
+            ("pods", "shop/p", pod),
+            ("nodes", "old", json!({"spec": {"unschedulable": true}})),
+            ("storage.k8s.io/volumeattachments", "a", json!({"spec": {"nodeName": "old"}})),
+            ("coordination.k8s.io/leases", "kube-node-lease/old", json!({})),
+        ] {
+            assert_eq!(adapt_for(&succession(true), collection, name, &value), Some(value));
+        }
+    }
+
+    #[test]
+    fn the_new_machine_inherits_labels_but_no_cordon_if_it_takes_the_pods_of_others() {
+        let node = |name: &str, spec: Value| json!({"metadata": {"name": name, "labels": {"disk": "ssd", HOST_NAME: name}}, "spec": spec});
+        let cordoned = json!({"unschedulable": true});
+        let first = node("first", cordoned.clone());
+        let alone = Succession { has_lost_nodes: true, ..succession(false) };
+        assert_eq!(adapt_for(&alone, "nodes", "first", &first), Some(node("new", json!({}))));
+        assert_eq!(adapt_for(&succession(true), "nodes", "first", &first), Some(node("new", cordoned)));
+    }
+
+    #[test]
+    fn nodes_that_stay_keep_their_endpoint() {
+        let init = InitSettings {
+            control_plane_endpoint: Some("192.0.2.100".to_owned()),
+            virtual_ip: "192.0.2.100".parse().ok(),
+            ..Default::default()
+        };
+        let old = ClusterSettings { init: Some(init.clone()), ..Default::default() };
+        assert_eq!(settings(old, &succession(true), &[]).expect("valid").init, Some(init));
+    }
+
+    #[test]
     fn no_address_of_the_old_machine_stays() {
         for (endpoint, kept) in
             [("192.0.2.1", false), ("[fd00::1]:443", false), ("fd00::1", false), ("k8s.test:443", true)]
@@ -153,7 +268,7 @@ mod tests {
                 ..Default::default()
             };
             let old = ClusterSettings { listen: "192.0.2.1:7443".to_owned(), init: Some(init), ..Default::default() };
-            let new = settings(old, "new");
+            let new = settings(old, &succession(false), &[]).expect("valid");
             let expected =
                 InitSettings { control_plane_endpoint: kept.then(|| endpoint.to_owned()), ..Default::default() };
             assert_eq!(

@@ -1,0 +1,168 @@
+//! Finds the cluster-wide objects that belong with a namespace.
+
+use std::collections::BTreeSet;
+
+use coracle_api_meta::LabelSelector;
+use coracle_api_meta::object::ObjectExt as _;
+use coracle_json::Value;
+
+use super::item::Item;
+use super::{elements, is_deleting, remove};
+
+pub(super) const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
+pub(super) const BINDINGS: &str = "rbac.authorization.k8s.io/clusterrolebindings";
+const ROLES: &str = "rbac.authorization.k8s.io/clusterroles";
+const CSI_DRIVERS: &str = "storage.k8s.io/csidrivers";
+/// The fields that name a cluster-wide object, wherever they are in a `spec`, so also in templates and custom resources.
+const REFERENCES: [(&str, &str); 8] = [
+    ("storageClassName", "storage.k8s.io/storageclasses"),
+    ("volumeAttributesClassName", "storage.k8s.io/volumeattributesclasses"),
+    ("priorityClassName", "scheduling.k8s.io/priorityclasses"),
+    ("runtimeClassName", "node.k8s.io/runtimeclasses"),
+    ("ingressClassName", "networking.k8s.io/ingressclasses"),
+    ("gatewayClassName", "gateway.networking.k8s.io/gatewayclasses"),
+    ("deviceClassName", "resource.k8s.io/deviceclasses"),
+    ("driver", CSI_DRIVERS),
+];
+const DEFAULT_MARKS: [&str; 3] = [
+    "storageclass.kubernetes.io/is-default-class",
+    "storageclass.beta.kubernetes.io/is-default-class",
+    "ingressclass.kubernetes.io/is-default-class",
+];
+
+/// Collections and names.
+type Names = BTreeSet<(&'static str, String)>;
+
+/// Returns those of `global` that the `items` of a namespace need, directly or not, the CRDs first. A ClusterRoleBinding
+/// keeps only its subjects in the namespace, so that no other gets a right back.
+pub(super) fn needed(namespace: &str, items: &[Item], global: &[Item]) -> Vec<Item> {
+    let mut found = Vec::new();
+    for mut binding in global.iter().filter(|item| item.collection == BINDINGS).cloned() {
+        let subjects = elements(&binding.value["subjects"]).filter(|subject| is_subject_of(namespace, subject));
+        let subjects = Vec::from_iter(subjects.cloned());
+        if !subjects.is_empty() {
+            binding.value["subjects"] = subjects.into();
+            found.push(binding);
+        }
+    }
+
+    let mut names = Names::new();
+    items.iter().chain(&found).for_each(|item| add_references(item, global, &mut names));
+    let mut rest = Vec::from_iter(global.iter().filter(|item| !is_deleting(&item.value)));
+    loop {
+        let is_named = |item: &&Item| names.contains(&(item.collection.as_str(), item.value.name().to_owned()));
+        let (named, others): (Vec<_>, Vec<_>) = rest.into_iter().partition(is_named);
+        if named.is_empty() {
+            break;
+        }
+        named.iter().for_each(|item| add_references(item, global, &mut names));
+        found.extend(named.into_iter().cloned());
+        rest = others;
+    }
+    found.sort_by_key(|item| (item.collection != CRDS, item.collection == BINDINGS));
+    found
+}
+
+/// Returns whether an object makes the API server call a Service of the namespace.
+pub(super) fn is_served_by(namespace: &str, item: &Item) -> bool {
+    match item.collection.split_once('/') {
+        Some(("apiregistration.k8s.io", _)) => item.value.str_at(&["spec", "service", "namespace"]) == namespace,
+        Some(("admissionregistration.k8s.io", _)) => elements(&item.value["webhooks"])
+            .any(|hook| hook.str_at(&["clientConfig", "service", "namespace"]) == namespace),
+        _ => false,
+    }
+}
+
+/// Returns the name that the CRD of a collection has, if it has one.
+pub(super) fn crd_name(collection: &str) -> String {
+    let (group, plural) = collection.split_once('/').unwrap_or_default();
+    format!("{plural}.{group}")
+}
+
+/// Returns whether a class is the default of its kind.
+pub(super) fn is_default(class: &Value) -> bool {
+    class["globalDefault"] == true
+        || DEFAULT_MARKS.iter().any(|mark| class.str_at(&["metadata", "annotations", mark]) == "true")
+}
+
+pub(super) fn clear_default(class: &mut Value) {
+    remove(class, "", &["globalDefault"]);
+    remove(class, "/metadata/annotations", &DEFAULT_MARKS);
+}
+
+fn is_subject_of(namespace: &str, subject: &Value) -> bool {
+    let name = subject.str_at(&["name"]);
+    match subject.str_at(&["kind"]) {
+        "ServiceAccount" => subject.str_at(&["namespace"]) == namespace,
+        "Group" => name.strip_prefix("system:serviceaccounts:") == Some(namespace),
+        _ => name.starts_with(&format!("system:serviceaccount:{namespace}:")),
+    }
+}
+
+fn add_references(item: &Item, global: &[Item], names: &mut Names) {
+    let value = &item.value;
+    names.insert((CRDS, crd_name(&item.collection)));
+    names.extend(value["provisioner"].as_str().map(|name| (CSI_DRIVERS, name.to_owned())));
+    if item.collection.starts_with("rbac.authorization.k8s.io/") && value["roleRef"]["kind"] == "ClusterRole" {
+        names.insert((ROLES, value.str_at(&["roleRef", "name"]).to_owned()));
+    }
+
+    // The built-in roles collect the rules of every add-on, which the namespace does not need.
+    if item.collection == ROLES && value["metadata"]["labels"]["kubernetes.io/bootstrapping"].is_null() {
+        for selector in elements(&value["aggregationRule"]["clusterRoleSelectors"]).flat_map(LabelSelector::from_value)
+        {
+            let parts = global.iter().filter(|role| role.collection == ROLES && selector.matches(role.value.labels()));
+            names.extend(parts.map(|role| (ROLES, role.value.name().to_owned())));
+        }
+    }
+
+    let mut unvisited =
+        Vec::from_iter([&value["spec"], &value["template"]].into_iter().filter(|_| item.collection != CRDS));
+    while let Some(value) = unvisited.pop() {
+        names.extend(
+            REFERENCES.iter().filter_map(|(field, collection)| Some((*collection, value[*field].as_str()?.to_owned()))),
+        );
+        unvisited.extend(elements(value));
+        unvisited.extend(value.as_object().into_iter().flatten().map(|(_, member)| member));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    fn item(collection: &str, name: &str, mut value: Value) -> Item {
+        value["metadata"]["name"] = json!(name);
+        Item::new(collection, value)
+    }
+
+    #[test]
+    fn references_are_followed_and_no_other_namespace_gets_a_right() {
+        let account = |namespace: &str| json!({"kind": "ServiceAccount", "name": "a", "namespace": namespace});
+        let binding =
+            |subjects: Vec<Value>| json!({"subjects": subjects, "roleRef": {"kind": "ClusterRole", "name": "all"}});
+        let global = [
+            item(BINDINGS, "shared", binding(vec![account("other"), account("shop")])),
+            item(BINDINGS, "foreign", binding(vec![account("other")])),
+            item(ROLES, "all", json!({"aggregationRule": {"clusterRoleSelectors": [{"matchLabels": {"a": "b"}}]}})),
+            item(ROLES, "part", json!({"metadata": {"labels": {"a": "b"}}})),
+            item(ROLES, "fast", json!({})),
+            item("storage.k8s.io/storageclasses", "fast", json!({"provisioner": "disks"})),
+            item("storage.k8s.io/storageclasses", "slow", json!({})),
+            item(CSI_DRIVERS, "disks", json!({})),
+            item(CRDS, "databases.example.com", json!({})),
+        ];
+        let items = [
+            item("example.com/databases", "db", json!({"spec": {"disks": [{"storageClassName": "fast"}]}})),
+            item("configmaps", "notes", json!({"data": {"storageClassName": "slow"}})),
+        ];
+
+        let found = needed("shop", &items, &global);
+
+        let names = Vec::from_iter(found.iter().map(|item| item.value.name()));
+        assert_eq!(names, ["databases.example.com", "all", "fast", "part", "disks", "shared"]);
+        assert_eq!(found[5].value["subjects"], json!([account("shop")]));
+    }
+}

@@ -1,0 +1,178 @@
+//! Chooses nodes for volumes whose own are gone, by asking the scheduler's plugins where their pods can run.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Result, bail};
+use coracle_api_meta::object::ObjectExt as _;
+use coracle_json::{Value, json};
+use coracle_plan_scheduler::{ApiObject, Config, Simulation};
+
+use super::{elements, has_finished, remove};
+use crate::volumes::claims_of;
+
+/// PVCs are named `NAMESPACE/NAME`.
+pub(super) struct Problem<'a> {
+    /// The Nodes, Namespaces and Pods of the running cluster.
+    pub cluster: &'a [Value],
+    /// The nodes that can receive a volume.
+    pub candidates: &'a BTreeSet<String>,
+    /// The pods and workloads of the backup.
+    pub workloads: &'a [Value],
+    /// The PVCs whose node is known.
+    pub settled: &'a BTreeMap<String, String>,
+    pub unplaced: &'a [String],
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Choice {
+    pub node: String,
+    /// Why the pod cannot run even there.
+    pub obstacle: Option<String>,
+}
+
+/// Returns a choice for each unplaced PVC, unless there is no candidate.
+pub(super) fn place(problem: &Problem<'_>) -> Result<BTreeMap<String, Choice>> {
+    let mut simulation = simulate_settled(problem)?;
+    let mut nodes = problem.settled.clone();
+    let mut choices = BTreeMap::new();
+    for claim in problem.unplaced {
+        if choices.contains_key(claim) {
+            continue;
+        }
+        let pod = user_of(claim, problem.workloads);
+        let claims = claims_of(&pod);
+        let ApiObject::Pod(pending) = for_scheduler(&pod, None)? else { continue };
+
+        // All volumes of a pod must be on one node.
+        let required = claims.iter().find_map(|claim| nodes.get(claim));
+        let mut reports = simulation.explain(&pending).nodes;
+        reports
+            .retain(|node| problem.candidates.contains(&node.name) && required.is_none_or(|name| *name == node.name));
+        let load = |name: &String| nodes.values().filter(|node| *node == name).count();
+        let best = reports
+            .into_iter()
+            .min_by_key(|node| (node.rejections.len(), load(&node.name), Reverse(node.total_score())));
+        let Some(best) = best else { continue };
+
+        let obstacle = best.rejections.first().map(|rejection| rejection.messages().join(", "));
+        if obstacle.is_none() {
+            simulation.set(&for_scheduler(&pod, Some(&best.name))?);
+        }
+        for claim in claims.into_iter().filter(|claim| problem.unplaced.contains(claim)) {
+            nodes.insert(claim.clone(), best.name.clone());
+            choices.insert(claim, Choice { node: best.name.clone(), obstacle: obstacle.clone() });
+        }
+    }
+    Ok(choices)
+}
+
+/// Returns the cluster as it will be once the pods of the settled PVCs run.
+fn simulate_settled(problem: &Problem<'_>) -> Result<Simulation> {
+    let is_unplaced = |pod: &Value| claims_of(pod).iter().any(|claim| problem.unplaced.contains(claim));
+    let mut objects = Vec::new();
+    let mut in_use = BTreeSet::new();
+    for object in problem.cluster {
+        if object.kind() != "Pod"
+            || !(object["spec"]["nodeName"].is_null() || has_finished(object) || is_unplaced(object))
+        {
+            in_use.extend(claims_of(object));
+            objects.extend(ApiObject::from_value(object)?);
+        }
+    }
+
+    for (claim, node) in problem.settled.iter().filter(|(claim, _)| !in_use.contains(*claim)) {
+        let pod = user_of(claim, problem.workloads);
+        if !is_unplaced(&pod) {
+            objects.push(for_scheduler(&pod, Some(node))?);
+        }
+    }
+    Ok(Simulation::new(&Config::default(), objects, 0))
+}
+
+/// Returns a pod that uses the PVC: one of the backup, one that a workload would create, or one without constraints.
+fn user_of(claim: &str, workloads: &[Value]) -> Value {
+    let (namespace, name) = claim.split_once('/').unwrap_or_default();
+    let ordinal = name.rsplit('-').next().unwrap_or_default();
+    let of_namespace = || workloads.iter().filter(|workload| workload.namespace() == namespace);
+    let uses_claim = |pod: &Value| claims_of(pod).contains(claim);
+
+    let saved = of_namespace().find(|pod| uses_claim(pod)).cloned();
+    saved.or_else(|| of_namespace().filter_map(|workload| pod_of(workload, ordinal)).find(uses_claim)).unwrap_or_else(|| {
+        json!({"metadata": {"namespace": namespace, "name": name}, "spec": {"containers": [], "volumes": [volume_of(name)]}})
+    })
+}
+
+fn pod_of(workload: &Value, ordinal: &str) -> Option<Value> {
+    let mut pod =
+        workload.pointer("/spec/template").or_else(|| workload.pointer("/spec/jobTemplate/spec/template"))?.clone();
+    let name = format!("{}-{ordinal}", workload.name());
+    let templates = elements(&workload["spec"]["volumeClaimTemplates"]);
+    let own = templates.map(|template| volume_of(&format!("{}-{name}", template.name())));
+    pod["spec"]["volumes"] = Vec::from_iter(elements(&pod["spec"]["volumes"]).cloned().chain(own)).into();
+    pod["metadata"]["namespace"] = json!(workload.namespace());
+    pod["metadata"]["name"] = json!(name);
+    Some(pod)
+}
+
+fn volume_of(claim: &str) -> Value {
+    json!({"persistentVolumeClaim": {"claimName": claim}})
+}
+
+/// Leaves out what refers to objects that do not exist yet.
+fn for_scheduler(pod: &Value, node: Option<&str>) -> Result<ApiObject> {
+    let metadata = json!({"namespace": pod.namespace(), "name": pod.name(), "labels": pod["metadata"]["labels"]});
+    let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod["spec"]});
+    remove(&mut pod, "/spec", &["volumes", "resourceClaims", "schedulingGates", "schedulerName"]);
+    pod["spec"]["nodeName"] = json!(node);
+    let Some(pod) = ApiObject::from_value(&pod)? else { bail!("the scheduler does not know pods") };
+    Ok(pod)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::volumes::HOST_NAME;
+
+    /// Places PVCs of a StatefulSet that has no pods. They must be apart, and cannot run on the node `a`.
+    fn check(settled: &[(&str, &str)], unplaced: &[&str], expected: &str) {
+        let node = |name: &str| {
+            let metadata = json!({"name": name, "labels": {HOST_NAME: name, "ssd": (name != "a").to_string()}});
+            json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": {"allocatable": {"pods": "9"}}})
+        };
+        let apart = json!([{"topologyKey": HOST_NAME, "labelSelector": {"matchLabels": {"app": "db"}}}]);
+        let affinity = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": apart}});
+        let set = json!({"metadata": {"namespace": "shop", "name": "db"}, "spec": {
+            "volumeClaimTemplates": [{"metadata": {"name": "data"}}, {"metadata": {"name": "log"}}],
+            "template": {
+                "metadata": {"labels": {"app": "db"}},
+                "spec": {"containers": [], "nodeSelector": {"ssd": "true"}, "affinity": affinity},
+            },
+        }});
+        let unplaced = Vec::from_iter(unplaced.iter().map(|claim| format!("shop/{claim}")));
+        let problem = Problem {
+            cluster: &["a", "b", "c"].map(node),
+            candidates: &["a", "b", "c"].map(str::to_owned).into(),
+            workloads: &[set],
+            settled: &settled.iter().map(|(claim, node)| (format!("shop/{claim}"), (*node).to_owned())).collect(),
+            unplaced: &unplaced,
+        };
+
+        let choices = place(&problem).expect("valid objects");
+
+        let shown = unplaced
+            .iter()
+            .map(|claim| &choices[claim])
+            .map(|it| if it.obstacle.is_some() { "none" } else { &it.node });
+        assert_eq!(Vec::from_iter(shown).join(" "), expected);
+    }
+
+    #[test]
+    fn volumes_go_where_their_pods_can_run() {
+        check(&[], &["data-db-0", "data-db-1", "log-db-1", "log-db-0"], "b c c b");
+        check(&[("data-db-0", "b"), ("x", "c"), ("y", "c")], &["data-db-1"], "c");
+        check(&[("data-db-0", "c")], &["log-db-0"], "c");
+        check(&[], &["data-db-0", "data-db-1", "data-db-2"], "b c none");
+        check(&[], &["unused"], "a");
+    }
+}
