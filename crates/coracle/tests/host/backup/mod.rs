@@ -1,7 +1,9 @@
 //! Tests of backup files with real machines, a real database and a real S3 server.
 
+mod damages;
 mod disaster;
 mod live;
+mod one_machine;
 mod s3;
 
 use std::os::unix::fs::MetadataExt as _;
