@@ -36,7 +36,7 @@ fn scenario([one, new]: &mut [Host; 2]) -> Result<()> {
     one.prints(failing, "0")?;
 
     new.start("up --no-node --from whole", "Ready after")?;
-    for pair in ["data/volumes/*_default_[ab]/count"] {
+    for pair in ["data/volumes/*_default_[ab]/count", "data/engine/volumes/[ab]/_data/count"] {
         let counts: Vec<u64> = new.sh(&format!("cat {pair}"))?.lines().map(str::parse).collect::<Result<_, _>>()?;
         ensure!(matches!(counts[..], [a, b] if a.abs_diff(b) <= 1), "{pair}: {counts:?}");
     }
