@@ -284,7 +284,7 @@ fn a_policy_over_budget_allows_nothing() {
         ),
     );
     let mut spec = ingress(rules[0].clone());
-    spec["ingress"] = json!(rules);
+    spec.as_mut().expect("a spec")["ingress"] = json!(rules);
     fixture.set_policy("x", "large", spec);
     fixture.plan();
     assert_eq!(Vec::from_iter(fixture.planner.take_warnings().iter().map(|warning| warning.reason)), ["SetAside"]);
