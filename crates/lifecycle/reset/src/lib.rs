@@ -117,7 +117,7 @@ fn own_settings(data_dir: &DataDir) -> Result<Option<ClusterSettings>> {
     }
 }
 
-/// Fails if a process has survived the kill. It keeps its volumes, and the records that lead to it.
+/// Fails if a process has survived the kill. It may still write to its volumes.
 fn check_pods_ended(instance: &str) -> Result<()> {
     let Ok(groups) = coracle_host::cgroup::Cgroups::discover() else { return Ok(()) };
     match groups.group(&HostNames::of(instance).cgroup_root)?.pids().last() {

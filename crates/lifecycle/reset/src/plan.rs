@@ -166,7 +166,7 @@ impl Plan {
 /// Removes one of Coracle's entries. If the user has given it a disk of its own, that is emptied and stays mounted.
 fn remove(path: &Path) -> Result<()> {
     let removed = remove_all(path);
-    if removed.is_ok() || !coracle_host::mount::is_mountpoint(path)? {
+    if removed.is_ok() || path.is_symlink() || !coracle_host::mount::is_mountpoint(path)? {
         return Ok(removed?);
     }
     let entries = path.read_dir().into_iter().flatten().flatten();
