@@ -88,26 +88,24 @@ fn a_stuck_loop_fails_liveness_but_not_readiness() {
 fn an_object_over_budget_is_set_aside_until_it_changes() {
     let up = Logged::start("", &[]);
     let file = up.dir.path("endpoints.json");
-    // Each subset is mirrored to a slice of its own, with a copy of the annotations.
-    let write = |verb: &str, slices: u16| {
-        let subset = |port| json!({"addresses": [{"ip": "192.0.2.1"}], "ports": [{"port": port}]});
-        let subsets = Vec::from_iter((1..=slices).map(subset));
-        let endpoints = json!({"apiVersion": "v1", "kind": "Endpoints", "subsets": subsets,
-            "metadata": {"name": "wide", "annotations": {"note": "x".repeat(250_000)}}});
-        std::fs::write(&file, endpoints.to_string()).expect("write the manifest");
-        let output = up.dir.kubectl(&[verb, "-f", &file.to_string_lossy()]);
-        assert!(output.contains("endpoints/wide"), "{output}");
-    };
+    let subset = |port: u16| json!({"addresses": [{"ip": "192.0.2.1"}], "ports": [{"port": port}]});
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "wide"},
         "spec": {"clusterIP": "None"}});
-    std::fs::write(&file, service.to_string()).expect("write the manifest");
-    up.dir.kubectl(&["create", "-f", &file.to_string_lossy()]);
+    // Each subset is mirrored to a slice of its own, with a copy of the annotations.
+    let subsets = Vec::from_iter((1..=2000).map(subset));
+    let endpoints = json!({"apiVersion": "v1", "kind": "Endpoints", "subsets": subsets,
+        "metadata": {"name": "wide", "annotations": {"note": "x".repeat(250_000)}}});
+    for object in [service, endpoints] {
+        std::fs::write(&file, object.to_string()).expect("write the manifest");
+        let output = up.dir.kubectl(&["create", "-f", &file.to_string_lossy()]);
+        assert!(output.contains("wide created"), "{output}");
+    }
 
-    write("create", 2000);
     up.wait_for_log("an object is set aside");
     wait_for("the explanation", WAIT_MAX, || up.dir.coracle("why endpoints/wide").1.contains("is set aside"));
 
-    write("replace", 1);
+    let patch = json!({"subsets": [subset(1)]}).to_string();
+    up.dir.kubectl(&["patch", "endpoints", "wide", "--type=merge", "-p", &patch]);
     wait_for("the slice", WAIT_MAX, || up.dir.kubectl(&["get", "endpointslices"]).contains("192.0.2.1"));
 }
 
