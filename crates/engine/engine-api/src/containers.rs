@@ -4,7 +4,7 @@ pub(crate) mod archive;
 pub(crate) mod attach;
 pub(crate) mod create;
 pub(crate) mod logs;
-mod mounts;
+pub(crate) mod mounts;
 pub(crate) mod settings;
 pub(crate) mod stats;
 pub(crate) mod wait;

@@ -17,6 +17,8 @@ mod exec;
 mod helper;
 mod http;
 mod images;
+#[doc(hidden)]
+pub mod internals;
 mod networks;
 mod relay;
 mod routes;

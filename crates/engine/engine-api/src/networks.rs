@@ -53,7 +53,7 @@ pub(crate) fn disconnect(service: &Service, request: &mut Request, name: &str) -
     Ok(Response::empty(200))
 }
 
-fn config(body: NetworkCreateRequest) -> Result<NetworkConfig> {
+pub(crate) fn config(body: NetworkCreateRequest) -> Result<NetworkConfig> {
     let ipam = body.ipam.unwrap_or_default();
     for (driver, own) in [(body.driver, "bridge"), (ipam.driver, "default")] {
         if let Some(driver) = driver.filter(|driver| !driver.is_empty() && driver != own) {

@@ -15,6 +15,8 @@ mod create;
 mod directory;
 mod envelope;
 mod freeze;
+#[doc(hidden)]
+pub mod internals;
 mod location;
 mod node;
 mod report;

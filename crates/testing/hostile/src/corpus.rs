@@ -77,6 +77,9 @@ fn node_seeds(target: &str) -> Vec<Vec<u8>> {
         "template" => TEMPLATES.map(Vec::from).into(),
         "archive" => LAYERS.iter().flat_map(|layers| layers.split("\n\n")).map(crate::images::tar).collect(),
         "layers" => LAYERS.map(Vec::from).into(),
+        "backup" => crate::backups::seeds(),
+        "routes" => crate::routes::SEEDS.map(Vec::from).into(),
+        "docker" => crate::docker::SEEDS.map(Vec::from).into(),
         _ => frames(),
     }
 }

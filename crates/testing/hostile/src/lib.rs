@@ -5,9 +5,12 @@
 //! so a finding that is added as a seed becomes a regression test. Limits keep each target fast; a hang also counts as
 //! a finding.
 
+pub mod backups;
 pub mod corpus;
+pub mod docker;
 pub mod images;
 pub mod network;
+pub mod routes;
 
 use coracle_api_access::{query, request_info};
 use coracle_api_cel as cel;
@@ -20,7 +23,7 @@ use coracle_streams::{spdy, ws};
 pub type Target = (&'static str, fn(&[u8]));
 
 /// Each target with its name.
-pub const TARGETS: [Target; 17] = [
+pub const TARGETS: [Target; 20] = [
     ("json", json),
     ("yaml", yaml),
     ("protobuf", protobuf),
@@ -38,6 +41,9 @@ pub const TARGETS: [Target; 17] = [
     ("template", images::template),
     ("archive", images::archive),
     ("layers", images::layers),
+    ("backup", backups::backup),
+    ("routes", routes::routes),
+    ("docker", docker::body),
 ];
 
 /// Separates the parts of a multi-part input.

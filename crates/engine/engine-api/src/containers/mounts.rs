@@ -10,7 +10,7 @@ use crate::error::{Error, Result, reject_settings};
 use crate::socket::{DEFAULT_SOCKET, is_dockers};
 
 #[derive(Debug, Default)]
-pub(super) struct Mounts {
+pub(crate) struct Mounts {
     mounts: Vec<Mount>,
     /// Directories of the host to create if nothing is there.
     host_dirs: Vec<PathBuf>,

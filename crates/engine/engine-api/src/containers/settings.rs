@@ -62,7 +62,7 @@ pub(super) fn check_supported(host: &HostConfig) -> Result<Vec<&'static str>> {
 }
 
 /// Returns all but the name and the mounts, and the content of a seccomp profile if the request has one.
-pub(super) fn config(body: ContainerCreateBody, host: HostConfig, mac: &str) -> Result<(Config, Option<String>)> {
+pub(crate) fn config(body: ContainerCreateBody, host: HostConfig, mac: &str) -> Result<(Config, Option<String>)> {
     let image = body.image.filter(|image| !image.is_empty());
     let image = image.ok_or_else(|| Error::invalid("config cannot be empty in order to create a container"))?;
     let (security, seccomp_profile) = security(&host)?;

@@ -62,6 +62,20 @@ fn seeds_get_through_their_decoders() {
     assert_eq!(dir.path().join("s").metadata().expect("a file").len(), 100_000_000);
 }
 
+#[test]
+fn seeds_of_backups_routes_and_docker_bodies_are_accepted() {
+    coracle_backup::internals::verify(&seeds("backup")[1]).expect("a valid backup");
+
+    let targets = coracle_hostile::routes::targets(&String::from_utf8_lossy(&seeds("routes")[0]));
+    assert_eq!(targets[0], "/d?h=ingress.test");
+
+    // Two containers and a network.
+    for (seed, kind) in seeds("docker").iter().zip([0, 0, 1]) {
+        let body = coracle_api_meta::yaml::all(&String::from_utf8_lossy(seed)).expect("YAML").remove(0);
+        assert!(coracle_engine_api::internals::accepts(&body)[kind], "{body}");
+    }
+}
+
 /// Each of these would take gigabytes, or hours.
 #[test]
 fn short_texts_cannot_grow_without_bounds() {
