@@ -11,6 +11,16 @@ use tokio_util::task::TaskTracker;
 
 use crate::Queue;
 
+impl Queue<ObjectKey> {
+    /// Names the objects that the keys stand for. One that is set aside gets an Event, and is tried again when it changes.
+    /// Only the first call counts.
+    pub fn reconciles<K: Object>(&self, informer: &Informer<K>) {
+        let objects = informer.clone();
+        let lookup = move |key: &ObjectKey| objects.get_key(key).map(|object| reference_to(&*object));
+        self.set_aside().lookup.get_or_init(|| Box::new(lookup));
+    }
+}
+
 /// Enqueues the key of every changed object. These objects get the Event if their key is set aside.
 pub fn enqueue_changes<K: Object>(
     tasks: &TaskTracker,
@@ -18,9 +28,7 @@ pub fn enqueue_changes<K: Object>(
     informer: &Informer<K>,
     queue: &Queue<ObjectKey>,
 ) {
-    let objects = informer.clone();
-    let lookup = move |key: &ObjectKey| objects.get_key(key).map(|object| reference_to(&*object));
-    queue.set_aside().lookup.get_or_init(|| Box::new(lookup));
+    queue.reconciles(informer);
 
     enqueue_mapped(tasks, stop, informer, queue, |change| vec![change.key.clone()]);
 }

@@ -27,6 +27,7 @@ const WINDOW: Duration = Duration::from_secs(60);
 
 pub fn start(context: &Context) {
     let queue = Queue::new();
+    queue.reconciles(&context.informers.autoscalers);
     // Ignore status updates: autoscalers are resynced periodically.
     enqueue_mapped(&context.tasks, &context.stop, &context.informers.autoscalers, &queue, |change| {
         let spec =

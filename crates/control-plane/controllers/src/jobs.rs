@@ -58,6 +58,7 @@ fn start_jobs(context: &Context) {
 
 fn start_cron_jobs(context: &Context) {
     let queue = Queue::new();
+    queue.reconciles(&context.informers.cron_jobs);
     let informers = context.informers.clone();
     enqueue_mapped(&context.tasks, &context.stop, &informers.cron_jobs, &queue, {
         let queue = queue.clone();

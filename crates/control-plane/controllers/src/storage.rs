@@ -173,6 +173,7 @@ impl Reconcile for VolumeController {
 
 fn start_ephemeral(context: &Context) {
     let queue = Queue::new();
+    queue.reconciles(&context.informers.pods);
     let informers = context.informers.clone();
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, |change: &Change<Pod>| {
         let has_ephemeral = change.new.as_ref().is_some_and(|pod| {
@@ -220,6 +221,7 @@ fn start_attributes(context: &Context) {
 
 fn start_expansion(context: &Context) {
     let queue = Queue::new();
+    queue.reconciles(&context.informers.claims);
     let informers = context.informers.clone();
     enqueue_mapped(&context.tasks, &context.stop, &informers.claims, &queue, |change| {
         let size = |claim: &Arc<PersistentVolumeClaim>| {
