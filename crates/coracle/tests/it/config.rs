@@ -51,7 +51,8 @@ fn a_start_that_drops_a_protection_says_so() {
     drop(dir.start_with(&dir.path("data"), &["--anonymous-auth=false"]));
     let warning = "the last start had --anonymous-auth=false, and this one does not";
     // This start fails, so it does not become the last one.
-    dir.fails("up --no-node --data-dir data --listen 192.0.2.1:1", warning);
+    let (succeeded, output) = dir.coracle("up --no-node --data-dir data --pod-cidr 10.96.0.0/24");
+    assert!(!succeeded && output.contains(warning), "{output}");
     assert!(dir.succeeds("up --no-node --data-dir data --dry-run").contains(warning));
     assert!(!dir.succeeds("up --no-node --data-dir data --dry-run --anonymous-auth=false").contains("last start"));
 }
