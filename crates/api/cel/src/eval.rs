@@ -223,8 +223,9 @@ impl<'e, 'a> Evaluator<'_, 'e, 'a> {
             Val::Optional(Some(inner)) => inner,
             other => other,
         };
+        // Such as `oldObject` of a create, which is null. Source: cel-go `refQualify`.
         if !(operand.is_map() || matches!(operand, Val::Host(_))) {
-            return Err(EvalError::Overload);
+            return if matches!(operand, Val::Null) { Ok(Val::Bool(false)) } else { Err(EvalError::Overload) };
         }
         Ok(Val::Bool(self.optional_field(operand, field)?.is_some()))
     }

@@ -48,6 +48,7 @@ fn evaluates_expressions() {
         ("self.map.transformMap(k, v, k == 'k', v + '!')", json!({ "k": "v!" })),
         ("self.map.transformList(k, v, k)", json!(["k", "x-y"])),
         ("has(self.map.k) && !has(self.map.z) && self.map.x__dash__y", json!(true)),
+        ("has(dyn(null).data)", json!(false)),
         ("self.map['x-y']", json!(true)),
         ("self.?map.?nope.orValue('none')", json!("none")),
         ("self.map[?'k'].optMap(x, x + x).orValue('')", json!("vv")),
