@@ -190,13 +190,14 @@ impl<'r> IndexedRule<'r> {
 
 fn resource_matches(resources: &[String], resource: &str, subresource: &str) -> bool {
     resources.iter().any(|granted| {
-        if granted == "*" {
-            return true;
-        }
-        match granted.split_once('/') {
-            None => subresource.is_empty() && granted == resource,
-            Some((granted, sub)) => sub == subresource && !sub.is_empty() && (granted == "*" || granted == resource),
-        }
+        // A review may name both in `resource`, as `pods/exec`.
+        granted == "*"
+            || match subresource {
+                "" => granted == resource,
+                _ => {
+                    granted.split_once('/').is_some_and(|(of, sub)| sub == subresource && ["*", resource].contains(&of))
+                }
+            }
     })
 }
 
@@ -287,5 +288,11 @@ mod tests {
         many.truncate(ATOMS_MAX / 2);
         let missing = covers(&[], &[rule(&["get".to_owned(), "list".to_owned()], &many, &[])]);
         assert_eq!((missing.len(), compact(missing).len()), (ATOMS_MAX, many.len()));
+    }
+
+    #[test]
+    fn a_resource_may_include_its_subresource() {
+        let grants = |granted: &str| resource_matches(&[granted.to_owned()], "pods/exec", "");
+        assert!(grants("pods/exec") && grants("*") && !grants("pods") && !grants("*/exec"));
     }
 }
