@@ -59,7 +59,11 @@ impl Hook {
         let uri: Uri = url.parse().map_err(|error| format!("Unparsable URL: {error}"))?;
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let location = Location::Host { host: host.clone(), port: uri.port_u16().unwrap_or(HTTPS_PORT) };
-        let url = url.split(['?', '#']).next().unwrap_or(url).to_owned();
+        let mut url = url.split(['?', '#']).next().unwrap_or(url).to_owned();
+        // In HTTP/2 the request's path would otherwise begin with the query, which servers reject.
+        if uri.path() == "/" && !url.ends_with('/') {
+            url.push('/');
+        }
         let to = Destination { location, server_name: host, trust, identity: Identity::Anonymous };
         Ok(Self { to, url, token: None })
     }
@@ -138,6 +142,20 @@ fn error_message(status: StatusCode, body: &[u8]) -> String {
         _ => {
             let text = String::from_utf8_lossy(body.get(..ERROR_BODY_BYTES_MAX).unwrap_or(body));
             format!("an error on the server ({:?}) has prevented the request from succeeding", text.trim())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_without_a_path_is_called_at_the_root() {
+        for (url, expected) in
+            [("https://a:1", "https://a:1/"), ("https://a/", "https://a/"), ("https://a/b", "https://a/b")]
+        {
+            assert_eq!(Hook::read(&coracle_json::json!({"url": url})).expect("a URL").url, expected);
         }
     }
 }
