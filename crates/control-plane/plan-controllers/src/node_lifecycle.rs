@@ -259,7 +259,9 @@ fn sync_taints(node: &Node, evictions: EvictionMode, now: Timestamp, plan: &mut 
 fn mark_pods(view: &View<'_>, now: Timestamp, plan: &mut Plan) {
     let not_ready_since =
         condition(view.node, "Ready").and_then(|ready| ready.last_transition_time.as_ref().map(|time| time.0));
-    let earlier = |pod: &Pod| pod::ready_since(pod) <= not_ready_since;
+    // The time of `Unknown` is by our clock and the pod's by the node's, so only heartbeats tell whether the node is back.
+    let is_silent = left(view.last_heartbeat, view.grace_period, now).is_none();
+    let earlier = |pod: &Pod| is_silent || pod::ready_since(pod) <= not_ready_since;
     let ready = view.pods.iter().filter(|pod| pod::is_ready(pod) && !pod::is_finished(pod));
     for pod in ready.filter(|pod| earlier(pod)) {
         let patch = json!({"metadata": {"uid": pod.uid()}, "status": {"conditions": [{
@@ -379,6 +381,18 @@ mod tests {
         assert!(!text(json!([]), EvictionMode::Paused).contains("NoExecute"));
         assert!(text(taint.clone(), EvictionMode::Paused).contains("NoExecute"));
         assert!(!text(taint, EvictionMode::Disabled).contains("NoExecute"));
+    }
+
+    #[test]
+    fn the_pods_of_a_silent_node_are_marked_whatever_its_clock() {
+        let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": "2026-01-01T00:03:00Z"});
+        let pod = json!({"metadata": {"name": "p"}, "status": {"conditions": [ready]}});
+        let pods = [Pod::from_value(&pod).expect("a pod").into()];
+        let node = node("Unknown", &json!([]));
+        let marks = |heartbeat| {
+            plan(&View { pods: &pods, ..view(&node, at(heartbeat)) }, at(1)).to_string().contains("Node is not ready")
+        };
+        assert!(marks(-60) && !marks(0));
     }
 
     #[test]
