@@ -92,7 +92,7 @@ struct DisruptionController {
 impl DisruptionController {
     /// The scale of a controller that is not cached, such as a custom resource.
     async fn scale(&self, namespace: &str, owner: &OwnerReference) -> Result<Option<(String, i32)>, Failure> {
-        let Some(gvr) = self.index.gvr_of_kind(&owner.api_version, &owner.kind) else { return Ok(None) };
+        let gvr = self.index.gvr_of_owner(owner)?;
         let api = DynamicApi::namespaced(self.executor.client(), &gvr, namespace);
         let scale: Value = match api.get_subresource(&owner.name, "scale").await {
             Ok(bytes) => coracle_json::from_slice(&bytes).unwrap_or_default(),

@@ -109,6 +109,8 @@ pub struct Graph {
     /// Boxed, because the nodes of the tree are half empty.
     items: BTreeMap<Arc<str>, Box<Item>>,
     dependents: BTreeMap<String, BTreeSet<Arc<str>>>,
+    /// The owners whose deletion was seen, for as long as they have dependents.
+    deleted: BTreeMap<String, Item>,
 }
 
 impl Graph {
@@ -185,10 +187,8 @@ impl Graph {
         };
         for owner in before.iter().flat_map(|before| &before.owners) {
             let now = item.owner(&owner.uid);
-            if now.is_none()
-                && let Some(dependents) = self.dependents.get_mut(&owner.uid)
-            {
-                dependents.remove(&key);
+            if now.is_none() {
+                self.unlink(&owner.uid, &uid);
             }
             let unblocked = owner.block_owner_deletion == Some(true)
                 && now.is_none_or(|now| now.block_owner_deletion != Some(true));
@@ -207,6 +207,7 @@ impl Graph {
         let orphaning =
             item.waits_for_orphaning() && before.as_ref().is_none_or(|before| !before.waits_for_orphaning());
         item.owners.shrink_to_fit();
+        self.deleted.remove(&uid);
         self.items.insert(key, Box::new(item));
         if orphaning {
             work.push(Work::Orphan(uid.clone()));
@@ -226,17 +227,34 @@ impl Graph {
         let mut work: Vec<Work> =
             self.dependents(uid).map(|dependent| Work::AttemptDelete(dependent.uid.clone())).collect();
         for owner in &item.owners {
-            if let Some(dependents) = self.dependents.get_mut(&owner.uid) {
-                dependents.remove(uid);
-                if dependents.is_empty() {
-                    self.dependents.remove(&owner.uid);
-                }
-            }
+            self.unlink(&owner.uid, uid);
             if self.get(&owner.uid).is_some_and(Item::waits_for_dependents) {
                 work.push(Work::AttemptDelete(owner.uid.clone()));
             }
         }
         work
+    }
+
+    fn unlink(&mut self, owner: &str, dependent: &str) {
+        let Some(dependents) = self.dependents.get_mut(owner) else { return };
+        dependents.remove(dependent);
+        if dependents.is_empty() {
+            self.dependents.remove(owner);
+            self.deleted.remove(owner);
+        }
+    }
+
+    /// Records that the server has deleted an object. Once its CRD is gone too, no request could prove that.
+    pub fn record_deletion(&mut self, item: Item) {
+        if self.dependents.contains_key(&item.uid) {
+            self.deleted.insert(item.uid.clone(), item);
+        }
+    }
+
+    /// Returns whether a reference from `namespace` names an object whose deletion was recorded.
+    #[must_use]
+    pub fn is_deleted(&self, owner: &OwnerReference, namespace: &str) -> bool {
+        self.deleted.get(&owner.uid).is_some_and(|item| item.matches_reference(owner, namespace))
     }
 
     /// Returns the initial work: every object that may have lost its owners or is waiting on a finalizer.

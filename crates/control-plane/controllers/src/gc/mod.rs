@@ -44,10 +44,9 @@ impl ResourceIndex {
             .map(|entry| entry.gvr.clone())
     }
 
-    /// Resolves a kind to its resource.
-    pub fn gvr_of_kind(&self, api_version: &str, kind: &str) -> Option<Gvr> {
-        let group = GroupVersion::parse(api_version)?.group;
-        locked(&self.shared.resources).get(&(group, kind.to_owned())).map(|entry| entry.gvr.clone())
+    /// Returns the resource of an owner. Fails if its kind is not known, as before the first discovery.
+    pub fn gvr_of_owner(&self, owner: &OwnerReference) -> Result<Gvr, Failure> {
+        Ok(self.shared.resource_of(owner)?.gvr)
     }
 
     /// Calls `listener` with the namespace of every object that is added or removed.
@@ -137,6 +136,17 @@ impl Shared {
         }
     }
 
+    /// A kind that is not known may yet be discovered, or return with its CRD. So it is a failure, which is retried.
+    fn resource_of(&self, owner: &OwnerReference) -> Result<Resource, Failure> {
+        let GroupVersion { group, .. } = GroupVersion::parse(&owner.api_version).unwrap_or_default();
+        locked(&self.resources).get(&(group, owner.kind.clone())).cloned().ok_or_else(|| Failure {
+            verb: "read",
+            resource: owner.kind.clone(),
+            message: format!("no resource serves owners of kind {} in {}", owner.kind, owner.api_version),
+            reason: String::new(),
+        })
+    }
+
     fn notify(&self, namespace: &str) {
         let listener = locked(&self.listener).clone();
         if let Some(listener) = listener.filter(|_| !namespace.is_empty()) {
@@ -202,17 +212,10 @@ impl Collector {
     }
 
     async fn owner_state(&self, owner: &OwnerReference, namespace: &str) -> Result<OwnerState, Failure> {
-        let GroupVersion { group, version } = GroupVersion::parse(&owner.api_version).unwrap_or_default();
-        let resource = locked(&self.shared.resources).get(&(group, owner.kind.clone())).cloned();
-        // The kind may return with its CRD, so its objects cannot be assumed deleted.
-        let Some(resource) = resource else {
-            return Err(Failure {
-                verb: "read",
-                resource: owner.kind.clone(),
-                message: format!("no resource serves owners of kind {} in {}", owner.kind, owner.api_version),
-                reason: String::new(),
-            });
-        };
+        if locked(&self.shared.graph).is_deleted(owner, namespace) {
+            return Ok(OwnerState::Absent);
+        }
+        let resource = self.shared.resource_of(owner)?;
         // A cluster-scoped object cannot have a namespaced owner, so it is never collected for one.
         if resource.namespaced && namespace.is_empty() {
             return Ok(OwnerState::Present);
@@ -231,6 +234,7 @@ impl Collector {
         if locked(&self.absent).contains(&reference) {
             return Ok(OwnerState::Absent);
         }
+        let GroupVersion { version, .. } = GroupVersion::parse(&owner.api_version).unwrap_or_default();
         let gvr = Gvr { version, ..resource.gvr.clone() };
         let api = DynamicApi::namespaced(&self.client, &gvr, &key.namespace);
         match api.get(&key.name).await {

@@ -302,7 +302,11 @@ impl Monitor {
             WatchEvent::Added(_) | WatchEvent::Modified(_) => {
                 self.shared.set(item_of(&self.gvr, &self.kind, object.metadata));
             }
-            WatchEvent::Deleted(_) => self.shared.remove(&object.metadata.uid),
+            WatchEvent::Deleted(_) => {
+                let uid = object.metadata.uid.clone();
+                locked(&self.shared.graph).record_deletion(item_of(&self.gvr, &self.kind, object.metadata));
+                self.shared.remove(&uid);
+            }
             WatchEvent::Bookmark(_) => return,
         }
         if let Some(definitions) = &self.definitions {

@@ -71,3 +71,26 @@ async fn an_absent_owner_is_remembered_by_its_uid() {
         assert_eq!((state.ok(), server.calls().len()), (Some(expected), calls), "{uid}");
     }
 }
+
+#[tokio::test]
+async fn a_kind_that_is_not_discovered_yet_makes_a_budget_retry() {
+    let index = ResourceIndex { shared: collector(&Script::default()).shared };
+    assert!(index.gvr_of_owner(&reference("Fleet", "web")).is_err());
+    assert!(index.gvr_of_owner(&reference("Deployment", "web")).is_ok());
+}
+
+#[tokio::test]
+async fn a_deletion_that_was_seen_counts_after_its_crd_is_gone() {
+    let collector = collector(&Script::default());
+    let item = |kind: &str, object: coracle_json::Value| {
+        monitor::read_item(&Gvr::new("apps", "v1", "things"), kind, object.to_string().as_bytes()).expect("an item")
+    };
+    collector.shared.set(item("Part", crate::fixtures::owned("part", "Shop", "web")));
+    locked(&collector.shared.graph).record_deletion(item("Shop", object("web")));
+
+    let owner = reference("Shop", "web");
+    assert_eq!(collector.owner_state(&owner, "ns").await.ok(), Some(OwnerState::Absent));
+    assert!(collector.owner_state(&owner, "other").await.is_err());
+    collector.shared.remove("part");
+    assert!(!locked(&collector.shared.graph).is_deleted(&owner, "ns"));
+}
