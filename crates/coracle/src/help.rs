@@ -65,7 +65,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
             "dns",
         ],
     ),
-    ("Other", &["bench", "version", "completion", "man-pages"]),
+    ("Other", &["envtest", "bench", "version", "completion", "man-pages"]),
 ];
 
 const FOOTER: &str = "`coracle help COMMAND` describes a command and its flags.";

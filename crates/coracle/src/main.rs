@@ -98,6 +98,8 @@ enum Command {
     MoveToEtcd(etcd::ImportOptions),
     /// Serves a web page on 127.0.0.1 that shows the cluster live, with the rights of your kubeconfig.
     Dashboard(coracle_dashboard::Options),
+    /// Prints a directory for KUBEBUILDER_ASSETS, with which an operator's envtest suite runs on Coracle.
+    Envtest(commands::envtest::Options),
     /// Benchmarks any Kubernetes API server.
     #[command(subcommand)]
     Bench(coracle_bench::Bench),
@@ -120,7 +122,8 @@ enum Command {
 
 fn main() -> ExitCode {
     coracle_tasks::supervise();
-    let arguments: Vec<String> = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
+    let mut arguments: Vec<String> =
+        std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
     if let Some(code) = coracle_runtime::run_internal_command(&arguments) {
         return ExitCode::from(u8::try_from(code & 0xff).unwrap_or(1));
     }
@@ -138,6 +141,14 @@ fn main() -> ExitCode {
     }
     if let Some(code) = detached::main(&arguments) {
         return code;
+    }
+    if let Some(command) = arguments.first().and_then(|program| components::command_of_program(program)) {
+        // Installers read this line.
+        if arguments[1..] == ["--version"] {
+            say!("Kubernetes {}", coracle_supervisor::KUBERNETES_VERSION);
+            return ExitCode::SUCCESS;
+        }
+        arguments.splice(..1, ["coracle", command].map(str::to_owned));
     }
     let arguments = match node::enter_if_local_node(arguments).and_then(prepare_flags) {
         Ok(arguments) => arguments,
@@ -297,6 +308,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::Recover(options) => recover::run(options).await,
             Command::MoveToEtcd(options) => etcd::move_to_etcd(options).await,
             Command::Dashboard(options) => coracle_dashboard::run(options).await,
+            Command::Envtest(options) => commands::envtest::run(options).await.map(|()| ExitCode::SUCCESS),
             Command::Bench(bench) => coracle_bench::run(bench).await.map(|()| ExitCode::SUCCESS),
             Command::Engine(command) => Ok(coracle_engine_cli::run(command)),
             Command::Images(command) => coracle_engine_cli::images::run(command).await,

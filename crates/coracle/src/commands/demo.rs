@@ -28,13 +28,17 @@ pub async fn serve(options: WebOptions) -> Result<()> {
     };
     let listener = listener.with_context(|| format!("listen on port {port}"))?;
     let pod = std::env::var("POD_NAME").unwrap_or_else(|_| "unknown".to_owned());
+    respond_with(listener, format!("Hello from {pod}\n").into()).await
+}
+
+/// Answers every request with `text`, until a connection cannot be accepted.
+pub async fn respond_with(listener: TcpListener, text: Bytes) -> Result<()> {
     loop {
         let (stream, _) = listener.accept().await?;
-        let pod = pod.clone();
-        Task::request("demo connection", async move {
+        let text = text.clone();
+        Task::request("HTTP connection", async move {
             let service = hyper::service::service_fn(move |_: Request<Incoming>| {
-                let response = format!("Hello from {pod}\n");
-                async move { Ok::<_, std::convert::Infallible>(Response::new(Full::new(Bytes::from(response)))) }
+                std::future::ready(Ok::<_, std::convert::Infallible>(Response::new(Full::new(text.clone()))))
             });
             // A client that disconnects is not an error.
             let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;

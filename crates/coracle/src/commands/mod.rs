@@ -9,6 +9,7 @@ pub mod demo;
 pub mod detached;
 pub mod dns;
 pub mod doctor;
+pub mod envtest;
 pub mod etcd;
 pub mod history;
 pub mod init;

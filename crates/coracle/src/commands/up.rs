@@ -356,7 +356,7 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
 }
 
 /// Quotes `text` for a POSIX shell if it needs it.
-fn shell_word(text: &str) -> String {
+pub fn shell_word(text: &str) -> String {
     let is_plain = text.chars().all(|character| character.is_ascii_alphanumeric() || "/._-:".contains(character));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

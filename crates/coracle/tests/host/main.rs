@@ -16,6 +16,7 @@ mod dns;
 mod docker_api;
 mod e2e;
 mod engine;
+mod envtest;
 mod etcd;
 mod failures;
 mod flags;

@@ -12,6 +12,7 @@ use coracle_well_known::ports;
 use ipnet::IpNet;
 
 use super::common::{ConnectionFlags, ElectionFlags, LogFlags, SecurePortFlags, cidr, key_pair};
+use super::compat::{Flag, Translated};
 use super::tables;
 
 /// The flags of kube-apiserver that `coracle apiserver` implements and `coracle up` rejects.
@@ -28,7 +29,12 @@ pub const API_SERVER_FLAGS: [&str; 7] = [
 #[derive(Debug, Args)]
 #[command(after_long_help = tables::API_SERVER.help() + "Other flags of kube-apiserver are treated as by `coracle up`.")]
 #[command(
-    mut_arg("tls_cert_file", required("Serving certificate, followed by any intermediates; reloaded on change.")),
+    mut_arg(
+        "tls_cert_file",
+        required(
+            "Serving certificate, followed by any intermediates; reloaded on change. --cert-dir DIR stands for DIR/apiserver.crt and its key."
+        )
+    ),
     mut_arg("client_ca_file", required("CA bundle that verifies client certificates.")),
     mut_arg("service_account_signing_key_file", required("Private key that signs service account tokens."))
 )]
@@ -67,6 +73,19 @@ pub struct StandaloneApiFlags {
     pub log: LogFlags,
     #[command(flatten)]
     api: crate::commands::up::ApiServerFlags,
+}
+
+/// Replaces `--cert-dir` with the files that kube-apiserver reads from there.
+pub fn expand_cert_dir(line: &mut Translated) {
+    let given = line.flags.extract_if(.., |flag| flag.name == "cert-dir" && flag.value.is_some());
+    let Some(Flag { value: Some(dir), origin, .. }) = given.last() else { return };
+    if line.flags.iter().any(|flag| flag.name == "tls-cert-file") {
+        line.warnings.push(format!("{origin} has no effect: certificates come from --tls-cert-file"));
+        return;
+    }
+    for (name, file) in [("tls-cert-file", "apiserver.crt"), ("tls-private-key-file", "apiserver.key")] {
+        line.flags.push(Flag { name: name.to_owned(), value: Some(format!("{dir}/{file}")), origin: origin.clone() });
+    }
 }
 
 /// Makes a flag required for which `coracle up` has a default.

@@ -64,6 +64,18 @@ pub struct CommandLine {
     pub warnings: Vec<String>,
 }
 
+/// Returns the subcommand that the binary is under the name of one of upstream's programs.
+pub fn command_of_program(program: &str) -> Option<&'static str> {
+    match Path::new(program).file_name()?.to_str()? {
+        "kube-apiserver" => Some("apiserver"),
+        "kube-controller-manager" => Some("controller-manager"),
+        "kube-scheduler" => Some("scheduler"),
+        "kubelet" => Some("kubelet"),
+        "kube-proxy" => Some("proxy"),
+        _ => None,
+    }
+}
+
 /// Rewrites the flags of a component for clap. Returns `None` if `command` is not a component.
 pub fn translate(command: &str, arguments: &[String]) -> Option<Result<CommandLine, String>> {
     let compat: &Compat = match command {
@@ -76,7 +88,10 @@ pub fn translate(command: &str, arguments: &[String]) -> Option<Result<CommandLi
         "dns" | "network" => &tables::OTHER,
         _ => return None,
     };
-    Some(compat.translate(arguments).and_then(|translated| {
+    Some(compat.translate(arguments).and_then(|mut translated| {
+        if command == "apiserver" {
+            control_plane::expand_cert_dir(&mut translated);
+        }
         let mut arguments = Vec::new();
         for flag in translated.flags {
             if command == "apiserver" && !control_plane::API_SERVER_FLAGS.contains(&flag.name.as_str()) {

@@ -42,7 +42,6 @@ const LEADER: &[Unsupported] = &[
 pub const API_SERVER: Compat = Compat {
     unsupported: &[&[
         warn(&["apiserver-count"], &[], "the servers find each other"),
-        warn(&["cert-dir"], &[], "certificates come from --tls-cert-file"),
         warn(&["kubelet-preferred-address-types"], &["InternalIP"], "kubelets are reached at their InternalIP"),
         warn(&["kubelet-timeout"], &["5s"], "the timeout is 5s"),
         reject(&["cloud-provider"], &["", "external"], "there are no built-in cloud providers"),

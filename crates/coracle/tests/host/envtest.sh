@@ -1,0 +1,41 @@
+# $0 is the binary. The flags are those of controller-runtime.
+trap 'jobs -p | xargs -r kill; wait' EXIT
+answers() { curl -sf --cacert apiserver.crt --retry 120 --retry-delay 1 --retry-all-errors "$1"; }
+for name in apiserver signer admin; do
+  openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout $name.key -out $name.crt \
+    -subj /CN=$name -addext subjectAltName=IP:127.0.0.1
+done
+echo 'secret,admin,1,system:masters' >tokens
+cat >kubeconfig <<END
+{kind: Config, current-context: c, contexts: [{name: c, context: {cluster: c, user: c}}], users: [{name: c, user: {token: secret}}],
+ clusters: [{name: c, cluster: {server: 'https://127.0.0.1:7001', certificate-authority: apiserver.crt}}]}
+END
+serve() {
+  "$@" --allow-privileged=true --authorization-mode=RBAC --bind-address=127.0.0.1 --secure-port=7001 --cert-dir="$PWD" \
+    --client-ca-file=admin.crt --disable-admission-plugins=ServiceAccount --service-account-issuer=https://127.0.0.1:7001/ \
+    --service-account-key-file=signer.crt --service-account-signing-key-file=signer.key \
+    --service-cluster-ip-range=10.0.0.0/24 --token-auth-file=tokens &
+  answers https://127.0.0.1:7001/healthz
+}
+
+assets=$(XDG_CACHE_HOME="$PWD/a cache" "$0" envtest)
+"$assets/etcd" --help
+"$assets/kube-apiserver" --help
+"$assets/etcd" --listen-client-urls=http://127.0.0.1:7000 --listen-peer-urls=http://127.0.0.1:7002 --data-dir=data &
+answers http://127.0.0.1:7000/health
+serve "$assets/kube-apiserver" --etcd-servers=http://127.0.0.1:7000
+"$assets/kubectl" --kubeconfig=kubeconfig create configmap kept
+kill $!
+wait $!
+
+for name in kube-apiserver kube-controller-manager kube-scheduler kubelet kube-proxy; do
+  ln -s "$0" $name
+  [[ $(./$name --version) == 'Kubernetes v1.36.'* && $(./$name --help) == *"Usage: coracle ${name#kube-} "* ]]
+done
+serve ./kube-apiserver --data-dir=data/coracle
+"$assets/kubectl" --kubeconfig=kubeconfig get configmap kept
+
+mkdir theirs
+echo real >theirs/kubectl
+if "$0" envtest --dir theirs; then exit 1; fi
+[[ $(cat theirs/*) == real ]]
