@@ -1,6 +1,11 @@
 //! Write coalescing for HTTP/2 connections: small frames from many streams share one TLS record and one system call.
 //!
 //! Writes are buffered until nothing else on the connection is ready. No timer is involved.
+//!
+//! A write is acknowledged after a group commit: one sync for all waiting writes, on the store's thread. A request that
+//! is alone on its connection thread commits there instead, which is cheaper; new connections go to other threads
+//! meanwhile, and a slow disk turns this off. Other writes are batched per thread for at most a millisecond, because a
+//! commit costs as much CPU as a write.
 
 use std::io;
 use std::pin::Pin;

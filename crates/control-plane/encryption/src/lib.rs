@@ -10,6 +10,9 @@
 //!
 //! The object's path is authenticated with its value, so values cannot be swapped. This crate reads no files and does
 //! not see the store's in-memory state.
+//!
+//! A separate thread talks to a KMS plugin; writes use the cached seed, and fail once the plugin has been unhealthy for
+//! three minutes.
 
 mod cipher;
 mod config;

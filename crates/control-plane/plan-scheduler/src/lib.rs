@@ -6,6 +6,11 @@
 //!
 //! [`Cluster`] caches and indexes the objects. The [`plugins`] have upstream's names and order, and a
 //! [`config::Profile`] selects among them.
+//!
+//! Plugins hold only their arguments. A node-local plugin reads one node and the pod's signature, so its results are
+//! cached until that node's generation changes. The others read counters of pods per topology domain, which the cache
+//! builds on first use and then maintains. Preemption and nominated pods copy nothing: a filter sees a node with lists
+//! of added and removed pods.
 
 pub mod cluster;
 pub mod config;

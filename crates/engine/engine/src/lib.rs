@@ -7,6 +7,17 @@
 //!
 //! The engine shares only the image store with a cluster. Its cgroups, bridge and nftables tables are its own, so the kubelet
 //! never sees its containers. All calls block.
+//!
+//! Commands send stops, waits and changes to the monitor, and attach and exec directly to the shim. A Dockerfile's
+//! `RUN` is a hidden container. Events are lines of one file, which any process appends to and follows.
+//!
+//! A network is a record, from which each container that joins restores the bridge and its table. An address is a
+//! locked file in `/run` that holds the container's names. Each monitor answers DNS queries from those files, on a
+//! socket inside its container's network namespace, so a name ends with the process that holds it and no server is
+//! shared.
+//!
+//! All mounts and namespaces are private to the shim, which kills the container if the monitor dies. What is left then
+//! (a cgroup, a veth and an nftables table) is removed by the next command that loads the container.
 
 mod change;
 mod config;

@@ -6,6 +6,11 @@
 //!
 //! The old CA signs the new one, and servers send that certificate along with their own. So a pod that read its CA once
 //! keeps working, and a worker may sleep through a phase.
+//!
+//! The phase and the new CA's key are in a Secret, encrypted with a key that only control planes have. Each control
+//! plane journals a phase in `pki`, applies it to its running components, and reports in that Secret. Only then does
+//! the command publish the CAs in `coracle-config`. A worker accepts a CA from there only if one that it trusts has
+//! cross-signed it, requests new certificates, and reports on its Node.
 
 mod command;
 mod control_plane;

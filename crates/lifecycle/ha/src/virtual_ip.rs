@@ -4,6 +4,8 @@
 //! it sees another holder, in its own API server or, while it cannot renew, in another one. A candidate takes a Lease
 //! that was not renewed only if no API server is ready at the address. So neither a slow etcd nor a lost quorum moves or
 //! removes the address.
+//!
+//! The address has a lifetime in the kernel, so that a killed or paused holder loses it too.
 
 mod claim;
 

@@ -2,6 +2,10 @@
 //!
 //! Every step of a start can be repeated. A member without data that knows of others joins them as a learner, and is
 //! promoted once it has caught up, so a join that fails early never costs the cluster its quorum.
+//!
+//! Membership is etcd's alone; `etcd/member.json` only remembers where to ask. `recover` forces a new cluster on a copy
+//! of the data and swaps it in. The cluster keeps its ID, so a former member that connects learns that it was removed,
+//! which ends its Coracle.
 
 mod address;
 mod failure;

@@ -2,6 +2,10 @@
 //!
 //! A worker that has joined starts even if the API server is unreachable, from the settings that it stored. Its pods, the
 //! Service rules and the previous DNS process then keep working until the link is back.
+//!
+//! A worker restarts itself when the domain or the disabled parts change in the ConfigMap `coracle-config`. It
+//! registers its Node before its kubelet starts, because the network needs the Node's pod CIDR. It stores that range
+//! and the settings, so that it can start without the API server.
 
 mod nat;
 mod settings;

@@ -3,6 +3,10 @@
 //! Each user has one set of user, mount, network and cgroup namespaces, which stands for the host. A command that needs root
 //! calls [`enter`] and goes on as root there. A process of its own, the keeper, creates and holds the namespaces, runs pasta
 //! for connections to the outside, and relays ports of the host to the inside. It ends when nothing else is left in them.
+//!
+//! The keeper stays in the host's network, so it can relay ports in both directions without pasta, and so do the
+//! commands that pull images. A relay lasts as long as a connection to the keeper (the API, `run -p`), or as a
+//! cluster's run directory (Services, the Ingress), so it ends when what it leads to does.
 
 mod advice;
 mod cgroup;

@@ -6,6 +6,9 @@
 //!
 //! While the cluster has no policy there is no table, and only NetworkPolicies are watched. The table of an earlier run
 //! stays until the informers have synced, and is then replaced in one transaction.
+//!
+//! The Ingress proxy marks its sockets; the policy table judges marked packets as those of a pod, and gives them the
+//! last address of the pod CIDR, by which other nodes know them.
 
 mod enforcer;
 mod gate;

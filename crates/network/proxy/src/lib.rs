@@ -14,6 +14,10 @@
 //!
 //! Node ports are served on every address of the node, including `127.0.0.1`, with help from the `network` crate. The
 //! proxy never allocates addresses, and ignores objects labelled for another proxy.
+//!
+//! The proxy plans each Service against a `Guard`: the host's listeners, and the addresses of nodes and servers. It
+//! scans for listeners only while a Service has a node port or an external address, and watches all Nodes only from the
+//! first external address on. The overlay's heartbeat gives it, and the Ingress, the names of unreachable nodes.
 
 mod cluster;
 mod config;

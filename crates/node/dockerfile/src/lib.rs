@@ -5,6 +5,11 @@
 //! steps against an image store, and leaves pulling images and running commands to a [`Backend`].
 //!
 //! Source: Docker's Dockerfile reference; BuildKit `frontend/dockerfile`.
+//!
+//! The builder writes `COPY` layers directly, and makes `RUN` layers from the upper directory of an overlay. It then
+//! unpacks each archive as a pull would, so that an image has the same files where it was built and where it is pulled.
+//! Each needed stage has a thread, and waits for the stages that it reads; of two equal steps, the second waits for the
+//! first and finds it in the cache.
 
 mod build;
 mod error;

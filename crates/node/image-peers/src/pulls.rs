@@ -3,6 +3,10 @@
 //! A node that the registry has given an image's manifest and configuration knows the image's key. With it, the node asks
 //! a control plane (`GET /images/peers`) for nodes that came before it, and those for layers (`GET /images/layers`), which
 //! they pass on while they are still receiving them. Whatever they do not send in time comes from the registry.
+//!
+//! A control plane's kubelet keeps, in memory, which nodes have asked for a key, and arranges them in a tree. A node
+//! offers its layers under that key while they arrive, and waits only for nodes that asked before it, so there is no
+//! cycle.
 
 mod holdings;
 mod patience;

@@ -1,4 +1,7 @@
 //! Downloads and unpacks the layers of one pull, several at a time.
+//!
+//! Each layer has one thread to decompress, one to hash and one to write. A layer waits for the lower ones only at an
+//! entry that depends on them, such as a whiteout, and before it is renamed into place, which follows a sync.
 
 use std::fs::File;
 use std::path::PathBuf;

@@ -11,6 +11,12 @@
 //!
 //! The runtime never talks to the Kubernetes API, and never touches a cgroup or process that it did not create. The
 //! only foreign mounts it changes are those it makes shared for mount propagation.
+//!
+//! A pod's record is written before anything else is created for it, so the next start can clean up after a crash. An
+//! orphaned shim exits when it sees that its socket directory was moved.
+//!
+//! For a handler that names an OCI runtime, the shim's child mounts the root and the volumes, runs that program and
+//! exits. The shim inherits the container and treats it like any other.
 
 mod adopt;
 mod apparmor;

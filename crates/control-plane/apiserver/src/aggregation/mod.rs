@@ -5,6 +5,10 @@
 //! merging. [`register`] creates the APIServices of built-in groups and CRDs.
 //!
 //! Source: `k8s.io/kube-aggregator`.
+//!
+//! Requests for aggregated APIs are authenticated, authorized and audited here, then forwarded with the user in headers
+//! and the front proxy's client certificate. Their discovery and OpenAPI documents are fetched periodically and merged
+//! with ours.
 
 mod availability;
 mod groups;

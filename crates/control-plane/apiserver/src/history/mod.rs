@@ -2,6 +2,9 @@
 //!
 //! Changes are queued in memory and written in batches, so a write never waits for its history. A crash loses the
 //! last batch.
+//!
+//! A background task appends the queue to segment files, encrypted like the store, and a read scans them. So history
+//! costs no memory and adds no revisions, at the price of being local to one server.
 
 mod log;
 

@@ -2,6 +2,8 @@
 //!
 //! A request reads the guard, then decides, then commits with the condition that the guard is unchanged and rewrites
 //! it. Of two requests that did not see each other's write, only one commits. Guards hold no data.
+//!
+//! The Services and CRDs remain the only record of what is taken.
 
 use coracle_store::{Condition, Content, Expectation, Key, Store, Write};
 

@@ -1,6 +1,22 @@
 //! The generic registry, which implements the REST verbs for every resource.
 //!
 //! [`resources`] describes what is served, and [`objects`] applies each kind's schema and strategy.
+//!
+//! The server decodes a request body against the schema of its kind, which finds unknown and duplicate fields, and
+//! applies patches to the tree. Then come defaulting, mutating admission, resetting the fields that the request may not
+//! change, validation and validating admission. An update is not rejected for an error that the stored object has too,
+//! so that an object can still be changed and deleted after the rules became stricter. The object is encoded once;
+//! gets, lists and watches share that buffer.
+//!
+//! A client may disconnect while its write waits for the disk. What the request reserved, such as a ClusterIP, a node
+//! port or a CRD's names, travels with the transaction (`Transaction::guard`) and stays reserved until the store has
+//! decided. A create is conditional on the version of its namespace that admission saw, and a custom resource on the
+//! version of its CRD. So nothing is stored in a terminating namespace or in an outdated form.
+//!
+//! An established CRD becomes a row of the registry. Objects stay in the version in which they were written. A read
+//! prunes and defaults them by that version's schema and converts them, in batches if a webhook is involved. The result
+//! is cached with the entry for lists and watches; a single get calls the webhook again. Schemas stay unparsed until
+//! they are needed.
 
 pub(crate) mod admit;
 pub(crate) mod computed;

@@ -1,6 +1,9 @@
 //! Runs one component alone, from certificates and kubeconfigs that the user provides.
 //!
 //! Each submodule has the component's configuration and a `start` function that spawns its tasks into a scope.
+//!
+//! `coracle kubelet` reaches the pod network of `coracle network` over a Unix socket. That process stores no
+//! allocations, so the kubelet sends it the list of sandboxes whenever either starts.
 
 mod apiserver;
 pub(crate) mod certificates;

@@ -4,6 +4,12 @@
 //! the driver and retries, so a pod's worker never waits for a driver while its containers run. The task of a volume's
 //! last publication unstages it. A record is on disk before each call that may mount something, and until the call that
 //! undoes it has succeeded; a restarted kubelet continues from those records.
+//!
+//! The attach/detach controller and the kubelet meet in the Node's status. The kubelet lists a volume in `volumesInUse`
+//! before it reads `volumesAttached`; the controller takes a volume out of `volumesAttached` only in a version of the
+//! Node that does not use it.
+//!
+//! A pod's directory is removed only when it has no such record, and a volume's own directory never recursively.
 
 mod attachment;
 mod driver;

@@ -1,5 +1,8 @@
 //! Authentication. Tries the front proxy, client certificates, bearer tokens and anonymous access, in that order.
 //! Source: `k8s.io/apiserver/pkg/authentication`, `pkg/kubeapiserver/authenticator/config.go`.
+//!
+//! A connection's client certificate is verified once. Each request is then authenticated by front proxy headers,
+//! certificate or token (static, bootstrap, service account, JWT issuer, webhook), and is otherwise anonymous.
 
 mod account;
 mod bootstrap;
