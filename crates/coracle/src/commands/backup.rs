@@ -97,7 +97,7 @@ fn write_file(options: Options, data_dir: &DataDir) -> Result<ExitCode> {
 }
 
 async fn write_directory(data_dir: &DataDir, target: &Path) -> Result<()> {
-    let target = crate::commands::up::absolute(target)?;
+    let target = crate::flags::values::absolute(target)?;
     ensure!(
         target.is_dir() || target.symlink_metadata().is_err(),
         "{} exists, and a backup overwrites nothing: choose a new name",

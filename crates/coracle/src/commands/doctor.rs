@@ -44,7 +44,7 @@ impl Options {
     /// Returns the data directory, with an absolute path.
     pub fn data_dir(&self) -> Result<DataDir> {
         let default = || coracle_location::default_data_dir(coracle_supervisor::is_root());
-        Ok(DataDir::new(&crate::commands::up::absolute(&self.data_dir.clone().unwrap_or_else(default))?))
+        Ok(DataDir::new(&crate::flags::values::absolute(&self.data_dir.clone().unwrap_or_else(default))?))
     }
 }
 

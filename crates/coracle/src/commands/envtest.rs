@@ -13,7 +13,8 @@ use coracle_files::{Durability, Replace};
 use coracle_http_client::{Proxies, url};
 use coracle_json::{Value, json};
 
-use super::up::{absolute, shell_word};
+use super::up::shell_word;
+use crate::flags::values::{absolute, address};
 
 /// The name of each program, and the command that it runs.
 const PROGRAMS: [(&str, &str); 3] =
@@ -101,7 +102,7 @@ async fn report_data_dir(flags: &[String]) -> Result<()> {
     let data_dir = absolute(Path::new(required("--data-dir=")?))?;
     let origin = url::Origin::of(&url::parse(required("--listen-client-urls=")?)?);
 
-    let listener = tokio::net::TcpListener::bind(super::up::address(&origin.to_string())?).await;
+    let listener = tokio::net::TcpListener::bind(address(&origin.to_string())?).await;
     let health = json!({"health": "true", (DATA_DIR_FIELD): data_dir.display().to_string()});
     super::demo::respond_with(listener.with_context(|| format!("listen on {origin}"))?, health.to_string().into()).await
 }

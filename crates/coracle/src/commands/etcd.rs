@@ -8,7 +8,7 @@ use clap::Args;
 use coracle_bootstrap::DataDir;
 use coracle_supervisor::StorageOptions;
 
-use crate::commands::up::absolute;
+use crate::flags::values::absolute;
 
 #[derive(Debug, Clone, Args)]
 pub struct EtcdFlags {

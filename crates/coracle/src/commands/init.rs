@@ -207,7 +207,7 @@ impl InitFlags {
         }
         init.virtual_ip = self.virtual_ip.map_or(init.virtual_ip, |flag| flag.0);
         if let Some(ip) = init.virtual_ip {
-            let listen = crate::commands::up::address(&settings.listen)?.ip();
+            let listen = crate::flags::values::address(&settings.listen)?.ip();
             ensure!(
                 listen.is_unspecified() && (listen.is_ipv6() || ip.is_ipv4()),
                 "--virtual-ip {ip} needs an API server on all addresses of that family, not on {listen}: change --listen"

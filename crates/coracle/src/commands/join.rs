@@ -150,7 +150,7 @@ async fn read_discovery_file(path: &Path) -> Result<Kubeconfig> {
 impl Options {
     fn node_name(&self) -> Result<String> {
         let name = self.node_name.clone().unwrap_or_else(coracle_supervisor::default_node_name);
-        crate::commands::up::check_node_name(&name).map(|()| name)
+        crate::flags::values::check_node_name(&name).map(|()| name)
     }
 
     /// Checks that the cluster would take this machine, and prints the settings.
@@ -196,7 +196,7 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
     ensure!(coracle_supervisor::is_root(), "running pods needs root: run this as root");
     crate::commands::up::prepare_process(&options.log, true)?;
     let mut signals = Signals::new()?;
-    let data_dir = DataDir::new(&crate::commands::up::absolute(&options.data_dir)?);
+    let data_dir = DataDir::new(&crate::flags::values::absolute(&options.data_dir)?);
     options.agent.read_kubelet_config(matches)?;
     options.agent.options(&data_dir, None)?;
     options.kubeconfig.as_deref().map_or(Ok(()), coracle_bootstrap::check_kubeconfig)?;
@@ -308,7 +308,7 @@ async fn run_worker(
     };
     crate::commands::up::print_steps(worker.steps(), started_at);
     if let Some(path) = &options.kubeconfig
-        && let Err(error) = crate::commands::up::absolute(path)
+        && let Err(error) = crate::flags::values::absolute(path)
             .and_then(|path| coracle_supervisor::write_node_kubeconfig(data_dir, &path))
     {
         eprintln!("coracle: the context is not in {}: {error:#}", path.display());

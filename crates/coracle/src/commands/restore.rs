@@ -12,8 +12,8 @@ use coracle_supervisor::ApiOptions;
 use coracle_tasks::blocking;
 
 use crate::commands::etcd::ImportOptions;
-use crate::commands::up::absolute;
 use crate::flags::backup::{AccessFlags, BackupFlags, OtherNodes};
+use crate::flags::values::absolute;
 
 const VOLUMES_AFTER_REPLACE: &str = "A PVC that was deleted since the backup is back without its data, which `coracle \
     restore --volumes` adds. One that was created since is gone, but its data stays in `volumes` of its node's data directory.";

@@ -65,7 +65,7 @@ pub async fn run(command: Command) -> Result<ExitCode> {
             tokens::create(&admin, &token, ttl, &description.unwrap_or_default()).await?;
             say!("{output}");
             let settings = coracle_bootstrap::load_settings(&data_dir)?;
-            if crate::commands::up::address(&settings.listen)?.ip().is_loopback() {
+            if crate::flags::values::address(&settings.listen)?.ip().is_loopback() {
                 let remedy = match settings.local_nodes_cidr {
                     Some(_) => "add local nodes with `coracle node add`",
                     None => "start the cluster with `coracle init` first",

@@ -41,7 +41,7 @@ impl AdmissionFlags {
             config_file: self
                 .admission_control_config_file
                 .as_deref()
-                .map(crate::commands::up::absolute)
+                .map(crate::flags::values::absolute)
                 .transpose()?,
             not_ready_seconds: self.default_not_ready_toleration_seconds,
             unreachable_seconds: self.default_unreachable_toleration_seconds,

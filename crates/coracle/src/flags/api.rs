@@ -199,7 +199,7 @@ fn store_size(text: &str) -> Result<u64, String> {
 impl ApiFlags {
     pub fn options(&self) -> Result<ApiOptions> {
         let own = self.clone();
-        let file = |path: Option<PathBuf>| path.as_deref().map(crate::commands::up::absolute).transpose();
+        let file = |path: Option<PathBuf>| path.as_deref().map(crate::flags::values::absolute).transpose();
         let audit_log_path = match own.audit_log_path {
             Some(path) if path.as_os_str() == "-" => Some(path),
             other => file(other)?,
@@ -224,7 +224,7 @@ impl ApiFlags {
                     .accounts
                     .service_account_key_file
                     .into_iter()
-                    .map(|path| crate::commands::up::absolute(&path))
+                    .map(|path| crate::flags::values::absolute(&path))
                     .collect::<Result<_>>()?,
                 signing_key_file: file(own.accounts.service_account_signing_key_file)?,
                 issuers: own.accounts.service_account_issuer,

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use coracle_backup::{Backup, Key, Location, S3Options, Schedule};
 
-use crate::commands::up::absolute;
+use crate::flags::values::absolute;
 
 const HEADING: &str = "Backups";
 const INTERVAL_MIN: Duration = Duration::from_secs(1);

@@ -34,7 +34,7 @@ pub fn pair(flag: &str, cidrs: &[IpNet]) -> Result<(IpNet, Option<IpNet>)> {
 pub fn secondary(flag: &str, text: Option<&str>) -> Result<Option<IpNet>> {
     let Some(text) = text else { return Ok(None) };
     let parse =
-        |cidr| crate::commands::up::check_cidr(flag, cidr).and_then(|()| cidr.parse::<IpNet>().context("a CIDR"));
+        |cidr| crate::flags::values::check_cidr(flag, cidr).and_then(|()| cidr.parse::<IpNet>().context("a CIDR"));
     Ok(pair(flag, &text.split(',').map(parse).collect::<Result<Vec<_>>>()?)?.1)
 }
 

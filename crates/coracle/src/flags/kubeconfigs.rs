@@ -9,7 +9,7 @@ use coracle_bootstrap::{DataDir, KubeconfigTarget, User};
 use coracle_client::Kubeconfig;
 use coracle_supervisor::Cluster;
 
-use crate::commands::up::absolute;
+use crate::flags::values::absolute;
 
 #[derive(Debug, Args)]
 #[group(id = "kubeconfigs")]

@@ -90,7 +90,7 @@ impl KubeletSettingsFlags {
 impl PodFlags {
     fn apply(&self, settings: &mut KubeletSettings) -> Result<()> {
         settings.cluster_dns.clone_from(&self.cluster_dns);
-        settings.static_pod_dir = self.pod_manifest_path.as_deref().map(crate::commands::up::absolute).transpose()?;
+        settings.static_pod_dir = self.pod_manifest_path.as_deref().map(crate::flags::values::absolute).transpose()?;
         for text in self.allowed_unsafe_sysctls.iter().map(|text| text.trim()).filter(|text| !text.is_empty()) {
             match SysctlPattern::parse(text) {
                 Ok(pattern) => settings.unsafe_sysctls.push(pattern),

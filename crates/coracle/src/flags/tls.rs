@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::Args;
 use coracle_supervisor::{CertificateOptions, CipherSuites, NamedFiles};
 
-use crate::commands::up::absolute;
+use crate::flags::values::absolute;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Certificates")]

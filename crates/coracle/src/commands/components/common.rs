@@ -86,7 +86,7 @@ pub struct NodeDirFlag {
 impl NodeDirFlag {
     /// Fails if the directory is that of `up`, `init` or `join`, whose process runs the same components.
     pub fn data_dir(&self) -> Result<DataDir> {
-        let data_dir = DataDir::new(&crate::commands::up::absolute(&self.data_dir)?);
+        let data_dir = DataDir::new(&crate::flags::values::absolute(&self.data_dir)?);
         if data_dir.exists() {
             bail!(
                 "{} belongs to a cluster of `coracle up`, `init` or `join`: choose another --data-dir, or remove it with `coracle reset`",

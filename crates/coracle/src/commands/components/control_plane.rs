@@ -72,7 +72,7 @@ pub struct StandaloneApiFlags {
     #[command(flatten)]
     pub log: LogFlags,
     #[command(flatten)]
-    api: crate::commands::up::ApiServerFlags,
+    api: crate::flags::api_server::ApiServerFlags,
 }
 
 /// Replaces `--cert-dir` with the files that kube-apiserver reads from there.
@@ -104,7 +104,7 @@ impl StandaloneApiFlags {
             );
         }
         Ok(ApiServerConfig {
-            data_dir: DataDir::new(&crate::commands::up::absolute(&self.data_dir)?),
+            data_dir: DataDir::new(&crate::flags::values::absolute(&self.data_dir)?),
             listen: SocketAddr::new(self.bind_address, self.secure_port),
             advertise: self.advertise_address,
             service_cidr: range,

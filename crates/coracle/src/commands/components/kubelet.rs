@@ -91,7 +91,7 @@ impl KubeletFlags {
             bootstrap_kubeconfig: certificates.bootstrap_kubeconfig,
             rotate_certificates: certificates.rotate_certificates,
             rotate_server_certificates: certificates.rotate_server_certificates,
-            cert_dir: crate::commands::up::absolute(&certificates.cert_dir.unwrap_or_else(|| data_dir.pki("")))?,
+            cert_dir: crate::flags::values::absolute(&certificates.cert_dir.unwrap_or_else(|| data_dir.pki("")))?,
             certificate: key_pair(certificates.tls_cert_file, certificates.tls_private_key_file),
             client_ca_file: certificates.client_ca_file,
             data_dir,

@@ -35,7 +35,7 @@ pub fn flags_of<T: Args>(matches: &ArgMatches, omit: &[&str]) -> Result<Vec<Stri
 
 /// Resolves the paths in a flag's value against `dir`.
 pub fn with_absolute_paths(argument: &Arg, value: &str, dir: &Path) -> Result<String> {
-    let absolute = |path: &str| Ok(crate::commands::up::absolute(&dir.join(path))?.display().to_string());
+    let absolute = |path: &str| Ok(crate::flags::values::absolute(&dir.join(path))?.display().to_string());
     match (argument.get_long(), argument.get_value_hint()) {
         // Standard output.
         (Some("audit-log-path"), _) if value == "-" => Ok(value.to_owned()),

@@ -162,7 +162,7 @@ fn environment(uses_s3: bool, variable: impl Fn(&str) -> Option<String>) -> Resu
     let files = PATH_VARIABLES.into_iter().chain(S3Options::FILE_VARIABLES.into_iter().filter(|_| uses_s3));
     for (name, paths) in files.map(str::to_owned).filter_map(lookup) {
         let paths =
-            paths.split(':').map(|path| Ok(crate::commands::up::absolute(Path::new(path))?.display().to_string()));
+            paths.split(':').map(|path| Ok(crate::flags::values::absolute(Path::new(path))?.display().to_string()));
         variables.push((name, paths.collect::<Result<Vec<_>>>()?.join(":")));
     }
     unit::environment(&variables)

@@ -10,9 +10,9 @@ use coracle_supervisor::ProxyAddresses;
 use super::{Reader, scalar};
 use crate::commands::components::compat::{Compat, Flag};
 use crate::commands::components::tables;
-use crate::commands::up::ApiServerFlags;
 use crate::config::keys::Keys;
 use crate::flags::agent_kubelet::{AgentKubeletFlags, own_name};
+use crate::flags::api_server::ApiServerFlags;
 
 /// Ignoring one of these would allow what the user has forbidden, so it is an error.
 const RESTRICTIONS: [&str; 8] = [

@@ -1,0 +1,34 @@
+//! All flags of the API server, which `coracle up` and `coracle apiserver` share.
+
+use anyhow::Result;
+use clap::Args;
+use coracle_supervisor::{ApiOptions, ServingOptions};
+
+#[derive(Debug, Args)]
+pub struct ApiServerFlags {
+    #[command(flatten)]
+    api: crate::flags::api::ApiFlags,
+    #[command(flatten)]
+    serving: crate::flags::serving::ServingFlags,
+    #[command(flatten)]
+    admission: crate::flags::admission::AdmissionFlags,
+    #[command(flatten)]
+    tls: crate::flags::tls::TlsFlags,
+}
+
+impl ApiServerFlags {
+    pub fn options(&self) -> Result<ApiOptions> {
+        let serving = self.serving.options(crate::config::own_flags())?;
+        let serving = ServingOptions { runtime_config: self.admission.runtime_config()?, ..serving };
+        Ok(ApiOptions {
+            serving,
+            shared_settings: crate::config::settings().shared(),
+            admission: self.admission.options()?,
+            certificates: self.tls.options()?,
+            history: self.serving.history(),
+            event_ttl: self.serving.event_ttl(),
+            node_ports: self.serving.node_ports(),
+            ..self.api.options()?
+        })
+    }
+}
