@@ -68,16 +68,6 @@
 //! With [`Options::accept_data_loss`], a damaged store is rebuilt as a new snapshot of what is readable. Such a store,
 //! like a backup ([`crate::backup`]), may hold less than clients have seen. It therefore continues at a far higher
 //! revision and without history, so that every older watch fails as compacted and its client lists again.
-//!
-//! A store that starts from a backup, or after `--accept-data-loss`, may hold less than clients have seen. It continues
-//! at a far higher revision, the current time in microseconds, so that older watches get 410 Gone and relist. The last
-//! frame of a backup requests this jump and the next frame records it, so a crash in between is harmless.
-//!
-//! When the WAL has grown by 16 MiB and by the size of the data, a background thread writes a snapshot while writes
-//! continue in a new WAL. Older files stay for five minutes: they let watches and paginated lists continue across a
-//! restart, and are a second copy if a file is damaged. History in memory is limited by age, count and bytes.
-//!
-//! After a key change the store writes a snapshot and deletes the older files at once.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};

@@ -3,9 +3,6 @@
 //! It is written between each commit and its acknowledgment and is not synced, so it costs almost nothing. It survives
 //! a process crash. After a power failure it may be older than the log but never newer, because the log is synced
 //! first.
-//!
-//! The marker is not synced: it survives a killed process, and after a power failure intact frames behind a damaged one
-//! reveal the damage.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
