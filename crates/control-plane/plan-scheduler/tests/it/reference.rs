@@ -171,7 +171,7 @@ impl Plain {
             node.status.as_ref().and_then(|own| own.allocatable.as_ref()),
         );
         for (_, other) in self.placed().filter(|(host, _)| host.name() == node.name()) {
-            free.subtract(&other.requests);
+            free.subtract(&other.requests, std::iter::empty());
             free.pods -= 1;
         }
         let fits = |name: &str| pod.requests.get(name) == 0 || pod.requests.get(name) <= free.get(name);
