@@ -38,6 +38,7 @@ pub(crate) fn base(bridge: &str) -> Parts {
         parts.chain(direction.name(), vec![lookup(direction), unknown]);
     }
     parts.chain("egress-if-pod", vec![lookup(Direction::Egress)]);
+    parts.chain("ingress-if-pod", vec![lookup(Direction::Ingress)]);
 
     let established = || Rule::new(vec![Expr::CtEstablished, Expr::accept()]);
     let hairpin = || {
@@ -56,7 +57,10 @@ pub(crate) fn base(bridge: &str) -> Parts {
         Expr::accept(),
     ])
     .comment("from the node, but not from its Ingress controller");
-    let output = vec![established(), from_node, hairpin(), Rule::new(vec![Expr::jump("egress-if-pod")]), ingress()];
+    let mut output = vec![established(), from_node, hairpin(), Rule::new(vec![Expr::jump("egress-if-pod")]), ingress()];
+    // This hook still shows the interface that the packet had before its destination was translated.
+    output
+        .push(Rule::new(vec![Expr::OutInterface { name: bridge.to_owned(), not: true }, Expr::jump("ingress-if-pod")]));
     parts.base_chain("filter-output", hook(Hook::Output), output);
     parts
 }
