@@ -87,7 +87,7 @@ impl Kernel {
                 Expr::SourceLocal { not: false } => packet.from_host,
                 Expr::Mark { value, mask, not } => (packet.mark & mask == *value) != *not,
                 Expr::InInterface { not: false, .. } => packet.from_bridge,
-                Expr::OutInterface { not: false, .. } => packet.to_bridge,
+                Expr::OutInterface { not, .. } => packet.to_bridge != *not,
                 Expr::L4Proto(protocol) => packet.protocol == Some(*protocol),
                 Expr::DestinationPort(port) => packet.port == *port,
                 Expr::InSet { fields, set, not: false } => self.lookup(set, fields, packet).is_some(),
