@@ -82,7 +82,8 @@ impl Engine {
 
     /// Finds a volume by its name.
     pub fn volume(&self, name: &str) -> Result<Volume> {
-        let found = if names::is_valid(name) { read_json(&self.volume_dir(name).join(VOLUME_FILE))? } else { None };
+        let dir = self.volume_dir(name);
+        let found = if names::is_valid(name) && !dir.is_file() { read_json(&dir.join(VOLUME_FILE))? } else { None };
         found.ok_or_else(|| Error::NoSuchVolume(name.to_owned()))
     }
 
@@ -106,6 +107,9 @@ impl Engine {
 
     /// Like [`Self::create_volume`], with the engine locked.
     pub(crate) fn ensure_volume(&self, Volume { name, mut labels, options, .. }: Volume) -> Result<Volume> {
+        let disk = Volumes::in_data_dir(&self.data_dir).check_containers_disk();
+        disk.map_err(|error| Error::Failed(error.to_string()))?;
+
         let name = if name.is_empty() {
             labels.insert(ANONYMOUS_LABEL.to_owned(), String::new());
             new_id()?
@@ -117,6 +121,15 @@ impl Engine {
             Err(Error::NoSuchVolume(_)) => {}
             existing => return existing,
         }
+
+        // Removing the volume would take the directory's other files along. Docker's volumes have `opts.json`.
+        let dir = self.volume_dir(&name);
+        let is_part = |entry: &String| entry == "_data" || entry == "opts.json" || entry.contains(VOLUME_FILE);
+        if !entry_names(&dir)?.iter().all(is_part) {
+            let dir = dir.display();
+            return Err(Error::Conflict(format!("{dir} exists and is not a volume: move it, or choose another name")));
+        }
+
         let path = self.volume_path(&name);
         std::fs::create_dir_all(&path)
             .and_then(|()| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)))

@@ -114,6 +114,7 @@ impl NodeData {
     }
 
     fn container_volumes(&self) -> Result<Vec<ContainerVolume>> {
+        self.volumes.check_containers_disk()?;
         let containers = self.machine.containers()?;
         let mut volumes = Vec::new();
         for id in self.volumes.list()? {

@@ -11,6 +11,8 @@ use coracle_volumes::{VolumeId, Volumes};
 /// These identify the directory, so they go last, and an interrupted reset can be repeated.
 const ENGINE_MARKS: [&str; 2] = ["node/images/leases", "engine/names"];
 const CLUSTER_MARKS: [&str; 5] = ["kubeconfigs.json", "lock", "cluster.json", "local-node.json", "reset-guard"];
+/// These stay with the volumes, so that the next cluster does not write below a disk that is not mounted.
+const DISK_RECORDS: [&str; 2] = ["node/volumes-disk", "engine/volumes-disk"];
 const OWNERSHIP_FILE: &str = "ownership.json";
 
 /// What a reset leaves of Coracle's own files.
@@ -49,7 +51,10 @@ impl Plan {
         let real_root = root.canonicalize().unwrap_or_else(|_| root.to_owned());
         let mounts = coracle_host::mount::mounts()?;
         let has_mount = |path: &Path| mounts.iter().any(|info| info.target.starts_with(real_root.join(path)));
-        let is_kept = |path: &mut PathBuf| volume_id(path).is_some() && (keep != Keep::Nothing || has_mount(path));
+        let is_kept = |path: &mut PathBuf| match volume_id(path) {
+            Some(_) => keep != Keep::Nothing || has_mount(path),
+            None => keep == Keep::Volumes && DISK_RECORDS.iter().any(|record| path.as_path() == Path::new(record)),
+        };
         let kept_volumes = rest.own.extract_if(.., is_kept).collect();
 
         let cluster =

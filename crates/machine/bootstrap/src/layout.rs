@@ -27,7 +27,7 @@ const LAYOUT: [(&str, &[&str]); 13] = [
     ),
     ("audit", &["audit.log", "audit-#-#-#T*.log"]),
     ("backups", &["status.json", "*.#.#T#Z.backup", ".coracle-*.partial", "replaced-store-#"]),
-    ("engine", &["containers", "events", "log", "names", "networks", "seccomp"]),
+    ("engine", &["containers", "events", "log", "names", "networks", "seccomp", "volumes-disk"]),
     ("engine/volumes", &[".incoming-*"]),
     (
         "etcd",

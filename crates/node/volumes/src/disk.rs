@@ -1,4 +1,4 @@
-//! Notices that the disk of the PVCs' volumes is not mounted, so that nothing is written to the directory below it.
+//! Notices that a disk for volumes is not mounted, so that nothing is written to the directory below it.
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
@@ -8,6 +8,8 @@ use std::sync::Mutex;
 
 /// In the data directory: the mount point that the volumes were last seen on, relative to it if it is inside.
 const RECORD_FILE: &str = "node/volumes-disk";
+/// The same for the volumes of containers, in `engine`.
+const ENGINE_RECORD_FILE: &str = "volumes-disk";
 const FSTAB: &str = "/etc/fstab";
 
 /// Admits one writer of the record.
@@ -16,10 +18,20 @@ static RECORDING: Mutex<()> = Mutex::new(());
 /// Fails if `claims_dir`, which is directly in a data directory, has a disk of its own that is not mounted. Records the
 /// disk if it is.
 pub fn check_disk(claims_dir: &Path) -> io::Result<()> {
-    let Some(root) = claims_dir.parent().filter(|root| root.exists()) else { return Ok(()) };
+    check(claims_dir, RECORD_FILE)
+}
+
+/// Like [`check_disk`], for the volumes of containers.
+pub(crate) fn check_containers_disk(containers_dir: &Path) -> io::Result<()> {
+    check(containers_dir, ENGINE_RECORD_FILE)
+}
+
+/// `record` is relative to the parent of `volumes_dir`.
+fn check(volumes_dir: &Path, record: &str) -> io::Result<()> {
+    let Some(root) = volumes_dir.parent().filter(|root| root.exists()) else { return Ok(()) };
     let root = root.canonicalize()?;
-    let dir = match claims_dir.canonicalize() {
-        Err(error) if error.kind() == ErrorKind::NotFound => root.join(claims_dir.file_name().unwrap_or_default()),
+    let dir = match volumes_dir.canonicalize() {
+        Err(error) if error.kind() == ErrorKind::NotFound => root.join(volumes_dir.file_name().unwrap_or_default()),
         resolved => resolved?,
     };
     let mounts = coracle_host::mount::mounts().map_err(io::Error::other)?;
@@ -35,7 +47,7 @@ pub fn check_disk(claims_dir: &Path) -> io::Result<()> {
     }
 
     let _recording = coracle_tasks::locked(&RECORDING);
-    let file = root.join(RECORD_FILE);
+    let file = root.join(record);
     let recorded = match std::fs::read(&file) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         read => Some(root.join(PathBuf::from(OsString::from_vec(read?)))),

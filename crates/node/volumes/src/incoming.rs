@@ -48,6 +48,8 @@ pub struct Received {
 #[derive(Debug)]
 pub struct Incoming {
     is_claim: bool,
+    /// The target exists with its record, and gets only the files.
+    has_only_record: bool,
     stage: PathBuf,
     lock: File,
     target: PathBuf,
@@ -62,8 +64,8 @@ enum Phase {
 }
 
 impl Incoming {
-    pub(crate) fn begin(id: &VolumeId, parent: &Path, target: PathBuf) -> io::Result<Self> {
-        if target.symlink_metadata().is_ok() {
+    pub(crate) fn begin(id: &VolumeId, parent: &Path, target: PathBuf, has_only_record: bool) -> io::Result<Self> {
+        if !has_only_record && target.symlink_metadata().is_ok() {
             let message = format!("{} exists, and is not overwritten", target.display());
             return Err(io::Error::new(ErrorKind::AlreadyExists, message));
         }
@@ -77,7 +79,7 @@ impl Incoming {
         let lock = File::open(&stage)?;
         lock.lock()?;
 
-        let incoming = Self { is_claim, stage, lock, target, phase: Phase::Open };
+        let incoming = Self { is_claim, has_only_record, stage, lock, target, phase: Phase::Open };
         let files = incoming.files_in(&incoming.dir());
         match is_claim {
             // The limit comes last: where none was enforced, the volume may have outgrown its capacity.
@@ -122,8 +124,10 @@ impl Sink for Incoming {
         }
 
         rustix::fs::syncfs(&self.lock)?;
-        renameat_with(CWD, self.dir(), CWD, &self.target, RenameFlags::NOREPLACE)?;
-        self.target.parent().map(|parent| File::open(parent)?.sync_all()).transpose()?;
+        let moved = |dir: &Path| if self.has_only_record { self.files_in(dir) } else { dir.to_owned() };
+        let target = moved(&self.target);
+        renameat_with(CWD, moved(&self.dir()), CWD, &target, RenameFlags::NOREPLACE)?;
+        target.parent().map(|parent| File::open(parent)?.sync_all()).transpose()?;
         Ok(Received { path: self.files_in(&self.target), skipped_xattrs: skipped_xattrs.clone() })
     }
 }

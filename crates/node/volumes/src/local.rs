@@ -74,6 +74,17 @@ impl Volumes {
         crate::dirs::is_real_dir(&dir) && (matches!(id, VolumeId::Claim(_)) || dir.join(RECORD_FILE).is_file())
     }
 
+    /// Like [`Self::exists`], but false for a container's volume of which only the record is left.
+    #[must_use]
+    pub fn has_files(&self, id: &VolumeId) -> bool {
+        self.exists(id) && self.path(id).is_ok_and(|path| path.symlink_metadata().is_ok())
+    }
+
+    /// Fails if the volumes of containers have a disk of their own that is not mounted. Records the disk if it is.
+    pub fn check_containers_disk(&self) -> io::Result<()> {
+        crate::disk::check_containers_disk(&self.containers_dir)
+    }
+
     /// Returns the bytes that a volume takes on its disk.
     pub fn size(&self, id: &VolumeId) -> io::Result<u64> {
         Ok(coracle_host::fs::disk_usage(&self.path(id)?).0)
@@ -98,12 +109,15 @@ impl Volumes {
         remove_volume_dir(&dir)
     }
 
-    /// Begins a new volume. Fails with `AlreadyExists` if anything has its name.
+    /// Begins a new volume. Fails with `AlreadyExists` if anything has its name, other than a record without files.
     pub fn receive(&self, id: &VolumeId) -> io::Result<Incoming> {
-        if matches!(id, VolumeId::Claim(_)) {
-            crate::check_disk(&self.claims_dir)?;
+        match id {
+            VolumeId::Claim(_) => crate::check_disk(&self.claims_dir)?,
+            VolumeId::Container(_) => self.check_containers_disk()?,
         }
-        Incoming::begin(id, self.parent(id), self.dir(id)?)
+
+        let has_only_record = self.exists(id) && !self.has_files(id);
+        Incoming::begin(id, self.parent(id), self.dir(id)?, has_only_record)
     }
 
     /// Returns the directory that holds all volumes of the same kind.
@@ -162,6 +176,29 @@ mod tests {
 
         all.iter().chain(&all).try_for_each(|id| volumes.remove(id))?;
         assert!(volumes.list()?.is_empty() && at("volumes/pvc-of_mine").exists() && at("engine/volumes/b").exists());
+        Ok(())
+    }
+
+    #[test]
+    fn a_record_without_files_gets_them_back_once() -> io::Result<()> {
+        use crate::Sink as _;
+
+        let source = tempfile::tempdir()?;
+        std::fs::write(source.path().join("rows"), "saved")?;
+        let root = tempfile::tempdir()?;
+        let dir = root.path().join("engine/volumes/a");
+        std::fs::create_dir_all(&dir)?;
+        std::fs::write(dir.join(RECORD_FILE), "present")?;
+        let volumes = Volumes::in_data_dir(root.path());
+        let id = VolumeId::Container("a".into());
+
+        let mut incoming = Box::new(volumes.receive(&id)?);
+        incoming.add(&mut tree::tests::packed(source.path())?.as_slice())?;
+        incoming.commit(&crate::Placement { capacity: 0, record: Some("saved".into()) })?;
+
+        assert_eq!(std::fs::read_to_string(dir.join("_data/rows"))?, "saved");
+        assert_eq!(volumes.record(&id)?.as_deref(), Some("present"));
+        assert!(volumes.receive(&id).is_err_and(|error| error.kind() == ErrorKind::AlreadyExists));
         Ok(())
     }
 }

@@ -53,6 +53,6 @@ pub struct Inventory {
     pub claims_dir: PathBuf,
     /// The space that is left there.
     pub free_bytes: u64,
-    /// As [`crate::Volumes::list`] returns them.
+    /// Those of [`crate::Volumes::list`] that have their files.
     pub volumes: Vec<VolumeId>,
 }

@@ -128,3 +128,27 @@ fn prune_spares_a_named_volume_with_copied_labels_and_those_of_a_damaged_contain
     std::fs::write(engine.container_dir("aa11").join(CONFIG_FILE), "{").expect("a damaged record");
     assert!(engine.prune_volumes(&[]).is_err() && engine.volume_path(&anonymous.name).exists());
 }
+
+#[test]
+fn the_files_of_the_user_do_not_become_volumes() {
+    let (_dir, engine) = engine();
+    let volumes = engine.dir().join("volumes");
+    create_private_dir(&volumes.join("photos/2020")).expect("a directory");
+    std::fs::write(volumes.join("notes.txt"), "mine").expect("a file");
+
+    for name in ["photos", "notes.txt"] {
+        engine.create_volume(name, BTreeMap::new()).expect_err(name);
+    }
+    assert!(engine.volumes().expect("the volumes").is_empty());
+}
+
+#[test]
+fn no_volume_is_created_below_a_missing_disk() {
+    let (_dir, engine) = engine();
+    std::fs::write(engine.dir().join("volumes-disk"), "volumes").expect("a record");
+
+    let error = engine.create_volume("db", BTreeMap::new()).expect_err("no disk");
+
+    assert!(error.to_string().contains("is not mounted"), "{error}");
+    assert!(!engine.volume_path("db").exists());
+}

@@ -116,7 +116,8 @@ fn inventory(volumes: &Volumes) -> io::Result<Inventory> {
     let claims_dir = volumes.claims_dir.clone();
     let existing = claims_dir.ancestors().find(|dir| dir.exists()).unwrap_or(&claims_dir);
     let free_bytes = Space::of(&File::open(existing)?)?.free;
-    Ok(Inventory { claims_dir, free_bytes, volumes: volumes.list()? })
+    let present = volumes.list()?.into_iter().filter(|id| volumes.has_files(id));
+    Ok(Inventory { claims_dir, free_bytes, volumes: present.collect() })
 }
 
 fn receive(volumes: &Volumes, id: &VolumeId, stream: &mut JobStream<'_>) -> io::Result<()> {
