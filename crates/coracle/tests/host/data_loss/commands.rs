@@ -8,6 +8,8 @@ use coracle_testkit::try_wait_for;
 use super::world::{CORACLE, Cluster, Holder, World};
 
 const WAIT_MAX: Duration = Duration::from_secs(180);
+/// How long a backup or a restore runs before it is killed.
+const TRANSFER_MILLIS_MAX: usize = 800;
 
 pub struct Command {
     pub name: &'static str,
@@ -120,17 +122,23 @@ fn delete_pod(world: &mut World, index: usize) -> Result<()> {
 fn backup(world: &mut World, index: usize) -> Result<()> {
     let file = format!("data-{index}/backups/manual-{}.backup", world.next_id());
     let id = world.clusters[index].namespaces[0];
-    world.sh(
-        index,
-        &format!("$K -n n{id} wait --for=condition=Ready pod/db --timeout=180s; $C backup $D {file} --volumes"),
-    )?;
+    world.sh(index, &format!("$K -n n{id} wait --for=condition=Ready pod/db --timeout=180s"))?;
+
+    // A killed backup leaves a whole file or none.
+    let command = format!("$C backup $D {file} --volumes");
+    world.interrupt(index, &command, TRANSFER_MILLIS_MAX)?;
+    world.sh(index, &format!("if test -e {file}; then $C backup --verify {file}; else {command}; fi"))?;
     world.clusters[index].saved.push((id, file.clone()));
     world.mark(index, Holder::User, &file)
 }
 
 fn restore(world: &mut World, index: usize) -> Result<()> {
     let (id, file) = world.clusters[index].saved.remove(0);
-    world.sh(index, &format!("$C restore $D {file} --namespace n{id}"))?;
+    let command = format!("$C restore $D {file} --namespace n{id}");
+    world.interrupt(index, &command, TRANSFER_MILLIS_MAX)?;
+
+    // The node may still be committing the volume of the killed attempt, which fails a second upload.
+    try_wait_for("the restore", WAIT_MAX, || world.sh(index, &command))?;
     mark_pod(world, index, id)
 }
 

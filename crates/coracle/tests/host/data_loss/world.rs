@@ -47,10 +47,11 @@ pub struct World {
 }
 
 impl World {
-    /// Both data directories exist before their clusters, and one has a disk for its volumes.
+    /// Both data directories exist before their clusters, and one has disks for its volumes.
     pub fn new(machine: Machine, seed: u64) -> Result<Self> {
         write_layout(&machine.dir().join("layout"), "busybox:1", &busybox_files()?)?;
         machine.sh("mkdir -p home data-0 data-1/volumes; mount -t tmpfs disk data-1/volumes")?;
+        machine.sh("mkdir -p data-1/engine/volumes; mount -t tmpfs disk data-1/engine/volumes")?;
 
         let mut world = Self { clusters: Default::default(), machine, random: seed, last_id: 0 };
         for index in 0..2 {
@@ -89,9 +90,14 @@ impl World {
             return Ok(false);
         }
         let millis_max = self.pick(&[30, 300]);
+        self.interrupt(index, command, millis_max).map(|()| true)
+    }
+
+    /// Runs a command, and kills it at a random time up to `millis_max`, which is less than a second.
+    pub fn interrupt(&mut self, index: usize, command: &str, millis_max: usize) -> Result<()> {
         let millis = 1 + self.random(millis_max);
         self.sh(index, &format!("timeout --foreground -s KILL 0.{millis:03} {command} >killed.log 2>&1 || true"))?;
-        self.check().map(|()| true)
+        self.check()
     }
 
     /// Runs a command that may remove what `goes` selects, perhaps after an attempt that is killed. Returns those marks.
