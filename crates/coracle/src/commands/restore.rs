@@ -15,6 +15,9 @@ use crate::commands::etcd::ImportOptions;
 use crate::flags::backup::{AccessFlags, BackupFlags, OtherNodes};
 use crate::flags::values::absolute;
 
+/// The exit code of a restore that has done all it can, but has left something out or changed it.
+const INCOMPLETE: u8 = 3;
+
 const VOLUMES_AFTER_REPLACE: &str = "A PVC that was deleted since the backup is back without its data, which `coracle \
     restore --volumes` adds. One that was created since is gone, but its data stays in `volumes` of its node's data directory.";
 
@@ -127,12 +130,16 @@ fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Optio
 
 fn conclude(report: &Report) -> Result<ExitCode> {
     report.notes.iter().for_each(|note| say!("  {note}"));
+    if !report.losses.is_empty() {
+        eprintln!("error: these are not as in the backup:\n  {}", report.losses.join("\n  "));
+    }
+
     ensure!(
         report.failures.is_empty(),
         "these were not restored; remove the cause and run this again:\n  {}",
         report.failures.join("\n  ")
     );
-    Ok(ExitCode::SUCCESS)
+    Ok(if report.losses.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(INCOMPLETE) })
 }
 
 /// What the command with `--from` is about to run.
@@ -176,6 +183,7 @@ pub async fn create_cluster(
         keep_nodes: flags.other_nodes.map(|choice| choice == OtherNodes::Keep),
         excluded_volumes: &flags.exclude_volumes,
         exclude_images: flags.exclude_images,
+        skip_refused_xattrs: flags.skip_refused_xattrs,
         encryption_config: encryption.as_deref(),
     };
     match blocking(|| backup.restore_cluster(target)) {

@@ -86,6 +86,9 @@ pub struct BackupFlags {
     /// With --from, leaves out the images. `coracle restore --images` loads them later.
     #[arg(long, requires = "from", help_heading = HEADING)]
     pub exclude_images: bool,
+    /// With --from, restores volumes without the extended attributes, such as ACLs, that their file system refuses.
+    #[arg(long, requires = "from", help_heading = HEADING)]
+    pub skip_refused_xattrs: bool,
     /// With --from, whether the other nodes keep their pods and data, or are dropped, so that this machine gets their
     /// volumes from the backup [default: keep if they have survived].
     #[arg(long, value_name = "CHOICE", requires = "from", help_heading = HEADING)]

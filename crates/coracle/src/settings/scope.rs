@@ -5,8 +5,16 @@ use coracle_addons::agreement::{Shared, SharedValue};
 use super::{Entry, Settings, value};
 use crate::config::keys;
 
-const RUN: [&str; 7] =
-    ["config", "dry-run", "accept-data-loss", "from", "exclude-volumes", "exclude-images", "other-nodes"];
+const RUN: [&str; 8] = [
+    "config",
+    "dry-run",
+    "accept-data-loss",
+    "from",
+    "exclude-volumes",
+    "exclude-images",
+    "skip-refused-xattrs",
+    "other-nodes",
+];
 const FIRST_START: [&str; 4] =
     ["foreground", "upload-certs", "control-plane", "discovery-token-unsafe-skip-ca-verification"];
 /// The beginnings of the names.

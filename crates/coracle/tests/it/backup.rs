@@ -81,8 +81,9 @@ fn format_1_opens_and_one_namespace_of_it_goes_into_another_cluster() {
     let address = "{apiVersion: v1, kind: Service, metadata: {name: a, namespace: taken}, spec: {type: NodePort, ports: [{port: 1, nodePort: 30080}]}}";
     apply(&dir, address);
     let restore = format!("restore {FIXTURE}/plain.backup --namespace shop --data-dir data");
-    let output = dir.succeeds(&restore);
-    assert!(output.contains("Service web has new addresses and node ports"), "{output}");
+    let (is_success, output) = dir.coracle(&restore);
+    assert!(!is_success && output.contains("Service web cannot have its node port 30080"), "{output}");
+    assert!(!output.contains("its address"), "{output}");
     assert_eq!(secret(&dir), "c2VzYW1l");
     let get =
         |object: &str, path: &str| dir.kubectl(&["-n", "shop", "get", object, "-o", &format!("jsonpath={{{path}}}")]);

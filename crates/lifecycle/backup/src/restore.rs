@@ -16,6 +16,7 @@ mod recreate;
 mod refill;
 mod relocate;
 mod replace;
+mod service;
 mod succession;
 mod transfer;
 
@@ -48,11 +49,17 @@ pub struct Report {
     pub notes: Vec<String>,
     /// What was not restored, each with its reason.
     pub failures: Vec<String>,
+    /// What was left out or came back changed, and would again if the restore were repeated.
+    pub losses: Vec<String>,
 }
 
 impl Report {
     fn note(&mut self, text: impl AsRef<str>) {
         self.notes.push(printable(text.as_ref()));
+    }
+
+    fn lose(&mut self, text: impl AsRef<str>) {
+        self.losses.push(printable(text.as_ref()));
     }
 
     fn fail(&mut self, text: impl AsRef<str>) {

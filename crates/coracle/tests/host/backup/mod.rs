@@ -3,6 +3,7 @@
 mod damages;
 mod disaster;
 mod live;
+mod losses;
 mod one_machine;
 mod s3;
 

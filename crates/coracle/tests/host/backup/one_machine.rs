@@ -58,7 +58,7 @@ fn nothing_is_written_below_the_disk(host: &Host) -> Result<()> {
     host.prints("ls disk | cut -d_ -f3", "late")
 }
 
-fn create_pod(host: &Host, name: &str, node: &str) -> Result<()> {
+pub(super) fn create_pod(host: &Host, name: &str, node: &str) -> Result<()> {
     let manifest = format!(
         "apiVersion: v1
 kind: PersistentVolumeClaim

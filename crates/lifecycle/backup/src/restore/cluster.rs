@@ -39,6 +39,8 @@ pub struct Target<'a> {
     pub excluded_volumes: &'a [String],
     /// Whether the images are left out.
     pub exclude_images: bool,
+    /// Whether a volume may lack the extended attributes that its file system refuses.
+    pub skip_refused_xattrs: bool,
     /// The file of `--encryption-provider-config`, if the backup's cluster had one.
     pub encryption_config: Option<&'a Path>,
 }
@@ -106,6 +108,10 @@ impl Backup {
             coracle_local_nodes::register(data_dir, name, *address)?;
         }
         self.unpack_volumes(&arrivals.deliveries, &succession, journal, report)?;
+        let remedy = "to continue without them, pass --skip-refused-xattrs";
+        ensure!(target.skip_refused_xattrs || report.losses.is_empty(), "{}: {remedy}", report.losses.join("; "));
+        report.notes.append(&mut report.losses);
+
         if !target.exclude_images {
             self.load_images(data_dir, &|node| succession.fate(node) != Fate::Stays, report)?;
             let remedy = "to continue without images, pass --exclude-images";
@@ -193,7 +199,7 @@ impl Backup {
             }
 
             let delivery = Delivery::of_container(from, name, node, &new_name);
-            match Volumes::in_data_dir(succession.data_dir_of(node, data_dir).root()).exists(&delivery.id) {
+            match Volumes::in_data_dir(succession.data_dir_of(node, data_dir).root()).has_files(&delivery.id) {
                 true => report.note(format!("Volume {new_name} exists, so it keeps its present data")),
                 false => deliveries.push(delivery),
             }
@@ -216,7 +222,7 @@ impl Backup {
                 let volumes = Volumes::in_data_dir(succession.data_dir_of(&delivery.node, data_dir).root());
                 let incoming = volumes.receive(&delivery.id)?;
                 let mut path = volumes.path(&delivery.id)?;
-                if matches!(delivery.id, VolumeId::Container(_)) {
+                if matches!(delivery.id, VolumeId::Container(_)) && !volumes.exists(&delivery.id) {
                     // Its record is beside its files.
                     path.pop();
                 }
@@ -225,7 +231,7 @@ impl Backup {
             },
             &mut |delivery, outcome| {
                 let received = outcome.map_err(|error| unfit(delivery, &format!("{error:#}")))?;
-                delivery.losses(&received).into_iter().for_each(|loss| report.note(loss));
+                delivery.losses(&received).into_iter().for_each(|loss| report.lose(loss));
                 Ok(())
             },
         )
@@ -240,7 +246,8 @@ impl Backup {
 
         let disk = rustix::fs::statvfs(dir.ancestors().find(|path| path.exists()).unwrap_or(dir))?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        if needed <= free {
+        // Some file systems, such as many of FUSE, report no size.
+        if needed <= free || disk.f_blocks == 0 {
             return Ok(());
         }
 

@@ -12,7 +12,7 @@ use super::item::{Item, wait_until};
 use super::needs::{self, BINDINGS, CRDS};
 use super::recreate::{self, QUOTAS};
 use super::refill::{Bindings, Purpose};
-use super::{CLAIMS, PODS, Report, elements, full_name, is_deleting, remove};
+use super::{CLAIMS, PODS, Report, elements, full_name, is_deleting, remove, service};
 use crate::{Backup, wait};
 
 /// What [`Backup::restore_namespace`] restores.
@@ -89,7 +89,14 @@ impl Restore<'_> {
         let (mut items, skipped): (Vec<_>, Vec<_>) =
             items.into_iter().partition(|item| recreate::is_restored(&item.collection, &item.value));
         for item in skipped.iter().filter(|item| recreate::is_missed(&item.collection, &item.value)) {
-            self.report.note(format!("{} is left out: it had finished, or belonged to a pod", item.label()));
+            // A new pod gets a PVC of the same name, but without the data.
+            let is_same = |current: &Value| item.collection != CLAIMS || current.uid() == item.value.uid();
+            let label = item.label();
+            match item.current(self.client).map(|current| current.filter(is_same)) {
+                Ok(Some(current)) => _ = self.uids.insert(item.value.uid().to_owned(), current.uid().to_owned()),
+                Ok(None) => self.report.lose(format!("{label} is left out: it had finished, or belonged to a pod")),
+                Err(error) => self.report.fail(format!("{label}: {error:#}")),
+            }
         }
         items.sort_by_cached_key(|item| recreate::rank(&item.collection, self.is_custom(item)));
         items
@@ -247,14 +254,19 @@ impl Restore<'_> {
 
     fn create_or_overwrite(&mut self, mut item: Item) -> Result<Value> {
         let mut created = item.create(self.client);
-        if item.collection == "services" && created.is_err() {
-            recreate::release_addresses(&mut item.value);
+        let mut released = Vec::new();
+        while item.collection == "services"
+            && let Err(error) = &created
+            && let Some(refusal) = error.downcast_ref().and_then(coracle_client::Error::status)
+            && let Some(what) = service::release(&mut item.value, refusal)
+        {
+            released.push(what);
             created = item.create(self.client);
-            if created.is_ok() {
-                self.report.note(format!("{} has new addresses and node ports", item.label()));
-            }
         }
         if let Some(created) = created? {
+            for what in released {
+                self.report.lose(format!("{} cannot have its {what}, and has a new one", item.label()));
+            }
             return Ok(created);
         }
 
@@ -276,7 +288,7 @@ impl Restore<'_> {
                 None => self.uids.get(saved_uid).cloned(),
             };
             let Some(uid) = uid else {
-                self.report.note(format!(
+                self.report.lose(format!(
                     "{} has lost its owner, {} {}",
                     item.label(),
                     owner.kind(),

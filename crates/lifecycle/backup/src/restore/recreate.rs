@@ -3,7 +3,7 @@
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
 
-use super::{CLAIMS, DELETION_FIELDS, PODS, has_finished, is_deleting, is_managed, remove};
+use super::{CLAIMS, DELETION_FIELDS, PODS, elements, has_finished, is_deleting, is_managed, remove};
 
 pub(super) const QUOTAS: &str = "resourcequotas";
 /// Stands for the built-in collections that [`ORDER`] does not name.
@@ -41,7 +41,18 @@ pub(super) fn rank(collection: &str, is_custom: bool) -> usize {
 
 /// Returns whether an object that is not restored will not come back by itself either.
 pub(super) fn is_missed(collection: &str, object: &Value) -> bool {
-    collection == CLAIMS || (matches!(collection, PODS | "batch/jobs") && !is_managed(object) && !is_deleting(object))
+    match collection {
+        CLAIMS => true,
+        _ if is_deleting(object) => false,
+        PODS | "batch/jobs" => !is_managed(object),
+        "resource.k8s.io/resourceclaims" | "coordination.k8s.io/leases" => false,
+        _ => is_for_pod(object),
+    }
+}
+
+/// Returns whether an object goes with a pod, as the PVC of an ephemeral volume does.
+pub(super) fn is_for_pod(object: &Value) -> bool {
+    elements(&object["metadata"]["ownerReferences"]).any(|owner| owner["kind"] == "Pod")
 }
 
 /// Returns whether `current` only stands in for the object of the backup: it came with a new namespace, and has no
@@ -76,7 +87,6 @@ pub(super) fn content(collection: &str, object: &Value) -> Value {
 /// Returns whether an object is restored. Those that controllers make, and finished work, are not.
 pub(super) fn is_restored(collection: &str, object: &Value) -> bool {
     let (metadata, labels) = (&object["metadata"], &object["metadata"]["labels"]);
-    let is_for_pod = metadata["ownerReferences"].as_array().into_iter().flatten().any(|owner| owner["kind"] == "Pod");
     let has_ended = |it: &Value| it["status"] == "True" && (it["type"] == "Complete" || it["type"] == "Failed");
     let is_skipped = match collection {
         "pods" => is_managed(object) || has_finished(object),
@@ -90,7 +100,7 @@ pub(super) fn is_restored(collection: &str, object: &Value) -> bool {
     };
     // A deleted PVC stays in use for as long as its pods run.
     let is_gone = metadata.get("deletionTimestamp").is_some() && collection != "persistentvolumeclaims";
-    !is_skipped && !is_for_pod && !is_gone
+    !is_skipped && !is_for_pod(object) && !is_gone
 }
 
 /// Removes what the old cluster has assigned. Owners are set once they all exist.
@@ -125,8 +135,8 @@ pub(super) fn strip(collection: &str, object: &mut Value) {
     }
 }
 
-/// Lets the server choose the addresses and ports of a Service whose old ones are taken.
-pub(super) fn release_addresses(service: &mut Value) {
+/// Removes the addresses and ports of a Service that the server may have chosen.
+fn release_addresses(service: &mut Value) {
     if service["spec"]["clusterIP"] != "None" {
         remove(service, "/spec", &["clusterIP", "clusterIPs"]);
     }
@@ -200,5 +210,12 @@ mod tests {
             strip(collection, &mut object);
             assert!(!object.to_string().contains("old") && object.to_string().contains("kept"), "{object}");
         }
+    }
+
+    #[test]
+    fn what_belonged_to_a_pod_is_missed_unless_it_comes_back() {
+        let object = json!({"metadata": {"ownerReferences": [{"kind": "Pod"}]}});
+        assert!(is_missed("secrets", &object) && is_missed(CLAIMS, &object));
+        assert!(!is_missed("resource.k8s.io/resourceclaims", &object) && !is_missed("configmaps", &json!({})));
     }
 }

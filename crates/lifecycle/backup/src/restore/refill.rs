@@ -89,11 +89,10 @@ impl Backup {
         let storage = read_storage(client, &nodes)?;
         if purpose == Purpose::LostVolumes {
             let is_deleted = |saved: &mut Saved| !storage.claims.contains_key(&full_name(&saved.claim["metadata"]));
-            for Saved { claim, .. } in saved.extract_if(.., is_deleted) {
-                report.note(format!(
-                    "PVC {} does not exist: --namespace creates it again",
-                    full_name(&claim["metadata"])
-                ));
+            for Saved { claim, has_data, .. } in saved.extract_if(.., is_deleted) {
+                let name = full_name(&claim["metadata"]);
+                let text = format!("PVC {name} does not exist: --namespace creates it again");
+                if has_data { report.lose(text) } else { report.note(text) }
             }
         }
 
@@ -151,6 +150,10 @@ impl Refill<'_> {
         let label = self.label(saved);
         let volume = match *action {
             Action::Nothing => return Ok(()),
+            Action::Superseded if recreate::is_for_pod(&saved.claim) => {
+                self.report.lose(format!("{label} is left out: it belonged to a pod that was replaced"));
+                return Ok(());
+            }
             Action::Superseded => {
                 bail!("it was created again after the backup: to get the old data, delete it and its workload")
             }
@@ -185,7 +188,13 @@ impl Refill<'_> {
         self.bindings.volume_names.insert(key.to_owned(), Some(volume.name().to_owned()));
 
         match LocalVolume::of(&volume).filter(|local| !self.storage.has_directory(local)) {
-            Some(local) if saved.has_data => self.deliveries.push(Delivery::of_claim(saved.volume.name(), &local)),
+            Some(local) if saved.has_data => {
+                if matches!(action, Action::Keep(_)) && disk_of(self.storage, &local.node).is_ok() {
+                    let remedy = "delete its pods that are running, which still have the lost one mounted";
+                    self.report.note(format!("{label} has lost its directory: afterwards, {remedy}"));
+                }
+                self.deliveries.push(Delivery::of_claim(saved.volume.name(), &local));
+            }
             Some(local) => self
                 .report
                 .note(format!("{label}: its data is not in the backup, so its pods wait for node {}", local.node)),
@@ -275,7 +284,7 @@ impl Refill<'_> {
                 match outcome {
                     Ok(received) => {
                         self.report.volumes += 1;
-                        delivery.losses(&received).into_iter().for_each(|loss| self.report.fail(loss));
+                        delivery.losses(&received).into_iter().for_each(|loss| self.report.lose(loss));
                     }
                     Err(error) => self.report.fail(format!("{}: node {}: {error:#}", delivery.label, delivery.node)),
                 }

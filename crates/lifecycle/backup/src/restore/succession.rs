@@ -228,6 +228,7 @@ mod tests {
             keep_nodes: (has("keep") || has("drop")).then(|| has("keep")),
             excluded_volumes: &[],
             exclude_images: false,
+            skip_refused_xattrs: false,
             encryption_config: None,
         };
         let sighting = Sighting {
