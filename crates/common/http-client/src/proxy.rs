@@ -1,5 +1,6 @@
 //! HTTP proxies: selecting one for a server, and opening a tunnel through it.
 
+use std::fmt;
 use std::net::IpAddr;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -11,7 +12,7 @@ use crate::{Error, Result, Stage};
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
 
 /// The values of `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`. An empty URL means no proxy.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Proxies {
     /// The URL of the proxy for plain HTTP.
     pub http: String,
@@ -21,7 +22,7 @@ pub struct Proxies {
     pub except: Vec<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Proxy {
     pub origin: Origin,
     /// The value of `Proxy-Authorization`, if the URL has user information.
@@ -52,6 +53,24 @@ impl Proxies {
         let uri = url::parse(&format!("{scheme}://{rest}"))
             .map_err(|_| Error::fatal(format!("proxy \"{scheme}://{rest}\" is not an HTTP or HTTPS URL")))?;
         Ok(Some(Proxy { origin: Origin::of(&uri), authorization: credentials.as_ref().map(url::basic_authorization) }))
+    }
+}
+
+/// Leaves out the credentials.
+impl fmt::Debug for Proxies {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Proxies")
+            .field("http", &url::split_userinfo(&self.http).1)
+            .field("https", &url::split_userinfo(&self.https).1)
+            .field("except", &self.except)
+            .finish()
+    }
+}
+
+/// Leaves out the credentials.
+impl fmt::Debug for Proxy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Proxy").field("origin", &self.origin).finish_non_exhaustive()
     }
 }
 
@@ -119,6 +138,15 @@ pub(crate) async fn open_tunnel(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn debug_output_has_no_password() {
+        let proxies = Proxies { http: "me:pw@a:1".into(), https: "http://me:pw@b:2".into(), except: Vec::new() };
+        assert_eq!(format!("{proxies:?}"), r#"Proxies { http: "a:1", https: "b:2", except: [] }"#);
+
+        let proxy = proxies.select(&Origin::new(true, "registry.test")).unwrap().unwrap();
+        assert!(!format!("{proxy:?}").contains("Basic"));
+    }
 
     #[test]
     fn bypasses_the_proxy_for_excluded_hosts() {

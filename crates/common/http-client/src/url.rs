@@ -114,9 +114,32 @@ pub fn redacted(uri: &Uri) -> String {
     format!("{}://{authority}{}", uri.scheme_str().unwrap_or_default(), uri.path())
 }
 
+/// Hides the user and the password of each URL in a text, such as the value of a flag.
+pub fn hide_userinfo(text: &str) -> String {
+    // An `@` in a path is no user information, but a password may hold a slash.
+    let starts_path = |before: &str| before.split_once('/').is_some_and(|(first, _)| !first.contains([':', '@']));
+    let parts = text.split("://").enumerate().map(|(index, part)| match part.rsplit_once('@') {
+        Some((before, rest)) if index > 0 && !starts_path(before) => format!("<hidden>@{rest}"),
+        _ => part.to_owned(),
+    });
+    parts.collect::<Vec<_>>().join("://")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hides_only_user_information() {
+        for (text, expected) in [
+            ("docker.io=https://me:p@s/s,=@a.test/v2", "docker.io=https://<hidden>@a.test/v2"),
+            ("http://token@a,http://b:1,http://me:pw@c", "http://<hidden>@a,http://b:1,http://<hidden>@c"),
+            ("s3://bucket/me@home", "s3://bucket/me@home"),
+            ("pause:3@sha256:00", "pause:3@sha256:00"),
+        ] {
+            assert_eq!(hide_userinfo(text), expected);
+        }
+    }
 
     #[test]
     fn resolves_redirects() {

@@ -18,6 +18,7 @@ use std::sync::OnceLock;
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_bootstrap::{DataDir, RunningFlags, Setting, Source};
+use coracle_http_client::url::hide_userinfo;
 
 pub use self::keys::Kind;
 pub use self::merge::resolve;
@@ -110,8 +111,8 @@ impl Resolved {
     /// Returns the settings without their secrets.
     pub fn record(&self) -> RunningFlags {
         let mut settings = self.settings.clone();
-        for setting in settings.iter_mut().filter(|setting| SECRETS.contains(&setting.key.as_str())) {
-            setting.values = vec![MASK.to_owned()];
+        for setting in &mut settings {
+            setting.values = setting.values.iter().map(|value| without_secrets(&setting.key, value)).collect();
         }
         RunningFlags {
             pid: std::process::id(),
@@ -166,8 +167,15 @@ fn all_flags(command_line: &[String], record: Option<RunningFlags>) -> Vec<(Stri
     let mut record = record.unwrap_or_default();
     record.settings.retain(|setting| setting.source != Source::CommandLine);
     let mut flags = [record.pairs(), crate::flags::upstream::given(command_line)].concat();
-    flags.iter_mut().filter(|(name, _)| SECRETS.contains(&name.as_str())).for_each(|(_, value)| *value = MASK.into());
+    for (name, value) in &mut flags {
+        *value = without_secrets(name, value);
+    }
     flags
+}
+
+/// Returns the value of a key as it may be shown or stored.
+fn without_secrets(key: &str, value: &str) -> String {
+    if SECRETS.contains(&key) { MASK.to_owned() } else { hide_userinfo(value) }
 }
 
 /// Returns the flags of this process without their secrets, for `/flagz`.

@@ -135,6 +135,18 @@ fn a_file_for_joining_also_suits_the_service() -> Result<()> {
 }
 
 #[test]
+fn the_password_of_a_mirror_is_used_but_not_shown() -> Result<()> {
+    let flag = "--registry-mirror=https://me:sesame@a.test";
+    let (given, _) = resolved(Kind::Up, "", flag)?;
+    assert!(given.arguments.concat().contains("me:sesame@"));
+
+    for shown in [given.record().pairs(), all_flags(&[flag.to_owned()], None)] {
+        assert_eq!(shown, [("registry-mirror".to_owned(), "https://<hidden>@a.test".to_owned())]);
+    }
+    Ok(())
+}
+
+#[test]
 fn what_is_shown_can_be_read_again() -> Result<()> {
     let (first, _) = resolved(Kind::Up, SAMPLE, "--oidc-username-prefix=a:#b --pod-max-pids -1")?;
     let shown = show::render(&first.record(), &DataDir::new(Path::new("/nonexistent")), true)?;

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use coracle_http_client::url::split_userinfo;
 use coracle_keyring::{ConfigFiles, ProviderConfig};
 use coracle_supervisor::{DEFAULT_HOSTS_DIRS, Proxies, Registries};
 
@@ -47,7 +48,7 @@ impl Options {
                 _ => (DEFAULT_REGISTRY, text.as_str()),
             };
             if !url.starts_with("http://") && !url.starts_with("https://") {
-                bail!("--registry-mirror {text:?}: {url:?} is not a URL, such as https://mirror.example");
+                bail!("--registry-mirror: {:?} is not a URL, such as https://mirror.example", split_userinfo(url).1);
             }
             registries.mirrors.entry(registry.to_owned()).or_default().push(url.to_owned());
         }
@@ -111,8 +112,8 @@ mod tests {
         for path in ["/var/lib/kubelet/config.json", "/home/me/.docker/config.json", "/.dockercfg"] {
             assert!(registries.node_credentials.paths.contains(&path.into()), "{path}");
         }
-        let bad = Options { registry_mirror: vec!["a.test".into()], ..Options::default() };
-        assert!(bad.resolve(Path::new("/data"), |_| None).is_err());
+        let bad = Options { registry_mirror: vec!["me:sesame@a.test".into()], ..Options::default() };
+        assert!(bad.resolve(Path::new("/data"), |_| None).is_err_and(|error| !error.to_string().contains("sesame")));
         let bad = Options { insecure_registry: vec!["http://d.test".into()], ..Options::default() };
         assert!(bad.resolve(Path::new("/data"), |_| None).is_err());
     }

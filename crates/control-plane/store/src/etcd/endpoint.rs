@@ -53,6 +53,10 @@ impl Endpoint {
     }
 
     fn parse(url: &str) -> Result<Self, StoreError> {
+        if let Some((_, server)) = url.rsplit_once('@') {
+            return Err(fatal(format!("invalid etcd server {server:?}: the URL must have no user or password")));
+        }
+
         let is_valid = |uri: &Uri| {
             let (host, authority) = (uri.host().unwrap_or_default(), uri.authority().map_or("", |all| all.as_str()));
             let expected = uri.port_u16().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
@@ -126,6 +130,11 @@ fn text(error: impl std::fmt::Display) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_error_has_no_password() {
+        assert!(Endpoint::parse("https://me:sesame@a:2379").is_err_and(|error| !error.to_string().contains("sesame")));
+    }
 
     #[test]
     fn accepts_only_origins() {
