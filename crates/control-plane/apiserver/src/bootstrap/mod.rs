@@ -21,7 +21,6 @@ use std::time::Duration;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 use coracle_json::json;
-use coracle_store::StoreError;
 use tokio_util::sync::CancellationToken;
 
 use crate::aggregation;
@@ -52,11 +51,14 @@ pub(crate) async fn run(server: &Arc<Server>) -> Result<(), StartError> {
     let is_new = server.store.local_count("namespaces") == 0;
     match until_confirmed(server, || create_all(&ctx, &roles, &omitted, &join_objects)).await {
         // Only a running server can delete objects.
-        Err(StartError::Bootstrap(error)) if !is_new && error.contains(&StoreError::EtcdFull.to_string()) => {
-            tracing::warn!(error, "failed to update the bootstrap objects: restart this server once etcd has space");
+        Err(status) if !is_new && storage::is_etcd_full(&status) => {
+            tracing::warn!(
+                error = status.message,
+                "failed to update the bootstrap objects: restart this server once etcd has space"
+            );
             Ok(())
         }
-        result => result,
+        result => result.map_err(|status| StartError::Bootstrap(status.message)),
     }
 }
 
@@ -86,20 +88,21 @@ pub(crate) async fn publish_addresses(server: &Arc<Server>) -> Result<(), StartE
     if let Err(error) = node_join::update_cluster_info(&ctx).await {
         tracing::warn!(error = error.message, "failed to update the cluster-info ConfigMap");
     }
-    renewed.and(until_confirmed(server, || service::ensure(&ctx)).await)
+    let ensured = until_confirmed(server, || service::ensure(&ctx)).await;
+    renewed.and(ensured).map_err(|status| StartError::Bootstrap(status.message))
 }
 
 /// Repeats idempotent writes while a shared store is unavailable, or another server writes the same objects.
 async fn until_confirmed<F: Future<Output = Result<(), Status>>>(
     server: &Server,
     write: impl Fn() -> F,
-) -> Result<(), StartError> {
+) -> Result<(), Status> {
     let started = tokio::time::Instant::now();
     loop {
         let Err(status) = write().await else { return Ok(()) };
         let is_transient = server.store.is_shared() && matches!(status.code, 409 | 429 | 503 | 504);
         if !is_transient || started.elapsed() >= RETRY_TIME_MAX {
-            return Err(StartError::Bootstrap(status.message));
+            return Err(status);
         }
         coracle_tasks::warn_limited!(error = status.message, "failed to write the bootstrap objects; retrying");
         tokio::time::sleep(RETRY_DELAY).await;

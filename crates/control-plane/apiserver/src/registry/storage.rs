@@ -37,6 +37,9 @@ pub(crate) enum Committed {
     DependencyChanged,
 }
 
+/// The reason of the cause by which a full etcd differs from other internal errors.
+const ETCD_FULL: &str = "EtcdFull";
+
 pub(crate) fn error_status(error: &StoreError) -> Status {
     match error {
         StoreError::Busy => Status::too_many_requests("the store has too many writes waiting", 1),
@@ -46,8 +49,20 @@ pub(crate) fn error_status(error: &StoreError) -> Status {
         StoreError::OverLimit { .. } => Status::failure(507, "InsufficientStorage", error.to_string()),
         StoreError::Compacted { .. } => expired(),
         StoreError::Future { requested, latest } => too_large(requested.0, latest.0),
+        StoreError::EtcdFull => {
+            let mut status = Status::internal(error);
+            for cause in status.details.iter_mut().flat_map(|details| &mut details.causes) {
+                ETCD_FULL.clone_into(&mut cause.reason);
+            }
+            status
+        }
         other => Status::internal(other),
     }
+}
+
+/// Returns whether a write failed because etcd has reached its quota.
+pub(crate) fn is_etcd_full(status: &Status) -> bool {
+    status.details.iter().flat_map(|details| &details.causes).any(|cause| cause.reason == ETCD_FULL)
 }
 
 pub(crate) fn expired() -> Status {
@@ -309,4 +324,15 @@ pub(crate) fn revision(text: &str) -> Result<Option<Revision>, Status> {
             "invalid resource version: resourceVersion: Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: {message}"
         ))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_etcd_is_not_told_by_its_message() {
+        assert!(is_etcd_full(&error_status(&StoreError::EtcdFull)));
+        assert!(!is_etcd_full(&Status::internal(StoreError::EtcdFull)));
+    }
 }
