@@ -241,7 +241,11 @@ fn choose(ctx: &Ctx, target: &Target, service: &mut Value, old: Option<&Value>) 
     allocation.address(service).map_err(|error| error.status(&invalid))?;
     allocation.node_ports(service, old.is_none()).map_err(|error| error.status(&invalid))?;
     allocation.health_port(service, old).map_err(|error| error.status(&invalid))?;
-    let Allocation { chosen, previous, .. } = allocation;
+    let Allocation { chosen, previous, ranges, .. } = allocation;
+    if !chosen.addresses.iter().all(|address| stored.has_address_for(&key, &pool_of(*address, &ranges))) {
+        let message = "the namespace has its share of cluster IPs, and the rest is kept for other namespaces";
+        return Err(Status::forbidden(target.resource.gvr(), &name, message));
+    }
     let added =
         if chosen.ports.is_empty() { 0 } else { Taken::by(service).ports.len().saturating_sub(previous.ports.len()) };
     if added > 0 && !allocator.has_ports_for(service.namespace(), added, &stored.port_shares(), held.ports.len()) {
@@ -257,6 +261,17 @@ fn choose(ctx: &Ctx, target: &Target, service: &mut Value, old: Option<&Value>) 
     let service = (service.namespace().to_owned(), name);
     let chosen = Arc::new(Reservation { claimed: chosen, held: Arc::clone(&allocator.held) });
     Ok(Allocated { chosen: Some(chosen), released, service })
+}
+
+/// Returns the ranges of an address's family, merged where they overlap.
+fn pool_of(address: IpAddr, ranges: &[IpNet]) -> Vec<IpNet> {
+    IpNet::aggregate(&ranges.iter().copied().filter(|range| range.addr().is_ipv4() == address.is_ipv4()).collect())
+}
+
+/// Returns how many addresses of a range are allocated automatically.
+pub(super) fn address_count(range: &IpNet) -> u64 {
+    let bits = (range.max_prefix_len() - range.prefix_len()).min(20);
+    (1_u64 << bits).saturating_sub(2).max(1)
 }
 
 fn family_of(address: IpAddr) -> &'static str {
@@ -548,8 +563,7 @@ pub(crate) fn is_usable(range: &IpNet, address: IpAddr) -> bool {
 /// Picks a random address above the band reserved for static allocation (KEP-3070), falling back to any but `server`.
 fn free_address(range: &IpNet, is_taken: &dyn Fn(Claim) -> bool, server: IpAddr) -> Option<IpAddr> {
     let base = first_address(range);
-    let bits = u32::from(range.max_prefix_len() - range.prefix_len()).min(20);
-    let size = (1_u128 << bits).saturating_sub(2).max(1);
+    let size = u128::from(address_count(range));
     let at = |offset: u128| match base {
         IpAddr::V4(first) => IpAddr::from((u32::from(first) + u32::try_from(offset).unwrap_or(0)).to_be_bytes()),
         IpAddr::V6(first) => IpAddr::from((u128::from(first) + offset).to_be_bytes()),

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api_meta::Value;
 use coracle_api_meta::object::ObjectExt;
-use coracle_fair_share::Shares;
+use coracle_fair_share::{Shares, leaves_room};
 use coracle_store::{Entry, Key, Store, Watch};
+use ipnet::IpNet;
 
-use super::allocate::{addresses, node_ports};
+use super::allocate::{address_count, addresses, node_ports};
 use crate::registry::entry_cache::EntryCache;
 
 const SERVICES: &str = "services";
@@ -70,6 +71,31 @@ impl Owners {
         shares
     }
 
+    /// Returns whether the namespace of `service` may have one more address of these ranges, which do not overlap. It may
+    /// have all while no other has any.
+    pub(super) fn has_address_for(&self, service: &str, ranges: &[IpNet]) -> bool {
+        let Some(namespace) = tenant(service) else { return true };
+        let mut free: u64 = ranges.iter().map(address_count).sum();
+        // Only ranges that are nearly full are worth counting.
+        let claims = self.by_claim.len() as u64;
+        if leaves_room(claims, 1, free.saturating_sub(claims)) {
+            return true;
+        }
+
+        let mut shares = Shares::default();
+        for (claim, owner) in &self.by_claim {
+            if matches!(claim, Claim::Address(address) if ranges.iter().any(|range| range.contains(address))) {
+                free = free.saturating_sub(1);
+                if let Some(owner) = tenant(owner) {
+                    shares.add(owner, 1);
+                }
+            }
+        }
+
+        // The allocation itself says whether the ranges are full.
+        shares.held(namespace) == shares.total() || leaves_room(shares.held(namespace), 1, free.max(1))
+    }
+
     fn refresh(&mut self, store: &dyn Store) {
         while let Some(Ok(batch)) = self.watch.as_mut().map(Watch::try_next) {
             if batch.events.is_empty() {
@@ -97,6 +123,11 @@ impl Owners {
         }
         self.by_claim.extend(new.iter().map(|claim| (*claim, Arc::clone(service))));
     }
+}
+
+/// Returns the namespace in a Service's key, unless the Service is the cluster's own.
+fn tenant(service: &str) -> Option<&str> {
+    service.split('/').next().filter(|namespace| *namespace != "kube-system" && service != "default/kubernetes")
 }
 
 fn claims(service: &Value) -> Vec<Claim> {

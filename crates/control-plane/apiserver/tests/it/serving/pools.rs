@@ -169,6 +169,26 @@ async fn only_a_lone_namespace_gets_all_node_ports() {
 }
 
 #[tokio::test]
+async fn only_a_lone_namespace_gets_all_cluster_ips() {
+    // The range has 30 addresses, one of which is the API server's.
+    for turns in [
+        &[("kube-system", 1, 201), ("kube-public", 28, 201), ("kube-public", 1, 500)][..],
+        &[("kube-public", 1, 201), ("default", 25, 201), ("default", 1, 403), ("kube-public", 3, 201)],
+    ] {
+        let cluster =
+            Cluster::start_with(LISTEN, |config| config.service_cidr = "10.96.0.0/27".parse().expect("range")).await;
+        let admin = admin(&cluster);
+        let service = json!({"metadata": {"generateName": "s-"}, "spec": {"ports": [{"port": 80}]}});
+        for &(namespace, count, expected) in turns {
+            let path = format!("/api/v1/namespaces/{namespace}/services");
+            for index in 0..count {
+                assert_eq!(post(&admin, &path, &service).await, expected, "{index} of {count} for {namespace}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_deleted_node_reads_no_secret() {
     let cluster = Cluster::start_with(LISTEN, |config| config.options.node_isolation = Some(Default::default())).await;
     let admin = admin(&cluster);
