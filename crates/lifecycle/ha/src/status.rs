@@ -119,8 +119,13 @@ pub struct Certificate {
 impl Status {
     /// Fails only if the data directory holds no node or control plane.
     pub async fn read(data_dir: &DataDir) -> Result<Self> {
-        let is_worker = coracle_bootstrap::load_settings(data_dir)?.server.is_some();
+        let settings = coracle_bootstrap::load_settings(data_dir)?;
+        let is_worker = settings.server.is_some();
         let mut status = Self::default();
+        if is_worker {
+            nodes::ask_local(coracle_bootstrap::control::socket_path(&settings.instance), &mut status).await;
+        }
+
         let api = async {
             let config = if is_worker { Membership::load(data_dir)?.client_config()? } else { admin_config(data_dir)? };
             status

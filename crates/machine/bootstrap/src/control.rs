@@ -4,6 +4,7 @@
 use std::io::{BufRead as _, BufReader, ErrorKind, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use coracle_api_meta::fnv;
 use coracle_keyring::Credentials;
@@ -13,6 +14,7 @@ use crate::{DataDir, Error, Result, load_settings};
 
 /// Maximum size of a request or response.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
+const HEALTH_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// What a command asks of the node. All other work on images happens in the store itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +28,8 @@ pub enum Request {
         #[serde(default)]
         credentials: Vec<Credentials>,
     },
+    /// Asks which loops and helper processes hang. A node of release 0.3.0 refuses it.
+    Health,
 }
 
 /// The node's reply.
@@ -34,6 +38,8 @@ pub enum Request {
 pub enum Response {
     /// The image that was pulled, in a list as nodes of earlier releases send it.
     Images([PulledImage; 1]),
+    /// What hangs, if anything does.
+    Stuck(Option<String>),
     /// The message for the user.
     Failed(String),
 }
@@ -83,20 +89,35 @@ pub fn pull(data_dir: &DataDir, image: &str, credentials: &[Credentials]) -> Res
     let path =
         socket_path(&if is_standalone { instance_name(data_dir.root()) } else { load_settings(data_dir)?.instance });
     let failed = |reason: String| Error::Control { path: data_dir.root().to_owned(), reason };
-    let mut stream = UnixStream::connect(&path).map_err(|error| match error.kind() {
+    let stream = UnixStream::connect(&path).map_err(|error| match error.kind() {
         ErrorKind::PermissionDenied => failed("only root may work on its images".to_owned()),
         ErrorKind::NotFound | ErrorKind::ConnectionRefused => Error::NotRunning(data_dir.root().to_owned()),
         _ => failed(error.to_string()),
     })?;
     let request = Request::PullImage { image: image.to_owned(), credentials: credentials.to_vec() };
-    let mut line = coracle_json::to_vec(&request).expect("requests are plain data");
-    line.push(b'\n');
-    stream.write_all(&line).map_err(|error| failed(error.to_string()))?;
-    let mut response = String::new();
-    BufReader::new(stream).read_line(&mut response).map_err(|error| failed(error.to_string()))?;
-    match coracle_json::from_str(&response) {
-        Ok(Response::Images([image])) => Ok(image.id),
-        Ok(Response::Failed(reason)) => Err(Error::Refused(reason)),
-        Err(error) => Err(failed(error.to_string())),
+    match exchange(stream, &request).map_err(|error| failed(error.to_string()))? {
+        Response::Images([image]) => Ok(image.id),
+        Response::Failed(reason) => Err(Error::Refused(reason)),
+        Response::Stuck(_) => Err(failed("unexpected response".to_owned())),
     }
+}
+
+/// Asks the node behind a control socket which of its loops and helper processes hang. Blocks.
+pub fn stuck(socket: &Path) -> std::io::Result<Option<String>> {
+    let stream = UnixStream::connect(socket)?;
+    stream.set_read_timeout(Some(HEALTH_TIME_MAX))?;
+    match exchange(stream, &Request::Health)? {
+        Response::Stuck(stuck) => Ok(stuck),
+        Response::Images(_) | Response::Failed(_) => Err(std::io::Error::other("the node runs an earlier release")),
+    }
+}
+
+fn exchange(mut stream: UnixStream, request: &Request) -> std::io::Result<Response> {
+    let mut line = coracle_json::to_vec(request).expect("requests are plain data");
+    line.push(b'\n');
+    stream.write_all(&line)?;
+
+    let mut response = String::new();
+    BufReader::new(stream).read_line(&mut response)?;
+    coracle_json::from_str(&response).map_err(std::io::Error::other)
 }

@@ -1,4 +1,5 @@
-//! The root-only control socket through which `coracle image pull` has the node pull an image.
+//! The root-only control socket through which `coracle image pull` has the node pull an image, and `coracle status`
+//! asks a worker what hangs.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
@@ -49,7 +50,8 @@ async fn respond(runtime: Arc<Runtime>, stream: UnixStream) {
         return;
     }
     let response = match coracle_json::from_str(&line) {
-        Ok(request) => match handle(&runtime, request).await {
+        Ok(Request::Health) => Response::Stuck(coracle_tasks::stuck_loops()),
+        Ok(Request::PullImage { image, credentials }) => match pull_and_pin(&runtime, &image, credentials).await {
             Ok(image) => Response::Images([image]),
             Err(error) => Response::Failed(format!("{error:#}")),
         },
@@ -61,9 +63,8 @@ async fn respond(runtime: Arc<Runtime>, stream: UnixStream) {
     let _ = write.write_all(&bytes).await;
 }
 
-async fn handle(runtime: &Runtime, request: Request) -> Result<PulledImage> {
-    let Request::PullImage { image, credentials } = request;
-    let id = pull(runtime.images(), &image, credentials).await?.id.to_string();
+async fn pull_and_pin(runtime: &Runtime, image: &str, credentials: Vec<Credentials>) -> Result<PulledImage> {
+    let id = pull(runtime.images(), image, credentials).await?.id.to_string();
     runtime.images().pin(&id)?;
     Ok(PulledImage { id })
 }
