@@ -187,6 +187,8 @@ impl<N: NamespacedRbac> Rbac<N> {
     pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<PolicyRule> {
         let mut all = Vec::new();
         self.visit(user, namespace, |rules, _| {
+            // Many small bindings can name one large role.
+            coracle_budget::produce(rules.iter().flat_map(|rules| rules.iter()).map(PolicyRule::bytes).sum());
             all.extend(rules.iter().flat_map(|rules| rules.iter().cloned()));
             false
         });

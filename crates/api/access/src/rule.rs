@@ -12,6 +12,10 @@ use crate::Attributes;
 const ATOMS_MAX: usize = 100_000;
 /// Maximum number of comparisons with the user's own rules. Anything left unchecked counts as not covered.
 const COMPARED_MAX: usize = 20_000_000;
+/// Toward both limits, a string counts once more for each time that it has this many bytes.
+const STRING_BYTES: usize = 128;
+/// A verb, a group, a resource and a name.
+const STRINGS_PER_ATOM: usize = 4;
 
 /// One rule of a Role or ClusterRole.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -110,12 +114,23 @@ impl PolicyRule {
         self.verbs.len().saturating_mul(objects.saturating_add(self.non_resource_urls.len()))
     }
 
+    /// Estimates the memory of a copy.
+    pub(crate) fn bytes(&self) -> usize {
+        STRING_BYTES * self.weights().sum::<usize>()
+    }
+
+    /// Returns how many times each of its strings counts.
+    fn weights(&self) -> impl Iterator<Item = usize> {
+        let lists = [&self.verbs, &self.api_groups, &self.resources, &self.resource_names, &self.non_resource_urls];
+        lists.into_iter().flatten().map(|text| 1 + text.len() / STRING_BYTES)
+    }
+
     /// Expands the rule to atomic rules, each with one verb and either one resource (and name) or one URL.
     fn atoms(&self) -> Vec<Self> {
         let single = |text: &String| vec![text.clone()];
         let mut atoms = Vec::new();
         for verb in &self.verbs {
-            for group in &self.api_groups {
+            for group in self.api_groups.iter().take_while(|_| !self.resources.is_empty()) {
                 for resource in &self.resources {
                     let base = Self {
                         verbs: single(verb),
@@ -246,13 +261,15 @@ pub fn covers(owned: &[PolicyRule], requested: &[PolicyRule]) -> Vec<PolicyRule>
     let owned: Vec<IndexedRule<'_>> = owned.iter().map(IndexedRule::new).collect();
     let mut compared = 0;
     let mut is_missing = |part: &PolicyRule| {
-        let found = if compared < COMPARED_MAX { owned.iter().position(|granted| granted.covers(part)) } else { None };
-        compared += found.unwrap_or(owned.len());
+        let weight = part.weights().sum::<usize>().div_ceil(STRINGS_PER_ATOM).max(1);
+        let affordable = owned.len().min((COMPARED_MAX - compared) / weight);
+        let found = owned.iter().take(affordable).position(|granted| granted.covers(part));
+        compared += weight * found.unwrap_or(affordable);
         found.is_none()
     };
     let (mut missing, mut budget) = (Vec::new(), ATOMS_MAX);
     for rule in requested {
-        let parts = match budget.checked_sub(rule.size()) {
+        let parts = match budget.checked_sub(rule.size().saturating_mul(rule.weights().max().unwrap_or(1))) {
             Some(rest) => {
                 budget = rest;
                 rule.atoms()
@@ -294,5 +311,17 @@ mod tests {
     fn a_resource_may_include_its_subresource() {
         let grants = |granted: &str| resource_matches(&[granted.to_owned()], "pods/exec", "");
         assert!(grants("pods/exec") && grants("*") && !grants("pods") && !grants("*/exec"));
+    }
+
+    #[test]
+    fn a_long_string_is_not_copied_into_many_atoms() {
+        let requested = [PolicyRule {
+            verbs: vec!["v".repeat(20_000)],
+            api_groups: vec![String::new()],
+            resources: vec!["pods".to_owned(); 1000],
+            ..PolicyRule::default()
+        }];
+        assert_eq!(covers(&[], &requested).len(), 1);
+        assert!(covers(&requested, &requested).is_empty());
     }
 }

@@ -1,8 +1,32 @@
-//! Equality and ordering of values as in structured-merge-diff: integers and floats compare numerically.
+//! Equality and ordering of values as in structured-merge-diff: integers and floats compare numerically. Also what a
+//! copy of one costs.
 
 use std::cmp::Ordering;
 
 use coracle_api_meta::{Map, Value};
+
+/// Copying this many bytes of text is one step of the budget.
+const BYTES_PER_STEP: usize = 64;
+
+/// Estimates the steps of copying a string.
+pub(crate) fn text_steps(text: &str) -> usize {
+    2 + text.len() / BYTES_PER_STEP
+}
+
+/// Estimates the steps of copying a value.
+pub(crate) fn steps(value: &Value) -> usize {
+    match value {
+        Value::String(text) => text_steps(text),
+        Value::Array(items) => 1 + items.iter().map(steps).sum::<usize>(),
+        Value::Object(fields) => map_steps(fields),
+        _ => 1,
+    }
+}
+
+/// Like [`steps`], for an object.
+pub(crate) fn map_steps(fields: &Map) -> usize {
+    1 + fields.iter().map(|(name, value)| text_steps(name) + steps(value)).sum::<usize>()
+}
 
 pub(crate) fn equal(left: &Value, right: &Value) -> bool {
     match (left, right) {
@@ -43,6 +67,7 @@ fn compare_numbers(left: &coracle_json::Number, right: &coracle_json::Number) ->
 
 fn compare_maps(left: &Map, right: &Map) -> Ordering {
     let sorted = |map: &Map| {
+        coracle_budget::spend(map.keys().map(|key| text_steps(key)).sum());
         let mut keys: Vec<String> = map.keys().cloned().collect();
         keys.sort();
         keys

@@ -53,7 +53,7 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, target: &Target, request: Request<Bod
             review["metadata"] = json!({"creationTimestamp": crate::time::now_text()});
             review["status"] = json!({"userInfo": ctx.user});
         }
-        "selfsubjectrulesreviews" => review_rules(ctx, &mut review),
+        "selfsubjectrulesreviews" => review_rules(ctx, &mut review)?,
         "selfsubjectaccessreviews" => review_access(ctx, &mut review, &ctx.user.clone()).await,
         "subjectaccessreviews" | "localsubjectaccessreviews" => {
             let user = subject(&review);
@@ -213,11 +213,12 @@ async fn review_token(ctx: &Ctx, review: &mut Value) {
     };
 }
 
-fn review_rules(ctx: &Ctx, review: &mut Value) {
+fn review_rules(ctx: &Ctx, review: &mut Value) -> Result<(), Status> {
     let namespace = review.str_at(&["spec", "namespace"]).to_owned();
     // The response does not echo the spec.
     review["spec"] = json!({});
-    let mut all = ctx.server.authorizer.rbac(&*ctx.server.store).rules_for(&ctx.user, &namespace);
+    let rules = || ctx.server.authorizer.rbac(&*ctx.server.store).rules_for(&ctx.user, &namespace);
+    let mut all = crate::registry::objects::within_budget(rules)?;
     if ctx.user.in_group("system:masters") {
         let star = || vec!["*".to_owned()];
         all.push(PolicyRule { verbs: star(), api_groups: star(), resources: star(), ..PolicyRule::default() });
@@ -236,6 +237,7 @@ fn review_rules(ctx: &Ctx, review: &mut Value) {
     if !errors.is_empty() {
         review["status"]["evaluationError"] = errors.join(", ").into();
     }
+    Ok(())
 }
 
 fn component_statuses(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {

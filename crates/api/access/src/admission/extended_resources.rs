@@ -30,6 +30,7 @@ pub(super) fn mutate(request: &Request<'_>, pod: &mut Value) {
     for key in requested {
         let toleration = json!({"key": key, "operator": "Exists", "effect": "NoSchedule"});
         let is_same = |existing: &&mut Value| {
+            coracle_budget::spend(super::STEPS_PER_ITEM);
             ["key", "operator", "effect", "value"]
                 .iter()
                 .all(|field| existing.str_at(&[field]) == toleration.str_at(&[field]))

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Map, Quantity, Status, Value};
 
-use super::resource_list::quantity;
+use super::resource_list::{ENTRY_BYTES, quantity};
 use super::{
     Lookup, Operation, Request, ResourceList, TotalMode, aggregate, ensure_object, list, pod_limits, pod_requests,
 };
@@ -75,6 +75,7 @@ fn apply_defaults(pod: &mut Value, requests: &ResourceList, limits: &ResourceLis
         let containers = pod.get_mut("spec").and_then(|spec| spec.get_mut(kind)).and_then(Value::as_array_mut);
         for container in containers.into_iter().flatten() {
             let name = container.str_at(&["name"]).to_owned();
+            coracle_budget::spend(super::STEPS_PER_ITEM + name.len());
             for (field, what, defaults) in [("requests", "request", requests), ("limits", "limit", limits)] {
                 let set = default_resources(container, field, defaults);
                 if !set.is_empty() {
@@ -94,6 +95,8 @@ fn default_resources(container: &mut Value, field: &str, defaults: &ResourceList
         }
         let resources = ensure_object(container, "resources").map(|_| ()).and_then(|()| container.get_mut("resources"));
         if let Some(resource_list) = resources.and_then(|resources| ensure_object(resources, field)) {
+            // The annotation repeats the name.
+            coracle_budget::produce(ENTRY_BYTES + 2 * name.len());
             resource_list.insert(name.to_owned(), amount.to_string().into());
             set.push(name.to_owned());
         }

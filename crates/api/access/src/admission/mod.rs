@@ -55,6 +55,8 @@ use coracle_api_meta::{Gvk, Gvr, Map, Status, UserInfo, Value};
 use crate::Attributes;
 
 pub(crate) const MIRROR_POD: &str = "kubernetes.io/config.mirror";
+/// A plugin looks up a few fields in each item of a list.
+const STEPS_PER_ITEM: usize = 4;
 
 /// The operation of a request under admission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -230,8 +232,9 @@ pub fn validate(
     Ok(())
 }
 
+/// Charges for each item that is visited, so that the budget ends nested loops.
 fn list<'a>(object: &'a Value, path: &[&str]) -> impl Iterator<Item = &'a Value> + use<'a> {
-    object.at(path).and_then(Value::as_array).into_iter().flatten()
+    object.at(path).and_then(Value::as_array).into_iter().flatten().inspect(|_| coracle_budget::spend(STEPS_PER_ITEM))
 }
 
 fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {

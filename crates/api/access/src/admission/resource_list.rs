@@ -5,6 +5,11 @@ use std::collections::BTreeMap;
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Map, Quantity, Value};
 
+/// Parsing a quantity, and copying its name into a few lists.
+const STEPS_PER_QUANTITY: usize = 16;
+/// The memory of an entry apart from its name.
+pub(super) const ENTRY_BYTES: usize = 64;
+
 /// Quantities by resource name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ResourceList(BTreeMap<String, Quantity>);
@@ -120,6 +125,7 @@ impl FromIterator<(String, Quantity)> for ResourceList {
 
 /// Parses a JSON string or number as a quantity.
 pub(super) fn quantity(value: &Value) -> Option<Quantity> {
+    coracle_budget::spend(STEPS_PER_QUANTITY);
     match value {
         Value::String(text) => Quantity::parse(text).ok(),
         Value::Number(number) => Quantity::parse(&number.to_string()).ok(),

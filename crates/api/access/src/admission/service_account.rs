@@ -68,6 +68,8 @@ fn mount(pod: &mut Value, lookup: &dyn Lookup) {
             if list(container, &["volumeMounts"]).any(|mount| mount.str_at(&["mountPath"]) == MOUNT_PATH) {
                 continue;
             }
+            // Validation comes later, so the name of an existing volume can have any length.
+            coracle_budget::produce(name.len());
             push(container, "volumeMounts", json!({"name": name, "readOnly": true, "mountPath": MOUNT_PATH}));
             used = true;
         }

@@ -29,6 +29,7 @@ pub(super) fn merge(first: &[Value], second: &[Value]) -> Vec<Value> {
 
 /// Returns true if `superset` tolerates everything that `subset` does.
 pub(super) fn includes(superset: &Value, subset: &Value) -> bool {
+    coracle_budget::spend(super::STEPS_PER_ITEM);
     if superset == subset {
         return true;
     }

@@ -8,7 +8,7 @@ use coracle_api_meta::{Value, go_quote};
 use crate::{golang, values};
 
 /// Selects a child of an object or list.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub enum PathElement {
     /// A field of an object.
     Field(String),
@@ -34,12 +34,36 @@ impl PathElement {
         }
     }
 
+    fn steps(&self) -> usize {
+        match self {
+            Self::Field(name) => values::text_steps(name),
+            Self::Key(fields) => {
+                fields.iter().map(|(name, value)| values::text_steps(name) + values::steps(value)).sum()
+            }
+            Self::Value(value) => values::steps(value),
+            Self::Index(_) => 1,
+        }
+    }
+
     fn rank(&self) -> u8 {
         match self {
             Self::Field(_) => 0,
             Self::Key(_) => 1,
             Self::Value(_) => 2,
             Self::Index(_) => 3,
+        }
+    }
+}
+
+/// Copies are charged: an object can have thousands of managers, and a set may be copied for each.
+impl Clone for PathElement {
+    fn clone(&self) -> Self {
+        coracle_budget::spend(self.steps());
+        match self {
+            Self::Field(name) => Self::Field(name.clone()),
+            Self::Key(fields) => Self::Key(fields.clone()),
+            Self::Value(value) => Self::Value(value.clone()),
+            Self::Index(index) => Self::Index(*index),
         }
     }
 }

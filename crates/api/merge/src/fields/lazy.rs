@@ -55,6 +55,7 @@ impl LazyFieldSet {
             set.for_each_path(&mut |path| {
                 let mut name = Vec::new();
                 path.last().into_iter().for_each(|element| write_element(element, &mut name));
+                coracle_budget::spend(name.len());
                 is_found |= std::str::from_utf8(&name).is_ok_and(|name| text.contains(name));
             });
         }

@@ -43,6 +43,7 @@ impl FieldSet {
     /// Returns the number of members at all levels.
     #[must_use]
     pub fn len(&self) -> usize {
+        coracle_budget::spend(self.children.len());
         self.members.len() + self.children.iter().map(|(_, set)| set.len()).sum::<usize>()
     }
 
@@ -313,6 +314,7 @@ fn zip<'v, T>(
     compare: impl Fn(&T, &T) -> Ordering,
     mut visit: impl FnMut(Option<&'v T>, Option<&'v T>),
 ) {
+    coracle_budget::spend(left.len() + right.len());
     let (mut left, mut right) = (left.iter().peekable(), right.iter().peekable());
     loop {
         let order = match (left.peek(), right.peek()) {

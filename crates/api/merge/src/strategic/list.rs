@@ -7,7 +7,10 @@ use coracle_api_meta::Value;
 use super::lookup::{FieldLookup, Lookup};
 use super::{DELETE, DIRECTIVE, MERGE, Mode, REPLACE, merge_map, no_merge_key, order, unknown_directive, wrong_type};
 use crate::error::PatchError;
-use crate::golang;
+use crate::{golang, values};
+
+/// Merging a list copies, hashes and sorts its items, which costs about this many copies.
+const COPIES_PER_MERGE: usize = 4;
 
 /// The type of a list's items.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -160,6 +163,8 @@ fn merge_objects(
         match positions.get(value).and_then(|position| original.get_mut(*position)) {
             Some(Value::Object(current)) => {
                 let Value::Object(item) = item else { continue };
+                // A patch can name the same large item many times.
+                coracle_budget::spend(COPIES_PER_MERGE * values::map_steps(current));
                 *current = merge_map(std::mem::take(current), item, lookup, mode)?;
             }
             _ => {

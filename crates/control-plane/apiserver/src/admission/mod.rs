@@ -35,6 +35,7 @@ use futures::future::BoxFuture;
 use crate::http::Ctx;
 use crate::registry::admit::{Attempt, Operation};
 use crate::registry::entry_cache::EntryCache;
+use crate::registry::objects::within_budget;
 use crate::registry::resources::{Resource, object_key};
 use crate::registry::storage;
 use crate::time;
@@ -212,13 +213,13 @@ pub(crate) async fn mutate(attempt: &Attempt<'_>, object: &mut Value) -> Result<
         mutate_once(attempt, object, &mut reinvocation).await?;
     }
     node_isolation::restore(attempt, object);
-    if is_internal(attempt) { Ok(()) } else { rbac::check(attempt, object) }
+    if is_internal(attempt) { Ok(()) } else { within_budget(|| rbac::check(attempt, object))? }
 }
 
 async fn mutate_once(attempt: &Attempt<'_>, object: &mut Value, reinvocation: &mut Reinvocation) -> Result<(), Status> {
     // Only webhooks see DELETE and CONNECT.
     if matches!(attempt.operation, Operation::Create | Operation::Update)
-        && let Err(rejection) = mutate_built_in(attempt, object)
+        && let Err(rejection) = mutate_built_in(attempt, object)?
     {
         Box::pin(await_service_account(attempt, object, rejection)).await?;
     }
@@ -234,9 +235,12 @@ async fn mutate_once(attempt: &Attempt<'_>, object: &mut Value, reinvocation: &m
     Ok(())
 }
 
-/// Runs the built-in mutating plugins, which are idempotent.
-fn mutate_built_in(attempt: &Attempt<'_>, object: &mut Value) -> Result<(), Status> {
-    with_request(attempt, |request| decide::mutate(request, object, &View(attempt.ctx), settings(attempt)))
+/// Runs the built-in mutating plugins, which are idempotent. The inner error is their rejection. The outer one is an
+/// exhausted budget, which a retry must not renew.
+fn mutate_built_in(attempt: &Attempt<'_>, object: &mut Value) -> Result<Result<(), Status>, Status> {
+    within_budget(|| {
+        with_request(attempt, |request| decide::mutate(request, object, &View(attempt.ctx), settings(attempt)))
+    })
 }
 
 /// Retries a rejected pod once the default ServiceAccount exists. The account is created shortly after its namespace,
@@ -266,7 +270,7 @@ async fn await_service_account(attempt: &Attempt<'_>, pod: &mut Value, rejection
     if !tokio::time::timeout(ACCOUNT_WAIT_MAX, created).await.unwrap_or(false) {
         return Err(rejection);
     }
-    mutate_built_in(attempt, pod)
+    mutate_built_in(attempt, pod)?
 }
 
 /// Runs the validating admission chain.
@@ -276,7 +280,9 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
     }
     let (settings, mut notes) = (settings(attempt), AdmissionOutput::default());
     let view = View(attempt.ctx);
-    let result = with_request(attempt, |request| decide::validate(request, object, &view, settings, &mut notes));
+    let result = within_budget(|| {
+        with_request(attempt, |request| decide::validate(request, object, &view, settings, &mut notes))
+    })?;
     notes.warnings.into_iter().for_each(|warning| attempt.ctx.warn(warning));
     notes.audit.iter().for_each(|(key, value)| attempt.ctx.annotate(key, value));
     result?;

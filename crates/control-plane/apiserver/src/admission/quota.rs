@@ -12,6 +12,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::{View, is_on, settings, timed, with_request};
 use crate::registry::admit::Attempt;
+use crate::registry::objects::within_budget;
 use crate::registry::resources::object_key;
 use crate::registry::storage;
 
@@ -87,7 +88,8 @@ fn plan_charge(attempt: &Attempt<'_>, object: &Value) -> Result<Charge, Status> 
     let entries = server.store.local_range("resourcequotas", &format!("{namespace}/"));
     let quotas = entries.iter().map(|entry| storage::object(&resource, entry)).collect::<Result<Vec<_>, _>>()?;
     let view = View(attempt.ctx);
-    let changed = with_request(attempt, |request| decide::check(request, object, &view, &quotas, limited))?;
+    let changed =
+        within_budget(|| with_request(attempt, |request| decide::check(request, object, &view, &quotas, limited)))??;
     if attempt.dry_run {
         return Ok(charge);
     }

@@ -72,7 +72,7 @@ async fn create_tracked(
     objects::check_containers(resource, &object)?;
     objects::within_budget(|| objects::default(resource, &mut object))?;
     if track {
-        objects::track_managed_fields(&ctx.server, resource, None, &mut object, "", options).await;
+        objects::track_managed_fields(&ctx.server, resource, None, &mut object, "", options).await?;
     }
     let (name, base) = (object.name().to_owned(), object.meta_str("generateName").to_owned());
     let attempt = Attempt { generate_name: &base, ..attempt(ctx, target, &name, options) };

@@ -162,9 +162,9 @@ async fn apply_once(
         return Err(resource_version_required(target));
     }
     objects::check_containers(resource, &new)?;
-    objects::default_changed(resource, &mut new, &old);
+    objects::within_budget(|| objects::default_changed(resource, &mut new, &old))?;
     if !change.tracks_fields() {
-        objects::track_managed_fields(&ctx.server, resource, Some(&old), &mut new, subresource, options).await;
+        objects::track_managed_fields(&ctx.server, resource, Some(&old), &mut new, subresource, options).await?;
     }
     // Admission sees what the client sent: the Scale for `scale`, and nothing for the server's internal changes.
     let is_internal = subresource == objects::INTERNAL;
@@ -192,7 +192,7 @@ async fn apply_once(
     // Do this after admission, so that it cannot change more than the request could, such as the spec in a status
     // update.
     preserve_metadata(&mut new, &old);
-    objects::prepare_for_update(resource, subresource, &mut new, &old);
+    objects::within_budget(|| objects::prepare_for_update(resource, subresource, &mut new, &old))?;
     objects::count_generation(resource, subresource, &mut new, &old);
     let allocated = allocate::on_update(ctx, target, subresource, &mut new, &old)?;
     let errors = objects::within_budget(|| objects::validate_update(ctx, resource, subresource, &new, &old))?;

@@ -142,7 +142,7 @@ impl Change for ScaleChange<'_> {
         if let Some(owned) = scale_to_subresource(owners, &mappings).map_err(Status::internal)? {
             before.set_meta("managedFields", owned);
         }
-        let mut scaled = objects::change_scale(&before, &self.sent, self.options)?;
+        let mut scaled = objects::within_budget(|| objects::change_scale(&before, &self.sent, self.options))??;
         update::check_name_and_namespace(self.target, &mut scaled)?;
         if let Some(path) = missing.filter(|_| scaled["spec"]["replicas"] == UNSET) {
             return Err(Status::bad_request(format!("the spec replicas field {path:?} cannot be empty")));

@@ -267,3 +267,31 @@ async fn user_with_the_servers_name_does_not_bypass_admission() {
     let rejected = create(&named, &format!("{base}/pods"), host).await.expect_err("rejected");
     assert!(rejected.contains("violates PodSecurity"), "{rejected}");
 }
+
+#[tokio::test]
+async fn a_pod_that_admission_would_multiply_is_rejected() {
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    let pods = namespace(&admin, "wide", json!({})).await + "/pods";
+
+    let mut wide = pod("p", json!({}));
+    wide["spec"]["volumes"] = json!([{"name": format!("kube-api-access-{}", "a".repeat(1 << 20))}]);
+    wide["spec"]["containers"] = (0..100).map(|index| json!({"name": format!("c{index}"), "image": "i"})).collect();
+    let error = create(&admin, &pods, wide).await.expect_err("rejected");
+    assert!(error.starts_with("413 the object is too complex to check"), "{error:.200}");
+}
+
+#[tokio::test]
+async fn a_patch_that_merges_a_large_item_many_times_is_rejected() {
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    let pods = namespace(&admin, "wide", json!({})).await + "/pods";
+
+    let mut large = pod("p", json!({}));
+    large["spec"]["containers"][0]["args"] = json!(["a".repeat(1 << 19)]);
+    create(&admin, &pods, large).await.expect("a pod");
+
+    let patch = json!({"spec": {"containers": vec![json!({"name": "c"}); 2000]}}).to_string().into_bytes();
+    let result = admin.call(Method::PATCH, &format!("{pods}/p"), "application/strategic-merge-patch+json", patch).await;
+    assert_eq!(result.err().and_then(|error| error.status().map(|status| status.code)), Some(413));
+}

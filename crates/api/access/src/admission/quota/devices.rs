@@ -70,9 +70,12 @@ impl DeviceContext {
     fn charged_to_pod(&self, claim: &Value) -> ResourceList {
         let Some(owner) = owner_pod(claim) else { return ResourceList::default() };
         let is_owner = |pod: &&Arc<Value>| owner["name"] == pod.name() && owner["uid"] == pod.uid();
-        let Some(pod) = self.pods.iter().find(is_owner) else { return ResourceList::default() };
+        let Some(pod) = self.pods.iter().inspect(|_| coracle_budget::spend(1)).find(is_owner) else {
+            return ResourceList::default();
+        };
         let age = |claim: &Value| (claim.meta_str("creationTimestamp").to_owned(), claim.name().to_owned());
         let is_older = |other: &Arc<Value>| {
+            coracle_budget::spend(super::super::STEPS_PER_ITEM);
             age(other) < age(claim) && owner_pod(other).is_some_and(|owner| owner["uid"] == pod.uid())
         };
         let is_its_claim = match pod.at(&["status", "extendedResourceClaimStatus"]).filter(|status| !status.is_null()) {

@@ -1,5 +1,7 @@
 //! Resources that may be consumed only under a quota. Source: `resourcequota.admission.k8s.io LimitedResource`.
 
+use std::collections::HashSet;
+
 use coracle_api_meta::{Status, Value};
 
 use super::super::{Request, ResourceList};
@@ -26,7 +28,7 @@ pub(super) fn check(
     request: &Request<'_>,
     object: &Value,
     (evaluator, usage): (&Evaluator, &ResourceList),
-    (quotas, covered): (&[Value], &[&str]),
+    (quotas, covered): (&[Value], &HashSet<&str>),
     limited: &[LimitedResourceRule],
 ) -> Result<(), Status> {
     let gvr = request.gvr;

@@ -16,9 +16,12 @@ pub use limited::LimitedResourceRule;
 pub(super) use scopes::is_best_effort;
 pub(super) use usage::is_native;
 
+use std::collections::HashSet;
+
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, Value};
 
+use super::resource_list::ENTRY_BYTES;
 use super::{Lookup, Operation, Request, ResourceList, list};
 use scopes::matches_scopes;
 use usage::{Evaluator, evaluator};
@@ -106,6 +109,7 @@ pub fn check(
     let delta_for = |quota: Option<&Value>| {
         let previous = old.filter(|old| quota.is_none_or(|quota| matches(quota, old, &evaluator)));
         let mut delta_for = previous.map_or_else(|| usage.clone(), |old| usage.minus(&evaluator.usage(old)));
+        coracle_budget::produce(delta_for.names().map(|name| ENTRY_BYTES + name.len()).sum());
         delta_for.retain(|_, amount| !amount.is_zero());
         delta_for
     };
@@ -113,7 +117,7 @@ pub fn check(
     let grows =
         if deltas.is_empty() { !delta_for(None).is_empty() } else { deltas.iter().any(|delta| !delta.is_empty()) };
     if grows {
-        let covered: Vec<&str> = matching.iter().flat_map(|found| found.hard.names()).collect();
+        let covered: HashSet<&str> = matching.iter().flat_map(|found| found.hard.names()).collect();
         limited::check(request, object, (&evaluator, &usage), (quotas, &covered), limited)?;
     }
     let charged =

@@ -126,11 +126,12 @@ impl Evaluator {
         if *self != Self::Pods || has_pod_level(object) {
             return None;
         }
+        let required = Vec::from_iter(REQUIRED.into_iter().filter(|name| required.contains(name)));
         let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for container in ["containers", "initContainers"].into_iter().flat_map(|kind| list(object, &["spec", kind])) {
             let list_of = |field| ResourceList::at(container, &["resources", field]);
             let has = compute(&list_of("requests"), &list_of("limits"));
-            for name in required.iter().filter(|name| REQUIRED.contains(name) && !has.contains(name)) {
+            for name in required.iter().filter(|name| !has.contains(name)) {
                 missing.entry(name).or_default().insert(container.str_at(&["name"]));
             }
         }

@@ -6,7 +6,7 @@ use coracle_api_meta::{GroupVersion, Gvk, Status, Value};
 use coracle_api_rules::convert;
 use coracle_api_schema::{self as schema, builtin};
 
-use super::limits::LIMITS;
+use super::limits::{LIMITS, within_budget};
 use super::patch::{PatchKind, go_json, invalid_patch};
 use super::prepare::INTERNAL;
 use super::{compiled, has_plain_status, rules, type_of};
@@ -41,13 +41,13 @@ fn field_filter(resource: &Resource, subresource: &str) -> merge::FieldFilter {
     merge::FieldFilter::Except(merge::FieldSet::from_field_paths(&paths))
 }
 
-/// Calls `with` with the field manager for one request.
+/// Calls `with` with the field manager for one request. Fails if that is over budget.
 fn with_manager<T>(
     resource: &Resource,
     subresource: &str,
     conversions: &Conversions,
     with: impl FnOnce(&merge::FieldManager<'_>) -> T,
-) -> T {
+) -> Result<T, Status> {
     let gvk = resource.gvk();
     let (schemas, ty) = match compiled(resource) {
         Some(compiled) => (compiled.schemas.as_ref(), Some(compiled.root)),
@@ -61,7 +61,9 @@ fn with_manager<T>(
         None => &built_in,
     };
     let time = time::now_text();
-    with(&merge::FieldManager { schemas, ty, gvk, subresource, filter: &filter, versions, time: &time })
+    within_budget(|| {
+        with(&merge::FieldManager { schemas, ty, gvk, subresource, filter: &filter, versions, time: &time })
+    })
 }
 
 /// Converts a built-in kind between its versions, whose fields may differ.
@@ -92,7 +94,7 @@ pub(crate) fn apply(
 ) -> Result<Value, Status> {
     let live = (!live.is_null()).then_some(live);
     let apply = |manager: &merge::FieldManager<'_>| manager.apply(live, applied, &options.field_manager, options.force);
-    let merged = || with_manager(resource, subresource, conversions, apply).map_err(|error| error.status());
+    let merged = || with_manager(resource, subresource, conversions, apply)?.map_err(|error| error.status());
     let mut object = merged()?;
     if let Some(compiled) = compiled(resource) {
         compiled.default(&mut object);
@@ -120,26 +122,29 @@ pub(crate) async fn track_managed_fields(
     new: &mut Value,
     subresource: &str,
     options: &WriteOptions,
-) {
+) -> Result<(), Status> {
     let subresource = if subresource == INTERNAL { "" } else { subresource };
     let conversions = Conversions::default();
     let track = |new: &mut Value| {
-        with_manager(resource, subresource, &conversions, |manager| manager.update(old, new, &options.field_manager));
+        with_manager(resource, subresource, &conversions, |manager| manager.update(old, new, &options.field_manager))
     };
     if resource.custom.as_ref().is_none_or(|custom| custom.crd.webhook.is_none()) {
         return track(new);
     }
     loop {
         let mut tracked = new.clone();
-        track(&mut tracked);
+        track(&mut tracked)?;
         match conversions.resolve_pending(server, resource).await {
             Ok(true) => {}
             Ok(false) => {
                 *new = tracked;
-                return;
+                return Ok(());
             }
             // A conversion failure does not fail the write. Source: `FieldManager.UpdateNoErrors`.
-            Err(_) => return new.remove_meta("managedFields"),
+            Err(_) => {
+                new.remove_meta("managedFields");
+                return Ok(());
+            }
         }
     }
 }

@@ -4,7 +4,7 @@ use coracle_api_merge as merge;
 use coracle_api_meta::{FieldError, FieldPath, Gvk, Status, Value};
 use coracle_api_schema::{self as schema, Decoded, builtin};
 
-use super::limits::LIMITS;
+use super::limits::{LIMITS, within_budget};
 use super::{compiled, type_of};
 use crate::registry::options::FieldValidation;
 use crate::registry::resources::Resource;
@@ -36,7 +36,9 @@ pub(crate) fn apply_patch(
     let merged = || {
         let patched = match (kind, type_of(gvk)) {
             (PatchKind::Json, _) => merge::json_patch(current.clone(), patch),
-            (PatchKind::Strategic, Some(ty)) => merge::strategic_merge_patch(builtin(), ty, current.clone(), patch),
+            (PatchKind::Strategic, Some(ty)) => {
+                within_budget(|| merge::strategic_merge_patch(builtin(), ty, current.clone(), patch))?
+            }
             _ => merge::merge_patch(current.clone(), patch),
         };
         patched.map_err(|error| error.status())
