@@ -242,7 +242,7 @@ impl QuotaController {
             _ => Vec::new(),
         };
         let view = quota::View { quota, objects: &objects, count: &count };
-        quota::needed(quota).iter().all(is_cached).then(|| quota::plan(&view, now))
+        quota::needed(quota).iter().all(is_cached).then(|| limited(Cost::OBJECT_MAX, || quota::plan(&view, now)))
     }
 
     async fn list(&self, gvr: &Gvr, namespace: &str) -> Result<Vec<Value>, Failure> {
@@ -275,7 +275,7 @@ impl QuotaController {
             objects: &|group, resource| objects.get(&(group, resource)).cloned().unwrap_or_default(),
             count: &|resource| counts.get(resource).copied(),
         };
-        Ok(quota::plan(&view, now))
+        Ok(limited(Cost::OBJECT_MAX, || quota::plan(&view, now)))
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
+use coracle_budget::{Cost, limited};
 use coracle_client::{Api, Change, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{expand, volumes};
@@ -96,7 +97,8 @@ impl Binder {
         let (volumes, classes) = (self.informers.volumes.list(), self.informers.classes.list());
         let default_class = volumes::default_class(&classes);
         let class = class.as_deref();
-        volumes::plan_claim(&volumes::ClaimView { claim, volumes: &volumes, class, default_class, pods })
+        let view = volumes::ClaimView { claim, volumes: &volumes, class, default_class, pods };
+        limited(Cost::OBJECT_MAX, || volumes::plan_claim(&view))
     }
 }
 

@@ -1,5 +1,6 @@
 //! Generates ResourceClaims from templates, and releases them after use. Source: `pkg/controller/resourceclaim`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_api_types::Object;
@@ -38,8 +39,10 @@ pub fn plan_pod(view: &PodView<'_>) -> Plan {
     if pod.is_deleting() || is_finished(pod) {
         return plan;
     }
+    let recorded = pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_ref());
     let mut statuses = Vec::new();
     for entry in pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten()) {
+        coracle_budget::spend(view.claims.len() + view.templates.len() + recorded.map_or(0, Vec::len));
         let Some(template) = &entry.resource_claim_template_name else { continue };
         let mut owned = view.claims.iter().filter(|claim| is_controlled_by(&claim.metadata, pod.uid()));
         match claim_name(pod, entry) {
@@ -64,7 +67,9 @@ pub fn plan_pod(view: &PodView<'_>) -> Plan {
         plan.push(Action::strategic(pod, "status", patch));
     }
     if plan.is_empty() && !node_name(pod).is_empty() {
-        plan.actions.extend(view.claims.iter().filter_map(|claim| reserve(claim, pod)));
+        let names = BTreeSet::from_iter(claim_names(pod));
+        let named = view.claims.iter().filter(|claim| names.contains(claim.name()));
+        plan.actions.extend(named.filter_map(|claim| reserve(claim, pod)));
     }
     plan
 }
@@ -141,10 +146,11 @@ fn is_allocated(claim: &ResourceClaim) -> bool {
     claim.status.as_ref().is_some_and(|status| status.allocation.is_some())
 }
 
+/// Reserves a claim that the pod's spec or status names.
 fn reserve(claim: &ResourceClaim, pod: &Pod) -> Option<Action> {
     let mut entries = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());
     let may_use = entries.any(|entry| entry.resource_claim_name.as_deref() == Some(claim.name()))
-        || (is_controlled_by(&claim.metadata, pod.uid()) && claim_names(pod).any(|name| name == claim.name()));
+        || is_controlled_by(&claim.metadata, pod.uid());
     let has_room = reservations(claim).len() < RESERVATIONS_MAX;
     (may_use && has_room && is_allocated(claim) && !is_reserved_for(claim, pod)).then(|| {
         let mut updated = claim.clone();

@@ -80,7 +80,13 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<
         "volumeAttributesClassName does not match"
     } else if mode(&volume_spec.volume_mode) != mode(&claim_spec.volume_mode) {
         "incompatible volumeMode"
-    } else if !claim_spec.access_modes.iter().flatten().all(|mode| modes.contains(mode)) {
+    } else if !claim_spec
+        .access_modes
+        .iter()
+        .flatten()
+        .inspect(|_| coracle_budget::spend(modes.len()))
+        .all(|mode| modes.contains(mode))
+    {
         "incompatible accessMode"
     } else {
         return None;
@@ -89,11 +95,13 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<
 }
 
 /// Whether a free volume could serve the claim.
-fn satisfies(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    let selector = claim.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+fn satisfies(
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+    selector: Option<&select::LabelSelector>,
+) -> bool {
     let labels = volume.metadata.labels.as_ref();
-    selector.is_none_or(|selector| select::matches(&select::compile(selector), labels))
-        && mismatch(volume, claim).is_none()
+    selector.is_none_or(|selector| select::matches(selector, labels)) && mismatch(volume, claim).is_none()
 }
 
 /// Returns the default StorageClass, the newest if there are several. Source: `GetDefaultClass`.
@@ -163,8 +171,9 @@ fn choose(view: &ClaimView<'_>) -> Plan {
         plan.push(Action::event(claim, EventKind::Normal, "WaitForFirstConsumer", message));
         return plan;
     }
+    let selector = claim.spec.as_ref().and_then(|spec| spec.selector.as_ref()).map(select::compile);
     let free = |volume: &&Arc<PersistentVolume>| {
-        volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) && satisfies(volume, claim)
+        volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) && satisfies(volume, claim, selector.as_ref())
     };
     let size = |volume: &&Arc<PersistentVolume>| {
         let capacity = volume.spec.as_ref().and_then(|spec| storage(spec.capacity.as_ref()));

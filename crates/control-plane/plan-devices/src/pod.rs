@@ -192,6 +192,7 @@ fn claims_of(pod: &Pod, inventory: &Inventory) -> Result<Vec<Arc<ResourceClaim>>
             let pod = ObjectKey::new(pod.namespace(), pod.name());
             return Err(format!("ResourceClaim {key} was not created for Pod {pod} (Pod is not owner)"));
         }
+        coracle_budget::spend(claims.len());
         if !claims.iter().any(|other| other.name() == name) {
             claims.push(claim.clone());
         }

@@ -32,7 +32,11 @@ pub(crate) fn compile_all(owner: &str, selectors: Option<&[DeviceSelector]>) -> 
 pub(crate) fn all_match(selectors: &[Selector], driver: &str, device: &Device) -> Result<bool, String> {
     let variables = [("device", variable(driver, device))];
     for Selector { origin, program } in selectors {
-        let result = program.eval(&variables, &mut Meter::new(CALL_COST_MAX));
+        let mut meter = Meter::new(CALL_COST_MAX);
+        let result = program.eval(&variables, &mut meter);
+        // The limit of one call does not bound selectors times devices.
+        coracle_budget::spend(1 + meter.spent() as usize);
+
         match result.map_err(|error| format!("{origin}: CEL runtime error: {error}"))? {
             Val::Bool(true) => {}
             Val::Bool(false) => return Ok(false),

@@ -23,6 +23,8 @@ const CPU_INITIALIZATION: Duration = Duration::from_secs(300);
 const INITIAL_READINESS: Duration = Duration::from_secs(30);
 /// Source: `--horizontal-pod-autoscaler-tolerance`.
 const TOLERANCE: f64 = 0.1;
+/// Each metric reads the usage and parses the request of each container.
+const STEPS_PER_CONTAINER: usize = 32;
 
 /// The replica count that one metric proposes.
 #[derive(Debug, Clone)]
@@ -45,6 +47,11 @@ pub(super) fn compute(
     sample: Option<&Result<Sample, String>>,
     current: i32,
 ) -> Result<Computed, String> {
+    for pod in view.pods.iter().filter_map(|pod| pod.spec.as_ref()) {
+        let containers = pod.containers.len() + pod.init_containers.as_ref().map_or(0, Vec::len);
+        coracle_budget::spend(STEPS_PER_CONTAINER * containers);
+    }
+
     match (spec.type_.as_str(), &spec.resource, &spec.container_resource) {
         ("Resource", Some(metric_source), _) => {
             let source = Source { resource: &metric_source.name, container: "", usage: &view.usage };
@@ -238,6 +245,7 @@ struct Groups {
 }
 
 fn group(view: &View<'_>, resource: &str, used: &BTreeMap<String, i64>, usage: &[PodUsage]) -> Groups {
+    let samples = BTreeMap::from_iter(usage.iter().map(|sample| (sample.name.as_str(), sample)));
     let mut groups = Groups::default();
     for pod in view.pods {
         let name = pod.name().to_owned();
@@ -247,9 +255,7 @@ fn group(view: &View<'_>, resource: &str, used: &BTreeMap<String, i64>, usage: &
             &mut groups.unready
         } else if !used.contains_key(&name) {
             &mut groups.missing
-        } else if resource == "cpu"
-            && usage.iter().find(|sample| sample.name == name).is_some_and(|sample| is_unready(pod, sample))
-        {
+        } else if resource == "cpu" && samples.get(name.as_str()).is_some_and(|sample| is_unready(pod, sample)) {
             &mut groups.unready
         } else {
             groups.ready += 1;
