@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use coracle_api_types::AnyObject;
+use coracle_budget::Cost;
 
 use crate::cached::{ByKey, Cached};
 
@@ -11,7 +12,7 @@ use crate::cached::{ByKey, Cached};
 pub struct Index<K> {
     /// Unique among the indexes of a kind.
     pub name: &'static str,
-    /// Returns the values under which an object is found.
+    /// Returns the values under which an object is found. If it panics, the object is found under none.
     pub values: fn(&K) -> Vec<String>,
 }
 
@@ -31,13 +32,13 @@ impl Buckets {
     }
 
     pub(crate) fn replace(&mut self, old: Option<&Arc<Cached>>, new: Option<&Arc<Cached>>) {
-        let values = new.map(|new| (self.values)(&*new.object())).unwrap_or_default();
+        let values = new.map(|new| self.values_of(new)).unwrap_or_default();
         if let Some(old) = old {
-            for value in (self.values)(&*old.object()).into_iter().filter(|value| !values.contains(value)) {
-                let Some(bucket) = self.buckets.get_mut(&value) else { continue };
+            for value in self.values_of(old).difference(&values) {
+                let Some(bucket) = self.buckets.get_mut(value) else { continue };
                 bucket.remove(&old.key);
                 if bucket.is_empty() {
-                    self.buckets.remove(&value);
+                    self.buckets.remove(value);
                 }
             }
         }
@@ -45,6 +46,15 @@ impl Buckets {
         for value in values {
             self.buckets.entry(value).or_default().replace(ByKey(new.clone()));
         }
+    }
+
+    /// The object has a budget of its own, because a planner that is near its limit may be building the index.
+    fn values_of(&self, object: &Arc<Cached>) -> BTreeSet<String> {
+        let values = coracle_budget::run(Cost::OBJECT_MAX, || (self.values)(&*object.object()));
+        values.map(BTreeSet::from_iter).unwrap_or_else(|fault| {
+            tracing::error!(index = self.name, key = %object.key, %fault, "an object is left out of an index");
+            BTreeSet::new()
+        })
     }
 
     /// Sorted by namespace and name.
@@ -86,5 +96,19 @@ mod tests {
         buckets.replace(Some(&b3), None);
         assert_eq!(listed(&buckets, "y"), ["a4"]);
         assert_eq!((buckets.count("x"), buckets.buckets.len()), (0, 1));
+    }
+
+    #[test]
+    fn a_panic_leaves_out_one_object() {
+        let [named, unnamed] = [json!({"name": "a"}), json!({})].map(|metadata| {
+            Cached::decoded(Pod::decode_for_cache(json!({"metadata": metadata}).to_string().as_bytes()).expect("a pod"))
+        });
+        let name = |pod: &dyn AnyObject| vec![pod.any_metadata().name.clone().expect("a name")];
+        let mut buckets = Buckets::new("name", Box::new(name));
+
+        buckets.replace(None, Some(&unnamed));
+        buckets.replace(None, Some(&named));
+        buckets.replace(Some(&unnamed), None);
+        assert_eq!((buckets.count("a"), buckets.buckets.len()), (1, 1));
     }
 }

@@ -219,3 +219,14 @@ async fn summaries_follow_events_and_lists() {
     assert_eq!(step(events(&changes)).await, ["b>f", "c>"]);
     assert_eq!(step(list(9, &[pod("0", 2, "a"), pod("1", 8, ""), pod("2", 9, "g")])).await, ["f>", ">g", "d>"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_leaves_out_one_summary() {
+    let (api, bodies, _server) = scripted();
+    let number = |pod: &Pod| pod.label("app").map(|app| app.parse::<u8>().expect("a number"));
+    let summaries = Summaries::start(&api, ListParams::default(), &CancellationToken::new(), number);
+
+    bodies.send(list(1, &[pod("0", 1, "a"), pod("1", 1, "7")])).expect("sent");
+    summaries.wait_synced().await;
+    assert_eq!(summaries.take(), [(None, Some(Arc::new(7)))]);
+}
