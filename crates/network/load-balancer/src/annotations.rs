@@ -2,6 +2,8 @@
 //!
 //! Source: MetalLB's manual, "Requesting specific IPs" and "IP address sharing".
 
+use std::collections::BTreeSet;
+
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_cloud::Warning;
@@ -17,6 +19,7 @@ const ADDRESSES: &str = "loadBalancerIPs";
 const ALLOCATED_FROM: &str = "ip-allocated-from-pool";
 const SHARED_NAMESPACES: &str = names::SHARE_ADDRESS_WITH;
 const IGNORED_REPORTED_MAX: usize = 4;
+const STEPS_PER_PORT: usize = 16;
 
 /// The addresses that the Service asks for, separated by commas.
 pub(crate) fn addresses(service: &Service) -> Option<&str> {
@@ -38,7 +41,12 @@ pub(crate) fn sharing_obstacle(a: &Service, b: &Service) -> Option<String> {
     if !admits(a, b.namespace()) || !admits(b, a.namespace()) {
         return Some(format!("each must list the other's namespace in the annotation {SHARED_NAMESPACES}"));
     }
-    if let Some(port) = view::ports(a).find(|port| view::ports(b).any(|other| other == *port)) {
+    // Both have consented by now, so no stranger can use up the budget of a Service.
+    for ports in [a, b].into_iter().filter_map(|service| service.spec.as_ref()?.ports.as_ref()) {
+        coracle_budget::spend(STEPS_PER_PORT * ports.len());
+    }
+    let taken = BTreeSet::from_iter(view::ports(b));
+    if let Some(port) = view::ports(a).find(|port| taken.contains(port)) {
         return Some(format!("they must not both have port {port}"));
     }
     // One node announces the address for both.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
+use coracle_budget::{Cost, SET_ASIDE};
 use coracle_cloud::{Balancer, Cluster, Warning};
 use ipnet::IpNet;
 
@@ -23,13 +24,17 @@ pub(crate) fn assign(ranges: &[Range], cluster: &Cluster<'_>) -> BTreeMap<String
     let mut owners = Owners::of(cluster);
     let mut balancers = BTreeMap::new();
     for service in cluster.served {
-        let (mut warnings, members) = (Vec::new(), locality.select(service, &members));
-        let chosen = Request::of(service).and_then(|request| match ranges {
-            [] => owners.node_addresses(&request, &members, &mut warnings),
-            _ => Ok(owners.range_addresses(&request, ranges, &members, &mut warnings)),
+        let mut warnings = Vec::new();
+        let chosen = within_budget(|| {
+            let members = locality.select(service, &members);
+            let chosen = Request::of(service).and_then(|request| match ranges {
+                [] => owners.node_addresses(&request, &members, &mut warnings),
+                _ => Ok(owners.range_addresses(&request, ranges, &members, &mut warnings)),
+            });
+            warnings.extend(annotations::ignored(service));
+            chosen
         });
         let addresses = chosen.map_err(|warning| warnings.insert(0, warning)).unwrap_or_default();
-        warnings.extend(annotations::ignored(service));
         let entry = |ip: &IpAddr| LoadBalancerIngress {
             ip: Some(ip.to_string()),
             ip_mode: Some("VIP".to_owned()),
@@ -40,6 +45,12 @@ pub(crate) fn assign(ranges: &[Range], cluster: &Cluster<'_>) -> BTreeMap<String
         balancers.insert(service.uid().to_owned(), Balancer { ingress, reason, warnings });
     }
     balancers
+}
+
+/// A choice that ends early may leave an address taken, but only for this pass.
+fn within_budget(choose: impl FnOnce() -> Result<Vec<IpAddr>, Warning>) -> Result<Vec<IpAddr>, Warning> {
+    coracle_budget::run(Cost::OBJECT_MAX, choose)
+        .map_err(|fault| warning(SET_ASIDE, format!("the Service gets no address: {fault}")))?
 }
 
 fn warning(reason: &'static str, message: String) -> Warning {
@@ -124,9 +135,12 @@ impl<'a> Owners<'a> {
         }
         // When two Services can no longer share an address, the older one keeps it.
         for service in cluster.served {
-            for address in view::addresses(service) {
-                if owners.obstacle(service, &address).is_none() {
-                    owners.add(service, address);
+            let kept = || Vec::from_iter(view::addresses(service).filter(|ip| owners.obstacle(service, ip).is_none()));
+            match coracle_budget::run(Cost::OBJECT_MAX, kept) {
+                Ok(kept) => kept.into_iter().for_each(|address| owners.add(service, address)),
+                Err(fault) => {
+                    let key = format!("{}/{}", service.namespace(), service.name());
+                    coracle_tasks::warn_limited!(key, %fault, "the addresses of a Service are not kept for it");
                 }
             }
         }

@@ -198,3 +198,18 @@ fn addresses_are_spread_over_the_nodes_that_can_hold_them() {
     };
     assert_eq!(addresses.map(first).collect::<std::collections::BTreeSet<_>>(), ["n1", "n2", "n3"].into());
 }
+
+#[test]
+fn a_costly_service_is_set_aside_alone() {
+    let sharing = |name, spec| {
+        let service = annotated(&service(name, &spec), "ns", &json!({"metallb.io/allow-shared-ip": "k"}));
+        holding(&service, FROM_RANGE, "198.51.100.1")
+    };
+    let ports = Vec::from_iter((80..4080).map(|port| json!({"port": port})));
+    let mut costly = sharing("b", json!({"ports": ports})).to_value();
+    costly["status"]["loadBalancer"]["ingress"] = vec![json!({"ip": "198.51.100.1"}); 1000].into();
+
+    let services = [sharing("a", json!({})), object(costly), service("c", &json!({}))];
+    let assigned = outcome(&["198.51.100.1-198.51.100.9"], &nodes(&[""]), &services);
+    assert_eq!(assigned, ["198.51.100.1", "SetAside", "198.51.100.2"]);
+}

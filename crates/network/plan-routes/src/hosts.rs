@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api_meta::ObjectExt as _;
+use coracle_budget::SET_ASIDE;
 use foldhash::HashMap;
 
 use crate::backends;
@@ -85,7 +86,15 @@ pub(crate) fn merge(
     }));
     let (ownership, refusals) = Ownership::resolve(ledger, &claims, shared);
     let (mut by_host, mut by_position) = (BTreeMap::<&str, Vec<&Site<'_>>>::new(), vec![None; sites.len()]);
-    for ((position, site), refusal) in sites.iter().zip(refusals) {
+    let mut hosts = BTreeMap::new();
+    for ((position, site), verdict) in sites.iter().zip(refusals) {
+        let refusal = verdict.unwrap_or_else(|fault| {
+            // Without this site, a path that it protects could fall to another rule of the host.
+            hosts.insert(site.host.clone(), Arc::new(closed_host()));
+            let why = format!("host {:?} is not served: {fault}", site.host);
+            context.report(site.item, SET_ASIDE, &why);
+            Some(why)
+        });
         match &refusal {
             None => by_host.entry(&site.host).or_default().push(site),
             Some(why) if site.takes || site.canary.is_some() => context.report(site.item, "HostNotOwned", why),
@@ -93,12 +102,11 @@ pub(crate) fn merge(
         }
         by_position[*position] = refusal;
     }
-    let mut hosts = BTreeMap::new();
+    by_host.retain(|name, _| !hosts.contains_key(*name));
     for (name, sites) in by_host {
         let items = Vec::from_iter(sites.iter().map(|site| site.item));
         let host = context.within_budget(&items, |context| merge_host(context, &sites, ownership.namespaces(name)));
-        // A host that admits no namespace does not pass its requests on to wider rules.
-        let host = host.unwrap_or_else(|| Host { namespaces: Some(Vec::new()), ..Host::default() });
+        let host = host.unwrap_or_else(closed_host);
         hosts.insert(name.to_owned(), Arc::new(host));
     }
     shorten_authentication(&mut hosts);
@@ -110,6 +118,11 @@ pub(crate) fn merge(
 pub(crate) fn guest_bytes(claimant: &Item) -> usize {
     // A name and its comma can be as short as two bytes.
     annotation(&claimant.value, SHARE_ANNOTATION).map_or(0, |list| list.len() * size_of::<String>() / 2)
+}
+
+/// A host that admits no namespace does not pass its requests on to wider rules.
+fn closed_host() -> Host {
+    Host { namespaces: Some(Vec::new()), ..Host::default() }
 }
 
 fn merge_host(context: &mut Context<'_>, sites: &[&Site<'_>], namespaces: Option<Vec<String>>) -> Host {

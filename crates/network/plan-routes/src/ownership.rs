@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::Value;
+use coracle_budget::{Fault, contain};
 use coracle_well_known::names;
 use foldhash::HashMap;
 
@@ -45,10 +46,22 @@ pub(crate) struct Claim<'a> {
     pub shares: &'a str,
 }
 
+/// Why a claim is refused, if it is. Fails if deciding that has panicked.
+pub(crate) type Verdict = Result<Option<String>, Fault>;
+
+/// All claims of one namespace to one name, so that a decision does not have to read each.
+#[derive(Default)]
+struct Combined<'a> {
+    /// Whether one of them, as a wildcard, covers more than one label.
+    is_deep: bool,
+    guests: BTreeSet<&'a str>,
+}
+
 /// The holders after all claims were heard.
 pub(crate) struct Ownership<'a> {
     pub ledger: Ledger,
-    claims: HashMap<&'a str, Vec<&'a Claim<'a>>>,
+    /// By name and namespace.
+    claims: HashMap<&'a str, HashMap<&'a str, Combined<'a>>>,
     shared: &'a [(&'a str, &'a str)],
 }
 
@@ -122,22 +135,25 @@ impl<'a> Ownership<'a> {
         previous: Option<&Ledger>,
         claims: &'a [Claim<'a>],
         shared: &'a [(&'a str, &'a str)],
-    ) -> (Self, Vec<Option<String>>) {
+    ) -> (Self, Vec<Verdict>) {
         let mut this = Self { ledger: previous.cloned().unwrap_or_default(), claims: HashMap::default(), shared };
         for claim in claims {
-            this.claims.entry(claim.key).or_default().push(claim);
+            let combined = this.claims.entry(claim.key).or_default().entry(claim.namespace).or_default();
+            combined.is_deep |= !claim.one_label;
+            combined.guests.extend(words(claim.shares).chain(claim.via));
         }
         if previous.is_none() {
             this.adopt(claims);
         }
         this.ledger.0.retain(|key, entry| {
-            let claims = this.claims.get(key.as_str()).map(Vec::as_slice).unwrap_or_default();
-            entry.holders.retain(|holder| claims.iter().any(|claim| claim.namespace == holder));
+            let claims = this.claims.get(key.as_str());
+            entry.holders.retain(|holder| claims.is_some_and(|claims| claims.contains_key(holder.as_str())));
             !entry.holders.is_empty()
         });
-        let mut refusals = Vec::from_iter(claims.iter().map(|claim| claim.takes.then(|| this.take(claim)).flatten()));
+        let mut refusals =
+            Vec::from_iter(claims.iter().map(|claim| contain(|| claim.takes.then(|| this.take(claim)).flatten())));
         for (claim, refusal) in claims.iter().zip(&mut refusals).filter(|(claim, _)| !claim.takes) {
-            *refusal = this.refusal(claim.key, claim.namespace);
+            *refusal = contain(|| this.refusal(claim.key, claim.namespace));
         }
         (this, refusals)
     }
@@ -146,7 +162,8 @@ impl<'a> Ownership<'a> {
     pub fn namespaces(&self, key: &str) -> Option<Vec<String>> {
         let entry = self.ledger.0.get(key)?;
         let own = entry.holders.iter().chain(&entry.wider).map(String::as_str);
-        let all: BTreeSet<&str> = own.chain(self.guests(key)).collect();
+        let mut all: BTreeSet<&str> = own.chain(self.paired(key)).collect();
+        self.held(key).for_each(|(_, held)| all.extend(held.guests.iter().copied()));
         (!all.contains("*")).then(|| all.into_iter().map(str::to_owned).collect())
     }
 
@@ -177,16 +194,16 @@ impl<'a> Ownership<'a> {
             return self.refusal(claim.key, claim.namespace);
         }
         let mut wider = Vec::new();
-        let reaches = |(depth, key): &(usize, String)| self.held(key).any(|held| *depth == 0 || !held.one_label);
+        let reaches = |(depth, key): &(usize, String)| self.held(key).any(|(_, held)| *depth == 0 || held.is_deep);
         if let Some((_, wildcard)) = wildcards(claim.key).find(reaches) {
-            let is_delegated = self.held(&wildcard).any(|held| Some(held.namespace) == claim.via)
-                || self.guests(claim.key).any(|guest| guest == "*" || guest == claim.namespace);
+            let is_delegated = self.held(&wildcard).any(|(holder, _)| Some(holder) == claim.via)
+                || self.is_shared(claim.key, claim.namespace);
             if let Some(refusal) = self.refusal(&wildcard, claim.namespace).filter(|_| !is_delegated) {
                 return Some(refusal);
             }
             self.held(&wildcard)
-                .filter(|held| held.namespace != claim.namespace)
-                .for_each(|held| add(&mut wider, held.namespace));
+                .filter(|(holder, _)| *holder != claim.namespace)
+                .for_each(|(holder, _)| add(&mut wider, holder));
         }
         self.ledger.0.insert(claim.key.to_owned(), Entry { holders: vec![claim.namespace.to_owned()], wider });
         None
@@ -194,9 +211,7 @@ impl<'a> Ownership<'a> {
 
     fn refusal(&self, key: &str, namespace: &str) -> Option<String> {
         let holders = &self.ledger.0.get(key)?.holders;
-        if holders.iter().any(|holder| holder == namespace)
-            || self.guests(key).any(|guest| guest == "*" || guest == namespace)
-        {
+        if holders.iter().any(|holder| holder == namespace) || self.is_shared(key, namespace) {
             return None;
         }
         let name = if key == ANY_HOST || key.starts_with("*:") {
@@ -210,18 +225,21 @@ impl<'a> Ownership<'a> {
         ))
     }
 
-    /// Returns the claims of a name's holders.
-    fn held(&self, key: &str) -> impl Iterator<Item = &'a Claim<'a>> + use<'_, 'a> {
+    /// Returns the holders of a name, with their claims.
+    fn held<'s>(&'s self, key: &'s str) -> impl Iterator<Item = (&'s str, &'s Combined<'s>)> {
         let holders = self.ledger.0.get(key).map(|entry| &entry.holders[..]).unwrap_or_default();
-        let claims = self.claims.get(key).into_iter().flatten().copied();
-        claims.filter(move |claim| holders.iter().any(|holder| holder == claim.namespace))
+        holders.iter().filter_map(move |holder| Some((holder.as_str(), self.claims.get(key)?.get(holder.as_str())?)))
     }
 
-    /// Returns the namespaces with which a name is shared. `*` stands for all.
-    fn guests<'s>(&'s self, key: &'s str) -> impl Iterator<Item = &'s str> {
-        let by_holders = self.held(key).flat_map(|claim| words(claim.shares).chain(claim.via));
-        let by_administrator = self.shared.iter().filter(move |(pattern, _)| covers(pattern, key)).map(|pair| pair.1);
-        by_holders.chain(by_administrator).map(|namespace| -> &'s str { namespace })
+    fn is_shared(&self, key: &str, namespace: &str) -> bool {
+        ["*", namespace].into_iter().any(|guest| {
+            self.held(key).any(|(_, held)| held.guests.contains(guest)) || self.paired(key).any(|other| other == guest)
+        })
+    }
+
+    /// Returns the namespaces with which an administrator shares a name. `*` stands for all.
+    fn paired<'s>(&'s self, key: &'s str) -> impl Iterator<Item = &'s str> {
+        self.shared.iter().filter(move |(pattern, _)| covers(pattern, key)).map(|pair| -> &'s str { pair.1 })
     }
 }
 
