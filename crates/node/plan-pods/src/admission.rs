@@ -23,6 +23,8 @@ const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 const MEMORY_PRESSURE_TAINT: &str = "node.kubernetes.io/memory-pressure";
 /// Each sync of a pod compares each of its containers with all that the runtime has.
 const CONTAINERS_MAX: usize = 1000;
+/// Each volume takes a directory, and often a mount, on the node.
+const VOLUMES_MAX: usize = 1000;
 
 /// Why a pod was not admitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,6 +59,9 @@ pub struct NodeState<'a> {
 pub fn admit(pod: &Pod, node_state: &NodeState<'_>) -> Result<(), Rejection> {
     if pod.spec.as_ref().is_some_and(|spec| container_count(spec) > CONTAINERS_MAX) {
         return Err(rejection(SET_ASIDE, format!("it has more than {CONTAINERS_MAX} containers")));
+    }
+    if pod.spec.as_ref().and_then(|spec| spec.volumes.as_ref()).is_some_and(|volumes| volumes.len() > VOLUMES_MAX) {
+        return Err(rejection(SET_ASIDE, format!("it has more than {VOLUMES_MAX} volumes")));
     }
     coracle_budget::run(Cost::OBJECT_MAX, || check_all(pod, node_state))
         .unwrap_or_else(|fault| Err(rejection(SET_ASIDE, fault.to_string())))
