@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use coracle_api_access::Attributes;
-use coracle_api_access::admission::{self, AdmissionOutput, Lookup, Operation, Request, Settings};
-use coracle_api_merge::{FieldFilter, FieldManager, SameSchemaVersions};
+use coracle_api_access::admission::{self, AdmissionOutput, Lookup, Operation, Request, Settings, quota};
+use coracle_api_merge::{FieldFilter, FieldManager, SameSchemaVersions, merge_patch, strategic_merge_patch};
 use coracle_api_meta::{Gvk, Gvr, Value};
 use coracle_api_schema::{builtin, normalise};
 use coracle_api_types::catalogue::find_kind;
@@ -12,8 +12,22 @@ use coracle_json::json;
 
 use crate::measure::Costs;
 
+/// Those that reject none of the seeds.
+const OPTIONAL_PLUGINS: [&str; 5] = [
+    "AlwaysPullImages",
+    "ExtendedResourceToleration",
+    "OwnerReferencesPermissionEnforcement",
+    "PodNodeSelector",
+    "PodTolerationRestriction",
+];
+
 /// Returns the object as it would be stored, or why it is rejected. Custom resources pass unchanged.
 pub fn admit(gvk: &Gvk, sent: Value, costs: &mut Costs) -> Result<Value, String> {
+    admit_in(&Namespace::default(), gvk, sent, costs)
+}
+
+/// Like [`admit`], with other policies.
+pub fn admit_in(namespace: &Namespace, gvk: &Gvk, sent: Value, costs: &mut Costs) -> Result<Value, String> {
     const ENDED: &str = "a stage ended early";
     let Some(ty) = builtin().kind(gvk) else { return Ok(sent) };
     let rules = coracle_api_rules::strategy(gvk);
@@ -32,8 +46,9 @@ pub fn admit(gvk: &Gvk, sent: Value, costs: &mut Costs) -> Result<Value, String>
         generate_name: "",
         old: None,
     };
-    let settings = Settings::default();
-    let mutate = || admission::mutate(&request, &mut object, &Namespace, &settings);
+    let mut settings = Settings::default();
+    settings.select_plugins(&OPTIONAL_PLUGINS.map(str::to_owned), &[]).expect("known plugins");
+    let mutate = || admission::mutate(&request, &mut object, namespace, &settings);
     costs.stage("mutating admission", mutate).ok_or(ENDED)?.map_err(|status| status.message)?;
     costs.stage("preparation", || {
         rules.default(&mut object);
@@ -44,8 +59,9 @@ pub fn admit(gvk: &Gvk, sent: Value, costs: &mut Costs) -> Result<Value, String>
     }
 
     costs.stage("validating admission", || {
-        admission::validate(&request, &object, &Namespace, &settings, &mut AdmissionOutput::default())
+        admission::validate(&request, &object, namespace, &settings, &mut AdmissionOutput::default())
     });
+    costs.stage("quota", || quota::check(&request, &object, namespace, &namespace.quotas, &[]).is_ok());
     costs.stage("warnings", || rules.warnings_on_create(&object));
     costs.stage("validation of an update", || rules.validate_update(&object, &object));
     let manager = FieldManager {
@@ -58,11 +74,26 @@ pub fn admit(gvk: &Gvk, sent: Value, costs: &mut Costs) -> Result<Value, String>
         time: "2026-01-01T00:00:00Z",
     };
     costs.stage("apply", || manager.apply(Some(&object), &sent, "m", true).is_ok());
+    costs.stage("field tracking", || manager.update(None, &mut object.clone(), "m"));
+    costs.stage("merge patch", || merge_patch(object.clone(), &sent).is_ok());
+    costs.stage("strategic patch", || strategic_merge_patch(builtin(), ty, object.clone(), &sent).is_ok());
     Ok(object)
 }
 
 /// A namespace that has any service account, and warns at the strictest level of Pod Security.
-struct Namespace;
+pub struct Namespace {
+    pub limit_range: Arc<Value>,
+    pub quotas: Vec<Value>,
+}
+
+impl Default for Namespace {
+    fn default() -> Self {
+        let limits =
+            json!([{"type": "Container", "defaultRequest": {"cpu": "1m"}}, {"type": "Pod", "min": {"cpu": "1m"}}]);
+        let quota = json!({"status": {"hard": {"cpu": "1k"}, "used": {"cpu": "0"}}});
+        Self { limit_range: Arc::new(json!({"spec": {"limits": limits}})), quotas: vec![quota] }
+    }
+}
 
 impl Lookup for Namespace {
     fn find(&self, _: &str, resource: &str, _: &str, name: &str) -> Option<Arc<Value>> {
@@ -70,8 +101,8 @@ impl Lookup for Namespace {
         matches!(resource, "namespaces" | "serviceaccounts").then(|| Arc::new(object))
     }
 
-    fn list(&self, _: &str, _: &str, _: &str) -> Vec<Arc<Value>> {
-        Vec::new()
+    fn list(&self, _: &str, resource: &str, _: &str) -> Vec<Arc<Value>> {
+        Vec::from_iter((resource == "limitranges").then(|| self.limit_range.clone()))
     }
 
     fn resource_of(&self, _: &Gvk) -> Option<(Gvr, bool)> {

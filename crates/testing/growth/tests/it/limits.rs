@@ -7,6 +7,7 @@ use coracle_api_meta::Value;
 use coracle_json::json;
 use coracle_plan_controllers::replicaset;
 use coracle_plan_network::ServiceName;
+use coracle_plan_pods::admission::{NodeState, admit};
 use coracle_plan_scheduler::{Config, Placement, Simulation};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -14,7 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use crate::generate::seeds;
 use crate::planners::{controller, created, node, now, service_planner, typed};
 
-fn grown(kind: &str, names: &[&str], size: usize) -> Value {
+pub fn grown(kind: &str, names: &[&str], size: usize) -> Value {
     let seed = seeds().into_iter().find(|seed| seed.gvk.kind == kind).expect("a seed");
     let parts = seed.parts();
     let named = |name: &&str| parts.iter().find(|part| part.name() == *name).expect(name);
@@ -93,4 +94,13 @@ fn the_services_of_a_namespace_share_a_limit_on_ports_times_addresses() {
         assert_eq!(1500 - planner.skipped_ports(name), served);
     }
     assert_eq!(planner.waiting_for(&first), [second]);
+}
+
+#[test]
+fn the_kubelet_rejects_a_pod_with_too_many_volumes() {
+    let state =
+        NodeState { node: &node(), others: &[], pressure: &[], host_sockets: &[], apparmor: true, unsafe_sysctls: &[] };
+    let admit = |volumes| admit(&typed(&grown("Pod", &["spec.volumes"], volumes)), &state);
+    assert_eq!(admit(1000), Ok(()));
+    assert_eq!(admit(1001).expect_err("rejected").message, "it has more than 1000 volumes");
 }

@@ -15,6 +15,7 @@ mod generate;
 mod limits;
 mod measure;
 mod planners;
+mod products;
 
 use coracle_plan_core::rng::Rng;
 
@@ -22,10 +23,13 @@ use crate::generate::{Part, Seed};
 use crate::measure::{Costs, SCALE};
 
 /// Pairs whose product was once unbounded.
-const KNOWN_PAIRS: [(&str, &str, &str); 12] = [
+const KNOWN_PAIRS: [(&str, &str, &str); 15] = [
     ("Pod", "spec.containers.0.env.0.value", "spec.containers.0.args"),
     ("Pod", "spec.initContainers", "spec.initContainers.0.resources.limits"),
     ("Pod", "spec.topologySpreadConstraints", "spec.tolerations"),
+    ("Pod", "spec.containers.0.resources.limits", "spec.tolerations"),
+    ("ResourceQuota", "spec.hard", "spec.scopes"),
+    ("HorizontalPodAutoscaler", "spec.metrics", "metadata.annotations"),
     ("ReplicaSet", "spec.replicas", "spec.template.spec.containers.0.env"),
     ("StatefulSet", "spec.replicas", "spec.volumeClaimTemplates"),
     ("Job", "spec.parallelism", "spec.template.spec.containers.0.env"),

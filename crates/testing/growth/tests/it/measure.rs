@@ -58,6 +58,11 @@ impl Costs {
         result.ok()
     }
 
+    /// Returns what a stage has charged, in steps.
+    pub fn charged(&self, stage: &str) -> u64 {
+        self.stages.get(stage).expect(stage).charged
+    }
+
     /// Describes the stages that panic, or that grow too fast from `self` to `large` without the budget paying for it.
     /// Time finds loops that neither allocate nor charge, but only the other units are the same in each run.
     pub fn problems(&self, large: &Self, compares_time: bool) -> Vec<String> {

@@ -4,23 +4,25 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_api_meta::{ObjectKey, Value};
+use coracle_api_meta::{Gvr, ObjectKey, Value};
 use coracle_api_types::Object;
 use coracle_json::json;
 use coracle_nft::Family;
 use coracle_plan_controllers::{
-    cronjob, daemonset, deployment, disruption, endpoints, endpointslice, job, replicaset, statefulset,
+    autoscaling, cronjob, daemonset, deployment, disruption, endpoints, endpointslice, job, quota, replicaset,
+    resource_claim, statefulset, volumes,
 };
-use coracle_plan_core::{Action, Plan};
+use coracle_plan_core::{Action, Plan, Target};
 use coracle_plan_network::ServiceName;
 use coracle_plan_pods::admission::NodeState;
 use coracle_plan_pods::expansion::{self, Environment};
 use coracle_plan_policy::{LocalPod, Workload};
 use coracle_plan_routes::{Cluster, Compiler, Content, Item, Known, Reference, Table, class};
-use coracle_plan_scheduler::{Config, Simulation};
+use coracle_plan_scheduler::{Config, Placement, Simulation};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 
 use crate::measure::Costs;
 
@@ -33,6 +35,7 @@ pub fn plan(object: &Value, costs: &mut Costs) {
                 typed(&json!({"metadata": {}, "spec": {"clusterIP": "10.96.0.9", "ports": object["ports"].clone()}}));
             service_rules(&service, &[typed(object)], costs);
         }
+        "ResourceClaim" => drop(costs.stage("devices", || allocate(object, 1))),
         "NetworkPolicy" => policy(object, costs),
         "Ingress" | "Gateway" | "HTTPRoute" => routes(object, costs),
         _ => drop(costs.stage("controller", || controller(object))),
@@ -52,7 +55,7 @@ pub fn node() -> Arc<Node> {
         "status": {"allocatable": {"cpu": "10", "memory": "1Ti", "pods": "110"}}}))
 }
 
-fn other_pod() -> Arc<Pod> {
+pub fn other_pod() -> Arc<Pod> {
     typed(&json!({"metadata": {"name": "other", "namespace": "n", "uid": "o", "labels": {"l0": "a"}},
         "spec": {"nodeName": "node", "containers": [{"name": "c"}]},
         "status": {"phase": "Running", "podIP": "10.244.0.2", "podIPs": [{"ip": "10.244.0.2"}],
@@ -98,13 +101,74 @@ pub fn controller(object: &Value) -> Plan {
         "Endpoints" => {
             endpointslice::plan_mirror(Some(&typed(object)), Some(&typed(&json!({"metadata": {}, "spec": {}}))), &[])
         }
+        "HorizontalPodAutoscaler" => autoscale(object, &[other_pod()]),
+        "ResourceQuota" => count_usage(object, &other_pod()),
+        "PersistentVolumeClaim" => bind(object, 1),
         _ => Plan::nothing(),
     }
+}
+
+pub fn autoscale(scaler: &Value, pods: &[Arc<Pod>]) -> Plan {
+    let target = Target { gvr: Gvr::new("apps", "v1", "deployments"), key: ObjectKey::new("n", "d") };
+    let usage = |pod: &Arc<Pod>| autoscaling::PodUsage {
+        name: pod.name().to_owned(),
+        timestamp: now(),
+        window: Duration::ZERO,
+        containers: [("c".to_owned(), [("cpu".to_owned(), 1)].into())].into(),
+    };
+    let view = autoscaling::View {
+        scaler: &typed(scaler),
+        scale: Ok(autoscaling::Scale { target, desired: 1, actual: 1, selector: "l0=a".to_owned() }),
+        pods,
+        usage: Ok(pods.iter().map(usage).collect()),
+        samples: BTreeMap::new(),
+        overlapping: Vec::new(),
+        history: Default::default(),
+        steady: now(),
+    };
+    autoscaling::plan(&view, now()).0
+}
+
+pub fn count_usage(quota: &Value, pod: &Pod) -> Plan {
+    let objects = &|_: &str, resource: &str| Vec::from_iter((resource == "pods").then(|| pod.to_value()));
+    quota::plan(&quota::View { quota: &typed(quota), objects, count: &|_| Some(1) }, now())
+}
+
+/// Plans a PVC beside this many free volumes.
+pub fn bind(claim: &Value, free: usize) -> Plan {
+    let mut claim = claim.clone();
+    claim["metadata"]["finalizers"] = json!(["kubernetes.io/pvc-protection"]);
+    let volume = typed(&json!({"metadata": {"name": "v"},
+        "spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}}}));
+    let volumes = &vec![volume; free];
+    volumes::plan_claim(&volumes::ClaimView {
+        claim: &typed(&claim),
+        volumes,
+        class: None,
+        default_class: None,
+        pods: &[],
+    })
+}
+
+/// Schedules a pod with the ResourceClaim on a node with this many devices.
+pub fn allocate(claim: &Value, devices: usize) -> Placement {
+    let devices = Vec::from_iter((0..devices).map(|index| json!({"name": format!("d{index}")})));
+    let class = typed::<DeviceClass>(&json!({"metadata": {"name": "c"}, "spec": {}}));
+    let slice = typed::<ResourceSlice>(&json!({"metadata": {"name": "s"}, "spec": {"driver": "d", "nodeName": "node",
+        "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}, "devices": devices}}));
+    let pod = typed(&json!({"metadata": {"name": "p", "namespace": "n"},
+        "spec": {"containers": [{"name": "c"}], "resourceClaims": [{"name": "a", "resourceClaimName": "a"}]}}));
+
+    let objects = [node().into(), class.into(), slice.into(), typed::<ResourceClaim>(claim).into()];
+    Simulation::new(&Config::default(), objects, 0).schedule(&pod)
 }
 
 fn pod(pod: &Arc<Pod>, costs: &mut Costs) {
     let mut simulation = Simulation::new(&Config::default(), [node().into(), other_pod().into()], 0);
     costs.stage("scheduler", || simulation.schedule(pod));
+    costs.stage("quota usage", || count_usage(&json!({"metadata": {}, "spec": {"hard": {"cpu": "1"}}}), pod));
+    costs.stage("ephemeral volumes", || volumes::plan_ephemeral(pod, |_| None));
+    costs.stage("claims", || resource_claim::plan_pod(&resource_claim::PodView { pod, claims: &[], templates: &[] }));
 
     let state =
         NodeState { node: &node(), others: &[], pressure: &[], host_sockets: &[], apparmor: true, unsafe_sysctls: &[] };
