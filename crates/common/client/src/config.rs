@@ -188,7 +188,8 @@ impl Kubeconfig {
         let mut all: Option<Self> = None;
         for path in paths.iter().filter(|path| path.exists()) {
             let mut one = Self::load(path)?;
-            one.resolve_paths(path.parent().unwrap_or(Path::new(".")));
+            let absolute = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+            one.resolve_paths(absolute.parent().unwrap_or(Path::new(".")));
             match &mut all {
                 Some(all) => all.add(one),
                 None => all = Some(one),
