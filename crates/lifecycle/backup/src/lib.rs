@@ -5,7 +5,7 @@
 //! cluster, in place of a cluster's objects, or as one namespace. [`NodeData`] is the part that runs on each node.
 //!
 //! A file has three layers, from the outside: `envelope` (checksums or encryption), zstd, and `archive` (sections). A
-//! volume's sections are the passes of `coracle_volumes`. `docs/data.md` specifies them.
+//! volume's sections are the passes of `coracle_volumes`. `docs/reference/formats.md` specifies them.
 //!
 //! The functions here block, and need a multi-threaded tokio runtime as their context.
 

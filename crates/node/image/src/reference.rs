@@ -25,7 +25,12 @@ pub struct Reference {
 impl Reference {
     /// Parses a reference, applying the defaults `docker.io`, `library/` and `:latest`.
     pub fn parse(text: &str) -> Result<Self> {
-        let invalid = |reason: &str| Error::InvalidReference(format!("couldn't parse image name {text:?}: {reason}"));
+        let invalid = |reason: &str| {
+            // No digest has a slash, so this is `user:password@registry/name`.
+            let with_credentials = text.rsplit_once('@').filter(|(_, rest)| rest.contains('/'));
+            let shown = with_credentials.map_or_else(|| text.to_owned(), |(_, rest)| format!("<hidden>@{rest}"));
+            Error::InvalidReference(format!("couldn't parse image name {shown:?}: {reason}"))
+        };
         let (rest, digest) = match text.split_once('@') {
             Some((rest, digest)) => {
                 let digest = Digest::parse(digest).map_err(|_| invalid("invalid reference format"))?;
@@ -197,6 +202,7 @@ mod tests {
     fn rejects_invalid_names() {
         check("", "couldn't parse image name \"\": invalid reference format");
         check("a:b c", "couldn't parse image name \"a:b c\": invalid reference format");
+        check("me:secret@a/b", "couldn't parse image name \"<hidden>@a/b\": invalid reference format");
         check("a..b", "couldn't parse image name \"a..b\": invalid reference format");
         check("a/../b", "couldn't parse image name \"a/../b\": invalid reference format");
         check("a@sha256:1", "couldn't parse image name \"a@sha256:1\": invalid reference format");

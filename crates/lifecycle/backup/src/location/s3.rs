@@ -47,8 +47,9 @@ impl Bucket {
         let Settings { endpoint, region, .. } = &settings;
         let at = |url| rusty_s3::Bucket::new(url, UrlStyle::Path, name.to_owned(), region.clone()).ok();
         let api = endpoint.parse().ok().and_then(at);
+        let shown = coracle_http_client::url::hide_userinfo(endpoint);
         let api =
-            api.with_context(|| format!("--s3-endpoint {endpoint:?} is not a URL such as https://s3.example.com"))?;
+            api.with_context(|| format!("--s3-endpoint {shown:?} is not a URL such as https://s3.example.com"))?;
 
         let bucket = Self { api, region: Mutex::new(region.clone()), settings, has_responded: AtomicBool::new(false) };
         bucket.settings.credentials()?;
