@@ -83,7 +83,8 @@ impl Kubectl {
     /// # Panics
     /// If the command fails.
     pub fn apply(&self, manifest: &str) {
-        let (succeeded, text) = self.with_input(&["apply", "-f", "-"], manifest);
+        // kubectl waits only 32 s for the OpenAPI documents, which an emulated guest may need longer to render.
+        let (succeeded, text) = self.with_input(&["apply", "--request-timeout=10m", "-f", "-"], manifest);
         assert!(succeeded, "apply: {text}\n{manifest}");
     }
 

@@ -52,7 +52,7 @@ fn a_pod_that_exhausts_the_node_gets_only_itself_evicted() {
 
     // All start now, because a node under pressure admits no pod.
     let hog = "for i in $(seq 14); do dd if=/dev/zero bs=25M count=1 | sleep 999 & done; wait";
-    let pods = FILLERS.into_iter().chain([("good", "sleep 999"), ("hog", hog), ("job", "cat /dev/zero >/f")]);
+    let pods = FILLERS.into_iter().chain([("good", "sleep 999"), ("hog", hog), ("job", "touch /of-job; false")]);
     pods.clone().for_each(|(name, script)| create_waiting_pod(&kubectl, name, script));
     pods.for_each(|(name, _)| wait_ready(&kubectl, name));
     for (name, _) in FILLERS {
@@ -65,6 +65,8 @@ fn a_pod_that_exhausts_the_node_gets_only_itself_evicted() {
     // A pod that has ended by itself loses its files, and is not evicted.
     release(&kubectl, "job");
     kubectl.wait("pod/job", ".status.phase", "Failed", TIMEOUT);
+    // Filled from here, because a check that came while the pod was writing would rightly evict it.
+    disk.sh(r#"file=$(find $D -name of-job -print -quit || true); test -f "$file"; cat /dev/zero >>"$file" || true"#);
     wait_for("the removal of a dead container", TIMEOUT, || disk.is_mostly_free());
     assert_eq!(kubectl.value("pod/job", ".status.reason"), "");
 
