@@ -39,7 +39,7 @@ pub fn short_sections(file: &[u8]) -> Result<Vec<u8>> {
             _ => _ = body.read_to_end(&mut kept)?,
         }
         wire::put_bytes(&mut out, &coracle_json::to_vec(&section)?)?;
-        wire::put_chunks(&mut out, &mut |body: &mut dyn std::io::Write| Ok(body.write_all(&kept)?))
+        wire::put_chunks(&mut out, |body: &mut dyn std::io::Write| Ok(body.write_all(&kept)?))
     })?;
     Ok(out)
 }

@@ -170,7 +170,6 @@ async fn open_embedded(
         seal: Some(encryption),
         must_exist: config.must_exist,
         accept_data_loss: config.accept_data_loss,
-        ..Options::default()
     };
     let (data_dir, opened) = (config.data_dir.store(), opened.clone());
     // Tracked, because an aborted start must wait for it before cleaning the data directory.

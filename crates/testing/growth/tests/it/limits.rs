@@ -47,7 +47,8 @@ fn a_replica_set_whose_pods_keep_failing_slows_down() {
     failed.status.get_or_insert_default().phase = Some("Failed".to_owned());
 
     let plan = |failures, seconds| {
-        let pods = vec![Arc::new(failed.clone()); failures];
+        let pod = Arc::new(failed.clone());
+        let pods = vec![pod; failures];
         let plan =
             replicaset::plan(&replicaset::View::of(&typed(&set), &pods, None), now() + Duration::from_secs(seconds));
         (created::<Pod>(&plan).len(), plan.requeue_after.map(|wait| wait.as_secs()))
