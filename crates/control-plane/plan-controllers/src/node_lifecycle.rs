@@ -390,9 +390,9 @@ mod tests {
         let pods = [Pod::from_value(&pod).expect("a pod").into()];
         let node = node("Unknown", &json!([]));
         let marks = |heartbeat| {
-            plan(&View { pods: &pods, ..view(&node, at(heartbeat)) }, at(1)).to_string().contains("Node is not ready")
+            plan(&View { pods: &pods, ..view(&node, at(heartbeat)) }, at(61)).to_string().contains("Node is not ready")
         };
-        assert!(marks(-60) && !marks(0));
+        assert!(marks(0) && !marks(60));
     }
 
     #[test]
