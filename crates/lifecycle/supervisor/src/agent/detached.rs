@@ -7,7 +7,7 @@
 //! Only the handover is spoken between releases: a process sends its sockets to every client of `NAME.sock`, in messages
 //! whose text is its network namespace, and drains and exits on SIGTERM.
 //!
-//! A process that hangs is killed: by its supervisor if it fails the [`probe`], or by whoever waits for its sockets.
+//! A process that hangs is killed: by its supervisor if it fails the [`probe`], or by the next to need its sockets.
 
 pub(crate) mod probe;
 

@@ -18,7 +18,7 @@ const SESSIONS_MAX: usize = 64;
 
 type Sessions = Arc<Mutex<BTreeMap<String, Arc<Session>>>>;
 
-/// The node's end of transfers. Whoever reaches it can read every volume and add new ones, but change or remove none.
+/// The node's end of transfers. Its clients can read every volume and add new ones, but change or remove none.
 pub struct Server {
     volumes: Volumes,
     sessions: Sessions,
