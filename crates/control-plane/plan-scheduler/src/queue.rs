@@ -1,6 +1,8 @@
 //! The scheduling queue: pods are active, backing off or unschedulable. No operation visits pods that it does not move.
 //! Source: `pkg/scheduler/backend/queue`.
 
+mod active;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,6 +11,7 @@ use std::time::Duration;
 use coracle_backoff::Backoff;
 use jiff::Timestamp;
 
+use self::active::ActivePods;
 use crate::HashMap;
 use crate::info::PodInfo;
 use crate::object::Source;
@@ -36,7 +39,7 @@ pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duratio
 
 /// Numbers the pods in their order of arrival.
 type Ticket = u64;
-/// Orders by higher priority, then longer wait, then arrival.
+/// Orders the pods of a namespace by higher priority, then longer wait, then arrival.
 type Rank = (Reverse<i32>, Timestamp, Ticket);
 
 #[derive(Debug, Clone)]
@@ -86,7 +89,7 @@ pub struct Queue {
     tickets: HashMap<String, Ticket>,
     next_ticket: Ticket,
     pods: HashMap<Ticket, QueuedPod>,
-    active: BTreeSet<Rank>,
+    active: ActivePods,
     timers: BTreeSet<(Timestamp, Ticket)>,
     by_event: BTreeMap<ClusterEvent, BTreeSet<Ticket>>,
     parked: BTreeMap<Source, BTreeSet<Ticket>>,
@@ -123,7 +126,7 @@ impl Queue {
             tickets: HashMap::default(),
             next_ticket: 0,
             pods: HashMap::default(),
-            active: BTreeSet::new(),
+            active: ActivePods::default(),
             timers: BTreeSet::new(),
             by_event: BTreeMap::new(),
             parked: BTreeMap::new(),
@@ -187,10 +190,12 @@ impl Queue {
             PodState::Unschedulable { .. } => affects_scheduling(&queued.pod, &pod),
             _ => false,
         };
-        // The priority is part of the rank.
-        self.index(ticket, false);
-        self.pods.entry(ticket).and_modify(|queued| queued.pod = pod);
-        self.index(ticket, true);
+        // The priority is part of the rank. Any other update must not cost the namespace its turn.
+        if queued.pod.priority() == pod.priority() {
+            queued.pod = pod;
+        } else {
+            self.update(ticket, |queued| queued.pod = pod);
+        }
         if wakes {
             self.activate(ticket, now);
         }
@@ -209,7 +214,11 @@ impl Queue {
         let Some(queued) = self.pods.get(&ticket) else { return };
         match &queued.state {
             PodState::Active => {
-                toggle(&mut self.active, (Reverse(queued.pod.priority()), queued.activated, ticket), exists);
+                self.active.toggle(
+                    queued.pod.namespace(),
+                    (Reverse(queued.pod.priority()), queued.activated, ticket),
+                    exists,
+                );
             }
             PodState::Backoff(until) => toggle(&mut self.timers, (*until, ticket), exists),
             PodState::Unschedulable { events, since } => {
@@ -244,7 +253,7 @@ impl Queue {
         while let Some(&(_, ticket)) = self.timers.first().filter(|(due, _)| *due <= now) {
             self.activate(ticket, now);
         }
-        let (_, _, ticket) = self.active.pop_first()?;
+        let ticket = self.active.pop()?;
         self.pending.active = self.pending.active.saturating_sub(1);
         let queued = self.pods.get_mut(&ticket)?;
         queued.state = PodState::InFlight;
@@ -354,5 +363,32 @@ mod tests {
         queue.remove("gated");
         assert!(queue.pop(at(30)).is_some());
         assert_eq!((counts(&queue), queue.attempts("a")), ([0, 0, 1, 0], Some((2, at(1)))));
+    }
+
+    #[test]
+    fn namespaces_take_turns_within_a_priority() {
+        let now = Timestamp::UNIX_EPOCH;
+        // The first letter of a pod's UID is its namespace.
+        let add = |queue: &mut Queue, uids: &[&str], priority: i32| {
+            for &uid in uids {
+                let mut pod = Pod::default();
+                pod.metadata.uid = Some(uid.to_owned());
+                pod.metadata.namespace = Some(uid[..1].to_owned());
+                pod.spec.get_or_insert_default().priority = Some(priority);
+                queue.set(Arc::new(PodInfo::new(Arc::new(pod))), false, now);
+            }
+        };
+        let pop = |queue: &mut Queue, count: usize| {
+            Vec::from_iter((0..count).filter_map(|_| Some(queue.pop(now)?.uid().to_owned()))).join(" ")
+        };
+
+        let mut queue = Queue::default();
+        add(&mut queue, &["z1", "z2", "z3", "z4", "z5", "b1", "b2", "c1"], 0);
+        assert_eq!(pop(&mut queue, 2), "z1 b1");
+
+        add(&mut queue, &["c1", "d1"], 0);
+        add(&mut queue, &["e1", "e2"], 1);
+        queue.remove("z2");
+        assert_eq!(pop(&mut queue, 20), "e1 e2 c1 z3 b2 d1 z4 z5");
     }
 }
