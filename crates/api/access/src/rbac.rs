@@ -1,14 +1,22 @@
 //! The RBAC authorizer. Source: `plugin/pkg/auth/authorizer/rbac`.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{UserInfo, Value};
+use coracle_budget::Cost;
 
+use crate::rule::STRING_BYTES;
 use crate::{Attributes, PolicyRule, rules_of};
 
-/// No rule allows a request. Holds the roles that are bound to the user but missing, or nothing.
+/// Far below the budget of an object, because requests are authorized on the threads that serve connections.
+const DECISION_MAX: Cost = Cost { steps: 5_000_000, ..Cost::OBJECT_MAX };
+/// What it takes to look up a subject or a role.
+const STEPS_PER_LOOKUP: usize = 10;
+
+/// No rule allows a request. Holds the roles that are bound to the user but missing, why the search ended
+/// early, or nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct NotAllowed(pub String);
@@ -143,7 +151,11 @@ impl<N: NamespacedRbac> Rbac<N> {
         if namespace.is_empty() {
             return;
         }
+
+        // An access review can name any number of groups.
+        let lookups: usize = user.groups.iter().chain([&user.username]).map(|name| 1 + name.len() / STRING_BYTES).sum();
         for binding in self.namespaces.bindings(namespace) {
+            coracle_budget::spend(STEPS_PER_LOOKUP * lookups);
             let description = subjects.iter().find_map(|subject| binding.subjects.get(subject));
             let Some(description) = description else { continue };
             let rules = binding.resolve(self.role_rules(&binding.role_kind, &binding.namespace, &binding.role));
@@ -160,20 +172,37 @@ impl<N: NamespacedRbac> Rbac<N> {
     }
 
     /// Authorizes a request. `Ok` has the reason why it is allowed; `Err` lists bound roles that do not exist, if any.
+    /// A search that is over budget allows nothing. ClusterRoleBindings come first, so no namespace can shut them out.
     pub fn authorize(&self, attributes: &Attributes<'_>) -> Result<String, NotAllowed> {
+        coracle_budget::run(DECISION_MAX, || self.search(attributes))
+            .map_err(|fault| NotAllowed(format!("RBAC: the roles and bindings are too complex to check: {fault}")))?
+    }
+
+    fn search(&self, attributes: &Attributes<'_>) -> Result<String, NotAllowed> {
+        let Attributes { verb, group, resource, subresource, name, .. } = *attributes;
+        let weight = 1 + (verb.len() + group.len() + resource.len() + subresource.len() + name.len()) / STRING_BYTES;
+        let allows = |rule: &PolicyRule| {
+            coracle_budget::spend(weight * rule.comparisons());
+            rule.allows(attributes)
+        };
+
         let (mut allowed, mut missing) = (None, Vec::<String>::new());
         self.visit(attributes.user, attributes.namespace, |rules, origin| {
             match rules {
-                Ok(rules) if rules.iter().any(|rule| rule.allows(attributes)) => {
+                Ok(rules) if rules.iter().any(allows) => {
                     allowed = Some(format!("RBAC: allowed by {}", origin()));
                 }
                 Ok(_) => {}
-                Err(reason) if missing.contains(reason) => {}
-                Err(reason) => missing.push(reason.clone()),
+                Err(reason) => {
+                    coracle_budget::produce(reason.len());
+                    missing.push(reason.clone());
+                }
             }
             allowed.is_some()
         });
         allowed.ok_or_else(|| {
+            let mut seen = HashSet::new();
+            missing.retain(|reason| seen.insert(reason.clone()));
             NotAllowed(match missing.as_slice() {
                 [] => String::new(),
                 [single] => format!("RBAC: {single}"),
@@ -302,5 +331,35 @@ mod tests {
         let escalating =
             requested(json!({"verbs": ["get", "delete"], "apiGroups": ["", "apps"], "resources": ["pods"]}));
         assert_eq!(covers(&owned, &escalating).len(), 3);
+    }
+
+    #[test]
+    fn a_namespace_with_too_many_rules_fails_only_its_own_grants() {
+        /// Binds the group `viewers` 3,000 times to one Role.
+        struct Repeated(Rules);
+
+        impl NamespacedRbac for Repeated {
+            fn role(&self, _: &str, _: &str) -> Option<Rules> {
+                Some(self.0.clone())
+            }
+
+            fn bindings(&self, _: &str) -> Vec<Arc<Binding>> {
+                let binding = json!({"subjects": [{"kind": "Group", "name": "viewers"}], "roleRef": {"kind": "Role"}});
+                let binding = Arc::new(Binding::from_value(&binding));
+                vec![binding; 3000]
+            }
+        }
+
+        let decide = |verbs: usize, groups: usize, verb: &str| {
+            let rule = PolicyRule { verbs: vec!["watch".to_owned(); verbs], ..PolicyRule::default() };
+            let user = UserInfo::authenticated("v", &vec!["viewers"; groups]);
+            let attributes = Attributes { namespace: "n", ..Attributes::resource(&user, verb, "", "pods") };
+            Rbac::new(rbac().cluster, Repeated(Arc::new(vec![rule]))).authorize(&attributes)
+        };
+        assert_eq!(decide(100, 10, "delete"), Err(NotAllowed(String::new())));
+        for (verbs, groups) in [(3000, 1), (1, 3000)] {
+            assert!(decide(verbs, groups, "delete").is_err_and(|error| error.0.contains("too complex")));
+            assert!(decide(verbs, groups, "get").is_ok());
+        }
     }
 }

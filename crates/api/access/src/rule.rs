@@ -13,7 +13,7 @@ const ATOMS_MAX: usize = 100_000;
 /// Maximum number of comparisons with the user's own rules. Anything left unchecked counts as not covered.
 const COMPARED_MAX: usize = 20_000_000;
 /// Toward both limits, a string counts once more for each time that it has this many bytes.
-const STRING_BYTES: usize = 128;
+pub(crate) const STRING_BYTES: usize = 128;
 /// A verb, a group, a resource and a name.
 const STRINGS_PER_ATOM: usize = 4;
 
@@ -105,6 +105,15 @@ impl PolicyRule {
         has(&self.api_groups, attributes.group)
             && resource_matches(&self.resources, attributes.resource, attributes.subresource)
             && (self.resource_names.is_empty() || self.resource_names.iter().any(|name| name == attributes.name))
+    }
+
+    /// Returns the most comparisons that [`Self::allows`] makes.
+    pub(crate) fn comparisons(&self) -> usize {
+        self.verbs.len()
+            + self.api_groups.len()
+            + self.resources.len()
+            + self.resource_names.len()
+            + self.non_resource_urls.len()
     }
 
     /// Returns the number of atomic rules that this rule expands to.
@@ -210,7 +219,8 @@ fn resource_matches(resources: &[String], resource: &str, subresource: &str) -> 
             || match subresource {
                 "" => granted == resource,
                 _ => {
-                    granted.split_once('/').is_some_and(|(of, sub)| sub == subresource && ["*", resource].contains(&of))
+                    let parent = granted.strip_suffix(subresource).and_then(|rest| rest.strip_suffix('/'));
+                    parent.is_some_and(|parent| ["*", resource].contains(&parent))
                 }
             }
     })
