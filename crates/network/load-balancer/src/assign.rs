@@ -7,6 +7,7 @@ use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use coracle_budget::{Cost, SET_ASIDE};
 use coracle_cloud::{Balancer, Cluster, Warning};
+use coracle_fair_share::leaves_room;
 use ipnet::IpNet;
 
 use crate::report::{ENTRIES_MAX, Port, PortState, Reach};
@@ -110,13 +111,21 @@ struct Owners<'a> {
     /// The addresses of other controllers' Services, which are never shared.
     foreign: BTreeMap<IpAddr, &'a Service>,
     of_nodes: BTreeSet<IpAddr>,
+    /// Whether the served Services are in more than one namespace.
+    is_contended: bool,
 }
 
 impl<'a> Owners<'a> {
     fn of(cluster: &Cluster<'a>) -> Self {
         let of_nodes = cluster.nodes.iter().flat_map(|node| view::node_addresses(node)).collect();
-        let mut owners =
-            Self { ports: BTreeMap::new(), addresses: BTreeMap::new(), foreign: BTreeMap::new(), of_nodes };
+        let is_contended = cluster.served.windows(2).any(|pair| pair[0].namespace() != pair[1].namespace());
+        let mut owners = Self {
+            ports: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            foreign: BTreeMap::new(),
+            of_nodes,
+            is_contended,
+        };
         for service in cluster.served.iter().rev() {
             if !view::assigned(service, NODE_ADDRESSES).is_empty() {
                 owners.ports.extend(view::ports(service).map(|port| (port, &**service)));
@@ -217,6 +226,7 @@ impl<'a> Owners<'a> {
             let ranges: Vec<Range> = ranges.iter().copied().filter(|range| range.is_ipv4() == *ipv4).collect();
             let requested = request.addresses.iter().copied().find(|ip| ip.is_ipv4() == *ipv4);
             let chosen = self.choose(request.service, requested, &ranges);
+            let chosen = chosen.and_then(|address| self.within_share(request.service, address, &ranges));
             addresses.extend(chosen.map_err(|warning| warnings.push(warning)));
         }
         for address in &addresses {
@@ -233,6 +243,27 @@ impl<'a> Owners<'a> {
             warnings.extend(port_conflicts(request.service, &on_link, &[PortState::Reserved]));
         }
         addresses
+    }
+
+    /// Refuses an unused address if it must stay free for other namespaces. `ranges` are those of its family.
+    fn within_share(&self, service: &Service, address: IpAddr, ranges: &[Range]) -> Result<IpAddr, Warning> {
+        if !self.is_contended || self.addresses.contains_key(&address) {
+            return Ok(address);
+        }
+
+        let in_ranges = self.addresses.iter().filter(|(ip, _)| ranges.iter().any(|range| range.contains(**ip)));
+        let held =
+            in_ranges.filter(|(_, owners)| owners.iter().any(|it| it.namespace() == service.namespace())).count();
+        let is_taken = |ip: &IpAddr| {
+            self.addresses.contains_key(ip) || self.foreign.contains_key(ip) || self.of_nodes.contains(ip)
+        };
+        // An IPv6 range is too large to count.
+        let free = ranges.iter().flat_map(|range| range.addresses()).filter(|ip| !is_taken(ip)).take(held + 1).count();
+        if leaves_room(held as u64, 1, free.max(1) as u64) {
+            return Ok(address);
+        }
+        let message = format!("the namespace has {held} addresses, and the rest is kept for other namespaces");
+        Err(warning("RangeExhausted", message))
     }
 
     /// `ranges` are those of one family.

@@ -20,8 +20,10 @@ const CANDIDATES_MAX: usize = 3;
 pub(crate) fn by_address(services: &[Arc<Service>]) -> BTreeMap<IpAddr, (&Service, BTreeSet<Port>)> {
     let mut addresses = BTreeMap::new();
     for service in services {
-        for address in view::assigned(service, FROM_RANGE) {
-            addresses.entry(address).or_insert((&**service, BTreeSet::new())).1.extend(view::ports(service));
+        let read = || (view::assigned(service, FROM_RANGE), Vec::from_iter(view::ports(service)));
+        let Some((assigned, ports)) = view::contained(&**service, read) else { continue };
+        for address in assigned {
+            addresses.entry(address).or_insert((&**service, BTreeSet::new())).1.extend(ports.iter().copied());
         }
     }
     addresses
@@ -30,6 +32,7 @@ pub(crate) fn by_address(services: &[Arc<Service>]) -> BTreeMap<IpAddr, (&Servic
 /// Returns the members that may hold the address, in order. Adding or removing one leaves the order of the others.
 pub(crate) fn candidates<'a>(ports: &BTreeSet<Port>, address: IpAddr, members: &[&'a Member]) -> Vec<&'a Member> {
     let can_hold = |member: &&Member| {
+        coracle_budget::spend(ports.len());
         let is_reserved = |port| member.report.ports.get(port) == Some(&PortState::Reserved);
         member.report.addresses.get(&address) == Some(&Reach::OnLink) && !ports.iter().any(is_reserved)
     };

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::election;
-use crate::report::{ANNOTATION, ENTRIES_MAX, Reach, Report};
+use crate::report::{ANNOTATION, Reach, Report};
 use crate::view::{self, FROM_RANGE, Locality};
 use holder::{Holder, Wanted};
 pub use holder::{HostState, reset};
@@ -222,13 +222,9 @@ impl Active<'_> {
 
     async fn update_report(&mut self, served: &[Arc<Service>]) -> Result<(), Error> {
         let Some(node) = self.nodes.get("", &self.config.node_name) else { return Ok(()) };
-        let (mut wanted, mut addresses) = (BTreeSet::new(), BTreeMap::new());
-        for port in served.iter().flat_map(|service| view::ports(service)) {
-            if wanted.len() < ENTRIES_MAX {
-                wanted.insert(port);
-            }
-        }
-        for address in served.iter().flat_map(|service| view::assigned(service, FROM_RANGE)).take(ENTRIES_MAX) {
+        let wanted = view::reported(served, |service| view::ports(service).collect());
+        let mut addresses = BTreeMap::new();
+        for address in view::reported(served, |service| view::assigned(service, FROM_RANGE)) {
             let otherwise = if self.config.advertise.is_some() { Reach::Bgp } else { Reach::None };
             addresses.insert(address, if self.holder.is_on_link(address).await? { Reach::OnLink } else { otherwise });
         }
@@ -243,15 +239,20 @@ impl Active<'_> {
     async fn announce(&mut self, served: &[Arc<Service>]) -> Result<(), Error> {
         let (mut held, mut advertised, mut targets) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
         let mut served = served.to_vec();
-        served.retain(|service| !view::assigned(service, FROM_RANGE).is_empty());
+        served.retain(|service| {
+            view::contained(&**service, || view::assigned(service, FROM_RANGE).is_empty()) == Some(false)
+        });
         let members = if served.is_empty() { Vec::new() } else { view::members(&self.nodes.list()) };
         let slices = if served.iter().any(|service| view::is_local(service)) { self.slices.list() } else { Vec::new() };
         let (locality, name) = (Locality::new(&served, &slices), &self.config.node_name);
         // Services that share an address select the same members.
         for (address, (service, ports)) in election::by_address(&served) {
-            let members = locality.select(service, &members);
+            let elect = || {
+                let members = locality.select(service, &members);
+                (election::candidates(&ports, address, &members), members)
+            };
+            let Some((candidates, members)) = view::contained(service, elect) else { continue };
             advertised.extend(members.iter().any(|member| member.name == *name).then_some(address));
-            let candidates = election::candidates(&ports, address, &members);
             let Some(position) = candidates.iter().position(|member| member.name == *name) else { continue };
             let above: Vec<SocketAddr> = candidates.iter().take(position).filter_map(|it| it.kubelet).collect();
             if above.iter().all(|kubelet| self.probes.has_failed(kubelet)) {

@@ -213,3 +213,33 @@ fn a_costly_service_is_set_aside_alone() {
     let assigned = outcome(&["198.51.100.1-198.51.100.9"], &nodes(&[""]), &services);
     assert_eq!(assigned, ["198.51.100.1", "SetAside", "198.51.100.2"]);
 }
+
+#[test]
+fn only_a_lone_namespace_gets_the_whole_range() {
+    let range = ["198.51.100.1-198.51.100.18"];
+    let refused = |services: &[Arc<Service>]| {
+        let outcome = outcome(&range, &nodes(&[""]), services);
+        Vec::from_iter((0..outcome.len()).filter(|index| outcome[*index] == "RangeExhausted"))
+    };
+    let mut services = Vec::from_iter((0..18).map(|number| service(&format!("a{number:02}"), &json!({}))));
+    assert!(refused(&services).is_empty());
+
+    services.push(annotated(&service("b", &json!({})), "other", &json!({})));
+    assert_eq!(refused(&services), [16, 17]);
+
+    for (service, number) in services.iter_mut().zip(1..=17) {
+        *service = holding(service, FROM_RANGE, &format!("198.51.100.{number}"));
+    }
+    assert_eq!(refused(&services), [17], "no address is taken away");
+}
+
+#[test]
+fn neither_many_ports_nor_a_panic_keep_another_namespace_out_of_the_report() {
+    let services = ["greedy", "broken", "small"].map(|name| annotated(&service(name, &json!({})), name, &json!({})));
+    let reported = view::reported(&services, |service| match service.name() {
+        "greedy" => Vec::from_iter(0..5000),
+        "broken" => panic!("a bug"),
+        _ => vec![9000],
+    });
+    assert!(reported.len() == crate::report::ENTRIES_MAX && reported.contains(&9000));
+}

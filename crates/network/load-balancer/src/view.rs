@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use coracle_api_types::Object as _;
+use coracle_api_types::Object;
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, Service};
 use coracle_api_types::k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use coracle_budget::Cost;
 use coracle_cloud::ownership;
+use coracle_fair_share::Shares;
 
-use crate::report::{Port, Report};
+use crate::report::{ENTRIES_MAX, Port, Report};
 
 /// The reasons of a Service's condition, for each kind of address.
 pub(crate) const NODE_ADDRESSES: &str = "NodeAddresses";
@@ -27,6 +29,40 @@ pub(crate) struct Member {
     pub report: Report,
 }
 
+/// Runs the work on one object. Returns `None`, and logs why, if it panics or is over budget.
+pub(crate) fn contained<K: Object, T>(object: &K, work: impl FnOnce() -> T) -> Option<T> {
+    let result = coracle_budget::run(Cost::OBJECT_MAX, work);
+    if let Err(fault) = &result {
+        let key = format!("{}/{}", object.namespace(), object.name());
+        coracle_tasks::warn_limited!(kind = K::KIND, key, %fault, "the load balancer sets an object aside");
+    }
+    result.ok()
+}
+
+/// Returns the ports or addresses of Services that fit into a node's report. Earlier Services go first, but what a
+/// namespace has beyond its share comes last.
+pub(crate) fn reported<T: Ord>(services: &[Arc<Service>], entries: impl Fn(&Service) -> Vec<T>) -> BTreeSet<T> {
+    let mut shares = Shares::default();
+    let mut chosen = BTreeSet::new();
+    let mut surplus = Vec::new();
+    for service in services {
+        for entry in contained(&**service, || entries(service)).into_iter().flatten() {
+            if shares.leaves_room(service.namespace(), 1, ENTRIES_MAX as u64) {
+                shares.add(service.namespace(), chosen.insert(entry).into());
+            } else {
+                surplus.push(entry);
+            }
+        }
+    }
+
+    for entry in surplus {
+        if chosen.len() < ENTRIES_MAX {
+            chosen.insert(entry);
+        }
+    }
+    chosen
+}
+
 pub(crate) fn members(nodes: &[Arc<Node>]) -> Vec<Member> {
     let is_member = |node: &&Arc<Node>| {
         let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
@@ -40,7 +76,7 @@ pub(crate) fn members(nodes: &[Arc<Node>]) -> Vec<Member> {
         let kubelet = addresses.first().zip(port).map(|(ip, port)| SocketAddr::new(*ip, port));
         Member { name: node.name().to_owned(), addresses, kubelet, report: Report::of(node) }
     };
-    nodes.iter().filter(is_member).map(member).collect()
+    nodes.iter().filter_map(|node| contained(&**node, || is_member(&node).then(|| member(node)))?).collect()
 }
 
 pub(crate) fn node_addresses(node: &Node) -> Vec<IpAddr> {

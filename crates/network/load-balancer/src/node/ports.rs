@@ -52,18 +52,21 @@ impl Ports {
 
 pub(super) fn reserved(host_sockets: &[SocketAddr], pods: &[Arc<Pod>]) -> BTreeSet<Port> {
     let own = host_sockets.iter().filter(|socket| socket.ip().is_unspecified());
-    let has_ended = |pod: &Pod| {
-        matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"))
-    };
+    let mapped = pods.iter().filter_map(|pod| crate::view::contained(&**pod, || host_ports(pod))).flatten();
+    own.map(|socket| Port(Proto::Tcp, socket.port())).chain(mapped).collect()
+}
+
+fn host_ports(pod: &Pod) -> Vec<Port> {
+    let has_ended =
+        matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"));
     // A pod in the host's network is a listener like any other.
-    let specs = pods.iter().filter(|pod| !has_ended(pod)).filter_map(|pod| pod.spec.as_ref());
-    let specs = specs.filter(|spec| spec.host_network != Some(true));
-    let containers = specs.flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+    let spec = pod.spec.iter().filter(|spec| !has_ended && spec.host_network != Some(true));
+    let containers = spec.flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
     let mapped = containers.flat_map(|container| container.ports.iter().flatten()).filter_map(|port| {
         let is_loopback = port.host_ip.as_ref().is_some_and(|ip| ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()));
         Port::new(port.protocol.as_deref(), port.host_port.filter(|_| !is_loopback)?)
     });
-    own.map(|socket| Port(Proto::Tcp, socket.port())).chain(mapped).collect()
+    mapped.collect()
 }
 
 /// Returns those of the ports on which a socket receives at one of the addresses.
