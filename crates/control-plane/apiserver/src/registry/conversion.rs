@@ -318,18 +318,23 @@ async fn exchange(
 
 /// An invalid object in a webhook's response.
 enum InvalidObject {
-    Object(String),
+    /// Its `apiVersion` or `kind` is wrong.
+    Type(String),
+    /// Its name, namespace or UID has changed.
+    Identity(String),
     Metadata(String),
 }
 
 impl InvalidObject {
     fn message(self, index: usize, many: bool) -> String {
         match (self, many) {
-            (Self::Object(error), true) => format!("returned invalid converted object at index {index}: {error}"),
-            (Self::Object(error), false) if error.starts_with("invalid ") => {
+            (Self::Type(error) | Self::Identity(error), true) => {
+                format!("returned invalid converted object at index {index}: {error}")
+            }
+            (Self::Type(error), false) => {
                 format!("returned invalid object at index 0: {error}")
             }
-            (Self::Object(error), false) => format!("returned invalid object: {error}"),
+            (Self::Identity(error), false) => format!("returned invalid object: {error}"),
             (Self::Metadata(error), true) => format!("returned invalid metadata in object at index {index}: {error}"),
             (Self::Metadata(error), false) => format!("returned invalid metadata: {error}"),
         }
@@ -341,11 +346,11 @@ impl InvalidObject {
 fn restore_metadata(original: &Value, mut converted: Value, requested: &str) -> Result<Value, InvalidObject> {
     if converted.api_version() != requested {
         let message = format!("invalid groupVersion (expected {requested}, received {})", converted.api_version());
-        return Err(InvalidObject::Object(message));
+        return Err(InvalidObject::Type(message));
     }
     if converted.kind() != original.kind() {
         let message = format!("invalid kind (expected {}, received {})", original.kind(), converted.kind());
-        return Err(InvalidObject::Object(message));
+        return Err(InvalidObject::Type(message));
     }
     let same = [
         ("name", original.name(), converted.name()),
@@ -354,7 +359,7 @@ fn restore_metadata(original: &Value, mut converted: Value, requested: &str) -> 
     ];
     for (what, requested, found) in same {
         if requested != found {
-            return Err(InvalidObject::Object(format!("must have the same {what}: {requested} != {found}")));
+            return Err(InvalidObject::Identity(format!("must have the same {what}: {requested} != {found}")));
         }
     }
     let metadata = match converted.get("metadata") {
