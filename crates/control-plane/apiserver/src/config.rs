@@ -67,6 +67,8 @@ pub const FRONT_PROXY_NAME: &str = "front-proxy-client";
 pub struct AuditConfig {
     /// `-` is standard output.
     pub path: PathBuf,
+    /// Whether requests wait until their events are in the file.
+    pub mode: AuditMode,
     /// The size at which the file is rotated.
     pub file_bytes_max: u64,
     /// How many rotated files are kept.
@@ -79,7 +81,7 @@ pub struct AuditConfig {
     pub webhook: Option<AuditWebhook>,
 }
 
-/// How events are sent to the audit webhook. Source: `--audit-webhook-mode`.
+/// How events are sent to the audit log or webhook. Source: `--audit-log-mode`, `--audit-webhook-mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuditMode {
     /// Asynchronously, in batches.
@@ -129,7 +131,15 @@ impl AuditConfig {
     /// Returns the defaults: three files of 10 MiB each.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
-        Self { path, file_bytes_max: 10 << 20, rotated_files_max: 2, age_max: None, policy: None, webhook: None }
+        Self {
+            path,
+            mode: AuditMode::Batch,
+            file_bytes_max: 10 << 20,
+            rotated_files_max: 2,
+            age_max: None,
+            policy: None,
+            webhook: None,
+        }
     }
 }
 

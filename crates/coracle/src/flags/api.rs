@@ -94,6 +94,10 @@ pub struct ApiFlags {
     /// Size in megabytes at which the audit log is rotated; 0 for no rotation [default: 10].
     #[arg(long, value_name = "MEGABYTES")]
     audit_log_maxsize: Option<u64>,
+    /// Whether responses wait until their events are in the audit log. With blocking-strict, a request fails if its
+    /// RequestReceived event cannot be written [default: batch].
+    #[arg(long, value_name = "MODE", value_parser = ["batch", "blocking", "blocking-strict"])]
+    audit_log_mode: Option<String>,
     /// CA bundle that verifies the kubelets of other nodes [default: the cluster's CA; without `init`, only for Coracle's nodes].
     #[arg(long, value_name = "FILE")]
     kubelet_certificate_authority: Option<PathBuf>,
@@ -257,6 +261,7 @@ impl ApiFlags {
             audit_log_maxage: own.audit_log_maxage,
             audit_log_maxbackup: own.audit_log_maxbackup,
             audit_log_maxsize: own.audit_log_maxsize,
+            audit_log_mode: own.audit_log_mode,
             kubelet_certificate_authority: file(own.kubelet_certificate_authority)?,
             audit_webhook: AuditWebhookOptions {
                 config_file: file(own.audit_webhook.audit_webhook_config_file)?,

@@ -10,7 +10,6 @@ const FIXED: &[(&str, &str)] = &[
     ("audit-log-batch-throttle-enable", "false"),
     ("audit-log-compress", "false"),
     ("audit-log-format", "json"),
-    ("audit-log-mode", "batch"),
     ("audit-log-truncate-enabled", "false"),
     ("audit-log-version", "audit.k8s.io/v1"),
     ("audit-webhook-truncate-enabled", "false"),

@@ -91,6 +91,8 @@ pub struct ApiOptions {
     pub audit_log_maxbackup: Option<usize>,
     /// Megabytes.
     pub audit_log_maxsize: Option<u64>,
+    /// `batch`, which is the default, `blocking` or `blocking-strict`.
+    pub audit_log_mode: Option<String>,
     /// The CAs that kubelets' serving certificates are verified against.
     pub kubelet_certificate_authority: Option<PathBuf>,
     /// How long after its last write an Event is deleted.
@@ -138,14 +140,7 @@ impl AuditWebhookOptions {
         let default = AuditWebhook::new(kubeconfig(path).context("--audit-webhook-config-file")?);
         let (rate, burst) = default.throttle.unwrap_or_default();
         let throttle = (self.batch_throttle_qps.unwrap_or(rate), self.batch_throttle_burst.unwrap_or(burst));
-        let mode = match self.mode.as_deref() {
-            None | Some("batch") => AuditMode::Batch,
-            Some("blocking") => AuditMode::Blocking,
-            Some("blocking-strict") => AuditMode::BlockingStrict,
-            Some(other) => {
-                bail!("invalid audit webhook mode {other}, allowed modes are \"batch,blocking,blocking-strict\"")
-            }
-        };
+        let mode = audit_mode("webhook", self.mode.as_deref())?;
         let batch_events_max = self.batch_max_size.unwrap_or(default.batch_events_max);
         let buffer_events_max = self.batch_buffer_size.unwrap_or(default.buffer_events_max);
         let has_throttle = self.batch_throttle_enable.unwrap_or(true);
@@ -363,6 +358,7 @@ impl ApiOptions {
                 .with_context(|| format!("--audit-log-path {}", path.display()))?;
         }
         let mut audit = AuditConfig::new(path);
+        audit.mode = audit_mode("log", self.audit_log_mode.as_deref())?;
         if let Some(path) = &self.audit_policy_file {
             let text = files::read("--audit-policy-file", path)?;
             let policy = AuditPolicy::parse(&text);
@@ -402,6 +398,17 @@ impl ApiOptions {
             })?;
         }
         Ok(())
+    }
+}
+
+fn audit_mode(backend: &str, name: Option<&str>) -> Result<AuditMode> {
+    match name {
+        None | Some("batch") => Ok(AuditMode::Batch),
+        Some("blocking") => Ok(AuditMode::Blocking),
+        Some("blocking-strict") => Ok(AuditMode::BlockingStrict),
+        Some(other) => {
+            bail!("invalid audit {backend} mode {other}, allowed modes are \"batch,blocking,blocking-strict\"")
+        }
     }
 }
 

@@ -13,9 +13,10 @@ use coracle_tasks::spawn_thread;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::AuditConfig;
+use crate::config::{AuditConfig, AuditMode};
 
 /// Queue capacity. When it is full, requests block, so that large requests cannot push out other events.
 const QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -28,7 +29,18 @@ const BATCH_BYTES_MAX: usize = 1024 * 1024;
 const IDLE_CAPACITY: usize = 64 * 1024;
 const ROTATED_TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
+/// Tells whether a line has reached the file.
+pub(super) struct Receipt(oneshot::Receiver<()>);
+
+impl Receipt {
+    /// Returns false if the line was dropped, the write failed, or the disk stalls.
+    pub(super) async fn is_written(self) -> bool {
+        matches!(tokio::time::timeout(ENQUEUE_TIMEOUT, self.0).await, Ok(Ok(())))
+    }
+}
+
 pub(super) struct LogWriter {
+    pub(super) mode: AuditMode,
     queue: Arc<Queue>,
     writer: Option<JoinHandle<()>>,
     /// Cancelled when the writer has finished.
@@ -45,6 +57,8 @@ struct Queue {
 #[derive(Default)]
 struct Pending {
     lines: Vec<u8>,
+    /// Of the requests that wait for `lines`.
+    receipts: Vec<oneshot::Sender<()>>,
     closed: bool,
     /// A push timed out and nothing has been written since.
     is_stuck: bool,
@@ -61,7 +75,7 @@ impl LogWriter {
             log.run(&lines);
             drop(running);
         })?;
-        Ok(Self { queue, writer: Some(writer), ended })
+        Ok(Self { mode: config.mode, queue, writer: Some(writer), ended })
     }
 
     /// Flushes the queued lines and stops the writer.
@@ -70,11 +84,13 @@ impl LogWriter {
         self.ended.cancelled().await;
     }
 
-    /// Queues a line, which must include its newline.
-    pub(super) fn send(&self, line: &[u8]) {
-        if !self.queue.push(line) {
+    /// Queues a line, which must include its newline. In a blocking mode, the caller must wait for the receipt.
+    pub(super) fn send(&self, line: &[u8]) -> Option<Receipt> {
+        let (sender, receiver) = (self.mode != AuditMode::Batch).then(oneshot::channel).unzip();
+        if !self.queue.push(line, sender) {
             tracing::warn!("audit log queue is full, dropped an event");
         }
+        receiver.map(Receipt)
     }
 }
 
@@ -99,7 +115,7 @@ impl Queue {
 
     /// Returns false if the queue stays full for too long. Wakes the writer only for the first line and for a full
     /// batch.
-    fn push(&self, line: &[u8]) -> bool {
+    fn push(&self, line: &[u8], receipt: Option<oneshot::Sender<()>>) -> bool {
         let fits = |pending: &Pending| pending.lines.is_empty() || pending.lines.len() + line.len() <= QUEUE_BYTES_MAX;
         let is_blocked = |pending: &mut Pending| !pending.is_stuck && !fits(pending);
         let waited = self.emptied.wait_timeout_while(self.pending(), ENQUEUE_TIMEOUT, is_blocked);
@@ -110,6 +126,7 @@ impl Queue {
         }
         let first = pending.lines.is_empty();
         pending.lines.extend_from_slice(line);
+        pending.receipts.extend(receipt);
         let many = pending.lines.len() >= BATCH_BYTES_MAX;
         drop(pending);
         if first || many {
@@ -118,8 +135,8 @@ impl Queue {
         true
     }
 
-    /// Replaces `lines` with the next batch. Returns false once the queue is closed and empty.
-    fn take(&self, lines: &mut Vec<u8>) -> bool {
+    /// Replaces `lines` with the next batch, and returns its receipts. Returns `None` once the queue is closed and empty.
+    fn take(&self, lines: &mut Vec<u8>) -> Option<Vec<oneshot::Sender<()>>> {
         lines.clear();
         let mut pending = self.pending();
         if pending.lines.is_empty() {
@@ -128,13 +145,15 @@ impl Queue {
         }
         let idle = |pending: &mut Pending| pending.lines.is_empty() && !pending.closed;
         let pending = self.changed.wait_while(pending, idle).unwrap_or_else(PoisonError::into_inner);
-        let open = |pending: &mut Pending| !pending.closed && pending.lines.len() < BATCH_BYTES_MAX;
+        let open = |pending: &mut Pending| {
+            !pending.closed && pending.receipts.is_empty() && pending.lines.len() < BATCH_BYTES_MAX
+        };
         let gathered = self.changed.wait_timeout_while(pending, BATCH_DELAY, open);
         let (mut pending, _) = gathered.unwrap_or_else(PoisonError::into_inner);
         std::mem::swap(&mut pending.lines, lines);
         pending.is_stuck = false;
         self.emptied.notify_all();
-        !lines.is_empty() || !pending.closed
+        (!lines.is_empty() || !pending.closed).then(|| std::mem::take(&mut pending.receipts))
     }
 }
 
@@ -165,11 +184,16 @@ impl Log {
 
     fn run(mut self, queue: &Queue) {
         let mut lines = Vec::new();
-        while queue.take(&mut lines) {
+        while let Some(receipts) = queue.take(&mut lines) {
             let result = self.rotate_if_full(lines.len() as u64).and_then(|()| self.file.write_all(&lines));
             self.written += lines.len() as u64;
             if let Err(error) = result {
                 tracing::error!(%error, path = %self.config.path.display(), "failed to write the audit log");
+                continue;
+            }
+            for receipt in receipts {
+                // The request may have been cancelled.
+                let _ = receipt.send(());
             }
         }
     }
@@ -246,7 +270,7 @@ mod tests {
         let config = AuditConfig { file_bytes_max: 10, rotated_files_max: 2, ..AuditConfig::new(path.clone()) };
         let lines = LogWriter::start(&config).expect("log");
         for number in 0..6 {
-            assert!(lines.queue.push(format!("line number {number}\n").as_bytes()));
+            assert!(lines.queue.push(format!("line number {number}\n").as_bytes(), None));
             while !std::fs::read_to_string(&path).unwrap_or_default().contains(&number.to_string()) {
                 std::thread::yield_now();
             }
@@ -269,7 +293,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temp dir");
         let lines = LogWriter::start(&AuditConfig::new(dir.path().join("audit.log"))).expect("log");
         let large = vec![b'a'; QUEUE_BYTES_MAX / 8];
-        assert!((0..40).all(|_| lines.queue.push(&large)));
+        assert!((0..40).all(|_| lines.queue.push(&large, None)));
     }
 
     #[test]
@@ -277,9 +301,9 @@ mod tests {
         let queue = Queue::default();
         *queue.pending() = Pending { lines: vec![b'a'; QUEUE_BYTES_MAX], is_stuck: true, ..Pending::default() };
         let started = std::time::Instant::now();
-        assert!(!queue.push(b"b"));
+        assert!(!queue.push(b"b", None));
         assert!(started.elapsed() < ENQUEUE_TIMEOUT);
-        assert!(queue.take(&mut Vec::new()) && queue.push(b"b"));
+        assert!(queue.take(&mut Vec::new()).is_some() && queue.push(b"b", None));
         assert!(!queue.pending().is_stuck, "the next push to a full queue blocks again");
     }
 

@@ -24,7 +24,7 @@ use super::request_info::RequestInfo;
 use super::{Ctx, Reply, authn, authz};
 use crate::access::{AuditPolicy, Level, Stage};
 use crate::config::{AuditConfig, AuditMode};
-use log::LogWriter;
+use log::{LogWriter, Receipt};
 use webhook::Webhook;
 
 /// Limit on the annotations of one event.
@@ -36,6 +36,14 @@ pub(crate) struct Audit {
     lines: Option<LogWriter>,
     webhook: Option<Webhook>,
     policy: ArcSwap<AuditPolicy>,
+}
+
+/// What a request must wait for after it has emitted an event.
+struct Delivery {
+    /// Of a blocking log.
+    receipt: Option<Receipt>,
+    /// For a blocking webhook.
+    event: Option<Value>,
 }
 
 /// The audit level of one request and the data collected for its events.
@@ -189,17 +197,23 @@ impl Audit {
         AuditContext::of(&self.policy.load(), &authz::attributes_of(info, user, None))
     }
 
-    /// Emits an event. Returns it if the caller must deliver it to a blocking webhook.
-    fn write(&self, ctx: &Ctx, stage: Stage, code: u16) -> Option<Value> {
+    /// Emits an event. Returns `None` unless a backend is blocking.
+    fn write(&self, ctx: &Ctx, stage: Stage, code: u16) -> Option<Delivery> {
         let lines = self.lines.as_ref()?;
         if ctx.audit.level == Level::None || ctx.audit.omitted.contains(&stage) {
             return None;
         }
         let mut line = event::line(ctx, &ctx.audit.data(), stage, code);
         line.push(b'\n');
-        lines.send(&line);
+        let receipt = lines.send(&line);
+        let event = self.write_to_webhook(&line);
+        (receipt.is_some() || event.is_some()).then_some(Delivery { receipt, event })
+    }
+
+    /// Returns the event if the webhook is blocking.
+    fn write_to_webhook(&self, line: &[u8]) -> Option<Value> {
         let webhook = self.webhook.as_ref()?;
-        let event = Value::read(&line).unwrap_or_default();
+        let event = Value::read(line).unwrap_or_default();
         webhook.counts.events.fetch_add(1, Ordering::Relaxed);
         if webhook.mode != AuditMode::Batch {
             return Some(event);
@@ -208,23 +222,24 @@ impl Audit {
         None
     }
 
-    async fn deliver(&self, event: Option<Value>) -> Result<(), String> {
-        match (event, &self.webhook) {
-            (Some(event), Some(webhook)) => Box::pin(webhook.send_now(event)).await,
-            _ => Ok(()),
+    /// Waits for the blocking backends. Fails if a strict one has lost the event.
+    async fn deliver(&self, delivery: Option<Delivery>) -> Result<(), Status> {
+        let Some(Delivery { receipt, event }) = delivery else { return Ok(()) };
+
+        let mut is_lost = false;
+        if let (Some(receipt), Some(lines)) = (receipt, &self.lines) {
+            is_lost |= !Box::pin(receipt.is_written()).await && lines.mode == AuditMode::BlockingStrict;
         }
+        if let (Some(event), Some(webhook)) = (event, &self.webhook) {
+            is_lost |= Box::pin(webhook.send_now(event)).await.is_err() && webhook.mode == AuditMode::BlockingStrict;
+        }
+        if is_lost { Err(Status::internal("failed to store audit event")) } else { Ok(()) }
     }
 
     /// Emits the `RequestReceived` event. In blocking-strict mode, fails if it cannot be delivered.
     pub(crate) async fn request_received(&self, ctx: &Ctx) -> Result<(), Status> {
         let event = self.write(ctx, Stage::RequestReceived, 0);
-        let delivered = self.deliver(event).await;
-        match &self.webhook {
-            Some(webhook) if webhook.mode == AuditMode::BlockingStrict => {
-                delivered.map_err(|_| Status::internal("failed to store audit event"))
-            }
-            _ => Ok(()),
-        }
+        self.deliver(event).await
     }
 
     /// Emits the event for a request that failed authentication.
