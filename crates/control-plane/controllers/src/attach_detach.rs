@@ -25,13 +25,14 @@ const NAME: &str = "attachdetach-controller";
 pub fn start(context: &Context) {
     let (informers, clients) = (context.informers.clone(), context.clients.clone());
     let (tasks, stop) = (context.tasks.clone(), context.stop.clone());
+    let detaches_on_timeout = context.config.settings.detaches_on_timeout;
     Task::graceful(NAME, &context.stop, async move {
         let starting = async {
             first_volume(&informers).await;
             let attachments = Informer::start(Api::all(&clients.manager), ListParams::default(), stop.clone());
             let drivers = Informer::start(Api::all(&clients.manager), ListParams::default(), stop.clone());
             tokio::join!(attachments.wait_synced(), drivers.wait_synced());
-            Controller { informers, attachments, drivers, unneeded: Mutex::default() }
+            Controller { informers, attachments, drivers, unneeded: Mutex::default(), detaches_on_timeout }
         };
         let Some(controller) = stop.run_until_cancelled(starting).await.map(Arc::new) else { return };
         let mut caches = Caches::default();
@@ -70,6 +71,7 @@ struct Controller {
     attachments: Informer<VolumeAttachment>,
     drivers: Informer<CSIDriver>,
     unneeded: Mutex<BTreeMap<VolumeId, Unneeded>>,
+    detaches_on_timeout: bool,
 }
 
 impl Controller {
@@ -134,7 +136,13 @@ impl Controller {
             let is_candidate = self.informers.volumes.get("", name).is_none_or(|volume| id.is(&volume));
             is_candidate && attachment.name() == id.attachment_name(&attachment.spec.node_name)
         });
-        let view = View { id, users: &users, attachments: &attachments, nodes: &self.informers.nodes.list() };
+        let view = View {
+            id,
+            users: &users,
+            attachments: &attachments,
+            nodes: &self.informers.nodes.list(),
+            detaches_on_timeout: self.detaches_on_timeout,
+        };
         let mut all = self.unneeded.lock().unwrap_or_else(PoisonError::into_inner);
         let plan = attach_detach::plan(&view, all.entry(id.clone()).or_default(), request.steady);
         all.retain(|_, nodes| !nodes.is_empty());

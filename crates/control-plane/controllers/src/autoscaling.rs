@@ -17,10 +17,9 @@ use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, HorizontalP
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::informers::Informers;
-use crate::{Context, discovery, failures};
+use crate::{Context, Controller, discovery, failures};
 
 const NAME: &str = "horizontal-pod-autoscaler";
-const WORKERS: usize = 5;
 const CUSTOM_METRICS: &str = "custom.metrics.k8s.io";
 /// The window of custom metrics that do not specify one. Source: `metricServerDefaultMetricWindow`.
 const WINDOW: Duration = Duration::from_secs(60);
@@ -43,8 +42,9 @@ pub fn start(context: &Context) {
         client: context.executor(NAME).client().clone(),
         informers: context.informers.clone(),
         histories: Mutex::default(),
+        settings: context.config.settings.autoscalers,
     };
-    context.spawn(scaler, &queue, WORKERS);
+    context.spawn(scaler, &queue, context.workers(Controller::Autoscaler));
 }
 
 struct Scaler {
@@ -52,6 +52,7 @@ struct Scaler {
     client: Client,
     informers: Informers,
     histories: Mutex<HashMap<ObjectKey, ScaleHistory>>,
+    settings: autoscaling::Settings,
 }
 
 #[async_trait]
@@ -83,6 +84,7 @@ impl Reconcile for Scaler {
             overlapping: self.overlapping(&scaler),
             history: history.unwrap_or_default(),
             steady: request.steady,
+            settings: self.settings,
         };
         let (plan, history) = limited(Cost::OBJECT_MAX, || autoscaling::plan(&view, request.now));
         let executed = self.executor.execute(&plan).await;

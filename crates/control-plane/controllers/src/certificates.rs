@@ -1,5 +1,6 @@
 //! Controllers for CertificateSigningRequests, ServiceAccount token Secrets and bootstrap tokens.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret, ServiceAccount};
 use tokio::sync::watch;
 
 use crate::informers::Informers;
-use crate::{ClusterCa, Context};
+use crate::{ClusterCa, Context, Controller};
 
 const TOKEN_CONTROLLER: &str = "serviceaccount-token-controller";
 const TOKEN_TYPE: &str = "kubernetes.io/service-account-token";
@@ -29,24 +30,29 @@ const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 
 pub fn start(context: &Context) {
     start_requests(context);
-    start_cleaner(context);
-    start_tokens(context);
-    start_bootstrap_tokens(context);
-    start_bootstrap_signer(context);
+    context.start(Controller::CsrCleaner, start_cleaner);
+    context.start(Controller::ServiceAccountToken, start_tokens);
+    context.start(Controller::TokenCleaner, start_bootstrap_tokens);
+    context.start(Controller::BootstrapSigner, start_bootstrap_signer);
 }
 
 fn start_requests(context: &Context) {
-    let ca = context.ca.borrow().clone();
-    if Authority::load(&ca.cert_pem, &ca.key_pem).is_err() {
-        // Without the CA key, signing is left to an external signer.
+    let approves = context.runs(Controller::CsrApprover);
+    let signs = context.runs(Controller::CsrSigner);
+    if !approves && !signs {
         return;
     }
+
     let queue = Queue::new();
     enqueue_changes(&context.tasks, &context.stop, &context.informers.requests, &queue);
     let signer = Signer {
         informers: context.informers.clone(),
         executor: context.executor("certificate-controller"),
         ca: context.ca.clone(),
+        signers: context.config.signers.clone(),
+        seconds_max: i64::try_from(context.config.settings.signing_duration.as_secs()).unwrap_or(i64::MAX),
+        approves,
+        signs,
     };
     context.spawn(signer, &queue, 1);
 }
@@ -55,6 +61,10 @@ struct Signer {
     informers: Informers,
     executor: PlanExecutor,
     ca: watch::Receiver<ClusterCa>,
+    signers: BTreeMap<String, ClusterCa>,
+    seconds_max: i64,
+    approves: bool,
+    signs: bool,
 }
 
 fn csr_info(pem: &str) -> Option<CsrInfo> {
@@ -82,12 +92,18 @@ impl Reconcile for Signer {
         let pem = String::from_utf8_lossy(&csr.spec.request.0).into_owned();
         let Some(csr_info) = csr_info(&pem) else { return Ok(None) };
         for approval in certificates::approvals(&csr, &csr_info) {
-            if self.is_authorized(&csr, approval.subresource).await? {
+            if self.approves && self.is_authorized(&csr, approval.subresource).await? {
                 let approved = with_condition(&csr, ("Approved", "AutoApproved", approval.message), request.now);
                 return self.update(&approved, "approval").await;
             }
         }
-        match certificates::to_sign(&csr, &csr_info) {
+
+        let ca = self.signers.get(&csr.spec.signer_name).cloned().unwrap_or_else(|| self.ca.borrow().clone());
+        if !self.signs || ca.key_pem.is_empty() {
+            // The request is left to an external signer.
+            return Ok(None);
+        }
+        match certificates::to_sign(&csr, &csr_info, self.seconds_max) {
             None => Ok(None),
             Some(Err(certificates::InvalidRequest(reason))) => {
                 let failed = with_condition(&csr, ("Failed", "SignerValidationFailure", &reason), request.now);
@@ -96,7 +112,7 @@ impl Reconcile for Signer {
             Some(Ok(seconds)) => {
                 let usages = csr.spec.usages.as_deref().unwrap_or_default();
                 let valid_for = SignedDuration::from_secs(seconds);
-                let (ca, options) = (self.ca.borrow().clone(), SigningOptions { usages, now: request.now, valid_for });
+                let options = SigningOptions { usages, now: request.now, valid_for };
                 let chain =
                     if csr.spec.signer_name == "kubernetes.io/kubelet-serving" { ca.cross_pem.as_str() } else { "" };
                 let signed = Authority::load(&ca.cert_pem, &ca.key_pem)
@@ -197,7 +213,11 @@ fn start_tokens(context: &Context) {
     });
     context.requeue_with_ca(&informers.token_secrets, &queue);
     let executor = context.executor(TOKEN_CONTROLLER);
-    context.spawn(TokenController { informers, executor, key, ca: context.ca.clone() }, &queue, 1);
+    context.spawn(
+        TokenController { informers, executor, key, ca: context.ca.clone() },
+        &queue,
+        context.workers(Controller::ServiceAccountToken),
+    );
 }
 
 /// Populates ServiceAccount token Secrets.

@@ -16,18 +16,17 @@ use coracle_plan_core::{Action, EventKind, Plan};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
-use crate::Context;
 use crate::indexes::{has_resource_claims, pods_with_resource_claims};
 use crate::informers::Informers;
+use crate::{Context, Controller};
 
 const CLAIMS: &str = "resource-claim-controller";
 const TAINTS: &str = "device-taint-eviction-controller";
-const WORKERS: usize = 4;
 
 pub fn start(context: &Context) {
-    start_pods(context);
-    start_claims(context);
-    start_taints(context);
+    context.start(Controller::ResourceClaim, start_pods);
+    context.start(Controller::ResourceClaim, start_claims);
+    context.start(Controller::DeviceTaintEviction, start_taints);
 }
 
 fn key_of<K: Object>(object: &K) -> ObjectKey {
@@ -74,7 +73,11 @@ fn start_pods(context: &Context) {
         }
         plan
     };
-    context.spawn(Planned::new(CLAIMS, context.executor(CLAIMS), plan), &queue, WORKERS);
+    context.spawn(
+        Planned::new(CLAIMS, context.executor(CLAIMS), plan),
+        &queue,
+        context.workers(Controller::ResourceClaim),
+    );
 }
 
 fn start_claims(context: &Context) {
@@ -93,7 +96,11 @@ fn start_claims(context: &Context) {
             used.map(|claim| key_of(&**claim)).collect()
         }
     });
-    context.spawn(Releaser { informers, executor: context.executor(CLAIMS) }, &queue, WORKERS);
+    context.spawn(
+        Releaser { informers, executor: context.executor(CLAIMS) },
+        &queue,
+        context.workers(Controller::ResourceClaim),
+    );
 }
 
 /// Releases the claims of pods that are done.
@@ -150,5 +157,9 @@ fn start_taints(context: &Context) {
         let claims = claim_names(&pod).filter_map(|name| informers.resource_claims.get(pod.namespace(), name));
         device_taints::plan(&pod, &claims.collect::<Vec<_>>(), &informers.resource_slices.list(), request.now)
     };
-    context.spawn(Planned::new(TAINTS, context.executor(TAINTS), plan), &queue, 1);
+    context.spawn(
+        Planned::new(TAINTS, context.executor(TAINTS), plan),
+        &queue,
+        context.workers(Controller::DeviceTaintEviction),
+    );
 }

@@ -2,10 +2,11 @@
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
-use coracle_client::Change;
+use coracle_client::{Change, Informer};
 use coracle_driver::{Planned, Queue, Request, enqueue_changes, enqueue_mapped};
 use coracle_plan_controllers::{endpoints, endpointslice, service, stand_ins, topology};
 use coracle_plan_core::{Plan, pod, select};
@@ -14,14 +15,27 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::indexes::{labeled, selected, services_near};
 use crate::informers::Informers;
-use crate::{Context, failures};
-
-const WORKERS: usize = 5;
+use crate::{Context, Controller, failures};
 
 pub fn start(context: &Context) {
-    start_endpoints(context);
-    start_slices(context);
-    start_mirroring(context);
+    context.start(Controller::Endpoints, start_endpoints);
+    context.start(Controller::EndpointSlice, start_slices);
+    context.start(Controller::Mirroring, start_mirroring);
+}
+
+/// Like [`enqueue_mapped`], but a key waits for `period` after its first change, so that one write covers the later ones.
+fn enqueue_batched<K: Object>(
+    context: &Context,
+    informer: &Informer<K>,
+    queue: &Queue<ObjectKey>,
+    period: Duration,
+    keys: impl Fn(&Change<K>) -> Vec<ObjectKey> + Send + Sync + 'static,
+) {
+    let delayed = queue.clone();
+    enqueue_mapped(&context.tasks, &context.stop, informer, queue, move |change| {
+        keys(change).into_iter().for_each(|key| delayed.add_after(key, period));
+        Vec::new()
+    });
 }
 
 /// Returns the Services that select the old or new pod, if the change affects endpoints.
@@ -84,7 +98,7 @@ fn start_endpoints(context: &Context) {
     let informers = context.informers.clone();
     enqueue_changes(&context.tasks, &context.stop, &informers.services, &queue);
     enqueue_changes(&context.tasks, &context.stop, &informers.endpoints, &queue);
-    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_batched(context, &informers.pods, &queue, context.config.settings.endpoints_batch_period, {
         let informers = informers.clone();
         move |change| services_of(&informers, change)
     });
@@ -109,7 +123,7 @@ fn start_endpoints(context: &Context) {
         })
     };
     let name = "endpoint-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::Endpoints));
 }
 
 fn slices_of(informers: &Informers, key: &ObjectKey) -> Vec<Arc<EndpointSlice>> {
@@ -145,7 +159,7 @@ fn start_slices(context: &Context) {
     let informers = context.informers.clone();
     enqueue_changes(&context.tasks, &context.stop, &informers.services, &queue);
     enqueue_mapped(&context.tasks, &context.stop, &informers.slices, &queue, service_of_slice);
-    enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
+    enqueue_batched(context, &informers.pods, &queue, context.config.settings.slices_batch_period, {
         let informers = informers.clone();
         move |change| services_of(&informers, change)
     });
@@ -153,6 +167,7 @@ fn start_slices(context: &Context) {
         let informers = informers.clone();
         move |change| [services_of_node(&informers, change), services_of_stand_ins(&informers, change)].concat()
     });
+    let endpoints_max = context.config.settings.slice_endpoints_max;
     let plan = move |request: &Request<ObjectKey>| {
         let Some(service) = informers.services.get_key(&request.key) else { return Plan::nothing() };
         let pods = pods_of(&informers, &service);
@@ -162,6 +177,7 @@ fn start_slices(context: &Context) {
             pods: &pods,
             node: &|name| informers.nodes.get("", name),
             shares: if topology::is_enabled(&service) { topology::shares(&informers.nodes.list()) } else { None },
+            endpoints_max,
         };
         let plan = endpointslice::plan(&view);
         failures::reported(plan, request.failure.as_ref(), |failure, _| {
@@ -169,23 +185,26 @@ fn start_slices(context: &Context) {
         })
     };
     let name = "endpoint-slice-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::EndpointSlice));
 }
 
 fn start_mirroring(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
-    enqueue_changes(&context.tasks, &context.stop, &informers.endpoints, &queue);
+    let period = context.config.settings.mirroring_batch_period;
+    let addresses_max = context.config.settings.mirrored_addresses_max;
+    queue.reconciles(&informers.endpoints);
+    enqueue_batched(context, &informers.endpoints, &queue, period, |change| vec![change.key.clone()]);
     enqueue_changes(&context.tasks, &context.stop, &informers.services, &queue);
     enqueue_mapped(&context.tasks, &context.stop, &informers.slices, &queue, service_of_slice);
     let plan = move |request: &Request<ObjectKey>| {
         let current = informers.endpoints.get_key(&request.key);
         let service = informers.services.get_key(&request.key);
         let slices = slices_of(&informers, &request.key);
-        endpointslice::plan_mirror(current.as_deref(), service.as_deref(), &slices)
+        endpointslice::plan_mirror(current.as_deref(), service.as_deref(), &slices, addresses_max)
     };
     let name = "endpoint-slice-mirroring-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::Mirroring));
 }
 
 #[cfg(test)]

@@ -53,3 +53,8 @@ pub async fn informers(objects: &[(&str, Value)]) -> Informers {
 pub fn names(keys: Vec<ObjectKey>) -> Vec<String> {
     keys.into_iter().map(|key| key.name).collect()
 }
+
+/// Returns the same client for every controller.
+pub fn clients(client: coracle_client::Client) -> crate::Clients {
+    crate::Clients { manager: client.clone(), account: std::sync::Arc::new(move |_| client.clone()) }
+}

@@ -14,17 +14,15 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::Context;
 use crate::indexes::claimable;
 use crate::pod_times::PodTimesByOwner;
 use crate::workloads::{adopters, owners_of};
-
-const WORKERS: usize = 5;
+use crate::{Context, Controller};
 
 pub fn start(context: &Context) {
-    start_jobs(context);
-    start_cron_jobs(context);
-    start_ttl(context);
+    context.start(Controller::Job, start_jobs);
+    context.start(Controller::CronJob, start_cron_jobs);
+    context.start(Controller::TtlAfterFinished, start_ttl);
 }
 
 fn start_jobs(context: &Context) {
@@ -53,7 +51,7 @@ fn start_jobs(context: &Context) {
         }
     };
     let name = "job-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::Job));
 }
 
 fn start_cron_jobs(context: &Context) {
@@ -87,7 +85,7 @@ fn start_cron_jobs(context: &Context) {
         cronjob::plan(&cronjob::View { cron_job: &current, jobs: &jobs }, request.now)
     };
     let name = "cronjob-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::CronJob));
 }
 
 fn start_ttl(context: &Context) {
@@ -99,5 +97,9 @@ fn start_ttl(context: &Context) {
         None => Plan::nothing(),
     };
     let name = "ttl-after-finished-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, 1);
+    context.spawn(
+        Planned::new(name, context.executor(name), plan),
+        &queue,
+        context.workers(Controller::TtlAfterFinished),
+    );
 }

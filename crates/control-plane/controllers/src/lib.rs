@@ -24,10 +24,15 @@ mod node_ipam;
 mod nodes;
 mod pod_times;
 mod policy;
+mod selection;
 mod sets;
+mod settings;
 mod storage;
+#[cfg(test)]
+mod tests;
 mod workloads;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_client::Client;
@@ -38,9 +43,13 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use coracle_plan_controllers::autoscaling::Settings as AutoscalerSettings;
 pub use coracle_plan_controllers::node_ipam::NodeIpam;
+pub use coracle_plan_controllers::node_lifecycle::Settings as NodeSettings;
 pub use coracle_plan_controllers::stand_ins;
 use informers::Informers;
+pub use selection::{Choice, Controller};
+pub use settings::Settings;
 
 /// Controller configuration.
 #[derive(Clone, Default)]
@@ -57,8 +66,10 @@ pub struct Config {
     pub service_account_key_pem: String,
     /// The ranges from which nodes get their pod CIDRs.
     pub node_ipam: NodeIpam,
-    /// How long a node may be silent before it is marked `Unknown`. `None` for the default.
-    pub node_monitor_grace_period: Option<std::time::Duration>,
+    /// The CAs of single signers, by signer name. They replace the one above.
+    pub signers: BTreeMap<String, ClusterCa>,
+    /// Which controllers run, and how.
+    pub settings: Settings,
 }
 
 /// The CAs that the controllers publish and sign with, in PEM.
@@ -83,22 +94,22 @@ pub struct Clients {
     pub account: Arc<dyn Fn(&str) -> Client + Send + Sync>,
 }
 
-/// Runs all controllers until `stop` is cancelled. The task finishes once all in-flight work has.
+/// Runs the selected controllers until `stop` is cancelled. The task finishes once all in-flight work has.
 pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinHandle<()> {
     Task::graceful("controller manager", &stop.clone(), async move {
         let context = Context::new(config, clients, stop);
         if context.stop.run_until_cancelled(context.informers.wait_synced()).await.is_some() {
             workloads::start(&context);
             sets::start(&context);
-            access::start(&context);
-            autoscaling::start(&context);
+            context.start(Controller::ClusterRoleAggregation, access::start);
+            context.start(Controller::Autoscaler, autoscaling::start);
             endpoints::start(&context);
             namespaces::start(&context);
             nodes::start(&context);
-            node_ipam::start(&context);
+            context.start(Controller::NodeIpam, node_ipam::start);
             jobs::start(&context);
             storage::start(&context);
-            attach_detach::start(&context);
+            context.start(Controller::AttachDetach, attach_detach::start);
             certificates::start(&context);
             devices::start(&context);
             let index = gc::start(&context);
@@ -134,6 +145,21 @@ impl Context {
         };
         let ca = config.changing_ca.clone().unwrap_or_else(|| watch::channel(fixed).1);
         Self { config, ca, clients, stop, tasks: TaskTracker::new(), informers, caches }
+    }
+
+    fn runs(&self, controller: Controller) -> bool {
+        controller.is_selected(&self.config.settings.controllers)
+    }
+
+    /// Calls `start` if the controller is selected.
+    fn start(&self, controller: Controller, start: fn(&Self)) {
+        if self.runs(controller) {
+            start(self);
+        }
+    }
+
+    fn workers(&self, controller: Controller) -> usize {
+        self.config.settings.workers.get(&controller).copied().unwrap_or(controller.default_workers())
     }
 
     /// Queues all objects of `informer` whenever the CAs change.

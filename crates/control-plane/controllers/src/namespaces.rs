@@ -13,16 +13,14 @@ use coracle_plan_controllers::{root_ca, serviceaccount};
 use coracle_plan_core::Plan;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 
-use crate::Context;
 use crate::discovery::{self, Resource};
 use crate::informers::Informers;
-
-const WORKERS: usize = 5;
+use crate::{Context, Controller};
 
 pub fn start(context: &Context) {
-    start_service_accounts(context);
-    start_root_ca(context);
-    start_deletion(context);
+    context.start(Controller::ServiceAccount, start_service_accounts);
+    context.start(Controller::RootCaPublisher, start_root_ca);
+    context.start(Controller::Namespace, start_deletion);
 }
 
 fn namespace_key<K>(change: &Change<K>) -> Vec<ObjectKey> {
@@ -41,7 +39,11 @@ fn start_service_accounts(context: &Context) {
         serviceaccount::plan(&namespace, |name| informers.service_accounts.get(&request.key.name, name).is_some())
     };
     let name = "serviceaccount-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(
+        Planned::new(name, context.executor(name), plan),
+        &queue,
+        context.workers(Controller::ServiceAccount),
+    );
 }
 
 fn start_root_ca(context: &Context) {
@@ -60,7 +62,11 @@ fn start_root_ca(context: &Context) {
         root_ca::plan(&namespace, existing.as_deref(), &ca.borrow().roots_pem)
     };
     let name = "root-ca-certificate-publisher";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(
+        Planned::new(name, context.executor(name), plan),
+        &queue,
+        context.workers(Controller::RootCaPublisher),
+    );
 }
 
 fn start_deletion(context: &Context) {
@@ -76,7 +82,11 @@ fn start_deletion(context: &Context) {
         }
     });
     let executor = context.executor("namespace-controller");
-    context.spawn(Deletion { client: executor.client().clone(), executor, informers }, &queue, WORKERS);
+    context.spawn(
+        Deletion { client: executor.client().clone(), executor, informers },
+        &queue,
+        context.workers(Controller::Namespace),
+    );
 }
 
 /// Empties namespaces that are being deleted.

@@ -18,20 +18,19 @@ use coracle_plan_core::{Action, EventKind, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use crate::Context;
 use crate::indexes::{finished_pods_above, pods_on};
 use crate::informers::Informers;
+use crate::{Context, Controller};
 
-const WORKERS: usize = 5;
 const LEASES: &str = "kube-node-lease";
 const POD_GC: &str = "pod-garbage-collector";
 /// Source: `gcCheckPeriod`.
 const GC_PERIOD: Duration = Duration::from_secs(20);
 
 pub fn start(context: &Context) {
-    start_lifecycle(context);
-    start_eviction(context);
-    start_pod_gc(context);
+    context.start(Controller::NodeLifecycle, start_lifecycle);
+    context.start(Controller::TaintEviction, start_eviction);
+    context.start(Controller::PodGc, start_pod_gc);
 }
 
 /// Records when a value was first observed, by key, in steady time. No time that a node wrote is compared with ours.
@@ -97,13 +96,14 @@ const READY: &str = "ready";
 /// Readiness changes within this time cause one review of the failed nodes.
 const REVIEW_DELAY: Duration = Duration::from_millis(500);
 
-fn eviction_mode(informers: &Informers, node: &Node) -> EvictionMode {
+fn eviction_mode(informers: &Informers, node: &Node, settings: &node_lifecycle::Settings) -> EvictionMode {
     let (zone, count) = (node_lifecycle::zone(node), |value: &str| informers.nodes.count_indexed(&HEALTH, value));
-    node_lifecycle::evictions(node_lifecycle::ZoneHealth {
+    let health = node_lifecycle::ZoneHealth {
         ready: count(&format!("true/{zone}")),
         failed: count(&format!("false/{zone}")),
         ready_in_cluster: count(READY),
-    })
+    };
+    node_lifecycle::evictions(health, settings)
 }
 
 fn start_lifecycle(context: &Context) {
@@ -128,7 +128,7 @@ fn start_lifecycle(context: &Context) {
     let last_heartbeat = FirstSeen::default();
     let registered = FirstSeen::default();
     let limiter = EvictionLimiter::default();
-    let grace_period = context.config.node_monitor_grace_period.unwrap_or(node_lifecycle::GRACE_PERIOD);
+    let settings = context.config.settings.nodes;
     let plan = move |request: &Request<ObjectKey>| {
         let name = &request.key.name;
         if name.is_empty() {
@@ -144,16 +144,16 @@ fn start_lifecycle(context: &Context) {
         let (pods, mut evictions) = if is_ready(&node) {
             (Vec::new(), EvictionMode::Normal)
         } else {
-            (pods_on(&informers.pods, name), eviction_mode(&informers, &node))
+            (pods_on(&informers.pods, name), eviction_mode(&informers, &node, &settings))
         };
         let begins =
             matches!(evictions, EvictionMode::Normal | EvictionMode::Slow) && node_lifecycle::begins_to_evict(&node);
         let zone = node_lifecycle::zone(&node);
-        let wait = if begins { limiter.wait(zone, name, evictions.pause(), request.steady) } else { None };
+        let wait = if begins { limiter.wait(zone, name, evictions.pause(&settings), request.steady) } else { None };
         if wait.is_some() {
             evictions = EvictionMode::Paused;
         }
-        let view = node_lifecycle::View { node: &node, last_heartbeat: since, grace_period, pods: &pods, evictions };
+        let view = node_lifecycle::View { node: &node, last_heartbeat: since, settings, pods: &pods, evictions };
         let mut plan = node_lifecycle::plan(&view, request.now);
         if let Some(wait) = wait {
             plan.requeue(wait);
@@ -165,7 +165,7 @@ fn start_lifecycle(context: &Context) {
         plan
     };
     let name = "node-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::NodeLifecycle));
 }
 
 fn removal_event(name: &str) -> Action {
@@ -244,7 +244,7 @@ fn start_eviction(context: &Context) {
         node_lifecycle::plan_eviction(&pod, &node, since, request.now)
     };
     let name = "taint-eviction-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::TaintEviction));
 }
 
 fn start_pod_gc(context: &Context) {
@@ -271,7 +271,7 @@ fn start_pod_gc(context: &Context) {
         }
     });
     let collector = PodCollector { informers, executor: context.executor(POD_GC), missing: FirstSeen::default() };
-    context.spawn(collector, &queue, WORKERS);
+    context.spawn(collector, &queue, context.workers(Controller::PodGc));
     start_finished_gc(context);
 }
 
@@ -320,6 +320,7 @@ impl Reconcile for PodCollector {
 
 /// Checks the finished pods periodically while new ones appear.
 fn start_finished_gc(context: &Context) {
+    let Some(threshold) = context.config.settings.finished_pods_max else { return };
     let queue: Queue<String> = Queue::new();
     let pods = context.informers.pods.clone();
     enqueue_mapped(&context.tasks, &context.stop, &pods, &queue, {
@@ -332,7 +333,7 @@ fn start_finished_gc(context: &Context) {
             Vec::new()
         }
     });
-    let plan = move |_: &Request<String>| pod_gc::plan_finished(&finished_pods_above(&pods, pod_gc::FINISHED_MAX));
+    let plan = move |_: &Request<String>| pod_gc::plan_finished(&finished_pods_above(&pods, threshold), threshold);
     context.spawn(Planned::new(POD_GC, context.executor(POD_GC), plan), &queue, 1);
 }
 

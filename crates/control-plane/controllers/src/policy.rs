@@ -1,6 +1,7 @@
 //! Disruption budgets and resource quotas.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -9,25 +10,29 @@ use coracle_api_types::Object;
 use coracle_budget::{Cost, limited};
 use coracle_client::{Api, Change, DynamicApi, Informer, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
+use coracle_plan_controllers::lookup::Lookup;
 use coracle_plan_controllers::{disruption, quota};
 use coracle_plan_core::Plan;
 use coracle_plan_core::owner::controller_of;
 use coracle_plan_core::pod::{condition, is_finished};
 use coracle_plan_core::select::{compile_opt, matches};
+use coracle_tasks::locked;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, ResourceQuota};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-use crate::Context;
 use crate::gc::ResourceIndex;
 use crate::informers::Informers;
-
-const WORKERS: usize = 2;
+use crate::{Context, Controller};
 
 pub fn start(context: &Context, index: &ResourceIndex) {
-    start_disruption(context, index);
-    start_stale_disruption(context);
-    start_quota(context, index);
+    if context.runs(Controller::Disruption) {
+        start_disruption(context, index);
+        start_stale_disruption(context);
+    }
+    if context.runs(Controller::ResourceQuota) {
+        start_quota(context, index);
+    }
 }
 
 /// Returns the UID and desired replicas of an owner's top-level controller.
@@ -77,9 +82,13 @@ fn start_disruption(context: &Context, index: &ResourceIndex) {
         let informers = informers.clone();
         move |change| budgets_of(&informers, change)
     });
-    let controller =
-        DisruptionController { informers, index: index.clone(), executor: context.executor("controllermanager") };
-    context.spawn(controller, &queue, WORKERS);
+    let controller = DisruptionController {
+        informers,
+        index: index.clone(),
+        executor: context.executor("controllermanager"),
+        evictions: Mutex::default(),
+    };
+    context.spawn(controller, &queue, context.workers(Controller::Disruption));
 }
 
 /// Maintains the status of PodDisruptionBudgets.
@@ -87,6 +96,7 @@ struct DisruptionController {
     informers: Informers,
     index: ResourceIndex,
     executor: PlanExecutor,
+    evictions: Mutex<BTreeMap<ObjectKey, disruption::Evictions>>,
 }
 
 impl DisruptionController {
@@ -115,24 +125,36 @@ impl Reconcile for DisruptionController {
 
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let namespace = request.key.namespace.as_str();
-        let Some(budget) = self.informers.budgets.get_key(&request.key) else { return Ok(None) };
+        let Some(budget) = self.informers.budgets.get_key(&request.key) else {
+            locked(&self.evictions).remove(&request.key);
+            return Ok(None);
+        };
+        let mut evictions = locked(&self.evictions).remove(&request.key).unwrap_or_default();
+        evictions.observe(&budget, request.steady);
+        locked(&self.evictions).insert(request.key.clone(), evictions.clone());
+
         let selector = compile_opt(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()));
         let pods = crate::indexes::selected(&self.informers.pods, namespace, &selector);
         let mut scales = BTreeMap::new();
         let mut failure = None;
         for owner in disruption::controllers(&budget, &pods) {
             let scale = match scale_of(&self.informers, namespace, &owner) {
-                Some(scale) => Some(scale),
-                None => self.scale(namespace, &owner).await.unwrap_or_else(|reason| {
-                    failure = Some(reason);
-                    None
-                }),
+                Some(scale) => Ok(Some(scale)),
+                None => self.scale(namespace, &owner).await,
             };
-            scales.insert(owner.uid, scale);
+            match scale {
+                Ok(scale) => {
+                    scales.insert(owner.uid, scale);
+                }
+                Err(reason) => failure = Some(reason),
+            }
         }
-        let scale = |owner: &OwnerReference| scales.get(&owner.uid).cloned().flatten();
+
+        let scale =
+            |owner: &OwnerReference| scales.get(&owner.uid).cloned().map_or_else(Lookup::unknown, Lookup::known);
         let plan = limited(Cost::OBJECT_MAX, || {
-            disruption::plan(&disruption::View { budget: &budget, pods: &pods, scale: &scale }, request.now)
+            let view = disruption::View { budget: &budget, pods: &pods, scale: &scale, evictions: &evictions };
+            disruption::plan(&view, request.now)
         });
         // If a scale cannot be read, the plan allows no disruptions until a retry succeeds.
         self.executor.execute(&plan).await?;
@@ -208,8 +230,13 @@ fn start_quota(context: &Context, index: &ResourceIndex) {
         move |namespace| quotas_in(&quotas, namespace).into_iter().for_each(|key| queue.add(key))
     });
     let name = "resourcequota-controller";
-    let controller = QuotaController { informers, index: index.clone(), executor: context.executor(name) };
-    context.spawn(controller, &queue, WORKERS);
+    let controller = QuotaController {
+        informers,
+        index: index.clone(),
+        executor: context.executor(name),
+        sync_period: context.config.settings.quota_sync_period,
+    };
+    context.spawn(controller, &queue, context.workers(Controller::ResourceQuota));
 }
 
 /// Maintains ResourceQuota usage. The server charges a quota in the transaction that creates the object, but the caches
@@ -219,6 +246,7 @@ struct QuotaController {
     informers: Informers,
     index: ResourceIndex,
     executor: PlanExecutor,
+    sync_period: Duration,
 }
 
 impl QuotaController {
@@ -230,7 +258,7 @@ impl QuotaController {
         }
         let (informers, namespace) = (&self.informers, quota.namespace());
         let count = |resource: &str| self.index.count(resource, namespace);
-        let has_device_claims = count("resourceclaims.resource.k8s.io").is_none_or(|count| count > 0);
+        let has_device_claims = !informers.resource_claims.list_namespace(namespace).is_empty();
         let is_cached = |(group, resource): &(&str, &str)| {
             let is_known = group.is_empty() && matches!(*resource, "pods" | "services" | "persistentvolumeclaims");
             is_known || !has_device_claims
@@ -267,13 +295,16 @@ impl QuotaController {
         let mut counts = BTreeMap::new();
         let hard = quota.spec.as_ref().and_then(|spec| spec.hard.clone()).unwrap_or_default();
         for resource in hard.keys().filter_map(|name| quota::counted_resource(name)) {
-            let Some(gvr) = self.index.gvr(&resource) else { continue };
-            counts.insert(resource, self.list(&gvr, namespace).await?.len());
+            let count = match self.index.gvr(&resource) {
+                Ok(gvr) => Lookup::known(self.list(&gvr, namespace).await?.len()),
+                Err(unresolved) => unresolved.count(),
+            };
+            counts.insert(resource, count);
         }
         let view = quota::View {
             quota: &quota,
             objects: &|group, resource| objects.get(&(group, resource)).cloned().unwrap_or_default(),
-            count: &|resource| counts.get(resource).copied(),
+            count: &|resource| counts.get(resource).copied().unwrap_or_else(Lookup::unknown),
         };
         Ok(limited(Cost::OBJECT_MAX, || quota::plan(&view, now)))
     }
@@ -289,10 +320,13 @@ impl Reconcile for QuotaController {
 
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let Some(quota) = self.informers.quotas.get_key(&request.key) else { return Ok(None) };
-        if let Some(plan) = self.cached(&quota, request.now).filter(|plan| plan.actions.is_empty()) {
-            return Ok(plan.requeue_after);
+        let mut plan = match self.cached(&quota, request.now).filter(Plan::is_empty) {
+            Some(plan) => plan,
+            None => self.recount(&request.key, request.now).await?,
+        };
+        if !self.sync_period.is_zero() {
+            plan.requeue(self.sync_period);
         }
-        let plan = self.recount(&request.key, request.now).await?;
         self.executor.execute(&plan).await?;
         Ok(plan.requeue_after)
     }

@@ -16,20 +16,19 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 
-use crate::Context;
 use crate::indexes::claimable;
 use crate::pod_times::PodTimesByOwner;
 use crate::workloads::{adopters, owners_of};
+use crate::{Context, Controller};
 
-const WORKERS: usize = 2;
 /// Backoff for failed daemon pods, because a node may reject every one. Source: `failedPodsBackoff`.
 const FAILED_PODS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15 * 60));
 /// Upstream has no such delay: there, only the rate limit of its client slows the loop down.
 const FAILED_STATEFUL_PODS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 pub fn start(context: &Context) {
-    start_daemon_sets(context);
-    start_stateful_sets(context);
+    context.start(Controller::DaemonSet, start_daemon_sets);
+    context.start(Controller::StatefulSet, start_stateful_sets);
 }
 
 fn name_taken(failure: Option<&Failure>) -> bool {
@@ -128,7 +127,7 @@ fn start_daemon_sets(context: &Context) {
         daemonset::plan(&view, request.now)
     };
     let name = "daemonset-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::DaemonSet));
 }
 
 fn start_stateful_sets(context: &Context) {
@@ -184,7 +183,7 @@ fn start_stateful_sets(context: &Context) {
         statefulset::plan(&view, request.now)
     };
     let name = "statefulset-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::StatefulSet));
 }
 
 #[cfg(test)]

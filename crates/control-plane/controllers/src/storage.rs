@@ -9,23 +9,31 @@ use coracle_api_types::Object;
 use coracle_budget::{Cost, limited};
 use coracle_client::{Api, Change, ListParams};
 use coracle_driver::{Failure, PlanExecutor, Planned, Queue, Reconcile, Request, enqueue_changes, enqueue_mapped};
-use coracle_plan_controllers::{expand, volumes};
+use coracle_plan_controllers::{expand, lookup, volumes};
 use coracle_plan_core::Plan;
 use coracle_plan_core::volume::class_of_claim;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
 use crate::indexes::pods_with_pvc;
 use crate::informers::Informers;
-use crate::{Context, failures};
+use crate::{Context, Controller, failures};
 
 const BINDER: &str = "persistentvolume-controller";
 
 pub fn start(context: &Context) {
     start_claims(context);
     start_volumes(context);
-    start_ephemeral(context);
-    start_attributes(context);
-    start_expansion(context);
+    context.start(Controller::EphemeralVolume, start_ephemeral);
+    context.start(Controller::AttributesClassProtection, start_attributes);
+    context.start(Controller::Expander, start_expansion);
+}
+
+/// Returns `None` if neither the binder nor this protection controller is selected.
+fn duties(context: &Context, protection: Controller) -> Option<volumes::Duties> {
+    let binds = context.runs(Controller::Binder);
+    let protects = context.runs(protection);
+    let provisions = context.config.settings.provisions_volumes;
+    (binds || protects).then_some(volumes::Duties { binds, protects, provisions })
 }
 
 fn key_of(claim: &PersistentVolumeClaim) -> ObjectKey {
@@ -60,6 +68,7 @@ fn claims_of(change: &Change<Pod>, terminating: impl Fn(&str) -> Vec<ObjectKey>)
 }
 
 fn start_claims(context: &Context) {
+    let Some(duties) = duties(context, Controller::PvcProtection) else { return };
     let queue = Queue::new();
     let informers = context.informers.clone();
     enqueue_changes(&context.tasks, &context.stop, &informers.claims, &queue);
@@ -82,22 +91,35 @@ fn start_claims(context: &Context) {
     });
     // One worker: two claims must not choose the same volume.
     let executor = context.executor(BINDER);
-    context.spawn(Binder { informers, executor }, &queue, 1);
+    context.spawn(Binder { informers, executor, duties }, &queue, 1);
 }
 
 /// Binds PVCs, and releases deleted ones that are no longer in use.
 struct Binder {
     informers: Informers,
     executor: PlanExecutor,
+    duties: volumes::Duties,
 }
 
 impl Binder {
+    /// Returns whether the PVC's volume exists and has yet to reach the cache. It must not be reported as lost.
+    async fn awaits_volume(&self, claim: &PersistentVolumeClaim) -> Result<bool, Failure> {
+        let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
+        let is_possible = coracle_api_meta::names::is_dns1123_subdomain(name).is_empty();
+        if !is_possible || self.informers.volumes.get("", name).is_some() {
+            return Ok(false);
+        }
+
+        let found = Api::<PersistentVolume>::all(self.executor.client()).get_opt(name).await;
+        Ok(found.map_err(|error| Failure::read("persistentvolumes", &error))?.is_some())
+    }
+
     fn plan(&self, claim: &PersistentVolumeClaim, pods: &[Arc<Pod>]) -> Plan {
         let class = class_of_claim(claim).and_then(|name| self.informers.classes.get("", name));
         let (volumes, classes) = (self.informers.volumes.list(), self.informers.classes.list());
         let default_class = volumes::default_class(&classes);
         let class = class.as_deref();
-        let view = volumes::ClaimView { claim, volumes: &volumes, class, default_class, pods };
+        let view = volumes::ClaimView { claim, volumes: &volumes, class, default_class, pods, duties: self.duties };
         limited(Cost::OBJECT_MAX, || volumes::plan_claim(&view))
     }
 }
@@ -112,6 +134,10 @@ impl Reconcile for Binder {
 
     async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
         let Some(claim) = self.informers.claims.get_key(&request.key) else { return Ok(None) };
+        if self.awaits_volume(&claim).await? {
+            return Ok(Some(lookup::RETRY_AFTER));
+        }
+
         let namespace = claim.namespace();
         let pods =
             if claim.is_deleting() { pods_with_pvc(&self.informers.pods, namespace, claim.name()) } else { Vec::new() };
@@ -128,6 +154,7 @@ impl Reconcile for Binder {
 }
 
 fn start_volumes(context: &Context) {
+    let Some(duties) = duties(context, Controller::PvProtection) else { return };
     let queue = Queue::new();
     let informers = context.informers.clone();
     enqueue_changes(&context.tasks, &context.stop, &informers.volumes, &queue);
@@ -136,13 +163,14 @@ fn start_volumes(context: &Context) {
         named.filter(|name| !name.is_empty()).map(|name| ObjectKey::new("", name)).collect()
     });
     let executor = context.executor(BINDER);
-    context.spawn(VolumeController { informers, executor }, &queue, 1);
+    context.spawn(VolumeController { informers, executor, duties }, &queue, 1);
 }
 
 /// Maintains the phase of PersistentVolumes.
 struct VolumeController {
     informers: Informers,
     executor: PlanExecutor,
+    duties: volumes::Duties,
 }
 
 #[async_trait]
@@ -159,14 +187,14 @@ impl Reconcile for VolumeController {
         let (namespace, name) = (owner.namespace.unwrap_or_default(), owner.name.unwrap_or_default());
         let uid = owner.uid.unwrap_or_default();
         let mut claim = self.informers.claims.get(&namespace, &name).filter(|claim| claim.uid() == uid);
-        let mut plan = volumes::plan_volume(&volume, claim.as_deref());
+        let mut plan = volumes::plan_volume(&volume, claim.as_deref(), self.duties);
         if claim.is_none() && !uid.is_empty() && !plan.is_empty() {
             // Confirm with the server: the cache may lack the PVC, and a released volume may be deleted with its data.
             let found =
                 Api::<PersistentVolumeClaim>::namespaced(self.executor.client(), &namespace).get_opt(&name).await;
             let found = found.map_err(|error| Failure::read("persistentvolumeclaims", &error))?;
             claim = found.filter(|claim| claim.uid() == uid).map(Arc::new);
-            plan = volumes::plan_volume(&volume, claim.as_deref());
+            plan = volumes::plan_volume(&volume, claim.as_deref(), self.duties);
         }
         self.executor.execute(&plan).await?;
         Ok(plan.requeue_after)
@@ -194,7 +222,11 @@ fn start_ephemeral(context: &Context) {
         None => Plan::nothing(),
     };
     let name = "ephemeral_volume";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, 1);
+    context.spawn(
+        Planned::new(name, context.executor(name), plan),
+        &queue,
+        context.workers(Controller::EphemeralVolume),
+    );
 }
 
 fn start_attributes(context: &Context) {
@@ -262,5 +294,31 @@ mod tests {
             claims_of(&change, |namespace| vec![ObjectKey::new(namespace, "c")]).len()
         };
         assert_eq!([freed(&None, &None), freed(&None, &pod), freed(&pod, &pod)], [1, 0, 0]);
+    }
+
+    #[tokio::test]
+    async fn a_volume_is_lost_only_if_the_server_lacks_it() {
+        use crate::fixtures::{informers, object, with};
+        use coracle_json::json;
+
+        let claim = with(object("c"), "metadata.annotations", json!({"pv.kubernetes.io/bind-completed": "yes"}));
+        let claim = with(claim, "spec.volumeName", json!("v"));
+        for exists in [true, false] {
+            let server = coracle_fake_api::Script::default();
+            if exists {
+                server.respond("GET /api/v1/persistentvolumes/v", object("v"));
+            }
+            let binder = Binder {
+                informers: informers(&[("/api/v1/persistentvolumeclaims", claim.clone())]).await,
+                executor: PlanExecutor::new(&server.client(), "test", Arc::default()),
+                duties: volumes::Duties { protects: false, ..volumes::Duties::ALL },
+            };
+
+            let now = jiff::Timestamp::UNIX_EPOCH;
+            let retry =
+                binder.reconcile(Request { key: ObjectKey::new("ns", "c"), now, steady: now, failure: None }).await;
+            assert_eq!(retry.expect("no failure").is_some(), exists);
+            assert_eq!(server.bodies("PATCH /api/v1/namespaces/ns/persistentvolumeclaims/c/status").is_empty(), exists);
+        }
     }
 }

@@ -14,17 +14,15 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use crate::Context;
 use crate::indexes::{claimable, controlled_by, merged, selected};
 use crate::informers::Informers;
 use crate::pod_times::PodTimesByOwner;
-
-const WORKERS: usize = 5;
+use crate::{Context, Controller};
 
 pub fn start(context: &Context) {
-    start_replica_sets(context);
-    start_replication_controllers(context);
-    start_deployments(context);
+    context.start(Controller::ReplicaSet, start_replica_sets);
+    context.start(Controller::Replication, start_replication_controllers);
+    context.start(Controller::Deployment, start_deployments);
 }
 
 /// Returns the keys of the changed object's old and new owners of `kind`, or of potential adopters if it has no
@@ -104,7 +102,7 @@ fn start_replica_sets(context: &Context) {
         replicaset::plan(&view, request.now)
     };
     let name = "replicaset-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::ReplicaSet));
 }
 
 fn start_replication_controllers(context: &Context) {
@@ -140,7 +138,7 @@ fn start_replication_controllers(context: &Context) {
         replicaset::plan_controller(&controller, &view, request.now)
     };
     let name = "replication-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::Replication));
 }
 
 fn start_deployments(context: &Context) {
@@ -172,7 +170,7 @@ fn start_deployments(context: &Context) {
         deployment::plan(&view, request.now)
     };
     let name = "deployment-controller";
-    context.spawn(Planned::new(name, context.executor(name), plan), &queue, WORKERS);
+    context.spawn(Planned::new(name, context.executor(name), plan), &queue, context.workers(Controller::Deployment));
 }
 
 fn is_recreate(deployment: &Deployment) -> bool {

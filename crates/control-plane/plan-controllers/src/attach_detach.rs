@@ -85,6 +85,8 @@ pub struct View<'a> {
     pub attachments: &'a [Arc<VolumeAttachment>],
     /// The Nodes, whose status says where the volume is attached and in use.
     pub nodes: &'a [Arc<Node>],
+    /// Whether a node that is not ready loses a mounted volume after a while.
+    pub detaches_on_timeout: bool,
 }
 
 /// Since when no pod needs the volume, by node.
@@ -135,7 +137,7 @@ fn detach(view: &View<'_>, node_name: &str, since: Timestamp, now: Timestamp, pl
     let is_out_of_service =
         node.is_some_and(|node| node::taints(node).iter().any(|taint| taint.key == crate::pod_gc::OUT_OF_SERVICE));
     if may_be_mounted && !is_out_of_service {
-        if node.is_some_and(is_ready) {
+        if node.is_some_and(is_ready) || !view.detaches_on_timeout {
             return;
         }
         if let Some(left) = time::left(since, UNMOUNT_WAIT_MAX, now) {
@@ -275,7 +277,13 @@ mod tests {
         attachment["status"] = json!({"attached": true});
         let attachments: Vec<_> = has("attached").then(|| read(&attachment)).into_iter().collect();
         let users: Vec<User> = pods_on.iter().map(user).collect();
-        let view = View { id: &id, users: &users, attachments: &attachments, nodes: &nodes };
+        let view = View {
+            id: &id,
+            users: &users,
+            attachments: &attachments,
+            nodes: &nodes,
+            detaches_on_timeout: !has("unforced"),
+        };
         let now = Timestamp::from_second(seconds).expect("a time");
         let plan = plan(&view, &mut [("a".to_owned(), Timestamp::UNIX_EPOCH)].into(), now);
         let describe = |action: &Action| match action {
@@ -293,7 +301,7 @@ mod tests {
     #[test]
     fn attaches_to_one_node_and_detaches_only_what_is_unmounted() {
         let (once, many) = ("ReadWriteOnce", "ReadWriteMany");
-        let cases: [(&str, &[&str], &str, i64, &str); 13] = [
+        let cases: [(&str, &[&str], &str, i64, &str); 14] = [
             (once, &["a"], "", 0, "attach a"),
             (once, &["a", "b"], "", 0, "attach a, FailedAttachVolume"),
             (many, &["a", "b"], "", 0, "attach a, attach b"),
@@ -304,6 +312,7 @@ mod tests {
             (once, &["b"], "attached listed mounted", 999, "FailedAttachVolume"),
             (once, &[], "attached listed mounted dead", 60, "wait 300"),
             (once, &[], "attached listed mounted dead", 361, "patch a, detach"),
+            (once, &[], "attached listed mounted dead unforced", 361, ""),
             (once, &[], "attached listed mounted dead tainted", 0, "patch a, detach"),
             (once, &["a"], "attached deleted", 0, "wait 360"),
             (once, &["a"], "attached deleted", 361, "detach"),

@@ -14,8 +14,6 @@ use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateS
 #[error("{0}")]
 pub struct InvalidRequest(pub String);
 
-/// The default and maximum validity: one year.
-const VALID_SECONDS: i64 = 365 * 24 * 3600;
 /// The minimum validity. Source: `spec.expirationSeconds`.
 const VALID_SECONDS_MIN: i64 = 600;
 const HOUR: Duration = Duration::from_secs(3600);
@@ -151,9 +149,13 @@ pub fn approvals(request: &CertificateSigningRequest, csr: &CsrInfo) -> Vec<Appr
 }
 
 /// Returns the validity in seconds to sign with, or why an approved request is invalid. `None` if there is nothing to
-/// sign.
+/// sign. `seconds_max` is also the default.
 #[must_use]
-pub fn to_sign(request: &CertificateSigningRequest, csr: &CsrInfo) -> Option<Result<i64, InvalidRequest>> {
+pub fn to_sign(
+    request: &CertificateSigningRequest,
+    csr: &CsrInfo,
+    seconds_max: i64,
+) -> Option<Result<i64, InvalidRequest>> {
     let ready = has(request, "Approved") && !has(request, "Denied") && !has(request, "Failed") && !is_signed(request);
     if !ready {
         return None;
@@ -165,8 +167,8 @@ pub fn to_sign(request: &CertificateSigningRequest, csr: &CsrInfo) -> Option<Res
         LEGACY => Ok(()),
         _ => return None,
     };
-    let desired = request.spec.expiration_seconds.map_or(VALID_SECONDS, i64::from);
-    Some(checked.map(|()| desired.clamp(VALID_SECONDS_MIN, VALID_SECONDS)).map_err(InvalidRequest))
+    let desired = request.spec.expiration_seconds.map_or(seconds_max, i64::from);
+    Some(checked.map(|()| desired.max(VALID_SECONDS_MIN).min(seconds_max)).map_err(InvalidRequest))
 }
 
 /// Plans the deletion of an old request. `expires` is the expiry of its certificate.
@@ -202,6 +204,8 @@ mod tests {
     use k8s_openapi::ByteString;
 
     use super::*;
+
+    const VALID_SECONDS: i64 = 86_400;
 
     fn request(signer: &str, usages: &str, conditions: &[&str]) -> CertificateSigningRequest {
         let usages: Vec<&str> = usages.split(',').collect();
@@ -265,15 +269,15 @@ mod tests {
             ),
             (LEGACY, "server auth,code signing", ann, None),
         ] {
-            let result = to_sign(&request(signer, usages, &["Approved"]), &csr).expect("a known signer");
+            let result = to_sign(&request(signer, usages, &["Approved"]), &csr, VALID_SECONDS).expect("a known signer");
             assert_eq!(result.err().map(|error| error.0).as_deref(), expected, "{signer} {usages}");
         }
-        assert_eq!(to_sign(&request("example.com/own", CLIENT_USAGES, &["Approved"]), &node()), None);
-        assert_eq!(to_sign(&request(LEGACY, CLIENT_USAGES, &["Approved", "Denied"]), &node()), None);
+        assert_eq!(to_sign(&request("example.com/own", CLIENT_USAGES, &["Approved"]), &node(), VALID_SECONDS), None);
+        assert_eq!(to_sign(&request(LEGACY, CLIENT_USAGES, &["Approved", "Denied"]), &node(), VALID_SECONDS), None);
         let valid = |seconds| {
             let mut request = request(LEGACY, CLIENT_USAGES, &["Approved"]);
             request.spec.expiration_seconds = seconds;
-            to_sign(&request, &node()).expect("a known signer").expect("signed")
+            to_sign(&request, &node(), VALID_SECONDS).expect("a known signer").expect("signed")
         };
         assert_eq!(
             [valid(None), valid(Some(60)), valid(Some(7200)), valid(Some(i32::MAX))],

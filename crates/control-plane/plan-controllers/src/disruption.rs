@@ -8,7 +8,7 @@ use coracle_api_types::Object;
 use coracle_json::json;
 use coracle_plan_core::owner::controller_of;
 use coracle_plan_core::select::{self, compile_opt};
-use coracle_plan_core::time::{left, seconds};
+use coracle_plan_core::time::{left, seconds, since};
 use coracle_plan_core::{Action, EventKind, Plan, pod};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -16,10 +16,41 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatu
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use crate::lookup::Lookup;
 use crate::template::scaled;
 
 /// An evicted pod that still exists after this long counts as healthy again.
 const DISRUPTED_MAX: Duration = Duration::from_secs(120);
+
+/// The UID and the desired replicas of a top-level controller.
+pub type Scale = (String, i32);
+
+/// When the controller first saw each entry of a budget's `status.disruptedPods`. The entry's own time is by the clock of
+/// an API server. If that is behind, a pod that was just evicted would count as healthy, and allow another eviction.
+#[derive(Debug, Clone, Default)]
+pub struct Evictions {
+    /// By pod name: the entry's time, and the steady time at which it was first seen.
+    seen: BTreeMap<String, (Timestamp, Timestamp)>,
+    steady: Timestamp,
+}
+
+impl Evictions {
+    /// Takes note of the budget's entries. `steady` is the time on a clock that does not jump.
+    pub fn observe(&mut self, budget: &PodDisruptionBudget, steady: Timestamp) {
+        let before = std::mem::take(&mut self.seen);
+        for (name, time) in budget.status.iter().flat_map(|status| &status.disrupted_pods).flatten() {
+            let known = before.get(name).filter(|(written, _)| *written == time.0);
+            self.seen.insert(name.clone(), known.copied().unwrap_or((time.0, steady)));
+        }
+        self.steady = steady;
+    }
+
+    /// Returns how much longer the pod counts as evicted.
+    fn left(&self, name: &str) -> Option<Duration> {
+        let age = self.seen.get(name).map_or(Duration::ZERO, |(_, seen)| since(*seen, self.steady));
+        DISRUPTED_MAX.checked_sub(age)
+    }
+}
 
 /// The state relevant to one PodDisruptionBudget.
 pub struct View<'a> {
@@ -28,7 +59,9 @@ pub struct View<'a> {
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
     /// Returns the UID and desired replicas of an owner's top-level controller, or `None` if it has no scale.
-    pub scale: &'a dyn Fn(&OwnerReference) -> Option<(String, i32)>,
+    pub scale: &'a dyn Fn(&OwnerReference) -> Lookup<Option<Scale>>,
+    /// Has observed `budget`.
+    pub evictions: &'a Evictions,
 }
 
 /// Counts the budget's healthy pods and updates how many disruptions it allows.
@@ -40,7 +73,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let selector = compile_opt(spec.selector.as_ref());
     let is_selected = |pod: &&Arc<Pod>| select::matches(&selector, pod.metadata.labels.as_ref());
     let pods: Vec<&Arc<Pod>> = view.pods.iter().filter(is_selected).collect();
-    let (expected, desired) = match counts(view, &pods) {
+    let (expected, desired) = match counts(view, &pods, &mut plan) {
         Ok(counts) => counts,
         Err(message) => {
             plan.push(Action::event(budget, EventKind::Warning, "CalculateExpectedPodCountFailed", message.clone()));
@@ -50,9 +83,9 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     };
     let mut disrupted: BTreeMap<_, _> =
         budget.status.as_ref().and_then(|status| status.disrupted_pods.clone()).unwrap_or_default();
-    disrupted.retain(|name, since| {
+    disrupted.retain(|name, _| {
         let exists = pods.iter().any(|pod| pod.name() == name && !pod.is_deleting());
-        let left = left(since.0, DISRUPTED_MAX, now);
+        let left = view.evictions.left(name);
         if let Some(left) = left.filter(|_| exists) {
             plan.requeue(left + Duration::from_millis(10));
         }
@@ -159,29 +192,32 @@ fn set_condition(
 }
 
 /// Returns the expected pod count and the desired healthy count.
-fn counts(view: &View<'_>, pods: &[&Arc<Pod>]) -> Result<(i32, i32), String> {
+fn counts(view: &View<'_>, pods: &[&Arc<Pod>], plan: &mut Plan) -> Result<(i32, i32), String> {
     let pod_count = i32::try_from(pods.len()).unwrap_or(i32::MAX);
     let Some(spec) = &view.budget.spec else { return Ok((pod_count, 0)) };
     if let Some(max) = &spec.max_unavailable {
-        let expected = expected_by_scale(view, pods)?;
+        let expected = expected_by_scale(view, pods, plan)?;
         let max = scaled(max, expected, true).ok_or("maxUnavailable cannot be read")?;
         return Ok((expected, (expected - max).max(0)));
     }
     match &spec.min_available {
         Some(IntOrString::Int(min)) => Ok((pod_count, *min)),
         Some(share) => {
-            let expected = expected_by_scale(view, pods)?;
+            let expected = expected_by_scale(view, pods, plan)?;
             Ok((expected, scaled(share, expected, true).ok_or("minAvailable cannot be read")?))
         }
         None => Ok((0, 0)),
     }
 }
 
-fn expected_by_scale(view: &View<'_>, pods: &[&Arc<Pod>]) -> Result<i32, String> {
+fn expected_by_scale(view: &View<'_>, pods: &[&Arc<Pod>], plan: &mut Plan) -> Result<i32, String> {
     let mut scales: BTreeMap<String, i32> = BTreeMap::new();
     for pod in pods {
         let Some(owner) = controller_of(&pod.metadata) else { continue };
-        let Some((uid, replicas)) = (view.scale)(owner) else {
+        let Some(scale) = (view.scale)(owner).or_retry(plan) else {
+            return Err(format!("the scale of the controller of pod {:?} is not known yet", pod.name()));
+        };
+        let Some((uid, replicas)) = scale else {
             return Err(format!("found no controller with a scale for pod {:?}", pod.name()));
         };
         scales.insert(uid, replicas);
@@ -202,7 +238,12 @@ mod tests {
         let allowed = |spec: coracle_json::Value| {
             let budget: PodDisruptionBudget =
                 coracle_json::from_value(json!({"metadata": {"name": "b"}, "spec": spec})).expect("budget");
-            let view = View { budget: &budget, pods: &[pod("a"), pod("b")], scale: &|_| None };
+            let view = View {
+                budget: &budget,
+                pods: &[pod("a"), pod("b")],
+                scale: &|_| Lookup::known(None),
+                evictions: &Evictions::default(),
+            };
             let plan = plan(&view, "2026-01-01T00:00:00Z".parse().expect("time"));
             let Some(Action::Update { object, .. }) = plan.actions.first() else { panic!("{plan}") };
             object.pointer("/status/disruptionsAllowed").and_then(coracle_json::Value::as_i64)
@@ -218,5 +259,22 @@ mod tests {
         let pod: Pod = coracle_json::from_value(pod).expect("pod");
         let plan = |now: &str| plan_stale(&pod, now.parse().expect("time"));
         assert!(plan("2026-01-01T00:01:00Z").is_empty() && !plan("2026-01-01T00:02:01Z").is_empty());
+    }
+
+    #[test]
+    fn an_eviction_counts_from_when_it_was_seen() {
+        let budget = json!({"metadata": {"name": "b"}, "spec": {"selector": {}, "minAvailable": 0},
+            "status": {"disruptedPods": {"a": "2020-01-01T00:00:00Z"}}});
+        let budget = PodDisruptionBudget::from_value(&budget).expect("budget");
+        let pod = json!({"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+        let pods = [Arc::new(Pod::from_value(&pod).expect("pod"))];
+
+        let mut evictions = Evictions::default();
+        for (second, is_healthy) in [(0, false), (119, false), (121, true)] {
+            evictions.observe(&budget, Timestamp::from_second(second).expect("time"));
+            let view = View { budget: &budget, pods: &pods, scale: &|_| Lookup::known(None), evictions: &evictions };
+            let text = plan(&view, "2026-01-01T00:00:00Z".parse().expect("time")).to_string();
+            assert_eq!(text.contains(r#""currentHealthy":1"#), is_healthy, "{second}: {text}");
+        }
     }
 }

@@ -29,10 +29,6 @@ const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// When the pod or Service changed that caused the last update. Proxies measure their delay from it.
 const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
-/// Maximum number of endpoints per slice.
-const ENDPOINTS_MAX: usize = 100;
-/// Maximum number of mirrored addresses per subset.
-const MIRRORED_MAX: usize = 1000;
 
 /// The state relevant to one Service.
 pub struct View<'a> {
@@ -46,6 +42,8 @@ pub struct View<'a> {
     pub node: &'a dyn Fn(&str) -> Option<Arc<Node>>,
     /// The zones' CPU shares, if the Service uses topology-aware routing.
     pub shares: Option<Shares>,
+    /// The most endpoints that are put into one slice; at least 1.
+    pub endpoints_max: usize,
 }
 
 /// Name, protocol, number and application protocol.
@@ -87,6 +85,7 @@ pub fn plan(view: &View<'_>) -> Plan {
         annotations: BTreeMap::new(),
         owner: controller_ref(service),
         changed_at: changed_at(service, view.pods),
+        endpoints_max: view.endpoints_max,
     };
     let is_owned = |slice: &&EndpointSlice| {
         slice.metadata.owner_references.iter().flatten().any(|owner| owner.uid == service.uid())
@@ -103,9 +102,14 @@ pub fn plan(view: &View<'_>) -> Plan {
     plan
 }
 
-/// Plans the mirror slices for the `Endpoints` of a Service without a selector.
+/// Plans the mirror slices for the `Endpoints` of a Service without a selector, with up to `addresses_max` of each subset.
 #[must_use]
-pub fn plan_mirror(endpoints: Option<&Endpoints>, service: Option<&Service>, slices: &[Arc<EndpointSlice>]) -> Plan {
+pub fn plan_mirror(
+    endpoints: Option<&Endpoints>,
+    service: Option<&Service>,
+    slices: &[Arc<EndpointSlice>],
+    addresses_max: usize,
+) -> Plan {
     let owned: Vec<&EndpointSlice> = managed(slices, MIRRORING);
     let mut plan = Plan::nothing();
     let mirrored = endpoints.filter(|endpoints| should_mirror(endpoints)).filter(|_| {
@@ -130,7 +134,7 @@ pub fn plan_mirror(endpoints: Option<&Endpoints>, service: Option<&Service>, sli
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
         let not_ready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
         let mut by_type = BTreeMap::<&'static str, Vec<Endpoint>>::new();
-        for (address, ready) in ready.chain(not_ready).take(MIRRORED_MAX) {
+        for (address, ready) in ready.chain(not_ready).take(addresses_max) {
             let address_type = if service::is_ipv6(&address.ip) { "IPv6" } else { "IPv4" };
             by_type.entry(address_type).or_default().push(mirrored_endpoint(address, ready));
         }
@@ -148,6 +152,7 @@ pub fn plan_mirror(endpoints: Option<&Endpoints>, service: Option<&Service>, sli
         annotations,
         owner: controller_ref(endpoints),
         changed_at: HashMap::new(),
+        endpoints_max: addresses_max,
     };
     reconcile(&template, desired, &owned, &mut plan);
     plan
@@ -278,6 +283,7 @@ struct Template<'a> {
     owner: OwnerReference,
     /// See [`changed_at`].
     changed_at: HashMap<&'a str, Timestamp>,
+    endpoints_max: usize,
 }
 
 /// Returns, by UID, when each pod's readiness last changed, or else when the Service was created, if that is later.
@@ -373,7 +379,7 @@ fn fill<'a>(
     kept.sort_by_key(|(_, retained)| std::cmp::Reverse(retained.len()));
     let mut placed = false;
     for (slice, mut retained) in kept {
-        while retained.len() < ENDPOINTS_MAX
+        while retained.len() < template.endpoints_max
             && let Some(endpoint) = fresh.pop_front()
         {
             retained.push(endpoint);
@@ -392,7 +398,7 @@ fn fill<'a>(
         plan.push(Action::create(&slice_of(template, slice_key, Vec::new(), None)));
     }
     while !fresh.is_empty() {
-        let count = fresh.len().min(ENDPOINTS_MAX);
+        let count = fresh.len().min(template.endpoints_max);
         let chunk = fresh.drain(..count).collect();
         plan.push(Action::create(&with_trigger_time(template, slice_of(template, slice_key, chunk, None), None)));
     }
@@ -460,7 +466,7 @@ mod tests {
         let node = json!({"metadata": {"name": "n", "labels": {"topology.kubernetes.io/zone": "z"}}});
         let node: Arc<Node> = Arc::new(coracle_json::from_value(node).expect("node"));
         let shares = topology::is_enabled(service).then(|| Shares::from([("z".to_owned(), 1.0)]));
-        plan(&View { service, slices, pods: &pods, node: &|_| Some(node.clone()), shares })
+        plan(&View { service, slices, pods: &pods, node: &|_| Some(node.clone()), shares, endpoints_max: 100 })
     }
 
     #[test]
@@ -498,7 +504,7 @@ mod tests {
         ] {
             let node = |_: &str| Some(node.clone());
             let plan_for = |slices: &[Arc<EndpointSlice>]| {
-                plan(&View { service: &service, slices, pods: &pods, node: &node, shares: None })
+                plan(&View { service: &service, slices, pods: &pods, node: &node, shares: None, endpoints_max: 100 })
             };
             let plan = plan_for(&slices);
             let [Action::Create { object, .. } | Action::Update { object, .. }] = plan.actions.as_slice() else {
@@ -518,5 +524,28 @@ mod tests {
         let slices: [Arc<EndpointSlice>; 1] = [Arc::new(coracle_json::from_value(slice).expect("slice"))];
         let text = planned(&service(&json!({})), &slices).to_string();
         assert!(text.contains("delete endpointslices.discovery.k8s.io d/s-old") && text.contains("create"), "{text}");
+    }
+
+    #[test]
+    fn slices_and_mirrors_keep_to_their_limits() {
+        let pod =
+            |number| json!({"metadata": {"labels": {"app": "x"}}, "status": {"podIP": format!("10.0.0.{number}")}});
+        let pods = [1, 2, 3].map(|number| Arc::new(Pod::from_value(&pod(number)).expect("pod")));
+        let node = |_: &str| Some(Arc::default());
+        let view = View {
+            service: &service(&json!({})),
+            slices: &[],
+            pods: &pods,
+            node: &node,
+            shares: None,
+            endpoints_max: 2,
+        };
+        assert_eq!(plan(&view).actions.len(), 2);
+
+        let addresses: Vec<_> = (0..200).map(|number| json!({"ip": format!("10.0.0.{number}")})).collect();
+        let endpoints = Endpoints::from_value(&json!({"subsets": [{"addresses": addresses}]})).expect("endpoints");
+        let plan = plan_mirror(Some(&endpoints), Some(&service(&json!({"selector": {}}))), &[], 150);
+        let [Action::Create { object, .. }] = plan.actions.as_slice() else { panic!("{plan}") };
+        assert_eq!(object["endpoints"].as_array().map(Vec::len), Some(150));
     }
 }

@@ -11,6 +11,8 @@ use coracle_json::json;
 use coracle_plan_core::{Action, EventKind, EventPlan, ObjectRef, Plan, PlannedPatch, Propagation, Target};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
+use crate::lookup::Lookup;
+
 /// The finalizer that keeps an owner until its blocking dependents are deleted.
 pub const FOREGROUND: &str = "foregroundDeletion";
 /// The finalizer that keeps an owner until its dependents no longer refer to it.
@@ -347,14 +349,17 @@ impl Graph {
         (Plan::nothing(), work.map(|item| Work::AttemptDelete(item.uid.clone())).collect())
     }
 
-    /// Removes the references to the object from its dependents, then its `orphan` finalizer.
+    /// Removes the references to the object from its dependents, then its `orphan` finalizer. The graph is not known
+    /// while a resource has yet to be listed: a dependent that it lacks would be deleted instead of orphaned.
     #[must_use]
-    pub fn orphan(&self, latest: &Item) -> Plan {
+    pub fn orphan(graph: Lookup<&Self>, latest: &Item) -> Plan {
         let mut plan = Plan::nothing();
         if !latest.waits_for_orphaning() {
             return plan;
         }
-        for dependent in self.dependents(&latest.uid) {
+        let Some(graph) = graph.or_retry(&mut plan) else { return plan };
+
+        for dependent in graph.dependents(&latest.uid) {
             let kept = dependent.owners.iter().filter(|owner| owner.uid != latest.uid).cloned().collect();
             plan.push(set_owners(dependent, kept));
         }
@@ -573,6 +578,6 @@ mod tests {
             patch configmaps ns/b  {"metadata":{"uid":"b","resourceVersion":"1","ownerReferences":null}}
             patch configmaps ns/a  {"metadata":{"resourceVersion":"1","finalizers":[]}}
         "#]]
-        .assert_eq(&graph.orphan(graph.get("a").expect("a")).to_string());
+        .assert_eq(&Graph::orphan(Lookup::known(&graph), graph.get("a").expect("a")).to_string());
     }
 }

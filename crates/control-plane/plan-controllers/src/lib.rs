@@ -21,6 +21,7 @@ pub mod expand;
 pub mod gc;
 pub mod history;
 pub mod job;
+pub mod lookup;
 pub mod namespace;
 pub mod node_ipam;
 pub mod node_lifecycle;

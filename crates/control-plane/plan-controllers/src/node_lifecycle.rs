@@ -12,11 +12,6 @@ use coracle_plan_core::{Action, EventKind, Plan, pod};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 
-/// A node without a heartbeat for this long is marked `Unknown`, by default. Source: `--node-monitor-grace-period`.
-pub const GRACE_PERIOD: Duration = Duration::from_secs(50);
-/// The grace period for a node that has never posted its status.
-const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
-
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// Node conditions, each with its unhealthy status and the resulting taint.
@@ -33,14 +28,37 @@ const KUBELET_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure"
 /// Region and zone.
 const ZONE_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 const EXCLUDE_DISRUPTION: &str = "node.kubernetes.io/exclude-disruption";
-/// In zones up to this size, evictions stop when most nodes are unhealthy. Source: `--large-cluster-size-threshold`.
-const SMALL_ZONE_NODES: usize = 50;
-/// Source: `--unhealthy-zone-threshold`.
-const UNHEALTHY_ZONE_PERCENT: usize = 55;
-/// Minimum interval between evicting two nodes of a zone. Source: `--node-eviction-rate`.
-const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
-/// The interval when most nodes of a large zone are unhealthy. Source: `--secondary-node-eviction-rate`.
-const SECONDARY_EVICTION_INTERVAL: Duration = Duration::from_secs(100);
+
+/// When a node has failed, and how fast failed nodes lose their pods.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Settings {
+    /// A node without a heartbeat for this long is marked `Unknown`.
+    pub grace_period: Duration,
+    /// The grace period of a node that has never posted its status.
+    pub startup_grace_period: Duration,
+    /// Nodes of one zone per second.
+    pub eviction_rate: f64,
+    /// The rate in a large zone that is unhealthy.
+    pub secondary_eviction_rate: f64,
+    /// In an unhealthy zone up to this size, evictions stop.
+    pub small_zone_nodes_max: usize,
+    /// A zone is unhealthy if this fraction of its nodes has failed, and at least three.
+    pub unhealthy_zone_threshold: f64,
+}
+
+/// Source: `kube-controller-manager --help`.
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            grace_period: Duration::from_secs(50),
+            startup_grace_period: Duration::from_secs(60),
+            eviction_rate: 0.1,
+            secondary_eviction_rate: 0.01,
+            small_zone_nodes_max: 50,
+            unhealthy_zone_threshold: 0.55,
+        }
+    }
+}
 
 /// How pods are evicted from a node that is not ready. Source: `handleDisruption`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +67,7 @@ pub enum EvictionMode {
     Normal,
     /// Most nodes of a large zone are not ready.
     Slow,
-    /// Most nodes of a small zone are not ready: existing `NoExecute` taints stay, but none is added.
+    /// Most nodes of a small zone are not ready, or the rate is zero: existing `NoExecute` taints stay, but none is added.
     Paused,
     /// No node is ready, which more likely means that the control plane is partitioned.
     Disabled,
@@ -58,8 +76,12 @@ pub enum EvictionMode {
 impl EvictionMode {
     /// Returns the minimum interval between evicting two nodes of a zone.
     #[must_use]
-    pub fn pause(self) -> Duration {
-        if self == Self::Slow { SECONDARY_EVICTION_INTERVAL } else { EVICTION_INTERVAL }
+    pub fn pause(self, settings: &Settings) -> Duration {
+        Duration::try_from_secs_f64(self.rate(settings).recip()).unwrap_or(Duration::MAX)
+    }
+
+    fn rate(self, settings: &Settings) -> f64 {
+        if self == Self::Slow { settings.secondary_eviction_rate } else { settings.eviction_rate }
     }
 }
 
@@ -99,16 +121,18 @@ pub struct ZoneHealth {
 
 /// Returns the eviction mode for the nodes of a zone that are not ready.
 #[must_use]
-pub fn evictions(health: ZoneHealth) -> EvictionMode {
+#[allow(clippy::cast_precision_loss)]
+pub fn evictions(health: ZoneHealth, settings: &Settings) -> EvictionMode {
     let ZoneHealth { ready, failed, ready_in_cluster } = health;
     let all = ready + failed;
     if ready_in_cluster == 0 {
-        EvictionMode::Disabled
-    } else if ready > 0 && failed > 2 && failed * 100 >= all * UNHEALTHY_ZONE_PERCENT {
-        if all <= SMALL_ZONE_NODES { EvictionMode::Paused } else { EvictionMode::Slow }
-    } else {
-        EvictionMode::Normal
+        return EvictionMode::Disabled;
     }
+
+    let is_unhealthy = ready > 0 && failed > 2 && failed as f64 / all as f64 >= settings.unhealthy_zone_threshold;
+    let mode = if is_unhealthy { EvictionMode::Slow } else { EvictionMode::Normal };
+    let is_paused = mode.rate(settings) <= 0.0 || (is_unhealthy && all <= settings.small_zone_nodes_max);
+    if is_paused { EvictionMode::Paused } else { mode }
 }
 
 /// The state relevant to one node.
@@ -118,8 +142,8 @@ pub struct View<'a> {
     pub node: &'a Node,
     /// When its lease or its heartbeat was last seen to change.
     pub last_heartbeat: Timestamp,
-    /// Source: `--node-monitor-grace-period`.
-    pub grace_period: Duration,
+    /// Has the grace periods.
+    pub settings: Settings,
     /// Pods on the node.
     pub pods: &'a [Arc<Pod>],
     /// Follows from the health of the node's zone.
@@ -141,7 +165,11 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     if view.node.is_deleting() {
         return plan;
     }
-    let max = if condition(view.node, "Ready").is_some() { view.grace_period } else { STARTUP_GRACE_PERIOD };
+    let max = if condition(view.node, "Ready").is_some() {
+        view.settings.grace_period
+    } else {
+        view.settings.startup_grace_period
+    };
     match left(view.last_heartbeat, max, now) {
         Some(left) => plan.requeue(left + Duration::from_millis(10)),
         None if status(view.node, "Ready") != "Unknown" => {
@@ -260,7 +288,7 @@ fn mark_pods(view: &View<'_>, now: Timestamp, plan: &mut Plan) {
     let not_ready_since =
         condition(view.node, "Ready").and_then(|ready| ready.last_transition_time.as_ref().map(|time| time.0));
     // The time of `Unknown` is by our clock and the pod's by the node's, so only heartbeats tell whether the node is back.
-    let is_silent = left(view.last_heartbeat, view.grace_period, now).is_none();
+    let is_silent = left(view.last_heartbeat, view.settings.grace_period, now).is_none();
     let earlier = |pod: &Pod| is_silent || pod::ready_since(pod) <= not_ready_since;
     let ready = view.pods.iter().filter(|pod| pod::is_ready(pod) && !pod::is_finished(pod));
     for pod in ready.filter(|pod| earlier(pod)) {
@@ -357,7 +385,7 @@ mod tests {
     }
 
     fn view(node: &Node, last_heartbeat: Timestamp) -> View<'_> {
-        View { node, last_heartbeat, grace_period: GRACE_PERIOD, pods: &[], evictions: EvictionMode::Normal }
+        View { node, last_heartbeat, settings: Settings::default(), pods: &[], evictions: EvictionMode::Normal }
     }
 
     #[test]
@@ -370,7 +398,11 @@ mod tests {
             (1, 3, 1, EvictionMode::Paused),
             (3, 3, 3, EvictionMode::Normal),
         ] {
-            assert_eq!(evictions(ZoneHealth { ready, failed, ready_in_cluster }), expected, "{ready} {failed}");
+            assert_eq!(
+                evictions(ZoneHealth { ready, failed, ready_in_cluster }, &Settings::default()),
+                expected,
+                "{ready} {failed}"
+            );
         }
         let text = |taints: Value, evictions: EvictionMode| {
             let node = node("Unknown", &taints);
@@ -463,5 +495,23 @@ mod tests {
             plan.contains("TaintManagerEviction: Marking for deletion Pod d/p") && plan.contains("delete pods d/p"),
             "{plan}"
         );
+    }
+
+    #[test]
+    fn settings_choose_the_mode_the_pace_and_the_grace_period() {
+        let usual = Settings::default();
+        for (settings, expected) in [
+            (Settings { small_zone_nodes_max: 3, ..usual }, EvictionMode::Slow),
+            (Settings { small_zone_nodes_max: 3, secondary_eviction_rate: 0.0, ..usual }, EvictionMode::Paused),
+            (Settings { unhealthy_zone_threshold: 0.8, ..usual }, EvictionMode::Normal),
+            (Settings { unhealthy_zone_threshold: 0.8, eviction_rate: 0.0, ..usual }, EvictionMode::Paused),
+        ] {
+            assert_eq!(evictions(ZoneHealth { ready: 1, failed: 3, ready_in_cluster: 1 }, &settings), expected);
+        }
+
+        let settings = Settings { eviction_rate: 0.5, startup_grace_period: from_seconds(5), ..usual };
+        assert_eq!([EvictionMode::Normal, EvictionMode::Slow].map(|mode| mode.pause(&settings).as_secs()), [2, 100]);
+        let text = plan(&View { settings, ..view(&Node::default(), at(0)) }, at(6)).to_string();
+        assert!(text.contains("NodeStatusNeverUpdated"), "{text}");
     }
 }

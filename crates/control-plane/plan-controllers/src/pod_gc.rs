@@ -14,8 +14,6 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 /// How long a pod's node may be missing before the pod is deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
 
-/// Maximum number of finished pods. Source: `--terminated-pod-gc-threshold`.
-pub const FINISHED_MAX: usize = 12_500;
 pub(crate) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Returns whether the node is not ready and has the out-of-service taint.
@@ -70,9 +68,9 @@ fn force_delete(pod: &Pod, condition: Option<Value>, plan: &mut Plan) {
 
 /// Deletes finished pods above the threshold: evicted ones first, then the oldest.
 #[must_use]
-pub fn plan_finished(pods: &[Arc<Pod>]) -> Plan {
+pub fn plan_finished(pods: &[Arc<Pod>], threshold: usize) -> Plan {
     let mut finished: Vec<&Arc<Pod>> = pods.iter().filter(|pod| pod::is_finished(pod)).collect();
-    let excess = finished.len().saturating_sub(FINISHED_MAX);
+    let excess = finished.len().saturating_sub(threshold);
     if excess == 0 {
         return Plan::nothing();
     }
@@ -114,8 +112,8 @@ mod tests {
             let status = json!({"phase": "Failed", "reason": if number == 7 { "Evicted" } else { "" }});
             Arc::new(pod(json!({"metadata": {"name": format!("p{number}")}, "status": status})))
         };
-        let pods: Vec<Arc<Pod>> = (0..=FINISHED_MAX).map(done).collect();
-        assert_eq!(plan_finished(&pods).to_string(), "delete pods p7 grace 0\n");
-        assert!(plan_finished(&pods[1..]).is_empty());
+        let pods: Vec<Arc<Pod>> = (0..=9).map(done).collect();
+        assert_eq!(plan_finished(&pods, 9).to_string(), "delete pods p7 grace 0\n");
+        assert!(plan_finished(&pods[1..], 9).is_empty());
     }
 }

@@ -15,6 +15,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as TypedQuantity;
 
+use crate::lookup::Lookup;
+
 const CLAIMS: (&str, &str) = ("resource.k8s.io", "resourceclaims");
 /// The only cluster-scoped resource that quotas need.
 pub const CLASSES: (&str, &str) = ("resource.k8s.io", "deviceclasses");
@@ -26,7 +28,7 @@ pub struct View<'a> {
     /// Lists the objects of a resource (group and plural) that [`needed`] returns.
     pub objects: &'a dyn Fn(&str, &str) -> Vec<Value>,
     /// Counts the objects of any other resource, given as `resource.group`.
-    pub count: &'a dyn Fn(&str) -> Option<usize>,
+    pub count: &'a dyn Fn(&str) -> Lookup<usize>,
 }
 
 /// Recomputes `status.used` from the namespace's objects, and updates the status if it differs.
@@ -36,11 +38,19 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
     let Some(spec) = &view.quota.spec else { return plan };
     let hard = spec.hard.clone().unwrap_or_default();
     let mut amounts: BTreeMap<String, Quantity> = BTreeMap::new();
+    let mut unknown = Vec::new();
     if spec.scopes.as_ref().is_none_or(Vec::is_empty) && spec.scope_selector.is_none() {
-        let count = |name: &String| (view.count)(&counted_resource(name)?);
-        let counts = hard.keys().filter_map(|name| Some((name.clone(), i64::try_from(count(name)?).ok()?)));
-        amounts.extend(counts.map(|(name, count)| (name, Quantity::from_units(count, Format::DecimalSi))));
+        for name in hard.keys() {
+            let Some(resource) = counted_resource(name) else { continue };
+            let Some(count) = (view.count)(&resource).or_retry(&mut plan) else {
+                unknown.push(name);
+                continue;
+            };
+            let count = i64::try_from(count).unwrap_or(i64::MAX);
+            amounts.insert(name.clone(), Quantity::from_units(count, Format::DecimalSi));
+        }
     }
+
     let (measured, quota) = (measured(view.quota), view.quota.to_value());
     let devices = if measured.contains(&CLAIMS) { devices(view) } else { DeviceContext::default() };
     for (group, resource) in measured {
@@ -56,7 +66,16 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> Plan {
         }
     }
     let text = |name: &String| TypedQuantity(amounts.get(name).copied().unwrap_or(Quantity::ZERO).to_string());
-    let used: BTreeMap<String, TypedQuantity> = hard.keys().map(|name| (name.clone(), text(name))).collect();
+    let mut used: BTreeMap<String, TypedQuantity> = hard.keys().map(|name| (name.clone(), text(name))).collect();
+
+    // Zero would let a tenant exceed the quota. Without any usage, admission rejects new objects.
+    for name in unknown {
+        match view.quota.status.as_ref().and_then(|status| status.used.as_ref()?.get(name)) {
+            Some(before) => used.insert(name.clone(), before.clone()),
+            None => used.remove(name),
+        };
+    }
+
     let status = ResourceQuotaStatus { hard: Some(hard), used: Some(used) };
     let is_up_to_date = view.quota.status.as_ref().is_some_and(|before| same(before, &status));
     if !is_up_to_date {
@@ -134,7 +153,7 @@ mod tests {
     fn used_of(quota: &Value, objects: &dyn Fn(&str, &str) -> Vec<Value>) -> Value {
         let quota: ResourceQuota = coracle_json::from_value(quota.clone()).expect("a quota");
         let now = "2026-01-01T00:01:00Z".parse().expect("a time");
-        let plan = plan(&View { quota: &quota, objects, count: &|resource| Some(resource.len()) }, now);
+        let plan = plan(&View { quota: &quota, objects, count: &|resource| Lookup::known(resource.len()) }, now);
         match plan.actions.first() {
             Some(Action::Update { object, .. }) => object["status"]["used"].clone(),
             _ => Value::Null,
@@ -194,5 +213,16 @@ mod tests {
         };
         assert_eq!(used_of(&quota(json!(["Terminating"])), &pods), json!({"pods": "1", "count/secrets": "0"}));
         assert_eq!(used_of(&quota(json!([])), &pods), json!({"pods": "2", "count/secrets": "7"}));
+    }
+
+    #[test]
+    fn a_count_that_is_not_known_yet_keeps_its_usage() {
+        let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"secrets": "9", "configmaps": "9"}},
+            "status": {"used": {"secrets": "9"}}});
+        let quota = ResourceQuota::from_value(&quota).expect("a quota");
+        let view = View { quota: &quota, objects: &|_, _| Vec::new(), count: &|_| Lookup::unknown() };
+
+        let plan = plan(&view, Timestamp::UNIX_EPOCH);
+        assert!(plan.to_string().ends_with("\"used\":{\"secrets\":\"9\"}}\nagain after 1s\n"), "{plan}");
     }
 }

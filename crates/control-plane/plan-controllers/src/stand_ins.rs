@@ -221,6 +221,7 @@ mod tests {
             pods: &pods,
             node: &node,
             shares: None,
+            endpoints_max: 100,
         });
         let slice = created(&plan);
         assert_eq!(slice["ports"][0]["port"], json!(41000));

@@ -28,6 +28,22 @@ const DEFAULT_CLASS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
+/// Which work is done for PVCs or for PVs. Upstream has separate controllers and flags for it.
+#[derive(Debug, Clone, Copy)]
+pub struct Duties {
+    /// Binds and sets phases.
+    pub binds: bool,
+    /// Adds and removes the protection finalizer.
+    pub protects: bool,
+    /// Asks provisioners for volumes.
+    pub provisions: bool,
+}
+
+impl Duties {
+    /// The default.
+    pub const ALL: Self = Self { binds: true, protects: true, provisions: true };
+}
+
 /// The state relevant to one PVC.
 pub struct ClaimView<'a> {
     /// The PVC to plan for.
@@ -40,6 +56,8 @@ pub struct ClaimView<'a> {
     pub default_class: Option<&'a str>,
     /// Pods of the namespace.
     pub pods: &'a [Arc<Pod>],
+    /// The work that is enabled.
+    pub duties: Duties,
 }
 
 fn class_name(claim: &PersistentVolumeClaim) -> &str {
@@ -121,12 +139,12 @@ pub fn default_class(classes: &[Arc<StorageClass>]) -> Option<&str> {
 pub fn plan_claim(view: &ClaimView<'_>) -> Plan {
     let claim = view.claim;
     if claim.is_deleting() {
-        return unprotect_claim(view);
+        return if view.duties.protects { unprotect_claim(view) } else { Plan::nothing() };
     }
-    if !has_finalizer(&claim.metadata, CLAIM_PROTECTION) {
+    if view.duties.protects && !has_finalizer(&claim.metadata, CLAIM_PROTECTION) {
         return Plan::from(vec![Action::merge(claim, "", add_finalizer(&claim.metadata, CLAIM_PROTECTION))]);
     }
-    let Some(spec) = &claim.spec else { return Plan::nothing() };
+    let Some(spec) = claim.spec.as_ref().filter(|_| view.duties.binds) else { return Plan::nothing() };
     let named = spec.volume_name.as_deref().filter(|name| !name.is_empty());
     let find = |name: &str| view.volumes.iter().find(|volume| volume.name() == name);
     if claim.annotation(BIND_COMPLETED).is_some() {
@@ -187,6 +205,7 @@ fn choose(view: &ClaimView<'_>) -> Plan {
     }
     let mut plan = pending(claim);
     match view.class.filter(|class| class.provisioner != NO_PROVISIONER) {
+        Some(_) if !view.duties.provisions => {}
         Some(class) => provision(claim, &class.provisioner, &mut plan),
         None if class_name(claim).is_empty() => {
             let message = "no persistent volumes available for this claim and no storage class is set";
@@ -350,7 +369,7 @@ fn unbind(volume: &PersistentVolume) -> Plan {
 
 /// The plan for a volume, given the claim that it names.
 #[must_use]
-pub fn plan_volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> Plan {
+pub fn plan_volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>, duties: Duties) -> Plan {
     let mut plan = Plan::nothing();
     let Some(spec) = &volume.spec else { return plan };
     let current = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
@@ -358,6 +377,7 @@ pub fn plan_volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeCla
     let uid = owner.and_then(|owner| owner.uid.as_deref()).unwrap_or_default();
     let claim = claim.filter(|claim| claim.uid() == uid);
     let desired = match (uid.is_empty(), claim) {
+        _ if !duties.binds => current,
         (true, _) => "Available",
         (false, None) => "Released",
         (false, Some(claim)) => {
@@ -375,12 +395,12 @@ pub fn plan_volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeCla
         }
     };
     if volume.is_deleting() {
-        if desired != "Bound" && has_finalizer(&volume.metadata, VOLUME_PROTECTION) {
+        if duties.protects && desired != "Bound" && has_finalizer(&volume.metadata, VOLUME_PROTECTION) {
             plan.push(Action::merge(volume, "", remove_finalizer(&volume.metadata, VOLUME_PROTECTION)));
         }
         return plan;
     }
-    if !has_finalizer(&volume.metadata, VOLUME_PROTECTION) {
+    if duties.protects && !has_finalizer(&volume.metadata, VOLUME_PROTECTION) {
         plan.push(Action::merge(volume, "", add_finalizer(&volume.metadata, VOLUME_PROTECTION)));
         return plan;
     }
@@ -481,12 +501,14 @@ mod tests {
             plan_volume(
                 &read::<PersistentVolume>(json!({"metadata": metadata, "spec": {}, "status": {"phase": "Available"}})),
                 None,
+                Duties::ALL,
             )
         };
         assert!(volume(json!([VOLUME_PROTECTION])).actions.is_empty());
         assert_eq!(volume(json!(["a.b/c"])).actions.len(), 1);
         let claim = read::<PersistentVolumeClaim>(json!({"metadata": {"name": "c"}, "spec": {}}));
-        let view = ClaimView { claim: &claim, volumes: &[], class: None, default_class: None, pods: &[] };
+        let view =
+            ClaimView { claim: &claim, volumes: &[], class: None, default_class: None, pods: &[], duties: Duties::ALL };
         let desired = json!({"metadata": {"resourceVersion": null, "finalizers": [CLAIM_PROTECTION]}});
         assert!(format!("{:?}", plan_claim(&view).actions).contains(&format!("{desired:?}")));
     }
@@ -499,7 +521,14 @@ mod tests {
             let pod = read::<Pod>(json!({"metadata": {"name": "p"}, "status": {"phase": phase}, "spec": {
                 "nodeName": node, "containers": [],
                 "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]}}));
-            let view = ClaimView { claim: &claim, volumes: &[], class: None, default_class: None, pods: &[pod] };
+            let view = ClaimView {
+                claim: &claim,
+                volumes: &[],
+                class: None,
+                default_class: None,
+                pods: &[pod],
+                duties: Duties::ALL,
+            };
             plan_claim(&view).actions.is_empty()
         };
         assert!(stays("n", "Running") && stays("n", "Succeeded") && !stays("", "Pending"));
@@ -512,8 +541,14 @@ mod tests {
             let claim = read::<PersistentVolumeClaim>(json!({"metadata": metadata, "spec": spec}));
             let volume = read::<PersistentVolume>(json!({"metadata": {"name": "v"},
                 "spec": {"storageClassName": "slow", "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"]}}));
-            let view =
-                ClaimView { claim: &claim, volumes: &[volume], class: None, default_class: Some("fast"), pods: &[] };
+            let view = ClaimView {
+                claim: &claim,
+                volumes: &[volume],
+                class: None,
+                default_class: Some("fast"),
+                pods: &[],
+                duties: Duties::ALL,
+            };
             plan_claim(&view).to_string()
         };
         let text = plan(json!({"volumeName": "v", "storageClassName": "fast"}));
@@ -533,7 +568,14 @@ mod tests {
             let volume =
                 read::<PersistentVolume>(json!({"metadata": {"name": "v"}, "spec": {"storageClassName": "slow",
                 "capacity": {"storage": capacity}, "claimRef": {"name": "c", "namespace": "d"}}}));
-            let view = ClaimView { claim: &claim, volumes: &[volume], class: None, default_class: None, pods: &[] };
+            let view = ClaimView {
+                claim: &claim,
+                volumes: &[volume],
+                class: None,
+                default_class: None,
+                pods: &[],
+                duties: Duties::ALL,
+            };
             plan_claim(&view).to_string().contains("patch persistentvolumes v")
         };
         assert!(binds("2Gi") && !binds("1Gi"));
@@ -548,7 +590,14 @@ mod tests {
             read::<PersistentVolume>(json!({"metadata": {"name": class}, "spec": {"storageClassName": class}}))
         };
         let volumes = [volume(""), volume("slow")];
-        let view = ClaimView { claim: &claim, volumes: &volumes, class: None, default_class: Some("fast"), pods: &[] };
+        let view = ClaimView {
+            claim: &claim,
+            volumes: &volumes,
+            class: None,
+            default_class: Some("fast"),
+            pods: &[],
+            duties: Duties::ALL,
+        };
         let text = plan_claim(&view).to_string();
         assert!(text.contains("patch persistentvolumes slow"), "{text}");
     }
@@ -562,9 +611,9 @@ mod tests {
             read::<PersistentVolume>(json!({"metadata": metadata,
                 "spec": {"claimRef": {"name": "c", "uid": "c"}, "persistentVolumeReclaimPolicy": "Delete"}}))
         };
-        let text = plan_volume(&volume(BOUND_BY_CONTROLLER), Some(&claim)).to_string();
+        let text = plan_volume(&volume(BOUND_BY_CONTROLLER), Some(&claim), Duties::ALL).to_string();
         assert!(text.contains(r#""claimRef":null"#), "{text}");
-        let text = plan_volume(&volume(PROVISIONED_BY), Some(&claim)).to_string();
+        let text = plan_volume(&volume(PROVISIONED_BY), Some(&claim), Duties::ALL).to_string();
         assert!(text.contains(r#""phase":"Released""#), "{text}");
     }
 
@@ -584,5 +633,32 @@ mod tests {
         assert!(!is_released(&[claim(json!({}), json!({"currentVolumeAttributesClassName": "gold"}))], &[]));
         let volume = read(json!({"metadata": {"name": "v"}, "spec": {"volumeAttributesClassName": "gold"}}));
         assert!(!is_released(&[], &[volume]));
+    }
+
+    #[test]
+    fn binding_and_protection_are_enabled_separately() {
+        let claim = read::<PersistentVolumeClaim>(json!({"metadata": {"name": "c"}, "spec": {}}));
+        let volume = read::<PersistentVolume>(json!({"metadata": {"name": "v"}, "spec": {}}));
+        for (binds, protects) in [(true, false), (false, true), (false, false)] {
+            let duties = Duties { binds, protects, ..Duties::ALL };
+            let view = ClaimView { claim: &claim, volumes: &[], class: None, default_class: None, pods: &[], duties };
+            for plan in [plan_claim(&view), plan_volume(&volume, None, duties)] {
+                assert_eq!(plan.to_string().contains("finalizers"), protects, "{plan}");
+                assert_eq!(plan.is_empty(), !binds && !protects, "{plan}");
+            }
+        }
+    }
+
+    #[test]
+    fn provisioning_can_be_turned_off() {
+        let claim =
+            read::<PersistentVolumeClaim>(json!({"metadata": {"name": "c"}, "spec": {"storageClassName": "a"}}));
+        let class = StorageClass { provisioner: "a.test/disk".to_owned(), ..StorageClass::default() };
+        for provisions in [true, false] {
+            let duties = Duties { binds: true, protects: false, provisions };
+            let view =
+                ClaimView { claim: &claim, volumes: &[], class: Some(&class), default_class: None, pods: &[], duties };
+            assert_eq!(plan_claim(&view).to_string().contains("a.test/disk"), provisions);
+        }
     }
 }

@@ -7,6 +7,7 @@ pub mod api;
 pub mod api_server;
 pub mod backup;
 pub mod conntrack;
+pub mod controllers;
 pub mod disable;
 pub mod docker_socket;
 pub mod feature_gates;

@@ -4,6 +4,7 @@ use coracle_addons::agreement::{Shared, SharedValue};
 
 use super::{Entry, Settings, value};
 use crate::config::keys;
+use crate::flags::controllers::ControllerFlags;
 
 const RUN: [&str; 8] = [
     "config",
@@ -15,8 +16,14 @@ const RUN: [&str; 8] = [
     "skip-refused-xattrs",
     "other-nodes",
 ];
-const FIRST_START: [&str; 4] =
-    ["foreground", "upload-certs", "control-plane", "discovery-token-unsafe-skip-ca-verification"];
+const FIRST_START: [&str; 6] = [
+    "foreground",
+    "upload-certs",
+    "control-plane",
+    "discovery-token-unsafe-skip-ca-verification",
+    "image-repository",
+    "kubernetes-version",
+];
 /// The beginnings of the names.
 const CLUSTER: [&str; 23] = [
     "admission-control",
@@ -64,6 +71,8 @@ impl Scope {
             _ if RUN.contains(&key) => Self::Run,
             _ if FIRST_START.contains(&key) => Self::FirstStart,
             _ if CLUSTER.iter().any(|start| key.starts_with(start)) => Self::Cluster,
+            // Otherwise the cluster would behave differently after each election. Worker counts suit the machine.
+            _ if ControllerFlags::has(key) && !key.ends_with("-syncs") => Self::Cluster,
             _ => Self::Node,
         }
     }

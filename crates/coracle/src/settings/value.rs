@@ -8,7 +8,8 @@ use clap::Arg;
 use crate::config::{keys, schema};
 
 /// The lists whose order matters.
-const ORDERED: [&str; 4] = ["authorization-mode", "ip-families", "runtime-config", "service-account-issuer"];
+const ORDERED: [&str; 5] =
+    ["authorization-mode", "controllers", "ip-families", "runtime-config", "service-account-issuer"];
 
 /// A value in the type that its flag declares.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,7 +2,6 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use coracle_api_meta::UserInfo;
@@ -119,8 +118,8 @@ pub struct Components {
     pub ingress: bool,
     /// What serves Services of type LoadBalancer.
     pub load_balancer: crate::LoadBalancer,
-    /// `None` for the controllers' default.
-    pub node_monitor_grace_period: Option<Duration>,
+    /// Which controllers run, and how.
+    pub controller_settings: crate::ControllerSettings,
     /// Where the scheduler and the controller manager serve health checks and metrics.
     pub secure_ports: crate::SecurePorts,
 }
@@ -294,21 +293,47 @@ impl Cluster {
     /// Writes the data directory's kubeconfig and merges the context into the user's.
     pub fn write_kubeconfigs(&self, user: &coracle_bootstrap::KubeconfigTarget) -> Result<()> {
         let server = format!("https://{}", reachable(self.control_plane.listen));
-        let access = KubeconfigContext {
+        let access = self.admin_context(&server);
+        // A full data disk must not keep the user from reaching the cluster to delete objects.
+        if let Err(error) = coracle_bootstrap::merge_kubeconfig(&self.config.data_dir.admin_kubeconfig(), &access) {
+            tracing::warn!(%error, "failed to update the data directory's kubeconfig");
+        }
+        self.merge_context(user, &access)
+    }
+
+    /// Returns whether other machines can join, as after `init`.
+    pub fn is_joinable(&self) -> bool {
+        self.config.settings.init.is_some()
+    }
+
+    /// Writes the administrator's context with the address that other machines use.
+    pub fn write_admin_conf(&self, target: &coracle_bootstrap::KubeconfigTarget) -> Result<()> {
+        let external = self.control_plane.external;
+        let init = self.config.settings.init.clone().unwrap_or_default();
+        let host = init.control_plane_endpoint.unwrap_or_else(|| init.virtual_ip.unwrap_or(external.ip()).to_string());
+        let server = crate::Endpoint::parse(&host)?.url(external.port());
+        self.merge_context(target, &self.admin_context(&server))
+    }
+
+    fn admin_context<'a>(&'a self, server: &'a str) -> KubeconfigContext<'a> {
+        KubeconfigContext {
             name: "coracle",
-            server: &server,
+            server,
             ca_cert_pem: &self.credentials.ca_cert_pem,
             client_cert_pem: &self.admin.cert_pem,
             client_key_pem: &self.admin.key_pem,
             // This SNI name selects the cluster's certificate even when a custom one is the default.
             server_name: self.config.api.certificates.has_custom_certificate().then_some("kubernetes"),
             data_dir: self.config.data_dir.root(),
-        };
-        // A full data disk must not keep the user from reaching the cluster to delete objects.
-        if let Err(error) = coracle_bootstrap::merge_kubeconfig(&self.config.data_dir.admin_kubeconfig(), &access) {
-            tracing::warn!(%error, "failed to update the data directory's kubeconfig");
         }
-        let merged = coracle_bootstrap::merge_kubeconfig_into(user, &access)?;
+    }
+
+    fn merge_context(
+        &self,
+        target: &coracle_bootstrap::KubeconfigTarget,
+        access: &KubeconfigContext<'_>,
+    ) -> Result<()> {
+        let merged = coracle_bootstrap::merge_kubeconfig_into(target, access)?;
         if let Err(error) = coracle_bootstrap::record_kubeconfig(&self.config.data_dir, merged, access.name) {
             tracing::warn!(%error, "failed to record the kubeconfig; `coracle reset` may leave its context behind");
         }

@@ -53,6 +53,8 @@ const RENEW_DEADLINE: Duration = Duration::from_secs(13);
 pub(crate) struct ControlPlane {
     pub server: Arc<Server>,
     pub listen: SocketAddr,
+    /// Where other machines reached this server when it started.
+    pub external: SocketAddr,
     pub kubelets: Arc<Kubelets>,
     pub cas: authorities::SharedCas,
     pub store: Arc<dyn Store>,
@@ -128,8 +130,16 @@ impl ControlPlane {
         config.api.history.start(&server, &config.data_dir, encryption);
         config.api.watch_files(&server, scope)?;
         let cas = authorities::SharedCas::new(config, credentials)?;
-        let mut plane =
-            Self { server, listen: listen_address, kubelets, cas, store, virtual_ip: None, pool: Pool::default() };
+        let mut plane = Self {
+            server,
+            listen: listen_address,
+            external: outside,
+            kubelets,
+            cas,
+            store,
+            virtual_ip: None,
+            pool: Pool::default(),
+        };
         plane.start_backups(config, objects, scope);
         // Clients can write from here on.
         coracle_bootstrap::mark_has_data(&config.data_dir)?;
@@ -240,7 +250,7 @@ impl ControlPlane {
             changing_ca: Some(self.cas.controllers.subscribe()),
             service_account_key_pem: config.api.accounts.signing_key(credentials)?,
             node_ipam,
-            node_monitor_grace_period: config.parts.node_monitor_grace_period,
+            settings: config.parts.controller_settings.clone(),
             ..Default::default()
         };
         let (server, manager) = (self.server.clone(), self.client(manager, "kube-controller-manager"));

@@ -29,6 +29,9 @@ pub use coracle_apiserver::{
     AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, RuntimeConfig, ServingOptions, admission_plugins,
 };
 pub use coracle_ca_rotation as ca_rotation;
+pub use coracle_controllers::{
+    AutoscalerSettings, Choice as ControllerChoice, Controller, NodeSettings, Settings as ControllerSettings,
+};
 pub use coracle_cri::CgroupDriver;
 pub use coracle_cri_grpc::RemoteConfig;
 pub use coracle_ha as ha;

@@ -14,7 +14,7 @@ use coracle_plan_core::time::seconds;
 use coracle_plan_core::{Action, PlannedPatch, Propagation, Target};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, Pod, ResourceQuota};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
 /// One version of an object, as a tree and decoded.
@@ -36,6 +36,7 @@ impl Stored {
             "ReplicaSet" => decode::<ReplicaSet>(&value),
             "StatefulSet" => decode::<StatefulSet>(&value),
             "ControllerRevision" => decode::<ControllerRevision>(&value),
+            "ResourceQuota" => decode::<ResourceQuota>(&value),
             _ => decode::<PodDisruptionBudget>(&value),
         };
         Self { value: Arc::new(value), decoded }
@@ -75,12 +76,19 @@ pub struct Api {
     /// The revision of each resource's last change.
     pub last_changes: BTreeMap<Gvr, usize>,
     pub now: Timestamp,
+    /// Passes like `now`, and does not jump.
+    pub steady: Timestamp,
     pub trace: String,
 }
 
 impl Api {
     pub fn revision(&self) -> usize {
         self.events.len()
+    }
+
+    pub fn pass(&mut self, time: jiff::SignedDuration) {
+        self.now += time;
+        self.steady += time;
     }
 
     pub fn note(&mut self, text: &str) {

@@ -25,11 +25,20 @@ impl Cache {
         self.revisions.get(gvr).copied().unwrap_or_default()
     }
 
+    /// Returns whether a resource has had its first list.
+    pub fn has_listed(&self, gvr: &Gvr) -> bool {
+        self.revisions.contains_key(gvr)
+    }
+
+    pub fn is_synced(&self, api: &Api) -> bool {
+        api.last_changes.keys().all(|gvr| self.has_listed(gvr))
+    }
+
     /// Delivers the next few events of one resource, or loses them all and lists it again.
     pub fn deliver(&mut self, api: &Api, rng: &mut Rng) -> Vec<Change> {
         let late = self.late(api);
         let Some(gvr) = late.get(rng.below(late.len().max(1))) else { return Vec::new() };
-        if rng.below(4) == 0 {
+        if rng.below(4) == 0 || !self.has_listed(gvr) {
             return self.list(api, gvr);
         }
         let events =

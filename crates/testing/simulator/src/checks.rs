@@ -5,17 +5,21 @@ use std::sync::Arc;
 use coracle_api_meta::ObjectExt as _;
 use coracle_api_types::Object;
 use coracle_plan_core::pod::{is_ready, node_name};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, Pod, ResourceQuota};
 
 use crate::api::{Api, is_deleting, list};
-use crate::users::{GUARDED, GUARDED_AVAILABLE_MIN, NODE_CPUS};
+use crate::users::{COUNTED, GUARDED, GUARDED_AVAILABLE_MIN, NAMESPACE, NODE_CPUS};
 
 fn available<'a>(pods: &'a [Arc<Pod>], app: &'a str) -> impl Iterator<Item = &'a Arc<Pod>> {
     pods.iter().filter(move |pod| pod.label("app") == Some(app) && is_ready(pod) && !pod.is_deleting())
 }
 
-/// No node is overcommitted, and the budget holds.
+/// No node is overcommitted, the quota shows its usage, and the budget holds.
 pub(crate) fn always(api: &Api) -> Result<(), String> {
+    if api.get::<ResourceQuota>(NAMESPACE, "quota").is_some_and(|quota| quota["status"]["used"][COUNTED] != "1") {
+        return Err("the quota has lost its usage".to_owned());
+    }
+
     let pods = list::<Pod>(&api.objects);
     for node in list::<Node>(&api.objects) {
         if pods.iter().filter(|pod| node_name(pod) == node.name()).count() > NODE_CPUS {

@@ -5,12 +5,17 @@ use std::collections::{BTreeMap, VecDeque};
 use coracle_api_meta::{Gvr, ObjectExt as _};
 use coracle_api_types::Object;
 use coracle_plan_controllers::gc::{Graph, Item, OwnerState, Work};
-use coracle_plan_controllers::{deployment, disruption, replicaset, statefulset};
+use coracle_plan_controllers::lookup::Lookup;
+use coracle_plan_controllers::pod_times::{PodTimes, Since};
+use coracle_plan_controllers::{deployment, disruption, quota, replicaset, statefulset};
 use coracle_plan_core::rng::Rng;
 use coracle_plan_core::{Action, Plan, Target};
+use jiff::SignedDuration;
+use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-use crate::api::{Api, Rejected, Stored, is_deleting, list};
+use crate::Sabotage;
+use crate::api::{Api, Rejected, Stored, gvr, is_deleting, list};
 use crate::cache::{Cache, Change};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,10 +32,18 @@ struct Task {
     name_taken: bool,
 }
 
+#[derive(Default)]
 pub struct Controllers {
     cache: Cache,
+    /// Feeds `graph`. A resource counts as discovered once it is listed here.
+    monitors: Cache,
     graph: Graph,
     tasks: BTreeMap<Key, Task>,
+    /// How far this machine's clock is from the API server's.
+    skew: SignedDuration,
+    pod_times: BTreeMap<Target, PodTimes>,
+    evictions: disruption::Evictions,
+    sabotage: Option<Sabotage>,
 }
 
 fn item(target: &Target, stored: &Stored) -> Item {
@@ -48,20 +61,32 @@ fn item(target: &Target, stored: &Stored) -> Item {
 }
 
 impl Controllers {
-    pub fn start(api: &Api) -> Self {
-        let mut controllers = Self { cache: Cache::default(), graph: Graph::default(), tasks: BTreeMap::new() };
-        controllers.catch_up(api);
-        controllers
+    /// Starts with empty caches.
+    pub fn start(rng: &mut Rng, sabotage: Option<Sabotage>) -> Self {
+        Self { skew: SignedDuration::from_mins([0, 10, -10][rng.below(3)]), sabotage, ..Self::default() }
     }
 
-    pub fn catch_up(&mut self, api: &Api) {
-        let changes = self.cache.catch_up(api);
+    fn catch_up(&mut self, api: &Api) {
+        self.cache.catch_up(api);
+        let changes = self.monitors.catch_up(api);
         self.observe(changes);
     }
 
     pub fn deliver(&mut self, api: &Api, rng: &mut Rng) {
-        let changes = self.cache.deliver(api, rng);
-        self.observe(changes);
+        self.cache.deliver(api, rng);
+        if self.cache.is_synced(api) {
+            let changes = self.monitors.deliver(api, rng);
+            self.observe(changes);
+        }
+    }
+
+    /// Returns `value` if the resource of `K` has been discovered.
+    fn once_discovered<K: Object, T: Default>(&self, value: T) -> Lookup<T> {
+        match self.sabotage {
+            _ if self.monitors.has_listed(&gvr::<K>()) => Lookup::known(value),
+            Some(Sabotage::UnknownIsAbsent) => Lookup::known(T::default()),
+            _ => Lookup::unknown(),
+        }
     }
 
     fn observe(&mut self, changes: Vec<Change>) {
@@ -115,11 +140,12 @@ impl Controllers {
         let is_busy = |task: &Task| {
             !task.actions.is_empty() || task.written.iter().any(|(gvr, revision)| self.cache.revision(gvr) < *revision)
         };
-        if task.is_some_and(is_busy) {
+        if task.is_some_and(is_busy) || !self.cache.is_synced(api) {
             return;
         }
+        let name_taken = task.is_some_and(|task| task.name_taken);
         let plan = match key {
-            Key::Object(target) => self.plan(api, target, task.is_some_and(|task| task.name_taken)),
+            Key::Object(target) => self.plan(api, target, name_taken),
             Key::Garbage(work) => self.collect(api, work),
         };
         let actions =
@@ -127,8 +153,8 @@ impl Controllers {
         self.tasks.insert(key.clone(), Task { actions: actions.collect(), ..Task::default() });
     }
 
-    fn plan(&self, api: &Api, target: &Target, name_taken: bool) -> Option<Plan> {
-        let (objects, now) = (&self.cache.objects, api.now);
+    fn plan(&mut self, api: &Api, target: &Target, name_taken: bool) -> Option<Plan> {
+        let (objects, now) = (&self.cache.objects, api.now + self.skew);
         let (stored, pods) = (objects.get(target)?, &list(objects));
         Some(match stored.value.kind() {
             "Deployment" => {
@@ -139,7 +165,17 @@ impl Controllers {
                     now,
                 )
             }
-            "ReplicaSet" => replicaset::plan(&replicaset::View::of(&*stored.typed()?, pods, None), now),
+            "ReplicaSet" => {
+                let mut pods = list(objects);
+                if stored.value["spec"]["minReadySeconds"].as_i64() > Some(0) {
+                    self.pod_times.entry(target.clone()).or_default().correct(&mut pods, Since::Ready, now, api.steady);
+                }
+                replicaset::plan(&replicaset::View::of(&*stored.typed()?, &pods, None), now)
+            }
+            "ResourceQuota" => {
+                let count = |_: &str| self.once_discovered::<StatefulSet, _>(list::<StatefulSet>(&api.objects).len());
+                quota::plan(&quota::View { quota: &*stored.typed()?, objects: &|_, _| Vec::new(), count: &count }, now)
+            }
             "StatefulSet" => statefulset::plan(
                 &statefulset::View {
                     set: &*stored.typed()?,
@@ -151,7 +187,13 @@ impl Controllers {
                 },
                 now,
             ),
-            _ => disruption::plan(&disruption::View { budget: &*stored.typed()?, pods, scale: &|_| None }, now),
+            _ => {
+                let budget = &*stored.typed()?;
+                self.evictions.observe(budget, api.steady);
+                // As for a custom resource, the scale needs discovery.
+                let scale = |owner: &OwnerReference| self.once_discovered::<ReplicaSet, _>(scale_of(api, owner));
+                disruption::plan(&disruption::View { budget, pods, scale: &scale, evictions: &self.evictions }, now)
+            }
         })
     }
 
@@ -166,7 +208,8 @@ impl Controllers {
         };
         Some(match work {
             Work::AttemptDelete(_) => self.graph.attempt_delete(&latest, owner_state).0,
-            Work::Orphan(_) => self.graph.orphan(&latest),
+            Work::Orphan(_) if self.monitors.is_synced(api) => Graph::orphan(Lookup::known(&self.graph), &latest),
+            Work::Orphan(_) => Graph::orphan(Lookup::unknown(), &latest),
         })
     }
 
@@ -198,6 +241,11 @@ impl Controllers {
             None => Ok(()),
         }
     }
+}
+
+fn scale_of(api: &Api, owner: &OwnerReference) -> Option<disruption::Scale> {
+    let (_, stored) = api.find_uid(&owner.uid)?;
+    Some((owner.uid.clone(), stored.typed::<ReplicaSet>()?.spec.as_ref()?.replicas?))
 }
 
 fn describe(action: &Action) -> String {

@@ -1,9 +1,10 @@
 //! A deterministic simulator of the control plane.
 //!
-//! [`run`] drives the real planners of the scheduler, Deployments, ReplicaSets, StatefulSets, PodDisruptionBudgets and the
-//! garbage collector against a model of the API server. One seed decides what users do, the order of all writes, and the
-//! faults: late and lost watch events, conflicts, a crash between any two writes, and clock jumps. Controllers reconcile
-//! at random moments, so their event handlers are not under test.
+//! [`run`] drives the real planners of the scheduler, Deployments, ReplicaSets, StatefulSets, PodDisruptionBudgets, quotas
+//! and the garbage collector against a model of the API server. One seed decides what users do, the order of all writes,
+//! and the faults: late and lost watch events, conflicts, a crash between any two writes, and clock jumps. Controllers
+//! restart with cold caches, before discovery, and on a machine whose clock is off, as those of the nodes are. They
+//! reconcile at random moments, so their event handlers are not under test.
 
 mod api;
 mod cache;
@@ -34,6 +35,8 @@ const ROUNDS_MAX: usize = 200;
 pub enum Sabotage {
     /// The scheduler forgets a binding before its cache shows it.
     ForgetBindings,
+    /// The controllers take what they have not discovered yet for absent.
+    UnknownIsAbsent,
 }
 
 /// Runs one seed and returns the log of all writes and faults.
@@ -51,22 +54,21 @@ pub fn run(seed: u64, sabotage: Option<Sabotage>) -> Result<String, Violation> {
 fn simulate(api: &mut Api, rng: &mut Rng, sabotage: Option<Sabotage>) -> Result<(), String> {
     api.now = Timestamp::UNIX_EPOCH + SignedDuration::from_hours(500_000);
     users::set_up(api);
-    let (mut controllers, mut scheduler) = (Controllers::start(api), Scheduler::start(api, rng, sabotage));
+    let mut controllers = Controllers::start(rng, sabotage);
+    let mut scheduler = Scheduler::start(api, rng, sabotage);
     converge(api, &mut controllers, &mut scheduler)?;
     for _ in 0..FAULTY_STEPS {
-        api.now += SignedDuration::from_millis(50);
+        api.pass(SignedDuration::from_millis(50));
         match rng.below(100) {
             0 => {
                 api.note("the controllers crash");
-                controllers = Controllers::start(api);
+                controllers = Controllers::start(rng, sabotage);
             }
             1 => {
                 api.note("the scheduler crashes");
                 scheduler = Scheduler::start(api, rng, sabotage);
             }
             2 => {
-                // A budget trusts an eviction to reach the cache within two minutes, as upstream's does.
-                controllers.catch_up(api);
                 let jump = SignedDuration::from_secs(rng.below(1800) as i64 - 600);
                 api.note(&format!("the clock jumps by {jump}"));
                 api.now += jump;
@@ -89,7 +91,7 @@ fn converge(api: &mut Api, controllers: &mut Controllers, scheduler: &mut Schedu
     let mut unmet = String::new();
     for round in 0..ROUNDS_MAX {
         let revision = api.revision();
-        api.now += SignedDuration::from_secs(11 + round as i64);
+        api.pass(SignedDuration::from_secs(11 + round as i64));
         controllers.settle(api)?;
         scheduler.settle(api)?;
         users::run_kubelets(api, || true);

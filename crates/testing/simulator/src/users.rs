@@ -7,8 +7,9 @@ use coracle_plan_core::pod::{is_ready, node_name};
 use coracle_plan_core::rng::Rng;
 use coracle_plan_core::time::seconds;
 use coracle_plan_core::{Propagation, Target};
+use jiff::SignedDuration;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, Pod, ResourceQuota};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
 use crate::api::{Api, gvr, list};
@@ -17,6 +18,10 @@ pub const NAMESPACE: &str = "default";
 /// Each pod requests one CPU. The 12 in all hold every workload at its largest, but not during every rollout.
 pub const NODE_CPUS: usize = 4;
 const NODES: usize = 3;
+/// How far the clock of each node is off.
+const NODE_SKEW_HOURS: [i64; NODES] = [0, 24, -24];
+/// The quota counts the one StatefulSet, which is never deleted.
+pub const COUNTED: &str = "count/statefulsets.apps";
 /// The Deployment with a budget. Only evictions disrupt it.
 pub const GUARDED: &str = "guarded";
 pub const GUARDED_AVAILABLE_MIN: usize = 2;
@@ -41,6 +46,7 @@ fn create_deployment(api: &mut Api, name: &str, replicas: usize, priority: i32) 
     let mut spec = workload(name, replicas, priority);
     spec["strategy"] = json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 2, "maxUnavailable": 1}});
     spec["progressDeadlineSeconds"] = 600.into();
+    spec["minReadySeconds"] = i32::from(name == "low").into();
     create::<Deployment>(api, name, spec, json!({}));
 }
 
@@ -50,13 +56,14 @@ pub fn set_up(api: &mut Api) {
         create::<Node>(api, &format!("node-{index}"), json!({}), json!({"allocatable": resources}));
     }
     create_deployment(api, GUARDED, GUARDED_AVAILABLE_MIN + 1, 100);
-    let budget = json!({"minAvailable": GUARDED_AVAILABLE_MIN, "selector": {"matchLabels": {"app": GUARDED}}});
+    let budget = json!({"maxUnavailable": 1, "selector": {"matchLabels": {"app": GUARDED}}});
     create::<PodDisruptionBudget>(api, GUARDED, budget, json!({}));
     create_deployment(api, "low", 3, 0);
     let mut spec = workload("ordered", 2, 5);
     (spec["podManagementPolicy"], spec["updateStrategy"]) =
         (json!("OrderedReady"), json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}));
     create::<StatefulSet>(api, "ordered", spec, json!({"replicas": 0}));
+    create::<ResourceQuota>(api, "quota", json!({"hard": {COUNTED: "1"}}), json!({}));
 }
 
 pub fn act(api: &mut Api, rng: &mut Rng) {
@@ -115,7 +122,9 @@ pub fn run_kubelets(api: &mut Api, mut is_quick: impl FnMut() -> bool) {
         if pod.is_deleting() {
             api.delete(&Target::of(&*pod), None, true);
         } else {
-            let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": seconds(api.now)});
+            let index: usize = node_name(&pod).trim_start_matches("node-").parse().expect("a node's name");
+            let now = api.now + SignedDuration::from_hours(NODE_SKEW_HOURS[index]);
+            let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": seconds(now)});
             api.edit::<Pod>(&Target::of(&*pod).key, |pod| {
                 pod["status"] = json!({"phase": "Running", "conditions": [ready]})
             });

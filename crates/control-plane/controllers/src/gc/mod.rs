@@ -1,5 +1,6 @@
 //! The garbage collector, over every resource that the server has.
 
+mod coverage;
 mod monitor;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -11,14 +12,15 @@ use coracle_api_meta::{GroupVersion, Gvr, ObjectKey, Status};
 use coracle_client::{Client, DynamicApi, Error};
 use coracle_driver::{Failure, PlanExecutor, Queue, Reconcile, Request};
 use coracle_plan_controllers::gc::{Graph, Item, OwnerState, Work};
+use coracle_plan_controllers::lookup::Lookup;
 use coracle_tasks::{Task, locked};
+use coverage::Coverage;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use monitor::Monitors;
 
-use crate::Context;
 use crate::discovery::Resource;
+use crate::{Context, Controller};
 
-const WORKERS: usize = 20;
 /// Size of the cache of owners known to be absent.
 const ABSENT_MAX: usize = 500;
 
@@ -28,20 +30,42 @@ pub struct ResourceIndex {
     shared: Shared,
 }
 
+/// Why a name has no resource.
+pub enum Unresolved {
+    /// Discovery is complete and current.
+    NotServed,
+    /// Discovery is due or has failed.
+    NotDiscoveredYet,
+}
+
+impl Unresolved {
+    /// Returns the number of objects of such a resource.
+    pub fn count(self) -> Lookup<usize> {
+        match self {
+            Self::NotServed => Lookup::known(0),
+            Self::NotDiscoveredYet => Lookup::unknown(),
+        }
+    }
+}
+
 impl ResourceIndex {
-    /// Counts the objects of `resource` or `resource.group` in a namespace. Returns `None` for an unknown resource.
-    pub fn count(&self, resource: &str, namespace: &str) -> Option<usize> {
-        Some(locked(&self.shared.graph).count(&self.gvr(resource)?, namespace))
+    /// Counts the objects of `resource` or `resource.group` in a namespace.
+    pub fn count(&self, resource: &str, namespace: &str) -> Lookup<usize> {
+        let count = |gvr| Lookup::known(locked(&self.shared.graph).count(&gvr, namespace));
+        self.gvr(resource).map_or_else(Unresolved::count, count)
     }
 
     /// Resolves a resource name, written as for [`ResourceIndex::count`].
-    pub fn gvr(&self, resource: &str) -> Option<Gvr> {
+    pub fn gvr(&self, resource: &str) -> Result<Gvr, Unresolved> {
+        // Read first, because a discovery may end in between.
+        let is_current = locked(&self.shared.coverage).undiscovered_since.is_none();
         let (name, group) = resource.split_once('.').unwrap_or((resource, ""));
         let cached = locked(&self.shared.resources);
         cached
             .values()
             .find(|entry| entry.gvr.resource == name && entry.gvr.group == group)
             .map(|entry| entry.gvr.clone())
+            .ok_or(if is_current { Unresolved::NotServed } else { Unresolved::NotDiscoveredYet })
     }
 
     /// Returns the resource of an owner. Fails if its kind is not known, as before the first discovery.
@@ -63,14 +87,21 @@ pub fn start(context: &Context) -> ResourceIndex {
         graph: Arc::default(),
         resources: Arc::default(),
         listener: Arc::default(),
-        queue: queue.clone(),
+        coverage: Arc::default(),
+        queue: context.runs(Controller::GarbageCollector).then(|| queue.clone()),
         executor,
     };
     let index = ResourceIndex { shared: shared.clone() };
+    let users = [Controller::GarbageCollector, Controller::ResourceQuota, Controller::Disruption];
+    if !users.into_iter().any(|controller| context.runs(controller)) {
+        return index;
+    }
+
     let monitors = Monitors::new(context, shared.clone());
     let collector = Collector { shared, absent: Mutex::default(), client };
     let stop = context.stop.clone();
-    let run = coracle_driver::run(collector, queue, WORKERS, context.stop.clone());
+    let run =
+        coracle_driver::run(collector, queue, context.workers(Controller::GarbageCollector), context.stop.clone());
     Task::graceful("garbage collector", &context.stop, async move {
         // Until all monitors have synced, a missing owner proves nothing.
         let mut monitors = monitors;
@@ -98,17 +129,21 @@ struct Shared {
     /// By group and kind.
     resources: Arc<Mutex<BTreeMap<(String, String), Resource>>>,
     listener: Arc<Mutex<Option<Listener>>>,
-    queue: Queue<Work>,
+    coverage: Arc<Mutex<Coverage>>,
+    /// `None` if the graph serves only quotas and budgets.
+    queue: Option<Queue<Work>>,
     executor: PlanExecutor,
 }
 
 impl Shared {
     fn add(&self, work: Vec<Work>) {
-        work.into_iter().for_each(|work| self.queue.add(work));
+        let Some(queue) = &self.queue else { return };
+        work.into_iter().for_each(|work| queue.add(work));
     }
 
     fn add_for(&self, namespace: &str, work: Vec<Work>) {
-        work.into_iter().for_each(|work| self.queue.add_for(namespace, work));
+        let Some(queue) = &self.queue else { return };
+        work.into_iter().for_each(|work| queue.add_for(namespace, work));
     }
 
     fn set(&self, item: Item) {
@@ -177,9 +212,13 @@ impl Reconcile for Collector {
             return Ok(None);
         };
         if let Work::Orphan(_) = request.key {
-            let plan = locked(&self.shared.graph).orphan(&latest);
+            let plan = if locked(&self.shared.coverage).is_catching_up() {
+                Graph::orphan(Lookup::unknown(), &latest)
+            } else {
+                Graph::orphan(Lookup::known(&*locked(&self.shared.graph)), &latest)
+            };
             self.shared.executor.execute(&plan).await?;
-            return Ok(None);
+            return Ok(plan.requeue_after);
         }
         // Key by the whole reference: two may share a UID while one of them is wrong.
         let mut states = Vec::new();
@@ -206,7 +245,7 @@ impl Collector {
             Ok(bytes) => {
                 Ok(monitor::read_item(&cached.gvr, &cached.kind, &bytes).filter(|item| item.uid == cached.uid))
             }
-            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) if error.is_not_found() && error.status().is_some_and(names_object) => Ok(None),
             Err(error) => Err(Failure::read(&cached.gvr.resource, &error)),
         }
     }

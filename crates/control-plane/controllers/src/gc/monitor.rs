@@ -13,10 +13,12 @@ use coracle_tasks::{Task, Warning, locked, warn_failing};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde::Deserialize;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::Shared;
+use super::coverage::SYNC_MAX;
 use crate::Context;
 use crate::discovery::{self, Resource};
 
@@ -25,8 +27,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// Delay before rediscovery after a definition changes, to batch changes.
 const DEBOUNCE: Duration = Duration::from_millis(500);
-/// How long the initial sync waits for one resource.
-const SYNC_MAX: Duration = Duration::from_secs(30);
+/// For groups whose discovery fails. Upstream repeats discovery every 30 s.
+const REDISCOVERY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 const CHUNK_OBJECTS: u32 = 500;
 
 #[derive(Deserialize, Default)]
@@ -150,13 +152,18 @@ impl Monitors {
 
     /// Starts and stops monitors as resources are added and removed.
     pub async fn run(&mut self) {
-        while self.changes.recv().await.is_some() {
-            tokio::time::sleep(DEBOUNCE).await;
-            while self.changes.try_recv().is_ok() {}
-            if !self.refresh().await {
-                // Retry, so that a failed discovery does not lose the change.
-                let _ = self.changed.try_send(());
+        let mut failures: u32 = 0;
+        loop {
+            // No event announces that a group can be discovered again.
+            let is_due = locked(&self.shared.coverage).undiscovered_since.is_some();
+            failures = if is_due { failures.saturating_add(1) } else { 0 };
+            tokio::select! {
+                _ = self.changes.recv() => tokio::time::sleep(DEBOUNCE).await,
+                () = tokio::time::sleep(REDISCOVERY.delay(failures.max(1))), if is_due => {}
             }
+
+            while self.changes.try_recv().is_ok() {}
+            self.refresh().await;
         }
     }
 
@@ -192,18 +199,25 @@ impl Monitors {
                 self.running.insert(resource.gvr.clone(), running);
             }
         }
+
+        let mut coverage = locked(&self.shared.coverage);
+        if failed.is_empty() && self.changes.is_empty() {
+            coverage.undiscovered_since = None;
+        }
         true
     }
 
     fn drop_monitor(&mut self, gvr: &Gvr) {
         let Some(running) = self.running.remove(gvr) else { return };
         running.stop.cancel();
+        locked(&self.shared.coverage).unlisted.remove(gvr);
         let gone = locked(&self.shared.graph).of_resource(gvr);
         gone.iter().for_each(|uid| self.shared.remove(uid));
     }
 
     fn start(&self, resource: &Resource) -> Running {
         let gvr = resource.gvr.clone();
+        locked(&self.shared.coverage).unlisted.insert(gvr.clone(), Instant::now());
         let stop = self.stop.child_token();
         let (sender, synced) = watch::channel(false);
         let definitions = defines_resources(&gvr).then(|| self.changed.clone());
@@ -240,6 +254,9 @@ impl Monitor {
 
     async fn list_and_watch(&self, failures: &mut WatchFailures) -> Result<Infallible> {
         let mut version = self.list().await?;
+        // The list may hold definitions that came after the last discovery.
+        self.request_discovery();
+        locked(&self.shared.coverage).unlisted.remove(&self.gvr);
         self.synced.send_replace(true);
         loop {
             let params = ListParams { resource_version: version.clone(), ..ListParams::default() };
@@ -309,7 +326,15 @@ impl Monitor {
             }
             WatchEvent::Bookmark(_) => return,
         }
+        self.request_discovery();
+    }
+
+    /// Does nothing unless the objects of this monitor add resources.
+    fn request_discovery(&self) {
         if let Some(definitions) = &self.definitions {
+            // Held while sending, so that a discovery which ends now cannot count as current.
+            let mut coverage = locked(&self.shared.coverage);
+            coverage.undiscovered_since.get_or_insert_with(Instant::now);
             // A full channel means that a refresh is already pending.
             let _ = definitions.try_send(());
         }

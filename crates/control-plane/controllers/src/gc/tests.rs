@@ -15,7 +15,8 @@ fn collector(server: &Script) -> Collector {
         graph: Arc::default(),
         resources: Arc::new(Mutex::new([(("apps".to_owned(), kind), resource)].into())),
         listener: Arc::default(),
-        queue: Queue::new(),
+        coverage: Arc::default(),
+        queue: Some(Queue::new()),
         executor: PlanExecutor::new(&server.client(), "test", Arc::default()),
     };
     Collector { shared, absent: Mutex::default(), client: server.client() }
@@ -93,4 +94,45 @@ async fn a_deletion_that_was_seen_counts_after_its_crd_is_gone() {
     assert!(collector.owner_state(&owner, "other").await.is_err());
     collector.shared.remove("part");
     assert!(!locked(&collector.shared.graph).is_deleted(&owner, "ns"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn orphaning_waits_for_late_discovery_but_not_for_ever() {
+    let owner = with(object("web"), "metadata.deletionTimestamp", json!("2026-01-01T00:00:00Z"));
+    let owner = with(owner, "metadata.finalizers", json!(["orphan"]));
+    let item = monitor::read_item(&Gvr::new("apps", "v1", "deployments"), "Deployment", owner.to_string().as_bytes());
+    let server = Script::default();
+    let collector = collector(&server);
+    collector.shared.set(item.expect("an item"));
+    let now = jiff::Timestamp::UNIX_EPOCH;
+    let orphan =
+        || collector.reconcile(Request { key: Work::Orphan("web".to_owned()), now, steady: now, failure: None });
+    let patches = || server.bodies(&GET.replace("GET", "PATCH")).len();
+
+    assert!(orphan().await.is_err(), "a version that is not served says nothing about the object");
+    server.respond(GET, owner);
+    assert!(orphan().await.expect("no failure").is_some());
+    assert_eq!(patches(), 0);
+
+    tokio::time::advance(coverage::SYNC_MAX).await;
+    orphan().await.expect("no failure");
+    assert_eq!(patches(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_whose_discovery_failed_is_tried_again() {
+    let server = Script::default();
+    server.respond("GET /api/v1", json!({}));
+    server.respond("GET /apis", json!({"groups": [{"preferredVersion": {"groupVersion": "a.test/v1"}}]}));
+    server.fail("GET /apis/a.test/v1", 503, "ServiceUnavailable");
+    server.respond("GET /apis/a.test/v1", json!({"resources": [{"name": "shops", "kind": "Shop"}]}));
+    let context = Context::new(Default::default(), crate::fixtures::clients(server.client()), Default::default());
+    let index = start(&context);
+
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(matches!(index.gvr("shops.a.test"), Err(Unresolved::NotDiscoveredYet)));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(index.gvr("shops.a.test").is_ok());
+    assert!(matches!(index.gvr("others.a.test"), Err(Unresolved::NotServed)));
+    context.stop.cancel();
 }

@@ -6,8 +6,6 @@ use coracle_plan_core::time::{from_seconds, since};
 use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v2::{HPAScalingRules, HorizontalPodAutoscalerBehavior};
 
-/// Source: `--horizontal-pod-autoscaler-downscale-stabilization`.
-const DOWNSCALE_STABILIZATION: i32 = 300;
 /// How long records are kept: the longest window or period that validation allows.
 const HISTORY_AGE_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of records of each kind.
@@ -88,29 +86,32 @@ impl ScaleHistory {
     pub(super) fn stabilize(
         &mut self,
         behavior: Option<&HorizontalPodAutoscalerBehavior>,
+        default_down_window: Duration,
         current: i32,
         proposed: i32,
         now: Timestamp,
     ) -> (i32, Option<ReasonMessage>) {
-        let window = |rules: Option<&HPAScalingRules>, fallback: i32| {
+        let window = |rules: Option<&HPAScalingRules>, fallback: Duration| {
             let config = rules.and_then(|rules| rules.stabilization_window_seconds);
-            from_seconds(config.unwrap_or(fallback).into())
+            config.map_or(fallback, |seconds| from_seconds(seconds.into()))
         };
         let within = |span: Duration| {
             let recent = self.recommendations.iter().filter(move |(at, _)| since(*at, now) < span);
             recent.map(|(_, replicas)| *replicas)
         };
-        let down = window(behavior.and_then(|config| config.scale_down.as_ref()), DOWNSCALE_STABILIZATION);
+        let down = window(behavior.and_then(|config| config.scale_down.as_ref()), default_down_window);
         let highest = within(down).max().map_or(proposed, |highest| highest.max(proposed));
         let stabilized = match behavior {
             None => highest,
             Some(behavior) => {
-                let up = window(behavior.scale_up.as_ref(), 0);
+                let up = window(behavior.scale_up.as_ref(), Duration::ZERO);
                 let lowest = within(up).min().map_or(proposed, |lowest| lowest.min(proposed));
                 current.max(lowest).min(highest)
             }
         };
-        self.recommendations.retain(|(at, _)| since(*at, now) <= HISTORY_AGE_MAX);
+        // Only the latest record of each count matters, so a short sync period does not push the others out.
+        let age_max = HISTORY_AGE_MAX.max(down);
+        self.recommendations.retain(|(at, replicas)| *replicas != proposed && since(*at, now) <= age_max);
         self.recommendations.push((now, proposed));
         let reported = if behavior.is_some() && proposed >= current { UP_STABILIZED } else { DOWN_STABILIZED };
         (stabilized, (stabilized != proposed).then_some(reported))

@@ -25,8 +25,33 @@ use k8s_openapi::api::core::v1::Pod;
 pub use limits::ScaleHistory;
 use replicas::Computed;
 
-/// The resync interval. Source: `--horizontal-pod-autoscaler-sync-period`.
-pub const SYNC_PERIOD: Duration = Duration::from_secs(15);
+/// What applies to all autoscalers.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Settings {
+    /// The time between two decisions.
+    pub sync_period: Duration,
+    /// How far the usage ratio may be from 1 without scaling, unless `behavior` says.
+    pub tolerance: f64,
+    /// The stabilization window for scaling down, unless `behavior` has one.
+    pub downscale_stabilization: Duration,
+    /// CPU samples of a pod that is younger than this count only while it is ready.
+    pub cpu_initialization_period: Duration,
+    /// A pod that became unready this soon after its start has never been ready.
+    pub initial_readiness_delay: Duration,
+}
+
+/// Source: `kube-controller-manager --help`.
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            sync_period: Duration::from_secs(15),
+            tolerance: 0.1,
+            downscale_stabilization: Duration::from_secs(300),
+            cpu_initialization_period: Duration::from_secs(300),
+            initial_readiness_delay: Duration::from_secs(30),
+        }
+    }
+}
 
 /// The scale subresource of the target.
 #[derive(Debug, Clone)]
@@ -81,6 +106,8 @@ pub struct View<'a> {
     pub history: ScaleHistory,
     /// The time for `history`, on a clock that does not jump.
     pub steady: Timestamp,
+    /// The periods and the tolerance.
+    pub settings: Settings,
 }
 
 /// Returns the plan and the updated history.
@@ -90,7 +117,7 @@ pub fn plan(view: &View<'_>, now: Timestamp) -> (Plan, ScaleHistory) {
     if !view.scaler.is_deleting() {
         reconciler.run();
     }
-    reconciler.plan.requeue(SYNC_PERIOD);
+    reconciler.plan.requeue(view.settings.sync_period);
     (reconciler.plan, reconciler.history)
 }
 
@@ -244,7 +271,9 @@ impl<'a> Reconciler<'a> {
     fn normalized(&mut self, current: i32, proposed: i32, min: i32) -> i32 {
         let spec = &self.view.scaler.spec;
         let range = limits::Range { current, min, max: spec.max_replicas };
-        let (stable, stabilized) = self.history.stabilize(spec.behavior.as_ref(), current, proposed, self.view.steady);
+        let window = self.view.settings.downscale_stabilization;
+        let (stable, stabilized) =
+            self.history.stabilize(spec.behavior.as_ref(), window, current, proposed, self.view.steady);
         match stabilized {
             Some((reason, message)) => self.set("AbleToScale", "True", reason, message),
             None => self.set("AbleToScale", "True", "ReadyForNewScale", "recommended size matches current size"),
@@ -371,6 +400,7 @@ mod tests {
             overlapping: vec!["d/h".to_owned()],
             history,
             steady: now(),
+            settings: Settings::default(),
         }
     }
 
@@ -492,5 +522,30 @@ mod tests {
         assert!(replicas(&text).is_none(), "missing pods count as idle: {text}");
         let (text, _) = reconcile(&scaler, 4, &[400, 400], ScaleHistory::default());
         assert_eq!(replicas(&text), Some("8"), "missing pods damp the scale-up: {text}");
+    }
+
+    #[test]
+    fn settings_change_the_tolerance_the_window_and_the_period() {
+        let scaler = scaler(json!(null));
+        let pods = pods(4);
+        let decide = |used, settings| {
+            let view = View { settings, ..view(&scaler, &pods, &[used; 4], ScaleHistory::default()) };
+            plan(&view, now()).0.to_string()
+        };
+
+        let usual = Settings::default();
+        assert_eq!(replicas(&decide(84, Settings { tolerance: 0.01, ..usual })), Some("5"));
+        assert_eq!(replicas(&decide(1, Settings { downscale_stabilization: Duration::ZERO, ..usual })), Some("2"));
+        assert!(decide(80, Settings { sync_period: Duration::from_secs(3), ..usual }).contains("again after 3s"));
+    }
+
+    #[test]
+    fn a_long_window_survives_many_decisions() {
+        let mut history = ScaleHistory::default();
+        for step in 0..700 {
+            let time = now() + Duration::from_secs(10 * step);
+            history.begin(4, time);
+            assert_eq!(history.stabilize(None, Duration::from_secs(7200), 4, 1, time).0, 4, "{step}");
+        }
     }
 }

@@ -1,7 +1,6 @@
 //! Computes replica counts from usage. Source: `pkg/controller/podautoscaler/replica_calculator.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use coracle_api_meta::Quantity;
 use coracle_api_meta::quantity::Format;
@@ -9,20 +8,13 @@ use coracle_api_types::Object;
 use coracle_plan_core::{pod, time};
 use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v2::{
-    ContainerResourceMetricStatus, HorizontalPodAutoscaler, MetricSpec, MetricStatus, MetricTarget, MetricValueStatus,
-    ResourceMetricStatus,
+    ContainerResourceMetricStatus, MetricSpec, MetricStatus, MetricTarget, MetricValueStatus, ResourceMetricStatus,
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as TypedQuantity;
 
-use super::{PodUsage, Sample, View, samples};
+use super::{PodUsage, Sample, Settings, View, samples};
 
-/// CPU samples of a pod that is younger than this count only while it is ready. Source: `--horizontal-pod-autoscaler-cpu-initialization-period`.
-const CPU_INITIALIZATION: Duration = Duration::from_secs(300);
-/// Source: `--horizontal-pod-autoscaler-initial-readiness-delay`.
-const INITIAL_READINESS: Duration = Duration::from_secs(30);
-/// Source: `--horizontal-pod-autoscaler-tolerance`.
-const TOLERANCE: f64 = 0.1;
 /// Each metric reads the usage and parses the request of each container.
 const STEPS_PER_CONTAINER: usize = 32;
 
@@ -161,7 +153,7 @@ pub(super) fn calculate(
         Goal::Value(_) => BTreeMap::new(),
     };
     let first = ratio(&used, &requests, goal)?;
-    let tolerance = Tolerance::of(view.scaler);
+    let tolerance = Tolerance::of(view);
     let calculation = |replicas: i32| Calculation { replicas, average: first.average, percent: first.percent };
     let unready_count = !groups.unready.is_empty() && first.ratio > 1.0;
     if !unready_count && groups.missing.is_empty() {
@@ -207,11 +199,11 @@ pub(super) struct Tolerance {
 
 impl Tolerance {
     #[allow(clippy::cast_precision_loss)]
-    pub fn of(scaler: &HorizontalPodAutoscaler) -> Self {
-        let behavior = scaler.spec.behavior.as_ref();
+    pub fn of(view: &View<'_>) -> Self {
+        let behavior = view.scaler.spec.behavior.as_ref();
         let read = |text: Option<&TypedQuantity>| {
             let quantity = text.and_then(|text| Quantity::parse(&text.0).ok());
-            quantity.map_or(TOLERANCE, |quantity| quantity.milli_value() as f64 / 1000.0)
+            quantity.map_or(view.settings.tolerance, |quantity| quantity.milli_value() as f64 / 1000.0)
         };
         Self {
             down: read(behavior.and_then(|behavior| behavior.scale_down.as_ref()?.tolerance.as_ref())),
@@ -255,7 +247,9 @@ fn group(view: &View<'_>, resource: &str, used: &BTreeMap<String, i64>, usage: &
             &mut groups.unready
         } else if !used.contains_key(&name) {
             &mut groups.missing
-        } else if resource == "cpu" && samples.get(name.as_str()).is_some_and(|sample| is_unready(pod, sample)) {
+        } else if resource == "cpu"
+            && samples.get(name.as_str()).is_some_and(|sample| is_unready(pod, sample, &view.settings))
+        {
             &mut groups.unready
         } else {
             groups.ready += 1;
@@ -268,15 +262,15 @@ fn group(view: &View<'_>, resource: &str, used: &BTreeMap<String, i64>, usage: &
 
 /// Returns whether the pod was unready when sampled, so that its CPU usage is not representative. All these times
 /// are from the clock of its node.
-fn is_unready(pod: &Pod, usage: &PodUsage) -> bool {
+fn is_unready(pod: &Pod, usage: &PodUsage, settings: &Settings) -> bool {
     let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
     let (Some(ready), Some(started)) = (pod::condition(pod, "Ready"), started) else { return true };
     let changed = ready.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
     let not_ready = ready.status == "False";
-    if time::left(started.0, CPU_INITIALIZATION, usage.timestamp).is_some() {
+    if time::left(started.0, settings.cpu_initialization_period, usage.timestamp).is_some() {
         return not_ready || time::left(changed, usage.window, usage.timestamp).is_some();
     }
-    not_ready && time::left(started.0, INITIAL_READINESS, changed).is_some()
+    not_ready && time::left(started.0, settings.initial_readiness_delay, changed).is_some()
 }
 
 fn ratio(used: &BTreeMap<String, i64>, requests: &BTreeMap<String, i64>, goal: &Goal) -> Result<Ratio, String> {

@@ -81,7 +81,7 @@ fn by_value(
     target: &MetricTarget,
     current: i32,
 ) -> Result<(i32, MetricValueStatus), String> {
-    let tolerance = Tolerance::of(view.scaler);
+    let tolerance = Tolerance::of(view);
     if let Some(per_pod) = target.average_value.as_ref().filter(|_| target.type_ != "Value") {
         let per_pod = milli(per_pod).max(1) as f64;
         let pods = view.scale.as_ref().map_or(current, |scale| scale.actual);

@@ -154,7 +154,10 @@ fn split(arguments: &[String]) -> Result<Vec<Flag>, String> {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (text.as_str(), rest.next_if(|next| !is_flag(next)).cloned()),
         };
-        flags.push(Flag { name: name.to_owned(), value, origin: format!("--{name}") });
+        // Upstream takes `_` for `-`, and the booleans that Ansible writes.
+        let is_bool = |text: &str| matches!(text, "True" | "TRUE" | "False" | "FALSE");
+        let value = value.map(|text| if is_bool(&text) { text.to_ascii_lowercase() } else { text });
+        flags.push(Flag { name: name.replace('_', "-"), value, origin: format!("--{name}") });
     }
     Ok(flags)
 }

@@ -128,12 +128,14 @@ pub struct ControllerManagerFlags {
     /// CA bundle with which pods verify the API server [default: the kubeconfig's].
     #[arg(long, value_name = "FILE")]
     root_ca_file: Option<PathBuf>,
-    /// CA that signs CertificateSigningRequests [default: they are neither approved nor signed].
+    /// CA that signs CertificateSigningRequests [default: they are not signed].
     #[arg(long, value_name = "FILE", requires = "cluster_signing_key_file")]
     cluster_signing_cert_file: Option<PathBuf>,
     /// Private key for --cluster-signing-cert-file.
     #[arg(long, value_name = "FILE", requires = "cluster_signing_cert_file")]
     cluster_signing_key_file: Option<PathBuf>,
+    #[command(flatten)]
+    signers: super::signers::SignerFlags,
     /// Private key that signs the tokens in service account Secrets [default: such Secrets stay empty].
     #[arg(long, value_name = "FILE")]
     service_account_private_key_file: Option<PathBuf>,
@@ -161,6 +163,8 @@ pub struct ControllerManagerFlags {
     #[command(flatten)]
     pub log: LogFlags,
     #[command(flatten)]
+    controllers: crate::flags::controllers::ControllerFlags,
+    #[command(flatten)]
     election: ElectionFlags,
     #[command(flatten)]
     serving: SecurePortFlags,
@@ -170,13 +174,14 @@ impl ControllerManagerFlags {
     pub fn config(self) -> Result<ControllerManagerConfig> {
         ensure!(self.node_monitor_grace_period != Some(Duration::ZERO), "--node-monitor-grace-period must be positive");
         Ok(ControllerManagerConfig {
-            node_monitor_grace_period: self.node_monitor_grace_period,
+            settings: self.controllers.settings(self.node_monitor_grace_period),
             node_ipam: self.node_ipam()?,
             connection: self.connection.connection(),
             election: self.election.election("kube-controller-manager")?,
             secure_port: self.serving.secure_port(ports::CONTROLLER_MANAGER),
             root_ca_file: self.root_ca_file,
             signer: key_pair(self.cluster_signing_cert_file, self.cluster_signing_key_file),
+            named_signers: self.signers.signers(),
             service_account_private_key_file: self.service_account_private_key_file,
             use_service_account_credentials: self.use_service_account_credentials,
         })

@@ -9,6 +9,7 @@ mod kubelet;
 mod networking;
 mod runtime;
 pub mod scheduler_config;
+mod signers;
 pub mod tables;
 #[cfg(test)]
 mod tests;

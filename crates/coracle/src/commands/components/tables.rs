@@ -18,7 +18,23 @@ const CLIENT: &[Unsupported] = &[
     warn(&["kube-api-qps", "kube-api-burst"], &["0"], "only the API server limits the request rate"),
     warn(&["kube-api-content-type"], &["application/json"], "requests are in JSON"),
     warn(&["profiling", "contention-profiling"], &["false"], "profiles are not served"),
-    warn(&["log-flush-frequency", "vmodule"], &[], "use --log"),
+    warn(
+        &[
+            "log-flush-frequency",
+            "vmodule",
+            "log-json-info-buffer-size",
+            "log-json-split-stream",
+            "log-text-info-buffer-size",
+            "log-text-split-stream",
+        ],
+        &[],
+        "use --log",
+    ),
+    warn(
+        &["allow-metric-labels", "allow-metric-labels-manifest", "disabled-metrics", "show-hidden-metrics-for-version"],
+        &[],
+        "the set of metrics is fixed",
+    ),
     reject(&["logging-format"], &["text"], "logs are text"),
 ];
 
@@ -30,12 +46,32 @@ const LEADER: &[Unsupported] = &[
             "requestheader-username-headers",
             "requestheader-group-headers",
             "requestheader-extra-headers-prefix",
+            "requestheader-uid-headers",
+            "authentication-skip-lookup",
+            "authentication-tolerate-lookup-failure",
         ],
         &[],
         "this port accepts tokens and the certificates of --client-ca-file",
     ),
     warn(&["cert-dir"], &[], "a self-signed certificate is kept in memory"),
     warn(&["tls-cipher-suites", "tls-min-version"], &["VersionTLS12"], "TLS 1.2 and 1.3 are served, with AEAD ciphers"),
+    warn(
+        &[
+            "authentication-token-webhook-cache-ttl",
+            "authorization-webhook-cache-authorized-ttl",
+            "authorization-webhook-cache-unauthorized-ttl",
+            "disable-http2-serving",
+            "http2-max-streams-per-connection",
+            "permit-address-sharing",
+            "permit-port-sharing",
+            "tls-curve-preferences",
+            "tls-sni-cert-key",
+        ],
+        &[],
+        "the port of health checks and metrics has no such setting",
+    ),
+    warn(&["authorization-always-allow-paths"], &["/healthz,/readyz,/livez"], "only the health checks are open to all"),
+    reject(&["emulated-version", "min-compatibility-version"], &[], "version emulation is not supported"),
     reject(&["leader-elect-resource-lock"], &["leases"], "the lock is a Lease"),
 ];
 
@@ -44,6 +80,21 @@ pub const API_SERVER: Compat = Compat {
         warn(&["apiserver-count"], &[], "the servers find each other"),
         warn(&["kubelet-preferred-address-types"], &["InternalIP"], "kubelets are reached at their InternalIP"),
         warn(&["kubelet-timeout"], &["5s"], "the timeout is 5s"),
+        warn(
+            &["default-watch-cache-size", "watch-cache-sizes", "watch-cache"],
+            &["true"],
+            "reads are always served from memory",
+        ),
+        warn(&["delete-collection-workers"], &["1"], "a collection has one worker"),
+        warn(&["enable-aggregator-routing"], &["true"], "aggregated servers are reached at their endpoints"),
+        warn(
+            &["audit-log-batch-buffer-size", "audit-log-batch-max-size", "audit-log-batch-max-wait"],
+            &[],
+            "the audit log's buffer and batch sizes are fixed",
+        ),
+        warn(&["audit-log-truncate-enabled", "audit-log-compress"], &["false"], "audit events are written as they are"),
+        reject(&["storage-backend"], &["etcd3"], "the data is in the embedded store, or in etcd 3"),
+        reject(&["admission-control"], &[], "use --enable-admission-plugins"),
         reject(&["cloud-provider"], &["", "external"], "there are no built-in cloud providers"),
     ]],
     config_file: None,
@@ -55,23 +106,55 @@ pub const CONTROLLER_MANAGER: Compat = Compat {
         LEADER,
         &[
             warn(&["cluster-name"], &["kubernetes"], "only cloud providers use it"),
-            warn(&["cluster-signing-duration"], &["8760h", "8760h0m0s"], "certificates are valid for a year at most"),
             warn(
                 &[
-                    "node-monitor-period",
-                    "node-startup-grace-period",
-                    "node-eviction-rate",
-                    "terminated-pod-gc-threshold",
-                    "horizontal-pod-autoscaler-sync-period",
-                    "concurrent-deployment-syncs",
-                    "concurrent-gc-syncs",
+                    "cloud-config",
                     "concurrent-service-syncs",
+                    "configure-cloud-routes",
+                    "external-cloud-volume-plugin",
+                    "route-reconciliation-period",
+                ],
+                &["", "false"],
+                "only cloud providers use it",
+            ),
+            warn(
+                &[
+                    "attach-detach-reconcile-sync-period",
+                    "disable-attach-detach-reconcile-sync",
+                    "min-resync-period",
+                    "namespace-sync-period",
+                    "node-monitor-period",
+                    "pvclaimbinder-sync-period",
                 ],
                 &[],
-                "the controllers' periods, limits and worker counts are fixed",
+                "the controllers act on each change and deadline, and do not poll",
+            ),
+            warn(
+                &["controller-start-interval", "controller-shutdown-timeout"],
+                &[],
+                "the controllers start and stop together",
+            ),
+            warn(&["concurrent-validating-admission-policy-status-syncs"], &[], "the API server writes that status"),
+            warn(&["legacy-service-account-token-clean-up-period"], &[], "unused token Secrets are not deleted"),
+            warn(
+                &[
+                    "pv-recycler-increment-timeout-nfs",
+                    "pv-recycler-minimum-timeout-hostpath",
+                    "pv-recycler-minimum-timeout-nfs",
+                    "pv-recycler-pod-template-filepath-hostpath",
+                    "pv-recycler-pod-template-filepath-nfs",
+                    "pv-recycler-timeout-increment-hostpath",
+                ],
+                &[],
+                "volumes are not recycled",
+            ),
+            warn(&["enable-hostpath-provisioner"], &["false"], "there is no provisioner kubernetes.io/host-path"),
+            warn(
+                &["enable-leader-migration", "leader-migration-config"],
+                &["", "false"],
+                "there are no cloud controllers to migrate",
             ),
             warn(&["flex-volume-plugin-dir"], &[], "FlexVolume is not supported"),
-            reject(&["controllers"], &["*", "*,bootstrapsigner,tokencleaner"], "all controllers always run"),
             reject(&["cloud-provider"], &["", "external"], "there are no built-in cloud providers"),
             reject(&["cidr-allocator-type"], &["RangeAllocator"], "ranges come from --cluster-cidr"),
         ],
@@ -96,7 +179,17 @@ pub const CLOUD_CONTROLLER_MANAGER: Compat = Compat {
     config_file: None,
 };
 
-pub const SCHEDULER: Compat = Compat { unsupported: &[CLIENT, LEADER], config_file: Some(&SCHEDULER_FILE) };
+pub const SCHEDULER: Compat = Compat {
+    unsupported: &[
+        CLIENT,
+        LEADER,
+        &[
+            warn(&["pod-max-in-unschedulable-pods-duration"], &[], "the period is fixed"),
+            reject(&["write-config-to"], &[""], "the configuration is only read"),
+        ],
+    ],
+    config_file: Some(&SCHEDULER_FILE),
+};
 
 pub const SCHEDULER_FILE: ConfigFile = ConfigFile {
     api_version: "kubescheduler.config.k8s.io/v1",
@@ -151,12 +244,98 @@ const KUBELET_AMBIGUOUS: &[Unsupported] = &[
     reject(&["authorization-mode"], &["Webhook"], "the API server always authorizes requests"),
 ];
 
+/// Units of a kubelet may have these. `up` does not know them.
+const KUBELET_UNITS: &[Unsupported] = &[
+    warn(
+        &[
+            "application-metrics-count-limit",
+            "boot-id-file",
+            "container-hints",
+            "containerd",
+            "containerd-namespace",
+            "enable-load-reader",
+            "event-storage-age-limit",
+            "event-storage-event-limit",
+            "global-housekeeping-interval",
+            "housekeeping-interval",
+            "log-cadvisor-usage",
+            "machine-id-file",
+            "storage-driver-buffer-duration",
+            "storage-driver-db",
+            "storage-driver-host",
+            "storage-driver-password",
+            "storage-driver-secure",
+            "storage-driver-table",
+            "storage-driver-user",
+        ],
+        &[],
+        "there is no cAdvisor",
+    ),
+    warn(
+        &[
+            "authentication-token-webhook-cache-ttl",
+            "authorization-webhook-cache-authorized-ttl",
+            "authorization-webhook-cache-unauthorized-ttl",
+            "cpu-cfs-quota-period",
+            "cpu-manager-reconcile-period",
+            "event-burst",
+            "event-qps",
+            "file-check-frequency",
+            "http-check-frequency",
+            "max-open-files",
+            "node-status-max-images",
+            "oom-score-adj",
+            "registry-burst",
+            "registry-qps",
+            "streaming-connection-idle-timeout",
+            "sync-frequency",
+            "volume-stats-agg-period",
+        ],
+        &[],
+        "the kubelet's periods and limits are fixed",
+    ),
+    warn(
+        &["kube-reserved-cgroup", "system-reserved-cgroup", "system-cgroups"],
+        &[""],
+        "only the cgroups of pods are managed",
+    ),
+    warn(
+        &[
+            "experimental-allocatable-ignore-eviction",
+            "experimental-mounter-path",
+            "kernel-memcg-notification",
+            "make-iptables-util-chains",
+            "protect-kernel-defaults",
+            "qos-reserved",
+        ],
+        &["", "false"],
+        "the kubelet has no such setting",
+    ),
+    warn(
+        &["reserved-memory", "topology-manager-policy-options", "topology-manager-scope"],
+        &[],
+        "memory and devices are not aligned to NUMA nodes",
+    ),
+    reject(
+        &["cpu-cfs-quota", "enable-controller-attach-detach", "local-storage-capacity-isolation"],
+        &["true"],
+        "it cannot be turned off",
+    ),
+    reject(&["pods-per-core"], &["0"], "use --max-pods"),
+    reject(&["manifest-url", "manifest-url-header"], &[""], "static pods come from --pod-manifest-path"),
+    reject(
+        &["exit-on-lock-contention", "lock-file", "runonce"],
+        &["", "false"],
+        "the kubelet runs until it is stopped",
+    ),
+];
+
 const AGENT_CERTIFICATES: &str = "the kubelet's certificates come from the cluster's CA, and are always renewed";
 const AGENT_ROTATION: &[Unsupported] =
     &[warn(&["rotate-certificates", "rotate-server-certificates"], &["true"], AGENT_CERTIFICATES)];
 
 pub const KUBELET: Compat =
-    Compat { unsupported: &[CLIENT, KUBELET_ONLY, KUBELET_AMBIGUOUS], config_file: Some(&KUBELET_FILE) };
+    Compat { unsupported: &[CLIENT, KUBELET_ONLY, KUBELET_AMBIGUOUS, KUBELET_UNITS], config_file: Some(&KUBELET_FILE) };
 
 /// For the command line of `up`, `init` and `join`.
 pub const AGENT_KUBELET: Compat = Compat { unsupported: &[KUBELET_ONLY, AGENT_ROTATION], config_file: None };
@@ -267,6 +446,30 @@ pub const PROXY: Compat = Compat {
                 "changes are applied at once",
             ),
             warn(&["masquerade-all"], &["false"], "only traffic from outside --cluster-cidr is masqueraded"),
+            warn(
+                &[
+                    "bind-address-hard-fail",
+                    "boot-id-file",
+                    "config-sync-period",
+                    "iptables-localhost-nodeports",
+                    "iptables-masquerade-bit",
+                    "ipvs-exclude-cidrs",
+                    "ipvs-strict-arp",
+                    "ipvs-tcp-timeout",
+                    "ipvs-tcpfin-timeout",
+                    "ipvs-udp-timeout",
+                    "machine-id-file",
+                    "oom-score-adj",
+                ],
+                &[],
+                "the proxy has no such setting",
+            ),
+            warn(
+                &["pod-bridge-interface", "pod-interface-name-prefix"],
+                &[""],
+                "pods are recognized by --cluster-cidr",
+            ),
+            reject(&["init-only", "write-config-to"], &["", "false"], "the proxy runs until it is stopped"),
             reject(&["nodeport-addresses"], &["", "0.0.0.0/0"], "node ports are served on all addresses"),
             reject(&["detect-local-mode"], &["ClusterCIDR"], "pods are recognized by --cluster-cidr"),
             reject(&["cleanup"], &["false"], "use `coracle reset`"),

@@ -1,4 +1,5 @@
 use clap::{CommandFactory as _, Parser};
+use coracle_supervisor::{Controller, ControllerChoice, ControllerSettings};
 
 use super::*;
 
@@ -67,10 +68,24 @@ fn reads_the_scheduler_configuration() {
 }
 
 #[test]
-fn the_controller_manager_takes_the_node_grace_period() {
-    let parsed = parse("controller-manager --node-monitor-grace-period 20s", "").expect("valid");
-    let (Component::ControllerManager(manager), warnings) = parsed else { panic!("another component") };
-    assert_eq!((manager.node_monitor_grace_period, warnings), (Some(std::time::Duration::from_secs(20)), Vec::new()));
+fn the_controller_manager_takes_its_tuning_flags() {
+    let settings = |flags: &str| {
+        let parsed = parse(&format!("controller-manager {flags}"), "").expect("valid");
+        let (Component::ControllerManager(manager), warnings) = parsed else { panic!("another component") };
+        assert_eq!(warnings, [""; 0]);
+        manager.settings
+    };
+    let mut expected = ControllerSettings::default();
+    assert_eq!(settings(""), expected);
+
+    expected.nodes.grace_period = std::time::Duration::from_secs(20);
+    expected.nodes.eviction_rate = 2.5;
+    expected.finished_pods_max = None;
+    expected.workers.insert(Controller::Replication, 7);
+    expected.controllers.insert(0, ControllerChoice::Disable(Controller::GarbageCollector));
+    let flags = "--node-monitor-grace-period 20s --node-eviction-rate=2.5 --terminated-pod-gc-threshold -1
+        --concurrent_rc_syncs=7 --enable-garbage-collector=False";
+    assert_eq!(settings(flags), expected);
 }
 
 #[test]
@@ -115,7 +130,16 @@ fn rejects_by_name() {
             "profiles[0].plugins.score: the plugin \"Coscheduling\" is unknown",
         ),
         ("scheduler --leader-elect-renew-deadline 1m", "", "leaseDuration must be greater"),
-        ("controller-manager --controllers=*,-job", "", "--controllers=*,-job is not supported"),
+        ("controller-manager --controllers=*,-jobs", "", "not in the list of known controllers"),
+        ("controller-manager --concurrent-gc-syncs=0", "", "0 is not in 1.."),
+        ("controller-manager --max-endpoints-per-slice=1001", "", "1001 is not in 1..=1000"),
+        ("controller-manager --node-eviction-rate=NaN", "", "not a number of 0 or more"),
+        ("controller-manager --horizontal-pod-autoscaler-sync-period=0s", "", "must be positive"),
+        (
+            "controller-manager --cluster-signing-cert-file=a --cluster-signing-kubelet-client-key-file=a",
+            "",
+            "cannot be used with",
+        ),
         ("controller-manager --allocate-node-cidrs", "", "needs --cluster-cidr"),
         ("proxy --cluster-cidr 10.0.0.1/8", "", "did you mean 10.0.0.0/8"),
         ("apiserver --secure-port 443 --allow-privileged=false", "", "--allow-privileged is always true"),

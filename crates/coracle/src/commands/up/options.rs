@@ -7,6 +7,7 @@ use clap::Args;
 use coracle_supervisor::SecurePorts;
 
 use crate::flags::api_server::ApiServerFlags;
+use crate::flags::controllers::ControllerFlags;
 use crate::flags::ip_families::IpFamily;
 
 #[derive(Debug, Args)]
@@ -49,7 +50,7 @@ pub struct Options {
     #[arg(long, value_name = "FILE", conflicts_with = "no_scheduler")]
     pub(super) scheduler_config: Option<PathBuf>,
     /// Disables the controllers, for use with an external kube-controller-manager.
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ControllerFlags::ids())]
     pub(super) no_controllers: bool,
     #[command(flatten)]
     pub(super) disable: crate::flags::disable::DisableFlag,
@@ -83,6 +84,8 @@ pub struct Options {
     pub(super) docker: crate::flags::docker_socket::DockerSocketFlags,
     #[command(flatten)]
     pub(super) agent: crate::flags::agent::AgentFlags,
+    #[command(flatten)]
+    pub(super) controllers: ControllerFlags,
     #[command(flatten)]
     pub(super) api: ApiServerFlags,
     #[command(flatten)]

@@ -136,7 +136,7 @@ pub(super) fn cluster_config(
             controllers: !options.no_controllers,
             ingress: !options.disable.has_ingress(),
             load_balancer,
-            node_monitor_grace_period: options.node_monitor_grace_period,
+            controller_settings: options.controllers.settings(options.node_monitor_grace_period),
             secure_ports: SecurePorts {
                 scheduler: options.scheduler_secure_port,
                 controller_manager: options.controller_manager_secure_port,

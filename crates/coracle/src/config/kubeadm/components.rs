@@ -13,6 +13,7 @@ use crate::commands::components::tables;
 use crate::config::keys::Keys;
 use crate::flags::agent_kubelet::{AgentKubeletFlags, own_name};
 use crate::flags::api_server::ApiServerFlags;
+use crate::flags::controllers::ControllerFlags;
 
 /// Ignoring one of these would allow what the user has forbidden, so it is an error.
 const RESTRICTIONS: [&str; 8] = [
@@ -56,6 +57,7 @@ impl Component {
             | (Self::Proxy, "proxy-mode" | "ipvs-scheduler" | "healthz-bind-address" | "metrics-bind-address") => name,
             (Self::Proxy, _) if name.starts_with("conntrack-") => name,
             (Self::ApiServer, _) if has_flag::<ApiServerFlags>(name) => name,
+            (Self::ControllerManager, _) if ControllerFlags::has(name) => name,
             (Self::Kubelet, _) => return Some(own_name(name)).filter(|name| has_flag::<AgentKubeletFlags>(name)),
             _ => return None,
         };

@@ -58,7 +58,8 @@ apiServer:
   - {{name: enable-bootstrap-token-auth, value: 'true'}}
   - {{name: tracing-config-file, value: /a}}
   - {{name: data-dir, value: /a}}
-controllerManager: {{extraArgs: [{{name: node-monitor-grace-period, value: 20s}}, {{name: bind-address, value: 0.0.0.0}}]}}
+controllerManager: {{extraArgs: [{{name: node-monitor-grace-period, value: 20s}}, {{name: controllers, value: '*,-job'}},
+  {{name: bind-address, value: 0.0.0.0}}]}}
 scheduler: {{}}
 ---
 apiVersion: kubelet.config.k8s.io/v1beta1
@@ -96,6 +97,7 @@ clientConnection: {{kubeconfig: /var/lib/kube-proxy/kubeconfig.conf}}
         --service-account-issuer=one
         --service-account-issuer=two
         --node-monitor-grace-period=20s
+        --controllers=*,-job
         --container-runtime-endpoint=unix:///run/c.sock
         --register-with-taints=a=:NoSchedule
         --ignore-preflight-errors=swap

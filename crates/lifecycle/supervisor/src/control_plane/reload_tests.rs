@@ -95,7 +95,7 @@ impl Plane {
                 controllers: false,
                 ingress: false,
                 load_balancer: crate::LoadBalancer::External,
-                node_monitor_grace_period: None,
+                controller_settings: Default::default(),
                 secure_ports: crate::SecurePorts::default(),
             },
             api,

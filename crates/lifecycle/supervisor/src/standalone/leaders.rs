@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_client::{Client, ServiceAccounts};
-use coracle_controllers::{Clients, NodeIpam};
+use coracle_controllers::{Clients, ClusterCa, NodeIpam};
 use coracle_driver::LeaderElection;
 use coracle_instance::Scope;
 use coracle_pki::{Authority, TokenKey};
@@ -41,16 +41,29 @@ pub struct ControllerManagerConfig {
     pub election: Option<LeaderElection>,
     /// `None` publishes the kubeconfig's CA to pods.
     pub root_ca_file: Option<PathBuf>,
-    /// The CA that signs CSRs. Without it they are neither approved nor signed.
+    /// The CA that signs CSRs. Without it they are not signed.
     pub signer: Option<KeyPairFiles>,
+    /// The CAs of single signers.
+    pub named_signers: Vec<NamedSigner>,
     /// The key that signs the tokens in ServiceAccount token Secrets.
     pub service_account_private_key_file: Option<PathBuf>,
     /// Runs each controller as a service account of its own.
     pub use_service_account_credentials: bool,
     /// How Nodes get their pod CIDRs.
     pub node_ipam: NodeIpam,
-    /// How long a node may be silent before it is marked `Unknown`. `None` for the default.
-    pub node_monitor_grace_period: Option<std::time::Duration>,
+    /// Which controllers run, and how.
+    pub settings: crate::ControllerSettings,
+}
+
+/// The CA of one signer of CSRs.
+#[derive(Clone)]
+pub struct NamedSigner {
+    /// The `spec.signerName`.
+    pub name: &'static str,
+    /// How the flags of the files begin.
+    pub flag_prefix: &'static str,
+    /// The CA's certificate and key.
+    pub files: KeyPairFiles,
 }
 
 pub(super) async fn start_scheduler(config: SchedulerConfig, scope: &Scope) -> Result<()> {
@@ -97,7 +110,7 @@ fn controller_settings(
     config.node_ipam.validate()?;
     let mut settings = coracle_controllers::Config {
         node_ipam: config.node_ipam.clone(),
-        node_monitor_grace_period: config.node_monitor_grace_period,
+        settings: config.settings.clone(),
         ..Default::default()
     };
     settings.root_ca_pem = match &config.root_ca_file {
@@ -105,12 +118,12 @@ fn controller_settings(
         None => String::from_utf8_lossy(kubeconfig_ca.unwrap_or_default()).into_owned(),
     };
     if let Some(signer) = &config.signer {
-        let cert = files::read("--cluster-signing-cert-file", &signer.cert)?;
-        let key = files::read("--cluster-signing-key-file", &signer.key)?;
-        let flags = "--cluster-signing-cert-file and --cluster-signing-key-file";
-        ensure!(coracle_pki::key_matches(&cert, &key).context(flags)?, "{flags}: the key is not the certificate's");
-        Authority::load(&cert, &key).context(flags)?;
-        (settings.signing_cert_pem, settings.ca_key_pem) = (Some(cert), key);
+        let ca = read_signer("--cluster-signing", signer)?;
+        settings.signing_cert_pem = Some(ca.cert_pem);
+        settings.ca_key_pem = ca.key_pem;
+    }
+    for signer in &config.named_signers {
+        settings.signers.insert(signer.name.to_owned(), read_signer(signer.flag_prefix, &signer.files)?);
     }
     if let Some(path) = &config.service_account_private_key_file {
         let flag = "--service-account-private-key-file";
@@ -118,4 +131,15 @@ fn controller_settings(
         TokenKey::load(&settings.service_account_key_pem).with_context(|| format!("{flag} {}", path.display()))?;
     }
     Ok(settings)
+}
+
+fn read_signer(flag_prefix: &str, signer: &KeyPairFiles) -> Result<ClusterCa> {
+    let cert_pem = files::read(&format!("{flag_prefix}-cert-file"), &signer.cert)?;
+    let key_pem = files::read(&format!("{flag_prefix}-key-file"), &signer.key)?;
+
+    let flags = format!("{flag_prefix}-cert-file and {flag_prefix}-key-file");
+    let is_pair = coracle_pki::key_matches(&cert_pem, &key_pem).with_context(|| flags.clone())?;
+    ensure!(is_pair, "{flags}: the key is not the certificate's");
+    Authority::load(&cert_pem, &key_pem).context(flags)?;
+    Ok(ClusterCa { cert_pem, key_pem, ..ClusterCa::default() })
 }

@@ -37,7 +37,7 @@ pub use cloud::CloudControllerManagerConfig;
 pub use dns::DnsConfig;
 pub use kubelet::KubeletConfig;
 pub(crate) use kubelet::serve_kubelet_healthz;
-pub use leaders::{ControllerManagerConfig, SchedulerConfig};
+pub use leaders::{ControllerManagerConfig, NamedSigner, SchedulerConfig};
 pub use network::NetworkConfig;
 pub use proxy::ProxyConfig;
 pub use runtime::{RuntimeNetwork, RuntimeServerConfig};

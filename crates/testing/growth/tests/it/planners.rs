@@ -8,6 +8,7 @@ use coracle_api_meta::{Gvr, ObjectKey, Value};
 use coracle_api_types::Object;
 use coracle_json::json;
 use coracle_nft::Family;
+use coracle_plan_controllers::lookup::Lookup;
 use coracle_plan_controllers::{
     autoscaling, cronjob, daemonset, deployment, disruption, endpoints, endpointslice, job, quota, replicaset,
     resource_claim, statefulset, volumes,
@@ -95,12 +96,20 @@ pub fn controller(object: &Value) -> Plan {
         "Job" => job::plan(&job::View { job: &typed(object), pods: &[] }, now()),
         "CronJob" => cronjob::plan(&cronjob::View { cron_job: &typed(object), jobs: &[] }, now()),
         "PodDisruptionBudget" => disruption::plan(
-            &disruption::View { budget: &typed(object), pods: &[other_pod()], scale: &|_| None },
+            &disruption::View {
+                budget: &typed(object),
+                pods: &[other_pod()],
+                scale: &|_| Lookup::known(None),
+                evictions: &Default::default(),
+            },
             now(),
         ),
-        "Endpoints" => {
-            endpointslice::plan_mirror(Some(&typed(object)), Some(&typed(&json!({"metadata": {}, "spec": {}}))), &[])
-        }
+        "Endpoints" => endpointslice::plan_mirror(
+            Some(&typed(object)),
+            Some(&typed(&json!({"metadata": {}, "spec": {}}))),
+            &[],
+            1000,
+        ),
         "HorizontalPodAutoscaler" => autoscale(object, &[other_pod()]),
         "ResourceQuota" => count_usage(object, &other_pod()),
         "PersistentVolumeClaim" => bind(object, 1),
@@ -124,6 +133,7 @@ pub fn autoscale(scaler: &Value, pods: &[Arc<Pod>]) -> Plan {
         samples: BTreeMap::new(),
         overlapping: Vec::new(),
         history: Default::default(),
+        settings: Default::default(),
         steady: now(),
     };
     autoscaling::plan(&view, now()).0
@@ -131,7 +141,7 @@ pub fn autoscale(scaler: &Value, pods: &[Arc<Pod>]) -> Plan {
 
 pub fn count_usage(quota: &Value, pod: &Pod) -> Plan {
     let objects = &|_: &str, resource: &str| Vec::from_iter((resource == "pods").then(|| pod.to_value()));
-    quota::plan(&quota::View { quota: &typed(quota), objects, count: &|_| Some(1) }, now())
+    quota::plan(&quota::View { quota: &typed(quota), objects, count: &|_| Lookup::known(1) }, now())
 }
 
 /// Plans a PVC beside this many free volumes.
@@ -146,6 +156,7 @@ pub fn bind(claim: &Value, free: usize) -> Plan {
         volumes,
         class: None,
         default_class: None,
+        duties: volumes::Duties::ALL,
         pods: &[],
     })
 }
@@ -206,7 +217,8 @@ fn service(service: &Arc<Service>, costs: &mut Costs) {
     costs.stage("Endpoints", || {
         endpoints::plan(&endpoints::View { service: Some(service), had_service: true, endpoints: None, pods })
     });
-    let view = endpointslice::View { service, slices: &[], pods, node: &|_| Some(node()), shares: None };
+    let view =
+        endpointslice::View { service, slices: &[], pods, node: &|_| Some(node()), shares: None, endpoints_max: 100 };
     let slices = costs.stage("EndpointSlices", || endpointslice::plan(&view)).unwrap_or_default();
     service_rules(service, &created(&slices), costs);
 }

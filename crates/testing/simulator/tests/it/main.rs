@@ -26,3 +26,9 @@ fn a_planted_bug_is_found() {
     let last = report.lines().last().unwrap_or_default();
     assert!(last.contains("bound again") || last.contains("overcommitted"), "{report}");
 }
+
+#[test]
+fn taking_the_unknown_for_absent_is_found() {
+    let report = (0..50).find_map(|seed| run(seed, Some(Sabotage::UnknownIsAbsent)).err()).expect("a seed fails");
+    assert!(report.to_string().ends_with("the quota has lost its usage"), "{report}");
+}
