@@ -11,7 +11,7 @@ use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_client::Client;
 use coracle_supervisor::ha::{self, CertificateKey};
 use coracle_supervisor::tokens::{self, BootstrapToken};
-use coracle_supervisor::{Endpoint, StorageOptions};
+use coracle_supervisor::{Endpoint, KUBERNETES_VERSION, StorageOptions};
 use ipnet::IpNet;
 
 use crate::flags::ip_families::primary;
@@ -75,9 +75,24 @@ pub struct InitFlags {
     /// Runs in the foreground, as on a host without systemd, instead of installing the service.
     #[arg(long)]
     foreground: bool,
-    /// kubeadm's flag, which is rejected with an explanation.
-    #[arg(long, hide = true, value_name = "VERSION")]
+    /// kubeadm's flag. The version is that of this binary, so another minor version gets a warning.
+    #[arg(long, value_name = "VERSION", value_parser = kubernetes_version)]
     kubernetes_version: Option<String>,
+    /// kubeadm's flag, which gets a warning: the control plane needs no images.
+    #[arg(long, value_name = "REGISTRY")]
+    image_repository: Option<String>,
+}
+
+/// Returns the major and minor version of `v1.36.2` or of a label such as `stable-1.36`, as far as it has them.
+fn kubernetes_version(text: &str) -> Result<String, &'static str> {
+    if ["stable", "latest"].contains(&text) {
+        return Ok("1".to_owned());
+    }
+
+    let version = ["v", "stable-", "latest-"].into_iter().find_map(|prefix| text.strip_prefix(prefix));
+    let numbers: Vec<&str> = version.unwrap_or(text).split('.').take(2).collect();
+    let is_valid = numbers.iter().all(|number| number.parse::<u32>().is_ok());
+    is_valid.then(|| numbers.join(".")).ok_or("not a version such as v1.36.2 or stable-1.36")
 }
 
 /// The value of `--virtual-ip`.
@@ -104,13 +119,16 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
     if let Some(warning) = options.init.advertise_warning() {
         eprintln!("coracle: {warning}");
     }
+    for warning in options.init.kubeadm_warnings() {
+        eprintln!("coracle: warning: {warning}");
+    }
     if options.init.foreground || options.up.config.dry_run || !crate::commands::service::should_install() {
         return crate::commands::up::run_with(options.up, Some(&options.init)).await;
     }
     // Every user can read the unit, so it gets no token.
     let mut flags = crate::commands::service::flags_of::<Options>(
         matches,
-        &["token", "token_ttl", "upload_certs", "certificate_key"],
+        &["token", "token_ttl", "upload_certs", "certificate_key", "kubernetes_version", "image_repository"],
     )?;
     if options.init.stacked_etcd && options.init.etcd_binary.is_none() && !options.up.uses_etcd()? {
         // The service has another $PATH.
@@ -132,12 +150,22 @@ impl InitFlags {
         ))
     }
 
+    fn kubeadm_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.kubernetes_version.as_ref().is_some_and(|minor| !KUBERNETES_VERSION.starts_with(&format!("v{minor}.")))
+        {
+            warnings.push(format!(
+                "--kubernetes-version has no effect: this Coracle always runs Kubernetes {KUBERNETES_VERSION}"
+            ));
+        }
+        if self.image_repository.is_some() {
+            let reason = "the control plane needs no images; for those of pods, use --registry-mirror";
+            warnings.push(format!("--image-repository has no effect: {reason}"));
+        }
+        warnings
+    }
+
     fn validate(&self) -> Result<()> {
-        ensure!(
-            self.kubernetes_version.is_none(),
-            "--kubernetes-version is not supported: this Coracle always runs Kubernetes {}: omit the flag",
-            coracle_supervisor::KUBERNETES_VERSION
-        );
         self.control_plane_endpoint.as_deref().map(Endpoint::parse).transpose().context("--control-plane-endpoint")?;
         if let Some(ip) = self.apiserver_advertise_address.filter(|ip| !coracle_supervisor::is_global_unicast(ip)) {
             bail!(
@@ -279,9 +307,14 @@ mod tests {
     }
 
     #[test]
-    fn rejects_a_kubernetes_version() {
-        let error = flags("init --kubernetes-version v1.30.0").validate().expect_err("unsupported");
-        assert!(error.to_string().contains("--kubernetes-version is not supported"), "{error}");
+    fn takes_kubeadms_version_and_repository() {
+        for (version, warnings) in
+            [("v1.36.0", 0), ("1.36.9", 0), ("stable", 0), ("stable-1", 0), ("stable-1.36", 0), ("v1.3.0", 1)]
+        {
+            assert_eq!(flags(&format!("init --kubernetes-version {version}")).kubeadm_warnings().len(), warnings);
+        }
+        assert!(kubernetes_version("newest").is_err());
+        assert_eq!(flags("init --image-repository images.test/k8s").kubeadm_warnings().len(), 1);
     }
 
     #[test]

@@ -11,6 +11,11 @@ use coracle_supervisor::Cluster;
 
 use crate::flags::values::absolute;
 
+/// Names another file than [`ADMIN_CONF`], or none if it is empty.
+pub const ADMIN_CONF_VARIABLE: &str = "CORACLE_ADMIN_CONF";
+/// Where kubeadm's guides and scripts look for the administrator's kubeconfig.
+const ADMIN_CONF: &str = "/etc/kubernetes/admin.conf";
+
 #[derive(Debug, Args)]
 #[group(id = "kubeconfigs")]
 pub struct Options {
@@ -110,5 +115,35 @@ pub fn write(cluster: &Cluster, targets: &[KubeconfigTarget], data_dir: &DataDir
             Err(error) => eprintln!("coracle: the context is not in {}: {error:#}", target.path.display()),
         }
     }
+
+    if let Some(path) = admin_conf().filter(|_| cluster.is_joinable())
+        && let Err(error) = write_admin_conf(cluster, &path, data_dir)
+    {
+        eprintln!("coracle: the context is not in {}: {error:#}", path.display());
+    }
     written
+}
+
+fn admin_conf() -> Option<PathBuf> {
+    match std::env::var_os(ADMIN_CONF_VARIABLE) {
+        Some(path) => (!path.is_empty()).then(|| path.into()),
+        None => (coracle_supervisor::is_root() && !coracle_rootless::is_inside()).then(|| ADMIN_CONF.into()),
+    }
+}
+
+/// Creates the file, or updates the one that this cluster created. Like any other kubeconfig, it is then recorded for
+/// renewals and for `reset`.
+fn write_admin_conf(cluster: &Cluster, path: &Path, data_dir: &DataDir) -> Result<()> {
+    let path = absolute(path)?;
+    if path.symlink_metadata().is_ok() {
+        // kubeadm may have replaced the file since it was recorded.
+        let is_ours = coracle_bootstrap::recorded_kubeconfigs(data_dir)?.iter().any(|record| record.path == path)
+            && coracle_bootstrap::data_dirs(&Kubeconfig::parse(std::fs::read(&path)?, "admin.conf")?)
+                .contains(data_dir.root());
+        anyhow::ensure!(is_ours, "this cluster did not write that file, so it stays as it is");
+    } else if let Some(dir) = path.parent() {
+        // Unlike the directory of a user's kubeconfig, this one is not private.
+        std::fs::create_dir_all(dir)?;
+    }
+    cluster.write_admin_conf(&KubeconfigTarget { path, owner: None, keep_current_context: true })
 }

@@ -1,11 +1,24 @@
-//! The binary under the names of upstream's programs, and as envtest starts it.
+//! The binary under the names of upstream's programs, as envtest and kubeadm's manifests start them.
+
+use anyhow::Result;
+
+const UPSTREAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/conda-forge/bin");
 
 #[test]
-fn starts_as_upstreams_programs_do() -> anyhow::Result<()> {
+fn starts_as_upstreams_programs_do() -> Result<()> {
+    run(include_str!("envtest.sh"))
+}
+
+#[test]
+fn kubeadms_files_work_and_its_flags_have_their_effect() -> Result<()> {
+    run(include_str!("kubeadm_files.sh"))
+}
+
+fn run(text: &str) -> Result<()> {
     coracle_testkit::enter_private_host();
     let dir = tempfile::tempdir()?;
     let mut script = std::process::Command::new("bash");
-    script.args(["-euxc", include_str!("envtest.sh"), env!("CARGO_BIN_EXE_coracle")]).current_dir(&dir);
+    script.args(["-euxc", text, env!("CARGO_BIN_EXE_coracle"), UPSTREAM]).current_dir(&dir);
     let output = script.output()?;
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(())

@@ -165,6 +165,13 @@ fn environment(uses_s3: bool, variable: impl Fn(&str) -> Option<String>) -> Resu
             paths.split(':').map(|path| Ok(crate::flags::values::absolute(Path::new(path))?.display().to_string()));
         variables.push((name, paths.collect::<Result<Vec<_>>>()?.join(":")));
     }
+
+    // Its empty value has a meaning.
+    let name = crate::flags::kubeconfigs::ADMIN_CONF_VARIABLE;
+    if let Some(path) = variable(name) {
+        let absolute = std::path::absolute(&path).map_or(path, |path| path.display().to_string());
+        variables.push((name.to_owned(), absolute));
+    }
     unit::environment(&variables)
 }
 
