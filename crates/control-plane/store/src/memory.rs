@@ -16,7 +16,7 @@ use crate::{Entry, Event, Key, Page, Range, Revision, StoreError};
 /// Size and retention limits of a store.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Maximum size of the current entries of an embedded store. See [`crate::Allowance`].
+    /// Maximum size of the current entries. See [`crate::Allowance`].
     pub bytes_max: u64,
     /// Events younger than this are kept, subject to the count and size limits.
     pub history_age_min: Duration,
@@ -286,6 +286,11 @@ impl Memory {
 
     /// Makes the changes visible atomically.
     pub(crate) fn apply(&self, changes: Vec<Change>) {
+        self.apply_with(changes, |_, _| {});
+    }
+
+    /// Like [`Self::apply`], and passes each change to `observe` with the entry that it replaces.
+    pub(crate) fn apply_with(&self, changes: Vec<Change>, mut observe: impl FnMut(&Change, Option<&Entry>)) {
         let now = Instant::now();
         let mut guard = self.write();
         let state = &mut *guard;
@@ -298,6 +303,7 @@ impl Memory {
                 .entry(Arc::clone(&change.key.collection))
                 .or_insert_with(|| Collection::new(floor, start));
             let prev = collection.put(&change.key.name, change.entry.as_ref());
+            observe(&change, prev.as_deref());
             let event = Arc::new(Event {
                 revision: change.revision,
                 name: change.key.name,

@@ -252,7 +252,7 @@ pub enum Durability {
     Relaxed,
 }
 
-/// How far a transaction may grow the embedded store. It counts for the namespace of its first write, which is the part
+/// How far a transaction may grow the store. It counts for the namespace of its first write, which is the part
 /// of the name before a slash. A transaction that adds no bytes is always accepted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Allowance {

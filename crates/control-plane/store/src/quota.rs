@@ -1,19 +1,27 @@
-//! The embedded store's size limit, and each namespace's share of it. It only refuses transactions, before they reach
-//! the log.
+//! The store's size limit, and each namespace's share of it. It only refuses transactions, before they reach the log or
+//! etcd.
 
-use coracle_fair_share::Shares;
+use std::sync::Arc;
+
+use coracle_fair_share::{Shares, leaves_room};
 
 use crate::memory::Memory;
-use crate::{Allowance, Entry, Key, StoreError};
+use crate::{Allowance, Entry, Key, StoreError, Write};
 
 /// An estimate of the memory that an entry takes besides its name and its value.
 const ENTRY_BYTES: usize = 256;
 /// The reserve is this fraction of the limit.
 const RESERVE_DIVISOR: u64 = 4;
+/// A namespace is small while it has at most this fraction of the limit.
+const SMALL_DIVISOR: u64 = 32;
 
 pub(crate) struct Quota {
     shares: Shares,
+    /// What the transactions that are on their way to etcd will add.
+    pub pending: Shares,
     bytes_max: u64,
+    /// How far small namespaces may fill the store.
+    with_small_bytes_max: u64,
     with_reserve_bytes_max: u64,
 }
 
@@ -30,18 +38,29 @@ impl Quota {
         // A store that is already over its limit needs a reserve too, or its server could not start.
         let bytes_max = memory.limits().bytes_max;
         let base = bytes_max.max(shares.total());
-        Self { shares, bytes_max, with_reserve_bytes_max: base.saturating_add(base / RESERVE_DIVISOR) }
+        let reserve = base / RESERVE_DIVISOR;
+        let with_reserve_bytes_max = base.saturating_add(reserve);
+        // The cluster itself keeps the last part of the reserve.
+        let with_small_bytes_max = with_reserve_bytes_max - reserve / RESERVE_DIVISOR;
+        Self { shares, pending: Shares::default(), bytes_max, with_small_bytes_max, with_reserve_bytes_max }
+    }
+
+    /// Counts all entries again, after they were replaced.
+    pub(crate) fn recount(&mut self, memory: &Memory) {
+        *self = Self { pending: std::mem::take(&mut self.pending), ..Self::new(memory) };
     }
 
     /// Checks whether the store may grow by `bytes` for the sake of `key`.
     pub(crate) fn check(&self, key: &Key, bytes: u64, allowance: Allowance) -> Result<(), StoreError> {
+        let tenant = tenant(key);
+        let held = self.shares.held(tenant) + self.pending.held(tenant);
         let capacity = match allowance {
+            Allowance::Share if held + bytes <= self.bytes_max / SMALL_DIVISOR => self.with_small_bytes_max,
             Allowance::Share => self.bytes_max,
             Allowance::Reserve => self.with_reserve_bytes_max,
             Allowance::Unlimited => return Ok(()),
         };
-        let tenant = tenant(key);
-        if bytes == 0 || self.shares.leaves_room(tenant, bytes, capacity) {
+        if bytes == 0 || leaves_room(held, bytes, capacity.saturating_sub(self.shares.total() + self.pending.total())) {
             return Ok(());
         }
         Err(StoreError::OverLimit {
@@ -58,13 +77,26 @@ impl Quota {
     }
 }
 
+/// Returns how many bytes the writes add to the `current` entries.
+pub(crate) fn growth(writes: &[Write], current: impl Fn(&Key) -> Option<Arc<Entry>>) -> u64 {
+    let mut before = 0;
+    let mut after = 0_u64;
+    for write in writes {
+        before += stored_bytes(write.key(), current(write.key()).as_deref());
+        if let Write::Put { key, content, .. } = write {
+            after += bytes(key, content.bytes.len());
+        }
+    }
+    after.saturating_sub(before)
+}
+
 /// Returns what a value of this length, without its revision, counts for.
-pub(crate) fn bytes(key: &Key, length: usize) -> u64 {
+fn bytes(key: &Key, length: usize) -> u64 {
     (key.name.len() + length + ENTRY_BYTES) as u64
 }
 
 /// Leaves out the revision, so that writing the same content again is never growth.
-pub(crate) fn stored_bytes(key: &Key, entry: Option<&Entry>) -> u64 {
+fn stored_bytes(key: &Key, entry: Option<&Entry>) -> u64 {
     entry.map_or(0, |entry| {
         let digits = entry.revision_at.map_or(0, |_| entry.modified.0.max(1).ilog10() as usize + 1);
         bytes(key, entry.value.len().saturating_sub(digits))
@@ -72,6 +104,6 @@ pub(crate) fn stored_bytes(key: &Key, entry: Option<&Entry>) -> u64 {
 }
 
 /// Returns the namespace of a name, or else the collection.
-fn tenant(key: &Key) -> &str {
+pub(crate) fn tenant(key: &Key) -> &str {
     key.name.split_once('/').map_or(&*key.collection, |(namespace, _)| namespace)
 }

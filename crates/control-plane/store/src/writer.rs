@@ -226,15 +226,8 @@ impl Writer {
 
     fn check_size(&self, transaction: &Transaction, batch: &CommitBatch) -> Result<(), StoreError> {
         let Some(first) = transaction.writes.first() else { return Ok(()) };
-        let mut before = 0;
-        let mut after = 0_u64;
-        for write in &transaction.writes {
-            before += quota::stored_bytes(write.key(), self.current(batch, write.key()).as_deref());
-            if let Write::Put { key, content, .. } = write {
-                after += quota::bytes(key, content.bytes.len());
-            }
-        }
-        self.quota.check(first.key(), after.saturating_sub(before), transaction.allowance)
+        let growth = quota::growth(&transaction.writes, |key| self.current(batch, key));
+        self.quota.check(first.key(), growth, transaction.allowance)
     }
 
     /// Records new relaxed collections, which must be on disk before any of their writes is acknowledged.

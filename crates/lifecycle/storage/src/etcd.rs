@@ -45,6 +45,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(15);
 const OFFLINE_WAIT_MAX: Duration = Duration::from_secs(60);
 const NO_QUORUM_REMEDY: &str = "if the others are gone for good, stop Coracle here and run `coracle recover`";
 
+/// The default size limit of the objects. The rest of etcd's quota is for the reserve and for old revisions.
+pub(crate) const OBJECT_BYTES_MAX: u64 = process::QUOTA_BYTES.unsigned_abs() / 2;
+
 /// What a member is started with.
 pub struct Config<'a> {
     /// The cluster's data directory.

@@ -29,7 +29,7 @@ pub struct StorageOptions {
     pub prefix: Option<String>,
     /// `None` for the store's default.
     pub compaction_interval: Option<Duration>,
-    /// The size limit of the embedded store; `None` for one that suits the machine.
+    /// The size limit of the objects; `None` for one that suits the machine or the stacked etcd.
     pub bytes_max: Option<u64>,
     /// Whether to run an etcd member, if the cluster has none yet.
     pub stacked: bool,
@@ -144,10 +144,12 @@ pub async fn open(
         return open_embedded(config, encryption, opened, scope).await;
     };
     check_not_embedded(data_dir, config.accept_data_loss)?;
-    ensure!(storage.bytes_max.is_none(), "--store-size-limit is only for the embedded store: etcd has its own quota");
     location.encryption_provider_config.clone_from(&config.encryption_provider_config);
     let mut options = etcd_options(&location, config.cluster_key, encryption);
     options.must_exist = config.must_exist;
+    // The quota of an external etcd is not known.
+    let is_stacked = coracle_bootstrap::StackedMember::load(data_dir)?.is_some();
+    options.limits.bytes_max = storage.bytes_max.unwrap_or(if is_stacked { etcd::OBJECT_BYTES_MAX } else { u64::MAX });
     options.other_servers = storage.other_servers.clone().unwrap_or(options.other_servers);
     options.compaction_interval = storage.compaction_interval.unwrap_or(options.compaction_interval);
     let store = Etcd::open(options).await.context("open the store")?;

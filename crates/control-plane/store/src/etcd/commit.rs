@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_grpc::etcd::{Compare, RequestOp, TxnRequest, TxnResponse};
+use coracle_tasks::locked;
 use tokio::time::Instant;
 
 use super::Etcd;
 use super::handle::Handle;
 use super::layout::{Form, Header, Layout};
 use super::session::{self, Member, Session};
-use crate::{Condition, Expectation, Outcome, Revision, StoreError, Transaction, Write};
+use crate::{Condition, Expectation, Outcome, Revision, StoreError, Transaction, Write, quota};
 
 /// Delay before a transaction that was not applied is sent again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -19,6 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// never sent again, because it could then take effect twice or conflict with itself.
 pub(super) async fn run(handle: &Handle, transaction: &Transaction) -> Result<Outcome, StoreError> {
     let (deadline, mut form) = (handle.deadline()?, Form::Plain);
+    let _room = Room::take(handle, transaction)?;
     loop {
         let session = handle.session(deadline).await?;
         let response = match send(handle, &session, transaction, form).await {
@@ -50,6 +52,32 @@ pub(super) async fn run(handle: &Handle, transaction: &Transaction) -> Result<Ou
         if Instant::now() >= deadline {
             return Err(handle.timed_out());
         }
+    }
+}
+
+/// Counts what a transaction adds until the mirror has it, so that concurrent writes do not take the same room.
+struct Room<'a> {
+    handle: &'a Handle,
+    tenant: &'a str,
+    bytes: u64,
+}
+
+impl<'a> Room<'a> {
+    fn take(handle: &'a Handle, transaction: &'a Transaction) -> Result<Option<Self>, StoreError> {
+        let bytes = quota::growth(&transaction.writes, |key| handle.memory.get(key));
+        let Some(first) = transaction.writes.first().filter(|_| bytes > 0) else { return Ok(None) };
+        let tenant = quota::tenant(first.key());
+
+        let mut quota = locked(&handle.quota);
+        quota.check(first.key(), bytes, transaction.allowance)?;
+        quota.pending.add(tenant, bytes);
+        Ok(Some(Self { handle, tenant, bytes }))
+    }
+}
+
+impl Drop for Room<'_> {
+    fn drop(&mut self) {
+        locked(&self.handle.quota).pending.remove(self.tenant, self.bytes);
     }
 }
 

@@ -1,8 +1,9 @@
 //! The state that callers share with the mirror thread, and the waits that make reads consistent.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use coracle_tasks::locked;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -11,7 +12,8 @@ use super::health::wait_while;
 use super::layout::Layout;
 use super::session::Session;
 use super::{EtcdOptions, unavailable};
-use crate::memory::Memory;
+use crate::memory::{Change, Memory};
+use crate::quota::Quota;
 use crate::replay::History;
 use crate::{Revision, StoreError};
 
@@ -28,6 +30,8 @@ pub(super) struct Handle {
     pub(super) endpoints: Vec<Endpoint>,
     pub(super) layout: Layout,
     pub(super) memory: Arc<Memory>,
+    /// Counts the entries of `memory`, and is locked before it.
+    pub(super) quota: Mutex<Quota>,
     /// The revision that the mirror has reached.
     pub(super) applied: watch::Sender<Revision>,
     link: watch::Sender<Link>,
@@ -54,16 +58,24 @@ impl Link {
 impl Handle {
     pub(super) fn new(options: EtcdOptions) -> Result<(Self, mpsc::Receiver<Read>), StoreError> {
         let (reads, receiver) = mpsc::channel(options.limits.queue_max);
+        let memory = Arc::new(Memory::new(options.limits, Revision(0), [], History::default()));
         let handle = Self {
             endpoints: Endpoint::all(&options)?,
             layout: Layout::new(&options),
-            memory: Arc::new(Memory::new(options.limits, Revision(0), [], History::default())),
+            quota: Mutex::new(Quota::new(&memory)),
+            memory,
             applied: watch::Sender::new(Revision(0)),
             link: watch::Sender::new(Link::down(unavailable("connecting"))),
             reads,
             options,
         };
         Ok((handle, receiver))
+    }
+
+    /// Applies changes to the mirror, and counts them.
+    pub(super) fn apply(&self, changes: Vec<Change>) {
+        let mut quota = locked(&self.quota);
+        self.memory.apply_with(changes, |change, old| quota.replace(&change.key, old, change.entry.as_deref()));
     }
 
     pub(super) fn set_up(&self, session: &Arc<Session>) {

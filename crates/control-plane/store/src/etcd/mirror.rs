@@ -213,6 +213,7 @@ impl Mirror<'_> {
             }
         }
         self.handle.memory.reset(header.revision(revision), entries);
+        coracle_tasks::locked(&self.handle.quota).recount(&self.handle.memory);
         self.handle.applied.send_replace(header.revision(revision));
         (self.header, self.last_put) = (Some(header), last_put);
         Ok(())
@@ -287,7 +288,7 @@ impl Mirror<'_> {
             changes.push(Change { key, entry, revision: reached });
         }
         if reached > applied {
-            self.handle.memory.apply(changes);
+            self.handle.apply(changes);
             self.handle.memory.advance(reached);
             self.last_put = last_put.or(self.last_put.take());
             self.handle.applied.send_replace(reached);

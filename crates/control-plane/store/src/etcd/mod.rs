@@ -98,7 +98,7 @@ pub struct EtcdOptions {
     pub must_exist: bool,
     /// Encrypts values in etcd. `None` stores them in plaintext.
     pub seal: Option<Arc<dyn Encryptor>>,
-    /// The bounds on the mirror's history and on queued reads.
+    /// The bounds on the size of the entries, on the mirror's history and on queued reads.
     pub limits: Limits,
     /// How long an operation waits for an etcd that works, however slowly.
     pub request_timeout: Duration,

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use coracle_store::Durability::Synced;
 use coracle_store::{
-    Condition, Content, Embedded, Encryptor, Etcd, EtcdOptions, Expectation, Key, Opened, Options, Outcome, Range,
-    Revision, SealId, Sealed, Store, StoreError, Transaction, Write,
+    Allowance, Condition, Content, Embedded, Encryptor, Etcd, EtcdOptions, Expectation, Key, Opened, Options, Outcome,
+    Range, Revision, SealId, Sealed, Store, StoreError, Transaction, Write,
 };
 use coracle_testkit::{EtcdServer, wait_for_async};
 
@@ -76,6 +76,37 @@ async fn reads_see_the_writes_of_other_handles() {
         assert_eq!(b.get(&key).await.expect("get").expect("entry").modified, written);
     }
     assert_eq!(names(&b, "pods").await, ["a"]);
+}
+
+#[tokio::test]
+async fn a_namespace_leaves_room_for_others_on_every_server() {
+    let server = start();
+    let mut limited = options(&server);
+    limited.limits.bytes_max = 100_000;
+    let fits = async |store: &Etcd, name: &str| {
+        let content = Content::plain(vec![b'x'; 10_000]);
+        let writes = vec![Write::Put { key: Key::new("pods", name), content, ttl: None }];
+        match store.commit(Transaction { writes, allowance: Allowance::Share, ..Transaction::default() }).await {
+            Ok(_) => true,
+            Err(StoreError::OverLimit { .. }) => false,
+            Err(error) => panic!("{error}"),
+        }
+    };
+
+    let first = Etcd::open(limited.clone()).await.expect("open");
+    let names = Vec::from_iter((0..20).map(|number| format!("greedy/{number}")));
+    futures::future::join_all(names.iter().map(|name| fits(&first, name))).await;
+    // A write counts twice between its event and its response, so there may be room left.
+    for name in &names {
+        fits(&first, name).await;
+    }
+    assert_eq!(first.local_count("pods"), 8);
+
+    let second = Etcd::open(limited).await.expect("open");
+    assert!(!fits(&second, "greedy/new").await);
+    delete(&first, "pods", "greedy/0").await;
+    second.revision().await.expect("revision");
+    assert!(fits(&second, "greedy/new").await && fits(&second, "other/a").await);
 }
 
 #[tokio::test]

@@ -45,12 +45,13 @@ async fn a_larger_store_opens_and_can_shrink() {
     for (name, bytes, allowance, expected) in [
         ("a/large", 100_000, Allowance::Share, true),
         ("a/large", 100_001, Allowance::Share, false),
-        ("b/new", 1, Allowance::Share, false),
+        ("b/new", 1000, Allowance::Share, false),
+        ("small/new", 1, Allowance::Share, true),
         ("system/lease", 1000, Allowance::Reserve, true),
         ("system/large", 30_000, Allowance::Reserve, false),
         ("a/large", 200_000, Allowance::Unlimited, true),
         ("a/large", 1, Allowance::Share, true),
-        ("b/new", 1, Allowance::Share, true),
+        ("b/new", 1000, Allowance::Share, true),
     ] {
         assert_eq!(fits(&store, name, bytes, allowance).await, expected, "{name} with {bytes} bytes");
     }
