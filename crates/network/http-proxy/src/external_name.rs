@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use coracle_plan_routes::Translation;
 use coracle_resolve::ResolvConf;
 use coracle_tasks::{locked, warn_limited};
 use coracle_well_known::ports::NODE_PORTS;
@@ -24,8 +25,11 @@ const ADDRESSES_MAX: usize = 64;
 /// The addresses, if there are any, and when they expire. Concurrent requests wait for one lookup.
 type Lookup = OnceCell<(Option<Arc<Balancer>>, Instant)>;
 
+/// A name with its port, and the namespace that asks for it.
+type Key = ((String, u16), String);
+
 #[derive(Default)]
-pub(crate) struct Names(Mutex<HashMap<(String, u16), Arc<Lookup>>>);
+pub(crate) struct Names(Mutex<HashMap<Key, Arc<Lookup>>>);
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
@@ -34,21 +38,23 @@ enum Error {
     #[error("the lookup timed out")]
     Timeout,
     #[error(
-        "it leads to loopback, a link-local address, the cluster's own ports or networks, or past this node's firewall"
+        "it leads to loopback, a link-local address, the cluster's own ports or networks, another namespace's pods, or past this node's firewall"
     )]
     Forbidden,
 }
 
 impl Names {
-    /// Returns `None` if the name has no permitted address. `service_name` is that of the model's endpoints.
+    /// Returns `None` if the name has no permitted address. `service_name` is that of the model's endpoints, and
+    /// `namespace` that of the route.
     pub async fn resolve(
         &self,
         key: &(String, u16),
         service_name: Option<&str>,
+        namespace: &str,
         shared: &Shared,
     ) -> Option<Arc<Balancer>> {
         let look_up = || async {
-            match look_up(&key.0, key.1, service_name, shared).await {
+            match look_up(&key.0, key.1, service_name, namespace, shared).await {
                 Ok(balancer) => (Some(Arc::new(balancer)), Instant::now() + CACHE_TIME),
                 Err(error) => {
                     warn_limited!(%error, name = key.0, port = key.1, "failed to resolve a backend");
@@ -56,24 +62,30 @@ impl Names {
                 }
             }
         };
-        self.lookup(key).get_or_init(look_up).await.0.clone()
+        self.lookup((key.clone(), namespace.to_owned())).get_or_init(look_up).await.0.clone()
     }
 
-    fn lookup(&self, key: &(String, u16)) -> Arc<Lookup> {
+    fn lookup(&self, key: Key) -> Arc<Lookup> {
         let mut names = locked(&self.0);
-        if let Some(lookup) = names.get(key).filter(|it| it.get().is_none_or(|(_, until)| Instant::now() < *until)) {
+        if let Some(lookup) = names.get(&key).filter(|it| it.get().is_none_or(|(_, until)| Instant::now() < *until)) {
             return lookup.clone();
         }
         if names.len() >= NAMES_MAX {
             names.clear();
         }
         let lookup = Arc::<Lookup>::default();
-        names.insert(key.clone(), lookup.clone());
+        names.insert(key, lookup.clone());
         lookup
     }
 }
 
-async fn look_up(name: &str, port: u16, service_name: Option<&str>, shared: &Shared) -> Result<Balancer, Error> {
+async fn look_up(
+    name: &str,
+    port: u16,
+    service_name: Option<&str>,
+    namespace: &str,
+    shared: &Shared,
+) -> Result<Balancer, Error> {
     let config = &shared.config;
     let own = service_name.and_then(|service_name| in_cluster_zone(name, service_name, &config.cluster_domain));
     let name = own.as_deref().unwrap_or(name);
@@ -98,6 +110,9 @@ async fn look_up(name: &str, port: u16, service_name: Option<&str>, shared: &Sha
     if is_node_port || (config.is_host_guarded && !locked(&shared.bound).contains(&port)) {
         addresses.retain(|address| !is_local(*address));
     }
+    if own.is_none() {
+        addresses.retain(|address| !is_translated(*address, namespace, shared));
+    }
     // A node may have no route for the other family.
     if addresses.iter().any(|address| address.is_ipv4() == config.listen.is_ipv4()) {
         addresses.retain(|address| address.is_ipv4() == config.listen.is_ipv4());
@@ -115,6 +130,19 @@ fn in_cluster_zone(name: &str, service_name: &str, domain: &str) -> Option<Strin
     let rest = name.strip_prefix(service_name)?;
     let is_form = matches!(rest, "" | ".svc") || rest.strip_prefix(".svc.") == Some(domain);
     is_form.then(|| format!("{service_name}.svc.{domain}."))
+}
+
+/// Returns whether a node would translate the address to pods that the namespace may not use.
+fn is_translated(address: SocketAddr, namespace: &str, shared: &Shared) -> bool {
+    let is_local = is_local(address);
+    // A Service can list the proxy's own socket as an external IP, but does not get it.
+    if is_local && locked(&shared.bound).contains(&address.port()) {
+        return false;
+    }
+
+    let state = shared.state();
+    let all = Vec::from_iter(state.translations.values().map(Arc::as_ref));
+    Translation::forbids(&all, address, is_local, namespace)
 }
 
 /// Sends nothing. With `ip_nonlocal_bind` any address can be bound, but only a local one has a route from itself.

@@ -74,7 +74,8 @@ impl Destination<'_> {
         let (external_name, resolved);
         external_name = balancer.external_name.as_ref();
         if let Some(name) = external_name {
-            let resolving = shared.names.resolve(name, balancer.service_name.as_deref(), shared);
+            let resolving =
+                shared.names.resolve(name, balancer.service_name.as_deref(), self.route.namespace(), shared);
             resolved = Box::pin(resolving).await.ok_or(StatusCode::BAD_GATEWAY)?;
             balancer = &resolved;
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use coracle_plan_routes::{Change, Listener, Model, Settings, Table};
+use coracle_plan_routes::{Change, Listener, Model, Settings, Table, Translation};
 use coracle_tasks::locked;
 use foldhash::HashMap;
 
@@ -38,6 +38,7 @@ pub(crate) struct State {
     pub table: Arc<Table>,
     pub endpoints: Arc<HashMap<String, Arc<Balancer>>>,
     pub certificates: Arc<HashMap<String, Arc<Identity>>>,
+    pub translations: Arc<HashMap<String, Arc<Translation>>>,
 }
 
 impl Shared {
@@ -74,10 +75,18 @@ impl State {
     pub fn changed(&self, model: &mut Model, mut change: Change) -> State {
         let endpoints = changed(&self.endpoints, std::mem::take(&mut change.endpoints), |new| Balancer::of(&new));
         let certificates = changed(&self.certificates, std::mem::take(&mut change.certificates), Identity::new);
+        let translations = changed(&self.translations, std::mem::take(&mut change.translations), Arc::unwrap_or_clone);
         let has_same_hosts = change.hosts.is_empty();
         model.apply(change);
         let table = if has_same_hosts { self.table.clone() } else { Arc::new(Table::new(&model.hosts, &self.table)) };
-        State { listeners: model.listeners.clone(), settings: model.settings.clone(), table, endpoints, certificates }
+        State {
+            listeners: model.listeners.clone(),
+            settings: model.settings.clone(),
+            table,
+            endpoints,
+            certificates,
+            translations,
+        }
     }
 }
 

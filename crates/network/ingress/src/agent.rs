@@ -13,6 +13,7 @@ use coracle_plan_routes::{Model, PROXY_NAME_LABEL, Plan};
 use tokio::sync::watch;
 
 use crate::events::Events;
+use crate::translations::Translations;
 use crate::watched::{Key, Source, Watched, keep};
 
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
@@ -52,6 +53,7 @@ pub async fn run(
     let (mut events, mut unreachable) = (Events::new(&client, &config.node_name), config.unreachable_nodes.clone());
     let watched = Watched::start(&client);
     let mut agent = Agent { config, watched, node: None, slices: None, plan: None, displaced: BTreeMap::new() };
+    let mut translations = Translations::default();
     loop {
         let is_new = tokio::select! {
             pending = agent.watched.changed() => {
@@ -61,10 +63,11 @@ pub async fn run(
             }
             Ok(()) = unreachable.changed() => agent.update_endpoints(None),
             Ok(()) = unbound.changed() => false,
+            () = translations.changed() => true,
         };
         let Some(plan) = &agent.plan else { continue };
-        if is_new {
-            models.send_replace(Some(Arc::new(plan.model.clone())));
+        if is_new && let Some(model) = translations.complete(&plan.model, &client, &agent.config.node_name) {
+            models.send_replace(Some(Arc::new(model)));
         }
         let (unbound, node) = (unbound.borrow_and_update().clone(), &agent.config.node_name);
         let message = |(port, why): (&u16, &String)| {

@@ -11,5 +11,6 @@ pub mod agent;
 mod contents;
 pub mod control_plane;
 mod events;
+mod translations;
 mod tree;
 mod watched;

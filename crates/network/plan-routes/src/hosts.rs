@@ -11,6 +11,7 @@ use foldhash::HashMap;
 use crate::backends;
 use crate::compile::{Context, HTTP_PORT, HTTPS_PORT};
 use crate::ingress::ACME_PREFIX;
+use crate::local_auth;
 use crate::model::{ClientCertificates, Host, Match, PathMatch, Rule, Scope, Tls, TlsRule};
 use crate::objects::{Item, Kind, annotation};
 use crate::ownership::{self, ANY_HOST, Claim, Ledger, Ownership, SHARE_ANNOTATION};
@@ -109,7 +110,13 @@ pub(crate) fn merge(
         let host = host.unwrap_or_else(closed_host);
         hosts.insert(name.to_owned(), Arc::new(host));
     }
-    shorten_authentication(&mut hosts);
+    let unshortened = local_auth::shorten(&mut hosts);
+    for (_, site) in sites.iter().filter(|_| !unshortened.is_empty()) {
+        if let Some(fault) = unshortened.get(&site.item.title()) {
+            let why = format!("its auth-url is resolved by DNS, and not among the routes: {fault}");
+            context.report(site.item, SET_ASIDE, &why);
+        }
+    }
     (context.plan.model.hosts, context.plan.ledger) = (hosts, ownership.ledger);
     by_position
 }
@@ -276,44 +283,4 @@ fn require_client_certificates(context: &mut Context<'_>, host: &mut Host, sites
             clients.get_or_insert_with(|| wanted.clone());
         }
     }
-}
-
-/// Sends authentication requests for a host that is served here, such as `https://$host/oauth2/auth`, straight to its
-/// backend. The name may not resolve on the node, and its certificate may not be trusted there.
-fn shorten_authentication(hosts: &mut BTreeMap<String, Arc<Host>>) {
-    let mut shortened = Vec::new();
-    // All rules of an Ingress ask for the same target, which is searched among all rules of its host.
-    let mut found = HashMap::default();
-    for (name, host) in hosts.iter() {
-        for (position, rule) in host.rules.iter().enumerate() {
-            let Some(auth) = &rule.route.external_auth else { continue };
-            // Any namespace could claim the name of a service outside the cluster.
-            let is_trusted = |other: &&Rule| *name == auth.host || other.scope.namespace == rule.scope.namespace;
-            let search = || hosts.get(&auth.host).and_then(|host| public_rule(host, &auth.target));
-            let other = found.entry((&auth.host, &auth.target)).or_insert_with(search).filter(is_trusted);
-            let backend = other.and_then(|other| other.route.backends.first());
-            shortened.extend(backend.map(|backend| (name.clone(), position, backend.clone())));
-        }
-    }
-    for (name, position, backend) in shortened {
-        let rule = hosts.get_mut(&name).and_then(|host| Arc::make_mut(host).rules.get_mut(position));
-        if let Some(auth) = rule.and_then(|rule| Arc::make_mut(&mut rule.route).external_auth.as_mut()) {
-            Arc::make_mut(auth).backend = backend;
-        }
-    }
-}
-
-/// Returns the rule of a fixed path, if anyone can reach it there and nothing but the path decides.
-fn public_rule<'a>(host: &'a Host, target: &str) -> Option<&'a Rule> {
-    let path = crate::normalize(target.split('?').next()?).ok().filter(|path| !path.contains('$'))?;
-    let rule = host.rules.iter().find(|rule| match &rule.matches.path {
-        PathMatch::Exact(exact) => *exact == path,
-        PathMatch::Prefix(prefix) => {
-            path.strip_prefix(prefix.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        }
-        PathMatch::Regex(source) => path.to_ascii_lowercase().starts_with(&crate::table::regex_key(source)),
-        PathMatch::Any => true,
-    })?;
-    let is_plain = !matches!(rule.matches.path, PathMatch::Regex(_)) && rule.route.rewrite.is_none();
-    (is_plain && rule.route.source.starts_with("Ingress ") && !rule.route.is_protected()).then_some(rule)
 }

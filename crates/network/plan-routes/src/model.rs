@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::route::{Range, Route, is_default};
+use crate::translation::Translation;
 
 /// Everything that a node's proxy serves. It holds private keys.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -22,6 +23,8 @@ pub struct Model {
     pub certificates: BTreeMap<String, Arc<Certificate>>,
     /// By [`crate::Backend::endpoints`]. A missing key means that there are none.
     pub endpoints: BTreeMap<String, Arc<Endpoints>>,
+    /// By the kind, namespace and name of their object. Needed only if an [`Endpoints::external_name`] is set.
+    pub translations: BTreeMap<String, Arc<Translation>>,
 }
 
 /// What turns one [`Model`] into another. `None` removes an entry.
@@ -38,6 +41,8 @@ pub struct Change {
     pub certificates: BTreeMap<String, Option<Arc<Certificate>>>,
     /// Changes of [`Model::endpoints`].
     pub endpoints: BTreeMap<String, Option<Arc<Endpoints>>>,
+    /// Changes of [`Model::translations`].
+    pub translations: BTreeMap<String, Option<Arc<Translation>>>,
 }
 
 /// A TCP port on all the node's addresses.
@@ -230,6 +235,7 @@ impl Model {
             hosts: diff(&self.hosts, &new.hosts),
             certificates: diff(&self.certificates, &new.certificates),
             endpoints: diff(&self.endpoints, &new.endpoints),
+            translations: diff(&self.translations, &new.translations),
         }
     }
 
@@ -244,6 +250,7 @@ impl Model {
         apply(&mut self.hosts, change.hosts);
         apply(&mut self.certificates, change.certificates);
         apply(&mut self.endpoints, change.endpoints);
+        apply(&mut self.translations, change.translations);
     }
 }
 

@@ -86,9 +86,10 @@ fn policies_hold_on_both_nodes(a: &Host, client: &Host) -> Result<()> {
     an_external_name_passes_no_policy(a, client)
 }
 
-/// The policy `p` admits the proxy. Both nodes translate the address to the pod `b`.
+/// The policy `p` admits the proxy. Both nodes translate the address to the pod `b`, whose Service must be shared.
 fn an_external_name_passes_no_policy(a: &Host, client: &Host) -> Result<()> {
     apply(a, &[service("side", &[8001], json!({"selector": {"node": "b"}, "externalIPs": ["203.0.113.251"]}))])?;
+    a.sh("kubectl annotate service side coracle.local/share-with=other")?;
     a.sh("kubectl create namespace other && kubectl -n other create service externalname side --external-name 203.0.113.251 &&
           kubectl -n other create ingress side --rule 'side.test/*=side:8001' --annotation nginx.ingress.kubernetes.io/proxy-connect-timeout=1")?;
     let statuses = "for to in 192.0.2.11 192.0.2.12; do
@@ -96,7 +97,9 @@ fn an_external_name_passes_no_policy(a: &Host, client: &Host) -> Result<()> {
         done | cat";
     client.prints(statuses, "502502")?;
     a.sh("kubectl delete networkpolicy p")?;
-    client.prints(statuses, "200200")
+    client.prints(statuses, "200200")?;
+    a.sh("kubectl annotate service side coracle.local/share-with-")?;
+    client.prints(statuses, "502502")
 }
 
 fn a_dead_node_gets_no_traffic(a: &Host, b: &mut Host) -> Result<()> {

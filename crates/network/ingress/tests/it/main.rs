@@ -7,7 +7,7 @@ use coracle_client::{Api, Informer, ListParams};
 use coracle_fake_api::FakeApi;
 use coracle_ingress::{agent, control_plane};
 use coracle_json::{Value, json};
-use coracle_plan_routes::{Ledger, Model, class};
+use coracle_plan_routes::{Ledger, Model, Translation, class};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -133,5 +133,58 @@ async fn a_nodes_model_leaves_out_the_endpoints_of_unreachable_nodes() {
     tokio::select! {
         () = agent::run(config, api.client(), models, unbound) => panic!("the agent has ended"),
         () = with_controller(&api, test) => {}
+    }
+}
+
+/// Gives `a` an ExternalName, and `b` an external IP, a node port and host ports on the nodes `first` and `far`.
+fn add_translated_addresses(api: &FakeApi) {
+    api.add(json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web", "namespace": "a"},
+        "spec": {"type": "ExternalName", "externalName": "www.example.test"}}));
+    api.add(json!({"apiVersion": "v1", "kind": "Service",
+        "metadata": {"name": "web", "namespace": "b", "annotations": {"coracle.local/share-with": "guest"}},
+        "spec": {"externalIPs": ["203.0.113.1"], "ports": [{"port": 80, "nodePort": 20080}]}}));
+    api.add(json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "far"},
+        "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.2"}]}}));
+    for (node, port) in [("first", 8001), ("far", 8002)] {
+        let ports = json!([{"containerPort": 80, "hostPort": port}, {"containerPort": 80, "hostPort": 8003, "protocol": "UDP"}]);
+        api.add(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": node, "namespace": "b"},
+            "spec": {"nodeName": node, "containers": [{"name": "c", "ports": ports}]}}));
+    }
+}
+
+#[tokio::test]
+async fn a_model_with_an_external_name_knows_the_addresses_of_other_namespaces() {
+    let api = cluster();
+    add_translated_addresses(&api);
+    let (_unreachable, unreachable_nodes) = watch::channel(Default::default());
+    let (_unbound, unbound) = watch::channel(Default::default());
+    let (models, model) = watch::channel(None::<Arc<Model>>);
+    let forbids = |address: &str, namespace: &str| {
+        let model = model.borrow().clone().expect("a model");
+        let all = Vec::from_iter(model.translations.values().map(Arc::as_ref));
+        Translation::forbids(&all, address.parse().expect("an address"), address.starts_with("198."), namespace)
+    };
+    let test = async {
+        until("a model", || model.borrow().is_some()).await;
+        for address in ["203.0.113.1:80", "192.0.2.2:20080", "192.0.2.1:8001", "198.51.100.1:8001", "192.0.2.2:8002"] {
+            assert!(forbids(address, "a") && !forbids(address, "b"), "{address}");
+        }
+        for address in ["203.0.113.1:81", "203.0.113.1:20080", "192.0.2.1:8002", "192.0.2.1:8003", "10.200.0.1:80"] {
+            assert!(!forbids(address, "a"), "{address}");
+        }
+        assert!(!forbids("203.0.113.1:80", "guest"));
+
+        api.add(json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "later"},
+            "spec": {"cidrs": ["10.200.0.0/24"]}}));
+        let mut ended = api.get("/api/v1/pods", "b", "far").expect("a pod");
+        ended["status"] = json!({"phase": "Succeeded"});
+        api.add(ended);
+        until("both changes", || forbids("10.200.0.1:80", "a") && !forbids("192.0.2.2:8002", "a")).await;
+    };
+
+    let config = agent::Config { node_name: "first".to_owned(), unreachable_nodes };
+    tokio::select! {
+        () = agent::run(config, api.client(), models, unbound) => panic!("the agent has ended"),
+        () = test => {}
     }
 }

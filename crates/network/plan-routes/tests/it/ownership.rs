@@ -175,3 +175,22 @@ fn claiming_the_name_of_an_authentication_service_diverts_no_request_for_it() {
     let route = cluster.compile().route("shop.example.test/");
     assert_eq!(route.external_auth.as_ref().map(|auth| &*auth.backend.endpoints), Some("login.example:443"));
 }
+
+#[test]
+fn searching_for_authentication_services_has_a_budget_for_each_namespace() {
+    let mut cluster = shop();
+    cluster.ingress("shop/app", &["shop.example.test/app"], &[("auth-url", "https://$host/check")]);
+    cluster.ingress("shop/web", &["shop.example.test/"], &[]);
+    let paths = Vec::from_iter((0..4000).map(|number| format!("big.test/{number}")));
+    cluster.ingress("other/web", &Vec::from_iter(paths.iter().map(String::as_str)), &[]);
+    for number in 0..450 {
+        let url = format!("https://big.test/{number}{}", "x".repeat(2000));
+        cluster.ingress(&format!("other/a{number}"), &[&format!("a{number}.test/")], &[("auth-url", &url)]);
+    }
+
+    let compiled = cluster.compile();
+    let asked = |request| compiled.route(request).external_auth.as_ref().expect("protected").backend.endpoints.clone();
+    assert!(compiled.reasons("Ingress other/a0").contains(&"SetAside"));
+    assert_eq!(asked("a0.test/"), "big.test:443");
+    assert!(asked("shop.example.test/app").starts_with("shop/web:"));
+}
