@@ -1,4 +1,4 @@
-//! What all clients share, divided among tenants: connections, streams, buffers and the store's bytes.
+//! What all clients share, divided among tenants: connections, streams, lists, buffers and the store's bytes.
 
 mod buffers;
 mod connections;
@@ -20,6 +20,7 @@ const SYSTEM_NAMESPACES: [&str; 3] = ["kube-system", "kube-node-lease", "kube-pu
 pub(crate) struct Pools {
     connections: Pool,
     streams: Pool,
+    lists: Pool,
     watch_buffers: Pool,
     response_buffers: Pool,
 }
@@ -31,6 +32,7 @@ impl Pools {
         Self {
             connections: Pool::new(options.connections_max.min(descriptors / 2)),
             streams: Pool::new(options.streams_max),
+            lists: Pool::new(options.lists_max),
             watch_buffers: Pool::new(options.watch_buffer_bytes_max),
             response_buffers: Pool::new(options.response_buffer_bytes_max),
         }
@@ -47,13 +49,16 @@ pub(crate) async fn charge(ctx: &Ctx, response: Reply) -> Result<Reply, Status> 
         return buffers::charge_response(ctx, connection, response).await;
     }
     // A node needs a watch for each Secret and ConfigMap of its pods.
-    if !ctx.info.is_long_running() || ctx.user.in_group("system:nodes") || ctx.user.in_group("system:masters") {
+    if ctx.user.in_group("system:nodes") || ctx.user.in_group("system:masters") {
         return Ok(response);
     }
 
-    let lease = ctx.server.pools.streams.take(tenant(&ctx.user), connection.activity.clone());
-    let lease =
-        lease.ok_or_else(|| Status::too_many_requests("this user has too many watches and other streams", 1))?;
+    let (pool, message) = match ctx.info.is_long_running() {
+        true => (&ctx.server.pools.streams, "this user has too many watches and other streams"),
+        false => (&ctx.server.pools.lists, "this user has too many lists that it has not read"),
+    };
+    let lease = pool.take(tenant(&ctx.user), connection.activity.clone());
+    let lease = lease.ok_or_else(|| Status::too_many_requests(message, 1))?;
     Ok(response.map(|body| {
         let body = body.map_err(move |error| {
             let _ = &lease;

@@ -35,6 +35,8 @@ pub struct ServingOptions {
     pub connections_max: u64,
     /// Watches, logs and other long-running responses over the network, apart from those of nodes and `system:masters`.
     pub streams_max: u64,
+    /// Large lists that are being sent over the network, apart from those of nodes and `system:masters`.
+    pub lists_max: u64,
     /// Encoded watch events that clients have not read yet.
     pub watch_buffer_bytes_max: u64,
     /// Large responses to reads that clients have not read yet.
@@ -73,6 +75,7 @@ impl Default for ServingOptions {
             idle_timeout: Duration::from_secs(90),
             connections_max: 100_000,
             streams_max: 20_000,
+            lists_max: 1000,
             watch_buffer_bytes_max: 64 << 20,
             response_buffer_bytes_max: 256 << 20,
             profiling: true,

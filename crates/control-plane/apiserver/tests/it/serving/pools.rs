@@ -96,6 +96,21 @@ async fn the_user_with_all_streams_yields_to_another() {
 }
 
 #[tokio::test]
+async fn the_user_with_all_unread_lists_yields_to_another() {
+    let cluster = start(|options| options.lists_max = 2).await;
+    for _ in 0..20 {
+        let map = json!({"metadata": {"generateName": "m-"}, "data": {"a": "x".repeat(100_000)}});
+        make(&admin(&cluster), MAPS, map).await;
+    }
+
+    let mut greedy = Client::connect(&cluster, "greedy").await;
+    let lists = [greedy.get(MAPS).await, greedy.get(MAPS).await, greedy.get(MAPS).await];
+    assert_eq!(lists.each_ref().map(|list| list.status().as_u16()), [200, 200, 429]);
+    assert_eq!(Client::connect(&cluster, "other").await.get(MAPS).await.status(), 200);
+    greedy.wait_until_closed().await;
+}
+
+#[tokio::test]
 async fn stalled_watches_are_closed_when_their_buffers_are_needed() {
     let cluster = start(|options| options.watch_buffer_bytes_max = 2_000_000).await;
     let mut greedy = Client::connect(&cluster, "greedy").await;
