@@ -1,13 +1,14 @@
-//! Deletes the Nodes that ask to leave, and keeps what they must get back if they register again.
+//! Deletes the Nodes that ask to leave, and keeps what they must get back if they register again. Reports the
+//! Nodes that are held.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use coracle_api_access::admission::node_isolation::{RECORDS_NAMESPACE, departure};
+use coracle_api_access::admission::node_isolation::{RECORDS_NAMESPACE, departure, hold};
 use coracle_api_types::Object;
-use coracle_api_types::k8s_openapi::api::core::v1::{ConfigMap, Node};
-use coracle_client::{Api, Client, DeleteParams, Informer, ListParams, Preconditions};
+use coracle_api_types::k8s_openapi::api::core::v1::{ConfigMap, Node, ObjectReference};
+use coracle_client::{Api, Client, DeleteParams, EventRecorder, Informer, ListParams, Preconditions};
 use coracle_instance::nodes::{CONTROL_PLANE_LABEL, LEAVE_ANNOTATION};
 use coracle_tasks::warn_limited;
 
@@ -17,12 +18,16 @@ const RECORDS_MAX: usize = 1000;
 
 pub(crate) async fn run(admin: Client, nodes: Informer<Node>) {
     let mut changes = nodes.subscribe();
+    let events = EventRecorder::new(&admin, "node-controller", "");
     let (mut leaving, mut has_new_node) = (BTreeSet::new(), false);
     loop {
         tokio::select! {
             batch = changes.next() => for change in batch {
                 let Some(node) = change.new else { continue };
-                has_new_node |= change.old.is_none_or(|old| old.uid() != node.uid());
+                if change.old.is_none_or(|old| old.uid() != node.uid()) {
+                    has_new_node = true;
+                    report_hold(&events, &node);
+                }
                 leaving.extend(asks_to_leave(&node).then(|| node.name().to_owned()));
             },
             () = tokio::time::sleep(RETRY_DELAY), if has_new_node || !leaving.is_empty() => {}
@@ -40,6 +45,19 @@ pub(crate) async fn run(admin: Client, nodes: Informer<Node>) {
             has_new_node = true;
         }
     }
+}
+
+fn report_hold(events: &EventRecorder, node: &Node) {
+    let Some(time) = node.annotation(hold::ANNOTATION) else { return };
+    let message = format!(
+        "The Node was deleted at {time} and has registered again with its old certificate. It is cordoned, and gets no \
+         Secrets or service account tokens. If you trust the machine, run `kubectl uncordon {}`",
+        node.name()
+    );
+
+    // As the kubelet does, so that `kubectl describe node` finds it.
+    let reference = ObjectReference { uid: Some(node.name().to_owned()), ..coracle_client::reference_to(node) };
+    events.warning(&reference, "DeletedNodeHeld", &message);
 }
 
 /// A control plane deletes its Node itself, after its etcd member.
@@ -66,7 +84,9 @@ async fn remove(admin: &Client, name: &str) -> Result<()> {
 /// Deletes the records of nodes that are back, and those beyond the limit.
 async fn prune(admin: &Client, nodes: &Informer<Node>) -> Result<()> {
     let api = Api::<ConfigMap>::namespaced(admin, RECORDS_NAMESPACE);
-    let mut records = api.list(&ListParams::default().labels(departure::RECORD_LABEL)).await?.items;
+    // The records of holds have another value.
+    let selector = format!("{}=true", departure::RECORD_LABEL);
+    let mut records = api.list(&ListParams::default().labels(&selector)).await?.items;
     records.sort_by_key(|record| std::cmp::Reverse(record.metadata.creation_timestamp.as_ref().map(|time| time.0)));
     for (index, record) in records.iter().enumerate() {
         let field = |key: &str| record.data.as_ref().and_then(|data| data.get(key)).map_or("", String::as_str);

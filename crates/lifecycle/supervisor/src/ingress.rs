@@ -18,6 +18,7 @@ use coracle_instance::Scope;
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::nodes::{AGENT_ANNOTATION, DNS_MONITOR_PORT, DNS_PORT, is_ready};
 use coracle_rootless::{Forward, Protocol, Publisher};
+use coracle_well_known::names::DEPARTED_NODE;
 use coracle_well_known::ports;
 use tokio::sync::watch;
 
@@ -129,10 +130,14 @@ pub(crate) fn start_controller(enabled: bool, admin: &Client, nodes: &Informer<N
             tokio::time::sleep(RETRY_DELAY).await;
         }
         if enabled {
-            control_plane::run(client, nodes, |node| node.annotation(AGENT_ANNOTATION).is_some() && is_ready(node))
-                .await;
+            control_plane::run(client, nodes, can_serve).await;
         } else {
             std::future::pending().await
         }
     });
+}
+
+/// A node that is held since its deletion cannot read the certificates.
+fn can_serve(node: &Node) -> bool {
+    node.annotation(AGENT_ANNOTATION).is_some() && node.annotation(DEPARTED_NODE).is_none() && is_ready(node)
 }

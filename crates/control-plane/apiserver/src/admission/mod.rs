@@ -49,7 +49,7 @@ fn is_internal(attempt: &Attempt<'_>) -> bool {
 }
 
 /// The plugins' read-only view of the cluster.
-struct View<'a>(&'a Ctx);
+pub(crate) struct View<'a>(pub &'a Ctx);
 
 /// Resources with few objects that many writes consult. They are cached in decoded form.
 const CACHED_RESOURCES: [&str; 6] =
@@ -212,7 +212,7 @@ pub(crate) async fn mutate(attempt: &Attempt<'_>, object: &mut Value) -> Result<
         reinvocation.is_second = true;
         mutate_once(attempt, object, &mut reinvocation).await?;
     }
-    node_isolation::restore(attempt, object);
+    node_isolation::restore(attempt, object)?;
     if is_internal(attempt) { Ok(()) } else { within_budget(|| rbac::check(attempt, object))? }
 }
 

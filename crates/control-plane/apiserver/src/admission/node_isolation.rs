@@ -9,8 +9,12 @@ use coracle_store::Key;
 use super::certificates::decode_request;
 use super::{View, entries, is_on, with_request};
 use crate::registry::admit::Attempt;
+use crate::registry::objects::within_budget;
 use crate::registry::resources::object_key;
 use crate::registry::storage;
+
+/// Large enough that searching a full store for a few addresses is within the budget.
+const SEARCHED_BYTES_PER_STEP: usize = 512;
 
 impl Owners for View<'_> {
     fn get(&self, resource: &str, namespace: &str, name: &str) -> Option<Value> {
@@ -21,6 +25,7 @@ impl Owners for View<'_> {
     fn mentioning(&self, group: &str, resource: &str, namespace: &str, text: &str) -> Vec<Value> {
         let Some(served) = self.0.server.resources().any_version(group, resource) else { return Vec::new() };
         let mut found = entries(self.0, &served, namespace);
+        coracle_budget::spend(found.iter().map(|entry| 1 + entry.value.len() / SEARCHED_BYTES_PER_STEP).sum());
         found.retain(|entry| std::str::from_utf8(&entry.value).is_ok_and(|json| json.contains(text)));
         found.iter().filter_map(|entry| storage::object(&served, entry).ok()).collect()
     }
@@ -34,16 +39,19 @@ impl Owners for View<'_> {
 /// Runs before the mutating plugins, so that it sees what the client sent.
 pub(super) fn admit(attempt: &Attempt<'_>, object: &mut Value) -> Result<(), Status> {
     let Some(policy) = policy(attempt) else { return Ok(()) };
-    let warnings = with_request(attempt, |request| node_isolation::admit(request, object, policy, &View(attempt.ctx)))?;
+    let warnings = within_budget(|| {
+        with_request(attempt, |request| node_isolation::admit(request, object, policy, &View(attempt.ctx)))
+    })??;
     warnings.into_iter().for_each(|warning| attempt.ctx.warn(warning));
     Ok(())
 }
 
 /// Runs after them, because NodeRestriction would reject the labels that it adds.
-pub(super) fn restore(attempt: &Attempt<'_>, object: &mut Value) {
-    if policy(attempt).is_some() {
-        with_request(attempt, |request| departure::restore(request, object, &View(attempt.ctx)));
+pub(super) fn restore(attempt: &Attempt<'_>, object: &mut Value) -> Result<(), Status> {
+    if policy(attempt).is_none() {
+        return Ok(());
     }
+    within_budget(|| with_request(attempt, |request| departure::restore(request, object, &View(attempt.ctx))))
 }
 
 fn policy<'a>(attempt: &Attempt<'a>) -> Option<&'a Policy> {

@@ -10,7 +10,7 @@ use super::admit::{Attempt, Operation};
 use super::options::WriteOptions;
 use super::resources::{CRDS, object_key_of};
 use super::storage::{Committed, Preconditions};
-use super::{Target, admit, objects, storage, transform};
+use super::{Target, admit, node_hold, objects, storage, transform};
 use crate::admission::{namespace_precondition, quota, set_csr_requester};
 use crate::http::negotiate::content_type;
 use crate::http::{Ctx, Reply};
@@ -142,7 +142,7 @@ fn wipe_system_fields(object: &mut Value) {
 }
 
 /// Sets the server-generated metadata of a new object.
-fn fill_system_fields(object: &mut Value) {
+pub(super) fn fill_system_fields(object: &mut Value) {
     object.set_meta("uid", time::uid());
     object.set_meta("creationTimestamp", time::now_text());
 }
@@ -163,7 +163,7 @@ fn attempt<'a>(ctx: &'a Ctx, target: &'a Target, name: &'a str, options: &WriteO
 /// Creates an object that has a name and has passed mutating admission.
 async fn create_named(ctx: &Ctx, target: &Target, mut object: Value, options: &WriteOptions) -> Result<Bytes, Status> {
     let resource = &target.resource;
-    let has_claims = resource.is("", "services") || &*resource.collection == CRDS;
+    let has_claims = resource.is("", "services") || resource.is("", "nodes") || &*resource.collection == CRDS;
     for _ in 0..ATTEMPTS_MAX {
         let original = has_claims.then(|| object.clone());
         if let Some(created) = create_once(ctx, target, object, options).await? {
@@ -175,7 +175,8 @@ async fn create_named(ctx: &Ctx, target: &Target, mut object: Value, options: &W
     Err(Status::too_many_requests("other requests keep taking the chosen addresses, ports or names", 1))
 }
 
-/// Returns `None` if another server took the addresses, ports or CRD names that were chosen for the object.
+/// Returns `None` if another server took the addresses, ports or CRD names that were chosen for the object, or
+/// if the record that holds a Node has changed.
 async fn create_once(
     ctx: &Ctx,
     target: &Target,
@@ -246,8 +247,9 @@ async fn store(
     objects::drop_empty_lists(resource, &mut object);
     let item = object_key_of(&object);
     objects::check_depth(&object)?;
-    let (names, mut name_effects) = crd::prepare(attempt.ctx, resource, &mut object).await.unzip();
-    let is_crd = names.is_some();
+    let (names, name_effects) = crd::prepare(attempt.ctx, resource, &mut object).await.unzip();
+    let mut name_effects = name_effects.or_else(|| node_hold::on_write(attempt.ctx, resource, &mut object, None));
+    let has_name_effects = name_effects.is_some();
     let held = names.or_else(|| allocated.held());
     // Encode before taking the quota lock, because a conversion webhook may be slow.
     let write =
@@ -274,7 +276,7 @@ async fn store(
             Committed::Done(Some(entry), _) => return storage::written_bytes(server, resource, &entry).await.map(Some),
             Committed::Done(None, _) => return Err(Status::internal("the store kept no entry")),
             Committed::Refused(current) => return Err(already_exists(attempt, &object, current.as_deref())),
-            Committed::DependencyChanged if is_crd => return Ok(None),
+            Committed::DependencyChanged if has_name_effects => return Ok(None),
             Committed::DependencyChanged => {}
         }
     }

@@ -14,7 +14,7 @@ use super::admit::{Attempt, Operation};
 use super::options::{DeleteOptions, Propagation};
 use super::resources::{CRDS, Resource, object_key};
 use super::storage::{Committed, Preconditions};
-use super::{Target, admit, conversion, list, objects, storage, transform, update};
+use super::{Target, admit, conversion, list, node_hold, objects, storage, transform, update};
 use crate::http::{Ctx, Reply, reply};
 use crate::subresources::{allocate, crd};
 use crate::time;
@@ -180,7 +180,8 @@ async fn delete_once(
         if options.dry_run {
             return Ok(AttemptOutcome::Done(Deleted::Marked(storage::with_revision(object, Some(entry.modified)))));
         }
-        let writes = vec![storage::put_any(&ctx.server, resource, item, &object).await?];
+        let mut writes = vec![storage::put_any(&ctx.server, resource, item, &object).await?];
+        writes.extend(node_hold::on_delete(ctx, resource, &old));
         return match storage::commit(ctx, resource, item, condition, writes, Preconditions::default()).await? {
             Committed::Done(Some(entry), _) => {
                 Ok(AttemptOutcome::Done(Deleted::Marked(storage::written_bytes(&ctx.server, resource, &entry).await?)))
@@ -200,6 +201,7 @@ async fn delete_once(
     }
     let mut writes = vec![Write::Delete { key: storage::key(resource, item) }];
     writes.extend(allocate::on_delete(&ctx.server, resource, &old));
+    writes.extend(node_hold::on_delete(ctx, resource, &old));
     match storage::commit(ctx, resource, item, condition, writes, Preconditions::default()).await? {
         Committed::Done(_, revision) => {
             let bytes = storage::served_bytes_at(resource, entry, revision)?;

@@ -32,6 +32,7 @@ pub(crate) mod guards;
 mod lease;
 pub(crate) mod list;
 pub(crate) mod list_options;
+pub(crate) mod node_hold;
 pub(crate) mod objects;
 pub(crate) mod options;
 pub(crate) mod patch;

@@ -14,7 +14,7 @@ use super::options::WriteOptions;
 use super::resources::object_key;
 use super::storage::{Committed, Preconditions};
 use super::versions::Conversions;
-use super::{Target, admit, conversion, create, objects, storage, transform};
+use super::{Target, admit, conversion, create, node_hold, objects, storage, transform};
 use crate::admission::quota;
 use crate::http::authz;
 use crate::http::negotiate::content_type;
@@ -209,6 +209,7 @@ async fn apply_once(
     }
     super::unimplemented::warn(ctx, resource, &new, Some(&old));
     let (names, name_effects) = crd::prepare(ctx, resource, &mut new).await.unzip();
+    let name_effects = name_effects.or_else(|| node_hold::on_write(ctx, resource, &mut new, Some(&old)));
     // Rewrite an unchanged object if it is unencrypted, encrypted with an old key or stored in another version.
     let is_stored_current =
         !ctx.server.store.is_stale(&resource.collection, entry) && conversion::is_stored_current(resource, entry);

@@ -119,6 +119,7 @@ fn deleted_node_registers_again(first: &Host, worker: &mut Host) -> Result<()> {
     first.sh(&format!("echo '{other}' | kubectl create --validate=false -f -"))?;
     worker.start("join --foreground", "Ready after")?;
     worker.sh("! pgrep -f '^httpd -f'")?;
+    first.sh(&format!("kubectl uncordon {name}"))?;
     workloads::run_server(first, worker)?;
     first.prints(&format!("kubectl get pod {name} -o jsonpath='{{.status.podIP}}' | cut -d. -f1-3"), "10.244.3")?;
     first.prints("kubectl exec first -- timeout 3 wget -qO- http://second/cgi-bin/who | cut -d' ' -f1", &name)?;

@@ -36,7 +36,33 @@ fn scenario(first: &mut Host, worker: &mut Host) -> Result<()> {
     worker.sh("coracle reset --data-dir data --yes")?;
     worker.start(&join, "Ready after")?;
     first.prints("kubectl get node worker -o jsonpath='{.spec.unschedulable}{.spec.taints}'", "")?;
-    first.prints("kubectl -n kube-system get configmaps -l coracle.local/departed-node -o name", "")
+    first.prints("kubectl -n kube-system get configmaps -l coracle.local/departed-node=true -o name", "")?;
+    is_held_after_its_deletion(first, worker, &join)
+}
+
+fn is_held_after_its_deletion(first: &Host, worker: &mut Host, join: &str) -> Result<()> {
+    let cordon = "kubectl get node worker -o jsonpath='{.spec.unschedulable}'";
+    worker.stop()?;
+    first.sh("kubectl delete node worker")?;
+    worker.start("join --foreground", "Ready after")?;
+
+    first.prints(cordon, "true")?;
+    first.prints(
+        "kubectl get events --field-selector reason=DeletedNodeHeld -o jsonpath='{.items[0].involvedObject.name}'",
+        "worker",
+    )?;
+    first.prints(
+        "(coracle why node/worker || true) | grep -q 'if you trust the machine: kubectl uncordon worker'",
+        "",
+    )?;
+    worker.fails(&format!("{AS_WORKER} get secret any"), "is held until `kubectl uncordon worker`")?;
+
+    worker.stop()?;
+    worker.sh("coracle reset --data-dir data --yes")?;
+    first.sh("kubectl -n kube-system get configmap coracle-deleted-worker")?;
+    worker.start(join, "Ready after")?;
+    first.prints(cordon, "")?;
+    worker.fails(&format!("{AS_WORKER} get secret any"), "no relationship found")
 }
 
 fn create(kubectl: &str, object: &Value) -> String {
@@ -135,7 +161,7 @@ fn keeps_its_taints(first: &Host, worker: &Host) -> Result<()> {
         "{AS_WORKER} annotate node worker coracle.local/leave=$({AS_WORKER} get node worker -o jsonpath='{{.metadata.uid}}')"
     ))?;
     first.prints(
-        "kubectl get nodes -o name; kubectl -n kube-system get configmaps -l coracle.local/departed-node -o name",
+        "kubectl get nodes -o name; kubectl -n kube-system get configmaps -l coracle.local/departed-node=true -o name",
         "node/first\nconfigmap/coracle-departed-worker",
     )
 }

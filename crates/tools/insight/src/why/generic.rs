@@ -1,6 +1,7 @@
 //! Examines nodes, namespaces, objects that are missing or being deleted, and any kind without rules of its own.
 
 use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_well_known::names;
 
 use super::exam::{Exam, Fault, RECENT_SECONDS, Reach};
 use super::facts::View;
@@ -56,7 +57,11 @@ pub fn node(exam: &mut Exam<'_>) {
         exam.fault(Fault::new(format!("has {}", trouble.str_at(&["type"]))).details([message(trouble)]));
     }
     super::helpers::check_node(exam);
-    if node["spec"]["unschedulable"] == true {
+    if let Some(time) = node["metadata"]["annotations"][names::DEPARTED_NODE].as_str() {
+        let fault = Fault::new("is cordoned, and gets no Secrets or service account tokens")
+            .details([format!("It was deleted at {time}, and has registered again with its old certificate.")]);
+        exam.fault(fault.remedy(format!("if you trust the machine: kubectl uncordon {}", node.name())));
+    } else if node["spec"]["unschedulable"] == true {
         exam.fault(Fault::new("is cordoned").remedy(format!("kubectl uncordon {}", node.name())).deliberate());
     }
     exam.warnings(RECENT_SECONDS).into_iter().for_each(|warning| exam.note(format!("has the warning {warning}")));

@@ -10,7 +10,7 @@ use coracle_json::json;
 use coracle_well_known::names;
 
 use super::{Owners, RECORDS_NAMESPACE, is_cordoned};
-use crate::admission::{Request, is_restricted_node_label, list};
+use crate::admission::{Request, STEPS_PER_ITEM, is_restricted_node_label, list};
 use crate::node::node_name;
 
 /// The label of the records.
@@ -67,6 +67,8 @@ pub fn restore(request: &Request<'_>, node: &mut Value, owners: &dyn Owners) {
     let is_replaced = |taint: &Value| {
         list(&kept, &["spec", "taints"]).any(|other| other["key"] == taint["key"] && other["effect"] == taint["effect"])
     };
+    let count = |object: &Value| list(object, &["spec", "taints"]).count();
+    coracle_budget::spend(count(node) * count(&kept) * STEPS_PER_ITEM);
     let own = list(node, &["spec", "taints"]).filter(|taint| !is_replaced(taint));
     let taints: Vec<Value> = own.chain(list(&kept, &["spec", "taints"])).cloned().collect();
     if !taints.is_empty() {
@@ -81,7 +83,7 @@ pub fn restore(request: &Request<'_>, node: &mut Value, owners: &dyn Owners) {
 }
 
 /// Nodes cannot update requests, so the version of an issued one tells when it was signed.
-fn has_joined_since(name: &str, record: &Value, owners: &dyn Owners) -> bool {
+pub(super) fn has_joined_since(name: &str, record: &Value, owners: &dyn Owners) -> bool {
     let (version, user) =
         (|object: &Value| object.resource_version().parse::<u64>().ok(), format!("system:node:{name}"));
     owners.mentioning("certificates.k8s.io", "certificatesigningrequests", "", CLIENT_SIGNER).iter().any(|request| {

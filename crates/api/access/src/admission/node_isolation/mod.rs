@@ -5,6 +5,7 @@
 
 pub mod addresses;
 pub mod departure;
+pub mod hold;
 #[cfg(test)]
 mod tests;
 
@@ -34,6 +35,8 @@ const RECORD_NAME_BYTES_MAX: usize = 200;
 pub struct Policy {
     /// The node in the API server's process, which is trusted.
     pub local_node: Option<String>,
+    /// The network of the nodes of `up --nodes`, which run on the same machine.
+    pub local_nodes_cidr: Option<IpNet>,
     /// Whether nodes are separate machines, so that each address has one owner.
     pub has_exclusive_addresses: bool,
     /// The ranges from which nodes get their pod CIDRs.

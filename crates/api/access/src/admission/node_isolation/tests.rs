@@ -50,7 +50,13 @@ fn cluster() -> Cluster {
 
 fn policy() -> Policy {
     let cluster_cidrs = vec!["10.244.0.0/16".parse().expect("a CIDR")];
-    Policy { local_node: Some("local".to_owned()), has_exclusive_addresses: true, cluster_cidrs, uses_pod_cidrs: true }
+    Policy {
+        local_node: Some("local".to_owned()),
+        local_nodes_cidr: "10.243.0.0/24".parse().ok(),
+        has_exclusive_addresses: true,
+        cluster_cidrs,
+        uses_pod_cidrs: true,
+    }
 }
 
 /// Returns the reason of the rejection, or else the warnings.
@@ -212,4 +218,53 @@ fn a_departed_node_gets_its_taints_back_unless_it_joins_anew() {
     assert_eq!(registered("100", "system:node:a", "a", "x"), restored, "a renewal");
     assert_eq!(registered("100", "system:bootstrap:abcdef", "b", "x"), restored, "another node's join");
     assert_eq!(registered("100", "ann", "a", ""), restored, "a request that was not approved");
+}
+
+#[test]
+fn only_a_users_deletion_of_a_worker_is_recorded() {
+    let remote = Some([192, 0, 2, 9].into());
+    let labelled = |key: &str| changed(node("a", 1), &["metadata", "labels", key], json!(""));
+    for (user, address, node, expected) in [
+        ("ann", remote, node("a", 1), true),
+        ("system:serviceaccount:shop:cloud-controller-manager", remote, node("a", 1), true),
+        ("kubernetes-admin", None, node("a", 1), false),
+        ("system:node:a", remote, node("a", 1), false),
+        ("coracle:cloud-controller-manager", remote, node("a", 1), false),
+        ("system:serviceaccount:kube-system:node-controller", remote, node("a", 1), false),
+        ("ann", remote, node("local", 1), false),
+        ("ann", remote, labelled("node-role.kubernetes.io/control-plane"), false),
+        ("ann", remote, labelled(SIMULATED_LABEL), false),
+    ] {
+        let caller = hold::Caller { user: &UserInfo::authenticated(user, &["system:nodes"]), address };
+        assert_eq!(hold::record(caller, &node, None, &policy()).is_some(), expected, "{user} deletes {node}");
+    }
+}
+
+#[test]
+fn a_deleted_node_is_held_unless_it_joins_anew_or_is_local() {
+    // The form in which clusters have stored it.
+    let record = json!({"metadata": {"resourceVersion": "20", "labels": {"coracle.local/departed-node": "deleted"}},
+        "data": {"node": "a", "uid": "u"}});
+    assert!(hold::holds(&record, &json!({"metadata": {"uid": "new"}})) && !hold::holds(&record, &node("a", 1)));
+
+    for (user, address, version, requester, expected) in [
+        ("system:node:a", "192.0.2.1", "9", "system:bootstrap:abcdef", false),
+        ("system:node:a", "192.0.2.1", "100", "system:node:a", false),
+        ("system:node:a", "192.0.2.1", "100", "system:bootstrap:abcdef", true),
+        ("system:node:a", "10.243.0.2", "9", "", true),
+        ("system:node:a", "", "9", "", true),
+        ("kubernetes-admin", "192.0.2.1", "9", "", true),
+    ] {
+        let request = json!({"metadata": {"resourceVersion": version}, "status": {"certificate": "x"},
+            "spec": {"signerName": "kubernetes.io/kube-apiserver-client-kubelet", "username": requester,
+                "request": "system:node:a"}});
+        let cluster = Cluster::with(&[("certificatesigningrequests", request)]);
+        let caller =
+            hold::Caller { user: &UserInfo::authenticated(user, &["system:nodes"]), address: address.parse().ok() };
+        assert_eq!(
+            hold::ends_with_create(caller, &record, &policy(), &cluster),
+            expected,
+            "{user} {address} {requester}"
+        );
+    }
 }

@@ -21,6 +21,7 @@ use crate::access::{Authorization, Mode};
 use crate::config::StartError;
 use crate::derived::Derived;
 use crate::registry::entry_cache::EntryCache;
+use crate::registry::node_hold;
 use crate::routes::RouteRules;
 use crate::serving::NodeIsolation;
 use node_graph::Graph;
@@ -178,7 +179,10 @@ impl Authorizer {
                     Verdict::Allow(String::new())
                 }
                 Some(name) if gives_credentials(attributes) && self.is_deleted_node(store, attributes.user) => {
-                    no_opinion(format!("node '{name}' does not exist"))
+                    no_opinion(match store.local_get(&Key::new("nodes", name)) {
+                        Some(_) => format!("node '{name}' was deleted, and is held until `kubectl uncordon {name}`"),
+                        None => format!("node '{name}' does not exist"),
+                    })
                 }
                 Some(name) => {
                     let decision = node::authorize(name, attributes, &self.graph.of(store));
@@ -196,11 +200,13 @@ impl Authorizer {
         }
     }
 
-    /// Returns whether the user is a node without a Node. Its certificate stays valid, and its pods stay for a while.
+    /// Returns whether the user is a node without a Node, or one that is held since its deletion. Its certificate stays
+    /// valid, and its pods stay for a while.
     pub(crate) fn is_deleted_node(&self, store: &dyn Store, user: &UserInfo) -> bool {
         let Some((isolation, name)) = self.isolation.as_ref().zip(node::node_name(user)) else { return false };
         // The node in this process serves its routes before it has registered.
-        isolation.local_node.as_deref() != Some(name) && store.local_get(&Key::new("nodes", name)).is_none()
+        isolation.local_node.as_deref() != Some(name)
+            && store.local_get(&Key::new("nodes", name)).is_none_or(|node| node_hold::is_held(store, &node))
     }
 
     /// Returns whether a node reads one Secret or ConfigMap that it needs to serve an Ingress or a Gateway.

@@ -4,6 +4,7 @@ use crate::common;
 mod connections;
 mod load;
 mod metrics;
+mod node_isolation;
 mod pools;
 mod queries;
 mod watches;
