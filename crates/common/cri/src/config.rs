@@ -207,6 +207,9 @@ pub struct ContainerConfig {
     pub working_dir: String,
     /// Added to the image's environment, overriding it.
     pub envs: Vec<(String, String)>,
+    /// The exact values of those `envs` that are not UTF-8, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub binary_envs: BTreeMap<String, Vec<u8>>,
     /// Volumes and files, such as `/etc/hosts`.
     pub mounts: Vec<Mount>,
     /// Device files of the host that the container may use.
@@ -230,6 +233,23 @@ pub struct ContainerConfig {
     pub linux: LinuxContainerConfig,
     /// Signal name (`SIGQUIT`) that replaces the image's stop signal.
     pub stop_signal: Option<String>,
+}
+
+impl ContainerConfig {
+    /// Returns a configuration that has only these variables. Of two with the same name, the later one counts.
+    #[must_use]
+    pub fn with_envs(variables: impl IntoIterator<Item = (String, Vec<u8>)>) -> Self {
+        let mut config = Self::default();
+        for (name, value) in variables {
+            config.binary_envs.remove(&name);
+            let text = String::from_utf8_lossy(&value).into_owned();
+            if text.as_bytes() != value {
+                config.binary_envs.insert(name.clone(), value);
+            }
+            config.envs.push((name, text));
+        }
+        config
+    }
 }
 
 /// Source: CRI `MountPropagation`.

@@ -73,6 +73,11 @@ pub trait RuntimeService: Send + Sync + 'static {
     fn detaches_on_stdin_eof(&self, _container_id: &str) -> bool {
         false
     }
+    /// Lets mounts below a path of the host propagate to the bind mounts that are made of it from now on. A runtime in
+    /// another process leaves that to the host. Blocks.
+    fn share_mounts(&self, _path: &std::path::Path) -> Result<()> {
+        Ok(())
+    }
     /// Opens a TCP connection to `127.0.0.1:port` (then `[::1]:port`) inside the sandbox's network namespace.
     async fn port_forward(&self, sandbox_id: &str, port: u16) -> Result<BoxStream>;
 

@@ -107,9 +107,8 @@ mod tests {
     fn configurations_round_trip() {
         assert_eq!(sandbox::decode_config(over_the_wire(&sandbox::encode_config(&pod()))), Ok(pod()));
 
-        let mut config = ContainerConfig::default();
+        let mut config = ContainerConfig::with_envs([("A".into(), "é".into()), ("B".into(), vec![0xe4])]);
         (config.metadata.name, config.image) = ("c".into(), "sha256:1".into());
-        config.envs = vec![("A".into(), "é".into())];
         config.cdi_devices = vec!["example.com/gpu=0".into()];
         let image = Some("sha256:2".to_owned());
         config.mounts =

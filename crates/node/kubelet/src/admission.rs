@@ -3,24 +3,27 @@
 //! `plan-pods` makes the decisions. After a restart, allocations are recovered from pod statuses, so nothing is stored
 //! on disk.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use coracle_api_types::Object;
 use coracle_client::Informer;
 use coracle_devices::Devices;
 use coracle_host::lsm::is_apparmor_enabled;
-use coracle_plan_pods::Ended;
 use coracle_plan_pods::admission::{NodeState, Rejection, admit, preemption_victims};
-use coracle_plan_pods::resize::{same_resources, with_reported_resources, with_resources_of};
-use coracle_plan_pods::resources::pod_requests;
+use coracle_plan_pods::resize::{retry_order, same_resources, with_reported_resources, with_resources_of};
+use coracle_plan_pods::{Ended, KillReason, grace_seconds};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::source::Workers;
+
+/// The least time that a preempted pod has to end before its successor starts. Source: kubelet `killPodNow`.
+const VICTIM_WAIT_MIN: Duration = Duration::from_secs(10);
 
 pub(crate) struct Admission {
     node: Informer<Node>,
@@ -41,11 +44,22 @@ pub(crate) struct Admission {
 struct State {
     /// The admitted pods by UID, with their allocated resources.
     pods: BTreeMap<String, Arc<Pod>>,
-    /// The UIDs of pods whose resize is deferred.
-    deferred: BTreeSet<String>,
+    /// The pods whose resize is deferred, with their desired resources, oldest first.
+    deferred: Vec<Arc<Pod>>,
+    /// The earlier allocations of pods for whose deferred resize `pods` keeps room until their worker takes it.
+    reserved: BTreeMap<String, Arc<Pod>>,
+    /// The preempted pods that are still terminating, by UID.
+    victims: BTreeMap<String, Victim>,
     /// TCP addresses on which the node's own components listen.
     host_sockets: Vec<SocketAddr>,
     unsafe_sysctls: Vec<crate::SysctlPattern>,
+}
+
+struct Victim {
+    /// The UID of the pod that waits for it.
+    preemptor: String,
+    /// When that pod starts regardless.
+    deadline: Instant,
 }
 
 /// The outcome of allocating a pod's desired resources.
@@ -115,10 +129,13 @@ impl Admission {
         self.locked().pods.insert(pod.uid().to_owned(), allocated);
     }
 
-    /// Admits a new pod if it fits, preempting others if it is critical.
-    pub(crate) fn admit(&self, pod: &Arc<Pod>) -> Result<(), Rejection> {
+    /// Admits a new pod if it fits, preempting others if it is critical. The labels of `fetched` replace the cached ones.
+    pub(crate) fn admit(&self, pod: &Arc<Pod>, fetched: Option<&Node>) -> Result<(), Rejection> {
         self.devices.admit(pod)?;
-        let node = self.node_with_devices();
+        let mut node = self.node_with_devices();
+        if let Some(fetched) = fetched {
+            Arc::make_mut(&mut node).metadata.labels.clone_from(&fetched.metadata.labels);
+        }
         let pressure = self.pressure();
         let mut state = self.locked();
         if self.closed.is_cancelled() {
@@ -131,7 +148,10 @@ impl Admission {
         };
         state.pods.insert(pod.uid().to_owned(), pod.clone());
         for uid in &victims {
-            state.pods.remove(uid);
+            let grace = state.remove(uid).map_or(0, |victim| grace_seconds(&victim, None, KillReason::Other));
+            let grace = Duration::from_secs(u32::try_from(grace).unwrap_or(u32::MAX).into());
+            let deadline = Instant::now() + (grace * 3 / 2).max(VICTIM_WAIT_MIN);
+            state.victims.insert(uid.clone(), Victim { preemptor: pod.uid().to_owned(), deadline });
         }
         drop(state);
         for inbox in victims.iter().filter_map(|uid| self.workers.get(uid)) {
@@ -140,47 +160,59 @@ impl Admission {
         Ok(())
     }
 
+    /// Returns until when the pod must wait for those that it has preempted. Its worker is woken when one ends.
+    pub(crate) fn waits_for_victims(&self, uid: &str) -> Option<Instant> {
+        let state = self.locked();
+        let own = state.victims.values().filter(|victim| victim.preemptor == uid);
+        own.map(|victim| victim.deadline).max().filter(|deadline| *deadline > Instant::now())
+    }
+
     /// Allocates the pod's desired resources if they fit. Returns the pod with its allocated resources.
     pub(crate) fn resize(&self, pod: &Arc<Pod>) -> (Arc<Pod>, Resized) {
         let (node, pressure) = (self.node_with_devices(), self.pressure());
         let mut state = self.locked();
-        let uid = pod.uid().to_owned();
-        let Some(allocated) = state.pods.get(&uid).cloned() else { return (pod.clone(), Resized::Unchanged) };
-        state.deferred.remove(&uid);
-        if same_resources(pod, &allocated) {
-            state.pods.insert(uid, pod.clone());
-            return (pod.clone(), Resized::Unchanged);
-        }
-        if self.devices.cpus().prevents_resize(&allocated, pod) {
-            let unchanged = Arc::new(with_resources_of(pod, &allocated));
-            state.pods.insert(uid, unchanged.clone());
+        let uid = pod.uid();
+        let Some(held) = state.pods.get(uid).cloned() else { return (pod.clone(), Resized::Unchanged) };
+        let allocated = state.reserved.remove(uid).unwrap_or_else(|| held.clone());
+
+        let resized = if same_resources(pod, &allocated) {
+            Resized::Unchanged
+        } else if self.devices.cpus().prevents_resize(&allocated, pod) {
             let message = r#"Resize is infeasible for Guaranteed Pods alongside CPU Manager policy "static""#;
-            return (unchanged, Resized::Infeasible(message.to_owned()));
-        }
-        if let Err(rejection) = state.check(pod, &node, &pressure) {
-            let unchanged = Arc::new(with_resources_of(pod, &allocated));
-            state.pods.insert(uid.clone(), unchanged.clone());
-            state.deferred.insert(uid);
-            return (unchanged, Resized::Deferred(rejection.message));
-        }
-        state.pods.insert(uid, pod.clone());
-        let waiting = if pod_requests(pod) == pod_requests(&allocated) { Vec::new() } else { state.waiting() };
+            Resized::Infeasible(message.to_owned())
+        } else if let Err(rejection) = state.check(pod, &node, &pressure) {
+            Resized::Deferred(rejection.message)
+        } else {
+            Resized::Allocated
+        };
+        let granted = match resized {
+            Resized::Unchanged | Resized::Allocated => pod.clone(),
+            Resized::Deferred(_) | Resized::Infeasible(_) => Arc::new(with_resources_of(pod, &allocated)),
+        };
+        state.pods.insert(uid.to_owned(), granted.clone());
+        state.set_deferred(pod, matches!(resized, Resized::Deferred(_)));
         drop(state);
-        self.retry(&waiting);
-        (pod.clone(), Resized::Allocated)
+
+        if !same_resources(&granted, &held) {
+            self.retry_resizes();
+        }
+        (granted, resized)
     }
 
     /// Frees a pod's resources and retries deferred resizes.
     pub(crate) fn release(&self, uid: &str) {
         let mut state = self.locked();
-        state.deferred.remove(uid);
-        if state.pods.remove(uid).is_none() {
-            return;
-        }
-        let waiting = state.waiting();
+        let victim = state.victims.remove(uid);
+        let was_admitted = state.remove(uid).is_some();
         drop(state);
-        self.releases.send_modify(|count| *count += 1);
-        self.retry(&waiting);
+
+        if let Some(victim) = &victim {
+            self.workers.wake(&victim.preemptor);
+        }
+        if was_admitted || victim.is_some() {
+            self.releases.send_modify(|count| *count += 1);
+            self.retry_resizes();
+        }
     }
 
     /// Returns whether the pod holds resources.
@@ -208,10 +240,26 @@ impl Admission {
         let _ = self.pressure.subscribe().changed().await;
     }
 
-    fn retry(&self, waiting: &[String]) {
+    /// Wakes the workers whose deferred resizes fit now.
+    fn retry_resizes(&self) {
+        if self.locked().deferred.is_empty() {
+            return;
+        }
+        let node = self.node_with_devices();
+        let pressure = self.pressure();
+        let waiting = self.locked().reserve_deferred(&node, &pressure);
         for inbox in waiting.iter().filter_map(|uid| self.workers.get(uid)) {
             inbox.post(|updates| updates.resources_freed = true);
         }
+    }
+}
+
+/// Retries deferred resizes whenever the Node changes, as it does with its allocatable resources and its pressure.
+pub(crate) async fn follow_node(ctx: crate::context::Ctx) {
+    let mut changes = ctx.admission.node.subscribe();
+    loop {
+        changes.next().await;
+        ctx.admission.retry_resizes();
     }
 }
 
@@ -256,7 +304,62 @@ impl State {
         )
     }
 
-    fn waiting(&self) -> Vec<String> {
-        self.deferred.iter().cloned().collect()
+    fn remove(&mut self, uid: &str) -> Option<Arc<Pod>> {
+        self.deferred.retain(|pod| pod.uid() != uid);
+        self.reserved.remove(uid);
+        self.pods.remove(uid)
+    }
+
+    /// A resize that stays deferred keeps its place.
+    fn set_deferred(&mut self, pod: &Arc<Pod>, is_deferred: bool) {
+        if !is_deferred {
+            self.deferred.retain(|other| other.uid() != pod.uid());
+        } else if let Some(entry) = self.deferred.iter_mut().find(|other| other.uid() == pod.uid()) {
+            *entry = pod.clone();
+        } else {
+            self.deferred.push(pod.clone());
+        }
+    }
+
+    /// Keeps room for the deferred resizes that fit, so that the order in which workers run does not matter. Returns the
+    /// UIDs of their pods.
+    fn reserve_deferred(&mut self, node: &Node, pressure: &[&str]) -> Vec<String> {
+        let mut waiting = self.deferred.clone();
+        waiting.retain(|pod| !self.reserved.contains_key(pod.uid()));
+        waiting.sort_by_cached_key(|pod| retry_order(pod));
+        for pod in waiting {
+            if self.check(&pod, node, pressure).is_ok()
+                && let Some(earlier) = self.pods.insert(pod.uid().to_owned(), pod)
+            {
+                self.reserved.insert(earlier.uid().to_owned(), earlier);
+            }
+        }
+        self.reserved.keys().cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    #[test]
+    fn deferred_resizes_go_by_priority_and_then_by_age() {
+        let pod = |uid: &str, priority: i32, cpu: &str| {
+            let container = json!({"name": "c", "resources": {"requests": {"cpu": cpu}}});
+            let pod = json!({"metadata": {"uid": uid}, "spec": {"priority": priority, "containers": [container]}});
+            Arc::new(Pod::from_value(&pod).expect("a pod"))
+        };
+        let mut state = State::default();
+        for (uid, priority) in [("old", 0), ("new", 0), ("urgent", 5), ("old", 0)] {
+            state.pods.insert(uid.to_owned(), pod(uid, priority, "1"));
+            state.set_deferred(&pod(uid, priority, "2"), true);
+        }
+
+        for (cpu, expected) in [("3", ""), ("4", "urgent"), ("5", "old urgent")] {
+            let node = Node::from_value(&json!({"status": {"allocatable": {"cpu": cpu, "pods": "9"}}}));
+            assert_eq!(state.reserve_deferred(&node.expect("a node"), &[]).join(" "), expected);
+        }
     }
 }

@@ -31,7 +31,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::context::Ctx;
 use crate::error::IoContext;
 use crate::{Amount, Error, Result, ServingTls, Signal};
-pub(crate) use stats::CpuSamples;
+pub(crate) use stats::{CpuSamples, node_working_set};
 
 /// The buffer size of an in-process connection.
 pub(crate) const PIPE_BYTES: usize = 256 << 10;

@@ -53,6 +53,14 @@ impl CgroupTree {
         systemd::set_slice(slice_of(path), &systemd::properties(limits, groups.is_v2(), weight))
     }
 
+    /// Returns whether the pod has a cgroup in this tree.
+    #[must_use]
+    pub fn has_pod(&self, uid: &str) -> bool {
+        let Ok(groups) = Cgroups::discover() else { return false };
+        let classes = [QosClass::Guaranteed, QosClass::Burstable, QosClass::BestEffort];
+        classes.into_iter().any(|class| groups.group(&self.pod_path(class, uid)).is_ok_and(|group| group.exists()))
+    }
+
     /// Removes a pod's cgroup, whatever its class, and kills what is left in it.
     pub(crate) fn remove_pod(&self, uid: &str) -> Result<()> {
         let classes = [QosClass::Guaranteed, QosClass::Burstable, QosClass::BestEffort];

@@ -54,6 +54,7 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
     let (pod, container) = (inputs.pod, inputs.container);
     let environment = env::environment(ctx, pod, container, inputs.downward_values, inputs.volumes).await?;
     let mut security_context = security::container_context(pod, container, &inputs.image, &seccomp_dir(ctx))?;
+    inputs.volumes.add_groups(&mut security_context.supplemental_groups);
     for (reason, message) in security::check_unsupported(pod, container, coracle_host::lsm::is_selinux_enabled())? {
         ctx.warning(pod, Some(container), reason, &message);
     }
@@ -64,11 +65,16 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
     let mounts = prepare_files(ctx, inputs, &environment).await?;
     let mut allowance = expansion::allowance(pod);
     let mut expanded = |list: &Option<Vec<String>>| {
-        expand_all(list.as_deref().unwrap_or_default(), &environment, &mut allowance)
-            .map_err(|fault| Error::TooLarge("the command line", fault))
+        let words = expand_all(list.as_deref().unwrap_or_default(), &environment, &mut allowance);
+        let words = words.map_err(|fault| Error::TooLarge("the command line", fault))?;
+        words.into_iter().map(|word| as_text(word, "the command line")).collect::<Result<Vec<_>>>()
     };
-    let resources = resources::container_resources(pod, container, ctx.node.memory_capacity);
+    let mut resources = resources::container_resources(pod, container, ctx.node.memory_capacity);
     crate::cgroups::warn_of_unenforced_limits(ctx, pod, container, &resources);
+    // The built-in runtime does this itself.
+    if ctx.config.cgroup_driver.is_some() {
+        resources::forbid_other_huge_pages(&mut resources, &crate::node::resources::huge_page_sizes());
+    }
     let mut labels = labels(pod);
     labels.insert(LABEL_CONTAINER_NAME.to_owned(), container.name.clone());
     Ok(ContainerConfig {
@@ -78,7 +84,6 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
         command: expanded(&container.command)?,
         args: expanded(&container.args)?,
         working_dir: container.working_dir.clone().unwrap_or_default(),
-        envs: environment.iter().map(|(name, value)| (name.clone(), value.clone())).collect(),
         mounts,
         devices: devices(container, inputs.volumes)?,
         cdi_devices: Vec::new(),
@@ -90,7 +95,13 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
         tty: container.tty == Some(true),
         linux: LinuxContainerConfig { resources, security_context },
         stop_signal: container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.stop_signal.clone()),
+        ..ContainerConfig::with_envs(environment)
     })
+}
+
+/// The CRI takes arbitrary bytes only as the value of a variable.
+fn as_text(expanded: Vec<u8>, field: &str) -> Result<String> {
+    String::from_utf8(expanded).map_err(|_| Error::message(format!("{field} refers to a variable that is not UTF-8")))
 }
 
 fn annotations(inputs: &ContainerInputs<'_>) -> BTreeMap<String, String> {
@@ -128,13 +139,14 @@ async fn prepare_files(ctx: &Context, inputs: &ContainerInputs<'_>, environment:
     let (message, message_target) =
         (message_file(&dir, &name, inputs.attempt), message_path(inputs.container).to_owned());
     let has_lxcfs = lxcfs::is_requested(pod)?;
+    let runtime = ctx.runtime.clone();
     blocking(move || {
         std::fs::create_dir_all(logs).context(|| format!("create container log directory for container {name}"))?;
         if let Some(content) = hosts {
             planned.push(file_mount(&dir.join(HOSTS_FILE), &content, 0o644, "/etc/hosts".to_owned())?);
         }
         planned.push(file_mount(&message, "", 0o666, message_target)?);
-        let mut mounts = mounts::prepare(&pod_name, &name, planned)?;
+        let mut mounts = mounts::prepare(&*runtime, &pod_name, &name, planned)?;
         if has_lxcfs {
             lxcfs::add_mounts(&mut mounts)?;
         }
@@ -247,7 +259,11 @@ fn sub_path_of(mount: &VolumeMount, environment: &Environment) -> Result<String>
         .map_err(|fault| Error::TooLarge("subPathExpr", fault))?;
     unknown.sort();
     unknown.dedup();
-    if unknown.is_empty() { Ok(text) } else { Err(Error::message(format!("missing value for {}", unknown.join(", ")))) }
+    if unknown.is_empty() {
+        as_text(text, "subPathExpr")
+    } else {
+        Err(Error::message(format!("missing value for {}", unknown.join(", "))))
+    }
 }
 
 /// Returns the ID of the container whose PID namespace an ephemeral container joins. Source: `targetContainerName`.
@@ -300,7 +316,7 @@ mod tests {
         let container = coracle_json::from_value(container).expect("container");
         assert!(devices(&container, &Volumes::default()).is_err());
         let prepared = PreparedVolume::Device { path: "/dev/vdb".into(), readonly: true };
-        let volumes = Volumes { by_name: [("v".to_owned(), prepared)].into(), refresh: None };
+        let volumes = Volumes { by_name: [("v".to_owned(), prepared)].into(), ..Volumes::default() };
         let (container_path, host_path) = ("/dev/x".to_owned(), "/dev/vdb".to_owned());
         let device = Device { container_path, host_path, permissions: "r".to_owned() };
         assert_eq!(devices(&container, &volumes).expect("devices"), [device]);

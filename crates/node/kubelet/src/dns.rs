@@ -12,10 +12,15 @@ use k8s_openapi::api::core::v1::{Pod, PodDNSConfig};
 const SERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
 const SEARCH_CHARACTERS_MAX: usize = 2048;
+/// A longer search domain aborts some versions of glibc.
+const DOMAIN_CHARACTERS_MAX: usize = 253;
 
 /// The addresses of systemd-resolved's stub, and the file that lists the servers behind it. Source: systemd-resolved(8).
 const RESOLVED_STUBS: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 53), Ipv4Addr::new(127, 0, 0, 54)];
 const RESOLVED_UPSTREAM_CONF: &str = "/run/systemd/resolve/resolv.conf";
+
+/// The reasons and messages of Warning events.
+pub(crate) type Warnings = Vec<(&'static str, String)>;
 
 /// The node's resolver configuration.
 #[derive(Debug, Default)]
@@ -80,23 +85,38 @@ fn is_reachable(address: IpAddr, cluster_dns: &[IpAddr]) -> bool {
     has_family && !link_local && !address.is_loopback() && !address.is_unspecified()
 }
 
-/// Returns the resolver configuration of a pod, according to its `dnsPolicy` and `dnsConfig`.
-pub(crate) fn config_for(pod: &Pod, cluster_dns: &[IpAddr], cluster_domain: &str, host: &HostConfig) -> DnsConfig {
-    let Some(spec) = &pod.spec else { return DnsConfig::default() };
+/// Returns the resolver configuration of a pod, according to its `dnsPolicy` and `dnsConfig`, and the reason and
+/// message of an event for each part that the pod does not get.
+pub(crate) fn config_for(
+    pod: &Pod,
+    cluster_dns: &[IpAddr],
+    cluster_domain: &str,
+    host: &HostConfig,
+) -> (DnsConfig, Warnings) {
+    let Some(spec) = &pod.spec else { return Default::default() };
+    let mut warnings = Warnings::new();
     let host_network = spec.host_network == Some(true);
     let inherited = || if host_network { host.verbatim() } else { host.for_pod_network(cluster_dns) };
     let mut config = match spec.dns_policy.as_deref() {
         Some("None") => DnsConfig::default(),
         Some("Default") => inherited(),
         Some("ClusterFirst") | None if host_network => inherited(),
-        _ if cluster_dns.is_empty() => inherited(),
+        _ if cluster_dns.is_empty() => {
+            let message = format!(
+                "pod: {:?}. kubelet does not have ClusterDNS IP configured and cannot create Pod using \"ClusterFirst\" \
+                 policy. Falling back to \"Default\" policy.",
+                coracle_plan_pods::pod_text(pod)
+            );
+            warnings.push(("MissingClusterDNS", message));
+            inherited()
+        }
         _ => cluster_first(pod.namespace(), cluster_dns, cluster_domain, &host.conf),
     };
     if let Some(pod_dns) = &spec.dns_config {
         append(&mut config, pod_dns);
     }
-    limit(&mut config);
-    config
+    limit(&mut config, &mut warnings);
+    (config, warnings)
 }
 
 fn cluster_first(namespace: &str, cluster_dns: &[IpAddr], domain: &str, host: &ResolvConf) -> DnsConfig {
@@ -122,17 +142,31 @@ fn append(config: &mut DnsConfig, pod_dns: &PodDNSConfig) {
     }
 }
 
-fn limit(config: &mut DnsConfig) {
+fn limit(config: &mut DnsConfig, warnings: &mut Warnings) {
     let dedup = |list: &mut Vec<String>| {
         let mut seen = std::collections::BTreeSet::new();
         list.retain(|item| seen.insert(item.clone()));
     };
     dedup(&mut config.servers);
     dedup(&mut config.searches);
-    config.servers.truncate(SERVERS_MAX);
+
+    if config.servers.len() > SERVERS_MAX {
+        config.servers.truncate(SERVERS_MAX);
+        let problem = "Nameserver limits were exceeded, some nameservers have been omitted";
+        let line = config.servers.join(" ");
+        warnings.push(("DNSConfigForming", format!("{problem}, the applied nameserver line is: {line}")));
+    }
+
+    let requested = config.searches.len();
     config.searches.truncate(SEARCHES_MAX);
+    config.searches.retain(|domain| domain.len() <= DOMAIN_CHARACTERS_MAX);
     while config.searches.join(" ").len() > SEARCH_CHARACTERS_MAX {
         config.searches.pop();
+    }
+    if config.searches.len() < requested {
+        let problem = "Search Line limits were exceeded, some search paths have been omitted";
+        let line = config.searches.join(" ");
+        warnings.push(("DNSConfigForming", format!("{problem}, the applied search line is: {line}")));
     }
 }
 
@@ -148,7 +182,7 @@ mod tests {
         let pod = Pod::from_slice(text.as_bytes()).expect("pod");
         let host =
             HostConfig { conf: ResolvConf::parse(conf), behind_stub: ResolvConf::parse(behind_stub).nameservers };
-        config_for(&pod, &["10.96.0.10".parse().expect("ip")], "cluster.local", &host)
+        config_for(&pod, &["10.96.0.10".parse().expect("ip")], "cluster.local", &host).0
     }
 
     fn check(spec: &str, expected: Expect) {
@@ -195,5 +229,16 @@ mod tests {
             r#""dnsPolicy":"None","dnsConfig":{"nameservers":["1.1.1.1"],"searches":["a.b"],"options":[{"name":"ndots","value":"2"},{"name":"edns0"}]}"#,
             expect!["1.1.1.1 | a.b | ndots:2 edns0"],
         );
+    }
+
+    #[test]
+    fn reports_what_exceeds_the_limits() {
+        let servers = ["a", "b", "a", "c", "d"].map(String::from).into();
+        let mut config = DnsConfig { servers, searches: vec!["x".repeat(254), "y".into()], options: Vec::new() };
+        let mut warnings = Warnings::new();
+        limit(&mut config, &mut warnings);
+        limit(&mut config, &mut warnings);
+        let lines: Vec<_> = warnings.iter().filter_map(|(_, message)| message.rsplit("applied ").next()).collect();
+        assert_eq!(lines, ["nameserver line is: a b c", "search line is: y"]);
     }
 }

@@ -42,15 +42,14 @@ pub(crate) async fn environment(
         if let Some(reference) = &source.config_map_ref {
             if let Some(map) = config_map(ctx, pod, &reference.name, reference.optional).await? {
                 for (key, value) in map.data.iter().flatten() {
-                    define(&mut variables, format!("{prefix}{key}"), value.clone(), &mut allowance)?;
+                    define(&mut variables, format!("{prefix}{key}"), value.clone().into_bytes(), &mut allowance)?;
                 }
             }
         } else if let Some(reference) = &source.secret_ref
             && let Some(secret) = secret(ctx, pod, &reference.name, reference.optional).await?
         {
             for (key, value) in secret.data.iter().flatten() {
-                let text = String::from_utf8_lossy(&value.0).into_owned();
-                define(&mut variables, format!("{prefix}{key}"), text, &mut allowance)?;
+                define(&mut variables, format!("{prefix}{key}"), value.0.clone(), &mut allowance)?;
             }
         }
     }
@@ -62,7 +61,7 @@ pub(crate) async fn environment(
             }
             (None, Some(EnvVarSource { file_key_ref: Some(selector), .. })) => file_key_value(volumes, selector)?,
             (None, Some(source)) => referenced(ctx, pod, container, source, downward_values).await?,
-            (None, None) => Some(String::new()),
+            (None, None) => Some(Vec::new()),
         };
         if let Some(value) = value {
             define(&mut variables, variable.name.clone(), value, &mut allowance)?;
@@ -76,7 +75,7 @@ pub(crate) async fn environment(
     Ok(variables)
 }
 
-fn define(variables: &mut Environment, name: String, value: String, allowance: &mut Allowance) -> Result<()> {
+fn define(variables: &mut Environment, name: String, value: Vec<u8>, allowance: &mut Allowance) -> Result<()> {
     allowance.take(VARIABLE_BYTES + name.len() + value.len()).map_err(too_large)?;
     variables.insert(name, value);
     Ok(())
@@ -96,7 +95,7 @@ async fn wait_for_services(pod: &Pod, synced: impl Future<Output = ()>, limit: D
 }
 
 /// Reads a `fileKeyRef`. Another container wrote the file, so its path is resolved inside the volume.
-fn file_key_value(volumes: &Volumes, selector: &FileKeySelector) -> Result<Option<String>> {
+fn file_key_value(volumes: &Volumes, selector: &FileKeySelector) -> Result<Option<Vec<u8>>> {
     let FileKeySelector { key, optional, path, volume_name } = selector;
     let Some(PreparedVolume::Directory { path: volume_dir, .. } | PreparedVolume::Files { path: volume_dir }) =
         volumes.by_name.get(volume_name)
@@ -108,7 +107,7 @@ fn file_key_value(volumes: &Volumes, selector: &FileKeySelector) -> Result<Optio
     let value = text.and_then(|text| env_file::value_of(&text, key));
     let value = value.ok_or_else(|| Error::message("couldn't parse env file"))?;
     if !value.is_empty() {
-        return Ok(Some(value));
+        return Ok(Some(value.into_bytes()));
     }
     if *optional == Some(true) {
         return Ok(None);
@@ -124,35 +123,35 @@ async fn referenced(
     container: &Container,
     source: &EnvVarSource,
     downward_values: &DownwardApiValues,
-) -> Result<Option<String>> {
+) -> Result<Option<Vec<u8>>> {
     if let Some(selector) = &source.field_ref {
-        return fieldpath::field(pod, selector, downward_values).map(Some);
+        return fieldpath::field(pod, selector, downward_values).map(|text| Some(text.into_bytes()));
     }
     if let Some(selector) = &source.resource_field_ref {
-        return fieldpath::resource(pod, container, selector, downward_values).map(Some);
+        return fieldpath::resource(pod, container, selector, downward_values).map(|text| Some(text.into_bytes()));
     }
     if let Some(selector) = &source.config_map_key_ref {
         let Some(map) = config_map(ctx, pod, &selector.name, selector.optional).await? else { return Ok(None) };
-        let value = map.data.as_ref().and_then(|data| data.get(&selector.key)).cloned();
+        let value = map.data.as_ref().and_then(|data| data.get(&selector.key)).map(|text| text.clone().into_bytes());
         return missing_key(value, selector.optional, &selector.key, "ConfigMap", pod, &selector.name);
     }
     if let Some(selector) = &source.secret_key_ref {
         let Some(secret) = secret(ctx, pod, &selector.name, selector.optional).await? else { return Ok(None) };
         let value = secret.data.as_ref().and_then(|data| data.get(&selector.key));
-        let value = value.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned());
+        let value = value.map(|bytes| bytes.0.clone());
         return missing_key(value, selector.optional, &selector.key, "Secret", pod, &selector.name);
     }
-    Ok(Some(String::new()))
+    Ok(Some(Vec::new()))
 }
 
 fn missing_key(
-    value: Option<String>,
+    value: Option<Vec<u8>>,
     optional: Option<bool>,
     key: &str,
     kind: &str,
     pod: &Pod,
     name: &str,
-) -> Result<Option<String>> {
+) -> Result<Option<Vec<u8>>> {
     if value.is_some() || optional == Some(true) {
         return Ok(value);
     }
@@ -165,7 +164,7 @@ async fn config_map(
     name: &str,
     optional: Option<bool>,
 ) -> Result<Option<std::sync::Arc<k8s_openapi::api::core::v1::ConfigMap>>> {
-    let found = ctx.config_maps.get(pod.namespace(), name).await?;
+    let found = ctx.config_maps.get(pod, name).await?;
     if found.is_none() && optional != Some(true) {
         return Err(Error::message(format!("configmap \"{name}\" not found")));
     }
@@ -178,7 +177,7 @@ async fn secret(
     name: &str,
     optional: Option<bool>,
 ) -> Result<Option<std::sync::Arc<k8s_openapi::api::core::v1::Secret>>> {
-    let found = ctx.secrets.get(pod.namespace(), name).await?;
+    let found = ctx.secrets.get(pod, name).await?;
     if found.is_none() && optional != Some(true) {
         return Err(Error::message(format!("secret \"{name}\" not found")));
     }
@@ -199,7 +198,8 @@ fn service_environment(services: &[std::sync::Arc<Service>], namespace: &str, li
     }
     // So many variables already exceed any allowance.
     let count_max = expansion::CONTAINER_BYTES_MAX / VARIABLE_BYTES;
-    linked.values().flat_map(|service| variables_of(service)).take(count_max).collect()
+    let variables = linked.values().flat_map(|service| variables_of(service)).take(count_max);
+    variables.map(|(name, value)| (name, value.into_bytes())).collect()
 }
 
 fn variables_of(service: &Service) -> Vec<(String, String)> {
@@ -245,7 +245,7 @@ mod tests {
         )
         .expect("service");
         let env = service_environment(&[std::sync::Arc::new(service)], "n", true);
-        let lines: Vec<String> = env.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let lines: Vec<String> = env.iter().map(|(name, value)| format!("{name}={}", value.escape_ascii())).collect();
         expect![[r#"
             FOO_SVC_PORT=tcp://10.0.0.1:80
             FOO_SVC_PORT_80_TCP=tcp://10.0.0.1:80

@@ -174,7 +174,9 @@ impl Worker {
     async fn create_sandbox(&mut self, attempt: u32) -> bool {
         let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
         let prepared = async {
-            let (config, handler) = (self.sandbox_config(attempt).await?, self.runtime_handler().await?);
+            let (config, warnings) = self.sandbox_config(attempt).await?;
+            warnings.iter().for_each(|(reason, message)| ctx.warning(&pod, None, reason, message));
+            let handler = self.runtime_handler().await?;
             let created = blocking(move || ctx.config.logs.create_pod_dir(&pod)).await;
             created.map(|()| (config, handler)).map_err(|error| crate::Error::message(error.to_string()))
         };
@@ -197,7 +199,7 @@ impl Worker {
         }
     }
 
-    async fn sandbox_config(&self, attempt: u32) -> crate::Result<PodSandboxConfig> {
+    async fn sandbox_config(&self, attempt: u32) -> crate::Result<(PodSandboxConfig, crate::dns::Warnings)> {
         let (ctx, pod) = (self.ctx.clone(), self.pod.clone());
         blocking(move || sandbox::config_for(&ctx, &pod, attempt)).await
     }
@@ -341,7 +343,7 @@ impl Worker {
             return failed(failure.reason, failure.message);
         }
         let sandbox_config = match self.sandbox_config(sandbox.metadata.attempt).await {
-            Ok(config) => config,
+            Ok((config, _)) => config,
             Err(error) => return failed("CreateContainerConfigError", error.to_string()),
         };
         let id = match self.ctx.runtime.create_container(&sandbox.id, &config, &sandbox_config).await {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use coracle_http_client::TlsFault;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
 
 use crate::context::Context;
@@ -46,7 +47,10 @@ pub(crate) async fn run(
             format!("HTTP lifecycle hook ({path}) for Container {name:?} in Pod {text:?} failed - error: {error}")
         };
         let target = Target::of(get, container, pod_ip).map_err(failed)?;
-        return call(&target).await.map_err(failed);
+        if let Some(warning) = call(target).await.map_err(failed)? {
+            ctx.warning(pod, None, "LifecycleHTTPFallback", &warning);
+        }
+        return Ok(());
     }
     if let Some(sleep) = &handler.sleep {
         tokio::time::sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0))).await;
@@ -54,9 +58,22 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Sends the request of an HTTP hook. Any response is a success.
-async fn call(target: &Target) -> Result<(), String> {
-    http::get(target, HTTP_WAIT_MAX).await.map(drop)
+/// Sends the request of an HTTP hook. Any response is a success. Returns a warning if the server has no TLS and the
+/// request was repeated without. Source: kubelet `runHTTPHandler`.
+async fn call(mut target: Target) -> Result<Option<String>, String> {
+    if !target.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("User-Agent")) {
+        target.headers.push(("User-Agent".to_owned(), "kube-lifecycle/1.36".to_owned()));
+    }
+    let Err(error) = http::get(&target, HTTP_WAIT_MAX).await else { return Ok(None) };
+    if error.tls_fault != Some(TlsFault::PlainText) {
+        return Err(error.to_string());
+    }
+
+    target.secure = false;
+    target.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("Authorization"));
+    http::get(&target, HTTP_WAIT_MAX).await.map_err(|_| error.to_string())?;
+    let host = target.authority();
+    Ok(Some(format!("request to HTTPS lifecycle hook {host} got HTTP response, retry with HTTP succeeded")))
 }
 
 #[cfg(test)]
@@ -80,6 +97,25 @@ mod tests {
             tcp.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.expect("respond");
             tcp
         };
-        assert_eq!(tokio::join!(call(&target), server).0, Ok(()));
+        assert_eq!(tokio::join!(call(target), server).0, Ok(None));
+    }
+
+    #[tokio::test]
+    async fn an_https_hook_falls_back_to_http_without_its_credentials() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
+        let port = listener.local_addr().expect("address").port();
+        let headers = vec![("authorization".to_owned(), "secret".to_owned())];
+        let target = Target { secure: true, host: "127.0.0.1".to_owned(), port, path: "/".to_owned(), headers };
+        let respond = async || {
+            let (mut tcp, _) = listener.accept().await.expect("accept");
+            let mut request = Vec::with_capacity(8192);
+            tcp.read_buf(&mut request).await.expect("request");
+            tcp.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.expect("respond");
+            (tcp, String::from_utf8_lossy(&request).into_owned())
+        };
+        let hook = async { call(target).await.expect("the hook succeeds") };
+        let (warning, [_, (_, request)]) = tokio::join!(hook, async { [respond().await, respond().await] });
+        assert!(warning.is_some());
+        assert!(request.contains("kube-lifecycle/") && !request.contains("secret"), "{request}");
     }
 }

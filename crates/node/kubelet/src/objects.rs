@@ -3,7 +3,7 @@
 //! Each object has its own watch, so the node needs no access to objects that its pods do not use. Source: kubelet's
 //! watch-based manager.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
 use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_tasks::locked;
+use k8s_openapi::api::core::v1::Pod;
 use tokio_util::sync::CancellationToken;
 
 use crate::source::Workers;
@@ -23,20 +24,28 @@ pub(crate) struct ObjectCache<K> {
     client: Client,
     workers: Workers,
     stop: CancellationToken,
+    is_immutable: fn(&K) -> bool,
     entries: Mutex<HashMap<ObjectKey, Entry<K>>>,
 }
 
+/// The UIDs of the pods that use an object, each with the immutable version that it has read.
+type Users<K> = BTreeMap<String, Option<Arc<K>>>;
+
 struct Entry<K> {
     informer: Informer<K>,
-    /// The UIDs of the pods that use the object.
-    users: Arc<Mutex<BTreeSet<String>>>,
+    users: Arc<Mutex<Users<K>>>,
     stop: CancellationToken,
 }
 
 impl<K: Object> ObjectCache<K> {
-    pub(crate) fn new(client: &Client, workers: &Workers, stop: &CancellationToken) -> Self {
+    pub(crate) fn new(
+        client: &Client,
+        workers: &Workers,
+        stop: &CancellationToken,
+        is_immutable: fn(&K) -> bool,
+    ) -> Self {
         let entries = Mutex::new(HashMap::new());
-        Self { client: client.clone(), workers: workers.clone(), stop: stop.clone(), entries }
+        Self { client: client.clone(), workers: workers.clone(), stop: stop.clone(), is_immutable, entries }
     }
 
     /// Sets the objects that a pod uses. Its worker is woken when one of them changes.
@@ -45,7 +54,7 @@ impl<K: Object> ObjectCache<K> {
         for name in names {
             let key = ObjectKey::new(namespace, name);
             let entry = entries.entry(key).or_insert_with(|| self.start(namespace, name));
-            locked(&entry.users).insert(pod_uid.to_owned());
+            locked(&entry.users).entry(pod_uid.to_owned()).or_default();
         }
         let is_referenced = |key: &ObjectKey| key.namespace == namespace && names.contains(&key.name);
         entries.retain(|key, entry| is_referenced(key) || !entry.remove_user(pod_uid));
@@ -60,7 +69,7 @@ impl<K: Object> ObjectCache<K> {
         let stop = self.stop.child_token();
         let params = ListParams::default().fields(&format!("metadata.name={name}"));
         let informer = Informer::start(Api::<K>::namespaced(&self.client, namespace), params, stop.clone());
-        let users: Arc<Mutex<BTreeSet<String>>> = Arc::default();
+        let users: Arc<Mutex<Users<K>>> = Arc::default();
         let mut changes = informer.subscribe();
         let (subscribers, workers) = (users.clone(), self.workers.clone());
         coracle_tasks::Task::finite(
@@ -68,7 +77,7 @@ impl<K: Object> ObjectCache<K> {
             stop.clone().run_until_cancelled_owned(async move {
                 loop {
                     changes.next().await;
-                    for uid in locked(&subscribers).clone() {
+                    for uid in locked(&subscribers).clone().into_keys() {
                         workers.wake(&uid);
                     }
                 }
@@ -78,20 +87,28 @@ impl<K: Object> ObjectCache<K> {
         Entry { informer, users, stop }
     }
 
-    /// Returns an object, or `None` if it does not exist.
-    pub(crate) async fn get(&self, namespace: &str, name: &str) -> Result<Option<Arc<K>>> {
-        let informer = {
+    /// Returns an object, or `None` if it does not exist. A pod keeps an immutable one even if that is deleted or replaced.
+    pub(crate) async fn get(&self, pod: &Pod, name: &str) -> Result<Option<Arc<K>>> {
+        let namespace = pod.namespace();
+        let entry = {
             let entries = locked(&self.entries);
-            entries.get(&ObjectKey::new(namespace, name)).map(|entry| entry.informer.clone())
+            entries.get(&ObjectKey::new(namespace, name)).map(|entry| (entry.informer.clone(), entry.users.clone()))
         };
-        let Some(informer) = informer else {
+        let Some((informer, users)) = entry else {
             return Ok(Api::<K>::namespaced(&self.client, namespace).get_opt(name).await?.map(Arc::new));
         };
         if tokio::time::timeout(SYNC_WAIT_MAX, informer.wait_synced()).await.is_err() {
             let kind = K::KIND.to_lowercase();
             return Err(Error::message(format!("failed to sync {kind} cache: timed out waiting for the condition")));
         }
-        Ok(informer.get(namespace, name))
+
+        let current = informer.get(namespace, name);
+        let mut users = locked(&users);
+        let Some(kept) = users.get_mut(pod.uid()) else { return Ok(current) };
+        if kept.is_none() {
+            *kept = current.clone().filter(|object| (self.is_immutable)(object));
+        }
+        Ok(kept.clone().or(current))
     }
 }
 

@@ -14,6 +14,7 @@ use coracle_plan_pods::{ProbeKind, ProbeRun, ProbeVerdict};
 use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::context::Ctx;
@@ -29,6 +30,7 @@ const OUTPUT_BYTES_MAX: usize = 10 * 1024;
 #[derive(Default)]
 pub(crate) struct ProbeSet {
     tasks: BTreeMap<(String, ProbeKind), DropGuard>,
+    pod_changes: watch::Sender<()>,
 }
 
 /// A container to probe.
@@ -91,12 +93,18 @@ impl ProbeSet {
                     pod_ip: pod_ip.to_owned(),
                     inbox: inbox.clone(),
                 };
+                let probing = prober.run(probed.started_at, self.pod_changes.subscribe());
                 let stop = CancellationToken::new();
                 // A pod controls what its probes read, so a panic must not end the process.
-                Task::request("probe", stop.clone().run_until_cancelled_owned(prober.run(probed.started_at))).spawn();
+                Task::request("probe", stop.clone().run_until_cancelled_owned(probing)).spawn();
                 self.tasks.insert(key, stop.drop_guard());
             }
         }
+    }
+
+    /// Runs the readiness probes of unready containers now. Source: the kubelet prober's `UpdatePodStatus`.
+    pub(crate) fn check_unready(&self) {
+        self.pod_changes.send_replace(());
     }
 
     pub(crate) fn clear(&mut self) {
@@ -116,20 +124,25 @@ struct Prober {
 }
 
 impl Prober {
-    async fn run(self, started_at: Instant) {
+    async fn run(self, started_at: Instant, mut pod_changes: watch::Receiver<()>) {
         let delay = Duration::from_secs(u64::try_from(self.probe.initial_delay_seconds.unwrap_or(0)).unwrap_or(0));
         tokio::time::sleep_until((started_at + delay).into()).await;
         let period = u64::try_from(self.probe.period_seconds.unwrap_or(10).max(1)).unwrap_or(10);
         let mut ticks = tokio::time::interval(Duration::from_secs(period));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut run = ProbeRun::default();
+        let mut has_passed = false;
         loop {
-            ticks.tick().await;
+            tokio::select! {
+                _ = ticks.tick() => pod_changes.mark_unchanged(),
+                Ok(()) = pod_changes.changed(), if self.kind == ProbeKind::Readiness && !has_passed => ticks.reset(),
+            }
             let started = Instant::now();
             let success = self.attempt().await;
             self.ctx.metrics.record_probe(&self.pod, &self.container.name, self.kind, success, started.elapsed());
             let Some(success) = success else { continue };
             let ProbeVerdict::Set { success, hold } = run.record(self.kind, &self.probe, success) else { continue };
+            has_passed = success;
             let verdict = (self.id.clone(), self.kind, success);
             self.inbox.post(|updates| updates.verdicts.push(verdict));
             if hold {
@@ -234,8 +247,10 @@ const COMMAND_BYTES_MAX: usize = 256 << 10;
 /// nothing, so that no secret reaches an event. Source: kubelet `ExpandContainerCommandOnlyStatic`.
 fn expand_command(command: &[String], container: &Container) -> Result<Vec<String>, Fault> {
     let variables = container.env.iter().flatten();
-    let env: Environment = variables.map(|var| (var.name.clone(), var.value.clone().unwrap_or_default())).collect();
-    expand_all(command, &env, &mut Allowance::new(COMMAND_BYTES_MAX))
+    let env: Environment =
+        variables.map(|var| (var.name.clone(), var.value.clone().unwrap_or_default().into())).collect();
+    let words = expand_all(command, &env, &mut Allowance::new(COMMAND_BYTES_MAX))?;
+    Ok(words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect())
 }
 
 async fn http_outcome(target: &Target, limit: Duration) -> Outcome {
@@ -245,7 +260,7 @@ async fn http_outcome(target: &Target, limit: Duration) -> Outcome {
             Outcome::Warning(format!("Probe terminated redirects, Response body: {}", response.body))
         }
         Ok(response) => Outcome::Failure(format!("HTTP probe failed with statuscode: {}", response.status)),
-        Err(error) => Outcome::Failure(error),
+        Err(error) => Outcome::Failure(error.to_string()),
     }
 }
 

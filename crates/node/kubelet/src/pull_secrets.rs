@@ -34,7 +34,7 @@ async fn from_secrets(ctx: &Context, pod: &Pod, image: &str) -> Vec<Credential> 
     let references = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
     let (mut entries, mut failed) = (Vec::new(), Vec::new());
     for name in references.map(|reference| reference.name.as_str()).filter(|name| !name.is_empty()) {
-        match ctx.secrets.get(pod.namespace(), name).await {
+        match ctx.secrets.get(pod, name).await {
             Ok(Some(secret)) => match parse_secret(&secret) {
                 Ok(config) => {
                     let auths = config.auths.into_iter();

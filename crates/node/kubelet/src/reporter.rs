@@ -22,6 +22,8 @@ struct Desired {
     seen: Option<(u64, Arc<Value>)>,
     /// All of the pod's resources are freed, so the object can be deleted.
     delete: bool,
+    /// The pod has left its source, and its name may be that of another pod now.
+    is_gone: bool,
 }
 
 impl Desired {
@@ -76,6 +78,11 @@ impl Reporter {
         self.desired.send_modify(|desired| desired.seen = Some((version, Arc::new(status))));
     }
 
+    /// Stops reporting.
+    pub(crate) fn forget(&self) {
+        self.desired.send_modify(|desired| desired.is_gone = true);
+    }
+
     /// Deletes the pod once its final status is written.
     pub(crate) fn delete(&self) {
         self.desired.send_modify(|desired| desired.delete = true);
@@ -107,6 +114,9 @@ impl Sender {
         let warning = Warning::after(crate::node::QUIET_TIME);
         loop {
             let snapshot = desired.borrow_and_update().clone();
+            if snapshot.is_gone {
+                return;
+            }
             match self.sync(&snapshot).await {
                 Ok(()) if snapshot.delete => return,
                 Ok(()) => {
@@ -326,5 +336,16 @@ mod tests {
             let patch = status_patch(&status("1"), &status("2"));
             assert_eq!(patch, Some(json!({field: [{"$patch": "replace"}, {"ip": "2"}]})));
         }
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_is_gone_is_not_patched() {
+        let (sender, mut patches) = tokio::sync::mpsc::unbounded_channel();
+        let pod = coracle_json::from_value::<Pod>(pod("1", "True")).expect("a pod");
+        let reporter = Reporter::start(&Client::new(Arc::new(MarkedMeanwhile(sender)), "test"), &pod);
+        reporter.forget();
+        reporter.report(&PodStatus::default());
+        reporter.finish(&CancellationToken::new()).await;
+        assert!(patches.try_recv().is_err());
     }
 }

@@ -30,7 +30,8 @@ pub(crate) fn seccomp_dir(ctx: &Context) -> std::path::PathBuf {
     ctx.config.root_dir.join("seccomp")
 }
 
-pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<PodSandboxConfig> {
+/// Also returns the events for a sandbox that is created with it.
+pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<(PodSandboxConfig, dns::Warnings)> {
     let spec = pod.spec.as_ref().ok_or_else(|| Error::message("pod without spec"))?;
     let (name, domain) = hosts::name_and_domain(pod, &ctx.config.cluster_domain);
     let host_network = spec.host_network == Some(true);
@@ -40,10 +41,11 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<PodSa
         hosts::kernel_hostname(pod, &name, &domain).map_err(Error::message)?
     };
     let resolv_conf = dns::HostConfig::read(&ctx.config.resolv_conf);
-    let dns_config = dns::config_for(pod, &ctx.config.cluster_dns, &ctx.config.cluster_domain, &resolv_conf);
+    let (dns_config, warnings) =
+        dns::config_for(pod, &ctx.config.cluster_dns, &ctx.config.cluster_domain, &resolv_conf);
     let mut labels = labels(pod);
     labels.extend(pod.metadata.labels.clone().unwrap_or_default());
-    Ok(PodSandboxConfig {
+    let config = PodSandboxConfig {
         metadata: PodSandboxMetadata {
             name: pod.name().to_owned(),
             uid: pod.uid().to_owned(),
@@ -63,7 +65,8 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<PodSa
             resources: Some(LinuxContainerResources { pids_limit: pids_max(ctx), ..resources::pod_resources(pod) }),
             external_cgroup: ctx.config.cgroup_driver.is_some(),
         },
-    })
+    };
+    Ok((config, warnings))
 }
 
 /// Returns the pod's PID limit. It is 0, meaning unlimited, only if the host's limit is unknown.

@@ -11,9 +11,16 @@ const MESSAGE_BYTES_MAX: usize = 4096;
 const LOG_LINES_MAX: usize = 80;
 const LOG_BYTES_MAX: usize = 2048;
 
+/// Returns the runtime's message about an exited container, followed by the container's own.
+pub(crate) async fn message(status: &ContainerStatus) -> String {
+    let own = read_message(status).await;
+    let separator = if status.message.is_empty() || own.is_empty() { "" } else { ": " };
+    format!("{}{separator}{own}", status.message)
+}
+
 /// Returns the content of the termination message file. With `FallbackToLogsOnError`, a failed container with an empty
 /// file gets the end of its log.
-pub(crate) async fn read_message(status: &ContainerStatus) -> String {
+async fn read_message(status: &ContainerStatus) -> String {
     let annotation = |name: &str| status.annotations.get(name).map(String::as_str).unwrap_or_default();
     let path = annotation(ANNOTATION_MESSAGE_PATH);
     let mount = status.mounts.iter().find(|mount| mount.container_path == path && !path.is_empty());

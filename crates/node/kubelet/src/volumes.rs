@@ -11,6 +11,7 @@ pub(crate) mod mount_options;
 mod nfs;
 mod ownership;
 mod payload;
+mod sharing;
 mod sub_path;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,12 +68,24 @@ pub(crate) struct Volumes {
     pub(crate) by_name: BTreeMap<String, PreparedVolume>,
     /// When a projected token must next be refreshed.
     pub(crate) refresh: Option<Instant>,
+    /// The groups that the PVs give to their users.
+    pub(crate) groups: BTreeSet<u32>,
 }
 
 impl Volumes {
+    /// Adds the groups of the PVs to a container's supplemental ones.
+    pub(crate) fn add_groups(&self, groups: &mut Vec<i64>) {
+        for group in self.groups.iter().copied().map(i64::from) {
+            if !groups.contains(&group) {
+                groups.push(group);
+            }
+        }
+    }
+
     /// Merges the volumes that were refreshed. Those that failed are retried at `retry`, and no earlier.
     pub(crate) fn renew_partly(&mut self, renewed: Self, retry: Instant) {
         self.by_name.extend(renewed.by_name);
+        self.groups.extend(renewed.groups);
         self.refresh = Some(retry);
     }
 }
@@ -87,6 +100,8 @@ pub(crate) struct VolumeInfo {
     pub(crate) claim: Option<MountedClaim>,
     /// Set for a provisioned `local` PV, such as one of `local-path`, that the pod can write to.
     pub(crate) provisioned: Option<ProvisionedDir>,
+    /// From the PV's annotation `pv.beta.kubernetes.io/gid`.
+    pub(crate) group: Option<u32>,
 }
 
 /// The directory of a provisioned PV. Nothing may keep it within its capacity.
@@ -156,6 +171,7 @@ pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiVa
             mounted: false,
             claim: None,
             provisioned: None,
+            group: None,
         };
         let started = Instant::now();
         let result = set_up_one(ctx, pod, volume, is_device, downward_values, &mut round, &mut info).await;
@@ -165,6 +181,7 @@ pub(crate) async fn set_up(ctx: &Ctx, pod: &Pod, downward_values: &DownwardApiVa
         if !matches!(result, Err(Error::VolumePending)) {
             ctx.metrics.observe(STORAGE_OPERATION_DURATION, &labels, started.elapsed());
         }
+        volumes.groups.extend(info.group);
         infos.push(info);
         match result {
             Ok(prepared) => {
@@ -230,7 +247,9 @@ async fn set_up_one(
 ) -> Result<PreparedVolume> {
     if let Some(source) = &volume.empty_dir {
         let path = ctx.pod_dir(pod.uid()).join(EMPTY_DIRS).join(&volume.name);
-        let medium = empty_dir::Medium::of(source, pod, ctx.node.memory_capacity)?;
+        let allocatable = coracle_plan_pods::resources::quantity(Some(&downward_values.allocatable), "memory");
+        let memory = allocatable.map_or(ctx.node.memory_capacity, |memory| memory.value());
+        let medium = empty_dir::Medium::of(source, pod, memory)?;
         let (target, group) = (path.clone(), fs_group(pod));
         blocking(move || empty_dir::set_up(&target, medium, group)).await?;
         return Ok(PreparedVolume::Directory { path, readonly: false });
@@ -317,7 +336,7 @@ fn create_volume_dir(path: &Path) -> Result<()> {
 fn mount_tmpfs(path: &Path) -> Result<()> {
     let mut entries = std::fs::read_dir(path).context(|| format!("read {}", path.display()))?;
     if entries.next().is_none() && !coracle_host::mount::is_mountpoint(path)? {
-        coracle_host::mount::tmpfs(path, 0, 0o1777)?;
+        empty_dir::mount_memory(path, 0, 0o1777)?;
     }
     Ok(())
 }
@@ -464,8 +483,12 @@ mod tests {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let prepared = |name: &str| (name.to_owned(), PreparedVolume::Directory { path: name.into(), readonly: false });
-        let mut volumes = Volumes { by_name: [prepared("a")].into(), refresh: Some(at(1)) };
-        volumes.renew_partly(Volumes { by_name: [prepared("b")].into(), refresh: None }, at(9));
-        assert_eq!(volumes, Volumes { by_name: [prepared("a"), prepared("b")].into(), refresh: Some(at(9)) });
+        let mut volumes = Volumes { by_name: [prepared("a")].into(), refresh: Some(at(1)), groups: BTreeSet::new() };
+        volumes
+            .renew_partly(Volumes { by_name: [prepared("b")].into(), refresh: None, groups: BTreeSet::new() }, at(9));
+        assert_eq!(
+            volumes,
+            Volumes { by_name: [prepared("a"), prepared("b")].into(), refresh: Some(at(9)), groups: BTreeSet::new() }
+        );
     }
 }

@@ -235,6 +235,9 @@ impl Worker {
                 || pod.spec != self.desired_pod.spec;
             self.volumes_stale |= changed;
             needs_sync |= changed;
+            if changed {
+                self.probe_set.check_unready();
+            }
             self.desired_pod = pod;
             self.allocate_resources();
         } else if resources_freed {
@@ -246,6 +249,9 @@ impl Worker {
         }
         if gone {
             self.termination.record_gone();
+            if let Some(reporter) = &self.reporter {
+                reporter.forget();
+            }
         }
         self.volumes_stale |= objects;
         add_new(&mut self.known_sandboxes, sandboxes);
@@ -379,6 +385,9 @@ impl Worker {
 
     /// Syncs a pod that should be running. Returns when to sync again if no event arrives.
     async fn sync_running(&mut self) -> Result<Option<Instant>, Interrupted> {
+        if let Some(deadline) = self.ctx.admission.waits_for_victims(self.pod.uid()) {
+            return Ok(Some(deadline));
+        }
         if let Err(wake) = self.ensure_volumes().await? {
             return Ok(Some(wake));
         }
@@ -547,9 +556,7 @@ impl Worker {
         if let Some(cached) = self.terminated_statuses.get(id) {
             return Ok(cached.clone());
         }
-        if status.message.is_empty() {
-            status.message = termination::read_message(&status).await;
-        }
+        status.message = termination::message(&status).await;
         self.terminated_statuses.insert(id.to_owned(), status.clone());
         Ok(status)
     }
@@ -613,6 +620,11 @@ impl Worker {
             reporter.report(&status);
         }
         self.ctx.metrics.record_terminations(&self.status, &status);
+        if status.container_statuses != self.status.container_statuses
+            || status.init_container_statuses != self.status.init_container_statuses
+        {
+            self.probe_set.check_unready();
+        }
         self.status = status;
         self.inbox.publish(&self.pod, &self.status, &self.runtime);
         self.adjust_probes();

@@ -4,6 +4,8 @@
 //! are checked only here. Reasons and messages match upstream's. Source: kubelet `lifecycle/predicate.go`,
 //! `eviction_manager.go` (`Admit`).
 
+mod preemption;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -13,6 +15,7 @@ use coracle_budget::{Cost, SET_ASIDE};
 use coracle_plan_core::node::{affinity_allows, conflicts_with_host, taints, tolerates};
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, ContainerPort, Node, Pod, PodSpec, Taint};
 
+pub use self::preemption::preemption_victims;
 use crate::is_sidecar;
 use crate::qos::{QosClass, qos_class};
 use crate::resources::{ResourceList, pod_requests};
@@ -65,6 +68,13 @@ pub fn admit(pod: &Pod, node_state: &NodeState<'_>) -> Result<(), Rejection> {
     }
     coracle_budget::run(Cost::OBJECT_MAX, || check_all(pod, node_state))
         .unwrap_or_else(|fault| Err(rejection(SET_ASIDE, fault.to_string())))
+}
+
+/// Returns whether the node's labels satisfy the pod's selector and affinity.
+#[must_use]
+pub fn matches_labels(pod: &Pod, node: &Node) -> bool {
+    let matches = || pod.spec.as_ref().is_none_or(|spec| affinity_allows(spec, node));
+    coracle_budget::run(Cost::OBJECT_MAX, matches).unwrap_or(false)
 }
 
 /// Counts the containers of all three kinds.
@@ -130,44 +140,6 @@ pub fn is_critical(pod: &Pod) -> bool {
     is_static(pod)
         || pod.annotation("kubernetes.io/config.mirror").is_some()
         || priority.is_some_and(|priority| priority >= SYSTEM_CRITICAL_PRIORITY)
-}
-
-/// Returns the UIDs of the pods to preempt so that a critical pod fits: lowest QoS class first, then those that free
-/// the most. Returns `None` if preemption would not get the pod admitted. Source: kubelet `preemption/preemption.go`.
-#[must_use]
-pub fn preemption_victims(pod: &Pod, node_state: &NodeState<'_>) -> Option<Vec<String>> {
-    if !is_critical(pod) {
-        return None;
-    }
-    let mut others: Vec<&Pod> = node_state.others.to_vec();
-    let mut victims = Vec::new();
-    loop {
-        let rejection = match admit(pod, &NodeState { others: &others, ..*node_state }) {
-            Ok(()) => return Some(victims),
-            Err(rejection) => rejection,
-        };
-        let resource = rejection.reason.strip_prefix("OutOf")?.to_owned();
-        let freed = |other: &Pod| {
-            amounts(&pod_requests(other)).get(&resource).copied().unwrap_or(i64::from(resource == "pods"))
-        };
-        let preemptible = others.iter().enumerate().filter(|(_, other)| can_preempt(pod, other) && freed(other) > 0);
-        let (index, _) = preemptible.min_by_key(|(_, other)| (class_rank(other), std::cmp::Reverse(freed(other))))?;
-        victims.push(others.remove(index).uid().to_owned());
-    }
-}
-
-/// Source: kubelet `types.Preemptable`.
-fn can_preempt(pod: &Pod, other: &Pod) -> bool {
-    let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority);
-    !is_critical(other) || priority(pod).zip(priority(other)).is_some_and(|(own, other)| own > other)
-}
-
-fn class_rank(pod: &Pod) -> u8 {
-    match qos_class(pod) {
-        QosClass::BestEffort => 0,
-        QosClass::Burstable => 1,
-        QosClass::Guaranteed => 2,
-    }
 }
 
 fn check_pressure(pod: &Pod, spec: &PodSpec, pressure: &[&str]) -> Result<(), Rejection> {
@@ -310,6 +282,7 @@ mod tests {
     use coracle_json::{Value, json};
     use expect_test::{Expect, expect};
 
+    use super::preemption::can_preempt;
     use super::*;
 
     fn pod(name: &str, spec: &Value) -> Pod {
@@ -505,7 +478,9 @@ mod tests {
             named("critical", &spec)
         };
         assert_eq!(preemption_victims(&critical("100m"), &node_state), Some(vec!["idle".to_owned()]));
-        assert_eq!(preemption_victims(&critical("1"), &node_state), Some(vec!["idle".to_owned(), "large".to_owned()]));
+        assert_eq!(preemption_victims(&critical("1"), &node_state), Some(vec!["large".to_owned()]));
+        assert_eq!(preemption_victims(&critical("700m"), &node_state), Some(vec!["small".to_owned()]));
+        assert_eq!(preemption_victims(&critical("2"), &node_state), Some(vec!["large".to_owned(), "small".to_owned()]));
         assert_eq!(preemption_victims(&critical("3"), &node_state), None);
         assert_eq!(preemption_victims(&named("plain", &requests("1", "1Mi")), &node_state), None);
     }

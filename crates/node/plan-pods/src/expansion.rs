@@ -11,8 +11,8 @@ pub const CONTAINER_BYTES_MAX: usize = 6 << 20;
 /// Shared equally by the containers of a pod.
 const POD_BYTES_MAX: usize = 64 << 20;
 
-/// Environment variables by name.
-pub type Environment = BTreeMap<String, String>;
+/// Environment variables by name. A Secret's value need not be UTF-8.
+pub type Environment = BTreeMap<String, Vec<u8>>;
 
 /// Returns what one of the pod's containers may take for its variables, or for its command line.
 #[must_use]
@@ -22,12 +22,12 @@ pub fn allowance(pod: &Pod) -> Allowance {
 }
 
 /// Expands references from the first scope that has the name. Fails if the result exceeds the allowance.
-pub fn expand(text: &str, scopes: &[&Environment], allowance: &mut Allowance) -> Result<String, Fault> {
+pub fn expand(text: &str, scopes: &[&Environment], allowance: &mut Allowance) -> Result<Vec<u8>, Fault> {
     expand_with(text, |name| scopes.iter().find_map(|scope| scope.get(name)), allowance)
 }
 
 /// Expands each word of a command line. Fails if all together exceed the allowance.
-pub fn expand_all(words: &[String], scope: &Environment, allowance: &mut Allowance) -> Result<Vec<String>, Fault> {
+pub fn expand_all(words: &[String], scope: &Environment, allowance: &mut Allowance) -> Result<Vec<Vec<u8>>, Fault> {
     words.iter().map(|word| expand(word, &[scope], allowance)).collect()
 }
 
@@ -35,20 +35,20 @@ pub fn expand_all(words: &[String], scope: &Environment, allowance: &mut Allowan
 /// allowance. Source: `third_party/forked/golang/expansion`.
 pub fn expand_with<'v>(
     text: &str,
-    mut lookup: impl FnMut(&str) -> Option<&'v String>,
+    mut lookup: impl FnMut(&str) -> Option<&'v Vec<u8>>,
     allowance: &mut Allowance,
-) -> Result<String, Fault> {
+) -> Result<Vec<u8>, Fault> {
     allowance.take(text.len())?;
     // No reference begins in this tail. Searching it again for each `$(` would take quadratic time.
     let unclosed = text.rsplit(')').next().map_or(0, str::len);
 
-    let mut out = String::with_capacity(text.len());
+    let mut out = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
-        out.push_str(before);
+        out.extend_from_slice(before.as_bytes());
         let opened = after.strip_prefix('(').filter(|inner| inner.len() > unclosed);
         let Some((name, next)) = opened.and_then(|inner| inner.split_once(')')) else {
-            out.push('$');
+            out.push(b'$');
             rest = after.strip_prefix('$').unwrap_or(after);
             continue;
         };
@@ -56,13 +56,13 @@ pub fn expand_with<'v>(
         match lookup(name) {
             Some(value) => {
                 allowance.take(value.len())?;
-                out.push_str(value);
+                out.extend_from_slice(value);
             }
-            None => out.extend(["$(", name, ")"]),
+            None => out.extend(["$(", name, ")"].into_iter().flat_map(str::bytes)),
         }
         rest = next;
     }
-    out.push_str(rest);
+    out.extend_from_slice(rest.as_bytes());
     Ok(out)
 }
 
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn references_are_expanded() {
-        let scope: Environment = [("A".to_owned(), "1".to_owned())].into();
+        let scope: Environment = [("A".to_owned(), b"1".to_vec())].into();
         for (text, expected) in [
             ("$(A)", "1"),
             ("x$(A)y$(B)", "x1y$(B)"),
@@ -82,13 +82,13 @@ mod tests {
             ("$()$(A)$($$", "$()1$($"),
             ("", ""),
         ] {
-            assert_eq!(expand(text, &[&scope], &mut Allowance::new(100)).as_deref(), Ok(expected), "{text}");
+            assert_eq!(expand(text, &[&scope], &mut Allowance::new(100)).as_deref(), Ok(expected.as_bytes()), "{text}");
         }
     }
 
     #[test]
     fn a_variable_that_keeps_doubling_fails() {
-        let mut scope: Environment = [("A".to_owned(), "x".to_owned())].into();
+        let mut scope: Environment = [("A".to_owned(), b"x".to_vec())].into();
         let mut allowance = allowance(&Pod::default());
         let doubled = (0..26).try_for_each(|_| {
             let value = expand("$(A)$(A)", &[&scope], &mut allowance)?;

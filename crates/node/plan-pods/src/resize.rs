@@ -10,7 +10,8 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, ResourceRequireme
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::View;
-use crate::resources::{container_resources, differs};
+use crate::qos::{QosClass, qos_class};
+use crate::resources::{ResourceList, container_resources, differs};
 
 const PENDING: &str = "PodResizePending";
 const IN_PROGRESS: &str = "PodResizeInProgress";
@@ -115,8 +116,14 @@ pub fn with_reported_resources(pod: &Pod) -> Pod {
     let mut allocated = pod.clone();
     let Some(spec) = &mut allocated.spec else { return allocated };
     if let (Some(resources), Some(reported)) = (&mut spec.resources, &status.resources) {
-        resources.requests.clone_from(&reported.requests);
-        resources.limits.clone_from(&reported.limits);
+        for (desired, reported) in
+            [(&mut resources.requests, &reported.requests), (&mut resources.limits, &reported.limits)]
+        {
+            // The status also has the containers' totals, which are no pod-level resources.
+            let names = desired.take().unwrap_or_default().into_keys();
+            let known = names.filter_map(|name| Some((name.clone(), reported.as_ref()?.get(&name)?.clone())));
+            *desired = Some(known.collect::<ResourceList>()).filter(|list| !list.is_empty());
+        }
     }
     for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
         let mut reported = lists.iter().flat_map(|list| list.iter().flatten());
@@ -127,6 +134,13 @@ pub fn with_reported_resources(pod: &Pod) -> Pod {
         container.resources = Some(ResourceRequirements { claims, limits, requests });
     }
     allocated
+}
+
+/// Returns the key by which deferred resizes are retried, lowest first. Source: kubelet `sortPendingResizes`.
+#[must_use]
+pub fn retry_order(pod: &Pod) -> impl Ord + use<> {
+    let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+    (std::cmp::Reverse(priority), qos_class(pod) != QosClass::Guaranteed)
 }
 
 /// Returns whether the pod has a cgroup that may lack the allocated resources. A new sandbox gets them when created.
@@ -211,7 +225,7 @@ mod tests {
         let pod = |cpu: &str| {
             Pod::from_value(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"},
                 "spec": {"resources": {"requests": {"cpu": cpu}}, "containers": [{"name": "c"}]},
-                "status": {"resources": {"requests": {"cpu": "1"}}}}))
+                "status": {"resources": {"requests": {"cpu": "1", "memory": "1"}, "limits": {"cpu": "3"}}}}))
             .expect("pod")
         };
         assert!(same_resources(&with_reported_resources(&pod("2")), &pod("1")));

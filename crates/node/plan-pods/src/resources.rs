@@ -84,15 +84,45 @@ fn hugepages(limits: Option<&ResourceList>) -> Vec<(String, u64)> {
     for (name, amount) in limits.into_iter().flatten() {
         let Some(size) = name.strip_prefix("hugepages-").and_then(|size| Quantity::parse(size).ok()) else { continue };
         let Ok(bytes) = Quantity::parse(&amount.0) else { continue };
-        // As the hugetlb controller names its files. arm64 has pages of 64 KiB.
-        let name = match size.value() >> 10 {
-            kibibytes @ ..1024 => format!("{kibibytes}KB"),
-            kibibytes @ ..1_048_576 => format!("{}MB", kibibytes >> 10),
-            kibibytes => format!("{}GB", kibibytes >> 20),
-        };
+        let name = page_name(size.value().unsigned_abs());
         found.push((name, u64::try_from(bytes.value()).unwrap_or(0)));
     }
     found
+}
+
+/// Names a page size as the hugetlb controller does. arm64 has pages of 64 KiB.
+fn page_name(bytes: u64) -> String {
+    match bytes >> 10 {
+        kibibytes @ ..1024 => format!("{kibibytes}KB"),
+        kibibytes @ ..1_048_576 => format!("{}MB", kibibytes >> 10),
+        kibibytes => format!("{}GB", kibibytes >> 20),
+    }
+}
+
+/// Sets a limit of 0 for each of the page sizes, in bytes, that has none. Source: kubelet `GetHugepageLimitsFromResources`.
+pub fn forbid_other_huge_pages(resources: &mut LinuxContainerResources, sizes: &[u64]) {
+    let mut limits: BTreeMap<String, u64> = sizes.iter().map(|size| (page_name(*size), 0)).collect();
+    limits.extend(std::mem::take(&mut resources.hugepage_limits));
+    resources.hugepage_limits = limits.into_iter().collect();
+}
+
+/// Returns the pod-level resources, and for the others of CPU and memory the containers' totals. Source: kubelet
+/// `convertToAPIPodLevelResourcesStatus`.
+pub(crate) fn pod_requirements(pod: &Pod) -> Option<ResourceRequirements> {
+    let mut all = pod.spec.as_ref()?.resources.clone().unwrap_or_default();
+    all.claims = None;
+
+    let mut requested = pod_requests(pod);
+    let limit = pod_limits(pod);
+    for (name, limit) in [("cpu", limit.cpu), ("memory", limit.memory)] {
+        if let Some(amount) = requested.remove(name) {
+            all.requests.get_or_insert_default().entry(name.to_owned()).or_insert(amount);
+        }
+        if let Some(amount) = limit.map(|limit| ApiQuantity(limit.to_string())) {
+            all.limits.get_or_insert_default().entry(name.to_owned()).or_insert(amount);
+        }
+    }
+    (all != ResourceRequirements::default()).then_some(all)
 }
 
 /// Returns the values for the pod's cgroup. Source: kubelet `ResourceConfigForPod`.
@@ -108,10 +138,10 @@ pub fn pod_resources(pod: &Pod) -> LinuxContainerResources {
         ..LinuxContainerResources::default()
     };
     if let Some(cpu) = limit.cpu {
-        resources.cpu_quota = cpu_quota(cpu);
+        resources.cpu_quota = cpu_quota(cpu.milli_value());
     }
     if let Some(memory) = limit.memory {
-        resources.memory_limit = memory;
+        resources.memory_limit = memory.value();
     }
     resources
 }
@@ -119,10 +149,8 @@ pub fn pod_resources(pod: &Pod) -> LinuxContainerResources {
 /// The limits of a pod. A limit is `None` if some container is unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct PodLimits {
-    /// Millicores.
-    cpu: Option<i64>,
-    /// Bytes.
-    memory: Option<i64>,
+    cpu: Option<Quantity>,
+    memory: Option<Quantity>,
 }
 
 fn pod_limits(pod: &Pod) -> PodLimits {
@@ -149,7 +177,7 @@ fn pod_limits(pod: &Pod) -> PodLimits {
         let limit = limit_of(pod_level, name).or_else(|| container_total(name))?;
         Some(quantity(spec.overhead.as_ref(), name).map_or(limit, |overhead| limit.plus(&overhead)))
     };
-    PodLimits { cpu: pod_total("cpu").map(|q| q.milli_value()), memory: pod_total("memory").map(|q| q.value()) }
+    PodLimits { cpu: pod_total("cpu"), memory: pod_total("memory") }
 }
 
 /// Returns a pod's effective requests: the larger of its long-running containers' sum and any init container's needs,
@@ -296,5 +324,13 @@ mod tests {
         let pod = coracle_json::json!({"spec": {"containers": [container.clone(), container]}});
         let pod: Pod = coracle_json::from_value(pod).expect("pod");
         assert_eq!(pod_resources(&pod).hugepage_limits, [("2MB".to_owned(), 8 << 20)]);
+    }
+
+    #[test]
+    fn huge_pages_that_were_not_requested_are_forbidden() {
+        let hugepage_limits = vec![("2MB".to_owned(), 8), ("2MB".to_owned(), 4)];
+        let mut resources = LinuxContainerResources { hugepage_limits, ..LinuxContainerResources::default() };
+        forbid_other_huge_pages(&mut resources, &[2 << 20, 1 << 30]);
+        assert_eq!(resources.hugepage_limits, [("1GB".to_owned(), 0), ("2MB".to_owned(), 4)]);
     }
 }

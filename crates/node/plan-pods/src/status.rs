@@ -9,6 +9,8 @@ use crate::{ContainerKind, View, conditions::conditions, phase::phase, qos::qos_
 
 /// The reason of a pod that was terminated because its node shuts down. Such a pod can still succeed.
 pub const SHUTDOWN_REASON: &str = "Terminated";
+/// Shared equally by the termination messages of a pod. Source: kubelet `MaxPodTerminationMessageLogLength`.
+const MESSAGES_BYTES_MAX: usize = 12 << 10;
 
 /// Why the kubelet terminated a pod: eviction, an exceeded deadline or rejection at admission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,7 +40,6 @@ pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Optio
         node_allocatable_resource_claim_statuses: api.node_allocatable_resource_claim_statuses,
         ..PodStatus::default()
     };
-    set_addresses(view, old, &mut new);
     set_containers(view, old, terminal, &mut new);
     set_phase(view, old, terminal, &mut new);
     if let Some(ended) = ended
@@ -50,6 +51,7 @@ pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Optio
         new.reason = Some(ended.reason.clone());
         new.message = Some(ended.message.clone()).filter(|message| !message.is_empty());
     }
+    set_addresses(view, old, &mut new);
     new.conditions = Some(conditions(view, old, &new));
     if let Some(ended) = ended.filter(|ended| ended.disrupted) {
         let message = match ended.reason.as_str() {
@@ -88,9 +90,11 @@ fn set_addresses(view: &View<'_>, old: &PodStatus, new: &mut PodStatus) {
         view.runtime.sandboxes.first().map(|sandbox| sandbox.ips.clone()).unwrap_or_default()
     };
     if ips.is_empty() {
-        // A terminated pod keeps its last IP addresses.
-        new.pod_ip.clone_from(&old.pod_ip);
-        new.pod_ips.clone_from(&old.pod_ips);
+        // A terminated pod keeps its last addresses. Those of one that waits for a sandbox may be another pod's by now.
+        if !view.runtime.sandboxes.is_empty() || is_terminal(new.phase.as_deref()) {
+            new.pod_ip.clone_from(&old.pod_ip);
+            new.pod_ips.clone_from(&old.pod_ips);
+        }
         return;
     }
     new.pod_ip = ips.first().cloned();
@@ -105,8 +109,13 @@ fn set_containers(view: &View<'_>, old: &PodStatus, terminal: bool, new: &mut Po
     } else {
         Lifecycle::Active
     };
+    let message_bytes_max = MESSAGES_BYTES_MAX / crate::admission::container_count(view.spec()).max(1);
     let list = |containers: &[Container], old: &Option<Vec<_>>, kind| {
-        let all = statuses(view, containers, old.as_deref().unwrap_or_default(), kind, lifecycle);
+        let mut all = statuses(view, containers, old.as_deref().unwrap_or_default(), kind, lifecycle);
+        let states = all.iter_mut().flat_map(|status| [&mut status.state, &mut status.last_state]).flatten();
+        for message in states.filter_map(|state| state.terminated.as_mut()?.message.as_mut()) {
+            message.truncate(message.floor_char_boundary(message_bytes_max));
+        }
         Some(all).filter(|all| !all.is_empty())
     };
     new.init_container_statuses = list(view.init_containers(), &old.init_container_statuses, ContainerKind::Init);
@@ -160,8 +169,5 @@ fn set_resources(view: &View<'_>, old: &PodStatus, new: &mut PodStatus) {
         new.resources.clone_from(&old.resources);
         return;
     }
-    new.resources = view.spec().resources.clone();
-    if let Some(resources) = &mut new.resources {
-        resources.claims = None;
-    }
+    new.resources = crate::resources::pod_requirements(view.pod);
 }

@@ -154,6 +154,11 @@ pub(crate) fn process(
     Ok(ProcessSpec {
         arguments: arguments(config, image)?,
         environment: environment(config, image, host.hostname, &user.home),
+        binary_environment: config
+            .binary_envs
+            .iter()
+            .map(|(name, value)| [name.as_bytes(), b"=", value].concat())
+            .collect(),
         working_dir: Path::new("/").join(working_dir).to_string_lossy().into_owned(),
         uid: user.uid,
         gid: user.gid,

@@ -9,7 +9,7 @@ use coracle_cri::{
     RuntimeService, RuntimeStatus, RuntimeVersion,
 };
 
-use crate::runtime::{Runtime, blocking};
+use crate::runtime::{Runtime, blocking, internal};
 use crate::spec::Call;
 
 #[async_trait]
@@ -96,6 +96,11 @@ impl RuntimeService for Runtime {
 
     async fn attach(&self, container_id: &str, request: &AttachRequest) -> Result<ExecStreams> {
         self.to_arc().start_attach(container_id, request).await
+    }
+
+    fn share_mounts(&self, path: &std::path::Path) -> Result<()> {
+        let path = path.canonicalize().map_err(internal)?;
+        crate::propagation::share(&path, &self.dirs.run).map_err(internal)
     }
 
     fn detaches_on_stdin_eof(&self, container_id: &str) -> bool {

@@ -166,6 +166,9 @@ impl Default for StopSpec {
 pub(crate) struct ProcessSpec {
     pub arguments: Vec<String>,
     pub environment: Vec<String>,
+    /// The exact entries of `environment` that are not UTF-8. Shims of 0.3.0 ignore this field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub binary_environment: Vec<Vec<u8>>,
     pub working_dir: String,
     pub uid: u32,
     pub gid: u32,
@@ -183,6 +186,16 @@ pub(crate) struct ProcessSpec {
     pub oom_score_adj: i32,
     #[serde(default)]
     pub ulimits: Vec<crate::ulimits::Ulimit>,
+}
+
+impl ProcessSpec {
+    /// Returns the environment as the program gets it.
+    pub fn exact_environment(&self) -> Vec<&[u8]> {
+        // By the whole entry, because a CDI device or an exec may have replaced the value.
+        let binary = self.binary_environment.iter().map(|bytes| (String::from_utf8_lossy(bytes), bytes.as_slice()));
+        let exact: std::collections::BTreeMap<_, _> = binary.collect();
+        self.environment.iter().map(|entry| exact.get(entry.as_str()).copied().unwrap_or(entry.as_bytes())).collect()
+    }
 }
 
 /// How an exec differs from the container's first process.
@@ -396,4 +409,23 @@ pub(crate) enum InitMessage {
     /// The process forked again and continues with this PID.
     Process(i32),
     Failed(Failure),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn binary_variables_are_an_optional_addition() {
+        let environment = vec!["A=\u{fffd}".to_owned(), "B=replaced".to_owned()];
+        let binary_environment = vec![b"A=\xe4".to_vec(), b"B=\xe4".to_vec()];
+        let process = ProcessSpec { environment, binary_environment, ..ProcessSpec::default() };
+        let mut stored = coracle_json::to_value(&process).unwrap();
+        let read: ProcessSpec = coracle_json::from_value(stored.clone()).unwrap();
+        assert_eq!(read.exact_environment(), [&b"A=\xe4"[..], b"B=replaced"]);
+
+        stored.as_object_mut().unwrap().remove("binary_environment");
+        let earlier: ProcessSpec = coracle_json::from_value(stored).unwrap();
+        assert_eq!(earlier.exact_environment(), ["A=\u{fffd}".as_bytes(), b"B=replaced"]);
+    }
 }

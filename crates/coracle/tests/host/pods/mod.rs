@@ -22,6 +22,8 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("restart-all", lifecycle::restart_all_sets_last_state),
     ("resize", lifecycle::pod_level_resize_updates_the_cgroup),
     ("sub-path", volumes::sub_path_inherits_the_mode),
+    ("secrets", volumes::secrets_stay_exact_and_in_memory),
+    ("propagation", volumes::a_sub_path_receives_mounts),
     ("nested", volumes::mounts_below_read_only_volumes_survive_updates),
     ("unsupported", volumes::unsupported_types_are_named),
     ("metrics", metrics::endpoints_report_measured_values),

@@ -3,6 +3,7 @@
 use std::os::unix::fs::OpenOptionsExt;
 use std::process::Command;
 
+use coracle_host::mount;
 use coracle_json::{Value, json};
 use coracle_testkit::{Cluster, Kubectl, wait_for};
 
@@ -20,6 +21,59 @@ pub fn sub_path_inherits_the_mode(kubectl: &Kubectl) {
     create_pod(kubectl, "sticky", spec);
     kubectl.wait("pod/sticky", ".status.phase", "Succeeded", TIMEOUT);
     assert_eq!(kubectl.ok(&["logs", "sticky"]), "3777 0 123\n");
+}
+
+pub fn secrets_stay_exact_and_in_memory(kubectl: &Kubectl) {
+    kubectl.apply("apiVersion: v1\nkind: Secret\nmetadata: {name: db}\ndata: {A: cORzcw==}");
+    let fields = json!({
+        "envFrom": [{"secretRef": {"name": "db"}}],
+        "env": [{"name": "B", "value": "x$(A)"}],
+        "volumeMounts": [{"name": "secret", "mountPath": "/secret"}, {"name": "memory", "mountPath": "/memory"}],
+    });
+    let volumes = json!([{"name": "secret", "secret": {"secretName": "db"}}, {"name": "memory", "emptyDir": {"medium": "Memory"}}]);
+    create_pod(
+        kubectl,
+        "app",
+        json!({"containers": [container("main", "exec sleep 3600", &fields)], "volumes": volumes}),
+    );
+    wait_ready(kubectl, "app");
+
+    let run = |script: &str| kubectl.ok(&["exec", "app", "--", "sh", "-c", script]).trim().to_owned();
+    assert_eq!(run(r#"printf %s "$A$B" | xxd -p"#), "70e473737870e47373");
+    if coracle_host::info::kernel_version() >= (6, 4) {
+        assert_eq!(run("grep -cE ' /(secret|memory) .*noswap' /proc/mounts"), "2");
+    }
+    let size: u64 = run("echo $(($(stat -f -c '%b * %S' /memory)))").parse().expect("a number");
+    assert!(size < coracle_host::info::machine().memory, "{size} bytes are not allocatable");
+}
+
+/// The volume is a private mount, as all are on a host without systemd.
+pub fn a_sub_path_receives_mounts(kubectl: &Kubectl) {
+    let dir = tempfile::tempdir().expect("create a directory");
+    mount::tmpfs(dir.path(), 0, 0o755).expect("mount");
+    mount::set_propagation(dir.path(), mount::Propagation::Private, false).expect("make it private");
+    let inner = dir.path().join("sub/inner");
+    std::fs::create_dir_all(&inner).expect("create the mount point");
+    let mounts = json!([{"name": "v", "mountPath": "/v", "subPath": "sub", "mountPropagation": "HostToContainer"}]);
+    let main = container("main", "exec sleep 3600", &json!({"volumeMounts": mounts}));
+    create_pod(
+        kubectl,
+        "app",
+        json!({"containers": [main], "volumes": [{"name": "v", "hostPath": {"path": dir.path()}}]}),
+    );
+    wait_ready(kubectl, "app");
+
+    mount::tmpfs(&inner, 0, 0o755).expect("mount");
+    std::fs::write(inner.join("file"), "").expect("write");
+    let seen = kubectl.ok(&["exec", "app", "--", "ls", "/v/inner"]);
+    mount::umount_detach(dir.path()).expect("unmount");
+    assert_eq!(seen, "file\n");
+
+    wait_for("a count of one process", TIMEOUT, || {
+        let summary: Value = coracle_json::from_str(&kubelet_get(kubectl, "stats/summary")).ok()?;
+        let pod = summary["pods"].as_array()?.iter().find(|pod| pod["podRef"]["namespace"] == "propagation")?;
+        (pod["process_stats"]["process_count"] == json!(1)).then_some(())
+    });
 }
 
 /// Below each kind of volume: a directory, a file, a file over a key, and a directory in a directory of keys. One of

@@ -79,6 +79,9 @@ pub fn republish_and_limit(cluster: &Cluster<'_>) -> Result<()> {
     cluster.sh(&format!("kubectl patch csidriver {DRIVER} -p '{spec}'"))?;
     cluster
         .apply(&["again", "full"].map(|name| [volume(name, None), vec![pod(name, "first", name)]].concat()).concat())?;
+    wait_running(cluster, "again")?;
+    cluster.sh("kubectl exec again -- sh -c 'umask 77; touch /data/later'")?;
+    cluster.prints("kubectl exec again -- stat -c %a /data/later", "660")?;
     cluster.prints("grep -m 3 -c ' Publish again ' csi/calls", "3")?;
     wait_event(cluster, "Attach failed for volume .full. : no room .CSI driver csi.test")?;
     let status = "kubectl get pod full -o jsonpath='{.status.phase} {.status.reason}'";

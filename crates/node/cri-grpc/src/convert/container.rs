@@ -48,13 +48,17 @@ pub fn encode_config(config: &ContainerConfig, sandbox: &PodSandboxConfig) -> m:
     let user = sandbox.linux.security_context.namespaces.user.as_ref();
     let device =
         |Device { container_path, host_path, permissions }| m::Device { container_path, host_path, permissions };
+    let variable = |(key, text): (String, String)| {
+        let value = config.binary_envs.get(&key).cloned().unwrap_or_else(|| text.into_bytes());
+        m::KeyValue { key, value }
+    };
     m::ContainerConfig {
         metadata: Some(encode_metadata(&config.metadata)),
         image: Some(m::ImageSpec { image: config.image, user_specified_image: config.user_specified_image }),
         command: config.command,
         args: config.args,
         working_dir: config.working_dir,
-        envs: config.envs.into_iter().map(|(key, value)| m::KeyValue { key, value: value.into_bytes() }).collect(),
+        envs: config.envs.into_iter().map(variable).collect(),
         mounts: config.mounts.into_iter().map(|mount| encode_mount(mount, user)).collect(),
         devices: config.devices.into_iter().map(device).collect(),
         labels: config.labels,
@@ -76,10 +80,8 @@ pub fn decode_config(config: m::ContainerConfig) -> Result<ContainerConfig> {
     let metadata = required(config.metadata.filter(|metadata| !metadata.name.is_empty()), "config.metadata.name")?;
     let image = required(config.image.filter(|image| !image.image.is_empty()), "config.image")?;
     let linux = config.linux.unwrap_or_default();
-    let variable = |m::KeyValue { key, value }| match String::from_utf8(value) {
-        Ok(value) => Ok((key, value)),
-        Err(_) => Err(Error::InvalidArgument(format!("the value of the environment variable {key:?} is not UTF-8"))),
-    };
+    let variables = config.envs.into_iter().map(|m::KeyValue { key, value }| (key, value));
+    let ContainerConfig { envs, binary_envs, .. } = ContainerConfig::with_envs(variables);
     let device =
         |m::Device { container_path, host_path, permissions }| Device { container_path, host_path, permissions };
     Ok(ContainerConfig {
@@ -89,7 +91,8 @@ pub fn decode_config(config: m::ContainerConfig) -> Result<ContainerConfig> {
         command: config.command,
         args: config.args,
         working_dir: config.working_dir,
-        envs: config.envs.into_iter().map(variable).collect::<Result<_>>()?,
+        envs,
+        binary_envs,
         mounts: config.mounts.into_iter().map(decode_mount).collect::<Result<_>>()?,
         devices: config.devices.into_iter().map(device).collect(),
         cdi_devices: config.cdi_devices.into_iter().map(|device| device.name).collect(),
@@ -202,14 +205,10 @@ mod tests {
         };
         assert_eq!(decode(|_| {}), Ok(None));
         assert_eq!(decode(|it| it.stop_signal = 65), Ok(Some("SIGRTMAX".to_owned())));
-        let cases: [(fn(&mut m::ContainerConfig), &str); 4] = [
+        let cases: [(fn(&mut m::ContainerConfig), &str); 3] = [
             (|it| it.metadata = Some(m::ContainerMetadata::default()), "config.metadata.name is required"),
             (|it| it.image = Some(image_spec("")), "config.image is required"),
             (|it| it.stop_signal = 66, "stop_signal: 66 is out of range"),
-            (
-                |it| it.envs.push(m::KeyValue { key: "A".into(), value: vec![0xff] }),
-                "the value of the environment variable \"A\" is not UTF-8",
-            ),
         ];
         for (change, expected) in cases {
             assert_eq!(decode(change), Err(expected.to_owned()));

@@ -16,6 +16,7 @@ use coracle_plan_pods::resources::pod_resources;
 use http::Response;
 use jiff::Timestamp;
 
+pub(crate) use self::node::node_working_set;
 use crate::context::{Context, Ctx, blocking};
 use crate::eviction::{Files, measure_files};
 use crate::source::Snapshot;
@@ -118,7 +119,7 @@ impl Summary<'_> {
         let used = all.fold(files.other, |sum, each| (sum.0 + each.0, sum.1 + each.1));
         value["ephemeral-storage"] = file_system(&at, self.disk, Some(used));
         value["network"] = network(&at, "eth0", &sandbox.interfaces);
-        value["process_stats"] = json!({"process_count": sandbox.pids});
+        value["process_stats"] = json!({"process_count": self.process_count(containers).unwrap_or(sandbox.pids)});
         value
     }
 
@@ -149,6 +150,12 @@ impl Summary<'_> {
             value["logs"] = file_system(&at, self.disk, Some(files.logs.get(&stats.name).copied().unwrap_or_default()));
         }
         value
+    }
+
+    /// Counts processes, where the PID controller counts threads. `None` if the runtime does not name the cgroups.
+    fn process_count(&self, containers: &[&ContainerStats]) -> Option<u64> {
+        let groups = self.groups.as_ref()?;
+        containers.iter().map(|stats| Some(groups.group(&stats.cgroup).ok()?.pids().len() as u64)).sum()
     }
 
     /// Returns what the CRI does not report. That is left out of a short summary, which is requested often.

@@ -3,7 +3,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use coracle_cri::Mount;
+use coracle_cri::{Mount, MountPropagation, RuntimeService};
 
 use crate::volumes::{create_mount_point, detach_sub_path, prepare_sub_path, sub_path_of_files};
 use crate::{Error, Result};
@@ -28,10 +28,19 @@ pub(super) struct SubPath {
 
 /// Binds the subPaths, and creates the mount points that the runtime cannot, because the volume that holds them is
 /// read-only by then. Source: `pkg/volume/util/nested_volumes.go`.
-pub(super) fn prepare(pod: &str, container: &str, mut planned: Vec<PlannedMount>) -> Result<Vec<Mount>> {
+pub(super) fn prepare(
+    runtime: &dyn RuntimeService,
+    pod: &str,
+    container: &str,
+    mut planned: Vec<PlannedMount>,
+) -> Result<Vec<Mount>> {
     for each in &mut planned {
         let Some(SubPath { volume, path, target }) = &each.sub_path else { continue };
         let path = if each.holds_files { sub_path_of_files(path) } else { path.clone() };
+        // A bind mount of a private mount cannot become its peer later.
+        if each.mount.propagation != MountPropagation::Private {
+            runtime.share_mounts(Path::new(&each.mount.host_path))?;
+        }
         if let Err(error) = prepare_sub_path(Path::new(&each.mount.host_path), &path, target) {
             // The cause goes only to the log, because it reveals paths of the node.
             tracing::warn!(%error, pod, container, volume, "failed to prepare subPath");

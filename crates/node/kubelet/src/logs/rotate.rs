@@ -10,18 +10,21 @@ use crate::context::{Context, blocking};
 
 const STAMP_FORMAT: &str = "%Y%m%d-%H%M%S";
 
-/// Rotates the log of every running container that has reached the size limit.
+/// Rotates the log of every running container that has reached the size limit, and reopens one that was deleted.
 pub(crate) async fn rotate_all(ctx: &Context) {
     for snapshot in ctx.workers.snapshots().into_values() {
         for container in
             snapshot.runtime.containers.iter().filter(|container| container.state == ContainerState::Running)
         {
             let path = PathBuf::from(&container.log_path);
-            let size = tokio::fs::metadata(&path).await.map_or(0, |metadata| metadata.len());
-            if size < ctx.config.container_log_bytes_max {
-                continue;
-            }
-            if let Err(error) = rotate(ctx, &container.id, &path).await {
+            let result = match tokio::fs::metadata(&path).await {
+                Ok(file) if file.len() >= ctx.config.container_log_bytes_max => rotate(ctx, &container.id, &path).await,
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound && path.is_absolute() => {
+                    ctx.runtime.reopen_container_log(&container.id).await.map_err(Into::into)
+                }
+                _ => Ok(()),
+            };
+            if let Err(error) = result {
                 coracle_tasks::warn_limited!(%error, path = %path.display(), "failed to rotate container log");
             }
         }

@@ -127,6 +127,10 @@ impl RuntimeService for InstrumentedRuntime {
         self.record("update_runtime_config", self.inner.update_pod_cidr(pod_cidr)).await
     }
 
+    fn share_mounts(&self, path: &std::path::Path) -> Result<()> {
+        self.inner.share_mounts(path)
+    }
+
     fn events(&self) -> EventReceiver {
         self.inner.events()
     }

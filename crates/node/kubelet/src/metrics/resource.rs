@@ -9,7 +9,6 @@ use coracle_host::info;
 
 use super::cadvisor::Workloads;
 use super::{counter, epoch_seconds, gauge, labels, write_family};
-use crate::context::Context;
 
 /// One reading of the node, a pod or a container.
 struct Sample<'a> {
@@ -22,13 +21,13 @@ struct Sample<'a> {
 }
 
 /// Renders the endpoint. Blocks on file system calls.
-pub(crate) fn render(ctx: &Context, workloads: &Workloads) -> String {
+pub(crate) fn render(workloads: &Workloads) -> String {
     let mut out = Text::default();
     let node = Sample {
         labels: String::new(),
         timestamp: info::now_nanos(),
         cpu_nanos: info::cpu_usage_nanos(),
-        working_set: ctx.machine.memory.saturating_sub(info::memory_available()),
+        working_set: crate::api::node_working_set(),
         cgroup: "",
     };
     let node_families = ["node_cpu_usage_seconds_total", "node_memory_working_set_bytes", "node_swap_usage_bytes"];

@@ -8,10 +8,10 @@ use std::time::Duration;
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, Informer, ListParams};
 use coracle_cri::RuntimeEvent;
-use coracle_plan_pods::admission::is_static;
+use coracle_plan_pods::admission::{is_static, matches_labels};
 use coracle_tasks::{Task, Watchdog, warn_limited};
 use futures::FutureExt;
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Node, Pod};
 use tokio::task::JoinSet;
 
 use crate::context::Ctx;
@@ -29,6 +29,8 @@ pub(super) const NAME: &str = "kubelet sync loop";
 const EVENT_TIME_MAX: Duration = Duration::from_secs(300);
 /// The delay before a worker that panicked is replaced.
 const REPLACE_WAIT: Duration = Duration::from_secs(10);
+/// How long admission waits for the current labels of the Node.
+const NODE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The sandboxes and containers that the runtime has for one pod.
 #[derive(Debug, Default)]
@@ -82,13 +84,13 @@ pub(super) async fn run(ctx: Ctx) {
         return;
     }
     let mut changes = pods.subscribe();
-    manager.initial_sync(&pods);
+    manager.initial_sync(&pods).await;
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
             Some(list) = static_pods.recv() => manager.set_static_pods(list),
             () = registry.closed() => manager.start_static_pods(),
-            batch = changes.next() => batch.into_iter().for_each(|change| manager.handle(change)),
+            batch = changes.next() => manager.handle_all(batch).await,
             event = events.recv() => match event {
                 Some(event) => manager.dispatch_event(&event).await,
                 None => break,
@@ -113,7 +115,7 @@ struct PodManager {
     /// Static pods whose manifest is gone and that may still be terminating.
     ending: Vec<Arc<Pod>>,
     mirrors: Mirrors,
-    /// Covers the calls to the runtime, which are all that the loop waits for while it handles an event.
+    /// Covers the calls to the runtime, which the loop waits for without a limit.
     watchdog: Watchdog,
 }
 
@@ -147,20 +149,21 @@ impl PodManager {
             }
             if let Some(inbox) = self.ctx.workers.open(&uid) {
                 let reporter = Reporter::for_mirror(&self.ctx.client, &pod);
-                self.start_worker(&inbox, pod, reporter);
+                self.start_worker(&inbox, pod, reporter, None);
             }
         }
     }
 
     /// Starts workers for the pods in the API, and terminates pods that exist only in the runtime.
-    fn initial_sync(&mut self, pods: &Informer<Pod>) {
+    async fn initial_sync(&mut self, pods: &Informer<Pod>) {
         let mut all: Vec<Arc<Pod>> =
             pods.list().into_iter().filter(|pod| !is_mirror(pod)).map(mark_api_source).collect();
         // Admit running pods first, then the rest from oldest to newest.
         let runs = |pod: &Arc<Pod>| self.found.contains_key(pod.uid());
         all.sort_by_key(|pod| (!runs(pod), pod.metadata.creation_timestamp.as_ref().map(|time| time.0)));
+        let node = self.fetch_node_for(&all).await;
         for pod in all {
-            self.open(pod);
+            self.open(pod, node.as_ref());
         }
         self.terminate_orphans();
         self.ctx.workers.set_complete();
@@ -198,15 +201,37 @@ impl PodManager {
         if let Some(pod) = self.manifests.get(uid).cloned() {
             if let Some(inbox) = self.ctx.workers.open(uid) {
                 let reporter = Reporter::for_mirror(&self.ctx.client, &pod);
-                self.start_worker(&inbox, pod, reporter);
+                self.start_worker(&inbox, pod, reporter, None);
             }
         } else if let Some(pod) = pods.list().into_iter().find(|pod| pod.uid() == uid) {
-            self.open(mark_api_source(pod));
+            self.open(mark_api_source(pod), None);
         }
         self.terminate_orphans();
     }
 
-    fn handle(&mut self, change: Change<Pod>) {
+    /// Reads the Node if its cached labels would fail a new pod, because the scheduler may have seen newer ones. Source:
+    /// kubelet `predicateAdmitHandler.generalFilter`.
+    async fn fetch_node_for(&self, pods: &[Arc<Pod>]) -> Option<Node> {
+        let cached = self.ctx.admission.node();
+        let is_new = |pod: &Pod| !is_mirror(pod) && self.ctx.workers.get(pod.uid()).is_none();
+        pods.iter().find(|pod| is_new(pod) && !matches_labels(pod, &cached))?;
+
+        let api = Api::<Node>::all(&self.ctx.client);
+        match tokio::time::timeout(NODE_WAIT_MAX, api.get(cached.name())).await {
+            Ok(Ok(node)) => return Some(node),
+            Ok(Err(error)) => warn_limited!(%error, "failed to read the Node; admitting pods by its cached labels"),
+            Err(_) => warn_limited!("timed out reading the Node; admitting pods by its cached labels"),
+        }
+        None
+    }
+
+    async fn handle_all(&mut self, batch: Vec<Change<Pod>>) {
+        let pods: Vec<_> = batch.iter().filter_map(|change| change.new.clone()).collect();
+        let node = self.fetch_node_for(&pods).await;
+        batch.into_iter().for_each(|change| self.handle(change, node.as_ref()));
+    }
+
+    fn handle(&mut self, change: Change<Pod>, node: Option<&Node>) {
         if change.new.as_ref().or(change.old.as_ref()).is_some_and(|pod| is_mirror(pod)) {
             self.mirrors.request_sync();
             if let Some(mirror) = change.new
@@ -229,18 +254,18 @@ impl PodManager {
         let Some(pod) = change.new.map(mark_api_source) else { return };
         match self.ctx.workers.get(pod.uid()) {
             Some(inbox) => inbox.post(|updates| updates.pod = Some(pod)),
-            None => self.open(pod),
+            None => self.open(pod, node),
         }
     }
 
-    fn open(&mut self, pod: Arc<Pod>) {
+    fn open(&mut self, pod: Arc<Pod>, node: Option<&Node>) {
         let Some(inbox) = self.ctx.workers.open(pod.uid()) else { return };
         let reporter = Reporter::start(&self.ctx.client, &pod);
-        self.start_worker(&inbox, pod, reporter);
+        self.start_worker(&inbox, pod, reporter, node);
     }
 
     /// Runs admission and starts a worker. A rejected pod also gets one, to report its status.
-    fn start_worker(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>, reporter: Reporter) {
+    fn start_worker(&mut self, inbox: &Arc<Inbox>, pod: Arc<Pod>, reporter: Reporter, node: Option<&Node>) {
         let ctx = self.ctx.clone();
         let found = self.found.remove(pod.uid());
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -252,7 +277,7 @@ impl PodManager {
                 Ok(())
             }
             None if is_terminal || pod.is_deleting() => Ok(()),
-            None => ctx.admission.admit(&pod),
+            None => ctx.admission.admit(&pod, node),
         };
         if let Some(found) = found {
             post_runtime_ids(inbox, found);

@@ -30,6 +30,21 @@ pub(super) async fn register(ctx: &Context, port: u16) -> Node {
     }
 }
 
+/// Sets the labels of the operating system and the architecture again if they were changed. Source: kubelet `updateNode`.
+pub(super) async fn restore_platform_labels(ctx: &Context) {
+    let node = ctx.admission.node();
+    let mut wanted = labels(&ctx.config, &ctx.machine);
+    wanted.retain(|key, _| ["kubernetes.io/os", "kubernetes.io/arch"].contains(&key.as_str()));
+    if wanted.iter().all(|(key, value)| node.label(key) == Some(value)) {
+        return;
+    }
+
+    let patch = Patch::Merge(coracle_json::json!({"metadata": {"labels": wanted}}));
+    if let Err(error) = Api::<Node>::all(&ctx.client).patch(node.name(), &patch, &PatchParams::default()).await {
+        coracle_tasks::warn_limited!(%error, "failed to restore the labels of the Node");
+    }
+}
+
 async fn try_register(ctx: &Context, port: u16) -> coracle_client::Result<Node> {
     let api = Api::<Node>::all(&ctx.client);
     let desired = initial(ctx, port).await;

@@ -118,6 +118,11 @@ fn binary(bytes: u64) -> String {
     unit.map_or_else(|| bytes.to_string(), |(shift, suffix)| format!("{}{suffix}", bytes >> shift))
 }
 
+/// Returns the sizes of the machine's huge pages in bytes.
+pub(crate) fn huge_page_sizes() -> Vec<u64> {
+    read_huge_pages(HUGE_PAGES_DIR.as_ref()).into_iter().map(|(size, _)| size).collect()
+}
+
 fn read_huge_pages(dir: &std::path::Path) -> Vec<(u64, u64)> {
     let pools = std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| {
         let name = entry.file_name();

@@ -10,6 +10,7 @@ use coracle_client::{Api, EventRecorder, Informer, ListParams};
 use coracle_plan_pods::NodeInfo;
 use coracle_plan_pods::gc::ImageAges;
 use coracle_tasks::Task;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -62,6 +63,7 @@ impl Kubelet {
             Task::until("kubelet plugins", &stop, crate::plugins::run(ctx.clone())),
             Task::until("kubelet garbage collection", &stop, gc::run(ctx.clone())),
             Task::until("QoS cgroups", &stop, qos_cgroups::run(ctx.clone())),
+            Task::until("deferred resizes", &stop, crate::admission::follow_node(ctx.clone())),
             Task::until("eviction", &stop, eviction::run(ctx.clone())),
             Task::until("kubelet clock", &stop, crate::clock::watch_jumps(ctx.clone())),
         ];
@@ -197,8 +199,8 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         images: ImagePuller::new(deps.images.clone(), config.image_pulls_parallel_max, pulls, ages),
         credential_providers: config.credential_providers.iter().cloned().map(coracle_keyring::Provider::new).collect(),
         services,
-        config_maps: ObjectCache::new(&client, &workers, &stop),
-        secrets: ObjectCache::new(&client, &workers, &stop),
+        config_maps: ObjectCache::new(&client, &workers, &stop, |map: &ConfigMap| map.immutable == Some(true)),
+        secrets: ObjectCache::new(&client, &workers, &stop, |secret: &Secret| secret.immutable == Some(true)),
         tokens: TokenCache::new(&client, config.clock.clone()),
         csi: crate::volumes::csi::Csi::default(),
         runtime: Arc::new(InstrumentedRuntime::new(deps.runtime.clone(), metrics.clone())),

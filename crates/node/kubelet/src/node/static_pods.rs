@@ -4,13 +4,13 @@
 //! `config/file.go`, `pod/mirror_client.go`.
 
 use std::collections::{BTreeMap, HashSet};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_access::admission::api_reference;
-use coracle_api_meta::names::{is_dns1123_label, is_dns1123_subdomain};
-use coracle_api_meta::yaml;
+use coracle_api_meta::{Gvk, yaml};
 use coracle_api_types::Object;
 use coracle_client::{Api, DeleteParams, ListParams};
 use coracle_files::{WatchFlags, Watcher};
@@ -35,7 +35,8 @@ const FILE_BYTES_MAX: u64 = 10 << 20;
 const FILES_MAX: usize = 256;
 /// File changes within this time lead to one read.
 const DEBOUNCE: Duration = Duration::from_millis(100);
-/// The polling interval if the directory cannot be watched. Source: kubelet `fileCheckFrequency`.
+/// How often to look for changes that inotify misses, such as those of a link's target.
+/// Source: kubelet `fileCheckFrequency`.
 const READ_INTERVAL: Duration = Duration::from_secs(20);
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -48,11 +49,12 @@ pub(super) fn is_mirror(pod: &Pod) -> bool {
     pod.annotation(MIRROR).is_some()
 }
 
-/// Sends the pods of a manifest directory, initially and whenever it changes.
+/// Sends the pods of a manifest or a directory of manifests, initially and whenever it changes.
 pub(super) async fn watch(dir: PathBuf, node_name: String, sender: mpsc::Sender<Vec<Pod>>) {
     let watcher = watcher(&dir);
     let mut reported: BTreeMap<PathBuf, String> = BTreeMap::new();
     loop {
+        let read_versions = versions(&dir).await.ok();
         let (manifest_dir, node) = (dir.clone(), node_name.clone());
         let read = tokio::task::spawn_blocking(move || read_manifests(&manifest_dir, &node)).await;
         let (list, rejected) = read.unwrap_or_default();
@@ -64,16 +66,60 @@ pub(super) async fn watch(dir: PathBuf, node_name: String, sender: mpsc::Sender<
         if sender.send(list).await.is_err() {
             return;
         }
+        let polled = poll_until_changed(&dir, read_versions);
         match &watcher {
-            Some(watcher) => watcher.changed().await,
-            None => tokio::time::sleep(READ_INTERVAL).await,
+            Some(watcher) => tokio::select! {
+                () = watcher.changed() => {}
+                () = polled => {}
+            },
+            None => polled.await,
         }
         tokio::time::sleep(DEBOUNCE).await;
     }
 }
 
+/// The inode, size and change time of each manifest.
+type Versions = Vec<(u64, u64, i64, i64)>;
+
+async fn versions(path: &Path) -> std::io::Result<Versions> {
+    let path = path.to_owned();
+    let read = move || {
+        let files = manifest_files(&path)?.into_iter().filter_map(|file| file.metadata().ok());
+        Ok(files.map(|file| (file.ino(), file.len(), file.ctime(), file.ctime_nsec())).collect())
+    };
+    crate::context::blocking(read).await
+}
+
+/// A directory that cannot be listed counts as unchanged, so that its pods keep running.
+async fn poll_until_changed(path: &Path, known: Option<Versions>) {
+    loop {
+        tokio::time::sleep(READ_INTERVAL).await;
+        if versions(path).await.is_ok_and(|current| Some(current) != known) {
+            return;
+        }
+    }
+}
+
+/// Returns `path` if it is a file, and otherwise the files in it that are not hidden, sorted.
+fn manifest_files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
+    if path.is_file() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let entries = match std::fs::read_dir(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let visible = entries.flatten().filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+    let mut files: Vec<PathBuf> = visible.map(|entry| entry.path()).filter(|path| path.is_file()).collect();
+    files.sort();
+    Ok(files)
+}
+
 fn watcher(dir: &Path) -> Option<Watcher> {
-    let _ = std::fs::create_dir_all(dir);
+    // A name with an extension may be that of a manifest which is written later.
+    if dir.extension().is_none() {
+        let _ = std::fs::create_dir_all(dir);
+    }
     let flags = WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_FROM | WatchFlags::MOVED_TO | WatchFlags::DELETE;
     Watcher::new(&[(dir, flags)]).ok()
 }
@@ -81,12 +127,14 @@ fn watcher(dir: &Path) -> Option<Watcher> {
 /// Returns the pods of a directory, and the errors of skipped files. As upstream, the last file that defines a pod
 /// wins.
 fn read_manifests(dir: &Path, node_name: &str) -> (Vec<Pod>, BTreeMap<PathBuf, String>) {
-    let mut files: Vec<PathBuf> =
-        std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    files.sort();
-    let hidden = |path: &PathBuf| path.file_name().is_none_or(|name| name.to_string_lossy().starts_with('.'));
-    files.retain(|path| !hidden(path) && path.is_file());
+    let files = match manifest_files(dir) {
+        Ok(files) => files,
+        Err(error) => return (Vec::new(), [(dir.to_owned(), error.to_string())].into()),
+    };
     let (mut pods, mut rejected) = (BTreeMap::new(), BTreeMap::new());
+    if let Some(path) = files.get(FILES_MAX) {
+        rejected.insert(path.clone(), format!("only the first {FILES_MAX} files of the directory are read"));
+    }
     for path in files.into_iter().take(FILES_MAX) {
         match read_file(&path, node_name) {
             Ok(pod) => {
@@ -114,41 +162,30 @@ fn read_file(path: &Path, node_name: &str) -> Result<Pod, String> {
     if pod.name().is_empty() || pod.spec.is_none() {
         return Err("not a pod: metadata.name and spec are required".to_owned());
     }
-    check(&pod)?;
-    Ok(apply_defaults(pod, &text, path, node_name))
+    check_references(&pod)?;
+
+    let rules = coracle_api_rules::strategy(&Gvk::new("", "v1", "Pod"));
+    let mut value = bind_to_node(pod, &text, path, node_name).to_value();
+    rules.default(&mut value);
+    if let Some(error) = rules.validate_create(&value).first() {
+        return Err(error.to_string());
+    }
+    Pod::from_value(&value).map_err(|error| error.to_string())
 }
 
-/// Validates what a pod needs in order to run. The API server validates the rest when the mirror pod is created.
-fn check(pod: &Pod) -> Result<(), String> {
-    if let Some(reason) = is_dns1123_subdomain(pod.name()).first() {
-        return Err(format!("metadata.name: Invalid value: {:?}: {reason}", pod.name()));
-    }
-    let spec = pod.spec.clone().unwrap_or_default();
-    if spec.containers.is_empty() {
-        return Err("spec.containers: Required value".to_owned());
-    }
-    for (field, list) in [("containers", spec.containers), ("initContainers", spec.init_containers.unwrap_or_default())]
-    {
-        for (index, container) in list.iter().enumerate() {
-            let field_path = format!("spec.{field}[{index}]");
-            if let Some(reason) = is_dns1123_label(&container.name).first() {
-                return Err(format!("{field_path}.name: Invalid value: {:?}: {reason}", container.name));
-            }
-            if container.image.as_deref().unwrap_or_default().is_empty() {
-                return Err(format!("{field_path}.image: Required value"));
-            }
-        }
-    }
+/// Rejects a pod that could not run without the API server.
+fn check_references(pod: &Pod) -> Result<(), String> {
     // Also check the deprecated `serviceAccount` field.
-    let account = spec.service_account.filter(|name| !name.is_empty()).map(|_| "serviceaccounts");
+    let account = pod.spec.as_ref().and_then(|spec| spec.service_account.as_ref());
+    let account = account.filter(|name| !name.is_empty()).map(|_| "serviceaccounts");
     match account.or_else(|| api_reference(&pod.to_value())) {
         Some(resource) => Err(format!("static pods may not reference {resource}")),
         None => Ok(()),
     }
 }
 
-/// Applies API defaults and the annotations of a static pod.
-fn apply_defaults(mut pod: Pod, text: &str, path: &Path, node_name: &str) -> Pod {
+/// Gives the pod its name, UID, node and annotations.
+fn bind_to_node(mut pod: Pod, text: &str, path: &Path, node_name: &str) -> Pod {
     let mut hash = Sha256::new();
     hash.update(node_name);
     hash.update(path.as_os_str().as_encoded_bytes());
@@ -167,9 +204,6 @@ fn apply_defaults(mut pod: Pod, text: &str, path: &Path, node_name: &str) -> Pod
     annotations.insert(SEEN.to_owned(), Timestamp::now().to_string());
     if let Some(spec) = &mut pod.spec {
         spec.node_name = Some(node_name.to_owned());
-        spec.restart_policy.get_or_insert_with(|| "Always".to_owned());
-        spec.termination_grace_period_seconds.get_or_insert(30);
-        spec.dns_policy.get_or_insert_with(|| "ClusterFirst".to_owned());
         let tolerates_all = Toleration {
             operator: Some("Exists".to_owned()),
             effect: Some("NoExecute".to_owned()),
@@ -334,9 +368,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("create directory");
         let path = dir.path().join("a.yaml");
         for (name, container, reason) in [
-            ("Bad_", "{name: c, image: i}", r#"metadata.name: Invalid value: "Bad_": "#),
+            ("Bad_", "{name: c, image: i}", r#"metadata.name: Invalid value: "Bad_-n1": "#),
             ("a", "{name: c}", "spec.containers[0].image: Required value"),
-            ("a", "{name: '', image: i}", r#"spec.containers[0].name: Invalid value: "": "#),
+            ("a", "{name: '', image: i}", "spec.containers[0].name: Required value"),
+            ("a", "{name: c, image: i}, {name: c, image: i}", "spec.containers[1].name: Duplicate value"),
         ] {
             let text = format!("metadata: {{name: {name}}}\nspec: {{containers: [{container}]}}\n");
             std::fs::write(&path, text).expect("write");
@@ -391,5 +426,31 @@ mod tests {
             assert_eq!(read(container, &spec), Err(format!("static pods may not reference {resource}")));
         }
         assert_eq!(read("", &volume("hostPath: {path: /x}")), Ok(()));
+    }
+
+    #[test]
+    fn a_single_manifest_gets_the_defaults_of_the_api() {
+        let file = tempfile::NamedTempFile::new().expect("create file");
+        let text = "metadata: {name: a}\nspec: {containers: [{name: c, image: i, resources: {limits: {cpu: 1}}}]}";
+        std::fs::write(&file, text).expect("write");
+        let pod = read_manifests(file.path(), "n1").0.pop().expect("a pod").to_value();
+        assert_eq!(pod["spec"]["containers"][0]["resources"]["requests"]["cpu"], "1");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn follows_a_new_link_and_its_target() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let target = dir.path().join("target");
+        let (sender, mut lists) = mpsc::channel(1);
+        tokio::spawn(watch(dir.path().join("manifests"), "n1".to_owned(), sender));
+        assert_eq!(lists.recv().await, Some(Vec::new()));
+
+        std::os::unix::fs::symlink(&target, dir.path().join("manifests/a.yaml")).expect("link");
+        for name in ["first", "second"] {
+            let text = format!("metadata: {{name: {name}}}\nspec: {{containers: [{{name: c, image: i}}]}}");
+            std::fs::write(&target, text).expect("write");
+            let pods = tokio::time::timeout(READ_INTERVAL * 3, lists.recv()).await.expect(name).expect("a list");
+            assert_eq!(pods[0].name(), format!("{name}-n1"));
+        }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_http_client::url::{self, Origin};
-use coracle_http_client::{Client, Proxies, REDIRECTS_MAX, TlsOptions};
+use coracle_http_client::{Client, Error, Proxies, REDIRECTS_MAX, Stage, TlsOptions};
 use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction};
@@ -47,7 +47,7 @@ impl Target {
         })
     }
 
-    fn authority(&self) -> String {
+    pub(crate) fn authority(&self) -> String {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         format!("{host}:{}", self.port)
     }
@@ -67,16 +67,19 @@ impl Target {
 }
 
 /// Sends a GET request. Error messages match those of Go's HTTP client.
-pub(crate) async fn get(target: &Target, limit: Duration) -> Result<ProbeResponse, String> {
+pub(crate) async fn get(target: &Target, limit: Duration) -> Result<ProbeResponse, Error> {
     let deadline = tokio::time::Instant::now() + limit;
     let mut target = target.clone();
     for _ in 0..=REDIRECTS_MAX {
-        let failed = |cause: String| format!("Get {:?}: {cause}", target.url());
-        let timed_out =
-            || failed("context deadline exceeded (Client.Timeout exceeded while awaiting headers)".to_owned());
+        let failed = |cause: Error| {
+            let mut error = Error::new(cause.stage, format!("Get {:?}: {cause}", target.url()));
+            error.tls_fault = cause.tls_fault;
+            error
+        };
+        let timed_out = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
         let response = match tokio::time::timeout_at(deadline, get_once(&target)).await {
             Ok(response) => response.map_err(&failed)?,
-            Err(_) => return Err(timed_out()),
+            Err(_) => return Err(failed(Error::new(Stage::Timeout, timed_out))),
         };
         let next = response.location.as_deref().and_then(|location| target.redirected(location));
         match next.filter(|_| matches!(response.status, 301 | 302 | 303 | 307 | 308)) {
@@ -84,17 +87,17 @@ pub(crate) async fn get(target: &Target, limit: Duration) -> Result<ProbeRespons
             None => return Ok(response),
         }
     }
-    Err(format!("Get {:?}: stopped after {REDIRECTS_MAX} redirects", target.url()))
+    Err(Error::new(Stage::Protocol, format!("Get {:?}: stopped after {REDIRECTS_MAX} redirects", target.url())))
 }
 
-async fn get_once(target: &Target) -> Result<ProbeResponse, String> {
+async fn get_once(target: &Target) -> Result<ProbeResponse, Error> {
     let origin = Origin { tls: target.secure, host: target.host.clone(), port: target.port };
-    let io = TokioIo::new(CLIENT.connect_directly(&origin).await.map_err(|error| error.to_string())?);
-    let text = |error: hyper::Error| error.to_string();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.map_err(text)?;
+    let io = TokioIo::new(CLIENT.connect_directly(&origin).await?);
+    let failed = |error: hyper::Error| Error::new(Stage::Protocol, error);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.map_err(failed)?;
     let _connection =
         AbortOnDrop(coracle_tasks::Task::request("probe connection", async move { drop(connection.await) }).spawn());
-    let mut response = sender.send_request(request(target)?).await.map_err(text)?;
+    let mut response = sender.send_request(request(target)?).await.map_err(failed)?;
     let location = response.headers().get(http::header::LOCATION);
     let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);
     let mut body = Vec::new();
@@ -112,7 +115,7 @@ async fn get_once(target: &Target) -> Result<ProbeResponse, String> {
     })
 }
 
-fn request(target: &Target) -> Result<http::Request<Empty<Bytes>>, String> {
+fn request(target: &Target) -> Result<http::Request<Empty<Bytes>>, Error> {
     let mut builder = http::Request::get(escaped(&target.path));
     // As upstream, an empty `Accept` or `User-Agent` removes the header, and an empty `Host` is the default.
     let is_any_of = |name: &str, names: &[&str]| names.iter().any(|other| other.eq_ignore_ascii_case(name));
@@ -132,7 +135,7 @@ fn request(target: &Target) -> Result<http::Request<Empty<Bytes>>, String> {
             builder = builder.header(name, value);
         }
     }
-    builder.body(Empty::new()).map_err(|error| error.to_string())
+    builder.body(Empty::new()).map_err(|error| Error::new(Stage::Fatal, error))
 }
 
 /// Percent-encodes the bytes that a request line cannot hold.

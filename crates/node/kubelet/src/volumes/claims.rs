@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use super::mount_options::MountOptions;
 use super::{
     HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, ProvisionedDir, Usage, VolumeInfo, blocking, csi, host_path, local,
-    nfs, unsupported,
+    nfs, sharing, unsupported,
 };
 use crate::context::Ctx;
 use crate::{Error, Result};
@@ -19,6 +19,9 @@ use crate::{Error, Result};
 const PROTECTION: &str = "kubernetes.io/pvc-protection";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+const GROUP: &str = "pv.beta.kubernetes.io/gid";
+/// Takes precedence over `mountOptions`. Source: `MountOptionFromSpec`.
+const MOUNT_OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
 
 /// Sets up a PVC or generic ephemeral volume, and returns `None` for other types. `is_device` means that containers use
 /// it as a raw block device.
@@ -34,28 +37,22 @@ pub(super) async fn set_up(
         (None, Some(_)) => (format!("{}-{}", pod.name(), volume.name), false),
         (None, None) => return Ok(None),
     };
-    let failed =
-        |message: String| Error::message(format!("error processing PVC {}/{name}: {message}", pod.namespace()));
-    let claims = Api::<PersistentVolumeClaim>::namespaced(&ctx.client, pod.namespace());
-    let claim =
-        claims.get(&name).await.map_err(|error| failed(format!("failed to fetch PVC from API server: {error}")))?;
-    let bound_to = volume_of(&claim).map_err(failed)?;
-    if volume.ephemeral.is_some() && !is_owned_by(&claim, pod) {
-        let (namespace, pod) = (pod.namespace(), pod.name());
-        let message = format!("PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)");
-        return Err(Error::message(message));
-    }
-    let found = Api::<PersistentVolume>::all(&ctx.client).get(&bound_to).await;
-    let found = found.map_err(|error| failed(format!("failed to fetch PV {bound_to} from API server: {error}")))?;
-    check_owner(&found, &claim).map_err(failed)?;
+    let (claim, found) = fetch(ctx, pod, volume, &name).await?;
+    let bound_to = found.name().to_owned();
     if !allows_node(&found, &ctx.admission.node()) && !is_set_up(ctx, pod, &volume.name) {
         return Err(Error::NodeAffinity(bound_to));
     }
     let capacity = found.annotation(PROVISIONED_BY).and_then(|_| capacity_of(&found));
-    let spec = follow_move(ctx, found).await?;
+    info.group = found.annotation(GROUP).and_then(|group| group.parse().ok());
+    let spec = PersistentVolumeSpec { mount_options: mount_options_of(&found), ..follow_move(ctx, found).await? };
     check_mode(&volume.name, spec.volume_mode.as_deref(), is_device).map_err(Error::message)?;
     if spec.csi.is_some() {
         return csi::set_up(ctx, csi::Request::persistent(pod, claim, spec), readonly, info).map(Some);
+    }
+    let is_exclusive = spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteOncePod");
+    // A `local` file system is taken when its ownership is set.
+    if is_exclusive && (spec.local.is_none() || is_device) {
+        sharing::take_exclusively(ctx, pod, &volume.name, &name).await?;
     }
     let mount_options = spec.mount_options.as_deref().unwrap_or_default();
     if let Some(source) = spec.nfs.as_ref().filter(|_| !is_device) {
@@ -85,12 +82,35 @@ pub(super) async fn set_up(
     }
     let options = MountOptions::parse(mount_options, readonly);
     let readonly = options.is_read_only();
-    let is_exclusive = spec.access_modes.iter().flatten().any(|mode| mode == "ReadWriteOncePod");
     let path = local::set_up(ctx, pod, &volume.name, &name, source, options, is_exclusive).await?;
     let dir = |capacity| ProvisionedDir { volume: bound_to, path: path.clone(), capacity };
     info.provisioned = capacity.filter(|_| !readonly).map(dir);
     info.claim = Some(MountedClaim { namespace: pod.namespace().to_owned(), name, usage: Usage::Of(path.clone()) });
     Ok(Some(PreparedVolume::Directory { path, readonly }))
+}
+
+/// Returns the PVC `name` and its PV, if they are bound to each other.
+async fn fetch(ctx: &Ctx, pod: &Pod, volume: &Volume, name: &str) -> Result<(PersistentVolumeClaim, PersistentVolume)> {
+    let failed =
+        |message: String| Error::message(format!("error processing PVC {}/{name}: {message}", pod.namespace()));
+    let claims = Api::<PersistentVolumeClaim>::namespaced(&ctx.client, pod.namespace());
+    let claim =
+        claims.get(name).await.map_err(|error| failed(format!("failed to fetch PVC from API server: {error}")))?;
+    let bound_to = volume_of(&claim).map_err(failed)?;
+    if volume.ephemeral.is_some() && !is_owned_by(&claim, pod) {
+        let (namespace, pod) = (pod.namespace(), pod.name());
+        let message = format!("PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)");
+        return Err(Error::message(message));
+    }
+    let found = Api::<PersistentVolume>::all(&ctx.client).get(&bound_to).await;
+    let found = found.map_err(|error| failed(format!("failed to fetch PV {bound_to} from API server: {error}")))?;
+    check_owner(&found, &claim).map_err(failed)?;
+    Ok((claim, found))
+}
+
+fn mount_options_of(volume: &PersistentVolume) -> Option<Vec<String>> {
+    let Some(list) = volume.annotation(MOUNT_OPTIONS) else { return volume.spec.as_ref()?.mount_options.clone() };
+    Some(list.split(',').filter(|option| !option.is_empty()).map(str::to_owned).collect())
 }
 
 /// Returns the PV's spec, with the path that a volume of `local-path` has after its data directory was moved or copied.
@@ -227,5 +247,14 @@ mod tests {
         assert_eq!(check_owner(&volume(json!({"uid": "u"})), &good), Ok(()));
         assert!(check_owner(&volume(json!({"uid": "other"})), &good).is_err());
         assert!(check_owner(&volume(json!(null)), &good).is_err());
+    }
+
+    #[test]
+    fn the_annotation_replaces_the_mount_options() {
+        for (annotations, expected) in [(json!({}), "sync"), (json!({(MOUNT_OPTIONS): "ro,,hard"}), "ro hard")] {
+            let volume = json!({"metadata": {"annotations": annotations}, "spec": {"mountOptions": ["sync"]}});
+            let options = mount_options_of(&PersistentVolume::from_value(&volume).expect("volume"));
+            assert_eq!(options.expect("options").join(" "), expected);
+        }
     }
 }

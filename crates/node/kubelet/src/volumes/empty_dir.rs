@@ -24,7 +24,7 @@ pub enum Medium {
 }
 
 impl Medium {
-    /// `node_memory` is the node's capacity in bytes.
+    /// `node_memory` is the node's allocatable memory in bytes.
     pub(super) fn of(source: &EmptyDirVolumeSource, pod: &Pod, node_memory: i64) -> Result<Self> {
         match source.medium.as_deref().unwrap_or_default() {
             "" => Ok(Self::Disk),
@@ -49,7 +49,7 @@ pub fn set_up(path: &Path, medium: Medium, fs_group: Option<u32>) -> Result<()> 
         Medium::Disk => set_mode(path, 0o777)?,
         _ if !needs_mount => {}
         // Sticky, as upstream's is by the default of tmpfs. A subPath inherits the whole mode.
-        Medium::Memory(size) => mount::tmpfs(path, size, 0o1777)?,
+        Medium::Memory(size) => mount_memory(path, size, 0o1777)?,
         Medium::HugePages(page_size) => {
             let flags = mount::Flags::NOSUID | mount::Flags::NODEV;
             mount::mount("nodev", path, "hugetlbfs", flags, &format!("pagesize={page_size},mode=777"))?;
@@ -57,6 +57,17 @@ pub fn set_up(path: &Path, medium: Medium, fs_group: Option<u32>) -> Result<()> 
     }
     ownership::apply(path, fs_group, ownership::Access::ReadWrite)?;
     std::fs::write(&marker, b"").context(|| format!("write {}", marker.display()))
+}
+
+/// Mounts a tmpfs that is never swapped out, where the kernel allows that: from Linux 6.4, and to root only. `size` is in
+/// bytes, 0 for the kernel's default.
+pub(super) fn mount_memory(path: &Path, size: u64, mode: u32) -> Result<()> {
+    let limit = if size == 0 { String::new() } else { format!(",size={size}") };
+    let flags = mount::Flags::NOSUID | mount::Flags::NODEV;
+    match mount::mount("tmpfs", path, "tmpfs", flags, &format!("noswap,mode={mode:o}{limit}")) {
+        Err(error) if error.errno() == rustix::io::Errno::INVAL.raw_os_error() => Ok(mount::tmpfs(path, size, mode)?),
+        result => Ok(result?),
+    }
 }
 
 /// Returns the size of a memory-backed volume in bytes. Source: kubelet `calculateEmptyDirMemorySize`.

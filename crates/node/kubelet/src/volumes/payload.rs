@@ -177,7 +177,7 @@ async fn config_map(
     round: &mut Round,
 ) -> Result<Files> {
     let optional = optional == Some(true);
-    let Some(map) = ctx.config_maps.get(pod.namespace(), name).await? else {
+    let Some(map) = ctx.config_maps.get(pod, name).await? else {
         return absent(optional, format!("configmap \"{name}\" not found"));
     };
     let map: &ConfigMap = &map;
@@ -197,7 +197,7 @@ async fn secret(
     round: &mut Round,
 ) -> Result<Files> {
     let optional = optional == Some(true);
-    let Some(secret) = ctx.secrets.get(pod.namespace(), name).await? else {
+    let Some(secret) = ctx.secrets.get(pod, name).await? else {
         return absent(optional, format!("secret \"{name}\" not found"));
     };
     let secret: &Secret = &secret;

@@ -33,7 +33,7 @@ pub(crate) fn prepare(volume: &Path, sub_path: &str, target: &Path) -> Result<Pa
 pub(crate) fn detach(target: &Path) -> Result<()> {
     let source = open_dir(target)?;
     coracle_host::mount::umount_detach(target)?;
-    coracle_host::mount::tmpfs(target, 0, 0o755)?;
+    super::empty_dir::mount_memory(target, 0, 0o755)?;
     Ok(coracle_host::fs::copy_tree(&source, target)?)
 }
 

@@ -1,10 +1,13 @@
 //! The lifecycle of pods, on a fake runtime.
 
+mod admission;
 mod clocks;
+mod containers;
 mod node;
 mod pressure;
 mod runtime;
 mod termination;
+mod volumes;
 
 use coracle_json::{Value, json};
 use http::Method;

@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct TestNode {
     pub runtime: Arc<FakeRuntime>,
-    client: Client,
+    pub client: Client,
     pub config: Config,
     kubelet: Option<(Kubelet, CancellationToken)>,
     _dir: tempfile::TempDir,
@@ -120,6 +120,16 @@ impl TestNode {
 
     pub async fn call(&self, method: Method, path: &str, body: &Value) {
         self.client.call(method, path, "application/json", body.to_string().into_bytes()).await.expect(path);
+    }
+
+    pub async fn patch(&self, path: &str, patch: &Value) {
+        let body = patch.to_string().into_bytes();
+        self.client.call(Method::PATCH, path, "application/strategic-merge-patch+json", body).await.expect(path);
+    }
+
+    /// Waits for an event of the namespace `default` that contains the text.
+    pub async fn wait_for_event(&self, text: &str) {
+        self.wait_until("/api/v1/namespaces/default/events", text, |events| events.to_string().contains(text)).await;
     }
 
     /// Creates [`POD`] on this node.

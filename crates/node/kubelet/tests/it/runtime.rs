@@ -36,6 +36,10 @@ pub struct State {
     pub written: BTreeMap<&'static str, u64>,
     /// Where the image file system is. Without it, the kubelet cannot measure one.
     pub image_dir: Option<std::path::PathBuf>,
+    /// What each container was created with, by ID.
+    pub configs: BTreeMap<String, ContainerConfig>,
+    /// The containers whose log was reopened.
+    pub reopened: BTreeSet<String>,
     last_id: u32,
 }
 
@@ -72,6 +76,12 @@ impl FakeRuntime {
     pub fn running(&self, name: &str) -> Option<String> {
         let is_match = |it: &&ContainerStatus| it.metadata.name == name && it.state == ContainerState::Running;
         self.state().containers.values().find(is_match).map(|container| container.id.clone())
+    }
+
+    /// Returns what a container has mounted at `target`.
+    pub fn host_path(&self, id: &str, target: &str) -> std::path::PathBuf {
+        let mounts = self.state().containers[id].mounts.clone();
+        mounts.into_iter().find(|mount| mount.container_path == target).expect(target).host_path.into()
     }
 
     /// Ends a container unless it has ended.
@@ -195,6 +205,7 @@ impl RuntimeService for FakeRuntime {
             pid: None,
         };
         state.containers.insert(id.clone(), container);
+        state.configs.insert(id.clone(), config.clone());
         Ok(id)
     }
 
@@ -234,7 +245,8 @@ impl RuntimeService for FakeRuntime {
         Ok(())
     }
 
-    async fn reopen_container_log(&self, _: &str) -> Result<()> {
+    async fn reopen_container_log(&self, id: &str) -> Result<()> {
+        self.state().reopened.insert(id.to_owned());
         Ok(())
     }
 

@@ -416,3 +416,35 @@ fn pod_level_resize_is_planned_without_container_changes() {
     assert!(plan(&sim.view()).is_idle());
     assert_ne!(pod_status(&sim.view(), &sim.status, false, None).resources, before);
 }
+
+#[test]
+fn the_status_has_the_totals_of_the_containers() {
+    let containers = json!([
+        {"name": "a", "resources": {"requests": {"cpu": "100m"}, "limits": {"cpu": "1", "memory": "1Mi"}}},
+        {"name": "b", "resources": {"requests": {"cpu": "200m"}, "limits": {"memory": "2Mi"}}},
+    ]);
+    let mut sim = Simulation::new(&json!({"containers": containers}).to_string());
+    sim.sync();
+    assert_eq!(json!(sim.status.resources), json!({"limits": {"memory": "3Mi"}, "requests": {"cpu": "300m"}}));
+}
+
+#[test]
+fn termination_messages_share_a_limit() {
+    let containers = ["a", "b", "c", "d", "e"].map(|name| json!({"name": name}));
+    let mut sim = Simulation::new(&json!({"restartPolicy": "Never", "containers": containers}).to_string());
+    sim.sync();
+    sim.exit("a", 1);
+    sim.runtime.containers.iter_mut().for_each(|container| container.message = "é".repeat(2048));
+    sim.sync();
+    let status = json!(sim.status);
+    assert_eq!(status["containerStatuses"][0]["state"]["terminated"]["message"].as_str().map(str::len), Some(2456));
+}
+
+#[test]
+fn only_a_terminated_pod_keeps_an_address_without_a_sandbox() {
+    let sim = Simulation::new(r#"{"containers":[{"name":"a"}]}"#);
+    for (phase, is_kept) in [("Running", false), ("Succeeded", true)] {
+        let old = PodStatus { phase: Some(phase.into()), pod_ip: Some("10.0.0.2".into()), ..PodStatus::default() };
+        assert_eq!(pod_status(&sim.view(), &old, false, None).pod_ip.is_some(), is_kept, "{phase}");
+    }
+}

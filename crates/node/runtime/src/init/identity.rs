@@ -1,5 +1,6 @@
 //! The last steps of container init: credentials, capabilities, seccomp and exec.
 
+use std::ffi::CString;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -33,8 +34,17 @@ pub(super) fn exec_program(process: &ProcessSpec) -> Result<std::convert::Infall
     process.ulimits.iter().try_for_each(Ulimit::apply).map_err(init_failed)?;
     let program = find_program(process)?;
     process::close_on_exec_from(3).map_err(init_failed)?;
-    let error = process::exec(&program, &process.arguments, &process.environment);
+    let Err(errno) = exec(&program, process);
+    let error = coracle_host::Error::new(format!("exec {}", program.display()), errno as i32);
     Err(Failure { cause: Cause::Program(error.errno()), message: error.to_string() })
+}
+
+/// Replaces the program of this process.
+fn exec(program: &Path, process: &ProcessSpec) -> nix::Result<std::convert::Infallible> {
+    let string = |bytes: &[u8]| CString::new(bytes).map_err(|_| nix::Error::EINVAL);
+    let arguments = process.arguments.iter().map(|text| string(text.as_bytes())).collect::<nix::Result<Vec<_>>>()?;
+    let environment = process.exact_environment().into_iter().map(string).collect::<nix::Result<Vec<_>>>()?;
+    nix::unistd::execve(&string(program.as_os_str().as_encoded_bytes())?, &arguments, &environment)
 }
 
 /// Takes on the program's user, capabilities, system call filter and working directory.

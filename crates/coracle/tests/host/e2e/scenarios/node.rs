@@ -424,7 +424,8 @@ spec:
         world.image
     );
     // A mirror pod that the API server rejects must not block the creation of others.
-    let rejected = text.replace("name: filed", "name: a-refused").replace("spec:", "spec:\n  restartPolicy: Sometimes");
+    let rejected =
+        text.replace("name: filed", "name: a-refused").replace("spec:", "spec:\n  priorityClassName: missing");
     let refused_file = dir.join("a-refused.yaml");
     std::fs::write(&refused_file, rejected).expect("manifest");
     std::fs::write(&file, text).expect("manifest");

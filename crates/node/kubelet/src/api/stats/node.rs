@@ -21,7 +21,7 @@ impl Summary<'_> {
         let (meminfo, vmstat) = (read("/proc/meminfo"), read("/proc/vmstat"));
         let bytes = |key: &str| field(&meminfo, key) << 10;
         let booted = field(&read("/proc/stat"), "btime").cast_signed() * 1_000_000_000;
-        let available = bytes("MemAvailable:");
+        let working_set = working_set(&meminfo);
         let mut node = json!({
             "nodeName": ctx.config.node_name,
             "startTime": time(booted),
@@ -29,9 +29,9 @@ impl Summary<'_> {
             "cpu": self.cpu("node", booted, self.now, info::cpu_usage_nanos()),
             "memory": {
                 "time": at,
-                "availableBytes": available,
-                "usageBytes": ctx.machine.memory.saturating_sub(bytes("MemFree:").min(available)),
-                "workingSetBytes": ctx.machine.memory.saturating_sub(available),
+                "availableBytes": ctx.machine.memory.saturating_sub(working_set),
+                "usageBytes": working_set + bytes("Inactive(file):"),
+                "workingSetBytes": working_set,
                 "rssBytes": bytes("AnonPages:"),
                 "pageFaults": field(&vmstat, "pgfault"),
                 "majorPageFaults": field(&vmstat, "pgmajfault"),
@@ -100,6 +100,17 @@ impl Summary<'_> {
     }
 }
 
+/// Returns the node's working set in bytes.
+pub(crate) fn node_working_set() -> u64 {
+    working_set(&read("/proc/meminfo"))
+}
+
+/// Anonymous memory and the page cache without its inactive part, which is what cAdvisor reads from the root cgroup.
+fn working_set(meminfo: &str) -> u64 {
+    let lists = ["Active(anon):", "Inactive(anon):", "Active(file):", "Unevictable:"];
+    lists.into_iter().map(|list| field(meminfo, list) << 10).sum()
+}
+
 fn read(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
@@ -140,5 +151,11 @@ mod tests {
         assert_eq!(default_interface("Iface\tDestination\nbr0\t0002A8C0\nwlan0\t00000000\n"), Some("wlan0"));
         assert_eq!(pressure("some avg10=1.50 total=7\n"), Some(json!({"some": {"avg10": 1.5, "total": 7}})));
         assert_eq!(pressure(""), None);
+    }
+
+    #[test]
+    fn the_working_set_includes_the_active_page_cache() {
+        let meminfo = "Active(anon): 1 kB\nInactive(anon): 2 kB\nActive(file): 4 kB\nInactive(file): 8 kB\n";
+        assert_eq!(working_set(meminfo), 7 << 10);
     }
 }

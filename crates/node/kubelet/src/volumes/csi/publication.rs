@@ -237,7 +237,8 @@ impl Task {
 
     /// Checks what the driver has published, applies `fsGroup`, and records that the volume is usable.
     async fn complete(&mut self, request: &Request, group: Option<u32>) -> Result<()> {
-        if self.progress == Progress::Done {
+        // A driver that publishes again may have written new files.
+        if self.progress == Progress::Done && group.is_none() {
             return Ok(());
         }
         let (target, record) = (self.publication.target(&self.ctx.config.root_dir), self.publication.record.clone());
@@ -255,8 +256,10 @@ impl Task {
             ownership::apply(&target, group, ownership::Access::ReadWrite)
         })
         .await?;
-        self.save(true).await?;
-        self.progress = Progress::Done;
+        if self.progress != Progress::Done {
+            self.save(true).await?;
+            self.progress = Progress::Done;
+        }
         Ok(())
     }
 

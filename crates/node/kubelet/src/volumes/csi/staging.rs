@@ -1,8 +1,10 @@
 //! Stages a volume for its first pod on the node, and unstages it after the last.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use coracle_host::mount::{self, MountInfo};
 use coracle_plugins::csi::{self, StageRequest, Strings, VolumePath};
 use tokio::sync::Mutex;
 
@@ -10,9 +12,9 @@ use super::driver::Driver;
 use super::record::{self, Progress, Record};
 use super::request::{Request, secrets};
 use super::{RETRY, remove_target};
-use crate::Result;
 use crate::context::Context;
 use crate::volumes::blocking;
+use crate::{Error, Result};
 
 /// A volume on this node.
 pub(super) struct Volume {
@@ -81,6 +83,11 @@ impl Volume {
 
     async fn unstage(&self, ctx: &Context, staged: &mut Progress) -> Result<()> {
         let driver = ctx.csi.drivers.get(&self.record.driver)?;
+        let root = ctx.config.root_dir.clone();
+        let staging = self.record.staging();
+        // Only the root is resolved, because the volume's server may be gone.
+        blocking(move || check_unused(&mount::mounts()?, &root.canonicalize().unwrap_or(root).join(staging))).await?;
+
         *staged = Progress::Uncertain;
         let arguments = VolumePath { volume_id: self.record.handle.clone(), path: driver.path(&self.record.staging()) };
         driver.call::<_, ()>(ctx, csi::UNSTAGE, arguments).await?;
@@ -120,4 +127,40 @@ async fn try_release(ctx: &Context, volume: &Arc<Volume>) -> Result<()> {
         }
     });
     Ok(())
+}
+
+/// Fails if something else than a kubelet has mounted the staged volume. Source: kubelet `HasMountRefs`.
+fn check_unused(mounts: &[MountInfo], staging: &Path) -> Result<()> {
+    let Some(staged) = mounts.iter().rfind(|mount| mount.target == staging) else { return Ok(()) };
+    let same = mounts.iter().filter(|mount| mount.device == staged.device && mount.root == staged.root);
+    // The kubelet's root may be mounted in several places, and other volumes may be the same export of a server.
+    let is_managed = |path: &str| {
+        ["/plugins/kubernetes.io/", "/volumes/kubernetes.io~", "/volume-subpaths/"].iter().any(|dir| path.contains(dir))
+    };
+    let others: Vec<_> = same.map(|mount| mount.target.to_string_lossy()).filter(|path| !is_managed(path)).collect();
+    if others.is_empty() {
+        return Ok(());
+    }
+    let others = others.join(" ");
+    Err(Error::message(format!("the device mount path {staging:?} is still mounted by other references [{others}]")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_foreign_mount_of_the_same_directory_keeps_a_volume_staged() {
+        let any = mount::mounts().expect("the mount table").remove(0);
+        let mount = |root: &str, target: &str| MountInfo { root: root.into(), target: target.into(), ..any.clone() };
+        let staging = "/kubelet/plugins/kubernetes.io/csi/a/globalmount";
+        for (root, target, is_unused) in [
+            ("/a", "/mnt", false),
+            ("/", "/mnt", true),
+            ("/a", "/var/lib/kubelet/plugins/kubernetes.io/csi/a/globalmount", true),
+        ] {
+            let mounts = [mount("/a", staging), mount(root, target)];
+            assert_eq!(check_unused(&mounts, staging.as_ref()).is_ok(), is_unused, "{root} at {target}");
+        }
+    }
 }

@@ -1,0 +1,60 @@
+//! Volumes that need no mount on the host.
+
+use coracle_json::{Value, json};
+use http::Method;
+
+use crate::container;
+use crate::node::{POD, TestNode};
+
+const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+/// Returns the spec of a pod whose container mounts each volume at `/NAME`.
+fn mounting(name: &str, volumes: &[Value]) -> Value {
+    let names = volumes.iter().filter_map(|volume| volume["name"].as_str());
+    let mut container = container(name);
+    container["volumeMounts"] = names.map(|name| json!({"name": name, "mountPath": format!("/{name}")})).collect();
+    json!({"containers": [container], "volumes": volumes})
+}
+
+#[tokio::test]
+async fn a_host_path_pv_has_one_pod_and_gives_it_its_group() {
+    let node = TestNode::start().await;
+    let dir = tempfile::tempdir().expect("directory");
+    let claim = json!({"metadata": {"name": "data", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
+        "spec": {"accessModes": ["ReadWriteOncePod"], "volumeName": "data", "resources": {"requests": {"storage": "1"}}}});
+    node.call(Method::POST, CLAIMS, &claim).await;
+    let claim = node.client.get_json(&format!("{CLAIMS}/data")).await.expect("the PVC");
+    let volume = json!({"metadata": {"name": "data", "annotations": {"pv.beta.kubernetes.io/gid": "77"}},
+        "spec": {"accessModes": ["ReadWriteOncePod"], "capacity": {"storage": "1"}, "hostPath": {"path": dir.path()},
+            "claimRef": {"namespace": "default", "name": "data", "uid": claim["metadata"]["uid"]}}});
+    node.call(Method::POST, "/api/v1/persistentvolumes", &volume).await;
+
+    let volumes = [json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}})];
+    node.create_pod(mounting("first", &volumes)).await;
+    let id = node.wait_running("first").await;
+    assert_eq!(node.runtime.state().configs[&id].linux.security_context.supplemental_groups, [77]);
+
+    node.create_named_pod("second", mounting("second", &volumes)).await;
+    node.wait_for_event("already in use by another pod").await;
+    node.call(Method::DELETE, POD, &json!({})).await;
+    node.wait_running("second").await;
+}
+
+#[tokio::test]
+async fn a_running_pod_keeps_an_immutable_config_map() {
+    let node = TestNode::start().await;
+    let map = |text: &str| json!({"metadata": {"name": "map"}, "immutable": text == "old", "data": {"key": text}});
+    let read = |id: &str, volume: &str| std::fs::read_to_string(node.runtime.host_path(id, volume).join("key")).ok();
+    let volumes = ["map", "later"].map(|name| json!({"name": name, "configMap": {"name": name, "optional": true}}));
+    node.call(Method::POST, CONFIG_MAPS, &map("old")).await;
+    node.create_pod(mounting("first", &volumes)).await;
+    let first = node.wait_running("first").await;
+
+    node.call(Method::DELETE, &format!("{CONFIG_MAPS}/map"), &json!({})).await;
+    node.call(Method::POST, CONFIG_MAPS, &map("new")).await;
+    // Volumes are refreshed in order, so this one shows that the first was.
+    node.call(Method::POST, CONFIG_MAPS, &json!({"metadata": {"name": "later"}, "data": {"key": ""}})).await;
+    node.wait_until(POD, "a refresh", |_| read(&first, "/later").is_some()).await;
+    assert_eq!(read(&first, "/map").as_deref(), Some("old"));
+}
