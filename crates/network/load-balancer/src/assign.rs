@@ -192,7 +192,8 @@ impl<'a> Owners<'a> {
             [] => request.families.contains(&ip.is_ipv4()),
             requested => requested.contains(ip),
         };
-        let members: Vec<&Member> = members.iter().copied().filter(|it| it.addresses.iter().any(is_wanted)).collect();
+        let members: Vec<&Member> =
+            members.iter().copied().filter(|it| !it.serving_addresses(is_wanted).is_empty()).collect();
         if let (Some(address), []) = (request.addresses.first(), members.as_slice()) {
             let message = format!(
                 "loadBalancerIP {address} is not the address of a node that can serve it, and there is no --load-balancer-range"
@@ -207,7 +208,7 @@ impl<'a> Owners<'a> {
             view::ports(service).all(|port| member.report.ports.get(&port) == Some(&PortState::Free))
         };
         let usable = members.iter().filter(is_free).take(NODES_PER_SERVICE_MAX);
-        let addresses: Vec<IpAddr> = usable.flat_map(|member| &member.addresses).copied().filter(is_wanted).collect();
+        let addresses: Vec<IpAddr> = usable.flat_map(|member| member.serving_addresses(is_wanted)).collect();
         if !addresses.is_empty() {
             self.ports.extend(view::ports(service).map(|port| (port, service)));
         }

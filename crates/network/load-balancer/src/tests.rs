@@ -81,6 +81,20 @@ fn a_service_gets_the_nodes_that_can_serve_it() {
 }
 
 #[test]
+fn an_external_address_comes_before_its_internal_one() {
+    let mut node = nodes(&["tcp/80=free"])[0].to_value();
+    node["status"]["addresses"][1] = json!({"type": "ExternalIP", "address": "198.51.100.1"});
+    let nodes = [object(node)];
+    for (spec, expected) in [
+        (json!({}), "198.51.100.1 192.0.2.1"),
+        (json!({"loadBalancerIP": "198.51.100.1"}), "198.51.100.1 192.0.2.1"),
+        (json!({"loadBalancerIP": "192.0.2.1"}), "192.0.2.1"),
+    ] {
+        assert_eq!(outcome(&[], &nodes, &[service("a", &spec)]), [expected]);
+    }
+}
+
+#[test]
 fn a_port_stays_with_the_service_that_has_it() {
     let (nodes, [a, b]) = (nodes(&["tcp/80=free,tcp/81=free"]), ["a", "b"].map(|name| service(name, &json!({}))));
     assert_eq!(outcome(&[], &nodes, &[a.clone(), b.clone()]), ["192.0.2.1", "PortConflict"]);

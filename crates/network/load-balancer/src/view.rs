@@ -25,8 +25,21 @@ const TAINT_TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 pub(crate) struct Member {
     pub name: String,
     pub addresses: Vec<IpAddr>,
+    /// What 1:1 NAT translates to `addresses`.
+    pub external: Vec<IpAddr>,
     pub kubelet: Option<SocketAddr>,
     pub report: Report,
+}
+
+impl Member {
+    /// Returns the wanted addresses, external ones first. An external address brings the internal one of its family, at
+    /// which its packets arrive.
+    pub fn serving_addresses(&self, is_wanted: impl Fn(&IpAddr) -> bool) -> Vec<IpAddr> {
+        let external: Vec<IpAddr> = self.external.iter().copied().filter(&is_wanted).collect();
+        let is_target = |ip: &IpAddr| external.iter().any(|outer| outer.is_ipv4() == ip.is_ipv4());
+        let internal = self.addresses.iter().filter(|ip| is_wanted(ip) || is_target(ip));
+        external.iter().chain(internal).copied().collect()
+    }
 }
 
 /// Runs the work on one object. Returns `None`, and logs why, if it panics or is over budget.
@@ -74,14 +87,20 @@ pub(crate) fn members(nodes: &[Arc<Node>]) -> Vec<Member> {
         let endpoints = node.status.as_ref().and_then(|status| status.daemon_endpoints.as_ref());
         let port = endpoints.and_then(|endpoints| u16::try_from(endpoints.kubelet_endpoint.as_ref()?.port).ok());
         let kubelet = addresses.first().zip(port).map(|(ip, port)| SocketAddr::new(*ip, port));
-        Member { name: node.name().to_owned(), addresses, kubelet, report: Report::of(node) }
+        let mut external = addresses_of_type(node, "ExternalIP");
+        external.retain(|ip| !addresses.contains(ip));
+        Member { name: node.name().to_owned(), addresses, external, kubelet, report: Report::of(node) }
     };
     nodes.iter().filter_map(|node| contained(&**node, || is_member(&node).then(|| member(node)))?).collect()
 }
 
 pub(crate) fn node_addresses(node: &Node) -> Vec<IpAddr> {
+    addresses_of_type(node, "InternalIP")
+}
+
+fn addresses_of_type(node: &Node, type_: &str) -> Vec<IpAddr> {
     let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    all.filter(|entry| entry.type_ == "InternalIP").filter_map(|entry| entry.address.parse().ok()).collect()
+    all.filter(|entry| entry.type_ == type_).filter_map(|entry| entry.address.parse().ok()).collect()
 }
 
 pub(crate) fn ports(service: &Service) -> impl Iterator<Item = Port> {
