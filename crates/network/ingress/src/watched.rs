@@ -248,7 +248,9 @@ impl Watched {
             })
         };
         let namespaces = || Source::start(Api::all(client), None, wake, |_, pending| pending.objects = true);
-        keep(&mut self.services, has_gateway || serves(items, Kind::Ingress), services)
+        // Another controller's Gateway may still have a Service of ours.
+        let has_any_gateway = items.iter().any(|item| item.kind == Kind::Gateway);
+        keep(&mut self.services, has_any_gateway || serves(items, Kind::Ingress), services)
             & keep(&mut self.namespaces, has_gateway, namespaces)
     }
 }

@@ -72,6 +72,16 @@ pub(super) fn assign(context: &mut Context<'_>, gateway: &Item, ports: &BTreeSet
     }
 }
 
+/// Deletes the Service of a Gateway that has moved to another controller.
+pub(super) fn release(context: &mut Context<'_>, gateway: &Item) {
+    let namespace = gateway.value.namespace().to_owned();
+    let name = service_name(&gateway.value);
+    context.plan.possible_services.insert((namespace.clone(), name.clone()));
+    if matches!(context.cluster.service(&namespace, &name), Known::Found(_)) {
+        context.plan.service_writes.push(ServiceWrite { namespace, name, action: ServiceAction::Delete });
+    }
+}
+
 /// The UID keeps a Gateway's author from choosing a Service that exists.
 fn service_name(gateway: &Value) -> String {
     let start = String::from_iter(gateway.name().chars().take(32)).replace('.', "-");

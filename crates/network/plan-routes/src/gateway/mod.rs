@@ -55,6 +55,8 @@ impl<'a> Gateways<'a> {
             if item.kind == Kind::Gateway && context.classes.serves(item) {
                 let gateway = context.within_budget(&[item], |context| Gateway::read(context, item, age));
                 this.gateways.extend(gateway.map(|gateway| ((item.value.namespace(), item.value.name()), gateway)));
+            } else if item.kind == Kind::Gateway {
+                address::release(context, item);
             } else if item.kind == Kind::GatewayClass && context.classes.serves(item) {
                 let has_parameters = !item.value["spec"]["parametersRef"].is_null();
                 let fault =

@@ -288,6 +288,9 @@ fn a_class_can_give_each_gateway_an_address() {
     let shared = cluster.compile();
     shared.check(&[("a.test/", "ns/web")]);
     assert_eq!(shared.plan.service_writes[0].action, ServiceAction::Delete);
+
+    cluster.add("Gateway", "ns/edge", "spec: {gatewayClassName: other}");
+    assert_eq!(cluster.compile().plan.service_writes, shared.plan.service_writes);
 }
 
 #[test]
