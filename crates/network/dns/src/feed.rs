@@ -21,6 +21,8 @@ use crate::overrides::Entries;
 pub const CONFIG_MAP: &str = "kube-dns";
 /// How long the initial state waits for the ConfigMap, which the client may not be allowed to read.
 const CONFIG_MAP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How many invalid entries an event names.
+const ERRORS_NAMED_MAX: usize = 10;
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Message {
@@ -89,9 +91,14 @@ impl Feed {
     /// Converts a change of the ConfigMap, and reports its invalid entries. `events` is created on first use.
     fn overrides(&self, changes: &[Change<ConfigMap>], events: &mut Option<EventRecorder>) -> Option<Message> {
         let Some(config_map) = &changes.last()?.new else { return Some(Message::Overrides(Entries::default())) };
-        let (entries, errors) = config_map.data.as_ref().map(Entries::parse).unwrap_or_default();
-        if let Some(first) = errors.first() {
-            let message = format!("invalid entries are ignored ({} in all): {first}", errors.len());
+        let (entries, mut errors) = config_map.data.as_ref().map(Entries::parse).unwrap_or_default();
+        let spec = self.services.get("kube-system", "kube-dns").and_then(|service| service.spec.clone());
+        let own = Vec::from_iter(spec.and_then(|spec| spec.cluster_ip?.parse().ok()));
+        errors.extend(entries.loops(&own));
+        if !errors.is_empty() {
+            let count = errors.len();
+            errors.truncate(ERRORS_NAMED_MAX);
+            let message = format!("invalid entries are ignored ({count} in all): {}", errors.join("; "));
             tracing::warn!("ConfigMap kube-system/{CONFIG_MAP}: {message}");
             let events = events.get_or_insert_with(|| EventRecorder::new(&self.client, "coracle-dns", &self.node_name));
             events.warning(&reference_to(&**config_map), "InvalidConfiguration", &message);

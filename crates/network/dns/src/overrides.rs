@@ -39,6 +39,14 @@ impl Entries {
         (entries, errors)
     }
 
+    /// Returns a problem for each server that is one of the addresses of cluster DNS.
+    pub(crate) fn loops(&self, own: &[IpAddr]) -> Vec<String> {
+        let stubs = self.stub_domains.values().flatten().map(|server| ("stubDomains", server));
+        let servers = stubs.chain(self.upstreams.iter().map(|server| ("upstreamNameservers", server)));
+        let looping = servers.filter(|(_, server)| server.port() == ports::DNS && own.contains(&server.ip()));
+        looping.map(|(key, server)| format!("{key}: {} is cluster DNS itself", server.ip())).collect()
+    }
+
     fn add_stub_domains(&mut self, text: &str) -> Vec<Result<(), String>> {
         let Ok(domains) = coracle_json::from_slice::<BTreeMap<String, Vec<String>>>(text.as_bytes()) else {
             return vec![Err(r#"must be JSON such as {"corp.example": ["192.0.2.53"]}"#.to_owned())];
@@ -153,6 +161,8 @@ mod tests {
             r#"upstreamNameservers: must be JSON such as ["192.0.2.53"]"#,
         ];
         assert_eq!(errors, expected);
+        let own = ["192.0.2.1", "::1"].map(|ip| ip.parse().expect("an address"));
+        assert_eq!(entries.loops(&own), ["stubDomains: 192.0.2.1 is cluster DNS itself"]);
         let overrides = Overrides::new(entries);
         let servers = |name| overrides.servers(&parse_name(name).expect("a name")).map(<[_]>::len);
         assert_eq!(
