@@ -8,7 +8,7 @@
 //! `mesh`, `wireguard` and `udp` hold what only those backends need. `heartbeat` and `reachability` find dead nodes within
 //! seconds, and `prober` reports lasting faults of a path.
 
-mod bgp;
+pub(crate) mod bgp;
 mod config;
 mod devices;
 mod explain;

@@ -20,6 +20,7 @@ pub struct Leftover {
 /// sysctls. A failure is reported and does not stop the remaining steps. Only the names and the state directory of the
 /// config are used.
 pub async fn reset(config: &Config, host: &dyn HostNet) -> Vec<Leftover> {
+    overlay::bgp::withdrawal::withdraw(&overlay::names::Names::of(config)).await;
     let mut leftovers = Vec::new();
     for error in overlay::firewall::remove_all(host, &overlay::names::Names::of(config)).await {
         leftovers.push(Leftover { what: "the network between nodes".to_owned(), reason: error.to_string() });

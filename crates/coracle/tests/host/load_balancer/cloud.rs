@@ -73,5 +73,10 @@ fn scenario([first, second]: &mut [Host; 2], router: &Host) -> Result<()> {
     first.sh(&format!("kubectl patch node second --subresource status --type merge -p '{{\"status\": {{\"addresses\": {addresses}}}}}'"))?;
     second.stop()?;
     second.start(&join, "Ready after")?;
-    first.prints("kubectl get node second -o jsonpath='{.status.addresses[*].address}'", "192.0.2.12 198.51.100.2")
+    first.prints("kubectl get node second -o jsonpath='{.status.addresses[*].address}'", "192.0.2.12 198.51.100.2")?;
+
+    // A reset withdraws the pods too.
+    first.stop()?;
+    first.sh("coracle reset --yes --data-dir data")?;
+    router.prints("ip route show 10.244.0.0/24", "")
 }

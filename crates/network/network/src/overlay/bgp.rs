@@ -2,6 +2,7 @@
 
 mod driver;
 mod settings;
+pub(crate) mod withdrawal;
 
 pub(super) use driver::{Driver, Status};
 pub(super) use settings::{CONFIG_MAP, CONFIG_MAP_NAMESPACE, Settings};

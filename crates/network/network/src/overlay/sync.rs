@@ -11,6 +11,7 @@ use coracle_host_net::{
 use coracle_nft::{Change, Family, Parts};
 use ipnet::IpNet;
 
+use super::bgp::withdrawal::Sessions;
 use super::heartbeat::Heartbeat;
 use super::names::Names;
 use super::nodes::{NodeInfo, Published};
@@ -37,6 +38,8 @@ pub(super) struct Overlay {
     firewall_problems: Vec<String>,
     forwarder: Option<udp::Forwarder>,
     speaker: Option<bgp::Driver>,
+    /// As last saved.
+    sessions: Option<Sessions>,
     liveness: mesh::Liveness,
     /// The kind of device that `mesh` uses.
     wireguard_kind: TunnelKind,
@@ -82,6 +85,7 @@ impl Overlay {
             firewall_problems: Vec::new(),
             forwarder: None,
             speaker: None,
+            sessions: None,
             liveness: mesh::Liveness::default(),
             wireguard_kind,
             wireguard: None,
@@ -165,6 +169,7 @@ impl Overlay {
         if let Some(mut config) = view.bgp.map(|settings| settings.speaker(local, &pod_cidrs, peers)) {
             config.networks.extend(self.network.advertised.borrow().iter().copied().map(ipnet::IpNet::from));
             retained.extend(routes.peers.iter().filter(|route| config.accepts(&route.net)));
+            self.record_sessions(Sessions::of(&config, |peer| view.bgp.is_some_and(|it| it.is_router(peer))));
             status = self.sync_speaker(config, !routes.peers.is_empty()).await?;
         }
         let (config, names, learned) = (&self.config, &self.names, &status.routes);
@@ -177,6 +182,16 @@ impl Overlay {
         plan.links.bgp_sessions = status.sessions.into_iter().collect();
         plan.problems.extend(status.problems);
         Ok(plan)
+    }
+
+    fn record_sessions(&mut self, sessions: Sessions) {
+        if self.sessions.as_ref() == Some(&sessions) {
+            return;
+        }
+        match sessions.save(&self.names) {
+            Ok(()) => self.sessions = Some(sessions),
+            Err(error) => coracle_tasks::warn_limited!(%error, "failed to record the BGP routers for a reset"),
+        }
     }
 
     async fn sync_speaker(&mut self, config: coracle_bgp::Config, restarted: bool) -> Result<bgp::Status, Error> {

@@ -143,6 +143,11 @@ impl Settings {
             .map_or(self.as_number, |entry| entry.as_number)
             .0
     }
+
+    /// Returns whether the ConfigMap lists the address under `peers`.
+    pub(crate) fn is_router(&self, address: &IpAddr) -> bool {
+        self.peers.iter().any(|peer| peer.address == *address)
+    }
 }
 
 impl Selector {
