@@ -4,6 +4,7 @@
 mod etcd;
 mod nodes;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -55,7 +56,7 @@ pub struct Status {
 pub struct NodeStatus {
     /// The Node's name.
     pub name: String,
-    /// Its Ready condition.
+    /// Its Ready condition, unless it is a control plane that has neither an API server nor a kubelet that responds.
     pub ready: bool,
     /// Whether it has the role of a control plane.
     pub control_plane: bool,
@@ -201,16 +202,31 @@ impl Status {
                 .spawn(),
             );
         }
+        let mut silent = BTreeSet::new();
         // A node's credential has no right to ask a kubelet.
         if !is_worker {
             let agents = self.nodes.iter().filter(|node| node.ready && node.coracle_version.is_some());
             let names = agents.map(|node| node.name.clone()).collect();
-            nodes::ask(&client, names, self).await;
+            silent = nodes::ask(&client, names, self).await;
         }
         for probe in probes {
             self.api_servers.push(probe.await?);
         }
+        self.mark_lost_control_planes(&silent);
         Ok(())
+    }
+
+    /// A control plane leaves the endpoints long before its Node is marked NotReady.
+    fn mark_lost_control_planes(&mut self, silent: &BTreeSet<String>) {
+        // A server may advertise another address than that of its Node.
+        if self.api_servers.len() >= self.nodes.iter().filter(|node| node.control_plane && node.ready).count() {
+            return;
+        }
+        let servers = self.api_servers.iter().filter_map(|server| coracle_instance::Endpoint::parse(&server.url).ok());
+        let addresses: Vec<std::net::IpAddr> = servers.filter_map(|server| server.host.parse().ok()).collect();
+        for node in self.nodes.iter_mut().filter(|node| node.control_plane && silent.contains(&node.name)) {
+            node.ready &= node.address.is_some_and(|address| addresses.contains(&address));
+        }
     }
 
     fn find_problems(&self, now: Timestamp) -> Vec<String> {
@@ -317,5 +333,20 @@ mod tests {
     fn a_failed_comparison_is_a_warning() {
         let warnings = settings_warnings(Err(anyhow::anyhow!("no response")));
         assert_eq!(warnings, ["cannot compare the settings of the control planes: no response"]);
+    }
+
+    #[test]
+    fn a_silent_control_plane_without_an_api_server_is_not_ready() {
+        let node = |number: u8| NodeStatus {
+            name: format!("n{number}"),
+            ready: true,
+            control_plane: number < 4,
+            address: Some([192, 0, 2, number].into()),
+            coracle_version: None,
+        };
+        let api_servers = vec![ServerStatus { url: "https://192.0.2.1:6443".to_owned(), ready: true }];
+        let mut status = Status { nodes: (1..=4).map(node).collect(), api_servers, ..Status::default() };
+        status.mark_lost_control_planes(&["n1", "n2", "n4"].map(String::from).into());
+        assert_eq!(status.find_problems(Timestamp::UNIX_EPOCH), ["node n2 is not Ready"]);
     }
 }

@@ -1,5 +1,6 @@
 //! Asks the nodes whether their loops and helper processes respond.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,15 +14,21 @@ const TIME_MAX: Duration = Duration::from_secs(5);
 /// A node chooses its own message.
 const MESSAGE_CHARS_MAX: usize = 500;
 
-/// Adds a problem for each node on which something hangs, and a warning if some did not say.
-pub(super) async fn ask(client: &Client, names: Vec<String>, status: &mut Status) {
+/// Adds a problem for each node on which something hangs, and a warning if some did not say. Returns the nodes that
+/// could not be reached.
+pub(super) async fn ask(client: &Client, names: Vec<String>, status: &mut Status) -> BTreeSet<String> {
     let mut unknown = names.len();
+    let mut silent: BTreeSet<String> = names.iter().cloned().collect();
     let responses = futures::stream::iter(names).map(|name| async move { (client.stuck_on_node(&name).await, name) });
     let responses = responses.buffer_unordered(PARALLEL_MAX).take_until(tokio::time::sleep(TIME_MAX));
     let mut responses: Vec<_> = responses.collect().await;
     responses.sort_by(|a, b| a.1.cmp(&b.1));
 
     for (response, name) in responses {
+        // A request that was refused says nothing about the node.
+        if response.as_ref().err().is_none_or(|error| error.status().is_some_and(|status| status.code < 500)) {
+            silent.remove(&name);
+        }
         let Ok(stuck) = response else { continue };
         unknown -= 1;
         status.problems.extend(stuck.map(|stuck| format!("on node {name}, {stuck:.MESSAGE_CHARS_MAX$}")));
@@ -31,6 +38,7 @@ pub(super) async fn ask(client: &Client, names: Vec<String>, status: &mut Status
             "DNS and the Ingress proxy were not checked on {unknown} of the Ready nodes: that takes a response from the kubelet, and the right to get nodes/proxy"
         ));
     }
+    silent
 }
 
 /// Does the same for the node of this machine, through its control socket.
