@@ -1,10 +1,10 @@
 //! The add-ons that workers need. A cluster gets them with `init`, its first bootstrap token or its first worker.
 
 use anyhow::{Context as _, Result};
-use coracle_api_meta::Value;
+use coracle_api_meta::{Value, yaml};
 use coracle_api_types::Object as _;
-use coracle_api_types::k8s_openapi::api::core::v1::Node;
-use coracle_client::{Client, Informer};
+use coracle_api_types::k8s_openapi::api::core::v1::{ConfigMap, Node};
+use coracle_client::{Api, Client, Informer, Patch, PatchParams};
 use coracle_instance::cluster_network::{CONFIG_MAP, ClusterNetwork};
 use coracle_instance::nodes::AGENT_ANNOTATION;
 use coracle_join::cluster_info::ClusterInfo;
@@ -81,7 +81,28 @@ impl Workers {
         // Administrators may edit these.
         create_if_missing(&self.admin, self.kubeadm_config()).await?;
         create_if_missing(&self.admin, self.kubelet_config()).await?;
+        self.change_domain().await?;
         apply(&self.admin, config_map(CONFIG_MAP, json!(self.network.to_config_map()))).await
+    }
+
+    /// Replaces the domain that was published last in kubeadm's ConfigMaps.
+    async fn change_domain(&self) -> Result<()> {
+        let api = Api::<ConfigMap>::namespaced(&self.admin, "kube-system");
+        let published = api.get_opt(CONFIG_MAP).await?.and_then(|map| ClusterNetwork::from_config_map(&map.data?).ok());
+        let Some(old) = published.filter(|old| old.domain != self.network.domain) else { return Ok(()) };
+
+        for (name, key, field) in [
+            ("kubeadm-config", "ClusterConfiguration", "/networking/dnsDomain"),
+            ("kubelet-config", "kubelet", "/clusterDomain"),
+        ] {
+            let map = api.get(name).await?;
+            let text = map.data.as_ref().and_then(|data| data.get(key));
+            if let Some(text) = text.and_then(|text| replace_field(text, field, &old.domain, &self.network.domain)) {
+                let patch = json!({"metadata": {"resourceVersion": map.resource_version()}, "data": {(key): text}});
+                api.patch(name, &Patch::Merge(patch), &PatchParams::default()).await?;
+            }
+        }
+        Ok(())
     }
 
     /// What `kubeadm join` reads about the cluster.
@@ -114,6 +135,13 @@ impl Workers {
         });
         config_map("kubelet-config", json!({"kubelet": configuration.to_string()}))
     }
+}
+
+/// Returns `None` unless the document has the value `old` at the JSON pointer, so an administrator's own value stays.
+fn replace_field(document: &str, pointer: &str, old: &str, new: &str) -> Option<String> {
+    let mut document = yaml::first(document).ok()?.value;
+    *document.pointer_mut(pointer).filter(|value| value.as_str() == Some(old))? = new.into();
+    Some(document.to_string())
 }
 
 fn config_map(name: &str, data: Value) -> Value {

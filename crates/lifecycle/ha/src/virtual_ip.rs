@@ -92,9 +92,9 @@ pub async fn check(ip: IpAddr) -> Result<()> {
     interface(&FloatingAddresses::new()?, ip).await.map(drop)
 }
 
-/// Fails if another machine has `ip`, unless the cluster in `data_dir` has other control planes that may.
+/// Fails if another machine has `ip`, unless that is a control plane of the cluster in `data_dir`.
 pub async fn check_unused(ip: IpAddr, data_dir: &DataDir) -> Result<()> {
-    if EtcdLocation::load(data_dir)?.is_some() {
+    if EtcdLocation::load(data_dir)?.is_some() && data_dir.exists() && is_of_cluster(ip, data_dir).await? {
         return Ok(());
     }
     let addresses = FloatingAddresses::new()?;
@@ -104,6 +104,25 @@ pub async fn check_unused(ip: IpAddr, data_dir: &DataDir) -> Result<()> {
         "--virtual-ip {ip} is in use by another machine: choose an unused address of the control planes' subnet"
     );
     Ok(())
+}
+
+/// Returns whether `ip` is this machine's virtual IP already, or a server has it that the cluster's CA vouches for.
+async fn is_of_cluster(ip: IpAddr, data_dir: &DataDir) -> Result<bool> {
+    let settings = coracle_bootstrap::load_settings(data_dir)?;
+    // A restart must not depend on the health of the holder.
+    if settings.init.as_ref().is_some_and(|init| init.virtual_ip == Some(ip)) {
+        return Ok(true);
+    }
+    // Before its first complete start, a control plane has nothing to verify the holder with.
+    if !data_dir.admin_kubeconfig().exists() {
+        return Ok(false);
+    }
+
+    let listen: SocketAddr = settings.listen.parse().context("the stored --listen")?;
+    let server = format!("https://{}", SocketAddr::new(ip, listen.port()));
+    let client = Client::connect(ClientConfig { server, ..crate::status::admin_config(data_dir)? }, "coracle")?;
+    let response = timeout(PEER_TIME_MAX, client.get("/livez")).await;
+    Ok(response.is_ok_and(|response| response.err().is_none_or(|error| error.status().is_some())))
 }
 
 struct Candidate {

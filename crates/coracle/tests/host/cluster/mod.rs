@@ -6,6 +6,7 @@ mod config_files;
 pub mod host;
 mod images;
 mod kubeadm;
+mod later_init;
 mod nat;
 mod peer_pulls;
 mod rights;

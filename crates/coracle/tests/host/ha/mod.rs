@@ -4,7 +4,7 @@ use crate::cluster::host;
 mod load;
 mod load_balancer;
 mod members;
-mod stacked;
+pub mod stacked;
 
 use std::time::Instant;
 
