@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const PROBE_TIME_MAX: Duration = Duration::from_secs(4);
+const AUTHORITY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the URLs that [`follow`] has stored.
 pub fn remembered(data_dir: &DataDir) -> Vec<String> {
@@ -73,9 +74,47 @@ pub async fn fail_over_when_unready(client: Client, data_dir: DataDir) {
     }
 }
 
+/// Waits for a periodic check to find that no CA of the client has issued the server's certificate.
+pub async fn wait_for_other_ca(client: &Client) {
+    loop {
+        tokio::time::sleep(AUTHORITY_INTERVAL).await;
+        let Ok(request) = http::Request::get("/livez").body(Default::default()) else { continue };
+        let response = tokio::time::timeout(PROBE_TIME_MAX, client.transport().send(request)).await;
+        if matches!(response, Ok(Err(error)) if error.is_unknown_authority()) {
+            return;
+        }
+    }
+}
+
 /// Sends one request to `/readyz`, without retries.
 pub async fn is_ready(client: &Client) -> bool {
     let Ok(request) = http::Request::get("/readyz").body(Default::default()) else { return false };
     let response = tokio::time::timeout(PROBE_TIME_MAX, client.transport().send(request)).await;
     matches!(response, Ok(Ok(response)) if response.status().is_success())
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_client::{Body, Transport, TransportError};
+    use rustls::CertificateError;
+
+    use super::*;
+
+    struct Rejected(CertificateError);
+
+    #[async_trait::async_trait]
+    impl Transport for Rejected {
+        async fn send(&self, _: http::Request<bytes::Bytes>) -> Result<http::Response<Body>, TransportError> {
+            Err(TransportError::new("connect", std::io::Error::other(rustls::Error::from(self.0.clone()))))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_unknown_issuer_is_another_ca() {
+        for (error, is_other) in [(CertificateError::UnknownIssuer, true), (CertificateError::Expired, false)] {
+            let client = Client::new(std::sync::Arc::new(Rejected(error)), "test");
+            let found = tokio::time::timeout(AUTHORITY_INTERVAL * 3, wait_for_other_ca(&client)).await;
+            assert_eq!(found.is_ok(), is_other);
+        }
+    }
 }

@@ -144,6 +144,7 @@ impl Worker {
             api_servers::follow(client.clone(), member.servers.clone(), data_dir.clone(), scope.stop.clone()),
         );
         scope.spawn("API server failover", api_servers::fail_over_when_unready(client.clone(), data_dir.clone()));
+        scope.spawn("CA check", report_other_ca(client.clone(), other_ca_message(&member)));
         watch_own_node(&client, &member.settings.node_name, names.pod_cidr, names.secondary.is_some(), &scope);
         if is_online {
             steps.push(agent.wait_ready(&agent_config, &names).await?);
@@ -191,10 +192,7 @@ async fn update_settings(member: &mut Membership, client: &Client) -> Result<boo
     };
     match fetched {
         Ok(network) => network.store_in(&mut member.settings),
-        Err(error) if is_other_ca(&error) => bail!(
-            "the API server at {} has another CA than the cluster that this node joined: if that cluster was recreated, run `coracle reset --keep-volumes` here and join again",
-            member.settings.server.as_deref().unwrap_or_default()
-        ),
+        Err(error) if is_other_ca(&error) => bail!(other_ca_message(member)),
         Err(error) if member.settings.begun => {
             tracing::warn!("starting without the API server: {error:#}");
             return Ok(false);
@@ -202,6 +200,21 @@ async fn update_settings(member: &mut Membership, client: &Client) -> Result<boo
         Err(error) => return Err(error.context("read the cluster's settings")),
     }
     Ok(true)
+}
+
+fn other_ca_message(member: &Membership) -> String {
+    format!(
+        "the API server at {} has another CA than the cluster that this node joined: if that cluster was recreated, run `coracle reset --keep-volumes` here and join again",
+        member.settings.server.as_deref().unwrap_or_default()
+    )
+}
+
+/// Explains the TLS errors of a running worker.
+async fn report_other_ca(client: Client, message: String) {
+    loop {
+        api_servers::wait_for_other_ca(&client).await;
+        tracing::error!("{message}");
+    }
 }
 
 /// Returns whether the server's certificate was not issued by the node's CA.
