@@ -14,8 +14,9 @@ use serde::{Deserialize, Serialize};
 use crate::HostNames;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const FILE: &str = "remote-runtime.json";
 
-/// The content of `remote-runtime.json` in the node's directory.
+/// The content of `remote-runtime.json` in the node's directory. A copy below `/run` outlasts a deleted data directory.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Record {
@@ -30,7 +31,8 @@ pub struct Record {
 impl Record {
     /// Returns `None` if the file is missing, damaged or another instance's.
     pub fn load(data_dir: &DataDir, names: &HostNames) -> Option<Self> {
-        let record: Self = coracle_json::from_slice(&std::fs::read(path(data_dir)).ok()?).ok()?;
+        let bytes = std::fs::read(path(data_dir)).or_else(|_| std::fs::read(names.run_dir.join(FILE))).ok()?;
+        let record: Self = coracle_json::from_slice(&bytes).ok()?;
         (record.cgroup_root == names.cgroup_root).then_some(record)
     }
 
@@ -39,7 +41,9 @@ impl Record {
         let mut record =
             Self { cgroup_root: names.cgroup_root.clone(), ..Self::load(data_dir, names).unwrap_or_default() };
         change(&mut record);
-        Ok(coracle_host::fs::replace(&path(data_dir), &coracle_json::to_vec(&record)?, true)?)
+        let bytes = coracle_json::to_vec(&record)?;
+        coracle_host::fs::replace(&path(data_dir), &bytes, true)?;
+        Ok(coracle_host::fs::replace(&names.run_dir.join(FILE), &bytes, true)?)
     }
 
     /// One socket may have several paths, as below `/run` and `/var/run`.
@@ -50,31 +54,35 @@ impl Record {
 }
 
 fn path(data_dir: &DataDir) -> PathBuf {
-    data_dir.node().join("remote-runtime.json")
+    data_dir.node().join(FILE)
 }
 
 /// Removes the node's pods from the runtime that it last used, if that was not the built-in one. Returns what could not be
 /// removed.
 pub async fn release(data_dir: &DataDir, names: &HostNames) -> Vec<String> {
     let Some(record) = Record::load(data_dir, names) else { return Vec::new() };
-    let removed = remove_pods(&record.socket, &crate::reservations::kubelet_dir(data_dir).join("pods")).await;
+    let trees =
+        [CgroupDriver::Cgroupfs, CgroupDriver::Systemd].map(|driver| CgroupTree::new(&names.cgroup_root, driver));
+    let pods_dir = crate::reservations::kubelet_dir(data_dir).join("pods");
+    let is_own = |uid: &str| pods_dir.join(uid).is_dir() || trees.iter().any(|tree| tree.has_pod(uid));
+    let removed = remove_pods(&record.socket, is_own).await;
     let mut leftovers: Vec<String> = removed.err().map(|error| format!("{error:#}")).into_iter().collect();
     // This ends the pods even if the runtime is down.
-    for driver in [CgroupDriver::Cgroupfs, CgroupDriver::Systemd] {
-        leftovers.extend(CgroupTree::new(&names.cgroup_root, driver).remove_all().err().map(|error| error.to_string()));
+    for tree in &trees {
+        leftovers.extend(tree.remove_all().err().map(|error| error.to_string()));
     }
-    for file in record.files.iter().chain([&path(data_dir)]) {
+    for file in record.files.iter().chain([&names.run_dir.join(FILE), &path(data_dir)]) {
         leftovers.extend(coracle_host::fs::remove_all(file).err().map(|error| error.to_string()));
     }
     leftovers
 }
 
-async fn remove_pods(socket: &Path, pods_dir: &Path) -> Result<()> {
+async fn remove_pods(socket: &Path, is_own: impl Fn(&str) -> bool) -> Result<()> {
     let config = RemoteConfig { socket: socket.into(), image_socket: socket.into(), request_timeout: REQUEST_TIMEOUT };
     let runtime = RemoteRuntime::new(config);
     let context = || format!("the pods in {}", socket.display());
     for sandbox in runtime.list_pod_sandboxes().await.with_context(context)? {
-        if pods_dir.join(&sandbox.metadata.uid).is_dir() {
+        if is_own(&sandbox.metadata.uid) {
             runtime.stop_pod_sandbox(&sandbox.id).await.with_context(context)?;
             runtime.remove_pod_sandbox(&sandbox.id).await.with_context(context)?;
         }

@@ -101,8 +101,12 @@ up_on_containerd
 soon prints 'containerd://*' container later containerID
 prints '' ls data/node/runtime/sandboxes
 
-step 'reset removes everything'
-reset_node
+step 'reset removes everything, also without the records in the data directory'
+stop "$coracle"
+rm data/node/remote-runtime.json
+mv data/node/kubelet/pods data/node/kubelet/lost
+"$CORACLE" reset --yes --data-dir data
+prints '' ctr --namespace k8s.io containers list --quiet
 prints 0 tasks
 prints '' pod_cgroups "$uid"
 prints 'plugins/loopback' find cni plugins -mindepth 1
