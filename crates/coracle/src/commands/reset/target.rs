@@ -126,6 +126,9 @@ pub(super) async fn find_on_host() -> Result<Vec<HostCluster>> {
 async fn stop_containers(root: &Path) -> Result<()> {
     let leftovers = if is_root() { coracle_engine::reset(root).await } else { Vec::new() };
     ensure!(leftovers.is_empty(), "failed to remove the containers: {}", leftovers.join("; "));
+    if let Err(error) = crate::commands::service::remove_restarts_of(root) {
+        eprintln!("coracle: {error:#}: run `coracle service uninstall-restarts`");
+    }
     Ok(())
 }
 

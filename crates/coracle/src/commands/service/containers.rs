@@ -52,9 +52,21 @@ pub fn uninstall_unit() -> Result<()> {
         say!("{UNIT} is not installed.");
         return Ok(());
     }
-    systemctl(&["disable", "--now", UNIT])?;
-    std::fs::remove_file(&file).with_context(|| format!("remove {}", file.display()))?;
-    systemctl(&["daemon-reload"])?;
+    remove_unit(&file)?;
     say!("Removed {UNIT}. Containers keep running.");
+    Ok(())
+}
+
+/// Removes that unit if it starts the containers of this data directory.
+pub fn remove_restarts_of(root: &Path) -> Result<()> {
+    let file = unit_file();
+    let is_own = std::fs::read_to_string(&file).is_ok_and(|text| unit::is_for_data_dir(&text, root));
+    if is_own { remove_unit(&file) } else { Ok(()) }
+}
+
+fn remove_unit(file: &Path) -> Result<()> {
+    systemctl(&["disable", "--now", UNIT])?;
+    std::fs::remove_file(file).with_context(|| format!("remove {}", file.display()))?;
+    systemctl(&["daemon-reload"])?;
     Ok(())
 }

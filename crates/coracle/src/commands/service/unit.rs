@@ -80,6 +80,12 @@ WantedBy=multi-user.target
     ))
 }
 
+/// Returns whether a unit of [`containers_unit`] is that of this data directory.
+pub fn is_for_data_dir(unit: &str, data_dir: &Path) -> bool {
+    let named = unit.lines().find_map(|line| line.strip_prefix("RequiresMountsFor="));
+    quote(&data_dir.to_string_lossy()).is_ok_and(|own| named == Some(&own))
+}
+
 /// Renders an environment file.
 pub fn environment(variables: &[(String, String)]) -> Result<String> {
     let line = |(name, value): &(String, String)| {

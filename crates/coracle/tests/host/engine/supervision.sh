@@ -90,3 +90,8 @@ c exec failing touch /go || true
 eventually 'container failing .*failed to start.*gone' cat "$DATA/engine/log/monitor.log"
 c rm failing
 prints '' traces
+
+# A reset removes the unit of its own data directory.
+PATH=/usr/local/bin:$PATH "$CORACLE" service install-restarts --data-dir "$DATA"
+PATH=/usr/local/bin:$PATH "$CORACLE" reset --yes --data-dir "$DATA"
+[[ ! -e $unit ]]
