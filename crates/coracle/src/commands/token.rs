@@ -56,6 +56,9 @@ pub async fn run(command: Command) -> Result<ExitCode> {
     let admin = admin_client(&data_dir)?;
     match command {
         Command::Create { token, print_join_command, control_plane, ttl, description, .. } => {
+            if print_join_command {
+                check_joinable(&data_dir)?;
+            }
             let token = token.map_or_else(tokens::generate, Ok)?;
             let output = match (print_join_command, control_plane) {
                 (_, true) => control_plane_command(&admin, &data_dir, &token, None).await?,
@@ -92,6 +95,16 @@ pub async fn run(command: Command) -> Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The node of an ordinary user advertises an address that exists only in that user's network namespace.
+fn check_joinable(data_dir: &DataDir) -> Result<()> {
+    let is_user = coracle_rootless::is_inside() || !coracle_supervisor::is_root();
+    ensure!(
+        !(is_user && data_dir.node().exists()),
+        "other machines cannot join the cluster of an ordinary user: create one with `sudo coracle init`, or add local nodes with `coracle up --nodes`"
+    );
+    Ok(())
 }
 
 /// Uploads the cluster's keys, and returns the command with which a control plane joins.

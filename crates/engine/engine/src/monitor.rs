@@ -275,6 +275,10 @@ impl Monitor {
         }
         self.check_health(has_check && ready.next_back() == Some(true));
         self.report("limit the log", log::limit(&self.container));
+        if let Some(links) = self.run.as_mut().and_then(|run| run.links.as_mut()) {
+            let restored = links.restore_ports();
+            self.report("publish the ports again", restored);
+        }
         for ((socket, state), is_ready) in std::mem::take(&mut self.clients).into_iter().zip(ready) {
             let state = if is_ready { self.handle(&socket, state) } else { Some(state) };
             self.clients.extend(state.map(|state| (socket, state)));

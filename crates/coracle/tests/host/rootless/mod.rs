@@ -112,6 +112,9 @@ fn an_ordinary_user_builds_deploys_and_resets() -> Result<()> {
     let mut up = user.up(&["--listen=0.0.0.0:6443"])?;
     let refused = user.sh("coracle kubeconfig --server laptop.test >/dev/null; ! coracle kubeconfig")?;
     ensure!(refused.contains("with --server"), "{refused}");
+    let refused = user.sh("! coracle token create --print-join-command")?;
+    ensure!(refused.contains("other machines cannot join"), "{refused}");
+    user.wait_for_hello("localhost:8081")?;
     user.wait_for_hello("web.localhost:20080")?;
     ensure!(user.sh(pods)? == before, "the pods were not adopted");
     ensure!(up.stop("INT")?.success(), "{}", up.log_tail());

@@ -21,7 +21,7 @@ pub(super) struct Run {
     cgroup: String,
     /// What the cgroup was last given, or `None` if that has failed.
     resources: Option<Resources>,
-    links: Option<Links>,
+    pub links: Option<Links>,
 }
 
 impl Run {

@@ -27,7 +27,8 @@ pub(crate) struct Links {
     /// The first that is not internal has the default route and the published ports.
     links: Vec<Link>,
     ports: Vec<PortBinding>,
-    _sockets: Vec<OwnedFd>,
+    /// One for each port, which it reserves.
+    sockets: Vec<OwnedFd>,
     dns: Option<dns::Server>,
 }
 
@@ -52,7 +53,16 @@ impl Links {
     /// Reserves the ports. They are published once a network is connected.
     pub fn new(netns: PathBuf, ports: &[PortBinding]) -> Result<Self> {
         let (ports, sockets) = ports::reserve(ports)?;
-        Ok(Self { netns, links: Vec::new(), ports, _sockets: sockets, dns: None })
+        Ok(Self { netns, links: Vec::new(), ports, sockets, dns: None })
+    }
+
+    /// Without root, opens the ports again that were lost with the keeper. One that fails does not hold up the others.
+    pub fn restore_ports(&mut self) -> Result<()> {
+        let mut result = Ok(());
+        for (port, socket) in self.ports.iter().zip(&mut self.sockets) {
+            result = result.and(ports::restore_relay(port, socket));
+        }
+        result
     }
 
     pub fn attachments(&self) -> Vec<Attachment> {

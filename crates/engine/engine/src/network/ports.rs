@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use coracle_host_net::{HostNet as _, Kernel};
 use coracle_nft::{ChainHook, Expr, Family, Hook, Parts, Proto, Rule};
 use ipnet::IpNet;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
 use crate::{Error, InterfaceAddress, PortBinding, Protocol, Result};
@@ -55,6 +56,16 @@ fn reserve_outside(port: &PortBinding) -> Result<(PortBinding, OwnedFd)> {
     let held =
         held.map_err(|error| Error::Conflict(format!("failed to bind {} host port {error:#}", port.protocol)))?;
     Ok((PortBinding { host_port: held.address.port(), host_port_last: 0, ..*port }, held.connection))
+}
+
+/// Has a new keeper relay a port whose keeper was killed. `socket` is what [`reserve`] has returned for it.
+pub(super) fn restore_relay(port: &PortBinding, socket: &mut OwnedFd) -> Result<()> {
+    // Without any flag, only a closed connection is an event.
+    let is_closed = || poll(&mut [PollFd::new(&*socket, PollFlags::empty())], Some(&Timespec::default())) == Ok(1);
+    if coracle_rootless::is_inside() && is_closed() {
+        *socket = reserve_outside(port)?.1;
+    }
+    Ok(())
 }
 
 /// Binds the ports without a host address for IPv6 too, and returns those that were free. The sockets do not listen, so a
