@@ -176,4 +176,10 @@ syncFrequency: 1s";
             assert!(error.contains(message), "{line}{fields}: {error}");
         }
     }
+
+    #[test]
+    fn zero_pods_in_the_file_is_the_default() -> Result<()> {
+        assert_eq!(parse("", "maxPods: 0")?.0.pods_max, 110);
+        Ok(())
+    }
 }

@@ -67,7 +67,8 @@ impl ConfigFile {
         // Most zero values select the default. A TCP timeout of 0s leaves the host's.
         let is_meant =
             EMPTY_MEANS_NONE.contains(&field) || (field.starts_with("conntrack.tcp") && value.as_str() == Some("0s"));
-        if is_zero(value) && (value.is_null() || !is_meant) {
+        let is_unset = is_zero(value) || (field == "maxPods" && value.as_u64() == Some(0));
+        if is_unset && (value.is_null() || !is_meant) {
             return Ok(());
         }
         if let Some((_, flag)) = self.fields().find(|(known, _)| *known == field) {
