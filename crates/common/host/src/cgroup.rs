@@ -3,13 +3,15 @@
 //! A cgroup is named by its path from the root (`/coracle/pod1/c2`) and exists under that path in every hierarchy: each
 //! v1 controller and, if mounted, the unified one. On a hybrid host the unified hierarchy usually has no controllers,
 //! but can still kill, freeze and report emptiness. Nothing outside the given path is written, except
-//! `cgroup.subtree_control` of v2 ancestors and the cpusets of v1 ancestors.
+//! `cgroup.subtree_control` of v2 ancestors and the cpusets of v1 ancestors. In a container, `nested` first moves the
+//! processes of the root to a child.
 //!
 //! In a user namespace only writable hierarchies count, and limits without a controller are skipped: callers report
 //! [`Cgroups::unenforced`]. With no such hierarchy, `tracked` stands in for one.
 
 mod io;
 mod limits;
+mod nested;
 mod processes;
 pub mod stats;
 mod tracked;
@@ -24,6 +26,7 @@ use crate::{Context, Error, Result};
 
 pub use io::{IoLimit, IoLimitKind};
 pub use limits::{DeviceRule, Limits};
+pub use nested::usable_mounts;
 pub use usage::Usage;
 
 /// The v1 controllers that are used if mounted.
@@ -50,7 +53,7 @@ impl Cgroups {
         let is_rootless = crate::rootless::is_active();
         let mut found = Self { is_rootless, ..Self::default() };
         let is_writable = |dir: &Path| rustix::fs::access(dir.join("cgroup.procs"), Access::WRITE_OK).is_ok();
-        for info in crate::mount::mounts()?.into_iter().filter(|info| info.root == Path::new("/")) {
+        for info in usable_mounts()? {
             match info.fs_type.as_str() {
                 "cgroup" | "cgroup2" if is_rootless && !is_writable(&info.target) => {}
                 "cgroup2" if found.unified.is_none() => found.unified = Some(info.target),
@@ -156,6 +159,9 @@ impl Cgroup<'_> {
             }
         }
         if let Some(mount) = &self.all.unified {
+            if self.all.is_v2() {
+                nested::vacate(mount)?;
+            }
             let mut parent = mount.clone();
             for dir in path_prefixes(mount, &self.path) {
                 if self.all.is_v2() {

@@ -17,6 +17,8 @@ pub(crate) struct Cgroups {
     version: Option<u8>,
     controllers: Vec<String>,
     read_only: bool,
+    /// The root is a container's cgroup v2 that cannot pass its controllers on.
+    is_root_stuck: bool,
     /// In a user namespace, the controllers whose limits are skipped.
     skipped: Vec<&'static str>,
     kernel_command_line: String,
@@ -25,8 +27,7 @@ pub(crate) struct Cgroups {
 }
 
 pub(crate) fn probe() -> Cgroups {
-    let mut mounts = coracle_host::mount::mounts().unwrap_or_default();
-    mounts.retain(|mount| mount.root == Path::new("/"));
+    let mut mounts = coracle_host::cgroup::usable_mounts().unwrap_or_default();
     let found = coracle_host::cgroup::Cgroups::discover().unwrap_or_default();
     let v1 = found.hierarchies();
     if coracle_host::rootless::is_active() {
@@ -43,10 +44,20 @@ pub(crate) fn probe() -> Cgroups {
         version: mount.map(|_| if v1.is_empty() { 2 } else { 1 }),
         controllers: controllers.trim().split([' ', ',']).map(str::to_owned).collect(),
         read_only: mount.is_some_and(|mount| is_read_only(&mount.target)),
+        is_root_stuck: mount.is_some_and(|mount| is_stuck(&mount.target)),
         skipped: REQUIRED.iter().map(|(name, _)| *name).filter(|name| found.skips(name)).collect(),
         kernel_command_line: read("/proc/cmdline"),
         cmdline_file: CMDLINE_FILES.into_iter().find(|file| Path::new(file).exists()),
         swap_bytes: coracle_host::info::machine().swap,
+    }
+}
+
+/// Processes of another PID namespace are listed as 0, and cannot be moved to a child.
+fn is_stuck(root: &Path) -> bool {
+    match read(root.join("cgroup.type")).trim() {
+        "" => false,
+        "domain" => read(root.join("cgroup.procs")).lines().any(|pid| pid == "0"),
+        _ => true,
     }
 }
 
@@ -75,6 +86,10 @@ fn check_controllers(cgroups: &Cgroups) -> Vec<Finding> {
     };
     if cgroups.read_only {
         let message = "the cgroup hierarchy is read-only: run on the host or in a privileged container";
+        return vec![Check::Cgroups.error(message)];
+    }
+    if cgroups.is_root_stuck {
+        let message = "this container's cgroup is threaded, or shared with processes outside: start a new container";
         return vec![Check::Cgroups.error(message)];
     }
     let missing = REQUIRED.iter().filter(|(name, _)| !cgroups.controllers.iter().any(|present| present == name));
@@ -154,11 +169,16 @@ mod tests {
     #[test]
     fn reports_unusable_hierarchies_and_swap() {
         let healthy = host("cpu memory pids", "");
-        let hosts = [Cgroups::default(), Cgroups { read_only: true, ..healthy.clone() }];
+        let hosts = [
+            Cgroups::default(),
+            Cgroups { read_only: true, ..healthy.clone() },
+            Cgroups { is_root_stuck: true, ..healthy.clone() },
+        ];
         let swapping = check(&Cgroups { swap_bytes: 2 << 30, ..healthy });
         expect![[r#"
             error   cgroups    no cgroup hierarchy is mounted: run `mount -t cgroup2 none /sys/fs/cgroup`, or replace `ip netns exec NAME`, which hides it, with `nsenter --net=/run/netns/NAME`
             error   cgroups    the cgroup hierarchy is read-only: run on the host or in a privileged container
+            error   cgroups    this container's cgroup is threaded, or shared with processes outside: start a new container
             ok      cgroups    cgroup v2 with the cpu, memory and pids controllers
             note    swap       2048 MiB of swap is on, and containers without a memory limit can use it: `swapoff -a` prevents that
         "#]].assert_eq(&lines(hosts.iter().flat_map(check_controllers).chain(swapping)));

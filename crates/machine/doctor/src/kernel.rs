@@ -19,6 +19,7 @@ pub(crate) struct Kernel {
     /// Namespace types that the kernel lacks or limits to zero.
     missing_namespaces: Vec<&'static str>,
     seccomp: bool,
+    selinux: bool,
 }
 
 pub(crate) fn probe() -> Kernel {
@@ -34,6 +35,7 @@ pub(crate) fn probe() -> Kernel {
         effective_capabilities: field("CapEff:").and_then(|hex| u64::from_str_radix(hex, 16).ok()).unwrap_or(u64::MAX),
         missing_namespaces: NAMESPACES.into_iter().chain(["user"]).filter(is_missing).collect(),
         seccomp: field("Seccomp_filters:").is_some(),
+        selinux: coracle_host::lsm::is_selinux_enabled(),
     }
 }
 
@@ -51,6 +53,12 @@ pub(crate) fn check(kernel: &Kernel) -> Vec<Finding> {
         findings.push(Check::Kernel.warning(message));
     } else if kernel.missing_namespaces.is_empty() {
         findings.push(Check::Kernel.ok("namespaces and seccomp are available"));
+    }
+    if kernel.selinux {
+        findings.push(Check::Kernel.note(
+            "SELinux is on, but containers get no labels, so it does not separate them and pods with `seLinuxOptions` \
+             may not start: remove that field; `ausearch -m avc -ts recent` shows what SELinux denies",
+        ));
     }
     findings
 }
@@ -114,6 +122,7 @@ mod tests {
             effective_capabilities: 1 << 12,
             missing_namespaces: vec!["net", "user"],
             seccomp: false,
+            selinux: false,
         };
         let user = check_privileges(&Kernel::default());
         expect![[r#"
@@ -124,5 +133,11 @@ mod tests {
             warning kernel     no seccomp, so pods with a seccomp profile fail: use a kernel with CONFIG_SECCOMP_FILTER
             error   privileges running pods needs root: use sudo, or --no-node for the control plane alone
         "#]].assert_eq(&lines(check(&container).into_iter().chain([user])));
+    }
+
+    #[test]
+    fn says_what_selinux_means_for_pods() {
+        let mentions = |selinux| lines(check(&Kernel { selinux, ..Kernel::default() })).contains("`seLinuxOptions`");
+        assert_eq!([true, false].map(mentions), [true, false]);
     }
 }
