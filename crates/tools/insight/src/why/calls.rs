@@ -205,7 +205,8 @@ fn address(text: &str, source: &str) -> Option<Call> {
 fn unresolved(line: &str) -> Option<Call> {
     let rest = UNRESOLVED.iter().find_map(|phrase| Some(line.split_once(phrase)?.1))?;
     let host = rest.split(|c: char| !c.is_ascii_alphanumeric() && !".-".contains(c)).next()?;
-    address(host, "its log")
+    // The scheme of a URL is no host.
+    address(host, "its log").filter(|_| !rest[host.len()..].starts_with("://"))
 }
 
 #[cfg(test)]

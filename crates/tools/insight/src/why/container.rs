@@ -7,7 +7,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use super::exam::{Exam, Fault, RECENT_SECONDS, event_line, last_seen};
 use super::facts::{Answer, Want};
 use super::fields::{arguments, controller, items, message, name, remedy_for, span, texts, time};
-use super::{image, probes};
+use super::{environment, image, probes};
 
 /// For how long a single exit counts, as when a container started before its database.
 const SETTLING_SECONDS: i64 = 60;
@@ -132,7 +132,9 @@ pub fn examine(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
         ("CreateContainerConfigError", _) => {
             Fault::new(format!("cannot configure {title}: {said}")).remedies(remedy_for(&said, CONFIGURATION))
         }
-        ("CreateContainerError" | "RunContainerError", _) => cannot_start(container, &said),
+        ("CreateContainerError" | "RunContainerError", _) => {
+            environment::explain(exam, container.spec, cannot_start(container, &said))
+        }
         ("PostStartHookError", _) => failed_hook(container).details([said]),
         _ if container.is_running() => restarts(exam, container).unwrap_or_else(|| running(exam, container)),
         ("" | "CrashLoopBackOff", Some(ended)) => crash(exam, container, ended),
@@ -170,7 +172,8 @@ fn running(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
     } else {
         probes::not_passed(exam, container)
     };
-    fault.details(log(exam, container, false))
+    let fault = fault.details(log(exam, container, false));
+    environment::explain(exam, container.spec, fault)
 }
 
 /// Explains a container that has not been created yet.
@@ -223,7 +226,7 @@ fn failed_hook(container: &Container<'_>) -> Fault {
 
 fn crash(exam: &mut Exam<'_>, container: &Container<'_>, ended: &Value) -> Fault {
     if ended["reason"] == "StartError" || ended["reason"] == "ContainerCannotRun" {
-        return cannot_start(container, &message(ended));
+        return environment::explain(exam, container.spec, cannot_start(container, &message(ended)));
     }
     let log = log(exam, container, container.status["state"].get("terminated").is_none());
     let (title, code, restarts) = (container.title(), &ended["exitCode"], &container.status["restartCount"]);
@@ -243,7 +246,8 @@ fn crash(exam: &mut Exam<'_>, container: &Container<'_>, ended: &Value) -> Fault
         let remedy = exit_remedy(exam.object, container, code.as_i64().unwrap_or_default(), &log.join("\n"));
         fault(&format!("exited with code {code}")).remedies(remedy)
     };
-    fault.details([message(ended)]).details(log)
+    let fault = fault.details([message(ended)]).details(log);
+    if ended["reason"] == "OOMKilled" { fault } else { environment::explain(exam, container.spec, fault) }
 }
 
 fn exit_remedy(pod: &Value, container: &Container<'_>, code: i64, log: &str) -> Option<&'static str> {

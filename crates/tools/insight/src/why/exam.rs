@@ -139,6 +139,8 @@ pub struct Examination {
     pub gaps: Vec<Gap>,
     /// What is doubtful or past, and no fault.
     pub notes: Vec<String>,
+    /// It runs an image that has been replaced, so a survey shows its notes too.
+    pub is_outdated: bool,
 }
 
 impl Examination {

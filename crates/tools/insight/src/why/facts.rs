@@ -32,6 +32,11 @@ pub enum Want {
     Stuck {
         node: String,
     },
+    /// The image that a command has put on a node under a name.
+    ImageId {
+        node: String,
+        image: String,
+    },
     /// The verdicts of the scheduler's plugins on a pod.
     Schedule(Subject),
     Listener {

@@ -63,7 +63,7 @@ impl Inquiry<'_> {
             // Examinations that lack objects may ask for more than they will need, so the costly steps wait.
             let step = |want: &Want| match want {
                 Want::List { .. } => 0,
-                Want::Object(_) | Want::Log { .. } | Want::Stuck { .. } => 1,
+                Want::Object(_) | Want::Log { .. } | Want::Stuck { .. } | Want::ImageId { .. } => 1,
                 Want::Schedule(_) => 2,
                 Want::Listener { .. } | Want::Tls { .. } => 3,
             };
@@ -114,7 +114,7 @@ impl Inquiry<'_> {
         }
         let limit = match want {
             Want::Log { .. } => LOG_TIMEOUT,
-            Want::Stuck { .. } => HEALTH_TIMEOUT,
+            Want::Stuck { .. } | Want::ImageId { .. } => HEALTH_TIMEOUT,
             _ => READ_TIMEOUT,
         };
         match tokio::time::timeout(limit, self.request(want)).await {
@@ -143,6 +143,11 @@ impl Inquiry<'_> {
                 return Ok(Answer::Text(String::from_utf8_lossy(&log).into_owned()));
             }
             Want::Stuck { node } => return Ok(Answer::Stuck(self.client.stuck_on_node(node).await?)),
+            Want::ImageId { node, image } => {
+                let image: String = form_urlencoded::byte_serialize(image.as_bytes()).collect();
+                let offer = self.client.get(&format!("/api/v1/nodes/{node}/proxy/images/name?image={image}")).await?;
+                return Ok(Answer::Text(coracle_json::from_slice::<Value>(&offer)?.str_at(&["id"]).to_owned()));
+            }
             Want::Object(subject) => match api(&subject.resource, &subject.namespace) {
                 Some(api) => vec![coracle_json::from_slice(&api.get(&subject.name).await?)?],
                 None => Vec::new(),

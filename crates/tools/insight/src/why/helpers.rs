@@ -47,6 +47,6 @@ pub fn check_proxies(exam: &mut Exam<'_>) {
     }
 }
 
-fn is_running_agent(node: &Value) -> bool {
+pub fn is_running_agent(node: &Value) -> bool {
     is_ready(node) && !node["metadata"]["annotations"][coracle_well_known::names::AGENT].is_null()
 }

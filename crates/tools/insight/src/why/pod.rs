@@ -4,8 +4,8 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::exam::{Exam, Fault, Reach, event_line, unlisted};
 use super::facts::{Answer, Want};
-use super::fields::{condition, controller, has_ended, is_ready, items, message, name, remedy_for};
-use super::{calls, container, policy, probes, references, units};
+use super::fields::{condition, containers, controller, has_ended, is_ready, items, message, name, remedy_for};
+use super::{calls, container, environment, policy, probes, references, stale, units};
 
 /// By phrases of the reason or the message of a pod that its node has ended or rejected.
 const FAILURES: &[(&str, &str)] = &[
@@ -33,6 +33,14 @@ pub fn examine(exam: &mut Exam<'_>) {
     let calls = calls::check(exam, &mut own);
     exam.result.faults.extend(own.into_iter().chain(needs).chain(calls));
     exam.result.notes.extend(units::doubts(&pod["spec"]));
+    // With `envFrom`, the variable may have an earlier value.
+    let specs = containers(&pod["spec"]).filter(|spec| items(&spec["envFrom"]).is_empty());
+    for (_, late) in specs.flat_map(environment::late_variables) {
+        if !exam.result.faults.iter().any(|fault| fault.remedies == late.remedies) {
+            exam.note(format!("may be misconfigured: {}; {}", late.summary, late.remedies.concat()));
+        }
+    }
+    stale::check(exam);
     exam.checked("its containers and node, restarts and failed probes, what it mounts, the Services that it names");
 }
 

@@ -334,6 +334,31 @@ pub fn blocked_dns(exam: &mut Exam<'_>) -> Option<Fault> {
     })
 }
 
+/// Returns a fault if the examined pod calls the API server and may not. `is_called` gets the API's cluster IP.
+pub fn blocked_api(exam: &mut Exam<'_>, is_called: impl Fn(&str) -> bool) -> Option<Fault> {
+    let pod = exam.object;
+    let view = exam.view;
+    pod["status"].get("podIP")?;
+    let judge = Judge::of(exam, pod, Direction::Egress)?;
+    let api =
+        view.find("services", "default", "kubernetes").filter(|it| is_called(it.str_at(&["spec", "clusterIP"])))?;
+
+    let is_dropped = |server: &SocketAddr| {
+        let allowed = |from| judge.allows((from, Some(pod)), (server.ip(), None), "TCP", server.port());
+        address_of(pod, server.ip()).map(allowed) == Some(Ok(false))
+    };
+    let endpoints = service::endpoints(view, api, items(&api["spec"]["ports"]).first()?);
+    let server = endpoints.iter().map(|endpoint| endpoint.address).find(is_dropped)?;
+
+    let block = format!("{}/{}", server.ip(), if server.is_ipv4() { 32 } else { 128 });
+    let remedy = format!(
+        "add an egress rule for TCP port {} to the `ipBlock` {block}, which is behind the Service",
+        server.port()
+    );
+    let fault = Fault::new(format!("{} drops its connections to the API server", judge.names()));
+    Some(fault.details(judge.describe()).remedy(remedy))
+}
+
 /// Examines a NetworkPolicy itself.
 pub fn examine(exam: &mut Exam<'_>) {
     let (spec, view) = (&exam.object["spec"], exam.view);

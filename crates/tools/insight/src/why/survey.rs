@@ -156,7 +156,12 @@ impl Survey {
                 }
             }
         }
-        let notes: Vec<String> = notes.into_iter().filter(|it| !places.contains_key(&it.0)).map(|it| it.1).collect();
+        let mut notes: Vec<String> =
+            notes.into_iter().filter(|it| !places.contains_key(&it.0)).map(|it| it.1).collect();
+        let outdated: std::collections::BTreeMap<_, _> = examined.all.iter().filter(|(_, it)| it.is_outdated).collect();
+        for (subject, examination) in outdated {
+            notes.extend(examination.notes.iter().map(|note| format!("{} {note}", subject.seen_from(""))));
+        }
         let rank = |subject: &Subject| NAMESPACED.iter().position(|resource| *resource == subject.resource);
         problems.iter_mut().for_each(|problem| problem.affected.sort_by_key(rank));
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.affected.len()));

@@ -7,7 +7,14 @@ use coracle_insight::{Report, explain};
 use coracle_json::{Value, json};
 use coracle_kubectl::{Discovery, items};
 
-const WORDS: [(&str, &str); 4] = [
+const WORDS: [(&str, &str); 7] = [
+    (
+        "ENDED(",
+        "nodeName: first, .status: {phase: Running, podIP: 10.244.1.1, podIPs: [{ip: 10.244.1.1}], containerStatuses: \
+         [{name: a, restartCount: 1, state: {terminated: {exitCode: 1, ",
+    ),
+    (")ENDED", "}}}]}, "),
+    ("NOT_STARTED", "reason: StartError"),
     ("SLEEP", "name: a, image: sleeper"),
     ("SERVE", "name: a, image: server"),
     ("{SH ", "{name: a, image: shell, command: [sh, -c, "),
@@ -36,6 +43,13 @@ impl Cluster {
                 api.add(endpoint_slice(object, &objects));
             }
         }
+        api.add(
+            json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "kubernetes", "namespace": "default"},
+            "spec": {"clusterIP": "10.96.1.1", "ports": [{"port": 443}]}}),
+        );
+        api.add(json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
+            "metadata": {"name": "api", "namespace": "default", "labels": {"kubernetes.io/service-name": "kubernetes"}},
+            "endpoints": [{"addresses": ["192.0.2.1"]}], "ports": [{"port": 6443}]}));
         let discovery = Discovery::load(&api.client()).await.expect("discovery");
         (Self { api, discovery }, cases)
     }
@@ -50,7 +64,9 @@ impl Cluster {
 fn complete(object: &mut Value, number: u8) {
     object["metadata"]["uid"] = number.to_string().into();
     let added = match object.kind() {
-        "Service" => json!({"spec": {"clusterIP": format!("10.96.0.{number}")}}),
+        "Service" if object["spec"]["clusterIP"].is_null() => {
+            json!({"spec": {"clusterIP": format!("10.96.0.{number}")}})
+        }
         "Ingress" => json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}}),
         "Pod" if object["status"].is_null() => {
             let ip = format!("10.244.0.{number}");
