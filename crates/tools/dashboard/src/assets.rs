@@ -27,6 +27,7 @@ pub(crate) fn find(path: &str) -> Option<(&'static str, &'static str)> {
         "/nav.js" => (SCRIPT, include_str!("../web/nav.js")),
         "/overview.js" => (SCRIPT, include_str!("../web/overview.js")),
         "/picture.js" => (SCRIPT, include_str!("../web/picture.js")),
+        "/search.js" => (SCRIPT, include_str!("../web/search.js")),
         "/store.js" => (SCRIPT, include_str!("../web/store.js")),
         "/terminal.js" => (SCRIPT, include_str!("../web/terminal.js")),
         "/why.js" => (SCRIPT, include_str!("../web/why.js")),

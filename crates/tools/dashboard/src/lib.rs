@@ -5,6 +5,7 @@ mod assets;
 mod edit;
 mod lines;
 mod logs;
+mod names;
 mod objects;
 mod routes;
 mod screen;
@@ -55,7 +56,11 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.with_context(|| format!("listen on 127.0.0.1:{port}"))?;
     let access = Access::new(listener.local_addr()?.port());
     say(&format!("Dashboard for {}. Ctrl-C stops it. This link works once:", connection.config.server), &access);
-    let dashboard = Arc::new(Dashboard { connection, access, terminals: terminal::Terminals::default() });
+    let context = match &options.connection.context {
+        Some(context) => context.clone(),
+        None => coracle_client::Kubeconfig::load_all(&options.connection.kubeconfig_paths())?.current_context,
+    };
+    let dashboard = Arc::new(Dashboard { connection, context, access, terminals: terminal::Terminals::default() });
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let permit = connections.clone().acquire_owned().await?;

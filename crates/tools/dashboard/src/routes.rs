@@ -12,7 +12,7 @@ use hyper::body::Incoming;
 
 use crate::access::Access;
 use crate::terminal::Terminals;
-use crate::{assets, edit, logs, objects, watch};
+use crate::{assets, edit, logs, names, objects, watch};
 
 /// An edit carries an object twice, and the API server takes objects of up to 3 MiB.
 const BODY_BYTES_MAX: usize = 8 << 20;
@@ -32,6 +32,8 @@ const HEADERS: [(&str, &str); 6] = [
 
 pub(crate) struct Dashboard {
     pub connection: Connection,
+    /// The name of the cluster in the kubeconfig.
+    pub context: String,
     pub access: Access,
     pub terminals: Terminals,
 }
@@ -71,6 +73,10 @@ impl Dashboard {
         match (request.method.as_str(), request.uri.path()) {
             ("POST", "/watch") => watch::start(&self.connection.client, coracle_json::from_slice(&body)?),
             ("GET", "/about") => Ok(full_body(self.about().await?.to_string())),
+            ("GET", "/names") => {
+                let query = request.uri.query().unwrap_or_default();
+                Ok(full_body(names::list(&self.connection.client, query).await?.to_string()))
+            }
             ("POST", "/logs") => logs::start(&self.connection.client, coracle_json::from_slice(&body)?),
             ("POST", "/terminal") => {
                 self.terminals.open(&self.connection.client, coracle_json::from_slice(&body)?).await
@@ -128,9 +134,8 @@ impl Dashboard {
                 })
             })
             .collect();
-        Ok(
-            json!({"server": config.server, "namespace": namespace, "explicitNamespace": explicit_namespace, "resources": resources}),
-        )
+        Ok(json!({"server": config.server, "context": self.context,
+                "namespace": namespace, "explicitNamespace": explicit_namespace, "resources": resources}))
     }
 }
 

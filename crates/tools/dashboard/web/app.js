@@ -7,6 +7,7 @@ import { createView } from "./editor.js";
 import { eventsView, resourceView, workloadsView } from "./lists.js";
 import { kindsView, navigation } from "./nav.js";
 import { overview, sampleCluster } from "./overview.js";
+import { searchView } from "./search.js";
 import { cluster, connect, follow, rows, showNamespace } from "./store.js";
 import { problemsView } from "./why.js";
 
@@ -24,6 +25,7 @@ const PAGES = new Map(Object.entries({
   events: eventsView,
   resources: () => resourceView(),
   kinds: kindsView,
+  find: searchView,
   create: createView,
   object: objectView,
 }));
@@ -49,8 +51,9 @@ function frame(...content) {
     h("header.top", {},
       h("button.menu", { "aria-expanded": String(showsMenu), "aria-controls": "areas", onclick: () => showMenu(!showsMenu) }, "Menu"),
       brand,
-      h("span.note", {}, cluster.server),
+      h("span.note", {}, h("strong", {}, cluster.context), ` ${cluster.server}`),
       select("Namespace", cluster.namespace, namespaces.map((name) => [name, name || "All namespaces"]), showNamespace),
+      h("a", { href: href({ view: "find" }) }, "Find"),
       h("a", { href: href({ view: "create" }) }, "Create"),
     ),
     h("div.body", { class: showsMenu ? "shows-menu" : "", onclick: (/** @type {any} */ { target }) => void (target.closest("#areas a") && showMenu(false)) },
@@ -75,7 +78,7 @@ function draw() {
     reportError(error);
   }
   closeUnwanted();
-  document.title = `${name ?? resource ?? view} · Coracle`;
+  document.title = `${name ?? resource ?? view} · ${cluster.context} · Coracle`;
   drawIn(Math.max(REDRAW_EVERY_MS, REST_FACTOR * (performance.now() - started)));
 }
 

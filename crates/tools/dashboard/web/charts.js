@@ -25,7 +25,7 @@ function plot(title, name, samples, allocatable) {
   const span = Math.max(SPAN_MS_MIN, end - (samples[0]?.time ?? 0));
   const peak = Math.max(...samples.flatMap(({ used, requested }) => [used?.[name] ?? 0, requested?.[name] ?? 0]), name === "cpu" ? 0.001 : 2 ** 20);
   const unit = name === "cpu" ? 10 ** Math.floor(Math.log10(peak)) : 2 ** Math.floor(Math.log2(peak));
-  const top = unit * ([2, 4, 6, 10].find((factor) => factor * unit > 1.05 * peak) ?? 12);
+  const top = allocatable ? Math.max(allocatable, peak) : unit * ([2, 4, 6, 10].find((factor) => factor * unit > 1.05 * peak) ?? 12);
   const line = (/** @type {"used" | "requested"} */ kind) => {
     const points = samples.flatMap(({ time, [kind]: value }) => (value ? [[100 - (100 * (end - time)) / span, 100 - (100 * value[name]) / top]] : []));
     if (points.length === 0) return [];

@@ -9,7 +9,7 @@ import { cluster, resourceOf } from "./store.js";
 /** @typedef {import("./dom.js").Child} Child */
 /** @typedef {{original: string, text: string, error?: string}} Draft */
 
-const NEW = "a new object";
+const NEW = "the new objects";
 /** @type {Map<string, Draft>} By object. A draft survives a look at other pages. */
 const drafts = new Map();
 
@@ -65,6 +65,6 @@ export function yamlTab(subject) {
 export function createView() {
   const draft = drafts.get(NEW) ?? { original: "", text: "" };
   drafts.set(NEW, draft);
-  const hint = `One object, as YAML or JSON. Unless it names a namespace, it goes to ${cluster.namespace || "that of your kubeconfig"}.`;
+  const hint = `YAML or JSON, with --- between objects. One that names no namespace goes to ${cluster.namespace || "that of your kubeconfig"}.`;
   return h("div.stack", {}, h("h1", {}, "Create"), section("YAML", [], note(hint), editor(NEW, NEW, cluster.namespace, draft)));
 }

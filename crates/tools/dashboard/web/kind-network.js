@@ -56,11 +56,25 @@ const service = ({ object: { spec, status }, namespace, name }) => ({
   ],
 });
 
+/**
+ * Links the host of a rule to its site. A cluster without root lists the ports that stand for 80 and 443.
+ * @type {(spec: any, status: any, host: string, path?: string) => Child}
+ */
+function site(spec, status, host, path = "/") {
+  const [address] = status.loadBalancer?.ingress ?? [];
+  const name = host === "*" ? (address?.hostname ?? address?.ip) : host;
+  if (!/^[\w.-]+$/.test(name ?? "")) return host;
+  const hasTls = each(spec.tls, (tls) => tls.hosts).flat().some((one) => one === host || one === host.replace(/^[^.]+/, "*"));
+  const port = address?.ip === "127.0.0.1" && address.ports?.[Number(hasTls)]?.port;
+  const url = `${hasTls ? "https" : "http"}://${name}${port ? `:${port}` : ""}${/^\/[\w./~%-]*/.exec(path)?.[0] ?? "/"}`;
+  return h("a", { href: url, target: "_blank", rel: "noreferrer" }, host);
+}
+
 /** @type {KindPage} */
 function ingress({ object: { spec, status }, namespace }) {
   const backend = (/** @type {any} */ { service, resource }) =>
     service ? [nameLink("Service", service.name, namespace), `:${service.port?.number ?? service.port?.name}`] : `${resource?.kind} ${resource?.name}`;
-  const rules = each(spec.rules, ({ host = "*", http }) => each(http?.paths, (path) => [host, path.path, path.pathType, backend(path.backend)])).flat();
+  const rules = each(spec.rules, ({ host = "*", http }) => each(http?.paths, (path) => [site(spec, status, host, path.path), path.path, path.pathType, backend(path.backend)])).flat();
   if (spec.defaultBackend) rules.push(["*", "", "Default backend", backend(spec.defaultBackend)]);
   return {
     facts: { Class: nameLink("IngressClass", spec.ingressClassName, "", "networking.k8s.io/v1"), Address: addresses(status) },

@@ -58,7 +58,7 @@ export const COLUMNS = {
     ...AGE,
   },
   workloads: { ...NAME, Kind: kindOf, Status: badge, Ready: progress, Images: (row) => row.images, ...AGE },
-  rollouts: { Name: NAME.Name, Status: badge, Ready: progress },
+  rollouts: { ...NAME, Status: badge, Ready: progress },
   events: {
     Seen: (row) => duration(Date.now() - row.seen),
     Reason: badge,

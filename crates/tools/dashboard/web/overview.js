@@ -6,6 +6,7 @@ import { COLUMNS, compare, filtered, linkTo, listState, newestFirst, table, trou
 import { sample, usage, withLastHour } from "./load.js";
 import { FORMATS, WORKLOADS, count, machines, sum } from "./model.js";
 import { cluster, collection, rows, rowsWith } from "./store.js";
+import { causesSection } from "./why.js";
 
 /** @typedef {import("./model.js").Row} Row */
 /** @typedef {import("./model.js").Amount} Amount */
@@ -39,6 +40,7 @@ export function overview() {
       total("Workloads", href({ view: "workloads" }), workloads),
       total("Pods", href({ view: "resources", resource: "pods" }), rows("pods")),
     ),
+    [workloads, rows("pods"), rows("nodes")].some((all) => all.some((row) => row.tone === "bad")) && causesSection(),
     plots(withLastHour(sampleCluster(), cluster.namespace), sum(machines(rows("nodes")).map((node) => node.allocatable))),
     nodes(),
     h("div.pair.uneven", {},

@@ -16,6 +16,8 @@ const DERIVED_MS_MAX = 10_000;
 
 export const cluster = {
   server: "",
+  /** Its name in the kubeconfig. */
+  context: "",
   /** The namespace that is shown. Empty for all. */
   namespace: "",
   /** @type {Map<string, Resource>} By names such as `deployments.apps`. */
@@ -39,6 +41,7 @@ function setResources(resources) {
 export async function connect() {
   const about = await (await request("/about")).json();
   cluster.server = about.server;
+  cluster.context = about.context;
   setResources(about.resources);
   const seesAll = await request("/cluster/api/v1/pods?limit=1").then(() => true, () => false);
   cluster.namespace = sessionStorage.getItem("namespace") ?? (about.explicitNamespace || !seesAll ? about.namespace : "");

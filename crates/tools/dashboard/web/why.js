@@ -1,7 +1,7 @@
 // What `coracle why` says: of one object, and of the namespace or cluster.
 
 import { SLOW_MS, about, loaded, remote } from "./api.js";
-import { h, note, section } from "./dom.js";
+import { h, href, note, section } from "./dom.js";
 import { linkTo } from "./lists.js";
 import { count } from "./model.js";
 import { cluster } from "./store.js";
@@ -13,6 +13,7 @@ import { cluster } from "./store.js";
 /** A diagnosis connects to the ports of pods. */
 export const DIAGNOSE_EVERY_MS = 10_000;
 const AFFECTED_MAX = 20;
+const CAUSES_MAX = 3;
 
 /** @type {(named: Named) => Child} */
 const link = (named) => (cluster.resources.has(named.resource) ? h("a", { href: linkTo(named) }, named.object) : named.object);
@@ -42,6 +43,17 @@ export function whySection(subject) {
   ]));
 }
 
+const survey = () => remote(`/problems?${new URLSearchParams({ namespace: cluster.namespace })}`, DIAGNOSE_EVERY_MS);
+
+/** The first root causes, for the overview. */
+export function causesSection() {
+  /** @type {{cause: Finding}[]} */
+  const problems = survey().data?.problems ?? [];
+  const line = (/** @type {{cause: Finding}} */ { cause }) =>
+    h("p", {}, cause.namespace && h("span.note", {}, `${cause.namespace} `), h("strong", {}, link(cause)), prose(` ${cause.summary}`));
+  return problems.length > 0 && section("Causes", [h("a", { href: href({ view: "problems" }) }, `Show all ${count(problems.length)}`)], problems.slice(0, CAUSES_MAX).map(line));
+}
+
 export function problemsView() {
   const problem = (/** @type {{cause: Finding, affected: Named[]}} */ { cause, affected }) =>
     h("article.card", {},
@@ -50,8 +62,7 @@ export function problemsView() {
       affected.length > 0 && h("p.keys", {}, h("span.note", {}, "Affects"), affected.slice(0, AFFECTED_MAX).map((one) => h("span", {}, link(one))),
         affected.length > AFFECTED_MAX && h("span.note", {}, `and ${count(affected.length - AFFECTED_MAX)} more`)),
     );
-  const survey = remote(`/problems?${new URLSearchParams({ namespace: cluster.namespace })}`, DIAGNOSE_EVERY_MS);
-  return h("div.stack", {}, h("h1", {}, "Problems"), loaded(survey, ({ problems, examined, unchecked, notes = [] }) => [
+  return h("div.stack", {}, h("h1", {}, "Problems"), loaded(survey(), ({ problems, examined, unchecked, notes = [] }) => [
     note(`${count(problems.length)} root ${problems.length === 1 ? "cause" : "causes"} among ${count(examined)} objects.`),
     ...problems.map(problem),
     bullets("Also", notes),

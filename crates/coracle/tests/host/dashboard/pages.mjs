@@ -149,4 +149,18 @@ async function plotsThePastOfANewPage({ page, show }) {
   await until("usage from before the page opened", async () => (await start("used")) < (await start("requested")) - 1);
 }
 
-export const PAGES = [listsEachKindOfTheNavigation, sortsAndFiltersByKeyboard, marksTheBrokenLink, plotsThePastOfANewPage, showsEachPageWideAndNarrow];
+/** @param {Tab} tab */
+async function showsCapacityCausesAndSites({ page, show, sees, screenshot }) {
+  await show({});
+  await sees(".top strong", "coracle");
+  await sees("section[aria-label=Workloads] td", "default");
+  await sees("section[aria-label=Causes] p", "default");
+  const memory = page.locator("section[aria-label=Memory]");
+  assert.equal(`of ${await memory.locator(".y span").first().innerText()}`, await memory.locator("header .note").innerText());
+  await screenshot("causes");
+
+  await show(object("ingresses.networking.k8s.io", "shop"));
+  await sees("a[href='http://shop.example/cart']", "shop.example");
+}
+
+export const PAGES = [showsCapacityCausesAndSites, listsEachKindOfTheNavigation, sortsAndFiltersByKeyboard, marksTheBrokenLink, plotsThePastOfANewPage, showsEachPageWideAndNarrow];

@@ -83,10 +83,14 @@ async function editsAfterADiffAndAWhatIf({ page, show, sees, click, screenshot }
   await click("dialog", "Undo");
   await until("five replicas", () => get("deployment/web", ".spec.replicas") === "5");
   await click(".top", "Create");
-  await review("apiVersion: v1\nkind: ConfigMap\nmetadata: {name: typed}\ndata: {a: b}\n");
+  await review("apiVersion: v1\nkind: ConfigMap\nmetadata: {name: typed}\ndata: {a: b}\n---\n{apiVersion: v1, kind: ServiceAccount, metadata: {name: typed-too}}\n");
   await sees("dialog .added", "a: b");
   await click("dialog", "Apply");
   await sees("h1", "typed");
+
+  await click(".top", "Find");
+  await page.getByLabel("Name, namespace or kind").fill("typed");
+  await sees("main tr", "typed-toodefaultServiceAccount");
 }
 
 /** @param {Tab} tab */
