@@ -1,6 +1,7 @@
 //! `build`.
 
 mod export;
+mod notes;
 mod report;
 mod values;
 
@@ -370,6 +371,11 @@ fn report(options: &Options, store: &Store, image: &ImageRecord, tags: &[Referen
              imagePullPolicy: IfNotPresent or use another tag.",
             tag.familiar()
         );
+    }
+    if !options.push && options.output.is_empty() && !tags.is_empty() {
+        let stale = notes::stale_workloads(&store.data_dir, &options.registries.location, image, tags);
+        let notes = notes::other_cluster(&store.data_dir).into_iter().chain(Handle::current().block_on(stale));
+        notes.for_each(|note| eprintln!("Note: {note}"));
     }
     Ok(())
 }

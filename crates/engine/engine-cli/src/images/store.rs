@@ -16,7 +16,7 @@ use super::docker_config;
 #[derive(Debug, Args)]
 pub struct RegistryOptions {
     #[command(flatten)]
-    location: ClusterLocation,
+    pub(super) location: ClusterLocation,
     /// Registry to access without TLS, in addition to those of the cluster's last start. May be repeated.
     #[arg(long, value_name = "HOST:PORT")]
     insecure_registry: Vec<String>,
