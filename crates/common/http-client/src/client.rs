@@ -32,6 +32,7 @@ pub struct Client {
     tls: TlsOptions,
     proxies: Proxies,
     dial_timeout: Duration,
+    uses_host_network: bool,
     verified: OnceCell<Arc<ClientConfig>>,
     unverified: OnceCell<Arc<ClientConfig>>,
 }
@@ -44,13 +45,26 @@ impl Client {
     /// Returns a client that has opened no connection yet.
     #[must_use]
     pub fn new(tls: TlsOptions, proxies: Proxies) -> Self {
-        Self { tls, proxies, dial_timeout: DIAL_TIMEOUT, verified: OnceCell::new(), unverified: OnceCell::new() }
+        Self {
+            tls,
+            proxies,
+            dial_timeout: DIAL_TIMEOUT,
+            uses_host_network: false,
+            verified: OnceCell::new(),
+            unverified: OnceCell::new(),
+        }
     }
 
     /// Sets how long connecting may take. The default is 30 s.
     #[must_use]
     pub fn with_dial_timeout(self, dial_timeout: Duration) -> Self {
         Self { dial_timeout, ..self }
+    }
+
+    /// Also reaches what only the host's network has, if the process has called [`crate::set_host_dialer`].
+    #[must_use]
+    pub fn with_host_network(self) -> Self {
+        Self { uses_host_network: true, ..self }
     }
 
     /// Verifies servers with this configuration, in place of the system's roots and the options' files.
@@ -150,7 +164,10 @@ impl Client {
 
     /// Connects without a proxy, for a caller that writes the request itself.
     pub async fn connect_directly(&self, origin: &Origin) -> Result<Box<dyn Stream>> {
-        let stream = Box::new(dial(&origin.host, origin.port, self.dial_timeout).await?);
+        let stream = Box::new(match self.uses_host_network {
+            true => Box::pin(crate::host_network::dial(&origin.host, origin.port, self.dial_timeout)).await?,
+            false => dial(&origin.host, origin.port, self.dial_timeout).await?,
+        });
         if origin.tls { self.handshake(&origin.host, stream).await } else { Ok(stream) }
     }
 

@@ -385,6 +385,7 @@ async fn start_dns(context: &AgentContext<'_>) -> Result<()> {
         listen: vec![SocketAddr::new(names.gateway, DNS_PORT)],
         upstreams: coracle_dns::Upstreams::ResolvConf(config.options.kubelet.resolv_conf.clone()),
         cluster_domain: config.settings.cluster_domain.clone(),
+        host: Some(dns::host_address(&config.data_dir, names.gateway)),
         ..coracle_dns::Config::default()
     };
     // On the bridge's address only: the host's own programs may use the port on other addresses.

@@ -115,7 +115,13 @@ fn proxy_config(context: &AgentContext<'_>) -> Result<coracle_http_proxy::Config
         // The process lowers it to its own limit.
         open_files_max: u64::MAX,
         head_timeout: HEAD_TIMEOUT,
+        relayed_ports: relayed_ports(),
     })
+}
+
+/// For an ordinary user, returns the ports of localhost that stand for 80 and 443.
+fn relayed_ports() -> Option<[u16; 2]> {
+    coracle_rootless::is_inside().then(|| [80, 443].map(coracle_rootless::localhost_port))
 }
 
 /// Runs in the background, because an admission webhook may reject its writes until pods are running.
@@ -130,7 +136,7 @@ pub(crate) fn start_controller(enabled: bool, admin: &Client, nodes: &Informer<N
             tokio::time::sleep(RETRY_DELAY).await;
         }
         if enabled {
-            control_plane::run(client, nodes, can_serve).await;
+            control_plane::run(client, nodes, can_serve, relayed_ports()).await;
         } else {
             std::future::pending().await
         }

@@ -1,5 +1,7 @@
 //! Starts the two halves of the built-in load balancer.
 
+mod localhost;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,7 +79,11 @@ pub(crate) fn start_controller(
             }
             let terms = crate::control_plane::leader::run(election, client.clone(), stop, move |term| {
                 let (client, nodes) = (client.until(&term), nodes.clone());
-                let provider = provider::load_balancers(ranges.clone());
+                let provider: Box<dyn coracle_cloud::LoadBalancers> =
+                    match ranges.is_empty() && coracle_rootless::is_inside() {
+                        true => Box::new(localhost::OnLocalhost(provider::load_balancers(Vec::new()))),
+                        false => provider::load_balancers(ranges.clone()),
+                    };
                 Task::until("service controller", &term, async move { service::run(&client, &nodes, provider).await })
                     .spawn()
             });

@@ -41,9 +41,16 @@ impl Lack {
     }
 
     pub(crate) fn network(cause: &str, remedy: &str) -> Self {
-        let effect =
-            "so pods and containers reach no other machine, and the cluster has only images that you build or pull";
+        let effect = "so pods and containers reach neither the host nor other machines";
         Self { topic: Topic::Network, message: format!("{cause}, {effect}: {remedy}") }
+    }
+
+    /// `controllers` are those of the hierarchy's root. What is missing there cannot be delegated.
+    pub(crate) fn memory_controller(controllers: &str) -> Option<Self> {
+        let message = "the kernel's memory controller is off, so memory limits are not enforced: add `cgroup_enable=memory \
+            cgroup_memory=1` to the kernel command line (Raspberry Pi: /boot/firmware/cmdline.txt) and reboot";
+        let is_off = !controllers.is_empty() && controllers.split(' ').all(|name| name != "memory");
+        is_off.then(|| Self { topic: Topic::Cgroups, message: message.to_owned() })
     }
 
     /// `controllers` are those of the delegated cgroup, if there is one. Returns `None` if all limits can be enforced.
@@ -150,5 +157,11 @@ mod tests {
         assert!(partial.contains("limits of cpu are not enforced") && partial.contains("Delegate=yes"), "{partial}");
         assert!(message(CgroupHost::Systemd, None).contains("enable-linger"));
         assert!(message(CgroupHost::Legacy, None).contains("limits of cpu, memory, pids are not enforced: boot with"));
+    }
+
+    #[test]
+    fn does_not_blame_delegation_for_a_controller_that_is_off() {
+        assert!(Lack::memory_controller("cpuset cpu io pids").is_some_and(|lack| lack.message.contains("cmdline.txt")));
+        assert_eq!(["cpu memory pids", ""].map(Lack::memory_controller), [None, None]);
     }
 }

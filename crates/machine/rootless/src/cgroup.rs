@@ -73,7 +73,9 @@ impl Delegated {
 
 /// Returns what keeps limits from being enforced. Call it outside the namespaces.
 pub(crate) fn lack(cgroup: Option<&Delegated>) -> Option<Lack> {
-    Lack::cgroups(host(), cgroup.map(|cgroup| read(cgroup.dir.join("cgroup.controllers"))).as_deref())
+    let delegated = cgroup.map(|cgroup| read(cgroup.dir.join("cgroup.controllers")));
+    Lack::memory_controller(&read(Path::new(MOUNT_POINT).join("cgroup.controllers")))
+        .or_else(|| Lack::cgroups(host(), delegated.as_deref()))
 }
 
 /// Returns the command that runs its further arguments in a delegated scope, if the user has a service manager.

@@ -29,6 +29,7 @@ pub enum Reach {
 
 struct Session {
     connection: OwnedFd,
+    reach: Reach,
     lacks: Vec<Lack>,
     unprivileged_start: u16,
 }
@@ -82,7 +83,7 @@ pub fn enter(reach: Reach) -> Result<()> {
     {
         rustix::process::fchdir(dir).context("return to the working directory")?;
     }
-    SESSION.get_or_init(|| Session { connection, lacks, unprivileged_start });
+    SESSION.get_or_init(|| Session { connection, reach, lacks, unprivileged_start });
     Ok(())
 }
 
@@ -133,6 +134,10 @@ pub fn may_own(data_dir: &Path) -> bool {
         Ok(metadata) => metadata.uid() == rustix::process::geteuid().as_raw() || is_writable(data_dir),
         Err(_) => data_dir.ancestors().find(|dir| dir.exists()).is_some_and(is_writable),
     }
+}
+
+pub(crate) fn has_kept_host_network() -> bool {
+    SESSION.get().is_some_and(|session| session.reach != Reach::All)
 }
 
 /// Returns a connection to the new keeper.

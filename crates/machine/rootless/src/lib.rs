@@ -12,6 +12,7 @@ mod advice;
 mod cgroup;
 mod enter;
 mod forward;
+mod host;
 mod ids;
 mod keeper;
 mod protocol;
@@ -24,6 +25,7 @@ use std::path::{Path, PathBuf};
 pub use advice::{Lack, Topic};
 pub use enter::{Reach, enter, has_namespaces, keeper_ended, lacks, leave, localhost_port, may_own};
 pub use forward::{Forward, Held, Protocol, Publisher, hold};
+pub use host::{dial_from_host, host_address, host_address_file};
 pub use keeper::run_internal_command;
 pub use services::publish_services;
 

@@ -28,6 +28,8 @@ pub(crate) enum Request {
     Hold(Forward),
     /// Replaces the forwards of `owner`, a path whose directory they do not outlast.
     Publish { owner: PathBuf, forwards: Vec<Forward> },
+    /// Opens a TCP connection from the host's network. A keeper of release 0.3.0 refuses it.
+    Connect { host: String, port: u16, limit: Duration },
     /// Ends the keeper, if nothing but this client is left.
     Leave,
 }
@@ -41,6 +43,8 @@ pub(crate) enum Response {
     },
     /// For each forward, its address on the host or why it has none.
     Bound(Vec<Result<SocketAddr, String>>),
+    /// The message carries the connection.
+    Connected,
     Staying,
     Failed(String),
 }
@@ -55,6 +59,10 @@ pub(crate) fn connect(path: &Path) -> Result<OwnedFd> {
 
 pub(crate) fn call(socket: &OwnedFd, request: &Request) -> Result<(Response, Vec<OwnedFd>)> {
     unix::send(socket, &coracle_json::to_vec(request)?, &[])?;
+    receive(socket)
+}
+
+pub(crate) fn receive(socket: &OwnedFd) -> Result<(Response, Vec<OwnedFd>)> {
     let message = unix::receive(socket)?.context("the keeper of the namespaces has ended")?;
     match coracle_json::from_slice(&message.bytes).context("read the response of the namespaces' keeper")? {
         Response::Failed(reason) => bail!(reason),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
+use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::{Node, Service};
 use coracle_client::{Api, Client, Informer, ListParams};
 use tokio_util::sync::CancellationToken;
@@ -46,7 +47,13 @@ fn plan(service: &Service, node_ips: &[IpAddr]) -> BTreeMap<Forward, String> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let status = status.filter(|_| spec.type_.as_deref() == Some("LoadBalancer"));
     let mut ingresses = status.into_iter().flat_map(|status| status.ingress.iter().flatten());
-    let balancer_ip = ingresses.find_map(|ingress| ingress.ip.as_ref()?.parse::<IpAddr>().ok());
+    let balancer_ip = match ingresses.find_map(|ingress| ingress.ip.as_ref()?.parse::<IpAddr>().ok()) {
+        // The relay itself is the load balancer.
+        Some(ip) if ip.is_loopback() => {
+            spec.cluster_ip.as_ref().and_then(|ip| ip.parse().ok()).filter(|_| admits(service, &[Some(ip), node_ip]))
+        }
+        other => other,
+    };
     let [namespace, name] = [&service.metadata.namespace, &service.metadata.name].map(|it| it.as_deref().unwrap_or(""));
     for port in spec.ports.iter().flatten() {
         let (protocol, protocol_name) = match port.protocol.as_deref() {
@@ -64,10 +71,21 @@ fn plan(service: &Service, node_ips: &[IpAddr]) -> BTreeMap<Forward, String> {
     forwards
 }
 
+/// Returns whether the source ranges of a Service admit one of the `clients`.
+fn admits(service: &Service, clients: &[Option<IpAddr>]) -> bool {
+    let listed = service.spec.iter().flat_map(|spec| spec.load_balancer_source_ranges.iter().flatten());
+    let mut ranges: Vec<&str> = listed.map(String::as_str).collect();
+    if ranges.is_empty() {
+        let annotated = service.annotation("service.beta.kubernetes.io/load-balancer-source-ranges");
+        ranges.extend(annotated.unwrap_or_default().split_terminator(','));
+    }
+
+    let mut networks = ranges.iter().filter_map(|range| range.trim().parse::<ipnet::IpNet>().ok());
+    ranges.is_empty() || networks.any(|network| clients.iter().flatten().any(|client| network.contains(client)))
+}
+
 #[cfg(test)]
 mod tests {
-    use coracle_api_types::Object as _;
-
     use super::*;
 
     #[test]
@@ -86,5 +104,18 @@ mod tests {
         assert_eq!(targets("LoadBalancer", assigned), "Tcp 192.0.2.7:80, Tcp 10.254.254.2:30080, Udp 192.0.2.7:53");
         assert_eq!(targets("LoadBalancer", ""), "Tcp 10.254.254.2:30080");
         assert_eq!(targets("NodePort", assigned), "Tcp 10.254.254.2:30080");
+    }
+
+    #[test]
+    fn a_load_balancer_on_localhost_leads_to_the_cluster_ip_within_its_source_ranges() {
+        for (ranges, expected) in
+            [(&[][..], "10.96.0.9:80"), (&["127.0.0.0/8"], "10.96.0.9:80"), (&["192.0.2.0/24"], "")]
+        {
+            let service = coracle_json::json!({"apiVersion": "v1", "kind": "Service", "metadata": {},
+                "spec": {"type": "LoadBalancer", "clusterIP": "10.96.0.9", "ports": [{"port": 80}], "loadBalancerSourceRanges": ranges},
+                "status": {"loadBalancer": {"ingress": [{"ip": "127.0.0.1"}]}}});
+            let forwards = plan(&Service::from_value(&service).expect("a Service"), &[crate::NODE_IP.into()]);
+            assert_eq!(forwards.keys().map(|it| it.target.to_string()).collect::<String>(), expected);
+        }
     }
 }

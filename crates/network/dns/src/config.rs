@@ -16,6 +16,9 @@ pub struct Config {
     pub upstreams: Upstreams,
     /// TTL of cluster records and of negative responses.
     pub ttl_seconds: u32,
+    /// Without one, the host's name is forwarded like any other.
+    #[serde(default)]
+    pub host: Option<crate::HostAddress>,
 }
 
 /// The servers that resolve names outside the cluster.
@@ -35,6 +38,7 @@ impl Default for Config {
             upstreams: Upstreams::ResolvConf(PathBuf::from("/etc/resolv.conf")),
             // Source: default of CoreDNS' kubernetes plugin.
             ttl_seconds: 5,
+            host: None,
         }
     }
 }

@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
-use crate::Error;
 use crate::index::{EndpointEntry, Index, Key, Port, ServiceEntry, ServiceKind};
+use crate::{Error, HostAddress};
 
 /// The result of a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +29,7 @@ pub(crate) struct Zone {
     /// The number of labels in the origin.
     depth: usize,
     ttl: u32,
+    host: Option<HostAddress>,
 }
 
 /// Version of the schema, served as `dns-version`.
@@ -41,7 +42,7 @@ const RECORDS_MAX: usize = 4096;
 const DNS_SERVICE: (&str, &str) = ("kube-system", "kube-dns");
 
 impl Zone {
-    pub(crate) fn new(domain: &str, ttl: u32) -> Result<Zone, Error> {
+    pub(crate) fn new(domain: &str, ttl: u32, host: Option<HostAddress>) -> Result<Zone, Error> {
         let invalid = |reason: String| Error::ClusterDomain { domain: domain.to_owned(), reason };
         let mut origin = Name::from_ascii(domain).map_err(|error| invalid(error.to_string()))?.to_lowercase();
         origin.set_fqdn(true);
@@ -49,7 +50,7 @@ impl Zone {
         if depth == 0 {
             return Err(invalid("must not be empty".to_owned()));
         }
-        Ok(Zone { origin, depth, ttl })
+        Ok(Zone { origin, depth, ttl, host })
     }
 
     /// The SOA record of negative responses.
@@ -91,6 +92,9 @@ impl Zone {
 
     /// Looks up the records of a name and type. Owner names keep the query's spelling.
     pub(crate) fn lookup(&self, index: &Index, name: &Name, kind: RecordType) -> Lookup {
+        if let Some(host) = self.host.as_ref().filter(|_| crate::host::is_its_name(name)) {
+            return LookupContext { zone: self, index, name, kind }.addresses(host.get().into_iter());
+        }
         if !self.origin.zone_of(name) {
             return self.reverse(index, name, kind);
         }

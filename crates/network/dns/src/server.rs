@@ -68,7 +68,7 @@ impl Server {
     pub fn new(config: &Config) -> Result<Arc<Server>, Error> {
         let upstream = UpstreamConfig::new(config.upstreams.clone(), config.listen.clone());
         Ok(Arc::new(Server {
-            zone: Zone::new(&config.cluster_domain, config.ttl_seconds)?,
+            zone: Zone::new(&config.cluster_domain, config.ttl_seconds, config.host.clone())?,
             index: RwLock::default(),
             complete: AtomicBool::new(false),
             forwarder: Arc::new(Forwarder::new(upstream)),

@@ -180,6 +180,7 @@ mod tests {
             cluster_domain: String::new(),
             marks: None,
             open_files_max: 0,
+            relayed_ports: None,
             head_timeout: Duration::ZERO,
         };
         let permitted = |text: &&str| is_permitted(text.parse().expect("an address"), false, &config);

@@ -29,6 +29,7 @@ mod pool;
 mod ports;
 mod proxy;
 mod proxy_protocol;
+mod redirect;
 mod relay;
 mod server;
 mod shares;

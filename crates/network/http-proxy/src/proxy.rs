@@ -40,6 +40,9 @@ pub struct Config {
     pub open_files_max: u64,
     /// Time for the TLS handshake and the head of the first request.
     pub head_timeout: Duration,
+    /// The ports that a relay has in place of 80 and 443. Its clients are redirected to these.
+    #[serde(default)]
+    pub relayed_ports: Option<[u16; 2]>,
 }
 
 /// The packet marks of connections to backends.

@@ -16,7 +16,7 @@ use crate::external_auth::{self, Admission};
 use crate::peer::Client;
 use crate::server::Connection;
 use crate::state::State;
-use crate::{cors, headers};
+use crate::{cors, headers, redirect};
 
 /// How a request is forwarded. It does not hold the state, which a slow request would keep in memory.
 pub(crate) struct Plan {
@@ -127,6 +127,9 @@ fn check(
         return Err(status(code));
     }
     if let Some((code, location)) = found.redirect(request) {
+        let ports = connection.context.shared.config.relayed_ports;
+        let location =
+            ports.and_then(|ports| redirect::location(&location, request.authority, ports)).unwrap_or(location);
         added.insert(LOCATION, location.try_into().map_err(|_| StatusCode::BAD_REQUEST)?);
         headers::apply(&route.response_headers, added);
         return Err(status(code));

@@ -42,13 +42,15 @@ struct Controller {
     addresses: Option<Vec<String>>,
 }
 
-/// Runs until the future is dropped. `is_up` selects the nodes that can run a proxy.
-pub async fn run(client: Client, nodes: Informer<Node>, is_up: fn(&Node) -> bool) {
+/// Runs until the future is dropped. `is_up` selects the nodes that can run a proxy. With `relayed_ports`, clients
+/// reach it at those ports of localhost, which stand for 80 and 443.
+pub async fn run(client: Client, nodes: Informer<Node>, is_up: fn(&Node) -> bool, relayed_ports: Option<[u16; 2]>) {
     nodes.wait_synced().await;
     let (watched, mut node_changes) = (Watched::start(&client), nodes.subscribe());
     let (definitions, statuses, classes, plan, addresses) = Default::default();
     let events = Events::new(&client, "");
     let mut controller = Controller { watched, definitions, statuses, events, nodes, is_up, classes, plan, addresses };
+    controller.statuses.relayed_ports = relayed_ports;
     let mut delays = BACKOFF.delays();
     loop {
         if let Err(error) = Box::pin(controller.sync()).await {
@@ -98,7 +100,11 @@ impl Controller {
             .list()
             .into_iter()
             .filter(|node| (self.is_up)(node) && classes.is_served_by(|key| node.label(key)));
-        Vec::from_iter(nodes.filter_map(|node| address_of(&node)).collect::<BTreeSet<_>>())
+        let addresses = nodes.filter_map(|node| match self.statuses.relayed_ports {
+            Some(_) => Some(std::net::Ipv4Addr::LOCALHOST.to_string()),
+            None => address_of(&node),
+        });
+        Vec::from_iter(addresses.collect::<BTreeSet<_>>())
     }
 
     /// Writes the ledger and what else nodes need to know, on top of the version that the plan was made from.
@@ -163,7 +169,8 @@ impl Controller {
 fn address_of(node: &Node) -> Option<String> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
     let of_type = |type_: &str| addresses.iter().find(|address| address.type_ == type_);
-    Some(of_type("ExternalIP").or_else(|| of_type("InternalIP"))?.address.clone())
+    let internal = of_type("InternalIP").filter(|_| node.annotation(names::BEHIND_NAT) != Some("true"));
+    Some(of_type("ExternalIP").or(internal)?.address.clone())
 }
 
 /// A write that met a newer state needs no retry: that state's change is on its way.

@@ -28,7 +28,7 @@ impl Client {
     pub fn new(config: &Config, endpoint: &Endpoint) -> Self {
         let mut tls = endpoint.tls.clone();
         tls.ca_files.extend(config.ca_file.clone());
-        let client = coracle_http_client::Client::new(tls, config.proxies.clone());
+        let client = coracle_http_client::Client::new(tls, config.proxies.clone()).with_host_network();
         Self(match endpoint.dial_timeout {
             Some(limit) => client.with_dial_timeout(limit),
             None => client,

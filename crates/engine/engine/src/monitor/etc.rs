@@ -19,6 +19,8 @@ pub(super) fn write(engine: &Engine, container: &Container, has_dns: bool, peer:
     let on_host = config.network == NetworkMode::Host;
     let mut hosts = if on_host { read_optional("/etc/hosts") + "\n" } else { LOCALHOST.to_owned() };
     let gateway = if on_host { Some(Ipv4Addr::LOCALHOST) } else { address.map(|address| address.gateway) };
+    // Without root, the bridge ends in the user's network namespace.
+    let gateway = gateway.map(|gateway| coracle_rootless::host_address().unwrap_or(gateway));
     let extra = config.extra_hosts.iter().filter_map(|(name, address)| match address {
         HostAddress::Ip(ip) => Some((name, *ip)),
         HostAddress::HostGateway => Some((name, IpAddr::V4(gateway?))),

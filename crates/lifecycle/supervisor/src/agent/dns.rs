@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use coracle_dns::{Feed, Sockets};
+use coracle_dns::{Feed, HostAddress, Sockets};
 use coracle_host::cgroup::Cgroups;
 use coracle_instance::{HostNames, Scope};
 use tokio::io::AsyncReadExt as _;
@@ -100,6 +100,17 @@ pub(crate) fn remove(names: &HostNames) -> Result<()> {
     server(names).remove()?;
     Cgroups::discover()?.group(&names.cgroup_root)?.remove_if_unused();
     Ok(())
+}
+
+/// Returns where pods reach this machine. `gateway` is the address of their node's bridge.
+pub(crate) fn host_address(data_dir: &coracle_bootstrap::DataDir, gateway: std::net::IpAddr) -> HostAddress {
+    if let Some(file) = coracle_rootless::host_address_file() {
+        return HostAddress::File(file.to_owned());
+    }
+    // The bridge of a local node is in that node's network namespace.
+    let cluster = coracle_instance::names::cluster_of(data_dir);
+    let settings = cluster.and_then(|cluster| coracle_bootstrap::load_settings(&cluster).ok());
+    HostAddress::Fixed(settings.as_ref().and_then(coracle_local_nodes::gateway).unwrap_or(gateway))
 }
 
 fn server(names: &HostNames) -> Detached {

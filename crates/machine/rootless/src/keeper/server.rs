@@ -102,6 +102,13 @@ async fn serve_client(keeper: Arc<Mutex<Keeper>>, connection: OwnedFd) {
             Ok(Request::Publish { owner, forwards }) => {
                 Response::Bound(keeper.lock().await.publish(owner, &forwards).await)
             }
+            Ok(Request::Connect { host, port, limit }) => match crate::host::connect(&host, port, limit).await {
+                Ok(socket) => {
+                    descriptors.push(socket);
+                    Response::Connected
+                }
+                Err(error) => Response::Failed(error.to_string()),
+            },
             Ok(Request::Leave) => {
                 for _ in 0..LEAVE_CHECKS {
                     keeper.lock().await.end_if_alone(Some(peer.pid.as_raw_nonzero().get()));
@@ -150,7 +157,7 @@ impl Keeper {
         Ok(Response::Joined { cgroup: self.record.cgroup.clone(), lacks })
     }
 
-    /// Brings the link up, and follows the host's resolver configuration.
+    /// Brings the link up, and follows the host's address and resolver configuration.
     async fn connect(&mut self) -> Result<()> {
         let servers = ResolvConf::read(Path::new("/etc/resolv.conf")).unwrap_or_default().nameservers;
         let local = servers.into_iter().map(|server| server.address).filter(|address| address.ip().is_loopback());
@@ -163,6 +170,7 @@ impl Keeper {
                 self.name_servers.insert(forward, relay);
             }
         }
+        crate::host::record_address()?;
         self.uplink.connect().await
     }
 

@@ -9,7 +9,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use coracle_host::mount::{self, BindOptions, Propagation};
 use coracle_host::netns;
+use coracle_host::process::{self, Namespace};
 use coracle_host_net::{BridgeSpec, HostNet as _, Kernel};
 use ipnet::{IpNet, Ipv4Net};
 use rustix::pipe::{PipeFlags, pipe_with};
@@ -20,6 +22,8 @@ use crate::{Lack, NODE_IP, find_program};
 
 /// The hidden subcommand that becomes pasta.
 pub(super) const COMMAND: &str = "rootless-pasta";
+/// pasta's AppArmor profile lets it open a network namespace only where Podman keeps them.
+const PASTA_NETNS: &str = "/run/user/0/netns/coracle";
 const TAP: &str = "tap0";
 const STAND_IN: &str = "offline0";
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 254, 254, 1);
@@ -141,13 +145,30 @@ pub(super) fn exec_pasta(program: &str) -> anyhow::Error {
     if let Err(error) = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL)) {
         return error.into();
     }
+    if let Err(error) = expose_netns() {
+        return error;
+    }
+
     let mut command = Command::new(program);
     command.args(["--foreground", "--quiet", "--ipv4-only", "--no-dhcp", "--dns", "none", "--ns-ifname", TAP]);
     // By default, pasta leads the gateway's address and the namespace's loopback ports to the host's loopback.
     command.args(["--no-map-gw", "--tcp-ns", "none", "--udp-ns", "none", "--tcp-ports", "none", "--udp-ports", "none"]);
     command.args(["--address", &NODE_IP.to_string(), "--netmask", &PREFIX_LENGTH.to_string()]);
-    command.args(["--gateway", &GATEWAY.to_string(), "--no-netns-quit", "--netns", NETNS]);
+    command.args(["--gateway", &GATEWAY.to_string(), "--no-netns-quit", "--netns", PASTA_NETNS]);
     anyhow::Error::from(command.exec()).context(format!("run {program}"))
+}
+
+/// Mounts the network namespace at [`PASTA_NETNS`], for this process only.
+fn expose_netns() -> Result<()> {
+    process::unshare(&[Namespace::Mount])?;
+    mount::set_propagation(Path::new("/"), Propagation::Slave, true)?;
+    std::fs::create_dir_all("/run/user")?;
+    mount::tmpfs(Path::new("/run/user"), 0, 0o755)?;
+
+    let path = Path::new(PASTA_NETNS);
+    std::fs::create_dir_all(path.parent().unwrap_or(path))?;
+    std::fs::write(path, "")?;
+    Ok(mount::bind(Path::new(NETNS), path, BindOptions::default())?)
 }
 
 /// Gives `link` the address and the default route.

@@ -45,6 +45,7 @@ pub fn config() -> Config {
         cluster_domain: "cluster.test".to_owned(),
         marks: None,
         open_files_max: 1 << 20,
+        relayed_ports: None,
         head_timeout: TIMEOUT,
     }
 }

@@ -46,7 +46,7 @@ pub async fn disable(client: &Client) -> Result<()> {
     // The IngressClass goes last, so that another attempt finds the rest.
     for item in items.iter().rev().filter(|item| classes.serves(item)) {
         match item.kind {
-            Kind::Ingress => write_addresses(client, &item.value, &[]).await?,
+            Kind::Ingress => write_addresses(client, &item.value, &[], None).await?,
             kind if item.value.name() == class::NAME => delete(&api(client, kind), class::NAME).await?,
             _ => {}
         }

@@ -20,6 +20,8 @@ pub(super) struct Statuses {
     /// The addresses written to each Ingress, by UID. They are withdrawn from one that leaves the class, unless its new
     /// controller has replaced them.
     published: HashMap<String, Vec<String>>,
+    /// The ports that clients use in place of 80 and 443.
+    pub relayed_ports: Option<[u16; 2]>,
 }
 
 impl Statuses {
@@ -48,7 +50,7 @@ impl Statuses {
             };
             let mut is_written = has_addresses(&item.value, new);
             if !is_written && writes < WRITES_PER_ROUND_MAX {
-                let written = write_addresses(&watched.client, &item.value, new).await;
+                let written = write_addresses(&watched.client, &item.value, new, self.relayed_ports).await;
                 is_written = written.is_ok();
                 writes += usize::from(is_written);
                 result = result.and(ignore_outdated(written));
@@ -60,13 +62,22 @@ impl Statuses {
     }
 }
 
-pub(super) async fn write_addresses(client: &Client, ingress: &Value, addresses: &[String]) -> Result<()> {
+pub(super) async fn write_addresses(
+    client: &Client,
+    ingress: &Value,
+    addresses: &[String],
+    ports: Option<[u16; 2]>,
+) -> Result<()> {
     let api = DynamicApi::namespaced(
         client,
         &Gvr::new(Kind::Ingress.group(), "v1", Kind::Ingress.plural()),
         ingress.namespace(),
     );
-    let entries = Vec::from_iter(addresses.iter().map(|ip| json!({"ip": ip.as_str()})));
+    let entry = |ip: &String| match ports {
+        Some(ports) => json!({"ip": ip.as_str(), "ports": ports.map(|port| json!({"port": port, "protocol": "TCP"}))}),
+        None => json!({"ip": ip.as_str()}),
+    };
+    let entries = Vec::from_iter(addresses.iter().map(entry));
     patch_status(&api, ingress, json!({"loadBalancer": {"ingress": entries}})).await
 }
 

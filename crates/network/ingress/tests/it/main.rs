@@ -60,7 +60,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 async fn with_controller(api: &FakeApi, test: impl Future<Output = ()>) {
     let nodes = Informer::start(Api::all(&api.client()), ListParams::default(), CancellationToken::new());
     tokio::select! {
-        () = control_plane::run(api.client(), nodes, |_| true) => panic!("the controller has ended"),
+        () = control_plane::run(api.client(), nodes, |_| true, None) => panic!("the controller has ended"),
         () = test => {}
     }
 }
@@ -79,6 +79,16 @@ async fn a_failed_write_holds_up_no_other_and_is_retried() {
         until("the ledger", || ledger(&api).is_some_and(|it| it.contains("a.test") && it.contains("b.test"))).await;
     };
     with_controller(&api, test).await;
+}
+
+#[tokio::test]
+async fn a_node_behind_nat_has_no_address_for_clients() {
+    let api = cluster();
+    let mut hidden = node("10.0.0.5");
+    hidden["metadata"] = json!({"name": "home", "annotations": {(coracle_well_known::names::BEHIND_NAT): "true"}});
+    api.add(hidden);
+    with_controller(&api, until("the status", || !address(&api, "a").is_empty())).await;
+    assert_eq!(address(&api, "a"), "192.0.2.1");
 }
 
 #[tokio::test]
