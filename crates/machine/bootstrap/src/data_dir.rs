@@ -130,6 +130,12 @@ impl DataDir {
         self.0.join("host.json")
     }
 
+    /// What `--apply` could not apply.
+    #[must_use]
+    pub fn apply_status(&self) -> PathBuf {
+        self.0.join("apply-status.json")
+    }
+
     /// Static pod manifests.
     #[must_use]
     pub fn manifests(&self) -> PathBuf {

@@ -13,6 +13,7 @@ const LAYOUT: [(&str, &[&str]); 13] = [
         &[
             "admin.kubeconfig",
             "api-servers",
+            "apply-status.json",
             "cluster.json",
             "flags.json",
             "host.json",

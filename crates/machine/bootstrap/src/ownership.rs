@@ -16,7 +16,8 @@ pub(crate) const FILE: &str = "ownership.json";
 const VERSION: u32 = 1;
 
 /// A start would replace these without reading them.
-const OVERWRITTEN: [&str; 6] = ["api-servers", "flags.json", "host.json", "lock", "restoring", "store.importing"];
+const OVERWRITTEN: [&str; 7] =
+    ["api-servers", "apply-status.json", "flags.json", "host.json", "lock", "restoring", "store.importing"];
 
 /// The record of one data directory. Its paths are relative, so it holds for a moved directory too.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,0 +1,60 @@
+//! Decides which files are read, in which order objects are applied, and what is retried.
+
+use crate::files::Stamps;
+
+pub(crate) const CRD: &str = "CustomResourceDefinition";
+
+/// Why an object is not applied.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Problem {
+    /// Only a change of its file can help.
+    Failed(String),
+    /// It may lack a CRD, a namespace or a webhook that is still to come.
+    Waiting(String),
+}
+
+impl Problem {
+    pub fn of_response(code: Option<u16>, message: String) -> Self {
+        if matches!(code, Some(400 | 405 | 413 | 415 | 422)) { Self::Failed(message) } else { Self::Waiting(message) }
+    }
+}
+
+/// Orders kinds so that an object comes after what it needs. Webhooks are last, because they reject all until they run.
+pub(crate) fn rank(kind: &str) -> u8 {
+    match kind {
+        CRD => 0,
+        "Namespace" => 1,
+        "ServiceAccount" | "PriorityClass" | "RuntimeClass" | "StorageClass" | "IngressClass" | "LimitRange"
+        | "ConfigMap" | "Secret" => 2,
+        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" | "APIService" => 4,
+        _ => 3,
+    }
+}
+
+/// Returns the files that have changed since they were `read`, but not since they were last `seen`. Half of a file may be
+/// a valid manifest, which would remove the fields of the other half.
+pub(crate) fn settled_changes(read: &Stamps, seen: Option<&Stamps>, now: &Stamps) -> Stamps {
+    let changed = now.iter().filter(|(file, stamp)| read.get(*file) != Some(*stamp));
+    let settled = changed.filter(|(file, stamp)| seen.is_none_or(|seen| seen.get(*file) == Some(*stamp)));
+    settled.map(|(file, stamp)| (file.clone(), *stamp)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_read_once_it_has_stopped_changing() {
+        let version = |size| Stamps::from([("a.yaml".into(), Some((1, size, 0, 0)))]);
+        assert_eq!(settled_changes(&Stamps::new(), None, &version(1)), version(1));
+        assert_eq!(settled_changes(&version(1), Some(&version(1)), &version(2)), Stamps::new());
+        assert_eq!(settled_changes(&version(1), Some(&version(2)), &version(2)), version(2));
+        assert_eq!(settled_changes(&version(2), Some(&version(2)), &version(2)), Stamps::new());
+    }
+
+    #[test]
+    fn objects_follow_what_they_need() {
+        let kinds = [CRD, "Namespace", "ServiceAccount", "Pod", "ValidatingWebhookConfiguration"];
+        assert!(kinds.map(rank).is_sorted_by(|earlier, later| earlier < later));
+    }
+}
