@@ -4,6 +4,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+/// The state of an open TCP connection.
+const TCP_ESTABLISHED: u8 = 0x01;
 /// The state of a TCP socket that accepts connections.
 pub const TCP_LISTENING: u8 = 0x0A;
 /// The state of a UDP socket that receives from any peer.
@@ -25,8 +27,7 @@ impl Socket {
     #[must_use]
     pub fn parse(line: &str) -> Option<Self> {
         let mut columns = line.split_whitespace();
-        let (ip, port) = columns.nth(1)?.split_once(':')?;
-        let address = SocketAddr::new(parse_ip(ip)?.to_canonical(), u16::from_str_radix(port, 16).ok()?);
+        let address = parse_address(columns.nth(1)?)?;
         let state = u8::from_str_radix(columns.nth(1)?, 16).ok()?;
         let inode = columns.nth(5).and_then(|inode| inode.parse().ok());
         Some(Self { address, state, inode })
@@ -36,6 +37,24 @@ impl Socket {
 /// Returns the sockets of a table that are in `state`.
 pub fn in_state(table: &str, state: u8) -> impl Iterator<Item = Socket> {
     table.lines().filter_map(Socket::parse).filter(move |socket| socket.state == state)
+}
+
+/// Returns the user who has an open connection from `from` to `to`. A closed one is listed as root's, and does not count.
+#[must_use]
+pub fn user_of_connection(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u32> {
+    table.lines().find_map(|line| {
+        let socket = Socket::parse(line).filter(|socket| socket.address == from && socket.state == TCP_ESTABLISHED)?;
+        socket.inode.filter(|inode| *inode != 0)?;
+
+        let mut columns = line.split_whitespace();
+        parse_address(columns.nth(2)?).filter(|remote| *remote == to)?;
+        columns.nth(4)?.parse().ok()
+    })
+}
+
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (ip, port) = text.split_once(':')?;
+    Some(SocketAddr::new(parse_ip(ip)?.to_canonical(), u16::from_str_radix(port, 16).ok()?))
 }
 
 /// The kernel prints an address as 32-bit words in the machine's byte order.

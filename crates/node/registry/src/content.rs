@@ -1,0 +1,143 @@
+//! The registry's content: images of the store, and uploads that wait for their manifest.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use coracle_image::{
+    BlobSource, Chunks, Digest, Error, ImageRecord, ImageStore, Platform, PullOptions, Reference, Temporary, Wanted,
+};
+use coracle_json::Value;
+use coracle_tasks::{blocking, locked};
+use futures::future::BoxFuture;
+use futures::{StreamExt as _, TryStreamExt as _};
+use http::StatusCode;
+use tokio_util::io::ReaderStream;
+
+use crate::protocol::{Refusal, Result};
+
+pub(crate) const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
+const STAGED_MAX: usize = 2048;
+const STAGED_TIME_MAX: Duration = Duration::from_secs(3600);
+const CHUNK_BYTES: usize = 128 << 10;
+
+/// Names a file that is no part of an image yet.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Key {
+    Upload(String),
+    /// Its digest has been verified.
+    Blob(Digest),
+}
+
+pub(crate) struct Content {
+    pub images: ImageStore,
+    /// What the names of the registry's images start with.
+    prefix: String,
+    staged: Mutex<BTreeMap<Key, (Temporary, Instant)>>,
+}
+
+impl Content {
+    pub fn new(images: ImageStore, port: u16) -> Self {
+        Self { images, prefix: format!("localhost:{port}/"), staged: Mutex::default() }
+    }
+
+    /// Returns the name in the store for a tag or a digest of a repository.
+    pub fn reference(&self, repository: &str, target: &str) -> Result<Reference> {
+        let separator = if target.contains(':') { '@' } else { ':' };
+        Ok(Reference::parse(&format!("{}{repository}{separator}{target}", self.prefix))?)
+    }
+
+    pub fn stage(&self, key: Key, file: Temporary) -> Result<()> {
+        let mut staged = locked(&self.staged);
+        if staged.len() >= STAGED_MAX {
+            return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, "TOOMANYREQUESTS", "too many unfinished pushes"));
+        }
+        staged.insert(key, (file, Instant::now()));
+        Ok(())
+    }
+
+    pub fn take(&self, key: &Key) -> Option<Temporary> {
+        locked(&self.staged).remove(key).map(|(file, _)| file)
+    }
+
+    /// Removes what interrupted pushes have left. Blocks.
+    pub fn sweep(&self) {
+        locked(&self.staged).retain(|_, (_, used)| used.elapsed() < STAGED_TIME_MAX);
+    }
+
+    /// Returns the images that have a name of this registry. Blocks.
+    pub fn own_images(&self) -> Vec<ImageRecord> {
+        let mut images = self.images.list();
+        images.retain(|image| image.tags.iter().chain(&image.digests).any(|name| name.starts_with(&self.prefix)));
+        images
+    }
+
+    /// Blocks.
+    pub fn blob(&self, digest: &Digest) -> Option<File> {
+        if let Some((file, used)) = locked(&self.staged).get_mut(&Key::Blob(digest.clone())) {
+            *used = Instant::now();
+            return File::open(file.path()).ok();
+        }
+        self.own_images().iter().find_map(|image| self.images.open_blob_of(image, digest).ok())
+    }
+
+    /// Parses a manifest, an index or a configuration. Blocks.
+    pub fn document(&self, digest: &Digest) -> Result<Value> {
+        let mut bytes = Vec::new();
+        self.blob(digest).ok_or_else(|| missing(digest))?.take(DOCUMENT_BYTES_MAX).read_to_end(&mut bytes)?;
+        coracle_json::from_slice(&bytes).map_err(|error| Refusal::invalid("MANIFEST_INVALID", error))
+    }
+
+    /// Makes the staged manifest or index `digest` the image `name`.
+    pub async fn import(&self, name: &Reference, digest: &Digest) -> Result<()> {
+        let Some(manifest) = blocking(|| self.native_manifest(digest))? else {
+            // Other platforms and attestations are pushed by digest, ahead of their index.
+            let message = format!("this registry holds only images for linux/{}", Platform::native().architecture);
+            return if name.digest.is_some() { Ok(()) } else { Err(Refusal::invalid("MANIFEST_INVALID", message)) };
+        };
+
+        let names = [Reference { tag: None, digest: Some(digest.clone()), ..name.clone() }, name.clone()];
+        let wanted = Wanted { manifest: &manifest, names: &names, downloads_all: false };
+        let image = self.images.copy_from(self, wanted, &PullOptions { keep: true, ..PullOptions::default() }).await?;
+
+        let is_stored =
+            |key: &Key| matches!(key, Key::Blob(digest) if self.images.open_blob_of(&image, digest).is_ok());
+        blocking(|| locked(&self.staged).retain(|key, _| !is_stored(key)));
+        Ok(())
+    }
+
+    /// Returns the manifest itself, or one of an index, if it is of an image for this machine.
+    fn native_manifest(&self, digest: &Digest) -> Result<Option<Digest>> {
+        let is_native =
+            |it: &Value| it["os"] == "linux" && it["architecture"] == Platform::native().architecture.as_str();
+        let digest_of = |descriptor: &Value| Digest::parse(descriptor["digest"].as_str().unwrap_or_default());
+
+        let document = self.document(digest)?;
+        if let Some(entries) = document["manifests"].as_array() {
+            return Ok(entries.iter().find(|entry| is_native(&entry["platform"])).map(digest_of).transpose()?);
+        }
+        let config = self.document(&digest_of(&document["config"])?)?;
+        Ok(is_native(&config).then(|| digest.clone()))
+    }
+}
+
+impl BlobSource for Content {
+    fn open<'a>(&'a self, digest: &'a Digest, offset: u64) -> BoxFuture<'a, coracle_image::Result<Chunks>> {
+        Box::pin(async move {
+            let unreadable = |error: std::io::Error| Error::Registry(format!("read an upload: {error}"));
+            let mut file = blocking(|| self.blob(digest)).ok_or_else(|| missing(digest))?;
+            file.seek(SeekFrom::Start(offset)).map_err(unreadable)?;
+            Ok(chunks(file).map_err(unreadable).boxed())
+        })
+    }
+}
+
+pub(crate) fn chunks(file: File) -> ReaderStream<tokio::fs::File> {
+    ReaderStream::with_capacity(file.into(), CHUNK_BYTES)
+}
+
+fn missing(digest: &Digest) -> Error {
+    Error::NotFound(format!("blob {digest} has not been pushed"))
+}
