@@ -13,6 +13,7 @@ macro_rules! say {
 
 mod commands;
 mod config;
+mod first_process;
 mod flags;
 mod help;
 #[cfg(test)]
@@ -49,8 +50,11 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Runs a whole cluster in the foreground.
-    Up(up::Options),
+    /// Runs a whole cluster, in the foreground or with --name and --detach in the background.
+    Up(up::Command),
+    /// Lists, stops, starts and removes named clusters, or runs a command against a private one.
+    #[command(subcommand)]
+    Cluster(coracle_clusters::Command),
     /// Starts a cluster that other machines can join, and prints the join command. It also converts a cluster that `up`
     /// created. Under systemd it installs the service and returns.
     Init(Box<init::Options>),
@@ -136,6 +140,10 @@ fn main() -> ExitCode {
     if let Some(code) = coracle_rootless::run_internal_command(&arguments) {
         return code;
     }
+    if let Some(code) = first_process::main(&arguments) {
+        return code;
+    }
+    coracle_http_client::set_host_dialer(coracle_rootless::dial_from_host);
     if let Some(code) = coracle_engine_cli::main(&arguments) {
         return code;
     }
@@ -210,7 +218,14 @@ fn prepare_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> {
         [_, command, verb, ..] if command == "service" && verb == "install" => (Kind::Up, 3),
         _ => return Ok(arguments),
     };
-    let resolved = config::resolve(Some(kind), arguments.split_off(first_flag), config::Location::from_environment());
+    let flags = arguments.split_off(first_flag);
+    let is_named = flags.iter().any(|flag| flag == "--name" || flag.starts_with("--name="));
+    let location = match config::Location::from_environment() {
+        // That file describes the machine's own cluster, with its ports and its storage.
+        config::Location::Default(_) if is_named => config::Location::None,
+        location => location,
+    };
+    let resolved = config::resolve(Some(kind), flags, location);
     let resolved = resolved.map_err(|error| format!("{error:#}"))?;
     resolved.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
     if resolved.kind == Kind::JoinControlPlane {
@@ -278,6 +293,11 @@ async fn allow_huge_pages_once_large() {
 }
 
 fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
+    match &arguments.command {
+        Command::Up(command) => command.prepare()?,
+        Command::Cluster(coracle_clusters::Command::Hold { .. }) => coracle_clusters::leave_terminal()?,
+        _ => {}
+    }
     rootless::enter(&arguments.command, matches)?;
     let leaves_nothing = matches!(arguments.command, Command::Reset(_) | Command::Doctor(_));
     let threads = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).clamp(2, WORKER_THREADS_MAX);
@@ -287,7 +307,8 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     let result = runtime.block_on(async {
         coracle_tasks::Task::finite("huge pages", allow_huge_pages_once_large()).spawn();
         match arguments.command {
-            Command::Up(options) => up::run(options, matches).await,
+            Command::Up(command) => command.run(matches).await,
+            Command::Cluster(command) => Box::pin(coracle_clusters::run(command)).await,
             Command::Init(options) => init::run(*options, matches).await,
             Command::Join(options) => join::run(*options, matches).await,
             Command::JoinControlPlane(options) => join_control_plane::run(*options, matches).await,

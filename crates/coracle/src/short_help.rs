@@ -23,6 +23,10 @@ const UP: &[Flag] = &[
     ("kubeconfig", "FILE", "File that gets the cluster's context"),
     ("from", "BACKUP", "Creates the cluster from a backup"),
 ];
+const NAMED: &[Flag] = &[
+    ("name", "NAME", "Name of the cluster, for `coracle cluster`"),
+    ("detach", "", "Returns when the cluster is Ready"),
+];
 const INIT: &[Flag] = &[
     ("pod-network-cidr", "CIDR", "IP range of the pods of all nodes"),
     ("network", "BACKEND", "How pods' packets travel between nodes"),
@@ -44,7 +48,7 @@ pub fn apply(root: Command, arguments: &[String]) -> Command {
     if arguments.iter().all(|argument| argument != "-h") {
         return root;
     }
-    root.mut_subcommand("up", |up| shorten(up, UP))
+    root.mut_subcommand("up", |up| shorten(up, &[NAMED, UP].concat()))
         .mut_subcommand("init", |init| shorten(init, INIT))
         .mut_subcommand("join", |join| shorten(join, JOIN))
         .mut_subcommand("service", |service| service.mut_subcommand("install", |install| shorten(install, UP)))

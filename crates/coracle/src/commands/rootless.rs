@@ -15,9 +15,6 @@ use coracle_supervisor::Cluster;
 
 use crate::Command;
 
-/// Number of ports that are tried for the API of a new cluster.
-const API_PORTS_MAX: u16 = 100;
-
 /// Why `doctor` is not in the namespaces.
 static REFUSAL: OnceLock<String> = OnceLock::new();
 /// When `up` or `doctor` began to enter them.
@@ -36,7 +33,7 @@ pub fn enter(command: &Command, matches: &ArgMatches) -> Result<()> {
         location.data_dir(false).is_ok_and(has_files)
     };
     match command {
-        Command::Up(options) if options.has_node() => enter_for(&options.data_dir()?),
+        Command::Up(up) if up.options.has_node() && !up.is_launcher() => enter_for(&up.options.data_dir()?),
         Command::Doctor(options) if options.checks_node() => {
             if let Err(error) = enter_for(&options.data_dir()?) {
                 REFUSAL.get_or_init(|| format!("{error:#}"));
@@ -114,21 +111,17 @@ pub fn forward_api(listen: SocketAddr) -> Result<Option<Held>> {
     held.map(Some).context("listen for the API")
 }
 
-/// Returns the first address from `first` on whose port is free on the host too.
-pub fn free_api_address(first: SocketAddr) -> SocketAddr {
-    let mut candidates =
-        (0..API_PORTS_MAX).map(|index| SocketAddr::new(first.ip(), first.port().saturating_add(index)));
-    candidates.find(|address| forward_api(*address).is_ok()).unwrap_or(first)
-}
-
 /// Says where the cluster of an ordinary user is reached.
-pub fn print_addresses(has_ingress: bool) {
+pub fn print_addresses(has_ingress: bool, data_dir: &DataDir) {
     if !coracle_rootless::is_inside() {
         return;
     }
     let [http, https] = [80, 443].map(coracle_rootless::localhost_port);
     say!("Running without root. Node ports and LoadBalancers are on localhost.");
-    if has_ingress {
+    let has_others = coracle_supervisor::has_other_clusters(data_dir);
+    if has_ingress && has_others {
+        say!("Another of your clusters runs, and only one at a time can serve Ingresses: the first that has one.");
+    } else if has_ingress {
         say!("Ingresses are at http://localhost:{http} and https://localhost:{https}.");
     }
     if http != 80 {

@@ -36,7 +36,12 @@ async fn read(location: &ClusterLocation) -> Result<Status> {
             return Ok(Status::read_through_api(config).await);
         }
     }
-    Status::read(&data_dir?).await
+    let data_dir = data_dir?;
+    let mut status = Status::read(&data_dir).await?;
+    let applied = coracle_apply::Status::load(&data_dir);
+    status.problems.extend(applied.map_or_else(|error| vec![format!("{error:#}")], |applied| applied.problems()));
+    status.healthy = status.problems.is_empty();
+    Ok(status)
 }
 
 fn render(status: &Status) -> String {

@@ -1,6 +1,9 @@
 //! `coracle up`: runs a cluster in the foreground.
 
+mod advice;
+mod contents;
 mod failed_init;
+mod named;
 mod options;
 mod resolve;
 
@@ -10,9 +13,10 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
 use clap::ArgMatches;
-use coracle_bootstrap::DataDir;
+use coracle_bootstrap::{DataDir, KubeconfigTarget};
 use coracle_supervisor::{Cluster, Step};
 
+pub use self::named::Command;
 pub use self::options::Options;
 use self::resolve::{cluster_config, find_defaults, resolve_settings};
 use crate::commands::init::InitFlags;
@@ -82,6 +86,7 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
     options.preflight(&data_dir)?;
     let docker_socket = options.docker.bind()?;
     let lock = data_dir.lock()?;
+    options.registry.bind(&options.kubeconfigs)?;
     let last_start = crate::config::record(&data_dir);
     let before_init = init.and_then(|_| failed_init::settings_before(&data_dir));
     let mut code = ExitCode::SUCCESS;
@@ -99,59 +104,81 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
     };
 
     print_steps(started.steps(), started_at);
-    let kubeconfig_path = crate::flags::kubeconfigs::write(&started, &kubeconfigs, &data_dir);
-    crate::commands::service::notify_ready();
-    crate::commands::service::restore_containers(&data_dir);
-    say!(
-        "Ready after {} ms. The context `coracle` is in {}.",
-        started_at.elapsed().as_millis(),
-        kubeconfig_path.display()
-    );
-    say!();
-    rootless::print_addresses(!options.disable.has_ingress());
-    if !options.kubeconfigs.is_found_by_kubectl(&kubeconfig_path) {
-        say!("  export KUBECONFIG={}", shell_word(&kubeconfig_path.to_string_lossy()));
-    }
-    if let Some(socket) = &docker_socket {
-        say!("  export DOCKER_HOST={}", shell_word(&socket.docker_host()));
-    }
-    say!("  kubectl get nodes                    (or: coracle kubectl get nodes)");
-    say!("  kubectl get pods --all-namespaces");
-    say!();
-    say!(
-        "Ctrl-C stops Coracle and leaves the pods running; `coracle up` adopts them again; `coracle reset` removes everything."
-    );
-    let demo = async {
-        // The service's log is no place for a token.
-        if let Some(init) = init.filter(|_| !crate::commands::service::is_supervised())
-            && let Err(error) = init.print_join_command(&started.admin(), &data_dir).await
-        {
-            eprintln!("coracle: no join command: {error:#}");
-        }
-        match if options.demo { crate::commands::demo::run(&started).await } else { Ok(()) } {
-            Ok(()) => std::future::pending().await,
-            Err(error) => error,
-        }
+    let docker_host = docker_socket.as_ref().map(|socket| socket.docker_host());
+    let admin = started.admin();
+    let work = async {
+        let applier = Box::pin(contents::prepare(&options, &admin, &data_dir, last_start.as_ref())).await;
+        announce(&options, &started, &data_dir, &kubeconfigs, docker_host, started_at);
+        finish_start(&options, init, &started, &data_dir).await?;
+        contents::follow(applier).await;
+        anyhow::Ok(ExitCode::FAILURE)
     };
-    let code = tokio::select! {
-        error = demo => {
-            eprintln!("coracle: {error:#}");
-            ExitCode::FAILURE
-        }
-        () = crate::flags::docker_socket::serve(docker_socket, &data_dir) => ExitCode::FAILURE,
-        error = rootless::forward_services(&started, &data_dir) => {
-            eprintln!("coracle: {error:#}");
-            ExitCode::FAILURE
-        }
-        _ = signals.received() => ExitCode::SUCCESS,
-        reason = started.failed() => {
-            eprintln!("coracle: {reason}");
-            ExitCode::FAILURE
-        }
+    let result = tokio::select! {
+        result = work => result,
+        error = options.registry.serve(&started) => Err(error),
+        () = crate::flags::docker_socket::serve(docker_socket, &data_dir) => Ok(ExitCode::FAILURE),
+        error = rootless::forward_services(&started, &data_dir) => Err(error),
+        _ = signals.received() => Ok(ExitCode::SUCCESS),
+        reason = started.failed() => Err(anyhow::anyhow!(reason)),
     };
+    let code = result.inspect_err(|error| eprintln!("coracle: {error:#}")).unwrap_or(ExitCode::FAILURE);
     started.stop().await;
     drop(lock);
     Ok(code)
+}
+
+/// Writes the kubeconfigs, and says that the cluster is Ready and how it is reached.
+fn announce(
+    options: &Options,
+    cluster: &Cluster,
+    data_dir: &DataDir,
+    kubeconfigs: &[KubeconfigTarget],
+    docker_host: Option<String>,
+    started_at: Instant,
+) {
+    let (context, path) = crate::flags::kubeconfigs::write(cluster, kubeconfigs, data_dir);
+    crate::commands::service::notify_ready();
+    crate::commands::service::restore_containers(data_dir);
+    say!("Ready after {} ms. The context `{context}` is in {}.", started_at.elapsed().as_millis(), path.display());
+    say!();
+
+    rootless::print_addresses(!options.disable.has_ingress(), data_dir);
+    if let Some(port) = options.registry.port() {
+        say!("The registry is at localhost:{port}.\n");
+    }
+    if !options.kubeconfigs.is_found_by_kubectl(&path) {
+        say!("  export KUBECONFIG={}", shell_word(&path.to_string_lossy()));
+    }
+    if let Some(host) = docker_host {
+        say!("  export DOCKER_HOST={}", shell_word(&host));
+    }
+    say!("  coracle kubectl get nodes");
+    say!("  coracle kubectl get pods --all-namespaces");
+    say!();
+    say!("{}", advice::how_to_stop(data_dir, options.is_in_background));
+}
+
+/// Prints the join command, deploys the demo, and releases a parent that waits.
+async fn finish_start(
+    options: &Options,
+    init: Option<&InitFlags>,
+    cluster: &Cluster,
+    data_dir: &DataDir,
+) -> Result<()> {
+    // The service's log is no place for a token.
+    if let Some(init) = init.filter(|_| !crate::commands::service::is_supervised())
+        && let Err(error) = init.print_join_command(&cluster.admin(), data_dir).await
+    {
+        eprintln!("coracle: no join command: {error:#}");
+    }
+    if options.demo {
+        crate::commands::demo::run(cluster).await?;
+    }
+    if options.is_in_background {
+        coracle_tasks::Task::endless("log rotation", coracle_clusters::limit_log(data_dir.clone())).spawn();
+        coracle_clusters::report_ready();
+    }
+    Ok(())
 }
 
 /// Creates the cluster from the backup of `--from`, if there is one.
@@ -186,6 +213,10 @@ async fn start(
     coracle_bootstrap::save_settings(data_dir, &settings)?;
     if !options.no_node {
         options.local_nodes.options().configure(data_dir, &mut settings).await?;
+    }
+    // Others find the choices of a named cluster in its settings, so many can start at once.
+    if !options.no_node && coracle_bootstrap::named::name_of(data_dir.root()).is_some() {
+        drop(defaults);
     }
     print_banner(data_dir);
     let listen = forward.as_ref().map_or(listen, |held| held.address);

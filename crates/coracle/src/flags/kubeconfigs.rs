@@ -19,7 +19,7 @@ const ADMIN_CONF: &str = "/etc/kubernetes/admin.conf";
 #[derive(Debug, Args)]
 #[group(id = "kubeconfigs")]
 pub struct Options {
-    /// Kubeconfig to add the context `coracle` to [default: $KUBECONFIG or ~/.kube/config; under sudo also the calling
+    /// Kubeconfig to add the cluster's context to [default: $KUBECONFIG or ~/.kube/config; under sudo also the calling
     /// user's ~/.kube/config].
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
@@ -105,13 +105,13 @@ fn belongs_to(path: &Path, user: &User) -> bool {
     nearest.is_some_and(|nearest| nearest.uid() == user.owner.uid || (nearest.is_dir() && nearest.mode() & 0o002 != 0))
 }
 
-/// Writes the context to all targets and returns the file to show to the user. A failure is only reported, as the cluster
+/// Writes the context to all targets and returns its name and the file to show to the user. A failure is only reported, as the cluster
 /// works and has a kubeconfig in its data directory.
-pub fn write(cluster: &Cluster, targets: &[KubeconfigTarget], data_dir: &DataDir) -> PathBuf {
-    let mut written = data_dir.admin_kubeconfig();
+pub fn write(cluster: &Cluster, targets: &[KubeconfigTarget], data_dir: &DataDir) -> (String, PathBuf) {
+    let mut written = ("coracle".to_owned(), data_dir.admin_kubeconfig());
     for target in targets {
         match cluster.write_kubeconfigs(target) {
-            Ok(()) => written.clone_from(&target.path),
+            Ok(name) => written = (name, target.path.clone()),
             Err(error) => eprintln!("coracle: the context is not in {}: {error:#}", target.path.display()),
         }
     }

@@ -21,6 +21,7 @@ pub mod overlay;
 pub mod proxy;
 pub mod reclaim;
 pub mod registries;
+pub mod registry;
 pub mod runtime;
 pub mod secret;
 pub mod serving;

@@ -69,6 +69,12 @@ pub(crate) fn recorded_data_dirs() -> Vec<PathBuf> {
     entries.filter_map(|entry| recorded_data_dir(&instance_of(entry.file_name().to_str()?)?)).collect()
 }
 
+/// Returns whether another cluster has a node on this host, with which this one shares the host's ports.
+#[must_use]
+pub fn has_other_clusters(own: &DataDir) -> bool {
+    recorded_data_dirs().iter().any(|path| !path.starts_with(own.root()))
+}
+
 /// Marker that exists from `reset --keep-data` until the next start: a copy of the cluster may have PVCs in these
 /// volumes.
 pub fn released_marker(data_dir: &DataDir) -> PathBuf {

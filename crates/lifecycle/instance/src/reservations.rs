@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use coracle_bootstrap::{ClusterSettings, DataDir};
+use coracle_bootstrap::{ClusterSettings, DataDir, named};
 use coracle_kubelet::LogDirs;
 use coracle_well_known::ports;
 use paths::HostPaths;
@@ -203,7 +203,24 @@ fn peers(own: &DataDir) -> Vec<Peer> {
         let settings = coracle_bootstrap::load_settings(&data_dir).ok()?;
         Some(Peer { settings, kubelet_port: record.map(|record| record.kubelet_port) })
     };
-    data_dirs.filter_map(peer).collect()
+    data_dirs.filter_map(peer).chain(named_peers(own)).collect()
+}
+
+/// A stopped named cluster leaves no trace on the host, and must still find its ports and networks free. So must the
+/// default cluster beside named ones.
+fn named_peers(own: &DataDir) -> Vec<Peer> {
+    let is_root = crate::is_root() && !coracle_host::rootless::is_active();
+    let home = named::home(is_root);
+    let default = named::name_of(own.root()).map(|_| DataDir::new(&DataDir::default_path(is_root)));
+    let data_dirs = named::names(&home).into_iter().map(|name| named::data_dir(&home, &name)).chain(default);
+
+    // A local node has a network namespace of its own.
+    let is_peer = |data_dir: &DataDir| data_dir != own && crate::names::cluster_of(own).is_none();
+    let peer = |data_dir: DataDir| {
+        let settings = coracle_bootstrap::load_settings(&data_dir).ok()?;
+        Some(Peer { settings, kubelet_port: Record::read(&data_dir).map(|record| record.kubelet_port) })
+    };
+    data_dirs.filter(is_peer).filter_map(peer).collect()
 }
 
 fn network_namespace() -> u64 {

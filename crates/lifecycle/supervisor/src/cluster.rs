@@ -284,14 +284,21 @@ impl Cluster {
         .await
     }
 
+    /// Returns the node's image store, if it has the built-in runtime.
+    #[must_use]
+    pub fn images(&self) -> Option<coracle_image::ImageStore> {
+        let runtime = &self.agent.as_ref()?.runtime;
+        runtime.cgroup_driver().is_none().then(|| runtime.builtin.images().clone())
+    }
+
     /// Returns a client with administrator permissions.
     #[must_use]
     pub fn admin(&self) -> Client {
         self.control_plane.client(UserInfo::authenticated("kubernetes-admin", &["system:masters"]), "coracle")
     }
 
-    /// Writes the data directory's kubeconfig and merges the context into the user's.
-    pub fn write_kubeconfigs(&self, user: &coracle_bootstrap::KubeconfigTarget) -> Result<()> {
+    /// Writes the data directory's kubeconfig and merges the context into the user's. Returns the context's name there.
+    pub fn write_kubeconfigs(&self, user: &coracle_bootstrap::KubeconfigTarget) -> Result<String> {
         let server = format!("https://{}", reachable(self.control_plane.listen));
         let access = self.admin_context(&server);
         // A full data disk must not keep the user from reaching the cluster to delete objects.
@@ -312,7 +319,7 @@ impl Cluster {
         let init = self.config.settings.init.clone().unwrap_or_default();
         let host = init.control_plane_endpoint.unwrap_or_else(|| init.virtual_ip.unwrap_or(external.ip()).to_string());
         let server = crate::Endpoint::parse(&host)?.url(external.port());
-        self.merge_context(target, &self.admin_context(&server))
+        self.merge_context(target, &self.admin_context(&server)).map(drop)
     }
 
     fn admin_context<'a>(&'a self, server: &'a str) -> KubeconfigContext<'a> {
@@ -332,16 +339,16 @@ impl Cluster {
         &self,
         target: &coracle_bootstrap::KubeconfigTarget,
         access: &KubeconfigContext<'_>,
-    ) -> Result<()> {
-        let merged = coracle_bootstrap::merge_kubeconfig_into(target, access)?;
-        if let Err(error) = coracle_bootstrap::record_kubeconfig(&self.config.data_dir, merged, access.name) {
+    ) -> Result<String> {
+        let (name, merged) = coracle_bootstrap::add_context(target, access)?;
+        if let Err(error) = coracle_bootstrap::record_kubeconfig(&self.config.data_dir, merged, &name) {
             tracing::warn!(%error, "failed to record the kubeconfig; `coracle reset` may leave its context behind");
         }
         // A rotation of the CA may have gone on since the start, or have been cut off before it reached the other files.
         if self.config.data_dir.pki(coracle_bootstrap::CROSS_FILE).exists() {
             coracle_bootstrap::renew_admin(&self.config.data_dir, jiff::Timestamp::now())?;
         }
-        Ok(())
+        Ok(name)
     }
 
     /// Waits until a component fails, and returns its error message.

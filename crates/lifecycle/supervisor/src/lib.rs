@@ -40,6 +40,7 @@ pub use coracle_instance::cluster_network::{
     effective_cluster_cidr, first_node_cidr, secondary_cluster_cidr, validate_network,
 };
 pub use coracle_instance::host_resources::find_host_clusters;
+pub use coracle_instance::host_resources::has_other_clusters;
 pub use coracle_instance::reservations::Defaults;
 pub use coracle_instance::{
     Endpoint, HostCluster, KUBERNETES_VERSION, Names, NodeOptions, Registries, Step, default_node_name, instance_name,

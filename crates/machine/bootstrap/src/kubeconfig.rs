@@ -113,7 +113,7 @@ pub fn merge_kubeconfig_into(target: &KubeconfigTarget, access: &KubeconfigConte
     for old in own_names(&config, access.data_dir).iter().filter(|old| *old != access.name) {
         remove_entries(&mut config, old);
     }
-    let holder = data_dir_of(&config, Some(access.name));
+    let holder = holder_of(&config, access.name);
     let is_free = holder.is_some_and(|holder| holder == access.data_dir || !DataDir::new(&holder).exists());
     let set_aside = if is_free { String::new() } else { set_aside(&mut config, access.name) };
     "v1".clone_into(&mut config.api_version);
@@ -186,8 +186,19 @@ pub fn data_dir_of(config: &Kubeconfig, context: Option<&str>) -> Option<PathBuf
         list.iter().find(|entry| entry.name == name).map(|entry| Value::Object(entry.body.clone()))
     };
     let context = find(&config.contexts, context.unwrap_or(&config.current_context))?;
-    let cluster = find(&config.clusters, context.pointer("/context/cluster")?.as_str()?)?;
-    let extensions = cluster.pointer("/cluster/extensions")?.as_array()?;
+    let name = context.pointer("/context/cluster")?.as_str()?;
+    data_dir_of_cluster(config, name)
+}
+
+/// Returns the data directory that the entries called `name` lead to. The user may have renamed or deleted the context.
+pub(crate) fn holder_of(config: &Kubeconfig, name: &str) -> Option<PathBuf> {
+    let has_context = config.contexts.iter().any(|context| context.name == name);
+    if has_context { data_dir_of(config, Some(name)) } else { data_dir_of_cluster(config, name) }
+}
+
+fn data_dir_of_cluster(config: &Kubeconfig, name: &str) -> Option<PathBuf> {
+    let cluster = config.clusters.iter().find(|cluster| cluster.name == name)?;
+    let extensions = cluster.body.get("cluster")?.pointer("/extensions")?.as_array()?;
     let ours = extensions.iter().find(|extension| extension["name"] == EXTENSION)?;
     ours.pointer("/extension/dataDir")?.as_str().map(PathBuf::from)
 }
@@ -227,6 +238,7 @@ fn rename(config: &mut Kubeconfig, name: &str, new: &str) {
 /// context if it still exists and the names of renamed entries, and deletes a file that was created for the context and
 /// is now empty. Returns whether anything was removed.
 pub fn remove_from_kubeconfig(record: &KubeconfigRecord, name: &str, data_dir: &Path) -> Result<bool> {
+    let _lock = crate::context::lock(record.owner, &record.path);
     let Some(mut config) = as_owner(record.owner, &record.path, load)? else { return Ok(false) };
     let own = own_names(&config, data_dir);
     if own.is_empty() {
@@ -318,7 +330,7 @@ pub fn recorded_kubeconfigs(dir: &DataDir) -> Result<Vec<KubeconfigRecord>> {
     Ok(coracle_json::from_str(&text).unwrap_or_default())
 }
 
-fn load(path: &Path) -> Result<Option<Kubeconfig>> {
+pub(crate) fn load(path: &Path) -> Result<Option<Kubeconfig>> {
     if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
         return Err(Error::Kubeconfig(format!("kubeconfig {}: it is not a regular file", path.display())));
     }

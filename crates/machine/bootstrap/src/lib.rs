@@ -7,6 +7,7 @@
 mod addon;
 mod backup;
 mod certificate_key;
+mod context;
 pub mod control;
 mod credentials;
 mod data_dir;
@@ -16,6 +17,7 @@ mod files;
 mod flags;
 mod kubeconfig;
 mod layout;
+pub mod named;
 mod ownership;
 mod renewal;
 mod reset_guard;
@@ -29,6 +31,7 @@ mod validity;
 pub use addon::Addon;
 pub use backup::copy_settings;
 pub use certificate_key::{CertificateKey, InvalidCertificateKey};
+pub use context::{add_context, context_name};
 pub use credentials::{
     Credentials, fingerprint, is_renewal_due, issue_unprivileged, issue_user, prepare, prepare_admin,
     prepare_encryption_key, prepare_etcd,

@@ -72,10 +72,12 @@ pub fn install_cluster(subcommand: &str, options: &Options, flags: Vec<String>) 
     say!("{verb} {UNIT}. The cluster in {} is ready and starts at boot.", data_dir.root().display());
     let written = coracle_bootstrap::recorded_kubeconfigs(&data_dir)?;
     for target in &kubeconfigs {
-        if written.iter().any(|file| file.path == target.path) {
-            say!("The context `coracle` is in {}.", target.path.display());
+        if written.iter().any(|file| file.path == target.path)
+            && let Ok(name) = coracle_bootstrap::context_name(target, data_dir.root())
+        {
+            say!("The context `{name}` is in {}.", target.path.display());
         } else {
-            say!("The context `coracle` could not be written to {}; the log says why.", target.path.display());
+            say!("The context could not be written to {}; the log says why.", target.path.display());
         }
     }
     say!("Log: journalctl -u coracle");

@@ -70,6 +70,15 @@ pub struct Options {
     /// Also deploys a small web application, calls it through its Service and prints the response.
     #[arg(long, conflicts_with_all = ["no_node", "no_scheduler", "no_controllers"])]
     pub(super) demo: bool,
+    /// Applies the manifests in and below this directory at the start and when they change, CRDs first. Removing a file
+    /// deletes nothing. `coracle status` shows the errors.
+    #[arg(long, value_name = "DIR")]
+    pub(super) apply: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) registry: crate::flags::registry::RegistryFlags,
+    /// Whether `--detach` has started this process.
+    #[arg(skip)]
+    pub(super) is_in_background: bool,
     /// Starts with the readable part of a store that is damaged, lacks writes or cannot be decrypted. Without this flag
     /// such a store is rejected.
     #[arg(long)]

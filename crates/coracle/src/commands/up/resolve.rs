@@ -157,12 +157,9 @@ pub(super) fn cluster_config(
 pub(super) async fn find_defaults(options: &Options, init: Option<&InitFlags>, data_dir: &DataDir) -> Result<Defaults> {
     let lacks_cidr = !options.no_node && (options.pod_cidr.is_none() || options.service_cidr.is_none());
     let mut defaults = match !data_dir.store().exists() && (options.listen.is_none() || lacks_cidr) {
-        true => Defaults::find(data_dir, !options.no_node).await?,
+        true => Defaults::find(data_dir, !options.no_node, |address| rootless::forward_api(address).is_ok()).await?,
         false => Defaults::default(),
     };
-    if !data_dir.store().exists() && options.listen.is_none() {
-        defaults.listen = rootless::free_api_address(defaults.listen);
-    }
     if options.ip_families.first() == Some(&IpFamily::Ipv6) {
         [defaults.pod_cidr, defaults.service_cidr] = Defaults::cidrs(data_dir, !options.no_node, false).await?;
     }
@@ -174,6 +171,10 @@ pub(super) async fn find_defaults(options: &Options, init: Option<&InitFlags>, d
 
 fn check_settings(options: &Options) -> Result<()> {
     requested_families(options, None)?;
+    // A service must start even if the directory has gone, which `status` then shows.
+    if let Some(dir) = options.apply.as_ref().filter(|_| !crate::commands::service::is_supervised()) {
+        coracle_apply::check(dir)?;
+    }
     let lacks_services = options.disable.has(Addon::Dns) || options.disable.has(Addon::Proxy);
     ensure!(!options.demo || !lacks_services, "--demo needs the built-in dns and proxy, which --disable turns off");
     options.node_name.as_deref().map_or(Ok(()), check_node_name)?;

@@ -216,7 +216,8 @@ fn reset_keeping_volumes(world: &mut World, index: usize) -> Result<()> {
 fn reset_twice_by_context(world: &mut World, index: usize) -> Result<()> {
     // A running cluster would refuse anyway.
     kill(world, 1 - index)?;
-    let flags = world.pick(&["--kubeconfig .kube/config", "--context coracle"]);
+    let context = format!("--context {}", world.sh(index, "$C kubectl config current-context")?.trim());
+    let flags = world.pick(&["--kubeconfig .kube/config", context.as_str()]);
     reset_with(world, index, flags, |_| true)?;
     world.sh(index, &format!("! $C reset --yes {flags}"))?;
 

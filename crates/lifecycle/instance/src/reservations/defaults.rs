@@ -36,14 +36,15 @@ impl Default for Defaults {
 }
 
 impl Defaults {
-    /// Finds free values for a new cluster in `data_dir`. Without a node, CIDRs cannot conflict.
-    pub async fn find(data_dir: &DataDir, node: bool) -> Result<Self> {
+    /// Finds free values for a new cluster in `data_dir`. Without a node, CIDRs cannot conflict. `is_usable` may rule
+    /// out further addresses of the API.
+    pub async fn find(data_dir: &DataDir, node: bool, is_usable: fn(SocketAddr) -> bool) -> Result<Self> {
         let lock = super::lock_dir(Path::new("/run")).await;
         let peers = super::peers(data_dir);
         let port_of = |listen: &str| listen.rsplit(':').next()?.parse::<u16>().ok();
         let is_free = |address: &SocketAddr| {
             let reserved = peers.iter().any(|peer| port_of(&peer.settings.listen) == Some(address.port()));
-            !reserved && TcpListener::bind(address).is_ok()
+            !reserved && TcpListener::bind(address).is_ok() && is_usable(*address)
         };
         // If none is free, the start reports the conflict of the first.
         let listen = (0..CANDIDATES_MAX).map(listen).find(is_free).unwrap_or(listen(0));

@@ -1,0 +1,173 @@
+//! `cluster run`: a private cluster for one command.
+//!
+//! A second process, the holder, starts the cluster and removes it when its connection to `run` ends. It has a session of
+//! its own, so it does that even if `run` and its process group are killed.
+
+use std::ffi::OsString;
+use std::io::IsTerminal as _;
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+use std::process::{ExitCode, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use rustix::process::Signal;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UnixStream;
+
+use crate::cluster::Cluster;
+use crate::launch::{self, Start};
+use crate::plan::{CLUSTER_FAILED, Outcome};
+use crate::signals::{self, Signals};
+use crate::{artifacts, complain};
+
+/// How long the command gets to end after a signal.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
+const APPLY_TIME_MAX: Duration = Duration::from_secs(120);
+const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The arguments of `cluster run`.
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Number of nodes.
+    #[arg(long, value_name = "NUMBER", conflicts_with = "no_node")]
+    nodes: Option<u8>,
+    /// Runs only the control plane, which needs neither root nor user namespaces.
+    #[arg(long)]
+    no_node: bool,
+    /// Creates the cluster from a backup.
+    #[arg(long, value_name = "BACKUP")]
+    from: Option<String>,
+    /// Applies the manifests of a directory first. The command runs only if all are accepted within two minutes.
+    #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
+    apply: Option<String>,
+    /// Configuration file with a key for any other flag of `up` [default: none].
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    config: Option<String>,
+    /// After a failure, keeps the logs and all objects but Secrets in a new subdirectory of this one.
+    #[arg(long, value_name = "DIR")]
+    artifacts: Option<PathBuf>,
+    /// The command and its arguments. $KUBECONFIG names the cluster.
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+impl Options {
+    fn flags(&self, cluster: &Cluster) -> Vec<String> {
+        let flags = [
+            Some(format!("--kubeconfig={}", cluster.kubeconfig().display())),
+            Some(format!("--config={}", self.config.as_deref().unwrap_or_default())),
+            self.nodes.map(|count| format!("--nodes={count}")),
+            self.no_node.then(|| "--no-node".to_owned()),
+            self.from.as_ref().map(|backup| format!("--from={backup}")),
+            self.apply.as_ref().map(|dir| format!("--apply={dir}")),
+        ];
+        flags.into_iter().flatten().collect()
+    }
+}
+
+pub(crate) async fn run(options: &Options) -> ExitCode {
+    let code = try_run(options).await.inspect_err(|error| complain(&format!("{error:#}")));
+    code.unwrap_or(CLUSTER_FAILED).into()
+}
+
+/// The holder.
+pub(crate) async fn hold(cluster: &Cluster, flags: Vec<String>) -> Result<()> {
+    let parent = std::os::unix::net::UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
+    parent.set_nonblocking(true)?;
+    let mut parent = UnixStream::from_std(parent).context("this command is internal")?;
+    // A signal to all processes of a job reaches `run` too, which decides when the cluster ends.
+    let _signals = Signals::new()?;
+
+    let locked = cluster.lock()?;
+    ensure!(!cluster.data_dir.root().exists(), "the cluster {} exists already", cluster.name);
+    launch::in_background(&locked, &Start { lasting: flags, once: Vec::new() }, parent.read_u8()).await?;
+    launch::report_ready();
+
+    // The parent sends nothing, so this returns at the end of the connection.
+    let _ = parent.read_u8().await;
+    locked.remove().await.map(drop).with_context(|| format!("failed to remove the cluster {}", cluster.name))
+}
+
+async fn try_run(options: &Options) -> Result<u8> {
+    let mut signals = Signals::new()?;
+    let cluster = Cluster::new(format!("run-{:08x}", uuid::Uuid::new_v4().as_fields().0).parse()?);
+    let mut holder = crate::coracle()?;
+    holder.args(["cluster", "hold", &cluster.name.to_string(), "--"]).args(options.flags(&cluster));
+    holder.stdout(Stdio::null());
+    let (mut holder, mut connection) = launch::spawn(holder)?;
+
+    let outcome = tokio::select! {
+        ready = connection.read_u8() => match ready {
+            Ok(_) => use_cluster(options, &cluster, &mut signals).await,
+            // The holder has said why.
+            Err(_) => Outcome::ClusterFailed,
+        },
+        signal = signals.received() => Outcome::Interrupted(signal.as_raw()),
+    };
+    drop(connection);
+    Ok(outcome.code(holder.wait().await?.success()))
+}
+
+async fn use_cluster(options: &Options, cluster: &Cluster, signals: &mut Signals) -> Outcome {
+    let outcome = execute(options, cluster, signals).await.inspect_err(|error| complain(&format!("{error:#}")));
+    let outcome = outcome.unwrap_or(Outcome::ClusterFailed);
+    if outcome.needs_diagnosis() {
+        tokio::select! {
+            () = artifacts::diagnose(cluster, options.artifacts.as_deref()) => {}
+            _ = signals.received() => {}
+        }
+    }
+    outcome
+}
+
+async fn execute(options: &Options, cluster: &Cluster, signals: &mut Signals) -> Result<Outcome> {
+    tokio::select! {
+        applied = wait_until_applied(cluster) => applied?,
+        signal = signals.received() => return Ok(Outcome::Interrupted(signal.as_raw())),
+    }
+
+    let (program, arguments) = options.command.split_first().context("there is no command")?;
+    let spawned = tokio::process::Command::new(program).args(arguments).env("KUBECONFIG", cluster.kubeconfig()).spawn();
+    let mut child = match spawned {
+        Ok(child) => child,
+        Err(error) => {
+            complain(&format!("run {}: {error}", program.display()));
+            return Ok(Outcome::NotStarted(error.kind()));
+        }
+    };
+    loop {
+        let signal = tokio::select! {
+            status = child.wait() => return Ok(Outcome::Exited(status?)),
+            signal = signals.received() => signal,
+        };
+        // The terminal has sent Ctrl-C to the command too, and a debugger or a shell goes on after it.
+        if signal != Signal::INT || !is_in_foreground() {
+            signals::end(&mut child, signal, GRACE_PERIOD).await?;
+            return Ok(Outcome::Interrupted(signal.as_raw()));
+        }
+    }
+}
+
+fn is_in_foreground() -> bool {
+    let input = std::io::stdin();
+    input.is_terminal() && rustix::termios::tcgetpgrp(input) == Ok(rustix::process::getpgrp())
+}
+
+async fn wait_until_applied(cluster: &Cluster) -> Result<()> {
+    let deadline = Instant::now() + APPLY_TIME_MAX;
+    let mut has_told = false;
+    loop {
+        let status = coracle_apply::Status::load(&cluster.data_dir)?;
+        let problems = status.problems().join("\n");
+        if problems.is_empty() {
+            return Ok(());
+        }
+
+        ensure!(status.failed.is_empty() && Instant::now() < deadline, "{problems}");
+        if !std::mem::replace(&mut has_told, true) {
+            complain(&format!("retrying for up to {APPLY_TIME_MAX:?}: {problems}"));
+        }
+        tokio::time::sleep(APPLY_POLL_INTERVAL).await;
+    }
+}
