@@ -27,7 +27,7 @@ enum Task {
     CheckArchitecture,
     /// Compares our protobuf messages with those in the programs that `scripts/setup` unpacks.
     CheckProtobuf,
-    /// Builds a tarball and a Debian package of the static binary.
+    /// Builds a tarball, a Debian package and a container image of the static binary.
     Dist(dist::Options),
     /// Writes the table of the built-in kinds (`crates/api/schema/data/builtin.txt`).
     GenSchema {

@@ -1,6 +1,7 @@
-//! Release artifacts: a tarball and a Debian package of the static binary.
+//! Release artifacts: a tarball, a Debian package and a container image of the static binary.
 
 mod architecture;
+mod image;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -18,16 +19,33 @@ const COMPLETIONS: [(&str, &str, &str); 3] = [
     ("fish", "coracle.fish", "usr/share/fish/vendor_completions.d"),
 ];
 
+/// Lets ordinary users' commands create user namespaces where AppArmor restricts that, as Ubuntu's profile for Podman does.
+const APPARMOR_PROFILE: &str = "abi <abi/4.0>,
+
+profile usr.bin.coracle /usr/bin/coracle flags=(unconfined) {
+  userns,
+}
+";
+
+/// Loads the profile, which AppArmor before 4.0 cannot parse and does not need.
 /// After an upgrade, restarts a service that runs the package's binary. Pods keep running.
 const POSTINST: &str = r#"#!/bin/sh
 set -e
+if [ "$1" = configure ] && [ -e /etc/apparmor.d/abi/4.0 ] && [ ! -e /etc/apparmor.d/coracle ]; then
+  [ -e /etc/apparmor.d/usr.bin.coracle ] || cp /usr/share/coracle/apparmor /etc/apparmor.d/usr.bin.coracle
+  apparmor_parser -r /etc/apparmor.d/usr.bin.coracle || echo "the AppArmor profile is not loaded: see coracle doctor" >&2
+fi
 if [ "$1" = configure ] && [ -d /run/systemd/system ] && grep -qs '^ExecStart=/usr/bin/coracle ' /etc/systemd/system/coracle.service; then
   systemctl try-restart coracle.service || echo "coracle.service failed to restart: see journalctl -u coracle" >&2
 fi
 "#;
-/// Removes a service that would lose its binary.
+/// Removes a service that would lose its binary, and the profile unless it was edited.
 const PRERM: &str = r#"#!/bin/sh
 set -e
+if [ "$1" = remove ] && cmp -s /usr/share/coracle/apparmor /etc/apparmor.d/usr.bin.coracle; then
+  apparmor_parser -R /etc/apparmor.d/usr.bin.coracle || true
+  rm /etc/apparmor.d/usr.bin.coracle
+fi
 if [ "$1" = remove ] && [ -d /run/systemd/system ] && grep -qs '^ExecStart=/usr/bin/coracle ' /etc/systemd/system/coracle.service; then
   /usr/bin/coracle service uninstall
 fi
@@ -49,7 +67,7 @@ pub struct Options {
     out: Option<PathBuf>,
 }
 
-/// What both artifacts contain.
+/// What the tarball and the package contain.
 struct Release {
     version: String,
     /// Debian's and Go's name: `amd64`.
@@ -72,6 +90,7 @@ pub fn run(options: &Options) -> Result<()> {
     let staging = tempfile::tempdir_in(&out)?;
     println!("{}", tarball(&release, staging.path(), &out)?.display());
     println!("{}", deb(&release, &staging.path().join("deb"), &out)?.display());
+    println!("{}", image::write(&binary, &release.version, release.architecture, &out)?.display());
     Ok(())
 }
 
@@ -162,7 +181,7 @@ Version: {version}
 Architecture: {architecture}
 Maintainer: The Coracle developers
 Installed-Size: {}
-Recommends: ca-certificates
+Recommends: ca-certificates, passt, uidmap
 Suggests: apparmor
 Section: admin
 Priority: optional
@@ -176,6 +195,7 @@ Description: Kubernetes in one binary
     install(root, "DEBIAN/postinst", POSTINST.as_bytes(), 0o755)?;
     install(root, "DEBIAN/prerm", PRERM.as_bytes(), 0o755)?;
     install(root, "usr/bin/coracle", &release.binary, 0o755)?;
+    install(root, "usr/share/coracle/apparmor", APPARMOR_PROFILE.as_bytes(), 0o644)?;
     install(root, "usr/share/doc/coracle/copyright", &release.license, 0o644)?;
     for ((_, file, dir), script) in COMPLETIONS.iter().zip(&release.completions) {
         install(root, &format!("{dir}/{file}"), script.as_bytes(), 0o644)?;

@@ -36,7 +36,7 @@ fn packages_the_binary_license_man_pages_and_completions() {
     let shell = |script: &str| shell(dir.path(), script);
     assert_eq!(
         shell("ls -A out | sed 's/a[mr][dm]64/ARCH/' | LC_ALL=C sort"),
-        "coracle-1.2.3-rc.1-linux-ARCH.tar.gz\ncoracle_1.2.3~rc.1_ARCH.deb\n"
+        "coracle-1.2.3-rc.1-image-ARCH.tar\ncoracle-1.2.3-rc.1-linux-ARCH.tar.gz\ncoracle_1.2.3~rc.1_ARCH.deb\n"
     );
     let list = "find . -type f -printf '%m %P\\n' | LC_ALL=C sort";
     assert_eq!(
@@ -48,7 +48,8 @@ fn packages_the_binary_license_man_pages_and_completions() {
         shell(&format!(
             "dpkg-deb -R out/*.deb deb; cd deb; {list}; cat usr/share/zsh/*/_coracle; zcat usr/share/man/*/*"
         )),
-        "644 DEBIAN/control\n644 usr/share/bash-completion/completions/coracle\n644 usr/share/doc/coracle/copyright\n\
+        "644 DEBIAN/control\n644 usr/share/bash-completion/completions/coracle\n644 usr/share/coracle/apparmor\n\
+         644 usr/share/doc/coracle/copyright\n\
          644 usr/share/fish/vendor_completions.d/coracle.fish\n644 usr/share/man/man1/coracle.1.gz\n\
          644 usr/share/zsh/vendor-completions/_coracle\n\
          755 DEBIAN/postinst\n755 DEBIAN/prerm\n755 usr/bin/coracle\ncompletes zsh\n.TH coracle 1\n"
