@@ -27,6 +27,7 @@ mod ingress;
 mod insight;
 mod install;
 mod kubectl;
+mod laptop;
 mod load_balancer;
 mod monitoring;
 mod networks;

@@ -1,14 +1,16 @@
-//! Runs the `console` blocks of `docs/getting-started/tutorial.md` on a machine of its own, and compares their output with the page.
+//! Runs the `console` blocks of `docs/getting-started/tutorial.md` as an ordinary user without subordinate IDs, and
+//! compares their output with the page.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_testkit::{Lab, Machine, busybox_files, try_wait_for, write_layout};
+use coracle_testkit::{Lab, busybox_files, try_wait_for, write_layout};
+
+use crate::rootless::User;
 
 const PAGE: &str = include_str!("../../../../docs/getting-started/tutorial.md");
 const DOCKERFILE: &str = include_str!("../../../../examples/hello/Dockerfile");
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples");
-const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
 const TIMEOUT: Duration = Duration::from_secs(180);
 /// Commands that only look. A reader repeats them until the cluster has caught up.
 const QUERIES: [&str; 3] = ["coracle kubectl get ", "coracle why ", "curl "];
@@ -22,40 +24,28 @@ struct Block {
 #[test]
 fn the_tutorial_works_as_written() -> Result<()> {
     let lab = Lab::new()?;
-    let machine = lab.machine("laptop")?;
-    prepare(&machine)?;
+    let user = User::new(&lab, "", ":/usr/bin:/bin")?;
+    user.machine.sh(&format!("install -d -o 1234 work; cp -r '{EXAMPLES}' work/examples"))?;
     let blocks = blocks();
-    let [start, steps @ .., reset] = blocks.as_slice() else { panic!("the tutorial has too few blocks") };
+    let [start, steps @ ..] = blocks.as_slice() else { panic!("the tutorial has no blocks") };
 
-    // The default directory would give the cluster the cgroups of one that this host may run. Later commands find this one
-    // through the kubeconfig.
-    ensure!(start.commands == ["sudo coracle up"], "the first block does not start the cluster");
-    let mut up = machine.spawn("up", machine.command(CORACLE).args(["up", "--data-dir=data"]))?;
-    start.check(&up.wait_for_log("Ready after", TIMEOUT)?)?;
+    start.run(&user)?;
+    load_base_image(&user)?;
     for step in steps {
         let is_query = step.commands.iter().all(|command| QUERIES.iter().any(|query| command.starts_with(query)));
-        let result = if is_query {
-            try_wait_for("the page's output", TIMEOUT, || step.run(&machine))
-        } else {
-            step.run(&machine)
-        };
-        result.with_context(|| format!("coracle up printed:\n{}", up.log_tail()))?;
+        let result =
+            if is_query { try_wait_for("the page's output", TIMEOUT, || step.run(&user)) } else { step.run(&user) };
+        result.with_context(|| format!("the cluster's log: {:?}", user.sh("coracle cluster logs tutorial")))?;
     }
-    ensure!(up.stop("INT")?.success(), "Ctrl-C failed:\n{}", up.log_tail());
-    reset.run(&machine)?;
-    ensure!(!machine.data_dir().exists(), "the reset left the data directory");
-    Ok(())
+    user.has_left_nothing()
 }
 
-/// Stands in for the installation, and for Docker Hub with an image that has the base image's name.
-fn prepare(machine: &Machine) -> Result<()> {
+/// Stands in for Docker Hub with an image that has the base image's name.
+fn load_base_image(user: &User) -> Result<()> {
     let base = DOCKERFILE.lines().find_map(|line| line.strip_prefix("FROM ")).context("no base image")?;
-    write_layout(&machine.dir().join("base"), base, &busybox_files()?)?;
-    let script = format!(
-        "mkdir bin; ln -s '{CORACLE}' bin/coracle; ln -s \"$(command -v env)\" bin/sudo; ln -s '{EXAMPLES}' examples
-         bin/coracle load -i base --data-dir data"
-    );
-    machine.sh(&script).map(drop)
+    write_layout(&user.machine.dir().join("base"), base, &busybox_files()?)?;
+    user.machine.sh("chmod -R a+rX base work")?;
+    user.sh("coracle load -i ../base").map(drop)
 }
 
 fn blocks() -> Vec<Block> {
@@ -68,9 +58,9 @@ fn blocks() -> Vec<Block> {
 }
 
 impl Block {
-    fn run(&self, machine: &Machine) -> Result<()> {
-        let script = format!("export PATH=$HOME/bin:$PATH TMPDIR=$HOME; exec 2>&1\n{}", self.commands.join("\n"));
-        self.check(&machine.sh(&script)?)
+    fn run(&self, user: &User) -> Result<()> {
+        let script = format!("cd ../work; export TMPDIR=$PWD\n{}", self.commands.join("\n"));
+        self.check(&user.sh(&script)?)
     }
 
     fn check(&self, output: &str) -> Result<()> {

@@ -4,6 +4,7 @@
 //! OOM-kills, resizes and removes pods there, driven by a stock kubectl on the host.
 
 mod arm64;
+mod laptop;
 mod power_cuts;
 mod rootless;
 mod storage;

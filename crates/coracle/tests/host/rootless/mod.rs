@@ -20,13 +20,13 @@ USER 1000
 CMD ["httpd", "-f", "-p", "8080", "-h", "/www"]
 "#;
 
-struct User {
-    machine: Machine,
+pub struct User {
+    pub machine: Machine,
     host_state: String,
 }
 
 impl User {
-    fn new(lab: &Lab, subordinate: &str, path: &str) -> Result<Self> {
+    pub fn new(lab: &Lab, subordinate: &str, path: &str) -> Result<Self> {
         let machine = lab.machine("laptop")?;
         machine.sh(&format!(
             "coracle='{CORACLE}' subordinate='{subordinate}' path='{path}'\n{}",
@@ -36,7 +36,7 @@ impl User {
     }
 
     /// Runs a script as the user, and returns both of its outputs.
-    fn sh(&self, script: &str) -> Result<String> {
+    pub fn sh(&self, script: &str) -> Result<String> {
         let script = format!("exec 2>&1; kubectl() {{ coracle kubectl \"$@\"; }}\n{script}");
         let output =
             self.machine.command("./as-ada").args(["/bin/bash", "-euo", "pipefail", "-c", &script]).output()?;
@@ -58,6 +58,10 @@ impl User {
 
     fn reset_leaves_nothing(&self) -> Result<()> {
         self.sh("coracle reset --yes")?;
+        self.has_left_nothing()
+    }
+
+    pub fn has_left_nothing(&self) -> Result<()> {
         let rest = "pgrep -a -U 1234 -r D,R,S || true; ss -Htln 'not src 127.0.0.53 and not sport 8000'
             find home -mindepth 1 ! -path home/.local ! -path home/.local/share ! -path home/.local/state ! -path 'home/.kube*'";
         wait_for_output(rest, "", TIMEOUT, || self.machine.sh(rest))?;
@@ -134,8 +138,8 @@ fn pods_reach_other_machines_but_not_loopback(lab: &Lab, user: &User) -> Result<
     user.wait_for_hello("127.0.0.1:8000")?;
     let fetch = |host: &str| user.sh(&format!("kubectl exec deployment/web -- timeout 5 wget -qO- {host}:8000"));
     wait_for_output("wget", "hello\n", TIMEOUT, || fetch("server.test."))?;
-    // The node, and pasta's gateway.
-    for host in ["10.254.254.2", "10.254.254.1"] {
+    // The node, pasta's gateway and the host.
+    for host in ["10.254.254.2", "10.254.254.1", "host.coracle.internal."] {
         ensure!(fetch(host).is_err(), "{host} leads to the host's loopback");
     }
     Ok(())

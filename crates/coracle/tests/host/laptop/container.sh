@@ -1,0 +1,20 @@
+# shellcheck shell=bash
+# The image of `cargo xtask dist`, with Coracle's own engine in Docker's place.
+docker() { coracle "$1" --data-dir ../data "${@:2}"; }
+docker load -i ../coracle-test-image-*.tar
+
+exits 1 'privileged container' docker run --rm coracle:test doctor
+says default docker run --rm coracle:test cluster run --no-node -- coracle kubectl get namespaces
+
+docker run -d --name box --privileged -m 2g -p 127.0.0.1:7443:6443 -p 127.0.0.1:8080:80 coracle:test up --listen 0.0.0.0:6443 --demo
+eventually says 'answers: Hello from' docker logs box
+docker exec box coracle doctor
+docker exec box coracle kubeconfig --server 127.0.0.1:7443 >kubeconfig
+kubectl --kubeconfig kubeconfig create ingress demo --rule 'demo.localhost/*=demo:80'
+eventually says 'Hello from demo-' curl -sS -m 5 demo.localhost:8080
+
+docker stop -t 180 box
+[[ $(docker wait box) == 0 ]]
+docker start box
+eventually says 'Hello from demo-' curl -sS -m 5 demo.localhost:8080
+coracle reset --yes --data-dir ../data

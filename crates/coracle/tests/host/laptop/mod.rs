@@ -1,0 +1,67 @@
+//! A day of development and a CI job: named clusters, `cluster run`, `--apply`, the registry, and a container as the host.
+
+#[path = "../../../../../xtask/src/dist/image.rs"]
+mod image;
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use coracle_testkit::{Lab, busybox_files, write_layout};
+
+use crate::rootless::User;
+
+const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
+const PRELUDE: &str = include_str!("prelude.sh");
+const TIMEOUT: Duration = Duration::from_secs(900);
+
+/// Returns a machine with the user ada, the layout `busybox`, and the directory `work` that both she and root can use.
+fn laptop(lab: &Lab) -> Result<User> {
+    let user = User::new(lab, "ada:200000:65536", ":/usr/bin:/bin")?;
+    write_layout(&user.machine.dir().join("busybox"), "busybox:1", &busybox_files()?)?;
+    user.machine.sh("chmod -R a+rX busybox; install -d -o 1234 work")?;
+    Ok(user)
+}
+
+/// `runner` is `./as-ada`, or `env` for root. The output goes to a file, because a failed script may leave processes.
+fn run(user: &User, runner: &str, script: &str) -> Result<()> {
+    let dir = user.machine.dir().display();
+    let script = format!("cd '{dir}/work'; PATH='{dir}/bin':$PATH\n{PRELUDE}\n{script}");
+    let mut bash = user.machine.spawn("script", user.machine.command(runner).args(["bash", "-Eeuc", &script]))?;
+    ensure!(bash.wait(TIMEOUT).with_context(|| bash.log_tail())?.success(), "{}", bash.log_tail());
+    Ok(())
+}
+
+#[test]
+fn named_clusters_of_root_stay_apart() -> Result<()> {
+    run(&laptop(&Lab::new()?)?, "env", include_str!("named.sh"))
+}
+
+#[test]
+fn a_private_cluster_leaves_nothing() -> Result<()> {
+    let user = laptop(&Lab::new()?)?;
+    run(&user, "./as-ada", include_str!("run.sh"))?;
+    user.has_left_nothing()
+}
+
+#[test]
+fn an_ordinary_user_pushes_rebuilds_and_reaches_what_runs() -> Result<()> {
+    let user = laptop(&Lab::new()?)?;
+    run(&user, "./as-ada", include_str!("inner_loop.sh"))?;
+    let others = "says 200 curl -s -w '%{http_code}' localhost:5001/v2/
+        says DENIED setpriv --reuid 1235 curl -s localhost:5001/v2/
+        echo 'FROM scratch' >Dockerfile; echo 'COPY Dockerfile /' >>Dockerfile
+        says 'build without sudo' env SUDO_UID=1234 coracle build -t app:1 --data-dir ../data .
+        coracle reset --yes --data-dir ../data";
+    run(&user, "env", others)?;
+    user.sh("coracle cluster stop dev; coracle cluster rm dev")?;
+    user.has_left_nothing()
+}
+
+#[test]
+fn the_image_runs_the_demo_in_a_container() -> Result<()> {
+    let user = laptop(&Lab::new()?)?;
+    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    image::write(Path::new(CORACLE), "test", architecture, user.machine.dir())?;
+    run(&user, "env", include_str!("container.sh"))
+}

@@ -1,0 +1,31 @@
+# shellcheck shell=bash disable=SC2016
+# `cluster run` of an ordinary user.
+has_none() { [[ -z $(coracle cluster ls -q) ]]; }
+
+cat >failing <<END
+coracle load -i ../busybox
+coracle kubectl create secret generic password --from-literal a=b
+coracle kubectl run app --image busybox:1 --restart Never -- sh -c 'echo last words; exit 3'
+coracle kubectl wait pod/app --for 'jsonpath={.status.phase}=Failed' --timeout 3m
+coracle backup --file saved.backup
+exit 7
+END
+says node-2 coracle cluster run --nodes 2 -- coracle kubectl get nodes &
+exits 7 'exited with code 3' coracle cluster run --artifacts kept -- sh -e failing
+wait $!
+grep 'last words' kept/run-*/logs/default/app/app.log
+grep 'name: app' kept/run-*/objects/pods.yaml
+exits 2 '' ls kept/run-*/objects/secrets.yaml
+coracle cluster run --from saved.backup -- coracle kubectl get secret password
+
+mkdir manifests
+echo '{apiVersion: v1, kind: ConfigMap, metadata: {name: typo}, date: {a: b}}' >manifests/typo.yaml
+exits 125 'not applied: manifests/typo.yaml' coracle cluster run --no-node --apply manifests -- touch ran
+[[ ! -e ran ]]
+
+# The command sends the signal to `cluster run`.
+exits 143 '' coracle cluster run --no-node -- sh -c 'kill -TERM $PPID; exec sleep 999'
+has_none
+exits 137 '' coracle cluster run -- sh -c 'kill -KILL $PPID'
+eventually has_none
+[[ ! -e ~/.kube ]]
