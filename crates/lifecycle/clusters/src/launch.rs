@@ -25,10 +25,8 @@ pub struct Start {
     pub once: Vec<String>,
 }
 
-/// Frees a child in the background from its parent's terminal and pipes. It must not have opened a file or started a
-/// thread yet.
+/// Frees a child in the background from its parent's terminal and process group.
 pub fn leave_terminal() -> Result<()> {
-    process::close_inherited()?;
     Ok(process::new_session()?)
 }
 
@@ -87,6 +85,8 @@ async fn wait_until_ready(cluster: &Cluster, mut up: Command, cancel: impl Futur
     let file = log::open(&cluster.data_dir)?;
     let offset = file.metadata()?.len();
     up.arg("--in-background").env_remove("NOTIFY_SOCKET").stdout(file.try_clone()?).stderr(file);
+    // The cluster must not keep the pipes and locks of the script that has started it.
+    process::close_on_exec_from(3)?;
     let (mut child, mut ready) = spawn(up)?;
 
     let printed =
