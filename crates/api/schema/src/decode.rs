@@ -141,6 +141,8 @@ pub fn decode_yaml(
     let document =
         yaml::text(bytes).and_then(|text| yaml::first(&text)).map_err(|error| DecodeError::Yaml(error.into()))?;
     let mut decoded = decode_value(&document.value, limits, schemas, ty)?;
+    // Upstream converts YAML to JSON first, which sorts the keys.
+    decoded.strict_errors.sort();
     if !document.duplicates.is_empty() {
         decoded.strict_errors.insert(0, format!("yaml: unmarshal errors:\n  {}", document.duplicates.join("\n  ")));
     }

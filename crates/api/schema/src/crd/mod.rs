@@ -168,7 +168,9 @@ impl CompiledSchema {
     /// Validates an object against the schema, except for CEL rules. Values unchanged from `old` are ratcheted.
     #[must_use]
     pub fn validate(&self, object: &Value, old: Option<&Value>) -> Vec<FieldError> {
-        validate::value(&self.node, object, old, &FieldPath::default())
+        let mut errors = validate::value(&self.node, object, old, &FieldPath::default());
+        errors.extend(old.into_iter().flat_map(|old| validate::type_meta(&self.node, object, old)));
+        errors
     }
 
     /// Like [`CompiledSchema::validate`], but only for `status`, for writes to that subresource.

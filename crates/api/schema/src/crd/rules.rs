@@ -440,8 +440,8 @@ struct Pair<'v> {
 
 impl Pair<'_> {
     /// Unchanged values are ratcheted: they may violate rules that were added later.
-    fn is_unchanged(self) -> bool {
-        self.old.map_or(self.inherited, |old| self.new == old)
+    fn is_unchanged(self, node: &Node) -> bool {
+        self.old.map_or(self.inherited, |old| super::validate::is_unchanged(node, self.new, old))
     }
 }
 
@@ -500,7 +500,7 @@ impl Evaluator {
         match pair.new {
             Value::Array(items) => {
                 let Some(inner) = node.items.as_deref().filter(|inner| has_rules(inner)) else { return Ok(()) };
-                let (old_items, inherited) = (OldItems::of(node, pair.old), pair.is_unchanged());
+                let (old_items, inherited) = (OldItems::of(node, pair.old), pair.is_unchanged(node));
                 for (index, item) in items.iter().enumerate() {
                     let pair = Pair { new: item, old: old_items.counterpart(node, item), inherited };
                     self.node(inner, pair, &Location::Item(path, index))?;
@@ -570,7 +570,7 @@ impl Evaluator {
         self.cost_left = cost_left;
         match outcome {
             Ok(true) => {}
-            Ok(false) if !rule.uses_old_self && pair.is_unchanged() => {
+            Ok(false) if !rule.uses_old_self && pair.is_unchanged(node) => {
                 if self.warnings.len() < WARNINGS_MAX
                     && let Ok(message) = self.message(rule, &variables)
                 {

@@ -22,6 +22,42 @@ pub(super) fn value(node: &Node, value: &Value, old: Option<&Value>, path: &Fiel
     found.violations.into_iter().map(|violation| violation.at(path)).collect()
 }
 
+/// Validates the unchanged `apiVersion` and `kind` of an object, which [`value`] skips. They are never ratcheted, because
+/// the old object was converted to the version of the request.
+pub(super) fn type_meta(node: &Node, object: &Value, old: &Value) -> Vec<FieldError> {
+    let mut found = Outcome::default();
+    for name in ["apiVersion", "kind"] {
+        if let Some((property, value)) = node.properties.get(name).zip(object.get(name))
+            && old.get(name) == Some(value)
+        {
+            check(property, value, None, &Location::Root(name), &mut found);
+        }
+    }
+    found.violations.into_iter().map(|violation| violation.at(&FieldPath::default())).collect()
+}
+
+/// Returns whether two values differ at most in the order of lists of type map. Source: `CachedDeepEqual`.
+pub(super) fn is_unchanged(node: &Node, new: &Value, old: &Value) -> bool {
+    new == old || is_reordered(Some(node), new, old)
+}
+
+fn is_reordered(node: Option<&Node>, new: &Value, old: &Value) -> bool {
+    match (node, new, old) {
+        (Some(node), Value::Object(fields), Value::Object(before)) if fields.len() == before.len() => fields
+            .iter()
+            .all(|(name, field)| old.get(name).is_some_and(|old| is_reordered(node.field(name), field, old))),
+        (Some(node), Value::Array(items), Value::Array(before))
+            if node.list_type == "map" && items.len() == before.len() =>
+        {
+            let old_items = OldItems::of(node, Some(old));
+            items.iter().all(|item| {
+                old_items.counterpart(node, item).is_some_and(|old| is_reordered(node.items.as_deref(), item, old))
+            })
+        }
+        _ => new == old,
+    }
+}
+
 /// The location of a value. It is formatted as a path only for errors.
 pub(super) enum Location<'a> {
     Root(&'a str),
@@ -134,7 +170,7 @@ impl Outcome {
 }
 
 fn check(node: &Node, value: &Value, old: Option<&Value>, path: &Location<'_>, out: &mut Outcome) {
-    if out.bytes >= ERRORS_BYTES_MAX || old.is_some_and(|old| old == value) {
+    if out.bytes >= ERRORS_BYTES_MAX || old.is_some_and(|old| is_unchanged(node, value, old)) {
         return;
     }
     check_type(node, value, path, out);

@@ -36,7 +36,8 @@ pub(super) fn name(gv: &GroupVersion, kind: &str) -> String {
 pub(super) fn add(dialect: Dialect, gv: &GroupVersion, resource: &Served, schema: &Value, out: &mut Map) {
     let preserves_unknown =
         dialect == Dialect::V2 && schema.get("x-kubernetes-preserve-unknown-fields") == Some(&Value::Bool(true));
-    let schema = match dialect {
+    let selectable = schema.get(SELECTABLE);
+    let mut schema = match dialect {
         // Clients treat listed properties as exhaustive, so an object that preserves unknown fields lists none.
         _ if preserves_unknown || !schema.is_object() => json!({ "type": "object", GVK: gvk_of(gv, &resource.kind) }),
         Dialect::V2 => with_type_meta(dialect, to_swagger(schema), OBJECT_META, gv, &resource.kind),
@@ -53,11 +54,16 @@ pub(super) fn add(dialect: Dialect, gv: &GroupVersion, resource: &Served, schema
             "items": dialect.reference(&component),
         } },
     });
-    let list = with_type_meta(dialect, list, LIST_META, gv, &resource.list_kind);
+    let mut list = with_type_meta(dialect, list, LIST_META, gv, &resource.list_kind);
+    if let Some(fields) = selectable {
+        schema[SELECTABLE] = fields.clone();
+        list[SELECTABLE] = fields.clone();
+    }
     out.insert(component, schema);
     out.insert(name(gv, &resource.list_kind), list);
 }
 
+const SELECTABLE: &str = "x-kubernetes-selectable-fields";
 const GVK: &str = "x-kubernetes-group-version-kind";
 
 fn gvk_of(gv: &GroupVersion, kind: &str) -> Value {

@@ -518,3 +518,26 @@ fn errors_and_unknown_fields_are_capped() {
     let schema = json!({"type": "object", "properties": Value::Object(untyped)});
     assert_eq!(crd::compile(&schema, &FieldPath::default()).expect_err("no types").len(), max);
 }
+
+#[test]
+fn reordering_a_list_of_type_map_is_no_change() {
+    let compiled = compiled(json!({ "type": "object",
+        "x-kubernetes-validations": [{ "rule": "size(self.ports) < 2" }],
+        "properties": { "ports": { "type": "array", "maxItems": 1,
+            "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"],
+            "items": { "type": "object", "required": ["name"], "properties": { "name": { "type": "string" } } } } } }));
+    let with = |first: &str, second: &str| json!({ "spec": { "ports": [{ "name": first }, { "name": second }] } });
+
+    assert_eq!(validate(&compiled, &with("b", "a"), Some(&with("a", "b"))), []);
+    assert_eq!(compiled.validate(&with("c", "a"), Some(&with("a", "b"))).len(), 1);
+}
+
+#[test]
+fn the_api_version_is_never_ratcheted() {
+    let schema = json!({ "type": "object", "properties": { "apiVersion": { "type": "string", "enum": ["a/v1"] } } });
+    let compiled = crd::compile(&schema, &FieldPath::default()).expect("compiles");
+    for (version, errors) in [("a/v1", 0), ("a/v2", 1)] {
+        let object = json!({ "apiVersion": version });
+        assert_eq!(compiled.validate(&object, Some(&object)).len(), errors);
+    }
+}

@@ -89,11 +89,14 @@ fn served(resource: &Resource, schemas: bool) -> Served {
         namespaced: resource.namespaced,
         verbs: resource.verbs.clone(),
         subresources: subresources.collect(),
-        custom: resource.custom.as_ref().map(
-            |custom| {
-                if schemas { custom.crd.schema(custom.version) } else { Value::Null }
-            },
-        ),
+        custom: resource.custom.as_ref().map(|custom| {
+            let mut schema = if schemas { custom.crd.schema(custom.version) } else { Value::Null };
+            if schema.is_object() && !custom.selectable.is_empty() {
+                let fields = custom.selectable.iter().map(|path| coracle_json::json!({"fieldPath": path}));
+                schema["x-kubernetes-selectable-fields"] = fields.collect();
+            }
+            schema
+        }),
         fingerprint: resource.custom.as_ref().map(|custom| custom.crd.changed().to_string()).unwrap_or_default(),
     }
 }
