@@ -456,8 +456,6 @@ impl Strategy for KindStrategy {
             ("status", _, StatusMeta::ExceptLabels) => &["spec", "metadata.labels"],
             ("status", _, StatusMeta::Pod) => &["spec", "metadata.deletionTimestamp", "metadata.ownerReferences"],
             ("status", _, StatusMeta::ReadOnly) => &["spec", "metadata"],
-            // Status updates can write a CRD's metadata, but take no ownership of it.
-            ("status", ..) if self.kind == "CustomResourceDefinition" => &["spec", "metadata"],
             ("status", ..) => &["spec"],
             _ => &["status"],
         }

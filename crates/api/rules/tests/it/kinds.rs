@@ -203,7 +203,7 @@ fn status_reset_fields_depend_on_the_kind() {
     for (group, kind, reset) in [
         ("apps", "Deployment", &["spec", "metadata.labels"][..]),
         ("apps", "ReplicaSet", &["spec"]),
-        ("apiextensions.k8s.io", "CustomResourceDefinition", &["spec", "metadata"]),
+        ("apiextensions.k8s.io", "CustomResourceDefinition", &["spec"]),
     ] {
         assert_eq!(strategy(&Gvk::new(group, "v1", kind)).reset_fields("status"), reset, "{kind}");
     }
