@@ -17,8 +17,6 @@ use tokio::time::Instant;
 /// How often a write is repeated after a conflict. All pods that share a claim write to it.
 const ATTEMPTS_MAX: u32 = 20;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(10);
-/// Source: `DynamicResourcesBindingTimeoutDefault`.
-const BINDING_WAIT_MAX: Duration = Duration::from_secs(600);
 const BINDING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn write(client: &Client, pod: &Pod, write: &DeviceWrite) -> Result<(), String> {
@@ -52,10 +50,14 @@ pub fn has_binding_conditions(write: &DeviceWrite) -> bool {
 }
 
 /// Waits until the drivers report the devices of a reserved claim as ready. One that takes too long is deallocated.
-pub(crate) async fn wait_ready(client: &Client, pod: &Pod, write: &DeviceWrite) -> Result<(), String> {
+pub(crate) async fn wait_ready(
+    client: &Client,
+    pod: &Pod,
+    write: &DeviceWrite,
+    timeout: Duration,
+) -> Result<(), String> {
     let DeviceWrite::Reserve(planned, _) = write else { return Ok(()) };
-    let (api, deadline) =
-        (Api::<ResourceClaim>::namespaced(client, pod.namespace()), Instant::now() + BINDING_WAIT_MAX);
+    let (api, deadline) = (Api::<ResourceClaim>::namespaced(client, pod.namespace()), Instant::now() + timeout);
     loop {
         let claim = api.get(planned.claim.name()).await.map_err(|error| error.to_string())?;
         if !coracle_plan_core::devices::is_reserved_for(&claim, pod) {

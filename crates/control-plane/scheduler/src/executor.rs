@@ -33,10 +33,17 @@ pub struct Executor {
     pub waiters: Waiters,
 }
 
+/// How long a binding waits for drivers.
+#[derive(Clone, Copy)]
+struct Timeouts {
+    volumes: Duration,
+    devices: Duration,
+}
+
 struct Shared {
     client: Client,
-    /// The event recorder and the volume timeout of each profile.
-    profiles: HashMap<String, (EventRecorder, Duration)>,
+    /// The event recorder and the timeouts of each profile.
+    profiles: HashMap<String, (EventRecorder, Timeouts)>,
     binder: Option<Extender>,
     metrics: Arc<Metrics>,
     slots: Arc<Semaphore>,
@@ -53,7 +60,8 @@ impl Executor {
         stop: CancellationToken,
     ) -> Self {
         let profiles = config.planner.profiles.iter().map(|profile| {
-            (profile.name.clone(), (EventRecorder::new(&client, &profile.name, ""), profile.volume_bind_timeout))
+            let timeouts = Timeouts { volumes: profile.volume_bind_timeout, devices: profile.device_bind_timeout };
+            (profile.name.clone(), (EventRecorder::new(&client, &profile.name, ""), timeouts))
         });
         let binder = config.extenders.iter().find(|extender| extender.binds()).cloned();
         let (profiles, slots) = (profiles.collect(), Arc::new(Semaphore::new(CALLS_MAX)));
@@ -77,8 +85,8 @@ impl Executor {
         let watches = volume_actions(&binding).map(|action| self.waiters.watch(action.claim())).collect();
         let shared = self.shared.clone();
         Task::finite("scheduler binding", async move {
-            let Some((recorder, timeout)) = shared.profiles.get(binding.pod.scheduler_name()) else { return };
-            match shared.bind(&binding, watches, *timeout, slot).await {
+            let Some((recorder, timeouts)) = shared.profiles.get(binding.pod.scheduler_name()) else { return };
+            match shared.bind(&binding, watches, *timeouts, slot).await {
                 Ok(()) => {
                     shared.metrics.bound(binding.pod.scheduler_name(), attempt);
                     let (pod, node) = (&**binding.pod.pod(), &binding.node);
@@ -134,14 +142,14 @@ impl Shared {
         &self,
         binding: &Binding,
         watches: Vec<ClaimWatch>,
-        timeout: Duration,
+        timeouts: Timeouts,
         mut slot: Slot,
     ) -> Result<(), BindError> {
         let (pod, node) = (&**binding.pod.pod(), binding.node.as_str());
         if !watches.is_empty() {
-            slot = self.bind_volumes(binding, watches, timeout, slot).await?;
+            slot = self.bind_volumes(binding, watches, timeouts.volumes, slot).await?;
         }
-        let _slot = self.bind_devices(binding, slot).await?;
+        let _slot = self.bind_devices(binding, timeouts.devices, slot).await?;
         if let Some(binder) = self.binder.as_ref().filter(|binder| binder.config.is_interested(&binding.pod)) {
             let bound = self.stop.run_until_cancelled(binder.bind(pod, node)).await.ok_or(BindError::Abandoned)?;
             return bound.map_err(BindError::Failed);
@@ -161,7 +169,7 @@ impl Shared {
     }
 
     /// Gives up the slot if it has to wait for drivers, and returns a new one.
-    async fn bind_devices(&self, binding: &Binding, slot: Slot) -> Result<Slot, BindError> {
+    async fn bind_devices(&self, binding: &Binding, timeout: Duration, slot: Slot) -> Result<Slot, BindError> {
         let (pod, mut waiting) = (&**binding.pod.pod(), Vec::new());
         for write in &binding.writes {
             if let Write::Devices(write) = write {
@@ -174,7 +182,7 @@ impl Shared {
         }
         drop(slot);
         for write in waiting {
-            let ready = self.stop.run_until_cancelled(devices::wait_ready(&self.client, pod, write)).await;
+            let ready = self.stop.run_until_cancelled(devices::wait_ready(&self.client, pod, write, timeout)).await;
             ready.ok_or(BindError::Abandoned)?.map_err(BindError::Failed)?;
         }
         self.slots.clone().acquire_owned().await.map_err(|_| BindError::Abandoned)

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api_meta::duration::parse_setting;
 use coracle_json::Value;
 use k8s_openapi::api::core::v1::{self, TopologySpreadConstraint};
 use serde::Deserialize;
@@ -27,6 +28,7 @@ pub(super) struct Args {
     pod_affinity: Arc<InterPodAffinity>,
     pub preemption: PreemptionArgs,
     pub volume_bind_timeout: Duration,
+    pub device_bind_timeout: Duration,
 }
 
 fn default_resources() -> Vec<(String, i64)> {
@@ -49,6 +51,7 @@ impl Default for Args {
             pod_affinity: Arc::new(InterPodAffinity { hard_affinity_weight: 1, ignores_existing_preferences: false }),
             preemption: PreemptionArgs { percentage: 10, absolute: 100 },
             volume_bind_timeout: Duration::from_secs(600),
+            device_bind_timeout: Duration::from_secs(600),
         }
     }
 }
@@ -75,6 +78,7 @@ specs! {
     SpreadArgs { defaulting_type: Option<String>, default_constraints: Vec<Value> }
     PodAffinityArgs { hard_pod_affinity_weight: Option<i64>, ignore_preferred_terms_of_existing_pods: bool }
     CandidateArgs { min_candidate_nodes_percentage: Option<usize>, min_candidate_nodes_absolute: Option<usize> }
+    DeviceArgs { filter_timeout: Option<String>, binding_timeout: Option<String> }
     VolumeBindingArgs { bind_timeout_seconds: Option<u32> }
 }
 
@@ -125,6 +129,24 @@ impl Args {
                 let seconds = decode::<VolumeBindingArgs>(value, field)?.bind_timeout_seconds;
                 self.volume_bind_timeout =
                     seconds.map_or(self.volume_bind_timeout, |own| Duration::from_secs(own.into()));
+            }
+            DYNAMIC_RESOURCES => {
+                let args: DeviceArgs = decode(value, field)?;
+                let is_default =
+                    args.filter_timeout.is_none_or(|text| parse_setting(&text) == Some(Duration::from_secs(10)));
+                ensure(
+                    is_default,
+                    field,
+                    "filterTimeout cannot be changed: the search for devices has a limit of steps",
+                )?;
+                if let Some(text) = args.binding_timeout {
+                    self.device_bind_timeout = parse_setting(&text).unwrap_or_default();
+                }
+                ensure(
+                    self.device_bind_timeout.as_secs() > 0,
+                    field,
+                    "bindingTimeout must be a duration of at least 1s",
+                )?;
             }
             _ => _ = decode::<NoArgs>(value, field)?,
         }

@@ -79,6 +79,8 @@ pub struct Profile {
     pub percentage_of_nodes_to_score: Option<usize>,
     /// How long a binding waits for its volumes.
     pub volume_bind_timeout: Duration,
+    /// How long a binding waits for the binding conditions of its devices.
+    pub device_bind_timeout: Duration,
     pub(crate) honors_gates: bool,
     /// The plugins whose PreFilter runs, and whether their Filter does.
     pub(crate) filters: Vec<(Arc<dyn Plugin>, bool)>,

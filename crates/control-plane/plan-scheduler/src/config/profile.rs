@@ -10,8 +10,8 @@ use super::{DEFAULT_SCHEDULER, Profile, ProfileSpec, Result, decode, ensure, inv
 use crate::plugins::*;
 
 const MULTI_POINT: &str = "multiPoint";
-const POINTS: &str =
-    "preEnqueue queueSort preFilter filter postFilter preScore score reserve permit preBind bind postBind";
+const POINTS: &str = "preEnqueue queueSort preFilter filter postFilter preScore score reserve permit preBind bind \
+    postBind placementGenerate placementScore";
 
 /// The plugins in their default order, with their default weights and extension points.
 const PLUGINS: &[(&str, i32, &str)] = &[
@@ -136,6 +136,7 @@ impl Selection {
             name: DEFAULT_SCHEDULER.to_owned(),
             percentage_of_nodes_to_score: None,
             volume_bind_timeout: args.volume_bind_timeout,
+            device_bind_timeout: args.device_bind_timeout,
             honors_gates: has(&self.at("preEnqueue"), SCHEDULING_GATES),
             filters: filters.filter_map(|(own, filters)| Some((args.plugin(&own.name)?, filters))).collect(),
             preemption: has(&post_filters, DEFAULT_PREEMPTION).then_some(args.preemption),

@@ -119,3 +119,16 @@ fn rejects_what_is_invalid_or_unsupported() {
         profiles[0].pluginConfig[0].args: kind must be InterPodAffinityArgs
     "#]].assert_eq(&errors);
 }
+
+#[test]
+fn accepts_the_defaults_that_kube_scheduler_writes() {
+    parse("profiles: [{plugins: {placementGenerate: {}, placementScore: {}}}]").expect("valid");
+
+    let timeout = |args: &str| {
+        let config = parse(&with_args("DynamicResources", args)).ok()?;
+        Some(config.profiles[0].device_bind_timeout.as_secs())
+    };
+    assert_eq!(timeout("{filterTimeout: 10s, bindingTimeout: 10m0s}"), Some(600));
+    assert_eq!(timeout("{bindingTimeout: 5s}"), Some(5));
+    assert_eq!(["{bindingTimeout: 1ms}", "{bindingTimeout: soon}", "{filterTimeout: 1s}"].map(timeout), [None; 3]);
+}
