@@ -172,7 +172,7 @@ pub(crate) async fn serve(
     };
     let tls = stream.get_ref().1;
     let is_h2 = tls.alpn_protocol() == Some(b"h2");
-    let (peer, session) = server.tls.peer(tls.peer_certificates().unwrap_or_default(), address.0);
+    let (peer, sessions) = server.tls.peer(tls.peer_certificates().unwrap_or_default(), address.0);
     if let Some(expires) = peer.expires.filter(|_| peer.user.is_some()) {
         server.metrics.record_client_certificate(expires);
     }
@@ -183,7 +183,7 @@ pub(crate) async fn serve(
         if request.method() != Method::GET {
             io_threads::announce_write();
         }
-        let is_revoked = session.as_ref().is_some_and(crate::client_cas::Session::is_revoked);
+        let is_revoked = sessions.iter().any(crate::client_cas::Session::is_revoked);
         let peer = if is_revoked { Peer { is_untrusted: true, ..Peer::default() } } else { peer.clone() };
         let server = Arc::clone(&service_server);
         // Boxed, because the future is large and is moved several times.

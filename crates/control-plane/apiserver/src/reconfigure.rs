@@ -33,12 +33,14 @@ pub struct Authorities {
     pub clients_pem: String,
     /// The cluster's former CAs, which are removed from what was published.
     pub retired_pem: String,
+    /// The CAs of authenticating proxies, once [`Server::configure_client_cas`] has replaced those of the configuration.
+    pub proxies_pem: Option<String>,
 }
 
 impl Authorities {
     pub(crate) fn of(config: &Config) -> Self {
         let (cluster_pem, clients_pem) = (config.cluster_ca_pem.clone(), config.client_ca_pem.clone());
-        Self { cluster_pem, clients_pem, retired_pem: String::new() }
+        Self { cluster_pem, clients_pem, retired_pem: String::new(), proxies_pem: None }
     }
 }
 
@@ -48,6 +50,22 @@ impl Server {
         self.tls.replace_client_cas(&authorities.clients_pem)?;
         self.authorities.send_replace(authorities);
         crate::bootstrap::publish_authorities(self).await
+    }
+
+    /// Replaces the CAs of `--client-ca-file` and `--requestheader-client-ca-file`. Open connections that a removed one
+    /// authenticated lose their user. `extension-apiserver-authentication` follows with the next periodic repair.
+    pub fn configure_client_cas(&self, clients_pem: &str, proxies_pem: Option<&str>) -> Result<(), StartError> {
+        self.tls.replace_all_cas(clients_pem, proxies_pem)?;
+        self.authorities.send_modify(|authorities| {
+            clients_pem.clone_into(&mut authorities.clients_pem);
+            authorities.proxies_pem = proxies_pem.map(str::to_owned);
+        });
+        Ok(())
+    }
+
+    /// Replaces the certificate of the `--tls-sni-cert-key` at `index` for new connections.
+    pub fn configure_sni_certificate(&self, index: usize, certificate: &ServingCertificate) -> Result<(), StartError> {
+        self.tls.replace_named(index, certificate)
     }
 
     /// Returns the users, with their addresses, that are connected with a certificate from one of the CAs in `pem`, or

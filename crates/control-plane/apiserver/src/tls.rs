@@ -187,13 +187,13 @@ fn names_of(certificate: &ServingCertificate) -> Vec<String> {
 pub(crate) struct Tls {
     certificates: Arc<Certificates>,
     suites: CipherSuites,
-    proxies: CaBundle,
     current: RwLock<Arc<Current>>,
 }
 
 /// What changes with the client CAs. The configurations name them to clients.
 struct Current {
     clients: CaBundle,
+    proxies: Arc<CaBundle>,
     config: Arc<ServerConfig>,
     /// Configurations for local addresses that have their own certificate.
     by_address: Vec<(IpAddr, Arc<ServerConfig>)>,
@@ -224,7 +224,7 @@ impl Certificates {
 impl Current {
     fn new(
         clients: CaBundle,
-        proxies: &CaBundle,
+        proxies: Arc<CaBundle>,
         certificates: &Arc<Certificates>,
         suites: &CipherSuites,
     ) -> Result<Self, StartError> {
@@ -246,7 +246,7 @@ impl Current {
                 by_address.push((address, config(Some(key.clone()))?));
             }
         }
-        Ok(Self { clients, config: config(None)?, by_address })
+        Ok(Self { clients, proxies, config: config(None)?, by_address })
     }
 }
 
@@ -257,8 +257,8 @@ impl Tls {
         let proxies = config.access.request_header.as_ref().map(|proxy| read(&proxy.client_ca_pem));
         let proxies = proxies.transpose()?.unwrap_or_default();
         let (certificates, suites) = (Arc::new(Certificates::new(config)?), config.options.tls.cipher_suites.clone());
-        let current = RwLock::new(Arc::new(Current::new(clients, &proxies, &certificates, &suites)?));
-        Ok(Self { certificates, suites, proxies, current })
+        let current = RwLock::new(Arc::new(Current::new(clients, Arc::new(proxies), &certificates, &suites)?));
+        Ok(Self { certificates, suites, current })
     }
 
     fn current(&self) -> Arc<Current> {
@@ -280,10 +280,37 @@ impl Tls {
     /// Replaces the client CAs. Open connections that a removed one authenticated lose their user.
     pub(crate) fn replace_client_cas(&self, pem: &str) -> Result<(), StartError> {
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
-        let next =
-            Current::new(CaBundle::new(pem, &current.clients)?, &self.proxies, &self.certificates, &self.suites)?;
+        let next = Current::new(
+            CaBundle::new(pem, &current.clients)?,
+            Arc::clone(&current.proxies),
+            &self.certificates,
+            &self.suites,
+        )?;
         current.clients.retire_for(&next.clients);
         *current = Arc::new(next);
+        Ok(())
+    }
+
+    /// Replaces the client CAs and those of authenticating proxies at once, so that no CA has both roles in between.
+    pub(crate) fn replace_all_cas(&self, clients: &str, proxies: Option<&str>) -> Result<(), StartError> {
+        let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+        let clients = CaBundle::new(clients, &current.clients)?;
+        let proxies = proxies.map(|pem| CaBundle::new(pem, &current.proxies)).transpose()?.unwrap_or_default();
+        let next = Current::new(clients, Arc::new(proxies), &self.certificates, &self.suites)?;
+
+        current.clients.retire_for(&next.clients);
+        current.proxies.retire_for(&next.proxies);
+        *current = Arc::new(next);
+        Ok(())
+    }
+
+    /// Replaces one of [`TlsOptions::sni_certificates`]. It is served for the same names.
+    pub(crate) fn replace_named(&self, index: usize, certificate: &ServingCertificate) -> Result<(), StartError> {
+        let Certificates { named, cluster, .. } = &*self.certificates;
+        let mut slots = named.iter().map(|(_, slot)| slot).filter(|slot| !Arc::ptr_eq(&slot.0, &cluster.0));
+        let slot =
+            slots.nth(index).ok_or_else(|| StartError::Certificate(format!("there is no SNI certificate {index}")))?;
+        slot.set(certified_key(certificate)?);
         Ok(())
     }
 
@@ -300,12 +327,13 @@ impl Tls {
     }
 
     /// Verifies the certificate chain of the client at `address`, leaf first. Returns the identities that it proves, and
-    /// the session to keep while the connection is open.
-    pub(crate) fn peer(&self, chain: &[CertificateDer<'_>], address: IpAddr) -> (Peer, Option<Session>) {
-        let Some((leaf, intermediates)) = chain.split_first() else { return (Peer::default(), None) };
+    /// the sessions to keep while the connection is open.
+    pub(crate) fn peer(&self, chain: &[CertificateDer<'_>], address: IpAddr) -> (Peer, Vec<Session>) {
+        let Some((leaf, intermediates)) = chain.split_first() else { return (Peer::default(), Vec::new()) };
         let now = UnixTime::now();
-        let (issuer, client) = self.current().clients.issuer(leaf, intermediates, now).unzip();
-        let proxy = self.proxies.issuer(leaf, intermediates, now).map(|(_, until)| until);
+        let current = self.current();
+        let (issuer, client) = current.clients.issuer(leaf, intermediates, now).unzip();
+        let (proxy_issuer, proxy) = current.proxies.issuer(leaf, intermediates, now).unzip();
         let name = || coracle_pki::CertificateInfo::from_der(leaf).ok().map(|info| Arc::from(info.common_name));
         let user = client.map(|_| certificate_user(leaf)).transpose();
         if let Err(error) = &user {
@@ -319,7 +347,8 @@ impl Tls {
         };
         let session =
             issuer.zip(peer.user.as_ref()).map(|(issuer, user)| issuer.begin_session(&user.username, address));
-        (peer, session)
+        let as_proxy = proxy_issuer.zip(peer.proxy.as_ref()).map(|(issuer, name)| issuer.begin_session(name, address));
+        (peer, session.into_iter().chain(as_proxy).collect())
     }
 }
 

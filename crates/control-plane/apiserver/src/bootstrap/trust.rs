@@ -60,7 +60,7 @@ fn merged_data(config: &Config, own: &Authorities, existing: &Value) -> Value {
         data[CLIENTS] = clients.into();
     }
     let mut authorities = vec![text(PROXIES)];
-    authorities.extend(proxies.iter().map(|proxy| proxy.client_ca_pem.as_str()));
+    authorities.extend(proxies.iter().map(|proxy| own.proxies_pem.as_ref().unwrap_or(&proxy.client_ca_pem).as_str()));
     let authorities = unexpired_bundle(&authorities, now);
     if authorities.is_empty() {
         return data;

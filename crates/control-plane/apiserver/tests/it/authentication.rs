@@ -849,3 +849,24 @@ async fn resolves_distributed_group_claims() {
         "{reported}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_proxy_ca_is_not_trusted_on_open_connections() {
+    let cluster = Cluster::start_with("127.0.0.1:0", |config| {
+        config.access.request_header =
+            Some(RequestHeader::new(config.cluster_ca_pem.clone(), vec![FRONT_PROXY.to_owned()]));
+    })
+    .await;
+    let proxy = cluster.config.front_proxy.as_ref().expect("a front proxy");
+    let as_proxy = transport(&cluster, |config| {
+        config.client_cert_pem = Some(proxy.client.certificate_pem.clone().into_bytes());
+        config.client_key_pem = Some(proxy.client.key_pem.clone().into_bytes());
+    });
+
+    let clients = &cluster.config.client_ca_pem;
+    for (proxies, expected) in [(&proxy.ca_pem, 201), (clients, 401)] {
+        cluster.server.configure_client_cas(clients, Some(proxies)).expect("replaced");
+        let request = self_review_request().header("x-remote-user", "jane").body(Bytes::from(REVIEW)).expect("request");
+        assert_eq!(send(&as_proxy, request).await.0, expected);
+    }
+}

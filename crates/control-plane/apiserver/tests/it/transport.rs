@@ -208,3 +208,18 @@ async fn serves_watches_over_websocket() {
     let event: Value = coracle_json::from_slice(&event).expect("event");
     assert_eq!((&event["type"], &event["object"]["metadata"]["name"]), (&json!("ADDED"), &json!("late")));
 }
+
+#[tokio::test]
+async fn an_sni_certificate_can_be_replaced() {
+    let cluster = Cluster::start_with("127.0.0.1:0", |config| {
+        let certificate = config.front_proxy.as_ref().expect("a front proxy").client.clone();
+        let untrusted = coracle_apiserver::NamedCertificate { certificate, names: vec!["localhost".to_owned()] };
+        config.options.tls.sni_certificates.push(untrusted);
+    })
+    .await;
+
+    assert!(cluster.server.configure_sni_certificate(1, &cluster.config.serving).is_err());
+    cluster.server.configure_sni_certificate(0, &cluster.config.serving).expect("replaced");
+    // The handshake verifies the certificate for `localhost`.
+    cluster.dial_as_admin().await;
+}

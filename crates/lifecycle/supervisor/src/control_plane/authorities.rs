@@ -34,7 +34,7 @@ impl SharedCas {
         self.controllers.send_replace(cluster_ca(credentials));
         self.clients.send_replace(clients_pem.clone());
         let cluster_pem = credentials.ca_cert_pem.clone();
-        Ok(server.set_authorities(Authorities { cluster_pem, clients_pem, retired_pem }).await?)
+        Ok(server.set_authorities(Authorities { cluster_pem, clients_pem, retired_pem, proxies_pem: None }).await?)
     }
 }
 

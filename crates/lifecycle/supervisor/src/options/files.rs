@@ -26,12 +26,7 @@ pub(crate) fn watch(
     scope: &Scope,
     mut on_change: impl FnMut(&str) -> Result<(), String> + Send + 'static,
 ) -> Result<()> {
-    // Watch the directory, because files and directory symlinks are replaced by renaming.
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let events = Watcher::new(&[]).context("watch files")?;
-    let flags = WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::CLOSE_WRITE | WatchFlags::ONLYDIR;
-    events.add(dir, flags).with_context(|| format!("watch {}", dir.display()))?;
-
+    let events = watcher([&path])?;
     let watch = async move {
         loop {
             events.changed().await;
@@ -54,6 +49,43 @@ pub(crate) fn watch(
     };
     scope.spawn(flag, watch);
     Ok(())
+}
+
+/// Calls `reload` whenever the content of any of the files changes. Each comes with its flag. They share one inotify
+/// instance, of which a user has few.
+pub(crate) fn watch_all(
+    files: Vec<(&'static str, PathBuf)>,
+    scope: &Scope,
+    mut reload: impl FnMut() -> Result<()> + Send + 'static,
+) -> Result<()> {
+    let events = watcher(files.iter().map(|(_, path)| path))?;
+    let contents = move || files.iter().map(|(flag, path)| read(flag, path).ok()).collect::<Vec<_>>();
+    let mut current = contents();
+
+    scope.spawn("file watcher", async move {
+        loop {
+            events.changed().await;
+            let next = blocking(&contents);
+            if next != current
+                && let Err(error) = blocking(&mut reload)
+            {
+                tracing::error!("{error:#}: keeping the previous configuration");
+            }
+            current = next;
+        }
+    });
+    Ok(())
+}
+
+/// Watches the directories of `paths`, because files and directory symlinks are replaced by renaming.
+fn watcher<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Result<Watcher> {
+    let events = Watcher::new(&[]).context("watch files")?;
+    for path in paths {
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let flags = WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::CLOSE_WRITE | WatchFlags::ONLYDIR;
+        events.add(dir, flags).with_context(|| format!("watch {}", dir.display()))?;
+    }
+    Ok(events)
 }
 
 #[cfg(test)]

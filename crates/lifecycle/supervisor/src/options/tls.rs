@@ -41,6 +41,13 @@ pub struct NamedFiles {
     pub names: Vec<String>,
 }
 
+impl NamedFiles {
+    fn read(&self) -> Result<ServingCertificate> {
+        let certificate_pem = files::read(NAMED, &self.cert_file)?;
+        Ok(ServingCertificate { certificate_pem, key_pem: files::read(NAMED, &self.private_key_file)? })
+    }
+}
+
 impl CertificateOptions {
     /// Returns whether the default serving certificate is user-provided.
     pub(crate) fn has_custom_certificate(&self) -> bool {
@@ -59,15 +66,8 @@ impl CertificateOptions {
     /// only one they trust.
     pub(crate) fn tls(&self, own_addresses: Vec<IpAddr>) -> Result<TlsOptions> {
         let certificate = self.pair()?.map(|(certificate, key)| read(certificate, key)).transpose()?;
-        let named = self.named.iter().map(|own| {
-            Ok(NamedCertificate {
-                certificate: ServingCertificate {
-                    certificate_pem: files::read(NAMED, &own.cert_file)?,
-                    key_pem: files::read(NAMED, &own.private_key_file)?,
-                },
-                names: own.names.clone(),
-            })
-        });
+        let named =
+            self.named.iter().map(|own| Ok(NamedCertificate { certificate: own.read()?, names: own.names.clone() }));
         let named = named.collect::<Result<_>>()?;
         Ok(TlsOptions {
             certificate,
@@ -87,8 +87,19 @@ impl CertificateOptions {
         Ok(format!("{}\n{extra}", own.trim_end()))
     }
 
-    /// Reloads the serving certificate whenever its files change.
+    /// Reloads the serving certificates whenever their files change.
     pub(crate) fn watch_files(&self, server: &Arc<Server>, scope: &Scope) -> Result<()> {
+        for (index, named) in self.named.iter().enumerate() {
+            for path in [&named.cert_file, &named.private_key_file] {
+                let server = Arc::clone(server);
+                let named = named.clone();
+                files::watch(NAMED, path.clone(), files::read(NAMED, path)?, scope, move |_| {
+                    let pair = named.read().map_err(|error| format!("{error:#}"))?;
+                    server.configure_sni_certificate(index, &pair).map_err(|error| error.to_string())
+                })?;
+            }
+        }
+
         let Some((certificate, key)) = self.pair()? else { return Ok(()) };
         for (flag, path) in [(CERTIFICATE, certificate), (KEY, key)] {
             let (server, certificate, key) = (Arc::clone(server), certificate.clone(), key.clone());

@@ -15,13 +15,14 @@ use coracle_store::Store;
 use ipnet::IpNet;
 
 use super::KeyPairFiles;
-use super::certificates::{read_ca_bundle, read_key_pair, watch_key_pair};
+use super::certificates::{read_ca_bundle, read_key_pair};
 use crate::ApiOptions;
 use crate::control_plane::kubelets::Kubelets;
 use crate::control_plane::metrics::LocalMetrics;
 use crate::control_plane::refresh::serving_certificate;
 use crate::control_plane::{EVENT_TTL, NODE_PORTS, system_account};
 use crate::options::api::EncryptionStatus;
+use crate::options::files;
 use crate::scope::ProcessScope;
 
 /// Exists once the store does. From then on, a missing store means data loss.
@@ -73,6 +74,7 @@ pub(super) async fn start(mut config: ApiServerConfig, scope: &ProcessScope) -> 
         bail!("--tls-cert-file and --tls-private-key-file are required");
     };
     let serving = KeyPairFiles { cert, key };
+    let config = Arc::new(config);
     let credentials = read_credentials(&config, &serving)?;
     if config.data_dir.exists() {
         bail!(
@@ -82,7 +84,8 @@ pub(super) async fn start(mut config: ApiServerConfig, scope: &ProcessScope) -> 
     }
     let advertised = super::host_ip(config.advertise.or(Some(config.listen.ip())), "--advertise-address").await?;
     let metrics = Arc::new(LocalMetrics::default());
-    let settings = server_config(&config, &credentials, advertised, metrics.clone())?;
+    let kubelets = Arc::new(Kubelets::new(&credentials, config.api.kubelet_ca_bundle()?)?);
+    let settings = server_config(&config, &credentials, advertised, metrics.clone(), kubelets.clone())?;
     let listener = super::bind(config.listen, "--bind-address and --secure-port").await?;
 
     let lock = config.data_dir.lock()?;
@@ -110,10 +113,7 @@ pub(super) async fn start(mut config: ApiServerConfig, scope: &ProcessScope) -> 
     let server = Server::new(settings, store.clone()).await?;
     config.api.history.start(&server, &config.data_dir, encryption);
     config.api.watch_files(&server, scope)?;
-    let (renewed, front_proxy) = (server.clone(), serving_certificate(&credentials.front_proxy_client));
-    watch_key_pair(&serving, scope, move |issued| {
-        Ok(renewed.renew_certificates(&serving_certificate(issued), &front_proxy)?)
-    })?;
+    watch_credentials(&config, &serving, &server, kubelets, scope)?;
 
     let served = server.clone();
     scope.run("API server", async move {
@@ -126,6 +126,45 @@ pub(super) async fn start(mut config: ApiServerConfig, scope: &ProcessScope) -> 
     scope.spawn("metrics", collector.run(scope.stop.clone()));
     tracing::info!(%advertised, "serving on https://{}", config.listen);
     Ok(Running { server, store, _lock: lock })
+}
+
+/// Reloads all certificates and CAs whenever one of their files changes, if they pass the checks of a start.
+fn watch_credentials(
+    config: &Arc<ApiServerConfig>,
+    serving: &KeyPairFiles,
+    server: &Arc<Server>,
+    kubelets: Arc<Kubelets>,
+    scope: &ProcessScope,
+) -> Result<()> {
+    let watched = [
+        ("--tls-cert-file", Some(&serving.cert)),
+        ("--tls-private-key-file", Some(&serving.key)),
+        ("--client-ca-file", config.api.certificates.client_ca_file.as_ref()),
+        ("--requestheader-client-ca-file", config.api.requestheader_client_ca_file.as_ref()),
+        ("--kubelet-client-certificate", config.kubelet_client.as_ref().map(|pair| &pair.cert)),
+        ("--kubelet-client-key", config.kubelet_client.as_ref().map(|pair| &pair.key)),
+        ("--proxy-client-cert-file", config.proxy_client.as_ref().map(|pair| &pair.cert)),
+        ("--proxy-client-key-file", config.proxy_client.as_ref().map(|pair| &pair.key)),
+    ];
+
+    let config = config.clone();
+    let serving = serving.clone();
+    let server = server.clone();
+    files::watch_all(
+        watched.into_iter().filter_map(|(flag, path)| Some((flag, path?.clone()))).collect(),
+        scope,
+        move || {
+            let credentials = read_credentials(&config, &serving)?;
+            // Fails if an ordinary client could act as a proxy.
+            config.api.access(&credentials)?;
+
+            let proxies = Some(credentials.front_proxy_ca_cert_pem.as_str()).filter(|pem| !pem.is_empty());
+            server.configure_client_cas(&credentials.ca_cert_pem, proxies)?;
+            kubelets.set_credentials(&credentials)?;
+            let front_proxy = serving_certificate(&credentials.front_proxy_client);
+            Ok(server.renew_certificates(&serving_certificate(&credentials.apiserver), &front_proxy)?)
+        },
+    )
 }
 
 /// Reads the user's files. What a cluster of `up` has in addition stays empty.
@@ -165,6 +204,7 @@ fn server_config(
     credentials: &Credentials,
     advertised: IpAddr,
     metrics: Arc<LocalMetrics>,
+    kubelets: Arc<Kubelets>,
 ) -> Result<coracle_apiserver::Config> {
     let (api, address) = (&config.api, SocketAddr::new(advertised, config.listen.port()));
     let mut access = api.access(credentials)?;
@@ -189,7 +229,7 @@ fn server_config(
         access,
         audit: Some(api.audit(&config.data_dir)?),
         event_ttl: api.event_ttl.unwrap_or(EVENT_TTL),
-        nodes: Arc::new(Kubelets::new(credentials, api.kubelet_ca_bundle()?)?),
+        nodes: kubelets,
         pods: Arc::new(DirectDialer),
         metrics: Some(metrics),
         options: ServingOptions { tls: api.certificates.tls(Vec::new())?, ..api.serving.clone() },
