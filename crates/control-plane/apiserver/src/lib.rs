@@ -41,8 +41,8 @@ mod tls;
 mod webhook_client;
 
 pub use access::{
-    AccessError, Admission, AdmissionFiles, AdmissionFlags, AuditPolicy, Authentication, Authorization, OidcFlags,
-    WebhookTimes, admission_plugins,
+    AbacPolicies, AccessError, Admission, AdmissionFiles, AdmissionFlags, AuditPolicy, Authentication, Authorization,
+    OidcFlags, WebhookTimes, admission_plugins,
 };
 pub use config::{
     AccessConfig, AuditConfig, AuditMode, AuditWebhook, ByteStream, Config, DirectDialer, FRONT_PROXY_NAME, FrontProxy,

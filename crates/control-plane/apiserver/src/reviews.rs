@@ -219,6 +219,7 @@ fn review_rules(ctx: &Ctx, review: &mut Value) -> Result<(), Status> {
     review["spec"] = json!({});
     let rules = || ctx.server.authorizer.rbac(&*ctx.server.store).rules_for(&ctx.user, &namespace);
     let mut all = crate::registry::objects::within_budget(rules)?;
+    all.extend(ctx.server.authorizer.abac_rules(&ctx.user, &namespace));
     if ctx.user.in_group("system:masters") {
         let star = || vec!["*".to_owned()];
         all.push(PolicyRule { verbs: star(), api_groups: star(), resources: star(), ..PolicyRule::default() });
@@ -227,7 +228,7 @@ fn review_rules(ctx: &Ctx, review: &mut Value) -> Result<(), Status> {
     let (other, resource): (Vec<PolicyRule>, Vec<PolicyRule>) =
         all.into_iter().partition(|rule| !rule.non_resource_urls.is_empty());
     let values = |rules: Vec<PolicyRule>| rules.iter().map(PolicyRule::to_value).collect::<Vec<_>>();
-    // Only RBAC rules can be listed. Other authorizers make the result incomplete.
+    // Only RBAC and ABAC rules can be listed. Other authorizers make the result incomplete.
     let attributes = Attributes::resource(&ctx.user, "", "", "");
     let mut errors = ctx.server.authorizer.unresolvable_rules(&attributes);
     let incomplete = !errors.is_empty();
@@ -245,8 +246,9 @@ fn component_statuses(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
         json!({"kind": "ComponentStatus", "apiVersion": "v1", "metadata": {"name": name},
             "conditions": [{"type": "Healthy", "status": "True", "message": "ok"}]})
     };
-    let all: Vec<Value> = ["controller-manager", "scheduler", "etcd-0"].map(status).to_vec();
+    let mut all: Vec<Value> = ["controller-manager", "scheduler", "etcd-0"].map(status).to_vec();
     let value = if target.name.is_empty() {
+        all.retain(crate::registry::computed::selection(ctx)?);
         json!({"kind": "ComponentStatusList", "apiVersion": "v1", "metadata": {}, "items": all})
     } else {
         let found = all.iter().find(|component| component.name() == target.name).cloned();

@@ -64,10 +64,13 @@ pub struct ApiFlags {
     /// Configuration of the authorizer chain (AuthorizationConfiguration), reloaded on change.
     #[arg(long, value_name = "FILE")]
     authorization_config: Option<PathBuf>,
-    /// Authorizers, as a shorthand for --authorization-config: Node, RBAC, Webhook, AlwaysAllow, AlwaysDeny [default:
-    /// Node,RBAC].
+    /// Authorizers, as a shorthand for --authorization-config: Node, RBAC, ABAC, Webhook, AlwaysAllow, AlwaysDeny
+    /// [default: Node,RBAC].
     #[arg(long, value_name = "MODES", value_delimiter = ',')]
     authorization_mode: Vec<String>,
+    /// Policies for mode ABAC, one JSON object on each line; read at start.
+    #[arg(long, value_name = "FILE")]
+    authorization_policy_file: Option<PathBuf>,
     /// Kubeconfig of the authorization webhook for mode Webhook (SubjectAccessReview).
     #[arg(long, value_name = "FILE")]
     authorization_webhook_config_file: Option<PathBuf>,
@@ -253,6 +256,7 @@ impl ApiFlags {
             requestheader_uid_headers: own.requestheader_uid_headers,
             authorization_config: file(own.authorization_config)?,
             authorization_mode: own.authorization_mode,
+            authorization_policy_file: file(own.authorization_policy_file)?,
             authorization_webhook_config_file: file(own.authorization_webhook_config_file)?,
             authorization_webhook_version: own.authorization_webhook_version,
             authorization_webhook_cache_authorized_ttl: own.authorization_webhook_cache_authorized_ttl,

@@ -24,6 +24,7 @@ const FIXED: &[(&str, &str)] = &[
     ("enable-logs-handler", "false"),
     ("enable-priority-and-fairness", "true"),
     ("endpoint-reconciler-type", "lease"),
+    ("livez-grace-period", "0s"),
     ("log-json-split-stream", "false"),
     ("log-text-split-stream", "false"),
     ("logging-format", "text"),
@@ -66,7 +67,6 @@ const REJECTED: &[(&str, &[&str])] = &[
         "audit events are never truncated",
         &["audit-webhook-truncate-max-batch-size", "audit-webhook-truncate-max-event-size"],
     ),
-    ("ABAC is not supported; use RBAC or a webhook", &["authorization-policy-file"]),
     ("use --listen", &["bind-address", "secure-port"]),
     (
         "the cluster CA issues these certificates, in the pki directory of --data-dir",
@@ -109,7 +109,6 @@ const REJECTED: &[(&str, &[&str])] = &[
         "kubelets are reached in process, or at their first reported address",
         &["kubelet-preferred-address-types", "kubelet-timeout"],
     ),
-    ("/livez needs no grace period", &["livez-grace-period"]),
     ("use --log", &["log-flush-frequency", "log-json-info-buffer-size", "log-text-info-buffer-size", "vmodule"]),
     ("connections are not throttled; --max-requests-inflight bounds the work", &["max-connection-bytes-per-sec"]),
     (

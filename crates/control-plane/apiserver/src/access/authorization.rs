@@ -10,7 +10,7 @@ use coracle_client::ClientConfig;
 use serde::Deserialize;
 
 use super::expression::ResultType;
-use super::{AccessError, Expression, read};
+use super::{AbacPolicies, AccessError, Expression, read};
 
 const VERSIONS: [&str; 3] =
     ["apiserver.config.k8s.io/v1", "apiserver.config.k8s.io/v1beta1", "apiserver.config.k8s.io/v1alpha1"];
@@ -26,6 +26,7 @@ pub struct Authorization {
 
 #[derive(Clone)]
 pub(crate) enum Mode {
+    Abac(AbacPolicies),
     AlwaysAllow,
     AlwaysDeny,
     Node,
@@ -172,9 +173,11 @@ impl Authorization {
         Ok(Self { modes })
     }
 
-    /// Builds a configuration from `--authorization-mode` and the `--authorization-webhook-*` flags.
+    /// Builds a configuration from `--authorization-mode`, `--authorization-policy-file` and the
+    /// `--authorization-webhook-*` flags.
     pub fn from_flags(
         modes: &[String],
+        policies: Option<&AbacPolicies>,
         webhook: Option<ClientConfig>,
         version: &str,
         times: WebhookTimes,
@@ -185,6 +188,10 @@ impl Authorization {
                 return Err(AccessError::new(format!("--authorization-mode: {mode:?} is given twice")));
             }
             match mode.as_str() {
+                "ABAC" => policies
+                    .cloned()
+                    .map(Mode::Abac)
+                    .ok_or_else(|| AccessError::new("--authorization-mode ABAC needs --authorization-policy-file")),
                 "AlwaysAllow" => Ok(Mode::AlwaysAllow),
                 "AlwaysDeny" => Ok(Mode::AlwaysDeny),
                 "Node" => Ok(Mode::Node),
@@ -204,7 +211,9 @@ impl Authorization {
                         conditions: Conditions::default(),
                     })))
                 }
-                other => Err(AccessError::new(format!("--authorization-mode: {other:?} is not one of {TYPES:?}"))),
+                other => {
+                    Err(AccessError::new(format!("--authorization-mode: {other:?} is not one of {TYPES:?} or ABAC")))
+                }
             }
         };
         Ok(Self { modes: modes.iter().map(mode).collect::<Result<_, _>>()? })

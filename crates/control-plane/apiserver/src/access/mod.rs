@@ -2,6 +2,7 @@
 //!
 //! This module does no I/O: callers pass in file contents, and callbacks that load any referenced files.
 
+mod abac;
 mod admission;
 mod audit_policy;
 mod authentication;
@@ -11,6 +12,7 @@ mod expression;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+pub use abac::AbacPolicies;
 pub use admission::{Admission, AdmissionFiles, AdmissionFlags, admission_plugins};
 pub(crate) use admission::{EventLimit, EventLimitKind, ImagePolicy, WebhookCredentials};
 pub use audit_policy::AuditPolicy;

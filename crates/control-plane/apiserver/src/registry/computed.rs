@@ -34,7 +34,7 @@ pub(crate) fn resources() -> &'static [Arc<Resource>] {
                 .map(|(name, path)| json!({"name": name, "type": "string", "jsonPath": path}))
                 .collect();
             let crd = json!({"spec": {
-                "group": GROUP, "scope": scope, "names": {"plural": plural, "kind": kind, "singular": plural.trim_end_matches('s')},
+                "group": GROUP, "scope": scope, "names": {"plural": plural, "kind": kind, "singular": kind.to_lowercase()},
                 "versions": [{"name": "v1beta1", "served": true, "storage": true, "additionalPrinterColumns": columns,
                     "schema": {"openAPIV3Schema": {"type": "object", "properties": properties}}}],
             }});
@@ -78,7 +78,7 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, target: &Target) -> Result<Reply, Sta
 }
 
 /// Returns the test of the request's selectors.
-fn selection(ctx: &Ctx) -> Result<impl Fn(&Value) -> bool + Send + Sync + use<>, Status> {
+pub(crate) fn selection(ctx: &Ctx) -> Result<impl Fn(&Value) -> bool + Send + Sync + use<>, Status> {
     let labels =
         LabelSelector::parse(ctx.query.get("labelSelector")).map_err(|error| Status::bad_request(error.to_string()))?;
     let fields =

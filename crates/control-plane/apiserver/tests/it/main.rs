@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods)]
 
+mod abac;
 mod admission;
 mod aggregation;
 mod all_endpoints;

@@ -16,9 +16,8 @@ use crate::flags::api_server::ApiServerFlags;
 use crate::flags::controllers::ControllerFlags;
 
 /// Ignoring one of these would allow what the user has forbidden, so it is an error.
-const RESTRICTIONS: [&str; 8] = [
+const RESTRICTIONS: [&str; 7] = [
     "allow-privileged",
-    "authorization-policy-file",
     "bind-address",
     "egress-selector-config-file",
     "enable-debugging-handlers",

@@ -73,6 +73,8 @@ pub struct ApiOptions {
     pub authorization_config: Option<PathBuf>,
     /// The authorizers in order, such as `Node` and `RBAC`.
     pub authorization_mode: Vec<String>,
+    /// The policies of the mode ABAC.
+    pub authorization_policy_file: Option<PathBuf>,
     /// The kubeconfig of the authorizer `Webhook`.
     pub authorization_webhook_config_file: Option<PathBuf>,
     /// The version of its SubjectAccessReviews: `v1` or `v1beta1`.
@@ -278,7 +280,18 @@ impl ApiOptions {
         self.anonymous_auth.unwrap_or(true) && !self.authorization_mode.iter().any(|mode| mode == "AlwaysAllow")
     }
 
+    fn abac_policies(&self) -> Result<Option<coracle_apiserver::AbacPolicies>> {
+        const FLAG: &str = "--authorization-policy-file";
+        let Some(path) = &self.authorization_policy_file else { return Ok(None) };
+        if !self.authorization_mode.iter().any(|mode| mode == "ABAC") {
+            bail!("{FLAG} needs ABAC in --authorization-mode");
+        }
+        let policies = coracle_apiserver::AbacPolicies::parse(&files::read(FLAG, path)?);
+        policies.map(Some).with_context(|| format!("{FLAG} {}", path.display()))
+    }
+
     fn authorization(&self) -> Result<Authorization> {
+        let policies = self.abac_policies()?;
         if let Some(path) = &self.authorization_config {
             if !self.authorization_mode.is_empty() || self.authorization_webhook_config_file.is_some() {
                 bail!("{AUTHORIZATION} excludes --authorization-mode and --authorization-webhook-config-file");
@@ -298,7 +311,7 @@ impl ApiOptions {
         };
         let version = self.authorization_webhook_version.as_deref().unwrap_or("v1beta1");
         let webhook = webhook.context("--authorization-webhook-config-file")?;
-        Ok(Authorization::from_flags(&self.authorization_mode, webhook, version, times)?)
+        Ok(Authorization::from_flags(&self.authorization_mode, policies.as_ref(), webhook, version, times)?)
     }
 
     fn token_webhook(&self) -> Result<Option<TokenWebhook>> {

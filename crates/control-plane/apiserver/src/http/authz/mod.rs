@@ -17,7 +17,7 @@ use coracle_store::{Key, Store};
 use super::Ctx;
 use super::query::Query;
 use super::request_info::RequestInfo;
-use crate::access::{Authorization, Mode};
+use crate::access::{AbacPolicies, Authorization, Mode};
 use crate::config::StartError;
 use crate::derived::Derived;
 use crate::registry::entry_cache::EntryCache;
@@ -37,6 +37,7 @@ pub(crate) struct Authorizer {
 
 /// One authorizer of the chain.
 enum Link {
+    Abac(AbacPolicies),
     AlwaysAllow,
     AlwaysDeny,
     Node,
@@ -94,6 +95,7 @@ impl NamespacedRbac for StoredRbac<'_> {
 fn links(configuration: &Authorization) -> Result<Vec<Link>, String> {
     let link = |mode: &Mode| {
         Ok(match mode {
+            Mode::Abac(policies) => Link::Abac(policies.clone()),
             Mode::AlwaysAllow => Link::AlwaysAllow,
             Mode::AlwaysDeny => Link::AlwaysDeny,
             Mode::Node => Link::Node,
@@ -172,6 +174,8 @@ impl Authorizer {
     fn local(&self, link: &Link, store: &dyn Store, attributes: &Attributes<'_>) -> Verdict {
         let no_opinion = |reason: String| Verdict::NoOpinion { reason, error: None };
         match link {
+            Link::Abac(policies) if policies.allows(attributes) => Verdict::Allow(String::new()),
+            Link::Abac(_) => no_opinion("No policy matched.".to_owned()),
             Link::AlwaysAllow => Verdict::Allow(String::new()),
             Link::AlwaysDeny => no_opinion("Everything is forbidden.".to_owned()),
             Link::Node => match node::node_name(attributes.user) {
@@ -230,6 +234,15 @@ impl Authorizer {
     /// Returns whether [`Authorizer::decide_blocking`] may block on a webhook.
     pub(crate) fn may_block(&self) -> bool {
         self.chain.load().iter().any(|link| matches!(link, Link::Webhook(_)))
+    }
+
+    /// Returns what ABAC allows `user` in `namespace`.
+    pub(crate) fn abac_rules(&self, user: &UserInfo, namespace: &str) -> Vec<coracle_api_access::PolicyRule> {
+        let rules = |link: &Link| match link {
+            Link::Abac(policies) => policies.rules_for(user, namespace),
+            _ => Vec::new(),
+        };
+        self.chain.load().iter().flat_map(rules).collect()
     }
 
     /// Returns an error for each applicable authorizer that, unlike RBAC, cannot list a user's rules.
