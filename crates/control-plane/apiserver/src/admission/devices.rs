@@ -17,19 +17,24 @@ const ADMIN_ACCESS: &str = "resource.kubernetes.io/admin-access";
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
 pub(super) async fn check(attempt: &Attempt<'_>, object: &Value) -> Result<(), Status> {
+    let errors = errors(attempt, object).await;
+    if errors.is_empty() { Ok(()) } else { Err(Status::invalid(attempt.target.resource.gvk(), attempt.name, &errors)) }
+}
+
+/// Returns an error for each field that the user may not set.
+pub(crate) async fn errors(attempt: &Attempt<'_>, object: &Value) -> Vec<FieldError> {
     let resource = &attempt.target.resource;
     if resource.group != GROUP || object.is_null() {
-        return Ok(());
+        return Vec::new();
     }
-    let errors = match (resource.plural.as_str(), attempt.subresource, attempt.old) {
+    match (resource.plural.as_str(), attempt.subresource, attempt.old) {
         ("resourceclaims", "", None) => validate_admin_access(attempt, &object["spec"]),
         ("resourceclaimtemplates", "", None) => validate_admin_access(attempt, &object["spec"]["spec"]),
         ("resourceclaims", "status", Some(old)) => {
             Box::pin(validate_allocation(attempt, &object["status"], &old["status"])).await
         }
-        _ => return Ok(()),
-    };
-    if errors.is_empty() { Ok(()) } else { Err(Status::invalid(resource.gvk(), attempt.name, &errors)) }
+        _ => Vec::new(),
+    }
 }
 
 fn items(value: &Value) -> &[Value] {

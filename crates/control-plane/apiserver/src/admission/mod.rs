@@ -4,7 +4,7 @@
 
 mod api_service;
 mod certificates;
-mod devices;
+pub(crate) mod devices;
 mod event_rates;
 mod image_policy;
 mod node_isolation;

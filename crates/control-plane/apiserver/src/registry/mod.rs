@@ -26,6 +26,7 @@ pub(crate) mod create;
 pub(crate) mod custom_scale;
 mod custom_table;
 pub(crate) mod delete;
+mod deprecation;
 pub(crate) mod encode;
 pub(crate) mod entry_cache;
 pub(crate) mod guards;
@@ -38,6 +39,7 @@ pub(crate) mod options;
 pub(crate) mod patch;
 pub(crate) mod read;
 pub(crate) mod resources;
+pub(crate) mod retries;
 pub(crate) mod runtime_config;
 pub(crate) mod selection;
 pub(crate) mod storage;
@@ -121,18 +123,6 @@ fn path_has_name(ctx: &Ctx) -> bool {
         || !ctx.info.subresource.is_empty()
 }
 
-/// Returns the deprecation warning of a resource, if it has one. Source: `APILifecycleDeprecated` of the kinds.
-fn deprecation(resource: &Resource) -> Option<&str> {
-    if let Some(custom) = &resource.custom {
-        return custom.deprecated.as_deref();
-    }
-    match (resource.group.as_str(), resource.plural.as_str()) {
-        ("", "endpoints") => Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice"),
-        ("", "componentstatuses") => Some("v1 ComponentStatus is deprecated in v1.19+"),
-        _ => None,
-    }
-}
-
 /// Returns the error for creating a custom resource whose CRD is terminating.
 fn crd_terminating(resource: &Resource, name: &str) -> Status {
     Status::forbidden(resource.gvr(), name, "create not allowed while custom resource definition is terminating")
@@ -151,11 +141,7 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
         return Box::pin(subresources::handle(ctx, &target, request)).await;
     }
     let verb = info.verb.as_str();
-    if let Some(warning) = deprecation(&target.resource) {
-        ctx.warn(warning);
-        ctx.annotate("k8s.io/deprecated", "true");
-        ctx.server.metrics.record_deprecated_api(info);
-    }
+    deprecation::report(ctx, &target.resource);
     // Create applies to a collection, while update and patch need a name.
     let misplaced = match verb {
         "create" => !info.name.is_empty(),

@@ -121,11 +121,16 @@ pub(crate) async fn apply(
     let resource = &target.resource;
     let item = object_key(&target.namespace, &target.name);
     let mut entry = storage::load(&ctx.server, resource, &item).await?;
+    let mut turn = None;
     for _ in 0..ATTEMPTS_MAX {
         let Some(current) = entry else { return Err(Status::not_found(resource.gvr(), &target.name)) };
         match apply_once(ctx, target, subresource, options, change, &current, &item).await? {
             AttemptOutcome::Done(bytes) => return Ok(bytes),
-            AttemptOutcome::Retry(next) => entry = next,
+            AttemptOutcome::Retry(next) if turn.is_some() => entry = next,
+            AttemptOutcome::Retry(_) => {
+                turn = Some(ctx.server.retries.turn(storage::key(resource, &item)).await);
+                entry = storage::load(&ctx.server, resource, &item).await?;
+            }
         }
     }
     Err(Status::stale(resource.gvr(), &target.name))
@@ -195,8 +200,10 @@ async fn apply_once(
     objects::within_budget(|| objects::prepare_for_update(resource, subresource, &mut new, &old))?;
     objects::count_generation(resource, subresource, &mut new, &old);
     let allocated = allocate::on_update(ctx, target, subresource, &mut new, &old)?;
-    let errors = objects::within_budget(|| objects::validate_update(ctx, resource, subresource, &new, &old))?;
+    let mut errors = objects::within_budget(|| objects::validate_update(ctx, resource, subresource, &new, &old))?;
     if !errors.is_empty() {
+        // Upstream finds these during validation, and reports them together.
+        errors.extend(Box::pin(crate::admission::devices::errors(&attempt, &new)).await);
         return Err(Status::invalid(&objects::error_kind(resource), &target.name, &errors));
     }
     if old_scale.is_some() {

@@ -633,6 +633,14 @@ async fn device_allocation_requires_permission() {
     let message = r#"status.allocation: Forbidden: changing status.allocation or status.reservedFor requires resource="resourceclaims/binding", verb="patch" permission: resourceclaims.resource.k8s.io is forbidden: User "eve" cannot patch resource "resourceclaims/binding" in API group "resource.k8s.io" at the cluster scope"#;
     assert!(rejected.contains(message), "{rejected}");
     allocate("ann").await.expect("allocated");
+
+    // The missing permission is reported beside other errors.
+    let eve = cluster.client(UserInfo::authenticated("eve", &[]));
+    let invalid = json!({"status": {"reservedFor": [{}]}}).to_string().into_bytes();
+    let result =
+        eve.call(Method::PATCH, &format!("{CLAIMS}/one/status"), "application/merge-patch+json", invalid).await;
+    let rejected = result.expect_err("rejected").status().expect("a status").message.clone();
+    assert!(rejected.contains("Required value") && rejected.contains(message), "{rejected}");
 }
 
 #[tokio::test]

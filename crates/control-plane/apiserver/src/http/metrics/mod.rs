@@ -161,10 +161,10 @@ impl Metrics {
         self.certificates.lock().unwrap_or_else(PoisonError::into_inner).observe(left);
     }
 
-    pub(crate) fn record_deprecated_api(&self, info: &RequestInfo) {
+    pub(crate) fn record_deprecated_api(&self, info: &RequestInfo, removal: &str) {
         let (group, version, resource) = (&info.group, &info.version, &info.resource);
         let labels = format!(
-            "group=\"{group}\",removed_release=\"\",resource=\"{resource}\",subresource=\"{}\",version=\"{version}\"",
+            "group=\"{group}\",removed_release=\"{removal}\",resource=\"{resource}\",subresource=\"{}\",version=\"{version}\"",
             info.subresource
         );
         let mut seen = self.deprecated.lock().unwrap_or_else(PoisonError::into_inner);

@@ -235,3 +235,17 @@ async fn apply_detects_conflicts_across_versions() {
     let text = "Apply failed with 1 conflict: conflict with \"a\": .spec.targetCPUUtilizationPercentage";
     assert_eq!(apply("v2", "b", "metrics", metrics).await, Err((409, text.to_owned())));
 }
+
+#[tokio::test]
+async fn more_concurrent_patches_than_attempts_all_succeed() {
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    call(&admin, Method::POST, MAPS, JSON, config_map("a", "v")).await.expect("created");
+
+    let path = format!("{MAPS}/a");
+    let patch = |index: usize| call(&admin, Method::PATCH, &path, MERGE, json!({"data": {(index.to_string()): ""}}));
+    futures::future::try_join_all((0..150).map(patch)).await.expect("patched");
+
+    let map = call(&admin, Method::GET, &path, "", Value::Null).await.expect("found");
+    assert_eq!(map["data"].as_object().expect("data").len(), 151);
+}
