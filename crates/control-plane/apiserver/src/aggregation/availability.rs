@@ -276,8 +276,9 @@ async fn check_and_update(server: Arc<Server>, service: Arc<ApiService>) -> (Str
     let condition = check(&server, &service).await;
     let available = condition.status == "True";
     let ctx = Ctx::internal(Arc::clone(&server));
-    if available {
-        server.aggregation.remote.refresh(&server, &service).await;
+    // A server that fails the probe of its own path may still serve aggregated discovery.
+    if available || condition.reason == "FailedDiscoveryCheck" {
+        server.aggregation.remote.refresh(&server, &service, available).await;
     } else {
         server.aggregation.remote.set_stale(&service.name);
     }

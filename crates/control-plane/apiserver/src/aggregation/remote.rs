@@ -99,8 +99,8 @@ impl Documents {
         }
     }
 
-    /// Refetches the documents that changed.
-    pub(super) async fn refresh(&self, server: &Arc<Server>, service: &ApiService) {
+    /// Refetches the documents that changed. An unavailable server is not asked for OpenAPI, which has a long timeout.
+    pub(super) async fn refresh(&self, server: &Arc<Server>, service: &ApiService, is_available: bool) {
         let before = self.of(&service.name).map(|item| Document::clone(&item)).unwrap_or_default();
         let mut document = before.clone();
         document.stale = match discover(server, service, &mut document).await {
@@ -111,10 +111,10 @@ impl Documents {
             }
         };
         // Serving OpenAPI is optional.
-        if let Err(error) = read_swagger(server, service, &mut document).await {
+        if is_available && let Err(error) = read_swagger(server, service, &mut document).await {
             tracing::debug!(name = service.name, error, "failed to fetch aggregated OpenAPI v2 document");
         }
-        if let Ok(url) = v3_url(server, service).await {
+        if is_available && let Ok(url) = v3_url(server, service).await {
             document.v3_url = url;
         }
         let same = document.resources == before.resources

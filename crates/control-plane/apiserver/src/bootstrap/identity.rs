@@ -68,7 +68,12 @@ impl Identity {
 
 /// Source: `k8s.io/apiserver/pkg/server/config.go`, `APIServerID`.
 fn name(host: &str) -> String {
-    let digest = Sha256::digest(host.as_bytes());
+    let mut hash = Sha256::new();
+    for part in [host, "kube-apiserver"] {
+        hash.update(u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes());
+        hash.update(part.as_bytes());
+    }
+    let digest = hash.finalize();
     format!("apiserver-{}", BASE32_NOPAD.encode(&digest[..16]).to_lowercase())
 }
 
@@ -121,5 +126,10 @@ mod tests {
             leases.iter().map(|lease| lease.uid().to_owned()).collect::<String>()
         };
         assert_eq!([expired_at(0), expired_at(3599), expired_at(3601)], ["", "", "stopped"]);
+    }
+
+    #[test]
+    fn the_name_is_that_of_kube_apiserver_on_the_same_host() {
+        assert_eq!(name("vm"), "apiserver-wlv32tlttr4jl3gtroqexyxapa");
     }
 }

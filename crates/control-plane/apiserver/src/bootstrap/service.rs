@@ -9,8 +9,9 @@ use ipnet::IpNet;
 
 use super::{ensure as ensure_object, options, peers, target_of};
 use crate::http::Ctx;
+use crate::registry::options::DeleteOptions;
 use crate::registry::resources::object_key;
-use crate::registry::{Target, storage, update};
+use crate::registry::{Target, delete, storage, update};
 
 /// The name of the Service and of the default ServiceCIDR.
 pub(super) const NAME: &str = "kubernetes";
@@ -68,11 +69,24 @@ pub(super) async fn ensure(ctx: &Ctx) -> Result<(), Status> {
         "endpoints": slice_endpoints,
         "ports": [{"name": "https", "port": advertised.port(), "protocol": "TCP"}],
     });
+    remove_other_family(ctx, &slice).await?;
     for (object, fields) in [(endpoints, &["subsets"][..]), (slice, &["endpoints", "ports"][..])] {
         ensure_object(ctx, object.clone()).await?;
         update_fields(ctx, &object, fields).await?;
     }
     update_target_port(ctx, advertised.port()).await
+}
+
+/// Deletes the stored EndpointSlice if the servers now have another IP family, because `addressType` is immutable.
+async fn remove_other_family(ctx: &Ctx, desired: &Value) -> Result<(), Status> {
+    let target = target_of(&ctx.server, desired)?;
+    let Some(entry) = storage::load(&ctx.server, &target.resource, &object_key(NAMESPACE, NAME)).await? else {
+        return Ok(());
+    };
+    if storage::object(&target.resource, &entry)?["addressType"] != desired["addressType"] {
+        delete::delete_object(ctx, &target, &DeleteOptions::default()).await?;
+    }
+    Ok(())
 }
 
 /// Returns the servers that pods can reach. One EndpointSlice has one port and family, which the first server decides.

@@ -92,7 +92,7 @@ fn encoding_of(name: &str) -> Option<Encoding> {
 fn form_of(media: &MediaType<'_>) -> Option<Form> {
     let (kind, group) = (media.parameter("as"), media.parameter("g"));
     match (kind, group) {
-        ("", _) => Some(Form::Whole),
+        ("", "") => Some(Form::Whole),
         ("Table", "meta.k8s.io") => Some(Form::Table),
         ("PartialObjectMetadata" | "PartialObjectMetadataList", "meta.k8s.io") => Some(Form::PartialMetadata),
         _ => None,

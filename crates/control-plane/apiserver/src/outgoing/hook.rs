@@ -136,6 +136,7 @@ fn error_message(status: StatusCode, body: &[u8]) -> String {
         return decoded.str_at(&["message"]).to_owned();
     }
     match status {
+        StatusCode::BAD_REQUEST => "the server rejected our request for an unknown reason".to_owned(),
         StatusCode::NOT_FOUND => "the server could not find the requested resource".to_owned(),
         StatusCode::UNAUTHORIZED => "the server has asked for the client to provide credentials".to_owned(),
         StatusCode::FORBIDDEN => String::from_utf8_lossy(body.get(..ERROR_BODY_BYTES_MAX).unwrap_or(body)).into_owned(),
@@ -157,5 +158,13 @@ mod tests {
         {
             assert_eq!(Hook::read(&coracle_json::json!({"url": url})).expect("a URL").url, expected);
         }
+    }
+
+    #[test]
+    fn a_bad_request_is_not_called_an_error_on_the_server() {
+        assert_eq!(
+            error_message(StatusCode::BAD_REQUEST, b"no"),
+            "the server rejected our request for an unknown reason"
+        );
     }
 }

@@ -9,7 +9,7 @@ mod tls;
 
 pub(crate) use connect::dial_error_message;
 pub(crate) use hook::{Hook, parse_response};
-pub(crate) use tls::{ca_bundle_error, verifier};
+pub(crate) use tls::{ca_bundle_error, handshake_error, verifier};
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

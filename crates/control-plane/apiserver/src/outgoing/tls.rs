@@ -89,7 +89,7 @@ pub(super) fn client_config(to: &Destination, dialers: &Dialers, h2: bool) -> Re
 }
 
 /// Formats a handshake error as Go does. Source: Go's `crypto/tls` and `crypto/x509`.
-pub(super) fn handshake_error(error: &std::io::Error, name: &str) -> String {
+pub(crate) fn handshake_error(error: &std::io::Error, name: &str) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     let Some(rustls::Error::InvalidCertificate(error)) = inner else {
         return match error.kind() {

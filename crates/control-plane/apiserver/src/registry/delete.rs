@@ -85,7 +85,9 @@ pub(crate) async fn delete(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Re
             if let Some(fields) = value.as_object_mut() {
                 fields.shift_remove("code");
             }
-            reply::encoded(StatusCode::OK, &ctx.accept_of(resource)?, value.to_string().into())
+            let body = value.to_string();
+            ctx.audit.response(body.as_bytes());
+            reply::encoded(StatusCode::OK, &ctx.accept_of(resource)?, body.into())
         }
     }
 }

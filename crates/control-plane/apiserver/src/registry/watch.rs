@@ -158,7 +158,13 @@ pub(crate) async fn watch(ctx: &Ctx, target: &Target) -> Result<Reply, Status> {
         accept.encoding = Encoding::Json;
     }
     if accept.encoding == Encoding::Yaml {
-        return Err(Status::not_acceptable(&["application/json", "application/vnd.kubernetes.protobuf;stream=watch"]));
+        let status = Status::not_acceptable(&[
+            "application/json;stream=watch",
+            "application/vnd.kubernetes.protobuf;stream=watch",
+        ]);
+        // In JSON, which every client of a watch can read.
+        ctx.audit.status(&status);
+        return Ok(reply::status(&status));
     }
     let selection = Selection::read(target, &ctx.query, &ctx.info.name)?;
     let options = ListOptions::read(&ctx.query, true)?;

@@ -372,3 +372,22 @@ async fn publishes_all_front_proxies_to_aggregated_servers() {
     let authorities = data["requestheader-client-ca-file"].as_str().unwrap_or_default();
     assert_eq!(authorities.matches("BEGIN CERTIFICATE").count(), 2, "{authorities}");
 }
+
+#[tokio::test]
+async fn discovery_is_read_from_a_server_that_fails_its_probe() {
+    let cluster = Cluster::start().await;
+    let admin = cluster.admin();
+    let handler = Arc::new(|request: Request<Incoming>| {
+        let is_healthy = request.uri().path() == "/apis";
+        handle(request, Arc::new(AtomicBool::new(is_healthy))).boxed() as BoxFuture<'static, Response<Body>>
+    });
+    let server = TlsServer::start(&["wardle.default.svc"], handler).await;
+    register(&cluster, &admin, server.address.port(), &server.bundle).await;
+    add_slice(&cluster, server.address.port()).await;
+
+    service(&admin, "v1alpha1.wardle.example.com", "False FailedDiscoveryCheck").await;
+    crate::common::until("its resources are listed", async || {
+        cluster.discover(&admin).await.to_string().contains("flunders")
+    })
+    .await;
+}

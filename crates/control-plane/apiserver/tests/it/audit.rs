@@ -438,3 +438,13 @@ async fn flushes_pending_events_on_shutdown() {
     assert!(std::fs::read_to_string(dir.path().join("audit.log")).expect("the log").contains("the-last-one"));
     assert!(lists.lock().expect("lock").iter().any(|list| list.to_string().contains("the-last-one")));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_of_a_deletion_is_its_response_object() {
+    let (cluster, dir) = start(Some(POLICY)).await;
+    call(&cluster.admin(), Method::POST, MAPS, JSON, &map("a")).await.expect("created");
+    call(&cluster.admin(), Method::DELETE, &format!("{MAPS}/a"), JSON, &json!({})).await.expect("deleted");
+
+    let found = events(dir.path(), 1, |event| event["verb"] == "delete" && event["stage"] == "ResponseComplete").await;
+    assert_eq!(found[0]["responseObject"]["status"], "Success");
+}

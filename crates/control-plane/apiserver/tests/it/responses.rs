@@ -714,3 +714,69 @@ async fn warns_when_existing_object_violates_new_rule() {
     assert_eq!(patched.code, 200);
     assert_eq!(patched.headers["warning"], r#"299 - "c: Invalid value: \"bad\": failed rule: self != 'bad'""#);
 }
+
+#[tokio::test]
+async fn rare_requests_get_the_responses_of_upstream() {
+    let cluster = Cluster::start().await;
+    let admin = Admin::of(&cluster);
+
+    let joined = admin.post(CONFIG_MAPS, json!({"apiVersion": "/v1", "metadata": {"name": "a"}})).await;
+    assert_eq!((joined.code, &joined.json()["apiVersion"]), (201, &json!("v1")));
+    assert_eq!(admin.get(&format!("{CONFIG_MAPS}/a?export=true"), "*/*").await.code, 400);
+    assert_eq!(admin.get(&format!("{CONFIG_MAPS}/a?export=false"), "*/*").await.code, 200);
+    assert_eq!(admin.get(CONFIG_MAPS, "application/json;g=meta.k8s.io;v=v1").await.code, 406);
+    let watch = admin.get(&format!("{CONFIG_MAPS}?watch=true"), "application/yaml").await;
+    assert!(watch.code == 406 && watch.message().contains("application/json;stream=watch"), "{}", watch.text);
+
+    assert_eq!(admin.get("/api/v1/componentstatuses?labelSelector=a", "*/*").await.json()["items"], json!([]));
+    let metrics = admin.get("/apis/metrics.k8s.io/v1beta1", "*/*").await.json();
+    assert_eq!(metrics["resources"][0]["singularName"], "nodemetrics");
+}
+
+#[tokio::test]
+async fn each_duplicate_yaml_key_has_its_own_warning() {
+    let cluster = Cluster::start().await;
+    let body = "metadata: {name: a, name: a}\ndata: {k: v, k: w}\nz: 1\nb: 1\n";
+    let request = Request::post(CONFIG_MAPS).header("content-type", "application/yaml");
+    let response = Admin::of(&cluster).send(request, body.into()).await;
+
+    let expected = [
+        r#"line 1: key "name" already set in map"#,
+        r#"line 2: key "k" already set in map"#,
+        r#"unknown field "b""#,
+        r#"unknown field "z""#,
+    ];
+    let warnings: Vec<_> = response.headers.get_all("warning").iter().flat_map(|value| value.to_str()).collect();
+    assert_eq!(warnings, expected.map(|text| format!("299 - {text:?}")));
+}
+
+#[tokio::test]
+async fn deprecated_beta_versions_name_their_removal() {
+    let betas = coracle_apiserver::RuntimeConfig::parse(&["api/beta=true".to_owned()]).expect("valid");
+    let cluster = Cluster::start_with("127.0.0.1:0", |config| config.options.runtime_config = betas).await;
+    let admin = Admin::of(&cluster);
+
+    let response = admin.get("/apis/networking.k8s.io/v1beta1/servicecidrs", "*/*").await;
+    let warning = "299 - \"networking.k8s.io/v1beta1 ServiceCIDR is deprecated in v1.34+, unavailable in v1.37+\"";
+    assert_eq!(response.headers["warning"], warning);
+    assert!(admin.get("/metrics", "*/*").await.text.contains(r#"removed_release="1.37",resource="servicecidrs""#));
+}
+
+#[tokio::test]
+async fn openapi_names_the_selectable_fields() {
+    let cluster = Cluster::start().await;
+    let admin = Admin::of(&cluster);
+    let crd = json!({"metadata": {"name": "shirts.a.io"}, "spec": {"group": "a.io", "scope": "Cluster",
+        "names": {"plural": "shirts", "kind": "Shirt"},
+        "versions": [{"name": "v1", "served": true, "storage": true, "selectableFields": [{"jsonPath": ".color"}],
+            "schema": {"openAPIV3Schema": {"type": "object", "properties": {"color": {"type": "string"}}}}}]}});
+    assert_eq!(admin.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", crd).await.code, 201);
+
+    let document = admin.get("/openapi/v3/apis/a.io/v1", "application/json").await.json();
+    for name in ["io.a.v1.Shirt", "io.a.v1.ShirtList"] {
+        assert_eq!(
+            document["components"]["schemas"][name]["x-kubernetes-selectable-fields"],
+            json!([{"fieldPath": "color"}])
+        );
+    }
+}

@@ -99,7 +99,7 @@ impl StandaloneApiFlags {
             crate::flags::ip_families::pair("--service-cluster-ip-range", &self.service_cluster_ip_range)?;
         for range in &self.service_cluster_ip_range {
             ensure!(
-                range.max_prefix_len() - range.prefix_len() >= 4,
+                range.max_prefix_len() - range.prefix_len() >= 3,
                 "--service-cluster-ip-range {range} is too small"
             );
         }

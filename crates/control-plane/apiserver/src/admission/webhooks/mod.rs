@@ -288,7 +288,7 @@ fn apply_failure_policy(
         Failure::Rejected(status) => Err(*status),
         // The request has timed out, so do not call the remaining hooks.
         Failure::Call(_) if hook.ignores_failures() && limits::time_left(attempt.ctx).is_zero() => {
-            Err(Status::timeout("request did not complete within requested timeout"))
+            Err(Status::timeout("the server was unable to return a response in the time allotted"))
         }
         Failure::Call(error) if hook.ignores_failures() => {
             attempt.ctx.annotate(&format!("failed-open.{audit_key}"), hook.name());

@@ -106,12 +106,18 @@ pub(crate) fn decode(
     if let Some(error) = schema::strict_error(&decoded.strict_errors) {
         match validation {
             FieldValidation::Strict => return Err(Status::bad_request(cannot_be_handled(expected, &error))),
-            FieldValidation::Warn => decoded.strict_errors.into_iter().for_each(|problem| ctx.warn(problem)),
+            FieldValidation::Warn => decoded.strict_errors.iter().for_each(|problem| warn(ctx, problem)),
             FieldValidation::Ignore => {}
         }
     }
     ctx.audit.request(&object);
     Ok(object)
+}
+
+/// Warns of an error of strict decoding. That of YAML has a heading, and then a line for each duplicate key.
+fn warn(ctx: &Ctx, problem: &str) {
+    let lines = problem.split_once('\n').map_or(problem, |(_, rest)| rest).lines();
+    lines.for_each(|line| ctx.warn(line.trim_start()));
 }
 
 /// Decodes a server-side apply configuration. It is partial, so no defaults are applied.
@@ -152,9 +158,7 @@ pub(crate) fn decode_applied(
                 let problem = format!("error converting YAML to JSON: {problem}");
                 return Err(Status::bad_request(format!("error strict decoding YAML: {problem}")));
             }
-            FieldValidation::Warn => {
-                ctx.warn(problem.trim_start_matches("yaml: unmarshal errors:").trim_start().to_owned());
-            }
+            FieldValidation::Warn => warn(ctx, &problem),
             FieldValidation::Ignore => {}
         }
     }
@@ -214,7 +218,8 @@ pub(crate) fn check_kind(object: &mut Value, expected: &Gvk) -> Result<(), Statu
             expected.kind
         )));
     }
-    if !version.is_empty() && version != api_version {
+    // Clients that join group and version send `/v1` for the core group.
+    if !version.is_empty() && version != api_version && version != format!("{}/{}", expected.group, expected.version) {
         return Err(Status::bad_request(format!(
             "the API version in the data ({version}) does not match the expected API version ({api_version})"
         )));

@@ -93,3 +93,16 @@ async fn a_start_moves_the_holder_of_the_address() {
     before["spec"]["clusterIPs"] = json!([address]);
     assert_eq!((after.uid(), &after["spec"]), (before.uid(), &before["spec"]));
 }
+
+#[tokio::test]
+async fn the_endpoints_follow_the_server_to_another_ip_family() {
+    let cluster = Cluster::start().await;
+    for (address, family) in [("192.0.2.1:6443", "IPv4"), ("[2001:db8::1]:6443", "IPv6")] {
+        let address = address.parse().expect("address");
+        cluster.server.set_addresses(address, address).await.expect("published");
+
+        let path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
+        let slice = call(&cluster.admin(), Method::GET, path, "", Value::Null).await.expect("found");
+        assert_eq!(slice["addressType"], family);
+    }
+}
