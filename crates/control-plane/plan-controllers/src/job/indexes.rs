@@ -85,7 +85,7 @@ impl Reconciler<'_> {
     pub(super) fn count_failed_indexes(&self) -> Indexes {
         let Some(limit) = self.spec.backoff_limit_per_index else { return Indexes::default() };
         let mut indexes = Indexes::parse(self.status.failed_indexes.as_deref().unwrap_or_default(), self.completions());
-        for pod in self.pods.iter().filter(|pod| self.is_failed(pod) && is_tracked(pod)) {
+        for pod in self.pods.iter().filter(|pod| self.is_failed(pod) && is_tracked(pod) && !self.is_abandoned(pod)) {
             let exhausted = self.fails_index(pod) || (!self.is_ignored(pod) && failures_of(pod) >= limit);
             indexes.0.extend(index_of(pod).filter(|&index| exhausted && !self.succeeded_indexes.has(index)));
         }

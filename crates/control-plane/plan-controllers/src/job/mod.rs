@@ -293,7 +293,7 @@ impl<'a> Reconciler<'a> {
         if let Some(message) = self.fail_job_message() {
             return Some(failure("PodFailurePolicy", &message));
         }
-        if self.failed() > self.backoff_limit() || self.restarts_exceed_limit() {
+        if self.failed().saturating_add(self.kept_failures()) > self.backoff_limit() || self.restarts_exceed_limit() {
             return Some(failure("BackoffLimitExceeded", "Job has reached the specified backoff limit"));
         }
         if self.is_past_deadline(plan) {

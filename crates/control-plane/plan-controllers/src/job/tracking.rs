@@ -52,12 +52,21 @@ impl Reconciler<'_> {
     }
 
     /// Returns whether the pod is terminating after the Job's outcome was decided, so that its result is not awaited.
-    fn is_abandoned(&self, pod: &Pod) -> bool {
+    pub(super) fn is_abandoned(&self, pod: &Pod) -> bool {
         pod.is_deleting() && (is_true(&self.status, "FailureTarget") || is_true(&self.status, "SuccessCriteriaMet"))
     }
 
     fn counts_as_failed(&self, pod: &Pod) -> bool {
         !self.is_ignored(pod) && (self.is_failed(pod) || is_true(&self.status, "FailureTarget"))
+    }
+
+    /// Returns the failures that are not recorded until their pods are replaced. `backoffLimit` counts them at once.
+    pub(super) fn kept_failures(&self) -> i32 {
+        let recorded =
+            self.status.uncounted_terminated_pods.as_ref().and_then(|pods| pods.failed.as_deref()).unwrap_or_default();
+        let failed = self.pods.iter().filter(|pod| is_tracked(pod) && self.is_failed(pod) && !self.is_ignored(pod));
+        let kept = failed.filter(|pod| self.is_kept(pod) && !recorded.iter().any(|uid| uid == pod.uid()));
+        i32::try_from(kept.count()).unwrap_or(i32::MAX)
     }
 
     /// Moves pods whose finalizer is gone into the totals.

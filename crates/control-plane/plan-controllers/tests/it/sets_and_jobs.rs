@@ -412,6 +412,34 @@ fn an_indexed_job_knows_its_indexes() {
     .assert_eq(&job_summary(&cluster));
 }
 
+#[test]
+fn the_backoff_limit_counts_a_failure_before_its_index_is_retried() {
+    let mut cluster = job_cluster(&json!({"completions": 1, "parallelism": 1, "completionMode": "Indexed",
+        "backoffLimitPerIndex": 5, "backoffLimit": 0}));
+    reconcile_all(&mut cluster);
+    let pods = cluster.list::<Pod>();
+    cluster.edit::<Pod>(&key(pods[0].name()), |pod| pod["status"] = json!({"phase": "Failed"}));
+
+    reconcile_all(&mut cluster);
+    assert!(job_summary(&cluster).contains("BackoffLimitExceeded"), "{}", job_summary(&cluster));
+}
+
+#[test]
+fn a_pod_that_a_failed_job_stops_does_not_fail_its_index() {
+    let mut cluster = job_cluster(&json!({"completions": 1, "parallelism": 1, "completionMode": "Indexed",
+        "backoffLimitPerIndex": 0}));
+    reconcile_all(&mut cluster);
+    let pods = cluster.list::<Pod>();
+    cluster.edit::<Job>(&key("j"), |job| {
+        job["status"]["conditions"] = json!([{"type": "FailureTarget", "status": "True"}])
+    });
+    cluster
+        .edit::<Pod>(&key(pods[0].name()), |pod| pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"));
+
+    reconcile_all(&mut cluster);
+    assert!(job_summary(&cluster).contains(r#"failed indexes Some("")"#), "{}", job_summary(&cluster));
+}
+
 fn job_plan(cluster: &FakeCluster) -> String {
     let (item, pods) = (cluster.get::<Job>(&key("j")).expect("job"), cluster.list::<Pod>());
     job::plan(&job::View { job: &item, pods: &pods }, now()).to_string()
