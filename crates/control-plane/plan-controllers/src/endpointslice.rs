@@ -122,7 +122,7 @@ pub fn plan_mirror(
     };
     let mut desired = DesiredEndpoints::new();
     for subset in endpoints.subsets.iter().flatten() {
-        let ports: Vec<Port> = subset
+        let mut ports: Vec<Port> = subset
             .ports
             .iter()
             .flatten()
@@ -131,6 +131,7 @@ pub fn plan_mirror(
                 (port.name.clone().unwrap_or_default(), protocol, port.port, port.app_protocol.clone())
             })
             .collect();
+        ports.sort();
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
         let not_ready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
         let mut by_type = BTreeMap::<&'static str, Vec<Endpoint>>::new();
@@ -422,13 +423,15 @@ fn slice_of(
             generate_name: Some(format!("{}-", template.name)),
             namespace: Some(template.namespace.to_owned()),
             owner_references: Some(vec![template.owner.clone()]),
-            annotations: Some(template.annotations.clone()).filter(|annotations| !annotations.is_empty()),
             ..ObjectMeta::default()
         },
         address_type: (*address_type).to_owned(),
         ..EndpointSlice::default()
     });
     slice.metadata.labels = Some(template.labels.clone());
+    if slice.label(MANAGED_BY) == Some(MIRRORING) {
+        slice.metadata.annotations = Some(template.annotations.clone()).filter(|annotations| !annotations.is_empty());
+    }
     // Port order is insignificant.
     let unchanged = before.is_some_and(|before| slice_key(before).1.len() == ports.len());
     if !unchanged {
@@ -467,6 +470,26 @@ mod tests {
         let node: Arc<Node> = Arc::new(coracle_json::from_value(node).expect("node"));
         let shares = topology::is_enabled(service).then(|| Shares::from([("z".to_owned(), 1.0)]));
         plan(&View { service, slices, pods: &pods, node: &|_| Some(node.clone()), shares, endpoints_max: 100 })
+    }
+
+    #[test]
+    fn a_mirror_is_stable_with_unsorted_ports_and_follows_annotations() {
+        let service = service(&json!({"selector": {}}));
+        let mut slices = Vec::new();
+        for note in ["first", "second"] {
+            let endpoints = json!({"metadata": {"name": "s", "annotations": {"note": note}}, "subsets": [
+                {"addresses": [{"ip": "10.0.0.1"}], "ports": [{"name": "web", "port": 80}, {"name": "db", "port": 90}]}]});
+            let endpoints = Endpoints::from_value(&endpoints).expect("endpoints");
+            let mirror = |slices: &[Arc<EndpointSlice>]| plan_mirror(Some(&endpoints), Some(&service), slices);
+
+            let plan = mirror(&slices);
+            let [Action::Create { object, .. } | Action::Update { object, .. }] = plan.actions.as_slice() else {
+                panic!("{plan}")
+            };
+            slices = vec![Arc::new(EndpointSlice::from_value(object).expect("slice"))];
+            assert_eq!(slices[0].annotation("note"), Some(note));
+            assert!(mirror(&slices).is_empty());
+        }
     }
 
     #[test]
