@@ -91,9 +91,19 @@ pub fn is_dns1123_label(text: &str) -> Vec<String> {
 /// Checks for dot-separated DNS labels of at most 253 bytes in all. Returns no messages if the text is valid.
 #[must_use]
 pub fn is_dns1123_subdomain(text: &str) -> Vec<String> {
+    check_subdomain(text, too_many_characters)
+}
+
+/// Like [`is_dns1123_subdomain`], with the length in bytes, as declarative validation reports it.
+#[must_use]
+pub fn is_long_name(text: &str) -> Vec<String> {
+    check_subdomain(text, too_long)
+}
+
+fn check_subdomain(text: &str, length_error: fn(usize) -> String) -> Vec<String> {
     let mut errors = Vec::new();
     if text.len() > DNS1123_SUBDOMAIN_BYTES_MAX {
-        errors.push(too_many_characters(DNS1123_SUBDOMAIN_BYTES_MAX));
+        errors.push(length_error(DNS1123_SUBDOMAIN_BYTES_MAX));
     }
     if !matches_dns_subdomain(text) {
         errors.push(DNS1123_SUBDOMAIN.to_owned());

@@ -20,6 +20,13 @@ use crate::{Map, Value, go_quote};
 #[error("{0}")]
 pub struct Error(String);
 
+impl Error {
+    /// An error of the YAML parser or decoder. Those of the later conversion to JSON have no such prefix.
+    fn syntax(message: impl std::fmt::Display) -> Self {
+        Self(format!("yaml: {message}"))
+    }
+}
+
 impl From<Error> for String {
     fn from(error: Error) -> Self {
         error.0
@@ -53,8 +60,7 @@ pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
         [0xff, 0xfe, units @ ..] => (units, u16::from_le_bytes),
         [0xfe, 0xff, units @ ..] => (units, u16::from_be_bytes),
         _ => {
-            let text =
-                std::str::from_utf8(bytes).map_err(|error| add_prefix(utf8_error_message(bytes, error).to_owned()))?;
+            let text = std::str::from_utf8(bytes).map_err(|error| Error::syntax(utf8_error_message(bytes, error)))?;
             return Ok(Cow::Borrowed(text));
         }
     };
@@ -62,9 +68,9 @@ pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
     let text: Result<String, _> = char::decode_utf16(units.iter().map(|unit| number(*unit))).collect();
     match text {
         Ok(text) if rest.is_empty() => Ok(Cow::Owned(text)),
-        Ok(_) => Err(add_prefix("incomplete UTF-16 character".to_owned())),
-        Err(error) if error.unpaired_surrogate() < 0xdc00 => Err(add_prefix("expected low surrogate area".to_owned())),
-        Err(_) => Err(add_prefix("unexpected low surrogate area".to_owned())),
+        Ok(_) => Err(Error::syntax("incomplete UTF-16 character")),
+        Err(error) if error.unpaired_surrogate() < 0xdc00 => Err(Error::syntax("expected low surrogate area")),
+        Err(_) => Err(Error::syntax("unexpected low surrogate area")),
     }
 }
 
@@ -100,18 +106,9 @@ pub fn all(text: &str) -> Result<Vec<Value>, Error> {
 }
 
 /// Runs `read`, and retries on repaired text if the parser rejects syntax that upstream accepts.
-fn read<T>(text: &str, repair_work_max: usize, read: impl Fn(&str) -> Result<T, String>) -> Result<T, Error> {
+fn read<T>(text: &str, repair_work_max: usize, read: impl Fn(&str) -> Result<T, Error>) -> Result<T, Error> {
     let retry = |error| repair::repaired(text, repair_work_max).map_or(Err(error), |text| read(&text));
-    read(text).or_else(retry).map_err(add_prefix)
-}
-
-/// Adds the `yaml: ` prefix, except to errors from the later conversion to JSON.
-fn add_prefix(error: String) -> Error {
-    Error(if error.starts_with("json: ") || error.starts_with("unsupported map key") {
-        error
-    } else {
-        format!("yaml: {error}")
-    })
+    read(text).or_else(retry)
 }
 
 /// The content of a YAML node.
@@ -150,21 +147,21 @@ fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
 }
 
 impl<'t> Reader<'t> {
-    fn new(text: &'t str, values_max: usize) -> Result<Self, String> {
+    fn new(text: &'t str, values_max: usize) -> Result<Self, Error> {
         if text.trim_start_matches('\u{feff}').contains(is_control) {
-            return Err("control characters are not allowed".to_owned());
+            return Err(Error::syntax("control characters are not allowed"));
         }
         Ok(Self { text, values_max, is_verbatim: false, events: parser(text) })
     }
 
-    fn document(&mut self) -> Result<Option<Document>, String> {
+    fn document(&mut self) -> Result<Option<Document>, Error> {
         let mut nodes: Vec<Node> = Vec::new();
         let mut anchors = HashMap::new();
         // Unclosed sequences and mappings, with their children so far.
         let mut open: Vec<(usize, Vec<usize>)> = Vec::new();
         let mut root = None;
         for next in self.events.by_ref() {
-            let (event, span) = next.map_err(|error| libyaml_message(&error, self.text))?;
+            let (event, span) = next.map_err(|error| Error::syntax(libyaml_message(&error, self.text)))?;
             let mut line = span.start.line();
             let (content, anchor) = match event {
                 Event::DocumentEnd => break,
@@ -191,15 +188,23 @@ impl<'t> Reader<'t> {
                     let name =
                         anchor_name(span.slice(self.text).unwrap_or_default().trim_start_matches('*')).to_owned();
                     let target = anchors.get(&anchor).copied();
-                    (Content::Alias { target: target.ok_or_else(|| unknown_anchor(&name, line))?, name }, 0)
+                    (
+                        Content::Alias {
+                            target: target.ok_or_else(|| Error::syntax(unknown_anchor(&name, line)))?,
+                            name,
+                        },
+                        0,
+                    )
                 }
-                Event::UnresolvedAlias(name) => return Err(unknown_anchor(&name, line)),
-                Event::Anchor(_, name) if !is_anchor_name(&name) => return Err(invalid_anchor_name(line)),
+                Event::UnresolvedAlias(name) => return Err(Error::syntax(unknown_anchor(&name, line))),
+                Event::Anchor(_, name) if !is_anchor_name(&name) => {
+                    return Err(Error::syntax(invalid_anchor_name(line)));
+                }
                 _ => continue,
             };
             let index = nodes.len();
             if index >= self.values_max {
-                return Err(TOO_MANY.to_owned());
+                return Err(Error::syntax(TOO_MANY));
             }
             if anchor != 0 {
                 anchors.insert(anchor, index);
@@ -216,7 +221,7 @@ impl<'t> Reader<'t> {
         root.map(|root| self.decode(&nodes, root)).transpose()
     }
 
-    fn decode(&self, nodes: &[Node], root: usize) -> Result<Document, String> {
+    fn decode(&self, nodes: &[Node], root: usize) -> Result<Document, Error> {
         let mut decoder = Decoder {
             nodes,
             values_max: self.values_max,
@@ -315,11 +320,11 @@ struct Decoder<'n> {
 
 impl Decoder<'_> {
     /// Counts a decoded value, and fails if there are too many or too many come from aliases.
-    fn count(&mut self) -> Result<(), String> {
+    fn count(&mut self) -> Result<(), Error> {
         self.read += 1;
         // The counter starts at 1.
         if self.read - 1 > self.values_max {
-            return Err(TOO_MANY.to_owned());
+            return Err(Error::syntax(TOO_MANY));
         }
         if !self.active_aliases.is_empty() {
             self.aliased_values += 1;
@@ -327,22 +332,18 @@ impl Decoder<'_> {
         // The allowed ratio falls from 99% in small documents to 10% in large ones.
         let allowed = 99 - self.read.saturating_sub(400_000).min(3_600_000) * 89 / 3_600_000;
         if self.aliased_values > 100 && self.read > 1000 && self.aliased_values * 100 > self.read * allowed {
-            return Err(EXCESSIVE_ALIASING.to_owned());
+            return Err(Error::syntax(EXCESSIVE_ALIASING));
         }
         Ok(())
     }
 
     /// Calls `read` on the node, or on its target if it is an alias.
-    fn follow<T>(
-        &mut self,
-        index: usize,
-        read: impl FnOnce(&mut Self, usize) -> Result<T, String>,
-    ) -> Result<T, String> {
+    fn follow<T>(&mut self, index: usize, read: impl FnOnce(&mut Self, usize) -> Result<T, Error>) -> Result<T, Error> {
         self.count()?;
         let nodes = self.nodes;
         let Content::Alias { target, name } = &nodes[index].content else { return read(self, index) };
         if self.active_aliases.contains(target) {
-            return Err(format!("anchor '{name}' value contains itself"));
+            return Err(Error::syntax(format!("anchor '{name}' value contains itself")));
         }
         self.active_aliases.push(*target);
         self.count()?;
@@ -351,9 +352,9 @@ impl Decoder<'_> {
         Ok(value)
     }
 
-    fn value(&mut self, index: usize) -> Result<Value, String> {
+    fn value(&mut self, index: usize) -> Result<Value, Error> {
         if self.depth >= DEPTH_MAX {
-            return Err(TOO_DEEP.to_owned());
+            return Err(Error::syntax(TOO_DEEP));
         }
         self.depth += 1;
         let nodes = self.nodes;
@@ -372,12 +373,12 @@ impl Decoder<'_> {
         Ok(value)
     }
 
-    fn scalar(&mut self, index: usize) -> Result<Scalar, String> {
+    fn scalar(&mut self, index: usize) -> Result<Scalar, Error> {
         let nodes = self.nodes;
         if let (Content::Scalar { text, .. }, false) = (&nodes[index].content, self.active_aliases.is_empty()) {
             self.aliased_bytes += text.len();
             if self.aliased_bytes > ALIASED_BYTES_MAX {
-                return Err(EXCESSIVE_ALIASING.to_owned());
+                return Err(Error::syntax(EXCESSIVE_ALIASING));
             }
         }
         match &nodes[index].content {
@@ -391,9 +392,9 @@ impl Decoder<'_> {
     }
 
     /// Decodes the entries of a mapping into `fields`.
-    fn fill(&mut self, index: usize, fields: &mut Fields) -> Result<(), String> {
+    fn fill(&mut self, index: usize, fields: &mut Fields) -> Result<(), Error> {
         let nodes = self.nodes;
-        let Content::Map(pairs) = &nodes[index].content else { return Err(INVALID_MERGE.to_owned()) };
+        let Content::Map(pairs) = &nodes[index].content else { return Err(Error::syntax(INVALID_MERGE)) };
         for pair in pairs.chunks_exact(2) {
             let (key, target) = (pair[0], pair[1]);
             if matches!(&nodes[key].content, Content::Scalar { text, plain: true, .. } if text == "<<") {
@@ -403,7 +404,7 @@ impl Decoder<'_> {
             let key = self.follow(key, |this, index| match &nodes[index].content {
                 Content::List(_) | Content::Map(_) => {
                     let value = this.value(index)?;
-                    Err(format!("invalid map key: {}", go_syntax(&value)))
+                    Err(Error::syntax(format!("invalid map key: {}", go_syntax(&value))))
                 }
                 _ => this.scalar(index),
             })?;
@@ -411,7 +412,10 @@ impl Decoder<'_> {
             let Some(name) = key.name() else {
                 let kind = if key == Scalar::Null { "%!s(<nil>)" } else { "uint64" };
                 let value = if value.is_null() { "<nil>".to_owned() } else { go_syntax(&value) };
-                return Err(format!("unsupported map key of type: {kind}, key: {}, value: {value}", key.go_syntax()));
+                return Err(Error(format!(
+                    "unsupported map key of type: {kind}, key: {}, value: {value}",
+                    key.go_syntax()
+                )));
             };
             if !fields.seen.insert(key.go_syntax()) && self.duplicates.len() < DUPLICATES_MAX {
                 self.duplicates.push(format!(
@@ -426,9 +430,9 @@ impl Decoder<'_> {
     }
 
     /// Handles `<<`: merges a mapping, or a sequence of mappings in which earlier ones take precedence.
-    fn merge(&mut self, index: usize, fields: &mut Fields) -> Result<(), String> {
+    fn merge(&mut self, index: usize, fields: &mut Fields) -> Result<(), Error> {
         if self.depth >= DEPTH_MAX {
-            return Err(TOO_DEEP.to_owned());
+            return Err(Error::syntax(TOO_DEEP));
         }
         self.depth += 1;
         let nodes = self.nodes;
@@ -466,11 +470,11 @@ enum Scalar {
 
 impl Scalar {
     /// Resolves a tagged or plain scalar to a typed value.
-    fn resolve(text: &str, tag: &str) -> Result<Self, String> {
+    fn resolve(text: &str, tag: &str) -> Result<Self, Error> {
         let resolved = match tag {
             "!!binary" => {
                 let bytes = base64::engine::general_purpose::STANDARD.decode(text.replace(['\n', '\r'], ""));
-                let bytes = bytes.map_err(|_| "!!binary value contains invalid base64 data".to_owned())?;
+                let bytes = bytes.map_err(|_| Error::syntax("!!binary value contains invalid base64 data"))?;
                 return Ok(Self::Text(String::from_utf8_lossy(&bytes).into_owned()));
             }
             "" | "!!bool" | "!!int" | "!!float" | "!!null" | "!!timestamp" => Self::plain(text),
@@ -485,7 +489,7 @@ impl Scalar {
             | (Self::Null, "!!null")
             | (Self::Text(_), "!!timestamp") => Ok(resolved),
             (Self::Int(number), "!!float") => Ok(Self::Float(*number as f64)),
-            _ => Err(format!("cannot decode {} `{text}` as a {tag}", resolved.tag())),
+            _ => Err(Error::syntax(format!("cannot decode {} `{text}` as a {tag}", resolved.tag()))),
         }
     }
 
@@ -544,7 +548,7 @@ impl Scalar {
         }
     }
 
-    fn into_value(self) -> Result<Value, String> {
+    fn into_value(self) -> Result<Value, Error> {
         /// Below this, Go writes an integral float as an integer that fits `i64`.
         const WHOLE_MAX: f64 = 9.0e18;
         Ok(match self {
@@ -553,7 +557,7 @@ impl Scalar {
             Self::Int(number) => number.into(),
             Self::Uint(number) => number.into(),
             Self::Float(number) if !number.is_finite() => {
-                return Err(format!("json: unsupported value: {}", go_float(number)));
+                return Err(Error(format!("json: unsupported value: {}", go_float(number))));
             }
             #[expect(clippy::cast_possible_truncation, reason = "integral and in range")]
             Self::Float(number) if number.fract() == 0.0 && number.abs() < WHOLE_MAX => (number as i64).into(),

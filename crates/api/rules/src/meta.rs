@@ -36,12 +36,7 @@ impl NameRule {
             Self::PathSegment | Self::Any if prefix => names::is_path_segment_prefix(name),
             Self::PathSegment => names::is_path_segment(name),
             Self::LongName if prefix => names::is_path_segment_prefix(name),
-            Self::LongName => {
-                let mut messages = names::is_dns1123_subdomain(name);
-                let in_bytes = |message: &mut String| *message = message.replace("253 characters", "253 bytes");
-                messages.iter_mut().filter(|message| message.starts_with("must be no more")).for_each(in_bytes);
-                messages
-            }
+            Self::LongName => names::is_long_name(name),
             Self::Any => Vec::new(),
         }
     }
