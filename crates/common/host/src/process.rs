@@ -2,7 +2,6 @@
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, WaitStatus};
@@ -346,22 +345,6 @@ pub fn set_identity(uid: u32, gid: u32, groups: &[u32]) -> Result<()> {
     rustix::thread::set_thread_res_gid(gid, gid, gid).context(|| format!("set the group {gid}"))?;
     let uid = Uid::from_raw(uid);
     rustix::thread::set_thread_res_uid(uid, uid, uid).context(|| format!("set the user {uid}"))
-}
-
-/// Replaces the program of this process. Returns only on failure.
-pub fn exec(path: &Path, arguments: &[String], environment: &[String]) -> Error {
-    let operation = || format!("exec {}", path.display());
-    let strings = |list: &[String]| list.iter().map(|text| CString::new(text.as_bytes())).collect::<Vec<_>>();
-    let collect = |list: &[String]| strings(list).into_iter().collect::<std::result::Result<Vec<_>, _>>();
-    let (Ok(program), Ok(arguments), Ok(environment)) =
-        (CString::new(path.as_os_str().as_bytes()), collect(arguments), collect(environment))
-    else {
-        return Error::new(operation(), libc::EINVAL);
-    };
-    match nix::unistd::execve(&program, &arguments, &environment) {
-        Err(errno) => Error::new(operation(), errno as i32),
-        Ok(never) => match never {},
-    }
 }
 
 /// Raises the limit of open files for this process and its children to the common value for containers, or else to the

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use coracle_api_types::Object;
 use coracle_budget::Allowance;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{
