@@ -51,7 +51,7 @@ documented! {
         SIMULATED = "coracle.local/simulated";
         /// Label of the ConfigMaps in which control planes record the names of their API servers.
         API_SERVER = "coracle.local/api-server";
-        /// Label of the records of deleted Nodes.
+        /// Label of the records of deleted Nodes, and annotation of one that has come back and is held.
         DEPARTED_NODE = "coracle.local/departed-node";
         /// Condition of the Services that the built-in load balancer serves.
         LOAD_BALANCER_READY = "coracle.local/LoadBalancerReady";
