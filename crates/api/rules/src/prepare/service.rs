@@ -49,8 +49,16 @@ fn drop_fields(service: &mut Value, fields: &[&str]) {
     }
 }
 
+/// An ExternalName Service has no endpoints to choose from. Source: `defaultOnReadInternalTrafficPolicy`.
+fn drop_unused_traffic_policy(service: &mut Value) {
+    if service_type(service) == "ExternalName" {
+        drop_fields(service, &["internalTrafficPolicy"]);
+    }
+}
+
 /// Fills `clusterIPs` from `clusterIP`.
 pub fn create(service: &mut Value) {
+    drop_unused_traffic_policy(service);
     let Some(spec) = ensure_object(service, "spec") else { return };
     let single = spec.str_at(&["clusterIP"]).to_owned();
     if !single.is_empty() && spec.get("clusterIPs").and_then(Value::as_array).is_none_or(Vec::is_empty) {
@@ -78,6 +86,7 @@ fn normalize(new: &mut Value, old: &Value) {
 }
 
 pub fn update(new: &mut Value, old: &Value) {
+    drop_unused_traffic_policy(new);
     keep_allocations(new, old);
     normalize(new, old);
     if needs_cluster_ip(old) && !needs_cluster_ip(new) {

@@ -251,3 +251,14 @@ fn malformed_objects_do_not_panic() {
         }
     }
 }
+
+#[test]
+fn an_external_name_has_no_internal_traffic_policy() {
+    let mut service = coracle_json::json!({"apiVersion": "v1", "kind": "Service",
+        "spec": {"type": "ExternalName", "externalName": "a.example", "internalTrafficPolicy": "Cluster"}});
+    let old = created(service.clone());
+    strategy_for(&old).prepare_for_update(&mut service, &old);
+
+    assert!(old["spec"]["internalTrafficPolicy"].is_null());
+    assert!(service["spec"]["internalTrafficPolicy"].is_null());
+}
