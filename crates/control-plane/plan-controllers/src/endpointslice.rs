@@ -480,7 +480,7 @@ mod tests {
             let endpoints = json!({"metadata": {"name": "s", "annotations": {"note": note}}, "subsets": [
                 {"addresses": [{"ip": "10.0.0.1"}], "ports": [{"name": "web", "port": 80}, {"name": "db", "port": 90}]}]});
             let endpoints = Endpoints::from_value(&endpoints).expect("endpoints");
-            let mirror = |slices: &[Arc<EndpointSlice>]| plan_mirror(Some(&endpoints), Some(&service), slices);
+            let mirror = |slices: &[Arc<EndpointSlice>]| plan_mirror(Some(&endpoints), Some(&service), slices, 1000);
 
             let plan = mirror(&slices);
             let [Action::Create { object, .. } | Action::Update { object, .. }] = plan.actions.as_slice() else {
