@@ -15,7 +15,7 @@ const HOST_STATE: &str =
     "ls -A /var/lib /var/log; ls -A /run/netns /run/coracle* 2>/dev/null | grep -v /run/netns: || true
     ip -brief link | cut -d' ' -f1; ip route; nft list tables; sysctl net.ipv4.ip_forward
     grep -E 'coracle|nsfs|overlay /tmp' /proc/self/mounts | cut -d' ' -f2 | grep -E \"^(/run|$HOME)/\" || true
-    pgrep -l 'coracle|httpd|exe' || true; ls -d one two 2>/dev/null || true";
+    pgrep -l 'coracle|httpd|^exe$' || true; ls -d one two 2>/dev/null || true";
 const PODS: &str =
     "kubectl get pods first node-2 node-3 -o jsonpath='{.items[*].status.containerStatuses[0].containerID}'";
 /// A name server on the machine's loopback, which has the address 192.0.2.99 for every name.
