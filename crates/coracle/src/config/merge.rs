@@ -44,7 +44,7 @@ pub fn resolve(kind: Option<Kind>, mut flags: Vec<String>, default: Location) ->
 
     let mut warnings = components::strip_agent_kubelet_flags(&mut flags).map_err(|error| anyhow!(error))?;
     if kind != Kind::Join {
-        flags = crate::flags::upstream::strip(&flags).map_err(|error| anyhow!(error))?;
+        flags = crate::flags::upstream::strip_with_controllers(&flags).map_err(|error| anyhow!(error))?;
     }
     let (typed, mut settings) = scan(&keys, flags);
     let theirs = documents.map(|documents| documents.translate(kind, &keys)).transpose()?.unwrap_or_default();

@@ -46,6 +46,15 @@ feature-gates: {WatchList: true}
 ";
 
 #[test]
+fn the_garbage_collectors_flag_reaches_the_controllers() {
+    for line in ["--enable-garbage-collector=false", "--enable-garbage-collector false"] {
+        assert_eq!(outcome(Kind::Up, "", line), line);
+    }
+    let overridden = outcome(Kind::Up, "enable-garbage-collector: false", "--enable-garbage-collector");
+    assert_eq!(overridden, "--enable-garbage-collector=true");
+}
+
+#[test]
 fn keys_become_flags() {
     let expected = "--node-name=no --max-pods=50 --demo --profiling=false --service-cidr=10.1.0.0/16,fd00::/112 \
         --node-labels=version=1.10 --node-labels=empty= --insecure-registry=a:1 --insecure-registry=b:2 --eviction-hard= \

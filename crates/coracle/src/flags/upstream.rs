@@ -3,6 +3,9 @@
 
 use std::fmt::Write as _;
 
+/// The API server's flag of this name is fixed, but the controllers' is not.
+const ALSO_OF_CONTROLLERS: &str = "enable-garbage-collector";
+
 /// Flags that are accepted only with the value that matches Coracle's behavior.
 const FIXED: &[(&str, &str)] = &[
     ("aggregator-reject-forwarding-redirect", "true"),
@@ -124,6 +127,15 @@ const REJECTED: &[(&str, &[&str])] = &[
 /// Returns the arguments of `up` without the upstream flags that have no effect. Fails with the reason if a flag is
 /// unsupported.
 pub fn strip(arguments: &[String]) -> Result<Vec<String>, String> {
+    strip_except(arguments, None)
+}
+
+/// Like [`strip`], for a process that also runs the controllers.
+pub fn strip_with_controllers(arguments: &[String]) -> Result<Vec<String>, String> {
+    strip_except(arguments, Some(ALSO_OF_CONTROLLERS))
+}
+
+fn strip_except(arguments: &[String], own_bool: Option<&str>) -> Result<Vec<String>, String> {
     let mut kept = Vec::with_capacity(arguments.len());
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
@@ -139,6 +151,12 @@ pub fn strip(arguments: &[String]) -> Result<Vec<String>, String> {
         let (name, value) = flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value.to_owned())));
         if let Some((reason, _)) = REJECTED.iter().find(|(_, names)| names.contains(&name)) {
             return Err(format!("--{name} is not supported: {reason}"));
+        }
+        if own_bool == Some(name) {
+            // Without a value, it must not take the endpoint of `join` for one.
+            let has_value = value.is_some() || rest.as_slice().first().is_some_and(|next| next.parse::<bool>().is_ok());
+            kept.push(if has_value { argument.clone() } else { format!("--{name}=true") });
+            continue;
         }
         if name == "feature-gates" {
             crate::flags::feature_gates::check(&value.or_else(|| rest.next().cloned()).unwrap_or_default())?;
@@ -175,7 +193,7 @@ pub fn given(arguments: &[String]) -> Vec<(String, String)> {
 /// Returns the trailing section of `coracle up --help`.
 pub fn help() -> String {
     let mut text = String::from("Flags of kube-apiserver that are accepted with these values only:\n");
-    for (name, value) in FIXED {
+    for (name, value) in FIXED.iter().filter(|(name, _)| *name != ALSO_OF_CONTROLLERS) {
         let _ = writeln!(text, "      --{name}={value}");
     }
     text.push_str("      --feature-gates=... (with the defaults of 1.36, and false for features that Coracle lacks)\n");
@@ -224,7 +242,7 @@ mod tests {
         let help = help();
         let names = REJECTED.iter().flat_map(|(_, names)| names.iter().copied());
         for name in names.chain(FIXED.iter().map(|(name, _)| *name)) {
-            assert!(help.contains(&format!("--{name}")), "{name}");
+            assert_eq!(help.contains(&format!("--{name}")), name != ALSO_OF_CONTROLLERS, "{name}");
         }
     }
 }
