@@ -91,6 +91,12 @@ fn check_other_key(all: &Keys, key: &str, value: &Value) -> Result<Vec<String>> 
 
 /// Returns the value of each occurrence of the flag that a key stands for.
 fn values(argument: &Arg, value: &Value, dir: &Path) -> Result<Vec<String>> {
+    if let Some(path) = keys::implied_path(argument)
+        && let Some(Ok(is_on)) = value.as_str().map(boolean)
+    {
+        return Ok(if is_on { vec![path.to_owned()] } else { Vec::new() });
+    }
+
     let mut items =
         items(value).context("expected a value, a list of values or a map of values, without further nesting")?;
     if value.as_array().is_some() || value.as_object().is_some() {

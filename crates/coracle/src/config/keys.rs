@@ -144,6 +144,11 @@ pub fn is_switch(argument: &Arg) -> bool {
     matches!(argument.get_action(), ArgAction::SetTrue)
 }
 
+/// Returns the path that a flag stands for when it is given without one. clap does not reveal it.
+pub fn implied_path(argument: &Arg) -> Option<&'static str> {
+    (key_of(argument) == "docker-socket").then_some(coracle_engine_api::DEFAULT_SOCKET)
+}
+
 pub fn is_bool(argument: &Arg) -> bool {
     is_switch(argument) || value_name(argument) == "BOOL"
 }

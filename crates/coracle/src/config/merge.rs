@@ -160,7 +160,10 @@ pub(super) fn scan(keys: &Keys, flags: Vec<String>) -> (Vec<String>, Vec<Setting
                 let takes_next = !is_switch && value.is_none() && !argument.is_require_equals_set();
                 let next = rest.next_if(|next| takes_next && !next.starts_with("--"));
                 kept.extend([word.clone()].into_iter().chain(next.clone()));
-                value.map(str::to_owned).or(next).unwrap_or_else(|| "true".to_owned())
+                value
+                    .map(str::to_owned)
+                    .or(next)
+                    .unwrap_or_else(|| keys::implied_path(argument).unwrap_or("true").to_owned())
             }
         };
         let key = keys::key_of(argument);

@@ -55,6 +55,17 @@ fn the_garbage_collectors_flag_reaches_the_controllers() {
 }
 
 #[test]
+fn a_flag_with_an_optional_path_can_be_on_or_off() -> Result<()> {
+    assert_eq!(outcome(Kind::Up, "docker-socket: false", ""), "");
+    assert_eq!(outcome(Kind::Up, "docker-socket: true", ""), "--docker-socket=/run/coracle-docker.sock");
+    assert_eq!(outcome(Kind::Up, "docker-socket: a.sock", ""), "--docker-socket=DIR/a.sock");
+
+    let (bare, _) = resolved(Kind::Up, "", "--docker-socket")?;
+    assert_eq!(bare.settings[0].values, ["/run/coracle-docker.sock"]);
+    Ok(())
+}
+
+#[test]
 fn keys_become_flags() {
     let expected = "--node-name=no --max-pods=50 --demo --profiling=false --service-cidr=10.1.0.0/16,fd00::/112 \
         --node-labels=version=1.10 --node-labels=empty= --insecure-registry=a:1 --insecure-registry=b:2 --eviction-hard= \
