@@ -88,14 +88,14 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
     let lock = data_dir.lock()?;
     options.registry.bind(&options.kubeconfigs)?;
     let last_start = crate::config::record(&data_dir);
-    let before_init = init.and_then(|_| failed_init::settings_before(&data_dir));
+    let before = failed_init::settings_before(&data_dir);
     let mut code = ExitCode::SUCCESS;
     let interrupted = async { code = signals.received().await };
     let (started, _api_forward) = match start(&options, init, &data_dir, interrupted).await {
         Ok(Some(started)) => started,
         failed => {
             crate::config::undo_record(last_start, &data_dir);
-            failed_init::undo(before_init, &data_dir);
+            failed_init::undo(before, &data_dir);
             if let Err(error) = lock.undo_first_start() {
                 eprintln!("coracle: failed to clean up after the failed start: {error}");
             }

@@ -57,6 +57,17 @@ fn a_start_that_drops_a_protection_says_so() {
     assert!(!dir.succeeds("up --no-node --data-dir data --dry-run --anonymous-auth=false").contains("last start"));
 }
 
+#[test]
+fn the_address_of_a_failed_start_is_not_kept() {
+    let dir = TestDir::new();
+    drop(dir.start(&dir.path("data")));
+    let (succeeded, output) = dir.coracle("up --no-node --data-dir data --listen 192.0.2.1:7000");
+    assert!(!succeeded && output.contains("not an address of this host"), "{output}");
+
+    let shown = dir.succeeds("config show --data-dir data");
+    assert!(shown.contains("listen: \"127.0.0.1:"), "{shown}");
+}
+
 fn issues_kubeconfigs(dir: &TestDir) -> anyhow::Result<()> {
     let issue = |flags: &str| {
         let output = dir.succeeds(&format!("kubeconfig {flags}"));

@@ -1,4 +1,5 @@
 //! Takes back the settings of a first `init` that has failed on a cluster of `up`, so that the next can choose others.
+//! Also takes back the `--listen` of a failed `up`.
 
 use anyhow::Result;
 use coracle_bootstrap::{ClusterSettings, DataDir, StackedMember, load_settings, save_settings};
@@ -8,7 +9,7 @@ pub fn settings_before(data_dir: &DataDir) -> Option<ClusterSettings> {
     load_settings(data_dir).ok().filter(|settings| settings.init.is_none())
 }
 
-/// Restores what `init` has changed in `before`.
+/// Restores what the failed start has changed in `before`.
 pub fn undo(before: Option<ClusterSettings>, data_dir: &DataDir) {
     if let Some(Err(error)) = before.map(|before| restore(before, data_dir)) {
         eprintln!("coracle: failed to restore the settings after the failed start: {error:#}");
@@ -17,9 +18,16 @@ pub fn undo(before: Option<ClusterSettings>, data_dir: &DataDir) {
 
 fn restore(before: ClusterSettings, data_dir: &DataDir) -> Result<()> {
     let current = load_settings(data_dir)?;
+    if current.init.is_none() {
+        if before.begun && before.listen != current.listen {
+            save_settings(data_dir, &ClusterSettings { listen: before.listen, ..current })?;
+        }
+        return Ok(());
+    }
+
     // A member of stacked etcd depends on the address that `init` has given it.
     let is_stacked = StackedMember::load(data_dir)?.is_some();
-    if current.init.is_none() || is_stacked {
+    if is_stacked {
         return Ok(());
     }
     let ClusterSettings { init, cluster_cidr, listen, route_target, .. } = before;
