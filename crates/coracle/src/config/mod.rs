@@ -218,7 +218,14 @@ pub fn undo_record(last: Option<RunningFlags>, data_dir: &DataDir) {
 
 /// Warns of each protection of the last start that this one drops, and returns the last start's flags.
 pub fn compare_with_last_start(data_dir: &DataDir) -> Option<RunningFlags> {
-    let last = RunningFlags::last(data_dir)?;
+    let Some(last) = RunningFlags::last(data_dir) else {
+        let path = data_dir.root().join("flags.json");
+        if path.exists() {
+            let path = path.display();
+            eprintln!("coracle: warning: {path} is unreadable: check that this start has the last one's protections");
+        }
+        return None;
+    };
     for warning in protections::dropped(&Settings::given(&last), &settings()) {
         eprintln!("coracle: warning: {warning}");
     }

@@ -34,6 +34,8 @@ pub(super) const PROTECTIONS: &[(&str, Change, &str)] = &[
     ("service-account-max-token-expiration", Change::Removed, "tokens may be valid for longer"),
     ("kubelet-certificate-authority", Change::Removed, "that CA verifies no kubelet"),
     ("tls-min-version", Change::Leaves("VersionTLS13"), "clients may use TLS 1.2"),
+    ("tls-cipher-suites", Change::Removed, "clients may use all default cipher suites"),
+    ("profiling", Change::Becomes(Value::Bool(true)), "the API server serves /debug/pprof"),
     ("authorization-config", Change::Removed, "its authorizers are not asked"),
     ("authorization-webhook-config-file", Change::Removed, "the webhook is not asked"),
     ("authorization-mode", Change::Gains("AlwaysAllow"), "every user may do anything"),

@@ -49,6 +49,10 @@ fn a_dropped_protection_is_named() {
         the last start had --anonymous-auth=false, and this one does not: requests without credentials are accepted
         the last start had --enable-admission-plugins=A,B, and this one has --enable-admission-plugins=A: fewer admission plugins are enabled"#]].assert_eq(&protections::dropped(&up(line), &weaker).join("\n"));
 
+    for flag in ["--profiling=false", "--tls-cipher-suites=TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"] {
+        assert!(protections::dropped(&up(flag), &up("")).concat().contains(flag), "{flag}");
+    }
+
     let worker = || Settings::given(&record(Kind::Join, ""));
     for (last, now) in [(up(line), up(line)), (weaker, up(line)), (worker(), up(""))] {
         assert_eq!(protections::dropped(&last, &now), [""; 0]);

@@ -55,6 +55,9 @@ fn a_start_that_drops_a_protection_says_so() {
     assert!(!succeeded && output.contains(warning), "{output}");
     assert!(dir.succeeds("up --no-node --data-dir data --dry-run").contains(warning));
     assert!(!dir.succeeds("up --no-node --data-dir data --dry-run --anonymous-auth=false").contains("last start"));
+
+    std::fs::write(dir.path("data/flags.json"), "{").expect("damage the record");
+    assert!(dir.succeeds("up --no-node --data-dir data --dry-run").contains("flags.json is unreadable"));
 }
 
 #[test]
