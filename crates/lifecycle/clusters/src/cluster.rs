@@ -20,6 +20,8 @@ use crate::plan::{Name, State};
 pub(crate) const STOP_TIME_MAX: Duration = Duration::from_secs(60);
 /// Another command may remove the directory or its parent while this one creates them.
 const LOCK_ATTEMPTS_MAX: usize = 10;
+/// `up` and `reset` lock the directory of a kubeconfig, so it must not be the one that their parent has locked.
+const KUBECONFIG_DIR: &str = "kube";
 
 /// A named cluster of this user, which need not exist.
 #[derive(Debug)]
@@ -73,7 +75,7 @@ impl Cluster {
 
     /// Only the cluster of `run` has one here.
     pub(crate) fn kubeconfig(&self) -> PathBuf {
-        self.dir.join("kubeconfig")
+        self.dir.join(KUBECONFIG_DIR).join("config")
     }
 
     /// Creates the directory if needed, and locks it.
@@ -126,6 +128,7 @@ impl Locked<'_> {
         let mut own = crate::log::files(data_dir).into_iter().chain([self.cluster.kubeconfig(), self.cluster.record()]);
         own.try_for_each(remove_file)?;
         // These stay if they hold anything else.
+        let _ = std::fs::remove_dir(dir.join(KUBECONFIG_DIR));
         let _ = std::fs::remove_dir(dir).and_then(|()| std::fs::remove_dir(home()));
         Ok(report)
     }

@@ -10,6 +10,8 @@ coracle kubectl wait pod/app --for 'jsonpath={.status.phase}=Failed' --timeout 3
 coracle backup --file saved.backup
 exit 7
 END
+# A writer of the kubeconfig need not wait for the lock on its directory.
+coracle cluster run --no-node -- sh -c 'flock --nonblock "${KUBECONFIG%/*}" true'
 says node-2 coracle cluster run --nodes 2 -- coracle kubectl get nodes &
 exits 7 'exited with code 3' coracle cluster run --artifacts kept -- sh -e failing
 wait $!
