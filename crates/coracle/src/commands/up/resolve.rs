@@ -156,7 +156,8 @@ pub(super) fn cluster_config(
 /// Chooses a free port and free networks for a new cluster.
 pub(super) async fn find_defaults(options: &Options, init: Option<&InitFlags>, data_dir: &DataDir) -> Result<Defaults> {
     let lacks_cidr = !options.no_node && (options.pod_cidr.is_none() || options.service_cidr.is_none());
-    let mut defaults = match !data_dir.store().exists() && (options.listen.is_none() || lacks_cidr) {
+    let is_new = !data_dir.store().exists() || is_restored_under_a_name(options, data_dir);
+    let mut defaults = match is_new && (options.listen.is_none() || lacks_cidr) {
         true => Defaults::find(data_dir, !options.no_node, |address| rootless::forward_api(address).is_ok()).await?,
         false => Defaults::default(),
     };
@@ -167,6 +168,11 @@ pub(super) async fn find_defaults(options: &Options, init: Option<&InitFlags>, d
         defaults.pod_cidr = cidr;
     }
     Ok(defaults)
+}
+
+/// Such a cluster is one of several on its host, where the port in its backup may be taken.
+fn is_restored_under_a_name(options: &Options, data_dir: &DataDir) -> bool {
+    options.backups.from.is_some() && coracle_bootstrap::named::name_of(data_dir.root()).is_some()
 }
 
 fn check_settings(options: &Options) -> Result<()> {
@@ -217,6 +223,10 @@ pub(super) async fn resolve_settings(
     };
     let requested = options.requested();
     let mut settings = coracle_bootstrap::plan_settings(data_dir, &requested, fresh)?;
+    let needs_port = options.listen.is_none() && is_restored_under_a_name(options, data_dir);
+    if needs_port && address(&settings.listen)?.ip() == defaults.listen.ip() {
+        settings.listen = defaults.listen.to_string();
+    }
     options.overlay.apply(&mut settings.network);
     options.disable.apply(&mut settings)?;
     change_domain(options.agent.cluster_domain(), &mut settings)?;

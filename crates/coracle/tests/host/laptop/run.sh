@@ -19,6 +19,8 @@ grep 'last words' kept/run-*/logs/default/app/app.log
 grep 'name: app' kept/run-*/objects/pods.yaml
 exits 2 '' ls kept/run-*/objects/secrets.yaml
 coracle cluster run --from saved.backup -- coracle kubectl get secret password
+# A copy runs beside its original.
+coracle cluster run --no-node -- sh -ec 'coracle backup --file api.backup; coracle cluster run --no-node --from api.backup -- true'
 
 mkdir manifests
 echo '{apiVersion: v1, kind: ConfigMap, metadata: {name: typo}, date: {a: b}}' >manifests/typo.yaml
