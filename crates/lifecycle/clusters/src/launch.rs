@@ -47,7 +47,7 @@ pub(crate) async fn in_background(locked: &Locked<'_>, start: &Start, cancel: im
     let former = record::load(&cluster.record())?;
     let is_new = former.is_none() && !cluster.data_dir.root().exists();
 
-    let result = wait_until_ready(cluster, prepare(cluster, start)?, cancel).await;
+    let result = wait_until_ready(cluster, start, cancel).await;
     let undone = match former {
         _ if result.is_ok() => Ok(()),
         Some(flags) => record::save(&cluster.record(), &flags),
@@ -81,7 +81,8 @@ fn prepare(cluster: &Cluster, start: &Start) -> Result<Command> {
     Ok(up)
 }
 
-async fn wait_until_ready(cluster: &Cluster, mut up: Command, cancel: impl Future) -> Result<String> {
+async fn wait_until_ready(cluster: &Cluster, start: &Start, cancel: impl Future) -> Result<String> {
+    let mut up = prepare(cluster, start)?;
     let file = log::open(&cluster.data_dir)?;
     let offset = file.metadata()?.len();
     up.arg("--in-background").env_remove("NOTIFY_SOCKET").stdout(file.try_clone()?).stderr(file);
@@ -94,7 +95,8 @@ async fn wait_until_ready(cluster: &Cluster, mut up: Command, cancel: impl Futur
     tokio::select! {
         Ok(_) = ready.read_u8() => printed(),
         status = child.wait() => {
-            bail!("the cluster {} failed to start ({}):\n{}", cluster.name, status?, printed()?.trim_end())
+            let cause = printed()? + &log::full_disk_note(&cluster.data_dir).unwrap_or_default();
+            bail!("the cluster {} failed to start ({}):\n{}", cluster.name, status?, cause.trim_end())
         }
         _ = cancel => {
             signals::end(&mut child, Signal::TERM, STOP_TIME_MAX).await?;

@@ -13,6 +13,8 @@ use crate::cluster::Cluster;
 use crate::plan::State;
 
 const BYTES_MAX: u64 = 8 << 20;
+/// With less, the disk counts as full. A failed start frees the little that it has written.
+const FREE_BYTES_MIN: u64 = 1 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -49,6 +51,14 @@ pub(crate) fn read_from(data_dir: &DataDir, offset: u64) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
     Ok(bytes)
+}
+
+/// Says so if the disk is full, which a process cannot report in its log.
+pub(crate) fn full_disk_note(data_dir: &DataDir) -> Option<String> {
+    let [_, path] = files(data_dir);
+    let disk = rustix::fs::statvfs(path.as_path()).ok()?;
+    let is_full = disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_BYTES_MIN;
+    is_full.then(|| format!("the disk of {} is full", path.display()))
 }
 
 pub(crate) async fn print(cluster: &Cluster, follow: bool) -> Result<()> {

@@ -4,6 +4,15 @@ one=one-$RANDOM$RANDOM two=two-$RANDOM$RANDOM home=/var/lib/coracle-clusters
 exits 2 'lower-case letters' coracle up --name ../x --detach
 exits 1 'there is no cluster absent' coracle cluster rm absent
 
+# The disk has room for the flags but not for the log, and then for neither.
+mkdir -p $home
+mount -t tmpfs -o nr_blocks=1 tmpfs $home
+exits 1 'is full' coracle up --name "$one" --detach --no-node
+echo full >$home/.filler
+exits 1 'No space left' coracle up --name "$one" --detach --no-node
+[[ ! -e $home/$one ]]
+umount $home
+
 mkdir manifests
 echo '{apiVersion: shop.test/v1, kind: Order, metadata: {name: first, namespace: shop}}' >manifests/a.yaml
 cat >manifests/z.yaml <<END
