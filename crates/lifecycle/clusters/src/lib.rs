@@ -6,6 +6,7 @@
 
 mod artifacts;
 mod cluster;
+mod descendants;
 mod launch;
 mod log;
 mod plan;

@@ -19,7 +19,7 @@ use crate::cluster::Cluster;
 use crate::launch::{self, Start};
 use crate::plan::{CLUSTER_FAILED, Outcome};
 use crate::signals::{self, Signals};
-use crate::{artifacts, complain};
+use crate::{artifacts, complain, descendants};
 
 /// How long the command gets to end after a signal.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -143,7 +143,9 @@ async fn execute(options: &Options, cluster: &Cluster, signals: &mut Signals) ->
         };
         // The terminal has sent Ctrl-C to the command too, and a debugger or a shell goes on after it.
         if signal != Signal::INT || !is_in_foreground() {
+            let started = child.id().map(descendants::find).unwrap_or_default();
             signals::end(&mut child, signal, GRACE_PERIOD).await?;
+            descendants::end(started, GRACE_PERIOD).await?;
             return Ok(Outcome::Interrupted(signal.as_raw()));
         }
     }

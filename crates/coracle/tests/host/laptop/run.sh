@@ -28,7 +28,9 @@ exits 125 'not applied: manifests/typo.yaml' coracle cluster run --no-node --app
 [[ ! -e ran ]]
 
 # The command sends the signal to `cluster run`.
-exits 143 '' coracle cluster run --no-node -- sh -c 'kill -TERM $PPID; exec sleep 999'
+exits 143 '' coracle cluster run --no-node -- sh -c 'exec 9>held; flock 9; sleep 999 >/dev/null 2>&1 & kill -TERM $PPID; wait'
+# The shell's child has ended too, and released its lock.
+eventually flock --nonblock held true
 has_none
 exits 137 '' coracle cluster run -- sh -c 'kill -KILL $PPID'
 eventually has_none

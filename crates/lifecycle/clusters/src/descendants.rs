@@ -1,0 +1,57 @@
+//! The processes that the command of `run` has started. A shell passes no signal on to them.
+
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use anyhow::Result;
+use coracle_host::process;
+use rustix::process::Signal;
+use tokio::io::unix::AsyncFd;
+
+/// Returns a pidfd for each descendant of `root` in this process group. Daemons that clusters share have left the group.
+pub(crate) fn find(root: u32) -> Vec<OwnedFd> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+    let mut members: Vec<(u32, u32)> = pids.filter_map(|pid| Some((pid, parent_of_member(pid)?))).collect();
+
+    let mut found = Vec::new();
+    let mut parents = vec![root];
+    while let Some(parent) = parents.pop() {
+        for (pid, _) in members.extract_if(.., |member| member.1 == parent) {
+            parents.push(pid);
+            // The ID may have passed to another process before it was opened.
+            found.extend(process::pidfd(pid.cast_signed()).ok().filter(|_| parent_of_member(pid) == Some(parent)));
+        }
+    }
+    found
+}
+
+/// Sends the processes SIGTERM, and kills those that are left after `grace`.
+pub(crate) async fn end(mut pidfds: Vec<OwnedFd>, grace: Duration) -> Result<()> {
+    // Those of another user, as under sudo, cannot be signalled.
+    pidfds.retain(|pidfd| process::pidfd_kill(pidfd, Signal::TERM.as_raw()).is_ok());
+
+    let deadline = tokio::time::Instant::now() + grace;
+    for pidfd in pidfds {
+        // The descriptor is owned, so the unsafe `register` would guarantee nothing more.
+        #[allow(deprecated)]
+        let pidfd = AsyncFd::new(pidfd)?;
+        if tokio::time::timeout_at(deadline, pidfd.readable()).await.is_err() {
+            process::pidfd_kill(pidfd.get_ref(), Signal::KILL.as_raw())?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the parent of a process that is in this process group.
+fn parent_of_member(pid: u32) -> Option<u32> {
+    let (parent, group) = parent_and_group(pid)?;
+    (group == parent_and_group(std::process::id())?.1).then_some(parent)
+}
+
+fn parent_and_group(pid: u32) -> Option<(u32, u32)> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // They follow the name, which may hold anything, and the state.
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(1);
+    Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
+}
