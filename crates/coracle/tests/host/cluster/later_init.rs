@@ -19,7 +19,7 @@ fn scenario([first, neighbor]: &mut [Host; 2]) -> Result<()> {
     first.stop()?;
     // The flags are accepted, but this machine cannot listen there.
     let taken = neighbor.machine.address();
-    first.fails(&format!("{init} --pod-network-cidr 10.244.0.0/15 --listen {taken}:6443"), &format!("{taken}:6443"))?;
+    first.fails(&format!("{init} --pod-network-cidr 10.244.0.0/15 --listen {taken}:6443"), "is not an address")?;
 
     let etcd = crate::ha::stacked::etcd_flag();
     first.start(
