@@ -34,7 +34,7 @@ pub(super) struct Receipt(oneshot::Receiver<()>);
 
 impl Receipt {
     /// Returns false if the line was dropped, the write failed, or the disk stalls.
-    pub(super) async fn is_written(self) -> bool {
+    pub(super) async fn wait(self) -> bool {
         matches!(tokio::time::timeout(ENQUEUE_TIMEOUT, self.0).await, Ok(Ok(())))
     }
 }

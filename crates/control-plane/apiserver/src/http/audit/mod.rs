@@ -228,7 +228,7 @@ impl Audit {
 
         let mut is_lost = false;
         if let (Some(receipt), Some(lines)) = (receipt, &self.lines) {
-            is_lost |= !Box::pin(receipt.is_written()).await && lines.mode == AuditMode::BlockingStrict;
+            is_lost |= !Box::pin(receipt.wait()).await && lines.mode == AuditMode::BlockingStrict;
         }
         if let (Some(event), Some(webhook)) = (event, &self.webhook) {
             is_lost |= Box::pin(webhook.send_now(event)).await.is_err() && webhook.mode == AuditMode::BlockingStrict;
