@@ -18,6 +18,6 @@ su - ada -c "export PATH=/bin:/usr/bin; coracle load -i /busybox &&
 
 # The first process of a container with the host's cgroups makes a cgroup namespace, at whose root the cluster then starts.
 echo +cpu +memory +pids >/sys/fs/cgroup/cgroup.subtree_control
-sh -c 'echo 0 >/sys/fs/cgroup/box/cgroup.procs
-  exec /usr/bin/unshare --pid --fork --mount-proc coracle cluster run -- sh -c "ls /sys/fs/cgroup/coracle-*/memory.max"'
+/usr/bin/unshare --pid --fork --mount-proc sh -c 'echo 0 >/sys/fs/cgroup/box/cgroup.procs
+  exec coracle cluster run -- sh -c "ls /sys/fs/cgroup/coracle-*/memory.max"'
 grep memory /sys/fs/cgroup/box/cgroup.subtree_control
