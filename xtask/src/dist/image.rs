@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use coracle_json::json;
 
-/// Unlike the host's bundle, these include no CA of whoever builds the image.
+/// Unlike the host's bundle, these include no private CA of the build machine.
 const ROOT_CERTIFICATES: &str = "/usr/share/ca-certificates/mozilla";
 const DIRS: [&str; 7] = ["etc/ssl/certs", "root", "run", "tmp", "usr/bin", "var/lib/coracle", "var/log"];
 

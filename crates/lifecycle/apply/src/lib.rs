@@ -24,7 +24,7 @@ use crate::plan::Problem;
 pub use crate::status::Status;
 
 const MANAGER: &str = "coracle-apply";
-/// Polled, because inotify misses changes on the shared folders of virtual machines.
+/// Polled, because inotify misses changes in directories that a virtual machine shares with its host.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const RETRIES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
 /// How long a pass waits for the kinds of its own CRDs to be served.

@@ -15,7 +15,7 @@ pub async fn announce(client: &Client, port: u16) -> Result<()> {
     api(client).patch(NAME, "", &Patch::Apply(object), &PatchParams::apply(MANAGER)).await.map(drop)
 }
 
-/// Deletes the ConfigMap if [`announce`] has written it. Otherwise tools would push to whoever takes the port next.
+/// Deletes the ConfigMap if [`announce`] has written it. Otherwise tools would push to the next process on that port.
 pub async fn withdraw(client: &Client) -> Result<()> {
     let own = ListParams::default().fields(&format!("metadata.name={NAME}")).labels(&format!("{LABEL}={MANAGER}"));
     api(client).delete_collection(&DeleteParams::default(), &own).await.map(drop)
