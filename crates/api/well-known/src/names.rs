@@ -11,8 +11,14 @@ documented! {
         SHARE_WITH = "coracle.local/share-with";
         /// On an Ingress: how long the proxy waits for the backend, from 1 to 86400.
         TIMEOUT_SECONDS = "coracle.local/timeout-seconds";
-        /// On an Ingress: the size limit of a request's body.
+        /// On an Ingress, or an IngressClass for all of its own: the size limit of a request's body.
         MAX_BODY_BYTES = "coracle.local/max-body-bytes";
+        /// On an Ingress or a Gateway: `true` fills its TLS Secrets with certificates from the ACME CA.
+        ACME = "coracle.local/acme";
+        /// On an IngressClass: `ingress-nginx` or `coracle`, whose matching and defaults its Ingresses get.
+        SEMANTICS = "coracle.local/semantics";
+        /// On an IngressClass: the `Strict-Transport-Security` of its responses over TLS, or `false`.
+        HSTS = "coracle.local/hsts";
         /// On an IngressClass: the Secret, as `NAMESPACE/NAME`, for hosts without a certificate of their own.
         DEFAULT_CERTIFICATE = "coracle.local/default-certificate";
         /// On an IngressClass: the ports that Gateways may use besides 80, 443, 8080 and 8443.
@@ -96,5 +102,9 @@ documented! {
         LEDGER_GATEWAY_RESOURCES = "coracle.local/gateway-resources";
         /// On that ConfigMap: changes when another Secret becomes readable for nodes.
         LEDGER_SECRETS = "coracle.local/secrets";
+        /// On that ConfigMap: the pending ACME challenges, each a line with a host and its key authorization.
+        LEDGER_CHALLENGES = "coracle.local/acme-challenges";
+        /// On a TLS Secret: the ACME directory that issued it. Coracle renews no Secret without it.
+        ACME_ISSUER = "coracle.local/acme-issuer";
     }
 }
