@@ -8,8 +8,11 @@ use coracle_host::process;
 use rustix::process::Signal;
 use tokio::io::unix::AsyncFd;
 
-/// Returns a pidfd for each descendant of `root` in this process group. Daemons that clusters share have left the group.
+/// Returns a pidfd for each descendant of `root` in its process group. Daemons that clusters share have left the group.
 pub(crate) fn find(root: u32) -> Vec<OwnedFd> {
+    let Some((_, group)) = parent_and_group(root) else { return Vec::new() };
+    let parent_of_member = |pid| parent_and_group(pid).filter(|found| found.1 == group).map(|found| found.0);
+
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let mut members: Vec<(u32, u32)> = pids.filter_map(|pid| Some((pid, parent_of_member(pid)?))).collect();
@@ -24,6 +27,13 @@ pub(crate) fn find(root: u32) -> Vec<OwnedFd> {
         }
     }
     found
+}
+
+/// Like [`find`], with `root` itself. Returns none unless it is still the process that started at `start_time`.
+pub(crate) fn with_root(root: u32, start_time: u64) -> Vec<OwnedFd> {
+    let mut found = Vec::from_iter(process::pidfd(root.cast_signed()));
+    found.extend(find(root));
+    if process::start_time(root.cast_signed()) == Some(start_time) { found } else { Vec::new() }
 }
 
 /// Sends the processes SIGTERM, and kills those that are left after `grace`.
@@ -43,10 +53,9 @@ pub(crate) async fn end(mut pidfds: Vec<OwnedFd>, grace: Duration) -> Result<()>
     Ok(())
 }
 
-/// Returns the parent of a process that is in this process group.
-fn parent_of_member(pid: u32) -> Option<u32> {
-    let (parent, group) = parent_and_group(pid)?;
-    (group == parent_and_group(std::process::id())?.1).then_some(parent)
+/// It is 0 if its leader is outside of this PID namespace, which rustix's `getpgrp` cannot return.
+pub(crate) fn own_group() -> Option<u32> {
+    Some(parent_and_group(std::process::id())?.1)
 }
 
 fn parent_and_group(pid: u32) -> Option<(u32, u32)> {

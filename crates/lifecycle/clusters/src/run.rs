@@ -1,7 +1,8 @@
 //! `cluster run`: a private cluster for one command.
 //!
 //! A second process, the holder, starts the cluster and removes it when its connection to `run` ends. It has a session of
-//! its own, so it does that even if `run` and its process group are killed.
+//! its own, so it does that even if `run` and its process group are killed. `run` sends it the process ID and the start time
+//! of the command, which it then ends too.
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
 use crate::cluster::Cluster;
@@ -84,8 +85,13 @@ pub(crate) async fn hold(cluster: &Cluster, flags: Vec<String>) -> Result<()> {
     launch::in_background(&locked, &Start { lasting: flags, once: Vec::new() }, parent.read_u8()).await?;
     launch::report_ready();
 
-    // The parent sends nothing, so this returns at the end of the connection.
-    let _ = parent.read_u8().await;
+    if let (Ok(pid), Ok(start_time)) = (parent.read_u32().await, parent.read_u64().await) {
+        // The parent sends no more, so this returns at the end of the connection.
+        let _ = parent.read_u8().await;
+        if let Err(error) = descendants::end(descendants::with_root(pid, start_time), GRACE_PERIOD).await {
+            complain(&format!("failed to end the command: {error:#}"));
+        }
+    }
     locked.remove().await.map(drop).with_context(|| format!("failed to remove the cluster {}", cluster.name))
 }
 
@@ -99,7 +105,7 @@ async fn try_run(options: &Options) -> Result<u8> {
 
     let outcome = tokio::select! {
         ready = connection.read_u8() => match ready {
-            Ok(_) => use_cluster(options, &cluster, &mut signals).await,
+            Ok(_) => use_cluster(options, &cluster, &mut connection, &mut signals).await,
             // The holder has said why.
             Err(_) => Outcome::ClusterFailed,
         },
@@ -109,8 +115,8 @@ async fn try_run(options: &Options) -> Result<u8> {
     Ok(outcome.code(holder.wait().await?.success()))
 }
 
-async fn use_cluster(options: &Options, cluster: &Cluster, signals: &mut Signals) -> Outcome {
-    let outcome = execute(options, cluster, signals).await.inspect_err(|error| complain(&format!("{error:#}")));
+async fn use_cluster(options: &Options, cluster: &Cluster, holder: &mut UnixStream, signals: &mut Signals) -> Outcome {
+    let outcome = execute(options, cluster, holder, signals).await.inspect_err(|error| complain(&format!("{error:#}")));
     let outcome = outcome.unwrap_or(Outcome::ClusterFailed);
     if outcome.needs_diagnosis() {
         tokio::select! {
@@ -121,7 +127,16 @@ async fn use_cluster(options: &Options, cluster: &Cluster, signals: &mut Signals
     outcome
 }
 
-async fn execute(options: &Options, cluster: &Cluster, signals: &mut Signals) -> Result<Outcome> {
+async fn execute(
+    options: &Options,
+    cluster: &Cluster,
+    holder: &mut UnixStream,
+    signals: &mut Signals,
+) -> Result<Outcome> {
+    ensure!(
+        options.apply.is_none() || cluster.data_dir.apply_status().exists(),
+        "the cluster could not record the result of --apply: is its disk full?"
+    );
     tokio::select! {
         applied = wait_until_applied(cluster) => applied?,
         signal = signals.received() => return Ok(Outcome::Interrupted(signal.as_raw())),
@@ -136,6 +151,9 @@ async fn execute(options: &Options, cluster: &Cluster, signals: &mut Signals) ->
             return Ok(Outcome::NotStarted(error.kind()));
         }
     };
+    // A holder that has died shows in the exit code.
+    let _ = report_command(holder, &child).await;
+
     loop {
         let signal = tokio::select! {
             status = child.wait() => return Ok(Outcome::Exited(status?)),
@@ -151,9 +169,18 @@ async fn execute(options: &Options, cluster: &Cluster, signals: &mut Signals) ->
     }
 }
 
+async fn report_command(holder: &mut UnixStream, command: &tokio::process::Child) -> Result<()> {
+    let pid = command.id().context("the command has ended")?;
+    let start_time = coracle_host::process::start_time(pid.cast_signed()).context("the command has ended")?;
+    holder.write_u32(pid).await?;
+    Ok(holder.write_u64(start_time).await?)
+}
+
 fn is_in_foreground() -> bool {
     let input = std::io::stdin();
-    input.is_terminal() && rustix::termios::tcgetpgrp(input) == Ok(rustix::process::getpgrp())
+    input.is_terminal()
+        && rustix::termios::tcgetpgrp(input)
+            .is_ok_and(|group| Some(group.as_raw_pid().cast_unsigned()) == descendants::own_group())
 }
 
 async fn wait_until_applied(cluster: &Cluster) -> Result<()> {

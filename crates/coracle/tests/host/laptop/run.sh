@@ -32,6 +32,8 @@ exits 143 '' coracle cluster run --no-node -- sh -c 'exec 9>held; flock 9; sleep
 # The shell's child has ended too, and released its lock.
 eventually flock --nonblock held true
 has_none
-exits 137 '' coracle cluster run -- sh -c 'kill -KILL $PPID'
+exits 137 '' coracle cluster run -- sh -c 'exec 9>held >/dev/null 2>&1; flock 9; sleep 999 &
+  coracle kubectl get nodes; kill -KILL $PPID; wait'
+eventually flock --nonblock held true
 eventually has_none
 [[ ! -e ~/.kube ]]
