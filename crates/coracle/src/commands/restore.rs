@@ -160,8 +160,9 @@ pub async fn create_cluster(
     let Some(from) = &flags.from else { return Ok(()) };
     ensure!(
         !data_dir.exists(),
-        "{} has a cluster, and a restore overwrites nothing: omit --from to start it, or choose another --data-dir",
-        data_dir.root().display()
+        "{} has a cluster, and a restore overwrites nothing: omit --from to start it, or choose another {}",
+        data_dir.root().display(),
+        coracle_bootstrap::named::name_of(data_dir.root()).map_or("--data-dir", |_| "--name")
     );
     let backup = blocking(|| flags.open(from))?;
     let stored = backup.settings();

@@ -107,6 +107,9 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
     let docker_host = docker_socket.as_ref().map(|socket| socket.docker_host());
     let admin = started.admin();
     let work = async {
+        if let Some(flags) = &options.flags_to_remember {
+            coracle_clusters::remember(&data_dir, flags)?;
+        }
         let applier = Box::pin(contents::prepare(&options, &admin, &data_dir, last_start.as_ref())).await;
         announce(&options, &started, &data_dir, &kubeconfigs, docker_host, started_at);
         finish_start(&options, init, &started, &data_dir).await?;

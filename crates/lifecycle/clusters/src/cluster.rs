@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     pub(crate) fn record(&self) -> PathBuf {
-        self.dir.join("start.json")
+        crate::record::path(&self.data_dir)
     }
 
     /// Only the cluster of `run` has one here.

@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt as _;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use coracle_bootstrap::DataDir;
 use coracle_host::process;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt as _;
@@ -35,9 +36,19 @@ pub fn report_ready() {
     let _ = rustix::io::write(std::io::stdin(), b"\n");
 }
 
-/// Returns only if it fails.
+/// Keeps the flags of a start in the foreground, once it has succeeded. `flags` is the value of `--remember`.
+pub fn remember(data_dir: &DataDir, flags: &str) -> Result<()> {
+    record::save(&record::path(data_dir), &coracle_json::from_str::<Vec<String>>(flags)?)
+}
+
+/// Returns only if it fails. No parent stays to undo a failed start, so the cluster records its flags itself.
 pub(crate) fn in_foreground(locked: &Locked<'_>, start: &Start) -> Result<()> {
-    Err(prepare(locked.cluster, start)?.as_std_mut().exec()).context("run coracle up")
+    // A record that cannot be replaced must stop the start.
+    record::load(&locked.cluster.record())?;
+
+    let mut up = prepare(locked.cluster, start)?;
+    up.arg(format!("--remember={}", coracle_json::json!(start.lasting)));
+    Err(up.as_std_mut().exec()).context("run coracle up")
 }
 
 /// Returns what the cluster has printed until it was Ready. After a failure, a new cluster is gone and an existing one has
@@ -74,7 +85,6 @@ fn prepare(cluster: &Cluster, start: &Start) -> Result<Command> {
         cluster.state() != State::Running,
         "the cluster {name} is running already: to change its flags, stop it first"
     );
-    record::save(&cluster.record(), &start.lasting)?;
 
     let mut up = crate::coracle()?;
     up.args(["up", "--data-dir"]).arg(cluster.data_dir.root()).args(&start.lasting).args(&start.once);
@@ -83,6 +93,7 @@ fn prepare(cluster: &Cluster, start: &Start) -> Result<Command> {
 
 async fn wait_until_ready(cluster: &Cluster, start: &Start, cancel: impl Future) -> Result<String> {
     let mut up = prepare(cluster, start)?;
+    record::save(&cluster.record(), &start.lasting)?;
     let file = log::open(&cluster.data_dir)?;
     let offset = file.metadata()?.len();
     up.arg("--in-background").env_remove("NOTIFY_SOCKET").stdout(file.try_clone()?).stderr(file);

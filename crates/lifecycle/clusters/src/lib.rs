@@ -21,7 +21,7 @@ use anyhow::{Context as _, Result};
 use clap::Subcommand;
 
 pub use crate::cluster::Cluster;
-pub use crate::launch::{Start, leave_terminal, report_ready};
+pub use crate::launch::{Start, leave_terminal, remember, report_ready};
 pub use crate::log::limit_log;
 pub use crate::plan::Name;
 use crate::plan::State;

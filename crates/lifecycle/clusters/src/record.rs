@@ -1,9 +1,10 @@
 //! `start.json`: the flags with which a named cluster starts again.
 
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use coracle_bootstrap::DataDir;
 use serde::{Deserialize, Serialize};
 
 const VERSION: u32 = 1;
@@ -12,6 +13,10 @@ const VERSION: u32 = 1;
 struct Record {
     version: u32,
     flags: Vec<String>,
+}
+
+pub(crate) fn path(data_dir: &DataDir) -> PathBuf {
+    data_dir.root().with_file_name("start.json")
 }
 
 pub(crate) fn load(path: &Path) -> Result<Option<Vec<String>>> {

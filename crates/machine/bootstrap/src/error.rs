@@ -47,7 +47,7 @@ pub enum Error {
         known: u32,
     },
     /// A flag contradicts a setting that was fixed when the cluster was created.
-    #[error("the cluster in {} has {setting} {stored}, not {requested}: omit the flag, or create a new cluster with another --data-dir (or after `coracle reset`)", path.display())]
+    #[error("the cluster in {} has {setting} {stored}, not {requested}: omit the flag, or create a new cluster with {}", path.display(), another_place(path))]
     Changed {
         /// The data directory.
         path: PathBuf,
@@ -122,4 +122,12 @@ pub enum Error {
     /// An error returned by the running cluster.
     #[error("{0}")]
     Refused(String),
+}
+
+/// Returns where a new cluster can go if there is one in `data_dir`.
+fn another_place(data_dir: &std::path::Path) -> String {
+    match crate::named::name_of(data_dir) {
+        Some(name) => format!("another --name (or after `coracle cluster rm {name}`)"),
+        None => "another --data-dir (or after `coracle reset`)".to_owned(),
+    }
 }

@@ -31,7 +31,7 @@ pub enum Error {
     },
     /// A network of the cluster overlaps one that the host already routes.
     #[error(
-        "the {what} {cidr} cannot be used: {conflict} is routed to {device} on this host: choose another network with --{} for a new cluster; one that is stopped frees its networks with `coracle reset --keep-data --data-dir FOLDER`",
+        "the {what} {cidr} cannot be used: {conflict} is routed to {device} on this host: choose another network with --{} for a new cluster; one that is stopped frees its networks with `coracle reset --keep-data --data-dir DIR`, and a named one with `coracle cluster stop NAME`",
         what.to_lowercase().replace(' ', "-")
     )]
     CidrInUse {

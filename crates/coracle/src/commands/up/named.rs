@@ -23,6 +23,9 @@ pub struct Command {
     /// This is the process that `--detach` has started.
     #[arg(long, hide = true, requires = "data_dir")]
     in_background: bool,
+    /// The flags that `cluster start` is to repeat if this start succeeds, as JSON.
+    #[arg(long, hide = true, requires = "data_dir", value_name = "FLAGS")]
+    remember: Option<String>,
     #[command(flatten)]
     pub options: Options,
 }
@@ -53,6 +56,7 @@ impl Command {
             self.options.data_dir = Some(coracle_bootstrap::named::data_dir(&home, &name.to_string()).root().into());
         }
         self.options.is_in_background = self.in_background;
+        self.options.flags_to_remember = self.remember;
         super::run(self.options, matches).await
     }
 

@@ -79,6 +79,8 @@ pub struct Options {
     /// Whether `--detach` has started this process.
     #[arg(skip)]
     pub(super) is_in_background: bool,
+    #[arg(skip)]
+    pub(super) flags_to_remember: Option<String>,
     /// Starts with the readable part of a store that is damaged, lacks writes or cannot be decrypted. Without this flag
     /// such a store is rejected.
     #[arg(long)]

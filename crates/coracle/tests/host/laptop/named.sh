@@ -57,6 +57,8 @@ printf %s $$ >"$home/$one/data/lock"
 says Stopped coracle cluster ls
 coracle cluster stop "$one"
 
+exits 1 "coracle cluster rm $one" coracle up --name "$one" --node-name other
+
 # The stopped cluster keeps its port, networks, flags and context.
 says 127.0.0.1:6444 coracle up --name "$two" --detach
 (cd / && says localhost:5001 coracle cluster start "$one")
@@ -69,7 +71,9 @@ coracle cluster rm "$two"
 [[ $(find "$home/$two" -type f) == */data/notes ]]
 
 coracle cluster stop "$one"
-coracle up --name "$one" --detach --no-node
+coracle up --name "$one" --no-node >foreground.log 2>&1 &
+eventually grep 'Ready after' foreground.log
+grep -e --no-node "$home/$one/start.json"
 exits 1 'not found' kubectl get configmap -n kube-public local-registry-hosting
 says pvc- coracle cluster rm "$one"
 [[ ! -e $home/$one && -z $(coracle cluster ls -q) ]]

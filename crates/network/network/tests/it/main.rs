@@ -68,7 +68,7 @@ async fn rejects_cidrs_routed_elsewhere() {
     };
     let conflict = |what, net, flag| {
         format!(
-            "the {what} cannot be used: {net} is routed to docker0 on this host: choose another network with {flag} for a new cluster; one that is stopped frees its networks with `coracle reset --keep-data --data-dir FOLDER`"
+            "the {what} cannot be used: {net} is routed to docker0 on this host: choose another network with {flag} for a new cluster; one that is stopped frees its networks with `coracle reset --keep-data --data-dir DIR`, and a named one with `coracle cluster stop NAME`"
         )
     };
     assert_eq!(start("10.1.0.0/24").await, conflict("pod CIDR 10.1.0.0/24", "10.1.0.0/24", "--pod-cidr"));

@@ -22,7 +22,7 @@ pub fn keep_data_frees_host_for_a_copy(world: &mut World, mut copy: Cluster) {
     };
     succeeds(&["backup", &copy.data_dir().to_string_lossy()]);
     let rejected = copy.up().expect_err("the pods of the original run").to_string();
-    assert!(rejected.contains("`coracle reset --keep-data --data-dir FOLDER`"), "{rejected}");
+    assert!(rejected.contains("`coracle reset --keep-data --data-dir DIR`"), "{rejected}");
     succeeds(&["reset", "--keep-data"]);
     assert_eq!(output("pgrep", &["-f", "echo tick"]), "");
     copy.up().expect("the copy starts");
