@@ -47,6 +47,10 @@ pub(crate) fn scan(root: &Path) -> Result<Stamps> {
 pub(crate) fn read(file: &Path) -> Result<Vec<Value>> {
     let name = file.display().to_string();
     ensure!(file.is_file(), "{name} is not a regular file");
+    ensure!(
+        file.file_stem().is_none_or(|stem| stem != "kustomization"),
+        "{name}: Kustomize is not supported: put the output of `kubectl kustomize` into the directory instead"
+    );
 
     let bytes = std::fs::read(file).with_context(|| format!("read {name}"))?;
     let text = coracle_api_meta::text::decode(bytes).with_context(|| format!("read {name}"))?;

@@ -25,6 +25,8 @@ coracle cluster run --no-node -- sh -ec 'coracle backup --file api.backup; corac
 mkdir manifests
 echo '{apiVersion: v1, kind: ConfigMap, metadata: {name: typo}, date: {a: b}}' >manifests/typo.yaml
 exits 125 'not applied: manifests/typo.yaml' coracle cluster run --no-node --apply manifests -- touch ran
+mv manifests/{typo,kustomization}.yaml
+exits 125 'kubectl kustomize' coracle cluster run --no-node --apply manifests -- touch ran
 [[ ! -e ran ]]
 
 # The command sends the signal to `cluster run`.
