@@ -12,6 +12,7 @@ exit 7
 END
 # A writer of the kubeconfig need not wait for the lock on its directory.
 coracle cluster run --no-node -- sh -c 'flock --nonblock "${KUBECONFIG%/*}" true'
+coracle cluster run --no-node -- coracle why -A
 says node-2 coracle cluster run --nodes 2 -- coracle kubectl get nodes &
 exits 7 'exited with code 3' coracle cluster run --artifacts kept -- sh -e failing
 wait $!

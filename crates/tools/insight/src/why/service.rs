@@ -89,6 +89,12 @@ pub fn examine(exam: &mut Exam<'_>) {
         return;
     }
     if count == 0 && !has_selector {
+        if (service.namespace(), service.name()) == ("default", "kubernetes")
+            && exam.list("nodes", "").is_none_or(<[Value]>::is_empty)
+        {
+            return exam
+                .fault(Fault::new("has no endpoints, and there is no node whose pods would need one").deliberate());
+        }
         let fault = Fault::new("has no endpoints and no selector");
         return exam.fault(fault.remedy("add `spec.selector`, or create an EndpointSlice for it"));
     }
