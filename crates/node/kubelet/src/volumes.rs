@@ -1,6 +1,7 @@
 //! Pod volumes: set up before the first container starts, kept up to date, and torn down after the last one exits.
 
 mod atomic;
+mod by_pv_name;
 mod claims;
 pub(crate) mod csi;
 pub(crate) mod device;

@@ -43,6 +43,7 @@ cat >manifests/broken.yaml <<END
   containers: [{name: app, image: 'busybox:1', command: [httpd, -f, -h, /data], volumeMounts: [{name: data, mountPath: /data}]}]}}
 END
 eventually kubectl exec app -- sh -c 'echo kept >/data/file'
+says kept cat "$home/$one"/data/node/kubelet/pods/*/volumes/kubernetes.io~local-volume/pvc-*/file
 eventually coracle status
 kubectl get order first -n shop
 eventually kubectl exec app -- wget -qO- host.coracle.internal:10256/healthz

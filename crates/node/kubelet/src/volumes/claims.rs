@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 
 use super::mount_options::MountOptions;
 use super::{
-    HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, ProvisionedDir, Usage, VolumeInfo, blocking, csi, host_path, local,
-    nfs, sharing, unsupported,
+    HOST_PATH_PLUGIN, MountedClaim, PreparedVolume, ProvisionedDir, Usage, VolumeInfo, blocking, by_pv_name, csi,
+    host_path, local, nfs, sharing, unsupported,
 };
 use crate::context::Ctx;
 use crate::{Error, Result};
@@ -60,6 +60,7 @@ pub(super) async fn set_up(
         let options = MountOptions::parse(mount_options, readonly || source.read_only == Some(true));
         let readonly = options.is_read_only();
         let path = nfs::set_up(ctx, pod, &volume.name, source, options).await?;
+        by_pv_name::show(ctx, pod, nfs::PLUGIN_DIR, &volume.name, &bound_to, &path).await;
         return Ok(Some(PreparedVolume::Directory { path, readonly }));
     }
     if let Some(source) = spec.host_path.clone().filter(|_| !is_device) {
@@ -83,6 +84,7 @@ pub(super) async fn set_up(
     let options = MountOptions::parse(mount_options, readonly);
     let readonly = options.is_read_only();
     let path = local::set_up(ctx, pod, &volume.name, &name, source, options, is_exclusive).await?;
+    by_pv_name::show(ctx, pod, local::PLUGIN_DIR, &volume.name, &bound_to, &path).await;
     let dir = |capacity| ProvisionedDir { volume: bound_to, path: path.clone(), capacity };
     info.provisioned = capacity.filter(|_| !readonly).map(dir);
     info.claim = Some(MountedClaim { namespace: pod.namespace().to_owned(), name, usage: Usage::Of(path.clone()) });

@@ -58,10 +58,13 @@ pub(super) async fn set_up(
 
 /// Mounts the volume at `target` unless it is a directory that can be used as it is. Returns where its files are.
 pub fn mount(source: &LocalVolumeSource, target: PathBuf, options: &MountOptions) -> Result<PathBuf> {
+    let path = Path::new(&source.path);
+    if (options.flags - coracle_host::mount::Flags::RDONLY).is_empty() && path.is_dir() {
+        return Ok(path.to_owned());
+    }
     if target.exists() && coracle_host::mount::is_mountpoint(&target)? {
         return Ok(target);
     }
-    let path = Path::new(&source.path);
     let file_type = match path.metadata() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             return Err(Error::message(format!("path {path:?} does not exist")));
@@ -75,8 +78,6 @@ pub fn mount(source: &LocalVolumeSource, target: PathBuf, options: &MountOptions
         device::format_and_mount(path, &target, fs_type, options)?;
     } else if !file_type.is_dir() {
         return Err(Error::message(format!("path {path:?}: only directory and block device are supported")));
-    } else if (options.flags - coracle_host::mount::Flags::RDONLY).is_empty() {
-        return Ok(path.to_owned());
     } else {
         create_dir(&target)?;
         device::bind(path, &target, options)?;

@@ -14,6 +14,7 @@ use crate::error::IoContext;
 use crate::{Error, Result};
 
 pub(super) const PLUGIN: &str = "kubernetes.io/nfs";
+pub(super) const PLUGIN_DIR: &str = "kubernetes.io~nfs";
 const PORT: u16 = 2049;
 /// The kernel would try an absent server for minutes, and cannot be interrupted.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -30,7 +31,7 @@ pub(super) async fn set_up(
     source: &NFSVolumeSource,
     options: MountOptions,
 ) -> Result<PathBuf> {
-    let target = volume_dir(ctx, pod, "kubernetes.io~nfs", name);
+    let target = volume_dir(ctx, pod, PLUGIN_DIR, name);
     let path = target.clone();
     if blocking(move || is_mounted(&path)).await? {
         return Ok(target);
