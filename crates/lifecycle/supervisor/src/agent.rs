@@ -171,12 +171,16 @@ fn metrics_sockets(config: &AgentConfig, names: &Names) -> Vec<(stand_ins::Compo
 
 fn node_annotations(config: &AgentConfig, names: &Names) -> BTreeMap<String, String> {
     let sockets: Vec<String> = host_sockets(config, names).iter().map(SocketAddr::to_string).collect();
-    BTreeMap::from([
+    let mut annotations = BTreeMap::from([
         (AGENT_ANNOTATION.to_owned(), env!("CARGO_PKG_VERSION").to_owned()),
         (coracle_scheduler::HOST_SOCKETS_ANNOTATION.to_owned(), sockets.join(",")),
         (coracle_provisioner::DIRECTORY_ANNOTATION.to_owned(), config.data_dir.volumes().display().to_string()),
         (stand_ins::ANNOTATION.to_owned(), stand_ins::annotation(&metrics_sockets(config, names))),
-    ])
+    ]);
+    if config.settings.behind_nat {
+        annotations.insert(coracle_well_known::names::BEHIND_NAT.to_owned(), "true".to_owned());
+    }
+    annotations
 }
 
 impl Agent {

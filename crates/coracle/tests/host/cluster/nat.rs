@@ -68,6 +68,8 @@ fn behind_nat(lab: &Lab, [cloud, home, office]: &mut [Host; 3]) -> Result<()> {
     for host in [&*cloud, &*home, &*office] {
         run_server(cloud, host)?;
     }
+    cloud.sh("kubectl annotate node home coracle.local/behind-nat-")?;
+    cloud.prints("kubectl get node home -o yaml | grep -c behind-nat", "1")?;
     requests_reach_the_worker(cloud)?;
     pods_reach_each_other(cloud)?;
     let request = "curl -sS -m 60 --http1.1 --cacert data/pki/ca.crt -E data/pki/kubelet-client-current.pem \

@@ -30,18 +30,21 @@ pub(super) async fn register(ctx: &Context, port: u16) -> Node {
     }
 }
 
-/// Sets the labels of the operating system and the architecture again if they were changed. Source: kubelet `updateNode`.
-pub(super) async fn restore_platform_labels(ctx: &Context) {
+/// Sets the labels of the operating system and the architecture, and the annotation of a node behind NAT, again if they
+/// were changed. Source: kubelet `updateNode`.
+pub(super) async fn restore_metadata(ctx: &Context) {
     let node = ctx.admission.node();
     let mut wanted = labels(&ctx.config, &ctx.machine);
     wanted.retain(|key, _| ["kubernetes.io/os", "kubernetes.io/arch"].contains(&key.as_str()));
-    if wanted.iter().all(|(key, value)| node.label(key) == Some(value)) {
+    let behind_nat = ctx.config.annotations.get_key_value(coracle_well_known::names::BEHIND_NAT);
+    let lost = BTreeMap::from_iter(behind_nat.filter(|(key, value)| node.annotation(key) != Some(value)));
+    if lost.is_empty() && wanted.iter().all(|(key, value)| node.label(key) == Some(value)) {
         return;
     }
 
-    let patch = Patch::Merge(coracle_json::json!({"metadata": {"labels": wanted}}));
+    let patch = Patch::Merge(coracle_json::json!({"metadata": {"labels": wanted, "annotations": lost}}));
     if let Err(error) = Api::<Node>::all(&ctx.client).patch(node.name(), &patch, &PatchParams::default()).await {
-        coracle_tasks::warn_limited!(%error, "failed to restore the labels of the Node");
+        coracle_tasks::warn_limited!(%error, "failed to restore the metadata of the Node");
     }
 }
 

@@ -123,7 +123,7 @@ pub(super) async fn report(ctx: &Context, node: Node, port: u16, ready: watch::S
         {
             tracing::debug!(%error, "failed to update allocatable extended resources");
         }
-        super::register::restore_platform_labels(ctx).await;
+        super::register::restore_metadata(ctx).await;
         record_cordon(ctx, &mut is_cordoned);
         let is_ready = condition(&reported, "Ready").is_some_and(|condition| condition.status == "True");
         ready.send_if_modified(|ready| std::mem::replace(ready, is_ready) != is_ready);
