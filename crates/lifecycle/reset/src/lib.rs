@@ -70,10 +70,15 @@ pub async fn reset(data_dir: &DataDir, keep: Keep) -> Result<Vec<String>> {
 /// Kills the pods of a stopped cluster and frees its networks, ports and paths. Its data is kept, so the next `up`
 /// behaves as after a reboot. The caller must hold the data directory's lock. Returns what could not be removed.
 pub async fn release(data_dir: &DataDir, settings: ClusterSettings) -> Result<Vec<String>> {
-    let instance = if is_copy(data_dir, &settings) { instance_name(data_dir.root()) } else { settings.instance };
+    let is_copy = is_copy(data_dir, &settings);
+    let instance = if is_copy { instance_name(data_dir.root()) } else { settings.instance };
     let cluster = HostCluster { instance, data_dir: Some(data_dir.root().to_owned()) };
     let mut leftovers = coracle_local_nodes::power_off_all(&cluster.instance).await?;
     leftovers.extend(remote_runtime::release(data_dir, &HostNames::of(&cluster.instance)).await);
+    if !is_copy {
+        // The records in a copy are those of its original's pods.
+        leftovers.extend(recorded_plugins(data_dir).reconcile(&[]).await.err().map(|error| error.to_string()));
+    }
     leftovers.extend(host_resources::remove_node_resources(&cluster).await?);
     leftovers.extend(reservations::release(Some(data_dir), &cluster.instance, Logs::Keep).await);
     if data_dir.node().exists() {
@@ -158,6 +163,12 @@ async fn reset_host(data_dir: &DataDir, settings: &ClusterSettings) -> Result<Ve
     Ok(leftovers)
 }
 
+/// A pod is detached by the CNI plugins that it was attached with, whatever the configuration says.
+fn recorded_plugins(data_dir: &DataDir) -> Arc<dyn coracle_cri::PodNetwork> {
+    let config = coracle_network::cni::Config { conf_dir: Default::default(), bin_dirs: Vec::new() };
+    coracle_instance::configs::cni_plugins(&config, Vec::new(), data_dir)
+}
+
 async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Names) -> Result<Vec<String>> {
     let mut leftovers = remote_runtime::release(data_dir, &names.host).await;
     let host = Arc::new(Kernel::new().context("open netlink")?);
@@ -166,13 +177,8 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
     match Network::start(network_config.clone(), host.clone()).await {
         Ok(_) if !data_dir.node().exists() => {}
         Ok(network) => {
-            // A pod is detached by the plugins that it was attached with, whatever the configuration says.
             let network: Arc<dyn coracle_cri::PodNetwork> = match names.cni_cidrs {
-                Some(_) => coracle_instance::configs::cni_plugins(
-                    &coracle_network::cni::Config { conf_dir: Default::default(), bin_dirs: Vec::new() },
-                    Vec::new(),
-                    data_dir,
-                ),
+                Some(_) => recorded_plugins(data_dir),
                 None => network,
             };
             let images = open_images(data_dir, Default::default()).await.context("open the images")?;

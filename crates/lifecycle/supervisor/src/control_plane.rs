@@ -85,6 +85,7 @@ impl ControlPlane {
         let listen_address = listener.local_addr()?;
         let kubelets = Arc::new(Kubelets::new(credentials, config.api.kubelet_ca_bundle()?)?);
         let metrics = Arc::new(LocalMetrics::default());
+        addresses::warn_of_unreachable_api(config, names);
         let (advertise, outside) = addresses.api_endpoints(config, names, listen_address.port());
         let nodes_gateway = config.local_nodes_gateway();
         let server = Server::new(

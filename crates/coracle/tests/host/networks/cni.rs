@@ -25,7 +25,8 @@ fn configure(host: &Host, plugins: &[Value]) -> Result<()> {
 
 fn run_plugins(a: &mut Host) -> Result<()> {
     a.sh(r"mkdir net.d; printf '#!/bin/sh\necho hello\n' >bin/nonsense; chmod +x bin/nonsense")?;
-    a.start(&format!("up --network cni --cni-conf-dir net.d --cni-bin-dir bin,{PLUGINS}"), "Ready after")?;
+    let up = format!("up --network cni --cni-conf-dir net.d --cni-bin-dir bin,{PLUGINS}");
+    a.start(&up, "Ready after")?;
     a.load_image()?;
     let ready =
         |field| format!("kubectl get node a -o jsonpath='{{.status.conditions[?(@.type==\"Ready\")].{field}}}'");
@@ -68,11 +69,19 @@ fn run_plugins(a: &mut Host) -> Result<()> {
     )?;
 
     // Pods are detached with the configuration that attached them.
-    a.sh("rm net.d/*; kubectl delete pod web")?;
-    a.prints("ls /var/lib/cni/networks/pods | grep -c '^10\\.'; iptables-save | grep -c 8080 || true", "1\n0")?;
+    let addresses = "ls /var/lib/cni/networks/pods | grep -c '^10\\.' || true";
+    a.sh("mv net.d/* .; kubectl delete pod web")?;
+    a.prints(&format!("{addresses}; iptables-save | grep -c 8080 || true"), "1\n0")?;
+    a.stop()?;
+    a.sh("coracle reset --data-dir data --keep-data")?;
+    a.prints(addresses, "0")?;
+
+    a.sh("mv *.conflist net.d")?;
+    a.start(&up, "Ready after")?;
+    a.prints(&format!("kubectl exec client -- true && {addresses}"), "1")?;
     a.stop()?;
     a.sh("coracle reset --data-dir data --yes")?;
-    a.prints("ls /var/lib/cni/networks/pods | grep -c '^10\\.' || true", "0")
+    a.prints(addresses, "0")
 }
 
 /// Runs our plugin for the container whose network namespace is `name`.

@@ -71,6 +71,15 @@ impl HostAddresses {
     }
 }
 
+/// Pods trust only the certificate on the bridge's address, which under `--network cni` does not lead to another node.
+pub(super) fn warn_of_unreachable_api(config: &Config, names: &Names) {
+    if config.settings.init.is_some() && names.cni_cidrs.is_some() && config.api.certificates.has_custom_certificate() {
+        tracing::warn!(
+            "with --tls-cert-file and --network cni, the pods of workers cannot reach the API server: use --tls-sni-cert-key instead"
+        );
+    }
+}
+
 /// Delays the withdrawal of an address that nothing has replaced.
 #[derive(Debug, Default)]
 pub(crate) struct AddressLoss {
