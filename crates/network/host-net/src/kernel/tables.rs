@@ -1,6 +1,5 @@
 //! Transactions on nftables.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use coracle_nft::{ChainHook, ChainType, Change, Data, Expr, Family, Hook, Key, Rule, Set, SetData, Type, Value};
@@ -34,24 +33,53 @@ pub(super) async fn apply(
     if changes.is_empty() {
         return Ok(());
     }
-    let what = || format!("change nftables table {family} {table}");
-    let mut parts = vec![Cow::Borrowed(changes)];
-    while let Some(part) = parts.pop() {
-        let result = commit(connection, family, table, &part).await;
-        let errno = result.as_ref().err().and_then(nlink::Error::errno);
-        let is_too_large = errno == Some(Errno::EMSGSIZE as i32) && coracle_host::rootless::is_active();
-        match is_too_large.then(|| halves(&part)).flatten() {
-            Some([first, second]) => {
-                coracle_tasks::warn_limited!(
-                    table,
-                    "changing nftables in several steps, between which some rules are missing: raise the host's sysctl net.core.wmem_max"
-                );
-                parts.extend([Cow::Owned(second), Cow::Owned(first)]);
-            }
-            None => result.context(what)?,
+    let mut result = commit(connection, family, table, changes).await;
+    if is_too_large(&result) && coracle_host::rootless::is_active() {
+        coracle_tasks::warn_limited!(
+            table,
+            "changing nftables in several steps, during which new connections wait: raise the host's sysctl net.core.wmem_max"
+        );
+        result = commit_in_steps(connection, family, table, changes).await;
+    }
+    result.context(|| format!("change nftables table {family} {table}"))
+}
+
+fn is_too_large(result: &nlink::Result<()>) -> bool {
+    result.as_ref().err().and_then(nlink::Error::errno) == Some(Errno::EMSGSIZE as i32)
+}
+
+async fn commit_in_steps(
+    connection: &Connection<Nftables>,
+    family: Family,
+    table: &str,
+    changes: &[Change],
+) -> nlink::Result<()> {
+    let [pause, changes, resume] = with_pause(changes);
+    let mut parts = vec![changes, pause];
+    let mut result = Ok(());
+    while let Some(part) = parts.pop().filter(|_| result.is_ok()) {
+        let committed = commit(connection, family, table, &part).await;
+        match is_too_large(&committed).then(|| halves(&part)).flatten() {
+            Some([first, second]) => parts.extend([second, first]),
+            None => result = committed,
         }
     }
-    Ok(())
+    result.and(commit(connection, family, table, &resume).await)
+}
+
+/// Returns the steps that drop the first packets of connections, make the changes, and stop dropping. Clients send those
+/// packets again, so incomplete rules decide on no connection. After a crash, the next start replaces the table.
+fn with_pause(changes: &[Change]) -> [Vec<Change>; 3] {
+    let replaced = changes.iter().rposition(|change| *change == Change::ReplaceTable);
+    let (replacement, rest) = changes.split_at(replaced.map_or(0, |index| index + 1));
+
+    let name = || "pause".to_owned();
+    let leaves = Expr::OutInterface { name: "lo".to_owned(), not: true };
+    let pause = [
+        Change::AddChain { name: name(), hook: Some(ChainHook::filter(Hook::Postrouting, 0)) },
+        Change::AddRule { chain: name(), rule: Rule::new(vec![Expr::CtNew, leaves, Expr::drop()]) },
+    ];
+    [[replacement, &pause].concat(), rest.to_vec(), vec![Change::FlushChain(name()), Change::DeleteChain(name())]]
 }
 
 async fn commit(
@@ -343,6 +371,15 @@ fn add_anonymous_map(transaction: Transaction, family: Family, table: &str, id: 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_pause_begins_in_the_transaction_that_empties_the_table() {
+        let change = Change::DeleteSet("s".into());
+        let [pause, rest, resume] = with_pause(&[Change::ReplaceTable, change.clone()]);
+        assert!(matches!(pause[..], [Change::ReplaceTable, Change::AddChain { .. }, Change::AddRule { .. }]));
+        assert_eq!(rest, [change]);
+        assert_eq!(with_pause(&rest), [pause[1..].to_vec(), rest, resume]);
+    }
 
     #[test]
     fn halves_keep_the_order_and_end_at_one_element() {
