@@ -2,6 +2,7 @@
 
 mod correlator;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_types::Object;
@@ -15,8 +16,10 @@ use tokio::time::MissedTickBehavior;
 use crate::{Api, Client, Patch, PatchParams, WriteParams};
 use correlator::{Correlator, Decision, PendingEvent};
 
-/// Maximum number of queued events; further ones are dropped.
-const QUEUE_MAX: usize = 1000;
+/// A `Normal` event is dropped if this many events are queued.
+const QUEUE_MAX_FOR_NORMAL: usize = 1000;
+/// The rest of the queue is kept for warnings. It takes memory only while they wait.
+const QUEUE_MAX: usize = 20_000;
 /// How often a recorder forgets old events.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum message length. Source: `core/v1` event validation.
@@ -29,6 +32,7 @@ const NAME_BYTES_MAX: usize = 253 - 1 - 16;
 #[derive(Clone)]
 pub struct EventRecorder {
     queue: mpsc::Sender<Item>,
+    component: Arc<str>,
 }
 
 enum Item {
@@ -49,19 +53,21 @@ impl EventRecorder {
             correlator: Correlator::default(),
         };
         Task::finite("event recorder", writer.run(items)).spawn();
-        Self { queue }
+        Self { queue, component: component.into() }
     }
 
     /// `type_` is `Normal` or `Warning`.
     pub fn event(&self, object: &ObjectReference, type_: &str, reason: &str, message: &str) {
-        let pending = PendingEvent {
+        let pending = || PendingEvent {
             object: object.clone(),
             type_: type_.to_owned(),
             reason: reason.to_owned(),
             message: truncate(message, MESSAGE_BYTES_MAX).to_owned(),
             at: Timestamp::now(),
         };
-        if self.queue.try_send(Item::PendingEvent(Box::new(pending))).is_err() {
+        let has_room = type_ == "Warning" || QUEUE_MAX - self.queue.capacity() < QUEUE_MAX_FOR_NORMAL;
+        if !has_room || self.queue.try_send(Item::PendingEvent(Box::new(pending()))).is_err() {
+            crate::metrics::count_dropped_event(&self.component, type_);
             warn_limited!(reason, "event dropped, the queue is full");
         }
     }
@@ -206,4 +212,25 @@ fn truncate(text: &str, bytes_max: usize) -> &str {
         end -= 1;
     }
     &text[..end]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_leaves_room_for_warnings_and_drops_are_counted() {
+        let (queue, items) = mpsc::channel(QUEUE_MAX);
+        let recorder = EventRecorder { queue, component: "burst".into() };
+        let pod = ObjectReference::default();
+        for _ in 0..5000 {
+            recorder.normal(&pod, "Scheduled", "");
+            recorder.warning(&pod, "FailedMount", "");
+        }
+        assert_eq!(items.len(), 5500);
+
+        let metrics = crate::metrics::encode();
+        let dropped = Vec::from_iter(metrics.lines().filter(|line| line.contains("burst")));
+        assert_eq!(dropped, [r#"coracle_events_dropped_total{component="burst",type="Normal"} 4500"#]);
+    }
 }

@@ -56,6 +56,8 @@ struct Source {
 
 static QUEUES: Mutex<Vec<(String, Weak<dyn CountedQueue>)>> = Mutex::new(Vec::new());
 static SOURCES: Mutex<Vec<Source>> = Mutex::new(Vec::new());
+/// By their labels.
+static DROPPED_EVENTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
 
 /// Exports a queue's metrics under its controller's name until the queue is dropped.
 pub fn register_queue(name: &str, queue: &Arc<impl CountedQueue + 'static>) {
@@ -78,7 +80,21 @@ pub(crate) fn count_request(user_agent: &[u8], host: &str, method: &Method, code
     stats.durations.entry(method.to_string()).or_insert_with(|| Histogram::new(&REQUEST_SECONDS)).took(elapsed);
 }
 
-/// Writes the `rest_client_*` families of the clients that have this user agent.
+pub(crate) fn count_dropped_event(component: &str, type_: &str) {
+    let labels = format!("component=\"{}\",type=\"{}\"", label(component), label(type_));
+    *coracle_tasks::locked(&DROPPED_EVENTS).entry(labels).or_default() += 1;
+}
+
+fn render_dropped_events(out: &mut Text) {
+    let name = "coracle_events_dropped_total";
+    let dropped = coracle_tasks::locked(&DROPPED_EVENTS);
+    if !dropped.is_empty() {
+        out.family(name, "counter", "Events that this process did not write because too many were waiting.");
+        dropped.iter().for_each(|(labels, count)| out.sample(name, labels, count));
+    }
+}
+
+/// Writes the `rest_client_*` families of the clients that have this user agent, and the process's dropped Events.
 pub fn render_requests_of(out: &mut Text, user_agent: &str) {
     render_requests(out, Some(user_agent));
 }
@@ -103,6 +119,7 @@ fn render_requests(out: &mut Text, user_agent: Option<&str>) {
     let time = "rest_client_request_duration_seconds";
     out.family(time, "histogram", "Time until the response headers of client requests, by verb and host.");
     durations.iter().for_each(|(labels, times)| out.histogram(time, labels, times));
+    render_dropped_events(out);
 }
 
 /// Collects queue metrics, merging queues with the same name.
