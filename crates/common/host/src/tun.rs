@@ -19,10 +19,10 @@ struct Request {
 }
 
 /// Attaches to the device in this thread's network namespace, creating it if needed. The device outlives the file,
-/// which is non-blocking and carries one packet per read or write.
+/// which is non-blocking and carries one packet per read or write, after a `virtio_net_hdr`.
 pub fn open(name: &str) -> Result<File> {
     let operation = || format!("open TUN device {name}");
-    let flags = (libc::IFF_TUN | libc::IFF_NO_PI) as libc::c_short;
+    let flags = (libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
     let mut request = Request { name: [0; libc::IFNAMSIZ], flags, padding: [0; 22] };
     if name.len() >= libc::IFNAMSIZ {
         return Err(Error::new(operation(), libc::ENAMETOOLONG));
@@ -37,4 +37,14 @@ pub fn open(name: &str) -> Result<File> {
         return Err(io::Error::last_os_error()).context(operation);
     }
     Ok(file)
+}
+
+/// Sets whether the kernel leaves checksums and the segmentation of TCP to the reader. The device keeps the setting.
+pub fn set_offloads(file: &File, is_on: bool) -> Result<()> {
+    let flags = if is_on { libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 } else { 0 };
+    // SAFETY: TUNSETOFFLOAD takes an integer.
+    if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(flags)) } < 0 {
+        return Err(io::Error::last_os_error()).context(|| "set the offloads of a TUN device".to_owned());
+    }
+    Ok(())
 }

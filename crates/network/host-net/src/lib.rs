@@ -25,6 +25,7 @@ mod program;
 mod recorder;
 mod ruleset_events;
 mod tun;
+pub mod tunnel_socket;
 
 pub use echo::EchoSocket;
 pub use error::{Error, Result};
@@ -40,4 +41,4 @@ pub use peers::{
 };
 pub use recorder::Recorder;
 pub use ruleset_events::{RulesetEvent, RulesetEvents};
-pub use tun::Tun;
+pub use tun::{Packets, Tun};

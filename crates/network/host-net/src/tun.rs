@@ -1,4 +1,12 @@
 //! Asynchronous packet IO on a TUN device.
+//!
+//! The kernel exchanges up to 64 KiB of a TCP stream at once. Callers see only ordinary packets.
+
+mod coalesce;
+mod frame;
+mod segment;
+#[cfg(test)]
+mod tests;
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -10,15 +18,24 @@ use crate::error::Context;
 use crate::{Error, Result};
 
 /// An open TUN device. The device and its routes stay when this is dropped.
-pub struct Tun(AsyncFd<File>);
+pub struct Tun {
+    file: AsyncFd<File>,
+    received: Vec<u8>,
+    unsent: coalesce::Coalescer,
+}
 
 impl Tun {
     /// Attaches to the device, creating it if needed. Must be called inside a tokio runtime.
     pub fn open(name: &str) -> Result<Tun> {
         let file = coracle_host::tun::open(name).map_err(|error| Error::Invalid(error.to_string()))?;
+        if let Err(error) = coracle_host::tun::set_offloads(&file, true) {
+            tracing::info!(%error, name, "the tunnel reads one packet at a time");
+        }
+
         // The descriptor is owned, so the unsafe `register` would guarantee nothing more.
         #[allow(deprecated)]
-        AsyncFd::new(file).map(Tun).context(|| format!("poll TUN device {name}"))
+        let file = AsyncFd::new(file).context(|| format!("poll TUN device {name}"))?;
+        Ok(Tun { file, received: vec![0; frame::BYTES_MAX], unsent: coalesce::Coalescer::default() })
     }
 
     /// Fails if the kernel has no TUN support.
@@ -27,13 +44,45 @@ impl Tun {
         File::open(path).map(drop).context(|| format!("open {path}"))
     }
 
-    /// Receives one packet that the kernel routed to the device. Fails once the device is deleted. Cancel safe.
-    pub async fn recv(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.async_io(Interest::READABLE | Interest::ERROR, |mut file| file.read(buffer)).await
+    /// Receives packets that the kernel routed to the device. Fails once the device is deleted. Cancel safe.
+    pub async fn recv(&mut self) -> io::Result<Packets<'_>> {
+        let interest = Interest::READABLE | Interest::ERROR;
+        let length = self.file.async_io(interest, |mut file| file.read(&mut self.received)).await?;
+        Ok(Packets(&mut self.received[..length]))
     }
 
-    /// Passes one packet to the kernel. Never blocks.
-    pub fn send(&self, packet: &[u8]) -> io::Result<()> {
-        self.0.get_ref().write(packet).map(drop)
+    /// Passes a packet to the kernel, at the latest in [`Self::flush`]. Never blocks.
+    pub fn send(&mut self, packet: &[u8]) {
+        self.unsent.push(packet, |frame| write(self.file.get_ref(), frame));
+    }
+
+    /// Passes on the packets that wait for more of their stream.
+    pub fn flush(&mut self) {
+        self.unsent.flush(|frame| write(self.file.get_ref(), frame));
+    }
+}
+
+impl Drop for Tun {
+    /// Release 0.3.0 may open the device next, and reads only ordinary packets.
+    fn drop(&mut self) {
+        let _ = coracle_host::tun::set_offloads(self.file.get_ref(), false);
+    }
+}
+
+/// The IP packets of one read.
+pub struct Packets<'a>(&'a mut [u8]);
+
+impl Packets<'_> {
+    /// Visits them in order.
+    pub fn for_each(self, visit: impl FnMut(&[u8])) {
+        if segment::split(self.0, visit).is_none() {
+            tracing::trace!("dropped a malformed packet");
+        }
+    }
+}
+
+fn write(mut file: &File, frame: &[u8]) {
+    if let Err(error) = file.write(frame) {
+        tracing::trace!(%error, "dropped a tunnel packet");
     }
 }

@@ -69,6 +69,7 @@ fn scenario([a, b, c]: &mut [Host; 3], backend: &str, route: &str) -> Result<()>
     reaches(a, "b", "c")?;
     reaches(a, "c", "a")?;
 
+    carries_a_stream(a)?;
     admit_only_c_to_b(a)?;
 
     let agent_forwards = !b.sh("ip link show type tun")?.is_empty();
@@ -87,6 +88,13 @@ fn scenario([a, b, c]: &mut [Host; 3], backend: &str, route: &str) -> Result<()>
     }
     c.prints("ip route show root 10.244.0.0/16", "")?;
     reaches(a, "b", "a")
+}
+
+/// The tunnels in user space split and join its segments.
+fn carries_a_stream(control_plane: &Host) -> Result<()> {
+    let server = control_plane.sh("kubectl get pod b -o jsonpath='{.status.podIP}'")?;
+    let sent = control_plane.sh("kubectl exec b -- sh -c 'httpd -p 81 -h /bin >/dev/null 2>&1; md5sum </bin/sh'")?;
+    control_plane.prints(&format!("kubectl exec a -- sh -c 'timeout 60 /bin/wget -qO- {server}:81/sh | md5sum'"), &sent)
 }
 
 /// A NetworkPolicy selects pods on other nodes by their addresses.

@@ -2,18 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use coracle_host_net::Tun;
+use coracle_host_net::tunnel_socket::{self, Receiver, Sender};
 use coracle_tasks::Task;
 use ipnet::IpNet;
-use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Error;
-
-pub(super) const PACKET_BYTES_MAX: usize = 65_535;
 
 /// Where packets may go.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,7 +28,7 @@ pub(super) struct Forwarder {
 
 impl Forwarder {
     pub(super) async fn start(device: &str, port: u16, routes: Routes) -> Result<Forwarder, Error> {
-        let socket = Socket::bind(port).await?;
+        let socket = bind(port).await?;
         let tun = Tun::open(device)?;
         let (routes, receiver) = watch::channel(routes);
         let task = Task::finite("UDP tunnel", async move {
@@ -51,64 +49,32 @@ impl Forwarder {
     }
 }
 
-/// A UDP socket for both families, or for IPv4 on a host without IPv6.
-pub(super) struct Socket {
-    socket: UdpSocket,
-    dual_stack: bool,
-}
-
-impl Socket {
-    pub(super) async fn bind(port: u16) -> Result<Socket, Error> {
-        let bound = match UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)).await {
-            Ok(socket) => Ok(Socket { socket, dual_stack: true }),
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(error),
-            Err(_) => {
-                UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).await.map(|socket| Socket { socket, dual_stack: false })
-            }
-        };
-        bound.map_err(|error| Error::Overlay(format!("failed to listen on UDP port {port}: {error}")))
-    }
-
-    /// Cancel safe.
-    pub(super) async fn recv(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let (length, from) = self.socket.recv_from(buffer).await?;
-        Ok((length, SocketAddr::new(from.ip().to_canonical(), from.port())))
-    }
-
-    /// A datagram that cannot be sent at once is lost, as on any link.
-    pub(super) fn send(&self, datagram: &[u8], to: SocketAddr) {
-        let to = match to.ip() {
-            IpAddr::V4(address) if self.dual_stack => SocketAddr::new(address.to_ipv6_mapped().into(), to.port()),
-            _ => to,
-        };
-        if let Err(error) = self.socket.try_send_to(datagram, to) {
-            tracing::trace!(%error, %to, "dropped a tunnel packet");
-        }
-    }
+pub(super) async fn bind(port: u16) -> Result<(Sender, Receiver), Error> {
+    let bound = tunnel_socket::bind(port).await;
+    bound.map_err(|error| Error::Overlay(format!("failed to listen on UDP port {port}: {error}")))
 }
 
 /// Forwards packets until the device or the socket fails. The overlay's table drops datagrams of other hosts.
-async fn forward(tun: Tun, socket: Socket, routes: watch::Receiver<Routes>) -> io::Result<()> {
-    let (mut outgoing, mut incoming) = (vec![0; PACKET_BYTES_MAX], vec![0; PACKET_BYTES_MAX]);
+async fn forward(mut tun: Tun, socket: (Sender, Receiver), routes: watch::Receiver<Routes>) -> io::Result<()> {
+    let (mut sender, mut receiver) = socket;
     loop {
         tokio::select! {
-            length = tun.recv(&mut outgoing) => {
-                let packet = &outgoing[..length?];
+            packets = tun.recv() => packets?.for_each(|packet| {
                 if let Some(to) = destination(packet).and_then(|address| lookup(&routes.borrow().remote, address).copied()) {
-                    socket.send(packet, to);
+                    sender.send(packet, to);
                 }
-            }
-            received = socket.recv(&mut incoming) => deliver(&tun, &routes.borrow().local, &incoming[..received?.0]),
+            }),
+            received = receiver.recv() => received?.0.for_each(|packet| deliver(&mut tun, &routes.borrow().local, packet)),
         }
+        sender.flush();
+        tun.flush();
     }
 }
 
 /// Passes a packet to the kernel if it is for a local pod, so that the tunnel leads nowhere else.
-fn deliver(tun: &Tun, local: &[IpNet], packet: &[u8]) {
-    if destination(packet).is_some_and(|address| local.iter().any(|cidr| cidr.contains(&address)))
-        && let Err(error) = tun.send(packet)
-    {
-        tracing::trace!(%error, "dropped a tunnel packet");
+fn deliver(tun: &mut Tun, local: &[IpNet], packet: &[u8]) {
+    if destination(packet).is_some_and(|address| local.iter().any(|cidr| cidr.contains(&address))) {
+        tun.send(packet);
     }
 }
 

@@ -10,14 +10,16 @@ use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::{self, StaticSecret};
+use coracle_host_net::tunnel_socket::{Receiver, Sender};
 use coracle_host_net::{PublicKey, Tun, WireguardPeer, WireguardState};
 use coracle_tasks::Task;
 use ipnet::IpNet;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::udp::{PACKET_BYTES_MAX, Socket, destination, lookup};
+use super::udp::{bind, destination, lookup};
 use crate::Error;
 
+const PACKET_BYTES_MAX: usize = 65_535;
 /// The header and tag of a data message.
 const OVERHEAD_BYTES: usize = 32;
 /// The resolution of the protocol's timers, the shortest of which takes five seconds.
@@ -35,7 +37,7 @@ pub(super) struct Device {
 
 impl Device {
     pub(super) async fn start(name: &str, port: u16) -> Result<Device, Error> {
-        let socket = Socket::bind(port).await?;
+        let socket = bind(port).await?;
         let tun = Tun::open(name)?;
         let mut key = [0; 32];
         std::fs::File::open("/dev/urandom")
@@ -66,27 +68,26 @@ fn locked(peers: &Mutex<Peers>) -> MutexGuard<'_, Peers> {
     peers.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn forward(tun: Tun, socket: Socket, peers: &Mutex<Peers>) -> io::Result<()> {
-    let (mut outgoing, mut incoming) = (vec![0; PACKET_BYTES_MAX], vec![0; PACKET_BYTES_MAX]);
+async fn forward(mut tun: Tun, socket: (Sender, Receiver), peers: &Mutex<Peers>) -> io::Result<()> {
+    let (mut sender, mut receiver) = socket;
     let mut timers = tokio::time::interval(TIMER_INTERVAL);
     timers.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut emit = |output: Output<'_>| match output {
-        Output::Datagram(datagram, to) => socket.send(datagram, to),
-        Output::Packet(packet) => {
-            if let Err(error) = tun.send(packet) {
-                tracing::trace!(%error, "dropped a tunnel packet");
-            }
-        }
-    };
     loop {
+        let mut send = |datagram: &[u8], to| sender.send(datagram, to);
         tokio::select! {
-            length = tun.recv(&mut outgoing) => locked(peers).encrypt(&outgoing[..length?], &mut emit),
-            received = socket.recv(&mut incoming) => {
-                let (length, from) = received?;
-                locked(peers).decrypt(&incoming[..length], from, &mut emit);
+            packets = tun.recv() => packets?.for_each(|packet| locked(peers).encrypt(packet, &mut send)),
+            received = receiver.recv() => {
+                let (datagrams, from) = received?;
+                let mut emit = |output: Output<'_>| match output {
+                    Output::Datagram(datagram, to) => send(datagram, to),
+                    Output::Packet(packet) => tun.send(packet),
+                };
+                datagrams.for_each(|datagram| locked(peers).decrypt(datagram, from, &mut emit));
             }
-            _ = timers.tick() => locked(peers).run_timers(&mut emit),
+            _ = timers.tick() => locked(peers).run_timers(&mut send),
         }
+        sender.flush();
+        tun.flush();
     }
 }
 
@@ -177,12 +178,14 @@ impl Peers {
         }
     }
 
-    fn encrypt(&mut self, packet: &[u8], emit: &mut impl FnMut(Output<'_>)) {
-        let index = destination(packet).and_then(|address| lookup(&self.routes, address));
+    fn encrypt(&mut self, packet: &[u8], send: &mut impl FnMut(&[u8], SocketAddr)) {
+        let index = destination(packet)
+            .filter(|_| packet.len() <= PACKET_BYTES_MAX)
+            .and_then(|address| lookup(&self.routes, address));
         if let Some(peer) = index.and_then(|index| self.by_index.get_mut(index))
             && let TunnResult::WriteToNetwork(datagram) = peer.tunnel.encapsulate(packet, &mut self.buffer)
         {
-            emit(Output::Datagram(datagram, peer.endpoint));
+            send(datagram, peer.endpoint);
         }
     }
 
@@ -230,10 +233,10 @@ impl Peers {
         Some(session >> PEER_INDEX_SHIFT)
     }
 
-    fn run_timers(&mut self, emit: &mut impl FnMut(Output<'_>)) {
+    fn run_timers(&mut self, send: &mut impl FnMut(&[u8], SocketAddr)) {
         for peer in self.by_index.values_mut() {
             if let TunnResult::WriteToNetwork(datagram) = peer.tunnel.update_timers(&mut self.buffer) {
-                emit(Output::Datagram(datagram, peer.endpoint));
+                send(datagram, peer.endpoint);
             }
         }
     }
@@ -260,11 +263,7 @@ pub mod internals {
     /// Sends a packet from the first node. Returns the packets that are delivered, and all datagrams.
     pub(super) fn exchange(nodes: &mut [Peers; 2], packet: &[u8]) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
         let (mut delivered, mut datagrams) = (Vec::new(), Vec::new());
-        nodes[0].encrypt(packet, &mut |output| {
-            if let Output::Datagram(datagram, _) = output {
-                datagrams.push((1, datagram.to_vec()));
-            }
-        });
+        nodes[0].encrypt(packet, &mut |datagram, _| datagrams.push((1, datagram.to_vec())));
         let mut next = 0;
         while let Some((to, datagram)) = datagrams.get(next).cloned() {
             nodes[to].decrypt(&datagram, ENDPOINT, &mut |output| match output {
@@ -334,11 +333,7 @@ mod tests {
         let earlier = exchange(&mut nodes, &packet(1)).1;
         let [router, stranger] = [7, 8].map(|host| SocketAddr::from(([198, 51, 100, host], 40000)));
         let mut fresh = Vec::new();
-        nodes[0].encrypt(&packet(1), &mut |output| {
-            if let Output::Datagram(datagram, _) = output {
-                fresh = datagram.to_vec();
-            }
-        });
+        nodes[0].encrypt(&packet(1), &mut |datagram, _| fresh = datagram.to_vec());
         nodes[1].decrypt(&fresh, router, &mut |_| {});
         // So many replayed handshakes are answered with cookies.
         for replayed in earlier.iter().chain([&fresh]).cycle().take(100) {
