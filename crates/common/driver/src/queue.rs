@@ -63,6 +63,8 @@ struct State<K> {
     delayed: BTreeMap<(Instant, u64), K>,
     delayed_at: HashMap<K, (Instant, u64)>,
     delays: u64,
+    /// The keys that are not to be processed again before a time.
+    paced: HashMap<K, Instant>,
     failures: HashMap<K, u32>,
     /// How far the wall clock was ahead of the steady one after its last jump.
     clock_offset: SignedDuration,
@@ -143,6 +145,7 @@ impl<K: Clone + Eq + Hash + 'static> Queue<K> {
             delayed: BTreeMap::new(),
             delayed_at: HashMap::new(),
             delays: 0,
+            paced: HashMap::new(),
             failures: HashMap::new(),
             counts: Counts::new(),
         };
@@ -202,6 +205,14 @@ impl<K: Clone + Eq + Hash + 'static> Queue<K> {
         self.shared.wake.notify_one();
     }
 
+    /// Makes the changes of the next `interval` share one reconcile at its end. The key's worker calls this.
+    pub fn pace(&self, key: K, interval: Duration) {
+        let mut state = self.state();
+        let now = Instant::now();
+        state.paced.retain(|_, until| *until > now);
+        state.paced.insert(key, now + interval.min(DELAY_MAX));
+    }
+
     /// Records a failure and requeues the key with exponential backoff.
     pub fn retry(&self, key: K) -> Duration {
         let delay = {
@@ -247,7 +258,12 @@ impl<K: Clone + Eq + Hash + 'static> Queue<K> {
         let namespace = state.working.remove(key).unwrap_or_default();
         state.counts.done(key);
         if state.dirty.contains(key) {
-            state.ready.push(&namespace, key.clone());
+            if let Some(until) = state.paced_until(key) {
+                state.dirty.remove(key);
+                state.add_at(key.clone(), until);
+            } else {
+                state.ready.push(&namespace, key.clone());
+            }
             drop(state);
             self.shared.wake.notify_one();
         }
@@ -260,7 +276,14 @@ impl<K: Clone + Eq + Hash + 'static> State<K> {
         self.add_for(&namespace, key);
     }
 
+    fn paced_until(&self, key: &K) -> Option<Instant> {
+        self.paced.get(key).copied().filter(|until| *until > Instant::now())
+    }
+
     fn add_for(&mut self, namespace: &str, key: K) {
+        if let Some(until) = self.paced_until(&key) {
+            return self.add_at(key, until);
+        }
         if let Some(at) = self.delayed_at.remove(&key) {
             self.delayed.remove(&at);
         }
@@ -391,6 +414,28 @@ mod tests {
             let key = queue.next().await;
             assert_eq!(key.to_string(), expected);
             queue.done(&key);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_of_a_paced_key_waits_and_is_not_lost() {
+        let queue = Queue::new();
+        let interval = Duration::from_millis(100);
+        queue.add(1);
+        queue.next().await;
+        for moment in 0..3 {
+            let start = Instant::now();
+            let change_at = |now| (now == moment).then(|| queue.add(1));
+            change_at(0);
+            queue.pace(1, interval);
+            change_at(1);
+            queue.done(&1);
+            change_at(2);
+
+            queue.add(2);
+            assert_eq!((queue.next().await, start.elapsed()), (2, Duration::ZERO));
+            queue.done(&2);
+            assert_eq!((queue.next().await, start.elapsed()), (1, interval));
         }
     }
 }

@@ -15,7 +15,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::indexes::{labeled, selected, services_near};
 use crate::informers::Informers;
-use crate::{Context, Controller, failures};
+use crate::{Context, Controller, failures, pace};
 
 pub fn start(context: &Context) {
     context.start(Controller::Endpoints, start_endpoints);
@@ -106,6 +106,7 @@ fn start_endpoints(context: &Context) {
         let informers = informers.clone();
         move |change| services_of_stand_ins(&informers, change)
     });
+    let paced = queue.clone();
     let known: Mutex<HashSet<ObjectKey>> = Mutex::default();
     let plan = move |request: &Request<ObjectKey>| {
         let service = informers.services.get_key(&request.key);
@@ -116,6 +117,8 @@ fn start_endpoints(context: &Context) {
         let has_selector = service.as_deref().is_some_and(service::has_endpoints);
         let pods =
             service.as_deref().filter(|_| has_selector).map(|service| pods_of(&informers, service)).unwrap_or_default();
+        pace::after(&paced, &request.key, pods.len(), pace::ENDPOINTS);
+
         let (service, endpoints) = (service.as_deref(), current.as_deref());
         let plan = endpoints::plan(&endpoints::View { service, had_service, endpoints, pods: &pods });
         failures::reported(plan, request.failure.as_ref(), |failure, _| {
@@ -167,10 +170,13 @@ fn start_slices(context: &Context) {
         let informers = informers.clone();
         move |change| [services_of_node(&informers, change), services_of_stand_ins(&informers, change)].concat()
     });
+    let paced = queue.clone();
     let endpoints_max = context.config.settings.slice_endpoints_max;
     let plan = move |request: &Request<ObjectKey>| {
         let Some(service) = informers.services.get_key(&request.key) else { return Plan::nothing() };
         let pods = pods_of(&informers, &service);
+        pace::after(&paced, &request.key, pods.len(), pace::SUMMARY);
+
         let view = endpointslice::View {
             service: &service,
             slices: &slices_of(&informers, &request.key),

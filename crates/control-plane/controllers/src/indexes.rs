@@ -12,6 +12,7 @@ use coracle_plan_core::owner::controller_of;
 use coracle_plan_core::pod::{is_finished, node_name};
 use coracle_plan_core::select::{LabelSelector, matches};
 use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
 fn by_controller<K: Object>() -> Index<K> {
     Index {
@@ -129,6 +130,23 @@ pub fn services_near(services: &Informer<Service>, pod: &Pod) -> Vec<Arc<Service
     };
     let labels = label_values(pod.namespace(), pod.metadata.labels.as_ref());
     labels.iter().flat_map(|label| services.list_indexed(&index, label)).collect()
+}
+
+/// Like [`services_near`], with the budgets of the namespace that have no `matchLabels`.
+pub fn budgets_near(budgets: &Informer<PodDisruptionBudget>, pod: &Pod) -> Vec<Arc<PodDisruptionBudget>> {
+    let index = Index {
+        name: "selector",
+        values: |budget: &PodDisruptionBudget| {
+            let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+            match selector.and_then(|selector| selector.match_labels.as_ref()?.first_key_value()) {
+                Some((key, value)) => vec![label_value(budget.namespace(), key, value)],
+                None => vec![budget.namespace().to_owned()],
+            }
+        },
+    };
+    let mut values = label_values(pod.namespace(), pod.metadata.labels.as_ref());
+    values.push(pod.namespace().to_owned());
+    values.iter().flat_map(|value| budgets.list_indexed(&index, value)).collect()
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ mod jobs;
 mod namespaces;
 mod node_ipam;
 mod nodes;
+mod pace;
 mod pod_times;
 mod policy;
 mod selection;

@@ -23,7 +23,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::gc::ResourceIndex;
 use crate::informers::Informers;
-use crate::{Context, Controller};
+use crate::{Context, Controller, pace};
 
 pub fn start(context: &Context, index: &ResourceIndex) {
     if context.runs(Controller::Disruption) {
@@ -67,7 +67,8 @@ fn budgets_of(informers: &Informers, change: &Change<Pod>) -> Vec<ObjectKey> {
         let mut pods = change.old.iter().chain(&change.new);
         pods.any(|pod| matches(selector, pod.metadata.labels.as_ref()))
     };
-    let budgets = informers.budgets.list_namespace(&change.key.namespace).into_iter();
+    let budgets =
+        change.old.iter().chain(&change.new).flat_map(|pod| crate::indexes::budgets_near(&informers.budgets, pod));
     budgets
         .filter(|budget| selects(&compile_opt(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()))))
         .map(|budget| ObjectKey::new(budget.namespace(), budget.name()))
@@ -87,6 +88,7 @@ fn start_disruption(context: &Context, index: &ResourceIndex) {
         index: index.clone(),
         executor: context.executor("controllermanager"),
         evictions: Mutex::default(),
+        queue: queue.clone(),
     };
     context.spawn(controller, &queue, context.workers(Controller::Disruption));
 }
@@ -97,6 +99,7 @@ struct DisruptionController {
     index: ResourceIndex,
     executor: PlanExecutor,
     evictions: Mutex<BTreeMap<ObjectKey, disruption::Evictions>>,
+    queue: Queue<ObjectKey>,
 }
 
 impl DisruptionController {
@@ -135,6 +138,8 @@ impl Reconcile for DisruptionController {
 
         let selector = compile_opt(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()));
         let pods = crate::indexes::selected(&self.informers.pods, namespace, &selector);
+        pace::after(&self.queue, &request.key, pods.len(), pace::SUMMARY);
+
         let mut scales = BTreeMap::new();
         let mut failure = None;
         for owner in disruption::controllers(&budget, &pods) {

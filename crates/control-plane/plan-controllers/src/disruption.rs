@@ -121,10 +121,11 @@ pub fn controllers(budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Vec<Owner
     }
     let selector = compile_opt(spec.selector.as_ref());
     let selected = pods.iter().filter(|pod| select::matches(&selector, pod.metadata.labels.as_ref()));
-    let mut owners: Vec<OwnerReference> = selected.filter_map(|pod| controller_of(&pod.metadata)).cloned().collect();
-    owners.sort_by(|a, b| a.uid.cmp(&b.uid));
-    owners.dedup_by(|a, b| a.uid == b.uid);
-    owners
+    let mut owners = BTreeMap::new();
+    for owner in selected.filter_map(|pod| controller_of(&pod.metadata)) {
+        owners.entry(&owner.uid).or_insert(owner);
+    }
+    owners.into_values().cloned().collect()
 }
 
 /// Clears a stale `DisruptionTarget` condition from a pod that was never deleted.

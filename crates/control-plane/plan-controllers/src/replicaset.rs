@@ -252,7 +252,7 @@ pub fn ranked_for_deletion<'a>(pods: &[&'a Arc<Pod>], related: &[&Arc<Pod>], now
         )
     };
     let mut ranked = pods.to_vec();
-    ranked.sort_by(|a, b| key(a).cmp(&key(b)).then_with(|| a.uid().cmp(b.uid())));
+    ranked.sort_by_cached_key(|&pod| (key(pod), pod.uid()));
     ranked
 }
 

@@ -66,6 +66,21 @@ async fn each_service_that_selects_a_pod_is_found_once() {
 }
 
 #[tokio::test]
+async fn each_budget_that_selects_a_pod_is_found_once() {
+    let budget =
+        |name, selector| ("/apis/policy/v1/poddisruptionbudgets", with(object(name), "spec.selector", selector));
+    let cached = informers(&[
+        budget("both", json!({"matchLabels": {"app": "web", "tier": "front"}})),
+        budget("other", json!({"matchLabels": {"app": "db"}})),
+        budget("empty", json!({})),
+        budget("expression", json!({"matchExpressions": [{"key": "app", "operator": "Exists"}]})),
+    ])
+    .await;
+    let pod = typed(&labeled_pod("a", json!({"app": "web", "tier": "front"})));
+    assert_eq!(names(&budgets_near(&cached.budgets, &pod)), "both empty expression");
+}
+
+#[tokio::test]
 async fn pods_are_found_by_their_claims_and_their_end() {
     let spec =
         |name: &str, field: &str, value: Value| with(object(name), "spec", json!({"containers": [], field: value}));

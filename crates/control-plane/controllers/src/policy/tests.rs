@@ -47,7 +47,10 @@ async fn a_relabeled_pod_wakes_the_budgets_that_it_leaves_and_joins() {
     let cached =
         informers(&[of("a"), of("b"), of("c"), budget("empty", json!({})), budget("unset", json!(null))]).await;
     let pod = |app: &str| with(object("p"), "metadata.labels", json!({"app": app}));
-    assert_eq!(names(budgets_of(&cached, &change(Some(&pod("a")), Some(&pod("b"))))), ["a", "b", "empty"]);
+    let mut woken = names(budgets_of(&cached, &change(Some(&pod("a")), Some(&pod("b")))));
+    woken.sort();
+    woken.dedup();
+    assert_eq!(woken, ["a", "b", "empty"]);
 }
 
 #[test]
