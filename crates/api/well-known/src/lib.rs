@@ -18,6 +18,7 @@ macro_rules! documented {
 pub mod names;
 pub mod ports;
 pub mod thresholds;
+pub mod volume_dirs;
 
 #[cfg(test)]
 mod tests {

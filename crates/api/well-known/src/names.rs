@@ -94,6 +94,10 @@ documented! {
     "Annotations that Coracle sets on other objects" {
         /// On a CertificateSigningRequest: the approver first checks that it can connect to the node's kubelet.
         CHECK_KUBELET_PORT = "coracle.local/check-kubelet-port";
+        /// On a PV: the state of its move to another node. It is also the PV's finalizer while there is a second copy.
+        VOLUME_MOVE = "coracle.local/volume-move";
+        /// On a PV that is being filled as a clone: the PVC that it will be bound to.
+        VOLUME_CLONE_FOR = "coracle.local/volume-clone-for";
         /// On the built-in IngressClass, while another class is the default in its place.
         YIELDED_DEFAULT = "coracle.local/yielded-default";
         /// On the ConfigMap that records who holds each host name: the version of its format.

@@ -123,7 +123,7 @@ async fn follow_move(ctx: &Ctx, volume: PersistentVolume) -> Result<PersistentVo
         && let Some((dir, name)) = ctx.config.volumes_dir.as_ref().zip(Path::new(&source.path).file_name())
     {
         // A cluster that was started from a backup directory has none there, and uses those of its original.
-        let path = dir.join(name);
+        let path = coracle_well_known::volume_dirs::path(dir, &name.to_string_lossy());
         if let Some(path) = blocking(move || Ok(path.is_dir().then_some(path))).await? {
             source.path = path.to_string_lossy().into_owned();
         }
