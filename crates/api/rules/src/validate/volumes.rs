@@ -454,7 +454,11 @@ pub fn persistent_volume_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut
     {
         crate::edit::remove_field(csi, secret);
     }
-    if !semantic_eq(&new_source, &old_source) {
+    // A move switches the node and the path in one write. Replacing the PV would leave its PVC Lost in between.
+    let is_moving = old_spec.has("local")
+        && spec.has("local")
+        && old.value()["metadata"]["annotations"][coracle_well_known::names::VOLUME_MOVE].as_str().is_some();
+    if !is_moving && !semantic_eq(&new_source, &old_source) {
         let path = FieldPath::new("spec").child("persistentvolumesource");
         let changes = diff(&internal_source(&old_source), &internal_source(&new_source));
         let message = format!("spec.persistentvolumesource is immutable after creation\n{changes}");
@@ -462,7 +466,7 @@ pub fn persistent_volume_update(new: &Cursor<'_>, old: &Cursor<'_>, errors: &mut
     }
     root_immutable(&spec, &old_spec, "volumeMode", errors);
     let (affinity, old_affinity) = (spec.get("nodeAffinity"), old_spec.get("nodeAffinity"));
-    if old_affinity.exists() && !is_same_affinity(&affinity, &old_affinity) {
+    if !is_moving && old_affinity.exists() && !is_same_affinity(&affinity, &old_affinity) {
         let reported = to_internal("core.v1.VolumeNodeAffinity", affinity.value());
         let message = format!("{IMMUTABLE}, except for updating from beta label to GA");
         errors.push(FieldError::invalid(&FieldPath::new("nodeAffinity"), reported, message));
