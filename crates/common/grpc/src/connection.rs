@@ -49,6 +49,13 @@ impl Connection {
         self
     }
 
+    /// Like [`Self::with_metadata`], but keeps the earlier values of that name.
+    #[must_use]
+    pub fn with_more_metadata(mut self, name: HeaderName, value: HeaderValue) -> Self {
+        self.transport.metadata.append(name, value);
+        self
+    }
+
     /// Tells the server to give up on every call after `timeout`. The caller enforces its own limit.
     #[must_use]
     pub fn with_deadline(self, timeout: std::time::Duration) -> Self {

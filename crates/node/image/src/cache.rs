@@ -20,6 +20,10 @@ use crate::{Digest, ImageStore, Result};
 const UNUSED_MAX: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 const STEPS_DIR: &str = "cache/steps";
 const MOUNTS_DIR: &str = "cache/mounts";
+/// Marks the copies of clients' contexts among the cache mounts. They only save a transfer, so they expire sooner.
+const CONTEXT_PREFIX: &str = "context-";
+const CONTEXT_UNUSED_MAX: Duration = Duration::from_secs(2 * 24 * 60 * 60);
+const CONTEXTS_MAX: usize = 256;
 
 /// The result of a build step.
 #[derive(Serialize, Deserialize)]
@@ -50,6 +54,33 @@ impl ImageStore {
         let key = Key::CacheMount(name.hex());
         if exclusively { lock.lock(key) } else { lock.share(key) }?;
         Ok(CacheMount { path: self.cache_dir(MOUNTS_DIR)?.join(name.hex()), _lock: lock })
+    }
+
+    /// Returns the directory that keeps the context `id` between builds, or `None` if another build has it.
+    pub fn context_cache(&self, id: &str) -> Result<Option<CacheMount>> {
+        let name = format!("{CONTEXT_PREFIX}{}", Digest::of(id.as_bytes()).hex());
+        let lock = Locks::new(self.dir())?;
+        if !lock.try_lock(Key::CacheMount(&name))? {
+            return Ok(None);
+        }
+
+        self.expire_contexts()?;
+        Ok(Some(CacheMount { path: self.cache_dir(MOUNTS_DIR)?.join(name), _lock: lock }))
+    }
+
+    fn expire_contexts(&self) -> Result<()> {
+        let mut contexts = list(&self.dir().join(MOUNTS_DIR))?;
+        contexts.retain(|entry| entry.file_name().to_string_lossy().starts_with(CONTEXT_PREFIX));
+        contexts.sort_by_cached_key(|entry| entry.metadata().and_then(|it| it.modified()).ok());
+
+        let locks = Locks::new(self.dir())?;
+        for (newer, entry) in contexts.iter().rev().enumerate() {
+            let is_due = newer >= CONTEXTS_MAX || is_older_than(entry, CONTEXT_UNUSED_MAX);
+            if is_due && locks.try_lock(Key::CacheMount(&entry.file_name().to_string_lossy()))? {
+                host_fs::remove_all(&entry.path())?;
+            }
+        }
+        Ok(())
     }
 
     /// Forgets all build steps, whose layers [`Self::collect`] can then remove, and removes the cache directories that

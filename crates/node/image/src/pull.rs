@@ -62,6 +62,23 @@ impl ImageStore {
         self.pull_reference(platform, &reference, credentials, options).await.map_err(|error| error.during(&action))
     }
 
+    /// Returns the digest and the content of a registry's manifest or index, and for a manifest its configuration.
+    pub async fn describe_remote(
+        &self,
+        reference: &Reference,
+        credentials: &Credentials,
+    ) -> Result<(Digest, Vec<u8>, Option<ImageConfig>)> {
+        let store = self.clone();
+        let registry = reference.registry.clone();
+        let endpoints = blocking(move || hosts::endpoints(store.config(), &registry)).await?;
+        let repository = Repository::new(endpoints, self.config(), reference, credentials);
+
+        let (digest, root) = root_document(&repository, reference, repository.resolve().await?).await?;
+        let Document::Manifest(manifest) = Document::parse(&root)? else { return Ok((digest, root, None)) };
+        let config = ImageConfig::parse(&repository.small_blob(&manifest.config.digest).await?)?;
+        Ok((digest, root, Some(config)))
+    }
+
     async fn pull_reference(
         &self,
         platform: &Platform,
