@@ -7,7 +7,10 @@ use clap::builder::StyledStr;
 
 /// Each task with its commands, everyday ones first.
 pub const GROUPS: &[(&str, &[&str])] = &[
-    ("Run a cluster", &["up", "cluster", "kubectl", "status", "doctor", "service", "config", "kubeconfig", "reset"]),
+    (
+        "Run a cluster",
+        &["up", "cluster", "kubectl", "status", "doctor", "service", "config", "kubeconfig", "upgrade", "reset"],
+    ),
     ("Find out what is going on", &["why", "dashboard", "history", "undo", "what-if", "net"]),
     (
         "Build and move images",

@@ -29,7 +29,7 @@ use coracle_host::{huge_pages, memory};
 
 use crate::commands::{
     about, backup, certs, components, demo, detached, doctor, etcd, history, init, join, join_control_plane, net, node,
-    recover, reset, rootless, service, status, token, up,
+    recover, reset, rootless, service, status, token, up, upgrade,
 };
 use crate::config::Kind;
 
@@ -91,6 +91,9 @@ enum Command {
     Doctor(doctor::Options),
     /// Stops all pods and containers, deletes the cluster's data and undoes all changes to this host. A worker leaves its cluster.
     Reset(reset::Options),
+    /// Replaces the binary of every node, one at a time, while pods keep running. A node that fails goes back by itself. Run
+    /// it on a control plane.
+    Upgrade(upgrade::Options),
     /// Copies a cluster to one file, with its volumes and images if you wish, or to a directory.
     Backup(backup::Options),
     /// Puts one namespace of a backup, or all of its objects, back into a cluster. `up --from` makes a new one.
@@ -137,7 +140,9 @@ fn main() -> ExitCode {
     if arguments.get(1).is_some_and(|command| command == coracle_backup::THAW_COMMAND) {
         return coracle_backup::thaw_main(arguments.get(2));
     }
-    if let Some(code) = coracle_rootless::run_internal_command(&arguments) {
+    if let Some(code) =
+        coracle_rootless::run_internal_command(&arguments).or_else(|| coracle_upgrade::guard::main(&arguments))
+    {
         return code;
     }
     if let Some(code) = first_process::main(&arguments) {
@@ -324,6 +329,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::Doctor(options) => doctor::run(options).await,
             Command::About(command) => about::run(&command).map(|()| ExitCode::SUCCESS),
             Command::Reset(options) => reset::run(options).await,
+            Command::Upgrade(options) => Box::pin(upgrade::run(options)).await,
             Command::Backup(options) => backup::run(options).await,
             Command::Restore(options) => commands::restore::run(options).await,
             Command::Recover(options) => recover::run(options).await,
@@ -340,6 +346,7 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         }
     });
     coracle_tasks::stop_supervising();
+    coracle_upgrade::guard::enter_if_requested(|| upgrade::restart_arguments(matches))?;
     if leaves_nothing {
         coracle_rootless::leave();
     }

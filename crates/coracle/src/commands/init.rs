@@ -20,6 +20,9 @@ use crate::flags::secret::Secret;
 const TOKEN_DESCRIPTION: &str = "Created by coracle init";
 /// A token of an earlier run is shown again if it is valid for at least this long.
 const TOKEN_LIFETIME_MIN: Duration = Duration::from_secs(3600);
+/// The IDs of the arguments that later starts do not get.
+pub const FIRST_START_IDS: [&str; 6] =
+    ["token", "token_ttl", "upload_certs", "certificate_key", "kubernetes_version", "image_repository"];
 
 #[derive(Debug, Args)]
 #[group(id = "init")]
@@ -126,10 +129,7 @@ pub async fn run(mut options: Options, matches: &ArgMatches) -> Result<ExitCode>
         return crate::commands::up::run_with(options.up, Some(&options.init)).await;
     }
     // Every user can read the unit, so it gets no token.
-    let mut flags = crate::commands::service::flags_of::<Options>(
-        matches,
-        &["token", "token_ttl", "upload_certs", "certificate_key", "kubernetes_version", "image_repository"],
-    )?;
+    let mut flags = crate::commands::service::flags_of::<Options>(matches, &FIRST_START_IDS)?;
     if options.init.stacked_etcd && options.init.etcd_binary.is_none() && !options.up.uses_etcd()? {
         // The service has another $PATH.
         flags.push(format!("--etcd-binary={}", ha::find_etcd(None).await?.display()));

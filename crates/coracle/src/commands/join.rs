@@ -339,7 +339,7 @@ async fn run_worker(
 }
 
 /// Returns the flags with which a machine that has joined starts again.
-fn member_flags(matches: &ArgMatches) -> Result<Vec<String>> {
+pub fn member_flags(matches: &ArgMatches) -> Result<Vec<String>> {
     let flags = crate::commands::service::flags_of::<Options>(matches, &DISCOVERY_IDS)?;
     let mut flags = crate::config::for_later_starts(flags);
     flags.retain(|flag| flag != FOREGROUND);

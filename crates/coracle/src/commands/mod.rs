@@ -26,3 +26,4 @@ pub mod service;
 pub mod status;
 pub mod token;
 pub mod up;
+pub mod upgrade;

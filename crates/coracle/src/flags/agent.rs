@@ -25,6 +25,9 @@ pub struct AgentFlags {
     /// certificates name it, and tunnels end there. A control plane also advertises it.
     #[arg(long, value_name = "IP[,IP]", help_heading = "Node")]
     node_external_ip: Option<String>,
+    /// Takes no binary from `coracle upgrade`, which names this node and leaves it to you.
+    #[arg(long, help_heading = "Node")]
+    manual_upgrades: bool,
     #[command(flatten)]
     pub kubelet: super::agent_kubelet::AgentKubeletFlags,
 }
@@ -56,6 +59,7 @@ impl AgentFlags {
             containers: Some(crate::commands::backup::containers),
             proxy: ProxyAddresses { healthz: self.healthz_bind_address, metrics: self.metrics_bind_address },
             host_guard: self.host_guard.options(),
+            manual_upgrades: self.manual_upgrades,
             cni: self.cni.options()?,
             proxy_backend: self.proxy_mode.backend()?,
             registries: kubelet.registries.resolve(data_dir.root(), |name| std::env::var(name).ok())?,

@@ -45,6 +45,7 @@ pub(super) const PROTECTIONS: &[(&str, Change, &str)] = &[
     ("audit-policy-file", Change::Removed, "the audit log has only metadata"),
     ("audit-log-path", Change::Removed, "the audit log stays in the data directory"),
     ("audit-webhook-config-file", Change::Removed, "the webhook gets no audit events"),
+    ("manual-upgrades", Change::Becomes(Value::Bool(false)), "`coracle upgrade` can replace this node's binary"),
     ("disable", Change::Gains("network-policy"), "Coracle enforces no NetworkPolicy"),
 ];
 

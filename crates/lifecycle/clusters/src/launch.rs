@@ -28,6 +28,10 @@ pub struct Start {
 
 /// Frees a child in the background from its parent's terminal and process group.
 pub fn leave_terminal() -> Result<()> {
+    // An upgrade starts the same process again.
+    if crate::descendants::own_group() == Some(std::process::id()) {
+        return Ok(());
+    }
     Ok(process::new_session()?)
 }
 

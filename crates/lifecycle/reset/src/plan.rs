@@ -90,6 +90,7 @@ impl Plan {
                 (_, Some(writer)) if Some(writer) != cluster.as_deref() => plan.rest.others.push(path),
                 (_, Some(_)) => plan.backups.push(path),
                 _ if text.starts_with("backups/replaced-store-") => plan.backups.push(path),
+                _ if text.starts_with("backups/coracle-upgrade-") => plan.backups.push(path),
                 _ if path.starts_with("local-nodes") => {
                     plan.nodes.push(Self::of(&DataDir::new(&root.join(path)), keep)?)
                 }

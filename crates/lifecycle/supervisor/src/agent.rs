@@ -14,6 +14,7 @@ pub(crate) mod network_socket;
 pub(crate) mod rollback;
 mod shared_images;
 pub(crate) mod shutdown;
+pub(crate) mod upgrade;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -67,6 +68,7 @@ pub(crate) struct AgentConfig {
 pub(crate) struct Agent {
     pub runtime: NodeRuntime,
     pub kubelet: Kubelet,
+    pub upgrade: Arc<upgrade::Route>,
 }
 
 /// What the components of an agent are started with.
@@ -227,10 +229,11 @@ impl Agent {
             cri::install_plugin(&config.options.cni, shim, data_dir, &names.host)?;
         }
         let context = AgentContext { config, names, host, runtime: &runtime.builtin, clients, scope };
-        let kubelet = start_kubelet(&context, &runtime, tls).await?;
+        let upgrade = upgrade::Route::new(&context);
+let kubelet = start_kubelet(&context, &runtime, tls, upgrade.clone()).await?;
         start_components(&context).await?;
         host_guard::mark_guarded(&names.host);
-        Ok(Self { runtime, kubelet })
+        Ok(Self { runtime, kubelet, upgrade })
     }
 
     /// Waits until the kubelet has reported the node Ready and DNS responds.
@@ -298,7 +301,7 @@ async fn start_components(context: &AgentContext<'_>) -> Result<()> {
     control::serve(&context.config.settings.instance, context.runtime, context.scope)
 }
 
-async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, tls: ServingTls) -> Result<Kubelet> {
+async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, tls: ServingTls, upgrade: Arc<upgrade::Route>) -> Result<Kubelet> {
     let AgentContext { config, names, host, runtime, clients, scope } = *context;
     let root_dir = coracle_instance::reservations::kubelet_dir(&config.data_dir);
     std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;
@@ -316,6 +319,7 @@ async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, t
     );
     let settings = coracle_kubelet::Config {
         exporter: Some(Arc::new(exporter)),
+        upgrader: Some(upgrade),
         // Another runtime has a store of its own.
         shared_images: options.runtime.remote.is_none().then(|| shared_images::new(context)).transpose()?,
         node_name: config.settings.node_name.clone(),

@@ -256,6 +256,9 @@ impl Cluster {
                     .await?;
             self.steps.push(step);
         }
+        if let Some(agent) = &self.agent {
+            agent.upgrade.set_started();
+        }
         Ok(self)
     }
 

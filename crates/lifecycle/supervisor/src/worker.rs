@@ -151,6 +151,7 @@ impl Worker {
         }
         scope.spawn("memory release", crate::memory::release_when_idle());
         let outdated = settings::follow(&client, data_dir.clone(), member.settings, installed, &scope);
+agent.upgrade.set_started();
         Ok(Self { steps, is_ready: is_online, outdated, scope, _agent: agent })
     }
 

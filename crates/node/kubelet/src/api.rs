@@ -209,7 +209,12 @@ async fn handle(ctx: &Ctx, request: Request<Incoming>, peer: &Peer) -> Response<
         }
         ["portForward", namespace, pod] => exec::forward_ports(ctx, [namespace, pod], "", request),
         ["portForward", namespace, pod, uid] => exec::forward_ports(ctx, [namespace, pod], uid, request),
-        ["backup"] if request.method() == Method::POST => backup::serve(ctx, request).await,
+        ["backup"] if request.method() == Method::POST => {
+            backup::serve(ctx, ctx.config.exporter.clone(), request).await
+        }
+        ["upgrade"] if request.method() == Method::POST => {
+            backup::serve(ctx, ctx.config.upgrader.clone(), request).await
+        }
         ["images", ..] if is_read => images::serve(ctx, None, request.uri()).await,
         ["healthz", rest @ ..] => health::serve(rest, request.uri().query().unwrap_or_default()),
         ["pods"] if is_read => pods(ctx),

@@ -38,6 +38,8 @@ pub struct Config {
     pub tls: Option<ServingTls>,
     /// Serves the node's part of `coracle backup`. Without it, that route does not exist.
     pub exporter: Option<Arc<dyn crate::Exporter>>,
+    /// Serves the node's part of `coracle upgrade` in the same way.
+    pub upgrader: Option<Arc<dyn crate::Exporter>>,
     /// Exchanges images with other nodes. Without it, pods use only this node's images and registries.
     pub shared_images: Option<Arc<dyn crate::SharedImages>>,
     /// The parent of all pod cgroups.
@@ -117,6 +119,7 @@ impl Default for Config {
             host_sockets: Vec::new(),
             tls: None,
             exporter: None,
+            upgrader: None,
             shared_images: None,
             cgroup_root: "coracle".to_owned(),
             cgroup_driver: None,

@@ -31,6 +31,8 @@ pub struct AgentOptions {
     pub proxy_backend: ProxyBackend,
     /// What Services and pods may take of the host.
     pub host_guard: HostGuard,
+    /// Whether the node rejects the binaries of `coracle upgrade`.
+    pub manual_upgrades: bool,
 }
 
 /// An administrator's exceptions from what guards the host against Services and pods.

@@ -1,4 +1,4 @@
-//! `POST /backup`: passes a request of `coracle backup` to the [`Exporter`], and streams what that writes.
+//! `POST /backup` and `/upgrade`: passes a request to the route's [`Exporter`], and streams what that writes.
 
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::sync::Arc;
@@ -107,10 +107,15 @@ pub(crate) fn is_reported_frozen(ctx: &Ctx, pod: &Pod) -> bool {
     is_frozen(ctx, pod) && locked(&ctx.frozen).is_reported
 }
 
-pub(super) async fn serve(ctx: &Ctx, request: Request<Incoming>) -> Response<Body> {
-    let Some(exporter) = ctx.config.exporter.clone() else {
+pub(super) async fn serve(
+    ctx: &Ctx,
+    exporter: Option<Arc<dyn Exporter>>,
+    request: Request<Incoming>,
+) -> Response<Body> {
+    let Some(exporter) = exporter else {
         return text(StatusCode::NOT_FOUND, "404 page not found\n");
     };
+    let path = request.uri().path().to_owned();
     let request = match Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect().await {
         Ok(body) => body.to_bytes(),
         Err(error) => return text(StatusCode::BAD_REQUEST, error.to_string()),
@@ -121,7 +126,7 @@ pub(super) async fn serve(ctx: &Ctx, request: Request<Incoming>) -> Response<Bod
     let export = move || {
         let mut out = BufWriter::with_capacity(CHUNK_BYTES, client);
         if let Err(error) = exporter.export(&request, &pods, &mut out).and_then(|()| out.flush()) {
-            tracing::warn!(%error, "a backup was interrupted");
+            tracing::warn!(%error, path, "a response was interrupted");
         }
     };
     if let Err(error) = coracle_tasks::spawn_request_thread("backup", export) {

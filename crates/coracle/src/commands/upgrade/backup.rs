@@ -1,0 +1,39 @@
+//! The backup that comes before an upgrade.
+
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use coracle_backup::{Key, Location, S3Options};
+use coracle_bootstrap::{DataDir, RunningFlags};
+
+const PREFIX: &str = "coracle-upgrade-";
+const KEPT_MAX: usize = 3;
+
+/// Backs up the objects, settings and keys, and returns the file. Removes the oldest such files.
+pub(super) fn take(data_dir: &DataDir) -> Result<PathBuf> {
+    let dir = data_dir.backups();
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+    let entries = created.and_then(|()| dir.read_dir()).with_context(|| format!("open {}", dir.display()))?;
+    let number_of = |name: &str| name.strip_prefix(PREFIX)?.strip_suffix(".backup")?.parse::<u32>().ok();
+    let mut numbers: Vec<u32> = entries.flatten().filter_map(|entry| number_of(entry.file_name().to_str()?)).collect();
+    numbers.sort_unstable();
+
+    let path_of = |number: u32| dir.join(format!("{PREFIX}{number}.backup"));
+    let path = path_of(numbers.last().map_or(1, |last| last.saturating_add(1)));
+    coracle_backup::create(data_dir, &Location::parse(&path, &S3Options::default())?, key(data_dir)?.as_ref(), None)?;
+
+    for old in numbers.into_iter().rev().skip(KEPT_MAX - 1) {
+        coracle_host::fs::remove_all(&path_of(old))?;
+    }
+    Ok(path)
+}
+
+/// Returns the key of the automatic backups, so that this one is as well protected.
+fn key(data_dir: &DataDir) -> Result<Option<Key>> {
+    let flags = RunningFlags::last(data_dir).context("the cluster's flags are not recorded: restart Coracle first")?;
+    let Some((_, file)) = flags.pairs().into_iter().rfind(|(key, _)| key == "backup-key-file") else { return Ok(None) };
+
+    // The path may be relative.
+    Key::read(&Path::new(&format!("/proc/{}/cwd", flags.pid)).join(file)).map(Some)
+}

@@ -1,0 +1,32 @@
+//! The command line with which an upgrade starts this node again.
+
+use anyhow::Result;
+use clap::ArgMatches;
+
+use crate::commands::service::flags_of;
+use crate::commands::{init, join, up};
+use crate::flags::agent_kubelet::name_of;
+use crate::settings::Scope;
+
+/// Returns this process's arguments without those of one run, such as `--from` or a token that has expired since.
+pub fn restart_arguments(matches: &ArgMatches) -> Vec<String> {
+    lasting_arguments(matches).unwrap_or_else(|error| {
+        tracing::warn!("restarting with the original command line: {error:#}");
+        std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect()
+    })
+}
+
+fn lasting_arguments(matches: &ArgMatches) -> Result<Vec<String>> {
+    let lasting = |mut flags: Vec<String>| {
+        flags.retain(|flag| Scope::of(name_of(flag)).is_lasting());
+        crate::config::for_later_starts(flags)
+    };
+    let (command, flags) = match matches.subcommand_name() {
+        Some("join") => ("join", join::member_flags(matches)?),
+        Some("up") => ("up", lasting(flags_of::<up::Command>(matches, &[])?)),
+        Some("init") => ("init --foreground", lasting(flags_of::<init::Options>(matches, &init::FIRST_START_IDS)?)),
+        // A control plane that has joined starts as its service does.
+        _ => ("init --foreground", lasting(flags_of::<up::Options>(matches, &[])?)),
+    };
+    Ok(command.split(' ').map(str::to_owned).chain(flags).collect())
+}

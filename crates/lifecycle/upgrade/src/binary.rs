@@ -1,0 +1,172 @@
+//! Finds out what a binary is, and who owns the installed one.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use aws_lc_rs::digest;
+
+use crate::protocol::{Binary, Role};
+
+/// The running binary, even if its file was replaced.
+pub(crate) const RUNNING: &str = "/proc/self/exe";
+const RUN_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// A file that the administrator offers to the nodes of one architecture.
+#[derive(Debug, Clone)]
+pub struct Offer {
+    pub(crate) path: PathBuf,
+    pub(crate) architecture: &'static str,
+    pub(crate) binary: Binary,
+}
+
+impl Offer {
+    /// Reads the files. One must run on this machine. Nodes check that the others are of the same release.
+    pub async fn read_all(paths: &[PathBuf]) -> Result<Vec<Self>> {
+        let mut offers: Vec<Self> = Vec::new();
+        for path in paths {
+            let offer = coracle_tasks::blocking(|| Self::read(path)).with_context(|| path.display().to_string())?;
+            let is_first = offers.iter().all(|other| other.architecture != offer.architecture);
+            ensure!(is_first, "there are two files for {}: give one for each architecture", offer.architecture);
+            offers.push(offer);
+        }
+
+        let architecture = coracle_host::info::architecture();
+        let native = offers.iter().find(|offer| offer.architecture == architecture);
+        let path = &native.with_context(|| format!("no file is for {architecture}, this machine's architecture"))?.path;
+        let version = release_of(path).await.with_context(|| path.display().to_string())?;
+        offers.iter_mut().for_each(|offer| offer.binary.version.clone_from(&version));
+        Ok(offers)
+    }
+
+    fn read(path: &Path) -> Result<Self> {
+        ensure!(path.metadata()?.is_file(), "it is not a file");
+        let mut header = Vec::new();
+        File::open(path)?.take(20).read_to_end(&mut header)?;
+        Ok(Self { architecture: architecture(&header)?, binary: measure(path, "")?, path: std::path::absolute(path)? })
+    }
+}
+
+/// Source: `e_machine` in elf(5).
+fn architecture(header: &[u8]) -> Result<&'static str> {
+    match header {
+        [0x7f, b'E', b'L', b'F', .., 62, 0] => Ok("amd64"),
+        [0x7f, b'E', b'L', b'F', .., 183, 0] => Ok("arm64"),
+        _ => bail!("it is not a Linux binary for amd64 or arm64: if it is an archive or a package, unpack it first"),
+    }
+}
+
+/// Reads a whole file for its digest and size.
+pub(crate) fn measure(path: &Path, version: &str) -> Result<Binary> {
+    let mut file = File::open(path).with_context(|| format!("open {}", path.display()))?;
+    let mut digest = digest::Context::new(&digest::SHA256);
+    let mut buffer = vec![0; 256 << 10];
+    while let length @ 1.. = file.read(&mut buffer)? {
+        digest.update(&buffer[..length]);
+    }
+
+    let sha256 = data_encoding::HEXLOWER.encode(digest.finish().as_ref());
+    Ok(Binary { version: version.to_owned(), sha256, bytes: file.metadata()?.len() })
+}
+
+/// Returns a text that changes whenever the file does.
+pub(crate) fn stamp(path: &Path) -> Option<String> {
+    let file = path.metadata().ok()?;
+    Some(format!("{}:{}:{}:{}.{}", file.dev(), file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
+}
+
+/// Runs a binary for its release. Fails if a node could not try it and come back.
+pub(crate) async fn release_of(path: &Path) -> Result<String> {
+    ensure!(path.metadata()?.mode() & 0o111 != 0, "it is not executable: run `chmod +x` on it");
+    let version = parse_version(&output(path, &["version"]).await.context("it does not run")?)?;
+
+    let predates = "it predates `coracle upgrade`: install it on each machine, and restart Coracle there";
+    output(path, &["upgrade", "--help"]).await.context(predates)?;
+    Ok(version)
+}
+
+fn parse_version(output: &str) -> Result<String> {
+    let field = |name: &str| output.lines().find_map(|line| line.strip_prefix(name));
+    let version = field("coracle ").filter(|version| precedence(version).is_some());
+    let (version, format) = version.zip(field("data format ")).context("it is not Coracle")?;
+    ensure!(
+        format == coracle_bootstrap::FORMAT_VERSION.to_string(),
+        "it has the data format {format}, from which a node cannot go back: take a backup, and install it on each machine"
+    );
+    Ok(version.to_owned())
+}
+
+/// Orders releases. The pre-releases of one release count as equal.
+pub(crate) fn precedence(version: &str) -> Option<([u64; 3], bool)> {
+    let version = version.split('+').next()?;
+    let numbers: Option<Vec<u64>> = version.split('-').next()?.split('.').map(|number| number.parse().ok()).collect();
+    Some((numbers?.try_into().ok()?, !version.contains('-')))
+}
+
+async fn output(path: &Path, arguments: &[&str]) -> Result<String> {
+    let mut command = tokio::process::Command::new(path);
+    command.arg0("coracle").args(arguments).stdin(Stdio::null()).kill_on_drop(true);
+    let output = tokio::time::timeout(RUN_TIME_MAX, command.output()).await??;
+    ensure!(output.status.success(), "`{}` ended with {}", arguments.join(" "), output.status);
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns the path from which this process was started, which may be another file by now.
+pub(crate) fn installed_path() -> Result<PathBuf> {
+    let path = std::env::current_exe().context("find this binary")?;
+    let replaced = path.to_str().and_then(|text| text.strip_suffix(" (deleted)")).map(PathBuf::from);
+    Ok(replaced.unwrap_or(path))
+}
+
+/// Returns whether this process runs the file at `path`.
+pub(crate) fn is_running(path: &Path) -> bool {
+    let identity = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+    identity(path).is_some_and(|file| identity(Path::new(RUNNING)) == Some(file))
+}
+
+/// Returns who may replace the installed binary.
+pub(crate) fn role_of(path: &Path) -> Role {
+    if is_packaged(path) {
+        return Role::Manual(format!("{} belongs to a package: install the new package or image", path.display()));
+    }
+    match rustix::fs::access(path.parent().unwrap_or(path), rustix::fs::Access::WRITE_OK) {
+        Ok(()) => Role::Managed,
+        Err(error) => Role::Manual(format!("replace {} and restart Coracle, which gets: {error}", path.display())),
+    }
+}
+
+/// Goes by the directory, which works for every package manager. Source: Filesystem Hierarchy Standard 3.0, chapter 4.
+fn is_packaged(path: &Path) -> bool {
+    let dirs =
+        ["/usr/bin", "/usr/sbin", "/usr/lib", "/usr/lib64", "/usr/libexec", "/bin", "/sbin", "/nix", "/gnu", "/snap"];
+    dirs.iter().any(|dir| path.starts_with(dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_packages_binary_is_left_to_its_owner() {
+        assert!(matches!(role_of(Path::new("/usr/bin/coracle")), Role::Manual(step) if step.contains("package")));
+        assert!(!is_packaged(Path::new("/usr/local/bin/coracle")));
+    }
+
+    #[test]
+    fn releases_are_ordered_by_their_numbers() {
+        let ascending = ["1.x", "0.3.0", "0.9.0+local-1", "0.10.0-rc.1", "0.10.0", "1.0.0"];
+        assert!(ascending.map(precedence).is_sorted_by(|one, other| one < other));
+    }
+
+    #[test]
+    fn another_program_or_data_format_is_rejected() {
+        let printed = |format| format!("coracle 0.4.0\nKubernetes v1.36.2\ndata format {format}\n");
+        assert_eq!(parse_version(&printed(coracle_bootstrap::FORMAT_VERSION)).expect("valid"), "0.4.0");
+        assert!(parse_version(&printed(coracle_bootstrap::FORMAT_VERSION + 1)).is_err());
+        assert!(parse_version("git version 2.39.5").is_err());
+    }
+}

@@ -1,0 +1,157 @@
+//! The requests that prove a node. What worked before a trial must work during it, unless it was deleted meanwhile.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use coracle_api_meta::object::ObjectExt as _;
+use coracle_api_meta::{Gvr, Value};
+use coracle_client::{Client, DynamicApi, ListParams};
+use futures::StreamExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+/// Of Services, and of Ingresses.
+const OBJECTS_MAX: usize = 100;
+const PARALLEL_MAX: usize = 32;
+/// Short, because a NetworkPolicy drops many of these connections.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(3);
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);
+const LIST_TIME_MAX: Duration = Duration::from_secs(30);
+/// A Service may have good and bad endpoints. Before a trial all tries must pass, and during it one.
+const TRIES: usize = 3;
+
+/// What a node needs to check itself.
+pub struct Checks {
+    /// A client with the node's rights.
+    pub client: Client,
+    /// The name of its Node.
+    pub node_name: String,
+    /// Its primary address.
+    pub address: IpAddr,
+    /// Where its pods send DNS queries.
+    pub dns: SocketAddr,
+    /// The cluster's domain.
+    pub domain: String,
+}
+
+enum Check {
+    Api,
+    Dns,
+    Loops,
+    Pod { is_ready: bool },
+    Service(SocketAddr),
+    Ingress { host: String, path: String },
+}
+
+impl Checks {
+    /// Returns the names of the checks that pass.
+    pub(crate) async fn passing(&self, with_workloads: bool) -> Result<BTreeSet<String>> {
+        let passes = async |(name, check): (String, Check)| {
+            for _ in 0..TRIES {
+                self.run(&check).await.ok()?;
+            }
+            Some(name)
+        };
+        let results = futures::stream::iter(self.all(with_workloads).await?).map(passes).buffer_unordered(PARALLEL_MAX);
+        Ok(results.filter_map(std::future::ready).collect().await)
+    }
+
+    /// Fails with those of the `passed` checks that fail now.
+    pub(crate) async fn repeat(&self, passed: &BTreeSet<String>, with_workloads: bool) -> Result<()> {
+        let fails = async |(name, check): (String, Check)| {
+            for _ in 1..TRIES {
+                self.run(&check).await.err()?;
+            }
+            Some(format!("{name}: {:#}", self.run(&check).await.err()?))
+        };
+        let checks = self.all(with_workloads).await?.into_iter().filter(|(name, _)| passed.contains(name));
+        let results = futures::stream::iter(checks).map(fails).buffered(PARALLEL_MAX);
+
+        let failures: Vec<String> = results.filter_map(std::future::ready).collect().await;
+        ensure!(failures.is_empty(), "{}", failures.join("; "));
+        Ok(())
+    }
+
+    async fn all(&self, with_workloads: bool) -> Result<Vec<(String, Check)>> {
+        let own = [("the API server", Check::Api), ("cluster DNS", Check::Dns), ("the node's loops", Check::Loops)];
+        let mut checks = Vec::from(own.map(|(name, check)| (name.to_owned(), check)));
+        if !with_workloads {
+            return Ok(checks);
+        }
+
+        let on_node = format!("spec.nodeName={}", self.node_name);
+        for (group, resource, fields, check_of, count_max) in [
+            ("", "pods", on_node.as_str(), pod as fn(&Value) -> Option<Check>, usize::MAX),
+            ("", "services", "", service, OBJECTS_MAX),
+            ("networking.k8s.io", "ingresses", "", ingress, OBJECTS_MAX),
+        ] {
+            let api = DynamicApi::all(&self.client, &Gvr::new(group, "v1", resource));
+            let listed = tokio::time::timeout(LIST_TIME_MAX, api.list(&ListParams::default().fields(fields))).await;
+            let mut objects = listed.with_context(|| format!("list {resource}"))??;
+            objects.retain(|object| object.meta_str("deletionTimestamp").is_empty());
+
+            let named = |it: &Value| Some((format!("{} {}/{}", it.kind(), it.namespace(), it.name()), check_of(it)?));
+            checks.extend(objects.iter().filter_map(named).take(count_max));
+        }
+        Ok(checks)
+    }
+
+    async fn run(&self, check: &Check) -> Result<()> {
+        let request = async {
+            match check {
+                Check::Api => drop(self.client.get("/readyz").await?),
+                Check::Dns => {
+                    let name = format!("kubernetes.default.svc.{}", self.domain);
+                    coracle_instance::dns_probe::resolve(self.dns, &name).await?;
+                }
+                Check::Loops => coracle_tasks::stuck_loops().map_or(Ok(()), |stuck| Err(anyhow::anyhow!(stuck)))?,
+                Check::Pod { is_ready } => ensure!(*is_ready, "it is not Ready"),
+                Check::Service(address) => drop(TcpStream::connect(address).await?),
+                Check::Ingress { host, path } => self.call_ingress(host, path).await?,
+            }
+            anyhow::Ok(())
+        };
+        let time_max = if matches!(check, Check::Service(_)) { CONNECT_TIME_MAX } else { REQUEST_TIME_MAX };
+        tokio::time::timeout(time_max, request).await.ok().context("no response")?
+    }
+
+    async fn call_ingress(&self, host: &str, path: &str) -> Result<()> {
+        let mut stream = TcpStream::connect((self.address, 80)).await?;
+        let request =
+            format!("HEAD {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: coracle-upgrade\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await?;
+
+        let mut line = *b"HTTP/1.1 000";
+        stream.read_exact(&mut line).await?;
+        // The proxy responds with 404 if it lacks the route, and with 5xx if it cannot reach the pods.
+        ensure!(!matches!(line, [.., b'4', b'0', b'4'] | [.., b'5', _, _]), "{}", line.escape_ascii());
+        Ok(())
+    }
+}
+
+/// A pod that is meant to end may do so during the trial.
+fn pod(pod: &Value) -> Option<Check> {
+    let condition = pod["status"]["conditions"].as_array()?.iter().find(|it| it.str_at(&["type"]) == "Ready")?;
+    let is_ready = condition.str_at(&["status"]) == "True";
+    (pod.str_at(&["spec", "restartPolicy"]) == "Always").then_some(Check::Pod { is_ready })
+}
+
+fn service(service: &Value) -> Option<Check> {
+    let address = service.str_at(&["spec", "clusterIP"]).parse().ok()?;
+    let port = service["spec"]["ports"].as_array()?.iter().find(|port| port.str_at(&["protocol"]) == "TCP")?;
+    Some(Check::Service(SocketAddr::new(address, port["port"].as_u64()?.try_into().ok()?)))
+}
+
+/// Takes the first path of an Ingress that a controller has accepted.
+fn ingress(ingress: &Value) -> Option<Check> {
+    ingress.pointer("/status/loadBalancer/ingress/0")?;
+    let text = |pointer: &str| ingress.pointer(pointer).and_then(Value::as_str);
+    let host = text("/spec/rules/0/host").unwrap_or("*").replace('*', "coracle-upgrade");
+    let path = text("/spec/rules/0/http/paths/0/path").unwrap_or("/").to_owned();
+
+    // Its author must not be able to add anything to the request.
+    let is_plain = host.bytes().chain(path.bytes()).all(|byte| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte));
+    is_plain.then_some(Check::Ingress { host, path })
+}

@@ -1,0 +1,230 @@
+//! The command's side: asks all nodes for their state, and takes one node through its trial.
+
+use std::fs::{File, TryLockError};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use coracle_api_meta::object::ObjectExt as _;
+use coracle_api_meta::{Gvr, Value};
+use coracle_bootstrap::DataDir;
+use coracle_client::{Client, DynamicApi, ListParams};
+use coracle_instance::nodes::{AGENT_ANNOTATION, CONTROL_PLANE_LABEL};
+use coracle_pki::Issued;
+use futures::StreamExt as _;
+
+use crate::plan::{Node, State};
+use crate::protocol::{Attempt, Binary, CHUNK_BYTES, Phase, Report, Request, printable};
+use crate::record::Dir;
+use crate::remote::{Rejected, Remote};
+use crate::{Offer, Plan};
+
+const PARALLEL_MAX: usize = 32;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the checks must pass without a failure. The old rules and helper processes serve for a moment after a start.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// How long a node may take for its restarts, beyond the time of its trial.
+const RESTART_TIME_MAX: Duration = Duration::from_secs(300);
+/// An interrupted command may have left a node in a restart, for which the next one waits this long.
+const SURVEY_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The administrator's choices.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// The nodes that are neither asked nor changed.
+    pub excluded_nodes: Vec<String>,
+    /// How long a trial may take.
+    pub timeout: Duration,
+    /// Whether pods, Services and Ingresses are among the checks.
+    pub checks_workloads: bool,
+    /// Gets a node's name and its failing checks, whenever those change.
+    pub on_failed_checks: fn(&str, &str),
+}
+
+/// A cluster, as seen from one of its control planes.
+pub struct Cluster {
+    data_dir: DataDir,
+    client: Client,
+    admin: Issued,
+    options: Options,
+}
+
+impl Cluster {
+    /// Reads the administrator's key from the data directory of a control plane.
+    pub fn open(data_dir: &DataDir, client: Client, options: Options) -> Result<Self> {
+        let read = |name: &str| {
+            let path = data_dir.pki(name);
+            std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+        };
+        let admin = Issued { cert_pem: read("admin.crt")?, key_pem: read("admin.key")? };
+        Ok(Self { data_dir: data_dir.clone(), client, admin, options })
+    }
+
+    /// Keeps a second command on this machine out until the file is dropped.
+    pub fn lock(&self) -> Result<File> {
+        let dir = Dir::of(&self.data_dir);
+        dir.create()?;
+        let file = File::open(&dir.0)?;
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => bail!("another `coracle upgrade` is running on this machine"),
+            locked => Ok(locked.map(|()| file)?),
+        }
+    }
+
+    /// Plans an upgrade to `offers`, or without any a rollback. It changes nothing.
+    pub async fn plan(&self, offers: &[Offer]) -> Result<Plan> {
+        let own = coracle_bootstrap::load_settings(&self.data_dir)?.node_name;
+        let api = DynamicApi::all(&self.client, &Gvr::new("", "v1", "nodes"));
+        let list = async || anyhow::Ok(api.list(&ListParams::default()).await?);
+        let mut objects = patiently(list).await.context("list the nodes; Coracle must be running")?;
+        for name in &self.options.excluded_nodes {
+            ensure!(objects.iter().any(|node| node.name() == name), "--exclude-nodes: there is no node {name}");
+        }
+
+        objects.retain(|node| node.at(&["metadata", "annotations", AGENT_ANNOTATION]).is_some());
+        let has_node = objects.iter().any(|node| node.name() == own);
+        ensure!(has_node, "this control plane has no node: replace its binary, and restart it");
+
+        let surveys = futures::stream::iter(&objects).map(|node| self.survey(node, &own));
+        let nodes = surveys.buffer_unordered(PARALLEL_MAX).collect().await;
+        Ok(if offers.is_empty() { Plan::rollback(nodes) } else { Plan::upgrade(nodes, offers) })
+    }
+
+    /// Has a node try and install a binary: that in `file`, or without one its previous binary. Continues a trial
+    /// that is under way.
+    pub async fn replace(&self, name: &str, binary: &Binary, file: Option<&Path>, generation: u64) -> Result<()> {
+        let remote = self.remote(name);
+        let before = steady_report(&remote).await?.context("it is gone, or runs an earlier release")?;
+        if before.running == *binary {
+            return self.prove(&remote, binary).await;
+        }
+
+        if let Some(file) = file {
+            transfer(&remote, &before, binary, file).await.context("send the binary")?;
+        }
+        let attempt = Attempt {
+            binary: binary.clone(),
+            generation,
+            is_rollback: file.is_none(),
+            checks_workloads: self.options.checks_workloads,
+            seconds_max: self.options.timeout.as_secs(),
+        };
+        // The node's restart can cut off its response.
+        if let Err(error) = remote.send(&before, &Request::Try(attempt), &[]).await {
+            let is_unchanged = |now: Report| now.nonce == before.nonce && now.phase == Phase::Running;
+            if error.is::<Rejected>() || remote.report().await.ok().flatten().is_some_and(is_unchanged) {
+                return Err(error);
+            }
+        }
+        self.prove(&remote, binary).await
+    }
+
+    /// Follows a trial until the node runs an installed binary again.
+    async fn prove(&self, remote: &Remote<'_>, binary: &Binary) -> Result<()> {
+        let started = Instant::now();
+        let mut passing_since = None;
+        let mut failed_checks = String::new();
+        let mut state = String::new();
+        while started.elapsed() < self.options.timeout.saturating_add(RESTART_TIME_MAX) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let report = match remote.report().await {
+                Ok(Some(report)) if report.phase != Phase::Restarting => report,
+                other => {
+                    state =
+                        other.err().map_or("it has not finished its start".to_owned(), |error| format!("{error:#}"));
+                    passing_since = None;
+                    continue;
+                }
+            };
+            if report.running != *binary {
+                let failure = printable(report.failure.as_deref().unwrap_or("the trial was interrupted"));
+                bail!("it went back to {}, because {failure}{failed_checks}", report.running);
+            }
+
+            state = format!("it runs {binary}");
+            if let Err(error) = remote.send(&report, &Request::Check, &[]).await {
+                let message = format!("\nThese checks failed: {error}");
+                if error.is::<Rejected>() && message != failed_checks {
+                    (self.options.on_failed_checks)(remote.name, &error.to_string());
+                    failed_checks = message;
+                }
+                passing_since = None;
+                continue;
+            }
+
+            failed_checks.clear();
+            if report.phase == Phase::Running {
+                return Ok(());
+            }
+            if passing_since.get_or_insert_with(Instant::now).elapsed() >= SETTLE_TIME
+                && let Err(error) = remote.send(&report, &Request::Confirm, &[]).await
+            {
+                failed_checks = format!("\nThe confirmation failed: {error:#}");
+            }
+        }
+        bail!("it has not recovered, so read its log: {state}{failed_checks}")
+    }
+
+    async fn survey(&self, node: &Value, own: &str) -> Node {
+        let name = node.name().to_owned();
+        let state = match self.options.excluded_nodes.contains(&name) {
+            true => State::Excluded,
+            false => match steady_report(&self.remote(&name)).await {
+                Ok(Some(report)) => State::Known(Box::new(report)),
+                Ok(None) => State::Predates,
+                Err(error) => State::Unknown(format!("{error:#}")),
+            },
+        };
+        Node {
+            is_control_plane: name == own || node.at(&["metadata", "labels", CONTROL_PLANE_LABEL]).is_some(),
+            version: printable(node.str_at(&["metadata", "annotations", AGENT_ANNOTATION])),
+            name,
+            state,
+        }
+    }
+
+    fn remote<'a>(&'a self, name: &'a str) -> Remote<'a> {
+        Remote { client: &self.client, admin: &self.admin, name }
+    }
+}
+
+/// Waits for a node that is restarting.
+async fn steady_report(remote: &Remote<'_>) -> Result<Option<Report>> {
+    let ask = async || {
+        let report = remote.report().await?;
+        ensure!(report.as_ref().is_none_or(|report| report.phase != Phase::Restarting), "it is restarting");
+        Ok(report)
+    };
+    patiently(ask).await
+}
+
+async fn patiently<T>(call: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let started = Instant::now();
+    loop {
+        let result =
+            tokio::time::timeout(RESTART_TIME_MAX, call()).await.unwrap_or_else(|_| Err(anyhow!("no response")));
+        match result {
+            Err(error) if !error.is::<Rejected>() && started.elapsed() < SURVEY_TIME_MAX => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn transfer(remote: &Remote<'_>, report: &Report, binary: &Binary, path: &Path) -> Result<()> {
+    let file = File::open(path).with_context(|| format!("open {}", path.display()))?;
+    let received = report.received.as_ref().filter(|(digest, _)| *digest == binary.sha256);
+    let mut offset = received.map_or(0, |(_, length)| *length);
+    while offset < binary.bytes {
+        let mut chunk = vec![0; usize::try_from(CHUNK_BYTES.min(binary.bytes - offset))?];
+        coracle_tasks::blocking(|| file.read_exact_at(&mut chunk, offset))
+            .with_context(|| format!("read {}", path.display()))?;
+
+        let request = Request::Receive { binary: binary.clone(), offset };
+        patiently(async || remote.send(report, &request, &chunk).await).await?;
+        offset += CHUNK_BYTES;
+    }
+    Ok(())
+}

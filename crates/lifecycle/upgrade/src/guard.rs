@@ -1,0 +1,205 @@
+//! The process that runs a binary on trial, and then becomes either that binary or the old one again.
+//!
+//! It keeps the node's PID throughout, so it needs no help from a service manager, and none from the new binary.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use coracle_files::{Durability, Replace};
+use coracle_host::fs::remove_all;
+use coracle_host::process;
+use rustix::process::Signal;
+use tokio::io::AsyncReadExt as _;
+use tokio::process::{Child, ChildStderr};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::binary::{self, RUNNING};
+use crate::protocol::Attempt;
+use crate::record::Dir;
+
+/// The hidden subcommands of the guard and of its child. Both take the directory, and then the node's arguments.
+const GUARD_COMMAND: &str = "upgrade-guard";
+const CHILD_COMMAND: &str = "upgrade-trial";
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const STOP_TIME_MAX: Duration = Duration::from_secs(30);
+/// A process that the child has left may keep its log open.
+const LOG_TIME_MAX: Duration = Duration::from_secs(2);
+const LOG_TAIL_BYTES: usize = 2048;
+
+static REQUESTED: OnceLock<Dir> = OnceLock::new();
+
+/// Becomes the guard if the node has stopped for a trial, and returns otherwise. `arguments` start the node again.
+pub fn enter_if_requested(arguments: impl FnOnce() -> Vec<String>) -> Result<()> {
+    let Some(dir) = REQUESTED.get() else { return Ok(()) };
+    Err(this_binary()?.arg(GUARD_COMMAND).arg(&dir.0).args(arguments()).exec()).context("start the upgrade's guard")
+}
+
+/// Returns `None` unless the command line is that of a guard or of its child.
+#[must_use]
+pub fn main(arguments: &[String]) -> Option<ExitCode> {
+    let [_, command, dir, arguments @ ..] = arguments else { return None };
+    let result = match command.as_str() {
+        GUARD_COMMAND => guard(&Dir(dir.into()), arguments),
+        CHILD_COMMAND => become_candidate(&Dir(dir.into()), arguments),
+        _ => return None,
+    };
+    Some(result.inspect_err(log).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
+}
+
+/// Stops the node in the usual way, after which it calls [`enter_if_requested`].
+pub(crate) fn request(dir: &Dir) -> Result<()> {
+    REQUESTED.get_or_init(|| dir.clone());
+    Ok(rustix::process::kill_process(rustix::process::getpid(), Signal::TERM)?)
+}
+
+/// Returns `Ok` only if the node was told to stop.
+fn guard(dir: &Dir, arguments: &[String]) -> Result<()> {
+    let installed = binary::installed_path()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut is_stopped = false;
+    let result = runtime.block_on(trial(dir, &installed, arguments, &mut is_stopped));
+
+    // The helper processes of the old node were children of this PID, and have been replaced.
+    while process::reap().is_some() {}
+    remove_all(&dir.candidate()).unwrap_or_else(|error| log(&error.into()));
+
+    let mut next = match result {
+        Ok(()) => Command::new(&installed),
+        Err(error) => {
+            dir.update(|record| record.failure = Some(format!("{error:#}"))).unwrap_or_else(|error| log(&error));
+            log(&error.context("going back to the former binary"));
+            this_binary()?
+        }
+    };
+    if is_stopped { Ok(()) } else { Err(next.args(arguments).exec()).context("start the node again") }
+}
+
+/// Succeeds if the candidate is installed. Its process has ended in any case.
+async fn trial(dir: &Dir, installed: &Path, arguments: &[String], is_stopped: &mut bool) -> Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut stop_signal = async || tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} };
+    let attempt = dir.load()?.attempt.context("no trial is recorded")?;
+
+    let mut command = tokio::process::Command::new(RUNNING);
+    command.arg(CHILD_COMMAND).arg(&dir.0).args(arguments).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut child = command.spawn().context("start the new binary")?;
+    let (sender, tail) = watch::channel(Vec::new());
+    let stderr = child.stderr.take().context("no standard error")?;
+    let relay = coracle_tasks::Task::finite("trial log", relay_log(stderr, sender)).spawn();
+
+    let verdict = tokio::select! {
+        biased;
+        () = stop_signal() => {
+            *is_stopped = true;
+            Err(anyhow!("Coracle was stopped during the trial"))
+        }
+        status = child.wait() => {
+            let _ = timeout(LOG_TIME_MAX, relay).await;
+            let tail = String::from_utf8_lossy(&tail.borrow()).into_owned();
+            let line = tail.trim_end().lines().next_back().unwrap_or("it printed no error");
+            bail!("the new binary ended ({}): {line}", status?)
+        }
+        confirmed = timeout(Duration::from_secs(attempt.seconds_max), confirmation(dir)) => {
+            confirmed.ok().with_context(|| format!("the new binary was not confirmed within {} s", attempt.seconds_max))
+        }
+    };
+
+    // The child serves while the files are copied.
+    let result = verdict
+        .and_then(|()| install(dir, installed, &attempt).with_context(|| format!("install {}", installed.display())));
+    stop(&mut child).await;
+    *is_stopped |= timeout(Duration::from_millis(1), stop_signal()).await.is_ok();
+    result
+}
+
+async fn confirmation(dir: &Dir) {
+    while !dir.load().is_ok_and(|record| record.is_confirmed) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn stop(child: &mut Child) {
+    if let Some(pid) = child.id() {
+        let _ = process::kill(pid.cast_signed(), Signal::TERM.as_raw());
+    }
+    if timeout(STOP_TIME_MAX, child.wait()).await.is_err() {
+        let _ = timeout(STOP_TIME_MAX, child.kill()).await;
+    }
+}
+
+/// Replaces the installed file, once the way back is on disk.
+fn install(dir: &Dir, installed: &Path, attempt: &Attempt) -> Result<()> {
+    let old = Path::new(RUNNING).metadata()?;
+    let replace = Replace::new(installed, Durability::Synced).via(installed.with_file_name(".coracle-upgrade.new"));
+    // A copy gets the SELinux label of its directory, which a link would not.
+    replace.mode(0o700).write_with(|mut file| {
+        std::io::copy(&mut File::open(dir.candidate())?, &mut file)?;
+        std::os::unix::fs::fchown(file, Some(old.uid()), Some(old.gid()))?;
+        file.set_permissions(old.permissions())?;
+        if attempt.is_rollback { Ok(()) } else { keep_previous(dir, attempt) }
+    })?;
+
+    // The binary is installed, whatever fails from here on.
+    let noted = dir.update(|record| {
+        record.remember(installed, &attempt.binary);
+        record.previous.take_if(|_| attempt.is_rollback);
+    });
+    noted.unwrap_or_else(|error| log(&error));
+    if attempt.is_rollback {
+        remove_all(&dir.previous()).unwrap_or_else(|error| log(&error.into()));
+    }
+    Ok(())
+}
+
+fn keep_previous(dir: &Dir, attempt: &Attempt) -> Result<()> {
+    let previous = dir.load()?.running()?;
+    let copy = |mut file: &File| std::io::copy(&mut File::open(RUNNING)?, &mut file).map(drop);
+    Replace::new(&dir.previous(), Durability::Whole).mode(0o755).write_with(copy)?;
+
+    dir.update(|record| {
+        record.generation = attempt.generation;
+        record.installed.clone_from(&attempt.binary.sha256);
+        record.previous = Some(previous);
+    })
+}
+
+fn become_candidate(dir: &Dir, arguments: &[String]) -> Result<()> {
+    // Otherwise it would keep the data directory's lock from the restart of a guard that was killed.
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    Err(Command::new(dir.candidate()).args(arguments).exec()).context("run the new binary")
+}
+
+/// Prefers the installed path, which gives the process its name.
+fn this_binary() -> Result<Command> {
+    let installed = binary::installed_path()?;
+    let mut command =
+        Command::new(if binary::is_running(&installed) { installed.as_path() } else { Path::new(RUNNING) });
+    command.arg0(&installed);
+    Ok(command)
+}
+
+async fn relay_log(mut stderr: ChildStderr, tail: watch::Sender<Vec<u8>>) {
+    let mut buffer = [0; LOG_TAIL_BYTES];
+    while let Ok(length @ 1..) = stderr.read(&mut buffer).await {
+        let _ = std::io::stderr().write_all(&buffer[..length]);
+        tail.send_modify(|tail| {
+            tail.extend_from_slice(&buffer[..length]);
+            tail.drain(..tail.len().saturating_sub(LOG_TAIL_BYTES));
+        });
+    }
+}
+
+/// A log on a full disk must not keep the node from starting again.
+fn log(error: &anyhow::Error) {
+    let _ = writeln!(std::io::stderr(), "coracle: {error:#}");
+}

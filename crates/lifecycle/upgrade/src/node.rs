@@ -1,0 +1,162 @@
+//! The part of an upgrade that runs on each node, behind the kubelet's route `/upgrade`.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use coracle_bootstrap::DataDir;
+use coracle_host::fs::{remove_all, same_file_system};
+use coracle_host::info::statfs;
+use coracle_json::Value;
+use coracle_well_known::thresholds::IMAGE_FS_AVAILABLE;
+use tokio::runtime::Handle;
+
+use crate::protocol::{Attempt, Binary, Phase, Report, Request, Role};
+use crate::record::{Dir, Record};
+use crate::signature::Signed;
+use crate::{Checks, binary, guard};
+
+/// Responds to `coracle upgrade`. It reads nothing until the first request.
+pub struct Upgrader {
+    data_dir: DataDir,
+    dir: Dir,
+    role: Role,
+    checks: Checks,
+    nonce: String,
+    runtime: Handle,
+    running: OnceLock<Binary>,
+    /// From the end of the start until a restart is due.
+    is_serving: AtomicBool,
+    /// Requests take turns, so that a report shows the result of a request whose client has gone.
+    turn: Mutex<()>,
+}
+
+impl Upgrader {
+    /// With [`Role::Managed`], the place of the binary can still leave it to the machine's owner.
+    #[must_use]
+    pub fn new(data_dir: &DataDir, role: Role, checks: Checks) -> Self {
+        Self {
+            data_dir: data_dir.clone(),
+            dir: Dir::of(data_dir),
+            role,
+            checks,
+            nonce: uuid::Uuid::new_v4().to_string(),
+            runtime: Handle::current(),
+            running: OnceLock::new(),
+            is_serving: AtomicBool::new(false),
+            turn: Mutex::default(),
+        }
+    }
+
+    /// Call it when the node's start is complete.
+    pub fn set_started(&self) {
+        self.is_serving.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the body of the response. It blocks, and must run outside of the runtime's threads.
+    pub fn respond(&self, body: &[u8]) -> std::io::Result<Vec<u8>> {
+        Ok(coracle_json::to_vec(&self.handle(body).map_err(|error| format!("{error:#}")))?)
+    }
+
+    fn handle(&self, body: &[u8]) -> Result<Value> {
+        let _turn = coracle_tasks::locked(&self.turn);
+        let record = self.dir.load()?;
+        let report = self.report(&record)?;
+        if body.is_empty() {
+            return Ok(coracle_json::to_value(report)?);
+        }
+
+        let mut parts = body.splitn(2, |byte| *byte == b'\n');
+        let request =
+            self.authorize(parts.next().unwrap_or_default()).context("only a cluster administrator may upgrade")?;
+        ensure!(report.role == Role::Managed, "this node takes no binary from `coracle upgrade`");
+
+        match (request, report.phase) {
+            (Request::Receive { binary, offset }, Phase::Running) => {
+                self.dir.receive(&binary, offset, parts.next().unwrap_or_default())?;
+            }
+            (Request::Try(attempt), Phase::Running) => {
+                self.begin_trial(attempt, &report.running).inspect_err(|_| drop(remove_all(&self.dir.candidate())))?;
+            }
+            (Request::Check, Phase::Running | Phase::OnTrial) => {
+                let with_workloads = record.attempt.is_some_and(|attempt| attempt.checks_workloads);
+                self.runtime.block_on(self.checks.repeat(&record.passed, with_workloads))?;
+            }
+            (Request::Confirm, Phase::OnTrial) => {
+                self.dir.update(|record| record.is_confirmed = true)?;
+                self.is_serving.store(false, Ordering::Relaxed);
+            }
+            _ => bail!("the node is at another step of an upgrade"),
+        }
+        Ok(Value::Null)
+    }
+
+    fn authorize(&self, line: &[u8]) -> Result<Request> {
+        let signed: Signed = coracle_json::from_slice(line).context("the request is not signed")?;
+        let ca_pem = std::fs::read(self.data_dir.pki("ca.crt")).context("read the cluster's CA")?;
+        signed.verify(&ca_pem, &self.checks.node_name, &self.nonce)
+    }
+
+    fn begin_trial(&self, attempt: Attempt, running: &Binary) -> Result<()> {
+        self.dir.stage(&attempt)?;
+        let version = self.runtime.block_on(binary::release_of(&self.dir.candidate())).context("the binary")?;
+        ensure!(
+            version == attempt.binary.version,
+            "the binary is of release {version}, not {}",
+            attempt.binary.version
+        );
+
+        let passed = self.runtime.block_on(self.checks.passing(attempt.checks_workloads))?;
+        tracing::warn!("restarting to try {}, while the pods keep running", attempt.binary);
+        self.dir.update(|record| {
+            record.measured.clear();
+            record.remember(Path::new(binary::RUNNING), running);
+            record.remember(&self.dir.candidate(), &attempt.binary);
+            record.attempt = Some(attempt);
+            record.passed = passed;
+            record.is_confirmed = false;
+            record.failure = None;
+        })?;
+
+        self.is_serving.store(false, Ordering::Relaxed);
+        guard::request(&self.dir)
+    }
+
+    fn running(&self, record: &Record) -> Result<&Binary> {
+        if let Some(known) = self.running.get() {
+            return Ok(known);
+        }
+        let measured = record.running()?;
+        Ok(self.running.get_or_init(|| measured))
+    }
+
+    fn report(&self, record: &Record) -> Result<Report> {
+        let running = self.running(record)?.clone();
+        let phase = match self.is_serving.load(Ordering::Relaxed) {
+            false => Phase::Restarting,
+            true if binary::is_running(&self.dir.candidate()) => Phase::OnTrial,
+            true => Phase::Running,
+        };
+
+        let installed = binary::installed_path()?;
+        let install_dir = installed.parent().filter(|dir| !same_file_system(dir, &self.data_dir.node()));
+        let disk = statfs(&self.data_dir.node())?;
+        // The trial of a rollback runs the previous binary itself.
+        let is_valid =
+            |previous: &Binary| record.installed == running.sha256 || (phase == Phase::OnTrial && *previous == running);
+        Ok(Report {
+            nonce: self.nonce.clone(),
+            phase,
+            role: if self.role == Role::Managed { binary::role_of(&installed) } else { self.role.clone() },
+            architecture: coracle_host::info::architecture().to_owned(),
+            previous: record.previous.clone().filter(is_valid),
+            running,
+            generation: record.generation,
+            received: self.dir.received(),
+            data_room_bytes: disk.available.saturating_sub(IMAGE_FS_AVAILABLE.of(disk.capacity)),
+            install_room_bytes: install_dir.and_then(|dir| statfs(dir).ok()).map(|disk| disk.available),
+            failure: record.failure.clone(),
+        })
+    }
+}
