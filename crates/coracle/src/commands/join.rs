@@ -61,6 +61,10 @@ pub struct Options {
     /// from its packets. The node keeps the value [default: detected when it joins].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     behind_nat: Option<bool>,
+    /// Starts the last pods, with Services and DNS, after a reboot without the API server. This keeps their Secrets on disk,
+    /// and a pod that the cluster has replaced meanwhile runs twice.
+    #[arg(long)]
+    start_offline: bool,
     /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel`.
     #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
     ignore_preflight_errors: Vec<coracle_doctor::Check>,
@@ -187,7 +191,13 @@ impl Options {
         };
         let agent = self.agent.options(data_dir, Some(&pod_cidr))?;
         let (check_kubelet_port, behind_nat) = (!self.skip_kubelet_port_check, self.behind_nat);
-        Ok(WorkerConfig { data_dir: data_dir.clone(), agent, check_kubelet_port, behind_nat })
+        Ok(WorkerConfig {
+            data_dir: data_dir.clone(),
+            agent,
+            check_kubelet_port,
+            behind_nat,
+            start_offline: self.start_offline,
+        })
     }
 }
 

@@ -87,6 +87,8 @@ pub(crate) struct NodeHost {
     pub reservations: Reservations,
     /// The node's addresses, the primary one first.
     pub ips: Vec<IpAddr>,
+    /// The saved state of a worker with `--start-offline`.
+    pub offline: Option<Arc<coracle_offline::Cache>>,
 }
 
 impl NodeHost {
@@ -111,7 +113,7 @@ impl NodeHost {
         let network = Network::start(network, host).await.context("set up the pod network")?;
         let _ = scope.network.set(network.clone());
         crate::ingress::proxy::reopen_ports(&names.host, &network).await;
-        Ok(Self { network, reservations, ips })
+        Ok(Self { network, reservations, ips, offline: None })
     }
 
     pub fn steps(&self, config: &AgentConfig) -> Result<[Step; 3]> {
@@ -218,6 +220,10 @@ impl Agent {
             network_policy::hand_over(&names.host).await?;
             host.network.clone()
         };
+        let pod_network = match host.offline.as_ref().filter(|_| names.cni_cidrs.is_none()) {
+            Some(cache) => cache.pod_network(pod_network, &names.pod_cidrs()),
+            None => pod_network,
+        };
         let (options, data_dir, shim) = (&config.options.runtime, &config.data_dir, config.options.shim.as_path());
         let setup = RuntimeSetup { options, data_dir, shim, names: &names.host, images, network: pod_network.clone() };
         let runtime = NodeRuntime::start(setup, scope).await?;
@@ -230,7 +236,7 @@ impl Agent {
         }
         let context = AgentContext { config, names, host, runtime: &runtime.builtin, clients, scope };
         let upgrade = upgrade::Route::new(&context);
-let kubelet = start_kubelet(&context, &runtime, tls, upgrade.clone()).await?;
+        let kubelet = start_kubelet(&context, &runtime, tls, upgrade.clone()).await?;
         start_components(&context).await?;
         host_guard::mark_guarded(&names.host);
         Ok(Self { runtime, kubelet, upgrade })
@@ -301,7 +307,12 @@ async fn start_components(context: &AgentContext<'_>) -> Result<()> {
     control::serve(&context.config.settings.instance, context.runtime, context.scope)
 }
 
-async fn start_kubelet(context: &AgentContext<'_>, node_runtime: &NodeRuntime, tls: ServingTls, upgrade: Arc<upgrade::Route>) -> Result<Kubelet> {
+async fn start_kubelet(
+    context: &AgentContext<'_>,
+    node_runtime: &NodeRuntime,
+    tls: ServingTls,
+    upgrade: Arc<upgrade::Route>,
+) -> Result<Kubelet> {
     let AgentContext { config, names, host, runtime, clients, scope } = *context;
     let root_dir = coracle_instance::reservations::kubelet_dir(&config.data_dir);
     std::fs::create_dir_all(root_dir.join("pods")).with_context(|| format!("create {}", root_dir.display()))?;

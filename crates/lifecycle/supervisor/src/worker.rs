@@ -1,7 +1,8 @@
 //! Lifecycle of a worker: an agent whose control plane runs on another machine.
 //!
 //! A worker that has joined starts even if the API server is unreachable, from the settings that it stored. Its pods, the
-//! Service rules and the previous DNS process then keep working until the link is back.
+//! Service rules and the previous DNS process then keep working until the link is back. After a reboot that takes
+//! `--start-offline`.
 //!
 //! A worker restarts itself when the domain or the disabled parts change in the ConfigMap `coracle-config`. It
 //! registers its Node before its kubelet starts, because the network needs the Node's pod CIDR. It stores that range
@@ -11,6 +12,7 @@ mod nat;
 mod settings;
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -26,6 +28,7 @@ use coracle_instance::{HostCluster, HostNames, Names, NodeOptions, Step};
 use coracle_join::certificates::Purpose;
 use coracle_join::{Membership, api_servers, leave, registration};
 use coracle_kubelet::Updater;
+use coracle_offline::Cache;
 use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -52,6 +55,8 @@ pub struct WorkerConfig {
     pub check_kubelet_port: bool,
     /// `--behind-nat`. `None` keeps the stored value, which the first start detects.
     pub behind_nat: Option<bool>,
+    /// Whether the node saves what it needs to start its pods without the API server.
+    pub start_offline: bool,
 }
 
 /// A running worker.
@@ -124,11 +129,13 @@ impl Worker {
             control_plane_sockets: Vec::new(),
             etcd_servers: Vec::new(),
         };
-        let host = NodeHost::prepare(&agent_config, &mut names, reservations, ips.clone(), &scope).await?;
+        let mut host = NodeHost::prepare(&agent_config, &mut names, reservations, ips.clone(), &scope).await?;
         steps.push(Step::done("network", names.describe_networks()));
         // Pods can run from here on.
         coracle_bootstrap::mark_has_data(data_dir)?;
-        let (tls, clients) = (member.serving_tls(&serving.issued), Clients::Remote(client.clone()));
+        host.offline = open_cache(config, &member.settings.node_name, &client, is_online, &scope).await?;
+        let clients = Clients::Remote(host.offline.as_ref().map_or_else(|| client.clone(), Cache::client));
+        let tls = member.serving_tls(&serving.issued);
         let agent = Agent::start(&agent_config, &names, &host, tls, &clients, &scope).await?;
         steps.extend(host.steps(&agent_config)?);
 
@@ -151,7 +158,7 @@ impl Worker {
         }
         scope.spawn("memory release", crate::memory::release_when_idle());
         let outdated = settings::follow(&client, data_dir.clone(), member.settings, installed, &scope);
-agent.upgrade.set_started();
+        agent.upgrade.set_started();
         Ok(Self { steps, is_ready: is_online, outdated, scope, _agent: agent })
     }
 
@@ -201,6 +208,23 @@ async fn update_settings(member: &mut Membership, client: &Client) -> Result<boo
         Err(error) => return Err(error.context("read the cluster's settings")),
     }
     Ok(true)
+}
+
+/// Opens the saved state of `--start-offline`, or deletes that of an earlier start.
+async fn open_cache(
+    config: &WorkerConfig,
+    node_name: &str,
+    client: &Client,
+    is_online: bool,
+    scope: &ProcessScope,
+) -> Result<Option<Arc<Cache>>> {
+    let path = config.data_dir.node().join("offline.json");
+    if !config.start_offline {
+        return Cache::remove(&path).map(|()| None);
+    }
+    let cache = Cache::open(&path, node_name, client, is_online).await;
+    scope.run("saved state", cache.clone().run(scope.stop.clone()));
+    Ok(Some(cache))
 }
 
 fn other_ca_message(member: &Membership) -> String {
