@@ -39,6 +39,7 @@ mod pods;
 mod policy;
 mod rootless;
 mod scheduler;
+mod site;
 mod soak;
 mod startup_errors;
 mod storage;
