@@ -5,11 +5,12 @@ use std::time::Duration;
 use anyhow::Result;
 use coracle_testkit::try_wait_for;
 
-use super::world::{CORACLE, Cluster, Holder, World};
+use super::world::{Cluster, Holder, World};
 
 const WAIT_MAX: Duration = Duration::from_secs(180);
 /// How long a backup or a restore runs before it is killed.
 const TRANSFER_MILLIS_MAX: usize = 800;
+const UPGRADE_MILLIS_MAX: usize = 8000;
 
 pub struct Command {
     pub name: &'static str,
@@ -37,6 +38,7 @@ pub const ALL: &[Command] = commands! {
     copy: 2 if |it| !it.containers.is_empty();
     remove: 3 if |it| !it.containers.is_empty();
     prune: 2 if |it| it.has_image;
+    upgrade: 2 if |it| it.process.is_some();
     dry_run: 1 if |it| it.has_image;
     reset: 1 if |it| it.has_image;
     reset_keeping_volumes: 1 if |it| it.has_image;
@@ -51,8 +53,10 @@ fn up(world: &mut World, index: usize) -> Result<()> {
     );
     world.maybe_interrupt(index, &format!("$C {arguments}"))?;
 
-    let mut process =
-        world.machine.spawn(&format!("up-{index}"), world.machine.command(CORACLE).args(arguments.split(' ')))?;
+    let mut process = world.machine.spawn(
+        &format!("up-{index}"),
+        world.machine.command(format!("bin-{index}/coracle")).args(arguments.split(' ')),
+    )?;
     process.wait_for_log("Ready after", WAIT_MAX)?;
     world.clusters[index].process = Some(process);
     world.clusters[index].is_current = true;
@@ -196,6 +200,33 @@ fn prune(world: &mut World, index: usize) -> Result<()> {
         _ => false,
     };
     world.destroy(index, &format!("$C {command} -f $D"), goes).map(drop)
+}
+
+/// Upgrades to a broken binary or a good one, or rolls that back. The command or the node may be killed on the way.
+fn upgrade(world: &mut World, index: usize) -> Result<()> {
+    let is_upgraded = world.sh(index, &format!("test -e data-{index}/node/upgrade/previous")).is_ok();
+    let target = world.pick(&["broken", if is_upgraded { "--rollback" } else { "new" }]);
+    let command = format!("$C upgrade $D {target}");
+
+    let millis = 1 + world.random(UPGRADE_MILLIS_MAX);
+    world.sh(index, &format!("timeout --foreground -s KILL {millis}e-3 {command} >killed.log 2>&1 || true"))?;
+    if world.random(2) == 0 {
+        kill(world, index)?;
+        up(world, index)?;
+    }
+    world.check()?;
+
+    let script = match target {
+        "broken" => format!("({command} 2>&1 || true) | tee -a /dev/stderr | grep 'it went back'"),
+        "new" => format!("{command}; cmp new bin-{index}/coracle"),
+        _ => format!("{command}; cmp old bin-{index}/coracle"),
+    };
+    // The node may still be acting on the last request of the killed command.
+    try_wait_for("the upgrade", WAIT_MAX, || world.sh(index, &script))?;
+
+    // Each start makes its context the current one.
+    world.clusters.iter_mut().for_each(|cluster| cluster.is_current = false);
+    Ok(())
 }
 
 fn dry_run(world: &mut World, index: usize) -> Result<()> {

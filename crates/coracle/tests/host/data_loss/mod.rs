@@ -2,7 +2,7 @@
 //! file must be intact unless the [model](world) allows its loss.
 //!
 //! `CORACLE_SEEDS=17..18` replays a sequence, and a wider range searches for more. To cover another command, add it to
-//! [`commands::ALL`].
+//! [`commands::ALL`]. `CORACLE_COMMANDS=up,upgrade,upgrade` runs those commands on one cluster instead.
 
 mod commands;
 mod world;
@@ -27,7 +27,14 @@ fn no_sequence_of_commands_loses_a_file() -> Result<()> {
 fn run(seed: u64) -> Result<()> {
     let lab = Lab::new()?;
     let mut world = World::new(lab.machine("host")?, seed)?;
-    for step in 0..STEPS {
+    let script = std::env::var("CORACLE_COMMANDS").ok();
+    for name in script.iter().flat_map(|names| names.split(',')) {
+        let command = commands::ALL.iter().find(|command| command.name == name).context("no such command")?;
+        (command.run)(&mut world, 0)?;
+        world.check()?;
+    }
+
+    for step in 0..script.map_or(STEPS, |_| 0) {
         let index = world.random(2);
         let possible = commands::ALL.iter().filter(|command| (command.is_possible)(&world.clusters[index]));
         let weighted: Vec<_> = possible.flat_map(|command| std::iter::repeat_n(command, command.weight)).collect();

@@ -53,6 +53,11 @@ impl World {
         machine.sh("mkdir -p home data-0 data-1/volumes; mount -t tmpfs disk data-1/volumes")?;
         machine.sh("mkdir -p data-1/engine/volumes; mount -t tmpfs disk data-1/engine/volumes")?;
 
+        // An upgrade replaces the binary of its cluster.
+        machine.sh(&format!("strip {CORACLE} -o old; cp old new; echo >>new"))?;
+        machine.sh(&format!("cc {} -DREAL='\"{CORACLE}\"' -o broken", crate::site::BROKEN_SOURCE))?;
+        machine.sh("for dir in bin-0 bin-1; do mkdir $dir; ln old $dir/coracle; done")?;
+
         let mut world = Self { clusters: Default::default(), machine, random: seed, last_id: 0 };
         for index in 0..2 {
             for dir in ["backups", "etcd/data", "volumes/pvc-00000000-0000-0000-0000-000000000000_other_cluster"] {
