@@ -216,10 +216,11 @@ impl Options {
         let secrets = self.secret.iter().map(|text| read_secret(text).with_context(|| format!("--secret {text}")));
         let agents = self.ssh.iter().map(|text| ssh_agent(text).with_context(|| format!("--ssh {text}")));
         let build_args = [&["SOURCE_DATE_EPOCH".to_owned()], self.build_arg.as_slice()].concat();
+        let build_args = pairs(&build_args, |name| std::env::var(name).ok());
         Ok(coracle_builder::Options {
             target: self.target.clone(),
             platform: self.platform.as_deref().map(Platform::parse).transpose().context("--platform")?,
-            build_args: pairs(&build_args, |name| std::env::var(name).ok()),
+            build_args: super::docker_config::proxies().into_iter().chain(build_args).collect(),
             labels: pairs(&self.label, |_| Some(String::new())),
             secrets: secrets.collect::<Result<_>>()?,
             ssh_agents: agents.collect::<Result<_>>()?,

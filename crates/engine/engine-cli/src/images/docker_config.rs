@@ -23,6 +23,19 @@ pub(super) fn files() -> ConfigFiles {
     ConfigFiles { paths: paths.collect(), helper_path: None }
 }
 
+/// Returns the variables that `proxies.default` stands for, in upper and lower case. Source: docker/cli `ParseProxyConfig`.
+pub(crate) fn proxies() -> Vec<(String, String)> {
+    // A file that is unusable is reported when credentials are looked up.
+    let config = files().paths.pop().and_then(|path| parse(std::fs::read(path).ok()?).ok()).unwrap_or_default();
+    let variables = ["http", "https", "ftp", "no", "all"].into_iter().filter_map(|kind| {
+        let value =
+            config["proxies"]["default"][format!("{kind}Proxy").as_str()].as_str().filter(|it| !it.is_empty())?;
+        let name = format!("{kind}_proxy");
+        Some([name.to_uppercase(), name].map(|name| (name, value.to_owned())))
+    });
+    variables.flatten().collect()
+}
+
 /// Returns the registry in a server name or URL.
 pub(super) fn registry_of(server: &str) -> &str {
     let server = server.split_once("://").map_or(server, |(_, rest)| rest);

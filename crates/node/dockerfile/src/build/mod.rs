@@ -8,7 +8,7 @@ mod owner;
 mod run;
 mod slots;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -109,6 +109,7 @@ pub fn build(store: &ImageStore, dockerfile: &Dockerfile, options: &Options, bac
         context: Files::context(options.context.as_deref(), options.ignore_file.as_deref())?,
         stages: dockerfile.stages.iter().map(|_| OnceLock::new()).collect(),
         images: Mutex::default(),
+        emptied_caches: Mutex::default(),
         slots: Slots::default(),
         step_count: AtomicUsize::new(0),
         first_error: Mutex::default(),
@@ -137,6 +138,8 @@ struct Builder<'a> {
     stages: Vec<OnceLock<Option<(Draft, Scope)>>>,
     /// The images in use, by name and platform.
     images: Mutex<BTreeMap<(String, Platform), Arc<Mutex<Option<Draft>>>>>,
+    /// The cache mounts that a step without a cache has emptied.
+    emptied_caches: Mutex<BTreeSet<String>>,
     slots: Slots,
     step_count: AtomicUsize,
     first_error: Mutex<Option<Error>>,

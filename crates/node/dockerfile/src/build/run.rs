@@ -110,7 +110,7 @@ impl Builder<'_> {
         for name in &step.missing_devices {
             self.backend.report(Event::Warning(&format!("RUN does not get the optional device {name}")));
         }
-        let (mut resources, mut mounts) = (self.prepare(step, &inputs)?, Vec::new());
+        let (mut resources, mut mounts) = (self.prepare(step, &inputs, current.uses_cache)?, Vec::new());
         for (index, (spec, input)) in step.mounts.iter().zip(&inputs).enumerate() {
             let path = resources.scratch.path().join(format!("mount-{index}"));
             let source = self.mount_source(spec, path, input.as_ref(), &mut resources)?;
@@ -150,13 +150,17 @@ impl Builder<'_> {
         format!("{content}{uid}:{gid}:{mode:o}:{namespace}{id}")
     }
 
-    fn prepare(&self, step: &RunStep, inputs: &[Option<MountInput<'_>>]) -> Result<Resources> {
+    fn prepare(&self, step: &RunStep, inputs: &[Option<MountInput<'_>>], uses_cache: bool) -> Result<Resources> {
         let mut exclusive = BTreeMap::<_, bool>::new();
         for (mount, input) in step.mounts.iter().zip(inputs) {
             if let MountKind::Cache { id, is_exclusive, permissions, .. } = &mount.kind {
                 *exclusive.entry(self.cache_name(id, *permissions, input.as_ref())).or_default() |= is_exclusive;
             }
         }
+        if !uses_cache {
+            exclusive.keys().try_for_each(|name| self.empty_cache_once(name))?;
+        }
+
         // In the order of their names, so that two builds cannot wait for each other.
         let mut caches = BTreeMap::new();
         for (name, is_exclusive) in exclusive {
@@ -169,6 +173,22 @@ impl Builder<'_> {
         let scratch = self.store.temporary("run");
         scratch.create_dir()?;
         Ok(Resources { scratch, environment, caches, copies: Vec::new(), has_changed_input: false })
+    }
+
+    /// The later steps of a build keep what its earlier ones have put there.
+    fn empty_cache_once(&self, name: &str) -> Result<()> {
+        let mut emptied = coracle_tasks::locked(&self.emptied_caches);
+        if !emptied.insert(name.to_owned()) {
+            return Ok(());
+        }
+
+        // Moved first, so that no kill leaves half of it.
+        let garbage = self.store.temporary("cache");
+        let cache = self.store.cache_mount(name, true)?;
+        match std::fs::rename(cache.path(), garbage.path()) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            result => Ok(result.context(|| format!("remove {}", cache.path().display()))?),
+        }
     }
 
     /// Prepares a mount, at `path` if it needs a file. Returns `None` if nothing is to be mounted.

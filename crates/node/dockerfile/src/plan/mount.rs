@@ -116,7 +116,12 @@ impl Options {
 pub(super) fn plan(text: &str, index: usize, input: &Input<'_>) -> Result<MountSpec> {
     let mut options = Options::parse(text)?;
     let mut target = options.text("target").map(|target| Path::new("/").join(input.in_working_dir(&target)));
-    let (kind, read_only) = match options.text("type").map(|it| it.to_ascii_lowercase()).as_deref().unwrap_or("bind") {
+    let type_name = options.text("type").unwrap_or_else(|| "bind".to_owned()).to_ascii_lowercase();
+    if !["secret", "ssh"].contains(&type_name.as_str()) {
+        target.get_or_insert_with(|| Path::new("/").join(input.in_working_dir("")));
+    }
+
+    let (kind, read_only) = match type_name.as_str() {
         "bind" => {
             let (from, source) = (options.text("from"), options.text("source").unwrap_or_default());
             (MountKind::Bind { from, source }, options.flag("readonly", true)?)
@@ -137,7 +142,7 @@ pub(super) fn plan(text: &str, index: usize, input: &Input<'_>) -> Result<MountS
     if let Some(name) = options.0.keys().find(|name| !COMMON_OPTIONS.contains(&name.as_str())) {
         return Err(invalid!("the option {name} is not supported for this type"));
     }
-    if target.as_ref().map_or(!matches!(kind, MountKind::Secret { .. }), |target| target.parent().is_none()) {
+    if target.as_ref().is_some_and(|target| target.parent().is_none()) {
         return Err(invalid!("it needs a target other than /"));
     }
     Ok(MountSpec { kind, target, read_only })
