@@ -132,6 +132,7 @@ impl Backend for EngineBackend<'_> {
                 Event::Started { step, stage, number, total, text }
             }
             dockerfile::Event::Cached { step } => Event::Cached { step },
+            dockerfile::Event::Finished { step, error } => Event::Finished { step, error },
             dockerfile::Event::Warning(text) => Event::Warning(text),
         });
     }
@@ -171,7 +172,8 @@ pub(crate) fn authorization(url: &str, options: &Options) -> Option<String> {
 }
 
 pub(crate) fn secret(options: &Options, id: &str) -> Option<String> {
-    options.secrets.get(id).map(|content| String::from_utf8_lossy(content).trim().to_owned())
+    // If the client is gone, the build is canceled anyway.
+    options.secret(id).ok()?.map(|content| String::from_utf8_lossy(&content).trim().to_owned())
 }
 
 /// Returns the host of a URL, without its port.

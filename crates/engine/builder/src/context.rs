@@ -48,6 +48,21 @@ impl Context {
         Ok(Self { content: Content::Local(path.to_owned()), _temporary: None })
     }
 
+    /// Has no files.
+    #[must_use]
+    pub fn empty() -> Self {
+        Self { content: Content::Dockerfile(Vec::new()), _temporary: None }
+    }
+
+    /// Uses files that came from elsewhere. Fails if their `.dockerignore` leads to a file of this machine.
+    pub fn received(dir: &Path) -> Result<Self> {
+        let root = dir.canonicalize().context(|| "open the build context".to_owned())?;
+        if root.join(".dockerignore").canonicalize().is_ok_and(|path| !path.starts_with(&root)) {
+            return Err(Error::Invalid(".dockerignore leads through a symlink out of the build context".to_owned()));
+        }
+        Ok(Self { content: Content::Unpacked(dir.to_owned()), _temporary: None })
+    }
+
     /// Unpacks a tar archive, plain or compressed with gzip, zstd, xz or bzip2.
     pub fn from_archive(images: &ImageStore, archive: &File) -> Result<Self> {
         Self::unpack(images, archive)?
@@ -90,7 +105,7 @@ impl Context {
         if !dir.is_dir() {
             return Err(Error::Invalid(format!("the repository has no directory {}", source.subdir.display())));
         }
-        Ok(Self { content: Content::Unpacked(dir), _temporary: Some(temporary) })
+        Ok(Self { content: Self::received(&dir)?.content, _temporary: Some(temporary) })
     }
 
     /// Returns the directory, unless the context is empty.
@@ -133,7 +148,7 @@ impl Context {
         dir.create_dir()?;
         let listed = coracle_image::extract_archive(archive, dir.path());
         let listed = listed.map_err(|error| error.during("extract the build context"))?;
-        Ok(listed.map(|_| Self { content: Content::Unpacked(dir.path().to_owned()), _temporary: Some(dir) }))
+        listed.map(|_| Ok(Self { content: Self::received(dir.path())?.content, _temporary: Some(dir) })).transpose()
     }
 }
 

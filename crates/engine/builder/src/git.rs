@@ -1,6 +1,6 @@
 //! Checks a repository out with the host's `git`, which gets none of the host's configuration, keys or passwords.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use base64::Engine as _;
@@ -44,8 +44,19 @@ const FETCHED: &str = "refs/fetched";
 const NOT_FOUND: i32 = 127;
 
 /// Checks a commit out into an empty directory, and returns its ID.
-pub(crate) async fn check_out(source: &GitSource, dir: &Path, options: &Options) -> Result<String> {
-    let (git, remote) = (Git { source, dir, options }, source.remote.as_str());
+/// The call itself blocks, while it asks the client for credentials.
+pub(crate) fn check_out<'a>(
+    source: &'a GitSource,
+    dir: &'a Path,
+    options: &Options,
+) -> impl Future<Output = Result<String>> {
+    let agent = options.ssh_agent("default").ok().flatten();
+    fetch(Git { source, dir, agent, authorization: authorization(&source.remote, options) })
+}
+
+async fn fetch(git: Git<'_>) -> Result<String> {
+    let Git { source, dir, .. } = git;
+    let remote = source.remote.as_str();
     git.run(&["init", "-q"]).await?;
     git.run(&["remote", "add", "origin", "--", &without_password(remote)]).await?;
     let reference = if source.reference.is_empty() { "HEAD" } else { &source.reference };
@@ -86,7 +97,8 @@ pub(crate) async fn check_out(source: &GitSource, dir: &Path, options: &Options)
 struct Git<'a> {
     source: &'a GitSource,
     dir: &'a Path,
-    options: &'a Options,
+    agent: Option<PathBuf>,
+    authorization: Option<String>,
 }
 
 /// Kills the helpers of a `git` that was abandoned, before it is reaped.
@@ -108,8 +120,8 @@ impl Git<'_> {
         command.args(["-c", r#"umask 022 && exec git "$@""#, "sh"]).args(arguments).current_dir(self.dir);
         let inherited = INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
         command.env_clear().envs(inherited).envs(ENVIRONMENT);
-        command.envs(self.options.ssh_agents.get("default").map(|socket| ("SSH_AUTH_SOCK", socket)));
-        if let Some(value) = self.authorization() {
+        command.envs(self.agent.as_ref().map(|socket| ("SSH_AUTH_SOCK", socket)));
+        if let Some(value) = &self.authorization {
             command.env("GIT_CONFIG_COUNT", "1").env("GIT_CONFIG_VALUE_0", format!("Authorization: {value}"));
             command.env("GIT_CONFIG_KEY_0", format!("http.{}.extraHeader", without_password(&self.source.remote)));
         }
@@ -131,18 +143,18 @@ impl Git<'_> {
             }
         }
     }
+}
 
-    /// Source: Docker's documentation of build secrets, "Git authentication for remote contexts".
-    fn authorization(&self) -> Option<String> {
-        let remote = Some(&self.source.remote).filter(|remote| remote.starts_with("http"))?;
-        [format!(".{}", host_of(remote)), String::new()].iter().find_map(|suffix| {
-            secret(self.options, &format!("GIT_AUTH_HEADER{suffix}")).or_else(|| {
-                let token = secret(self.options, &format!("GIT_AUTH_TOKEN{suffix}"))?;
-                let encoded = base64::engine::general_purpose::STANDARD.encode(format!("x-access-token:{token}"));
-                Some(format!("basic {encoded}"))
-            })
+/// Source: Docker's documentation of build secrets, "Git authentication for remote contexts".
+fn authorization(remote: &str, options: &Options) -> Option<String> {
+    let remote = Some(remote).filter(|remote| remote.starts_with("http"))?;
+    [format!(".{}", host_of(remote)), String::new()].iter().find_map(|suffix| {
+        secret(options, &format!("GIT_AUTH_HEADER{suffix}")).or_else(|| {
+            let token = secret(options, &format!("GIT_AUTH_TOKEN{suffix}"))?;
+            let encoded = base64::engine::general_purpose::STANDARD.encode(format!("x-access-token:{token}"));
+            Some(format!("basic {encoded}"))
         })
-    }
+    })
 }
 
 /// Removes the user and the password from a web URL.

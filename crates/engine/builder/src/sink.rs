@@ -43,6 +43,13 @@ pub enum Event<'a> {
         /// Its exit code.
         code: i32,
     },
+    /// An instruction has ended.
+    Finished {
+        /// As in [`Self::Started`].
+        step: usize,
+        /// Why it failed, if it did.
+        error: Option<&'a coracle_dockerfile::Error>,
+    },
     /// A problem that does not stop the build.
     Warning(&'a str),
     /// The pull of an image starts.
@@ -100,6 +107,7 @@ impl Sink for TextSink {
                 out.is_mid_line = bytes.last().map_or(out.is_mid_line, |last| *last != b'\n');
             }
             Event::Exited { .. } => out.end_line(),
+            Event::Finished { .. } => {}
             Event::Warning(text) => out.line(&format!("coracle: warning: {text}")),
             Event::Pulling(name) => out.line(&format!("{}: Pulling from {}", name.target(), name.repository)),
             Event::Pulled(name, pulled) => {

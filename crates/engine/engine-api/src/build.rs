@@ -167,7 +167,7 @@ impl Sink for Messages {
                 let text = take_text(&mut locked(&self.unsent)[usize::from(is_stderr)], bytes);
                 self.text(&if is_stderr { RED.join(&text) } else { text });
             }
-            Event::Exited { .. } => {}
+            Event::Exited { .. } | Event::Finished { .. } => {}
             Event::Warning(text) => self.line(&format!("[Warning] {text}")),
             Event::Pulling(name) => self.output.try_message(&progress::pulling(name)),
             Event::Pulled(name, pulled) => {

@@ -22,7 +22,7 @@ mod pattern;
 mod plan;
 mod stages;
 
-pub use build::{Backend, BackendResult, Command, Event, Mount, MountSource, NamedContext, Options, Outcome, build};
+pub use build::{Backend, BackendResult, Client, Command, Event, Mount, MountSource, NamedContext, Options, Outcome, build};
 pub use error::{Error, Result};
 pub use git::GitSource;
 pub use plan::{Network, Permissions, apply_changes, check_platform};

@@ -58,6 +58,7 @@ pub(crate) struct Ignore(Vec<Rule>);
 
 #[derive(Debug)]
 struct Rule {
+    pattern: String,
     regex: Regex,
     is_exception: bool,
     /// The pattern up to its first wildcard.
@@ -86,9 +87,14 @@ impl Ignore {
         let pattern = pattern.to_string_lossy();
         if !pattern.is_empty() {
             let prefix = pattern.split(WILDCARDS).next().unwrap_or_default().to_owned();
-            self.0.push(Rule { regex: compile(&pattern)?, is_exception, prefix });
+            self.0.push(Rule { regex: compile(&pattern)?, pattern: pattern.into_owned(), is_exception, prefix });
         }
         Ok(())
+    }
+
+    /// Returns the rules as cleaned lines.
+    pub fn lines(&self) -> Vec<String> {
+        self.0.iter().map(|rule| format!("{}{}", if rule.is_exception { "!" } else { "" }, rule.pattern)).collect()
     }
 
     /// Whether the last rule that matches the path or one of its parents excludes it.

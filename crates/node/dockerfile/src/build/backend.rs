@@ -52,6 +52,13 @@ pub enum Event<'a> {
         /// As in [`Self::Started`].
         step: usize,
     },
+    /// An instruction has ended.
+    Finished {
+        /// As in [`Self::Started`].
+        step: usize,
+        /// Why it failed, if it did.
+        error: Option<&'a crate::Error>,
+    },
     /// A problem that does not stop the build.
     Warning(&'a str),
 }

@@ -87,6 +87,11 @@ impl Files {
         Self { origin: Origin::Context, ..Self::extracted(dir) }
     }
 
+    /// Returns the copy of a client's context, which only this build writes to.
+    pub fn received(dir: &Path, ignore: Ignore) -> Self {
+        Self { ignore: Arc::new(ignore), ..Self::checkout(dir) }
+    }
+
     /// Hides what `rules` exclude below the directory `dir`.
     pub fn filtered(mut self, dir: &Path, rules: Arc<Ignore>) -> Self {
         self.filters.push((dir.to_owned(), rules));

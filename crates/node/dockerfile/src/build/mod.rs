@@ -1,6 +1,7 @@
 //! Executes the steps of a Dockerfile. Only the stages that the target needs are built, each on a thread of its own.
 
 mod backend;
+mod client;
 mod copy;
 mod destination;
 mod files;
@@ -14,6 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 pub use backend::{Backend, BackendResult, Event};
+pub use client::Client;
 use coracle_image::{Digest, Draft, History, ImageRecord, ImageStore, Platform, Reference};
 use coracle_tasks::locked;
 use files::Files;
@@ -33,6 +35,10 @@ const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/b
 pub struct Options {
     /// The directory that `COPY` reads; `None` for an empty one.
     pub context: Option<PathBuf>,
+    /// Supplies the contexts, secrets and SSH agents that are not on this machine.
+    pub client: Option<Arc<dyn Client>>,
+    /// The name of the client's context that takes the place of `context`.
+    pub client_context: Option<String>,
     /// Replaces the context's `.dockerignore`, if it exists.
     pub ignore_file: Option<PathBuf>,
     /// What stands in for the stages and images of these names.
@@ -58,15 +64,20 @@ pub struct Options {
 }
 
 /// A context in addition to the main one.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub enum NamedContext {
     /// A directory, with its own `.dockerignore`.
     Dir(PathBuf),
     /// The image of this name.
     Image(String),
+    /// The context that the [`Client`] has under this name.
+    Client(String),
+    /// The result of another build.
+    Built(Box<Draft>),
 }
 
 /// The result of a build, which is not in the store's index yet.
+#[derive(Clone)]
 pub struct Outcome {
     /// The files and the configuration.
     pub draft: Draft,
@@ -229,14 +240,16 @@ impl Builder<'_> {
             return Err(invalid!("the base name {} is empty", stage.base));
         }
         let parent = self.dockerfile.find_stage(&name, progress.index).map(|parent| self.stage(parent)).transpose()?;
-        self.start(progress, 1, &stage.from.text)?;
-        let (mut draft, scope) = match parent {
+        let step = self.start(progress, 1, &stage.from.text)?;
+        let base = match parent {
             Some((draft, scope)) => {
                 let scope = scope.inherit(&draft.config);
-                (draft, scope)
+                Ok((draft, scope))
             }
-            None => (self.image(&name, &progress.platform)?, Scope::default()),
+            None => self.image(&name, &progress.platform).map(|draft| (draft, Scope::default())),
         };
+        let (mut draft, scope) = self.finish(step, base)?;
+
         let environment = &mut draft.config.config.env;
         if !environment.iter().any(|variable| variable.starts_with("PATH=")) {
             environment.push(DEFAULT_PATH.to_owned());
@@ -283,18 +296,28 @@ impl Builder<'_> {
         let draft = match self.named_context(name) {
             _ if name == "scratch" => self.store.draft(None)?,
             Some(NamedContext::Dir(dir)) => self.image_of(&Files::context(Some(dir), None)?)?,
+            Some(NamedContext::Client(name)) => self.image_of(&self.client_files(name, None, &["."])?)?,
+            Some(NamedContext::Built(draft)) => Draft::clone(draft),
+            Some(NamedContext::Image(name)) if name == "scratch" => self.store.draft(None)?,
             Some(NamedContext::Image(name)) => pull(name)?,
             None => pull(name)?,
         };
         Ok(entry.insert(draft).clone())
     }
 
-    /// Returns the files that `--from` names.
-    fn files(&self, progress: &Progress, from: Option<&str>) -> Result<Files> {
-        let Some(name) = from else { return Ok(self.context.clone()) };
-        if let Some(NamedContext::Dir(dir)) = self.named_context(name) {
-            return Files::context(Some(dir), None);
+    /// Returns the files that `--from` names. Those outside of `paths` may be missing.
+    fn files(&self, progress: &Progress, from: Option<&str>, paths: &[&str]) -> Result<Files> {
+        let name = match (from, &self.options.client_context) {
+            (None, None) => return Ok(self.context.clone()),
+            (None, Some(name)) => return self.client_files(name, self.options.ignore_file.as_deref(), paths),
+            (Some(name), _) => name,
+        };
+        match self.named_context(name) {
+            Some(NamedContext::Dir(dir)) => return Files::context(Some(dir), None),
+            Some(NamedContext::Client(name)) => return self.client_files(name, None, paths),
+            _ => {}
         }
+
         let draft = match self.dockerfile.find_source(name, progress.index)? {
             Some(index) => self.stage(index)?.0,
             None => self.image(name, &self.platform)?,
@@ -312,19 +335,31 @@ impl Builder<'_> {
     ) -> Result<()> {
         let step = scope.plan(instruction, &mut draft.config, &self.args)?;
         // Other stages first, so that their progress is not reported as part of this step.
-        let sources = step.sources().into_iter().map(|from| self.files(progress, from)).collect::<Result<Vec<_>>>()?;
+        let sources = step.sources().into_iter().map(|(from, paths)| self.files(progress, from, &paths));
+        let sources = sources.collect::<Result<Vec<_>>>()?;
+
+        let started = self.start(progress, number, text)?;
         let current = Current {
-            step: self.start(progress, number, text)?,
+            step: started,
             history: History { created_by: instruction.text.clone(), ..History::default() },
             uses_cache: progress.uses_cache,
         };
-        match &step {
-            Step::None => draft.config.history.push(History { empty_layer: true, ..current.history }),
-            Step::CreateDir(path) => self.create_dir(path, draft, current)?,
-            Step::Copy(step) => self.copy(step, &sources[0], draft, current)?,
-            Step::Run(step) => self.run(step, &sources, draft, current)?,
-        }
-        Ok(())
+        let result = match &step {
+            Step::None => {
+                draft.config.history.push(History { empty_layer: true, ..current.history });
+                Ok(())
+            }
+            Step::CreateDir(path) => self.create_dir(path, draft, current),
+            Step::Copy(step) => self.copy(step, &sources[0], draft, current),
+            Step::Run(step) => self.run(step, &sources, draft, current),
+        };
+        self.finish(started, result)
+    }
+
+    /// Reports the end of an instruction, and passes its result on.
+    fn finish<T>(&self, step: usize, result: Result<T>) -> Result<T> {
+        self.backend.report(Event::Finished { step, error: result.as_ref().err() });
+        result
     }
 
     /// Adds the result of an earlier step with the same key, or else returns the slot in which to execute this one.

@@ -209,7 +209,8 @@ impl Builder<'_> {
                 if dir.exists() { dir } else { self.create_cache(&dir, path, *permissions, input, resources)? }
             }
             MountKind::Ssh { id, is_required, permissions } => {
-                let Some((agent, target)) = self.options.ssh_agents.get(id).cloned().zip(spec.target.as_ref()) else {
+                let agent = self.backend_result(self.options.ssh_agent(id))?;
+                let Some((agent, target)) = agent.zip(spec.target.as_ref()) else {
                     let missing = invalid!("the SSH agent {id} is required: pass it with --ssh {id}");
                     return if *is_required { Err(missing) } else { Ok(None) };
                 };
@@ -217,7 +218,7 @@ impl Builder<'_> {
                 return Ok(Some(MountSource::SshAgent { agent, socket: path, permissions: *permissions }));
             }
             MountKind::Secret { id, variable, is_required, permissions } => {
-                let Some(content) = self.options.secrets.get(id) else {
+                let Some(content) = &self.backend_result(self.options.secret(id))? else {
                     let missing = invalid!("the secret {id} is required: pass it with --secret id={id},src=FILE");
                     return if *is_required { Err(missing) } else { Ok(None) };
                 };

@@ -57,12 +57,21 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// Returns the stage or image that a copy, or each mount that has one, reads; `None` stands for the build context.
-    pub fn sources(&self) -> Vec<Option<&str>> {
+    /// Returns the stage or image that a copy, or each mount that has one, reads, with the paths in it. `None` stands for
+    /// the build context.
+    pub fn sources(&self) -> Vec<(Option<&str>, Vec<&str>)> {
         match self {
             Self::None | Self::CreateDir(_) => Vec::new(),
-            Self::Copy(step) => vec![step.from.as_deref()],
-            Self::Run(step) => step.mounts.iter().filter_map(MountSpec::input).map(|(from, _)| from).collect(),
+            Self::Copy(step) => {
+                let paths = step.sources.iter().filter_map(|source| match source {
+                    Source::Path(path) => Some(path.as_str()),
+                    _ => None,
+                });
+                vec![(step.from.as_deref(), paths.collect())]
+            }
+            Self::Run(step) => {
+                step.mounts.iter().filter_map(MountSpec::input).map(|(from, path)| (from, vec![path])).collect()
+            }
         }
     }
 }
