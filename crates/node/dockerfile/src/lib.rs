@@ -22,8 +22,11 @@ mod pattern;
 mod plan;
 mod stages;
 
-pub use build::{Backend, BackendResult, Client, Command, Event, Mount, MountSource, NamedContext, Options, Outcome, build};
+pub use build::{
+    Backend, BackendResult, Client, Command, Event, Mount, MountSource, NamedContext, Options, Outcome, build,
+};
 pub use error::{Error, Result};
 pub use git::GitSource;
+pub use parse::is_standard_frontend;
 pub use plan::{Network, Permissions, apply_changes, check_platform};
 pub use stages::Dockerfile;

@@ -127,7 +127,8 @@ fn parse_directives(file: &str, text: &str) -> Result<char> {
 }
 
 /// Whether a `syntax` directive names Docker's frontend, in any registry or mirror.
-fn is_standard_frontend(value: &str) -> bool {
+#[must_use]
+pub fn is_standard_frontend(value: &str) -> bool {
     let image = value.split_whitespace().next().unwrap_or_default().split('@').next().unwrap_or_default();
     let name = image.rsplit('/').next().unwrap_or_default().split(':').next().unwrap_or_default();
     ["dockerfile", "dockerfile-upstream", "dockerfile.v0"].contains(&name)
