@@ -22,6 +22,10 @@ pub(crate) fn build(service: &Service, request: &mut Request, _: &str) -> Result
     let (options, mut settings) = (options(&request.query)?, settings(&request.query)?);
     let all = credentials::by_registry(request.header("x-registry-config"))?;
     settings.credentials = Arc::new(move |image| credentials::for_image(&all, image));
+    if request.query.text("version") == "2" {
+        return crate::buildkit::build(service, request, options, settings);
+    }
+
     let (store, cancel) = (images::open(service)?.store, Cancel::new()?);
     let (client, output, tags) = (request.client.clone(), request.output.clone(), options.tags.clone());
     let sink = Messages { output: output.clone(), unsent: Mutex::default() };
@@ -65,10 +69,6 @@ pub(crate) fn prune(service: &Service, request: &mut Request, _: &str) -> Result
     Ok(Response::json(200, &json!({"CachesDeleted": [], "SpaceReclaimed": freed})))
 }
 
-pub(crate) fn needs_buildkit() -> Error {
-    Error::new(501, "BuildKit's protocol is not supported by Coracle: set DOCKER_BUILDKIT=0, or use `coracle build`")
-}
-
 impl From<coracle_builder::Error> for Error {
     fn from(error: coracle_builder::Error) -> Self {
         Self::new(if error.is_invalid() { 400 } else { 500 }, error)
@@ -76,13 +76,10 @@ impl From<coracle_builder::Error> for Error {
 }
 
 fn options(query: &Query) -> Result<Options> {
-    if query.text("version") == "2" {
-        return Err(needs_buildkit());
-    }
     reject_settings(&[
         ("squash", query.flag("squash")),
         ("cgroupparent", query.optional("cgroupparent").is_some()),
-        ("outputs", query.optional("outputs").is_some()),
+        ("outputs", query.optional("outputs").is_some() && query.text("version") != "2"),
         ("ulimits in a build", query.json("ulimits")?.as_array().is_some_and(|limits| !limits.is_empty())),
         ("isolation", !["", "default"].contains(&query.text("isolation"))),
     ])?;
@@ -213,6 +210,6 @@ mod tests {
     fn rejects_what_it_cannot_do() {
         let status = |query| options(&Query::parse(query)).map(drop).map_err(|error| error.status);
         assert_eq!(status("t=a:1&rm=1&ulimits=null&buildargs={\"A\":null}&version=1&isolation=default"), Ok(()));
-        assert_eq!(["version=2", "squash=1", "t=A", "platform=x"].map(status), [501, 400, 400, 400].map(Err));
+        assert_eq!(["outputs=[]", "squash=1", "t=A", "platform=x"].map(status), [400; 4].map(Err));
     }
 }

@@ -10,6 +10,7 @@
 //! Source: the Docker Engine API reference, version 1.47.
 
 mod build;
+mod buildkit;
 mod child;
 mod containers;
 mod error;
@@ -42,6 +43,7 @@ struct Service {
     engine: Engine,
     data_dir: PathBuf,
     execs: exec::Execs,
+    sessions: coracle_buildkit::Sessions,
     watches: watch::Watches,
 }
 

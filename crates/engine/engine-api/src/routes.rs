@@ -5,7 +5,7 @@ use crate::error::{Error, Result};
 use crate::http::{Request, Response};
 use crate::images::{self, transfer};
 use crate::version::Version;
-use crate::{Service, build, exec, networks, system, volumes};
+use crate::{Service, build, buildkit, exec, networks, system, volumes};
 
 /// Gets the part of the path that `*` stands for.
 type Handler = fn(&Service, &mut Request, &str) -> Result<Response>;
@@ -50,6 +50,9 @@ const ROUTES: &[(&str, &str, Handler)] = &[
     ("POST", "/commit", images::commit),
     ("POST", "/build", build::build),
     ("POST", "/build/prune", build::prune),
+    ("POST", "/grpc", buildkit::grpc),
+    ("POST", "/session", buildkit::session),
+    ("GET", "/distribution/*/json", transfer::describe),
     ("GET", "/images/json", images::list),
     ("POST", "/images/create", transfer::create),
     ("POST", "/images/load", transfer::load),
@@ -101,9 +104,8 @@ fn missing(path: &str) -> Error {
             Error { status: 503, ..Error::unsupported("Swarm") }
         }
         ["plugins", ..] => Error::new(501, "plugins are not supported by Coracle"),
-        ["session" | "grpc"] | ["build", "cancel"] => build::needs_buildkit(),
+        ["build", "cancel"] => Error::unsupported("canceling a build other than by closing its connection"),
         ["images", "search"] => Error::unsupported("searching a registry"),
-        ["distribution", ..] => Error::unsupported("inspecting an image in its registry"),
         ["containers", _, "checkpoints", ..] => Error::unsupported("checkpointing a container"),
         ["containers", _, "attach", "ws"] => Error::unsupported("attaching through a WebSocket"),
         _ => Error::not_found("page not found"),
@@ -127,7 +129,7 @@ mod tests {
             ("GET", "", Err(404)),
             ("POST", "/swarm/init", Err(503)),
             ("GET", "/plugins", Err(501)),
-            ("POST", "/session", Err(501)),
+            ("POST", "/build/cancel", Err(501)),
         ] {
             assert_eq!(find(method, path).map(|(_, name)| name).map_err(|error| error.status), expected, "{path}");
         }

@@ -47,8 +47,8 @@ pub(crate) fn serve_until(
     {
         tracing::warn!(%error, container = container.config().name, "failed to start a container by its restart policy");
     }
-    let (execs, watches) = Default::default();
-    let service = Arc::new(Service { engine, data_dir: data_dir.to_owned(), execs, watches });
+    let (execs, sessions, watches) = Default::default();
+    let service = Arc::new(Service { engine, data_dir: data_dir.to_owned(), execs, sessions, watches });
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     // Each connection may occupy a thread, and pulls need some more.
     let runtime = builder.worker_threads(1).enable_all().max_blocking_threads(2 * CONNECTIONS_MAX).build();

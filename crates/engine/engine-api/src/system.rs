@@ -14,9 +14,9 @@ use crate::{Service, containers, images, set_fields};
 
 pub(crate) fn ping(_: &Service, _: &mut Request, _: &str) -> Result<Response> {
     let response = Response::text(200, "text/plain; charset=utf-8", "OK".to_owned());
-    // The classic builder is version 1.
+    // BuildKit is version 2.
     Ok(response
-        .with_header("builder-version", "1")
+        .with_header("builder-version", "2")
         .with_header("swarm", "inactive")
         .with_header("cache-control", "no-store"))
 }

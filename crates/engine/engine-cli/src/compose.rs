@@ -40,8 +40,8 @@ impl Compose {
     pub(crate) fn run(&self) -> Result<ExitCode> {
         let program = find_program()?;
         let mut command = Command::new(&program);
-        // Compose would otherwise ask for BuildKit, or follow a context to another engine.
-        command.args(&self.arguments).env("DOCKER_HOST", self.docker_host()?).env("DOCKER_BUILDKIT", "0");
+        // Compose would otherwise follow a builder or a context to another engine.
+        command.args(&self.arguments).env("DOCKER_HOST", self.docker_host()?).env("BUILDX_BUILDER", "default");
         for name in ["DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH", "COMPOSE_BAKE"] {
             command.env_remove(name);
         }

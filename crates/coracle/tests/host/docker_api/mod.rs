@@ -38,6 +38,31 @@ fn runs_an_application_with_compose() -> Result<()> {
     run(include_str!("compose.sh"))
 }
 
+/// Runs scripts of `buildkit/` with the buildx in `target/PACKAGE`.
+fn run_with_buildx(package: &str, scripts: &str) -> Result<()> {
+    run(&format!(r#"BUILDX={package}; for script in prelude {scripts}; do . "$FILES/buildkit/$script.sh"; done"#))
+}
+
+#[test]
+fn buildx_builds_and_exports() -> Result<()> {
+    run_with_buildx("buildx", "inputs outputs")
+}
+
+#[test]
+fn buildx_bakes_alone_and_for_compose() -> Result<()> {
+    run_with_buildx("buildx", "bake compose")
+}
+
+#[test]
+fn buildx_of_debian_13_builds_too() -> Result<()> {
+    run_with_buildx("buildx-old", "outputs bake")
+}
+
+#[test]
+fn buildx_gets_errors_for_bad_input() -> Result<()> {
+    run_with_buildx("buildx", "bad_input")
+}
+
 #[test]
 fn serves_testcontainers() -> Result<()> {
     run("serve\nTESTCONTAINERS_RYUK_DISABLED=true \"$TOOLS/testcontainers/bin/python\" -B \"$FILES/containers.py\"\n")

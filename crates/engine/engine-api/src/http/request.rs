@@ -82,11 +82,7 @@ impl Request {
 
     /// Takes the connection from HTTP, and answers that a stream in both directions follows.
     pub fn hijack(&mut self, is_multiplexed: bool) -> Result<Hijacked> {
-        self.discard_body();
-        let (takeover, taken) = oneshot::channel();
-        self.takeovers.blocking_send(takeover).map_err(|_| Error::disconnected())?;
-        let (early_input, _release) = taken.blocking_recv().map_err(|_| Error::disconnected())?;
-        let mut hijacked = Hijacked { client: self.client.clone(), early_input, _release };
+        let mut hijacked = self.take_connection()?;
         let (status, headers) = match self.header("upgrade") {
             "" => ("200 OK", ""),
             _ => ("101 UPGRADED", "Connection: Upgrade\r\nUpgrade: tcp\r\n"),
@@ -94,6 +90,25 @@ impl Request {
         let content_type = self.stream_type(is_multiplexed);
         hijacked.send_head(&format!("HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\n{headers}\r\n"))?;
         Ok(hijacked)
+    }
+
+    /// Takes the connection from HTTP/1, and answers that HTTP/2 follows.
+    pub fn upgrade_to_h2c(&mut self) -> Result<Hijacked> {
+        if self.header("upgrade") != "h2c" {
+            return Err(Error::invalid("the request needs the header Upgrade: h2c"));
+        }
+
+        let mut hijacked = self.take_connection()?;
+        hijacked.send_head("HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n")?;
+        Ok(hijacked)
+    }
+
+    fn take_connection(&mut self) -> Result<Hijacked> {
+        self.discard_body();
+        let (takeover, taken) = oneshot::channel();
+        self.takeovers.blocking_send(takeover).map_err(|_| Error::disconnected())?;
+        let (early_input, _release) = taken.blocking_recv().map_err(|_| Error::disconnected())?;
+        Ok(Hijacked { client: self.client.clone(), early_input, _release })
     }
 
     pub(super) fn finish(mut self, result: Result<Response>) {

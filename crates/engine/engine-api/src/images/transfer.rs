@@ -85,6 +85,27 @@ pub(crate) fn push(service: &Service, request: &mut Request, name: &str) -> Resu
     Ok(Response::default())
 }
 
+/// Describes an image in its registry.
+pub(crate) fn describe(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
+    let reference = coracle_image::Reference::parse(name)?;
+    let credentials = credentials::from_header(request.header("x-registry-auth"));
+    let store = open(service)?.store;
+    let (digest, content, config) = while_connected(&request.client, store.describe_remote(&reference, &credentials))??;
+
+    let document: coracle_json::Value = coracle_json::from_slice(&content)?;
+    let (kind, platforms) = match config {
+        Some(config) => ("manifest", vec![json!({"architecture": config.architecture, "os": config.os})]),
+        None => {
+            ("index", document["manifests"].as_array().into_iter().flatten().map(|it| it["platform"].clone()).collect())
+        }
+    };
+    let media_type = document["mediaType"]
+        .as_str()
+        .map_or_else(|| format!("application/vnd.oci.image.{kind}.v1+json"), str::to_owned);
+    let descriptor = json!({"mediaType": media_type, "digest": digest, "size": content.len()});
+    Ok(Response::json(200, &json!({"Descriptor": descriptor, "Platforms": platforms})))
+}
+
 pub(crate) fn save(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
     let names = if name.is_empty() { request.query.all("names") } else { vec![name.to_owned()] };
     if names.is_empty() {
