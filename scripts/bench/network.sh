@@ -1,19 +1,21 @@
 #!/usr/bin/env bash
 # Measures the throughput of each --network backend against the same links made by hand, and what NetworkPolicies add to
 # a connection. Needs root; installs its tools. Runs in namespaces of its own, and skips backends that the kernel lacks.
+# The peer of `mesh` is the wireguard-go of `scripts/setup --slow`.
 # usage: scripts/bench/network.sh CORACLE     ROUNDS=9 ROUND_SECONDS=1 POLICIES=5000 BACKENDS="vxlan host-gw ..."
 set -euo pipefail
 coracle=$(realpath "${1:?usage: $0 CORACLE}")
 if [ $$ != 1 ]; then
   # shellcheck source=scripts/packages.sh
   . "$(dirname "$0")/../packages.sh"
-  install_programs iperf3=iperf3 busybox=busybox-static
+  install_programs iperf3=iperf3 busybox=busybox-static wg=wireguard-tools
   exec unshare --net --mount --uts --pid --mount-proc --kill-child "$0" "$coracle"
 fi
 
 # shellcheck source=scripts/bench/figures.sh
 . "$(dirname "$0")/figures.sh"
 rounds=${ROUNDS:-9} policies=${POLICIES:-5000} connections=5000 up=
+wireguard_go=$(realpath -m "$(dirname "$0")/../../target/wireguard-go/usr/bin/wireguard-go")
 work=$(mktemp -d)
 trap 'stop_cluster; rm -rf "$work"' EXIT
 cd "$work"
@@ -70,6 +72,15 @@ find_pod() {
   return 1
 }
 
+# Its process ends with its link. usage: start_wireguard_go NODE OTHER-NODE
+start_wireguard_go() {
+  for key in key1 key2; do [ -e $key ] || (umask 077 && wg genkey >$key); done
+  inside "node$1" "$wireguard_go" "tunnel$1" >&2
+  inside "node$1" wg set "tunnel$1" listen-port 51820 private-key "key$1" \
+    peer "$(wg pubkey <"key$2")" endpoint "192.0.2.$2:51820" allowed-ips "10.1.$2.0/24"
+  ip -n "node$1" link set "tunnel$1" up
+}
+
 # Two nodes on a bridge, each with a bridge and a pod, connected by plain routes or by a tunnel.
 link_by_hand() {
   ip link add switch up type bridge
@@ -86,12 +97,13 @@ link_by_hand() {
     inside node$n sysctl -qw net.ipv4.ip_forward=1
     local mtu=1500 route=(via "192.0.2.$other") ends=(local "192.0.2.$n" remote "192.0.2.$other")
     case $1 in
-      vxlan) mtu=1450 && ip -n node$n link add tunnel up mtu $mtu type vxlan id 1 dstport 8472 "${ends[@]}" ;;
-      ipip) mtu=1480 && ip -n node$n link add tunnel up mtu $mtu type ipip "${ends[@]}" ;;
+      vxlan) mtu=1450 && ip -n node$n link add tunnel$n up mtu $mtu type vxlan id 1 dstport 8472 "${ends[@]}" ;;
+      ipip) mtu=1480 && ip -n node$n link add tunnel$n up mtu $mtu type ipip "${ends[@]}" ;;
+      mesh) mtu=1420 && start_wireguard_go $n $other ;;
     esac
     if [ $mtu != 1500 ]; then
-      ip -n node$n address add 10.1.$n.0/32 dev tunnel
-      route=(via "10.1.$other.0" dev tunnel onlink)
+      ip -n node$n address add 10.1.$n.0/32 dev tunnel$n
+      route=(via "10.1.$other.0" dev "tunnel$n" onlink)
     fi
     ip -n node$n route add 10.1.$other.0/24 "${route[@]}"
     ip -n pod$n link set eth0 up mtu $mtu
@@ -101,6 +113,7 @@ link_by_hand() {
 }
 
 unlink_by_hand() {
+  for n in 1 2; do ip -n node$n link delete tunnel$n 2>/dev/null || true; done
   for link in port1 port2 switch; do ip link delete $link; done
   for name in node1 node2 pod1 pod2; do ip netns delete $name; done
 }
@@ -118,10 +131,12 @@ stream() {
 
 # Rounds alternate between the two.
 compare_throughput() {
-  case $1 in vxlan | host-gw | bgp | ipip) link_by_hand "$1" ;; esac
+  local peer='by hand'
+  if [ "$1" = mesh ]; then peer=wireguard-go; fi
+  if [ "$1" != udp ]; then link_by_hand "$1"; fi
   for ((round = 0; round < rounds; round++)); do
     figure "Pod to pod, \`$1\`" "$(stream "$client" "$server" "$server_ip")" Mbit/s
-    if [ -e /run/netns/pod1 ]; then figure "Pod to pod, \`$1\`" "$(stream pod1 pod2 10.1.2.2)" Mbit/s 'by hand'; fi
+    if [ -e /run/netns/pod1 ]; then figure "Pod to pod, \`$1\`" "$(stream pod1 pod2 10.1.2.2)" Mbit/s "$peer"; fi
   done
   if [ -e /run/netns/pod1 ]; then unlink_by_hand; fi
 }
