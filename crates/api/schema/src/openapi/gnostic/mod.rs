@@ -4,6 +4,7 @@
 
 pub mod v2;
 pub mod v3;
+mod yaml;
 
 use coracle_api_meta::{Map, Value};
 
@@ -40,11 +41,11 @@ fn extensions(number: u32, value: &Value, out: &mut Bytes) {
     }
 }
 
-/// Writes an `Any`, which holds YAML; JSON is valid YAML.
+/// Writes an `Any`, which holds YAML.
 fn any(number: u32, value: Option<&Value>, out: &mut Bytes) {
     if let Some(value) = value {
         let mut inner = Vec::new();
-        wire::bytes(2, format!("{value}\n").as_bytes(), &mut inner);
+        wire::bytes(2, yaml::document(value).as_bytes(), &mut inner);
         wire::bytes(number, &inner, out);
     }
 }
