@@ -320,14 +320,14 @@ impl NodeRequest<'_> {
             volume.str_at(&["persistentVolumeClaim", "claimName"]).to_owned()
         };
         let driver = if claim.is_empty() {
-            volume.str_at(&["csi", "driver"]).to_owned()
+            csi_driver(volume).to_owned()
         } else {
             let found = self.lookup.find("", "persistentvolumeclaims", self.request.namespace, &claim);
             let found = found.ok_or_else(|| missing("persistentvolumeclaim", &claim))?;
             let name = found.str_at(&["spec", "volumeName"]);
             let volume = self.lookup.find("", "persistentvolumes", "", name);
             let volume = volume.ok_or_else(|| missing("persistentvolume", name))?;
-            volume.str_at(&["spec", "csi", "driver"]).to_owned()
+            csi_driver(&volume["spec"]).to_owned()
         };
         if driver.is_empty() {
             return Ok(false);
@@ -362,6 +362,23 @@ impl NodeRequest<'_> {
             }
             _ => Ok(()),
         }
+    }
+}
+
+/// Returns the driver of a volume source, or the one that upstream's kubelet migrates it to. Source: `csi-translation-lib`.
+fn csi_driver(source: &Value) -> &str {
+    const MIGRATED: [(&str, &str); 7] = [
+        ("awsElasticBlockStore", "ebs.csi.aws.com"),
+        ("azureDisk", "disk.csi.azure.com"),
+        ("azureFile", "file.csi.azure.com"),
+        ("cinder", "cinder.csi.openstack.org"),
+        ("gcePersistentDisk", "pd.csi.storage.gke.io"),
+        ("portworxVolume", "pxd.portworx.com"),
+        ("vsphereVolume", "csi.vsphere.vmware.com"),
+    ];
+    match MIGRATED.into_iter().find(|(field, _)| source[*field].is_object()) {
+        Some((_, driver)) => driver,
+        None => source.str_at(&["csi", "driver"]),
     }
 }
 

@@ -264,6 +264,7 @@ fn nodes_may_modify_only_their_own_objects() {
 fn restricts_token_audiences_of_nodes() {
     let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": {"nodeName": "a", "volumes": [
         {"name": "t", "projected": {"sources": [{"serviceAccountToken": {"audience": "vault", "path": "t"}}]}},
+        {"name": "a", "azureFile": {}},
         {"name": "d", "csi": {"driver": "disk.example"}}, {"name": "c", "persistentVolumeClaim": {"claimName": "c"}}]}});
     let cluster = Cluster::with(&[
         ("pods", pod),
@@ -275,6 +276,10 @@ fn restricts_token_audiences_of_nodes() {
             "csidrivers",
             json!({"metadata": {"name": "nfs.example"}, "spec": {"tokenRequests": [{"audience": "files"}]}}),
         ),
+        (
+            "csidrivers",
+            json!({"metadata": {"name": "file.csi.azure.com"}, "spec": {"tokenRequests": [{"audience": "azure"}]}}),
+        ),
         ("persistentvolumeclaims", json!({"metadata": {"name": "c", "namespace": "n"}, "spec": {"volumeName": "v"}})),
         ("persistentvolumes", json!({"metadata": {"name": "v"}, "spec": {"csi": {"driver": "nfs.example"}}})),
     ]);
@@ -283,7 +288,7 @@ fn restricts_token_audiences_of_nodes() {
             "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u"}}});
         Write::create("", "serviceaccounts").by_node("a").on("token").outcome(&cluster, &review)
     };
-    for audience in ["vault", "cloud", "files", "allowed-audience"] {
+    for audience in ["vault", "cloud", "files", "azure", "allowed-audience"] {
         assert_eq!(request_token(json!([audience])), "admitted", "{audience}");
     }
     assert_eq!(
