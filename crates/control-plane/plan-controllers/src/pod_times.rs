@@ -39,8 +39,9 @@ impl PodTimes {
             let Some(reported) = reported(pod, since) else { continue };
             let age = match before.as_ref().map(|before| before.get(pod.uid())) {
                 Some(Some((known, at))) if *known == reported => steady.duration_since(*at),
-                Some(_) => SignedDuration::ZERO,
-                None => now.duration_since(reported).max(SignedDuration::ZERO),
+                // No kubelet has written the status of a pod without a node.
+                Some(_) if pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some()) => SignedDuration::ZERO,
+                _ => now.duration_since(reported).max(SignedDuration::ZERO),
             };
             seen.insert(pod.uid().to_owned(), (reported, steady.checked_sub(age).unwrap_or(Timestamp::MIN)));
             let skew = now.duration_since(reported) - age;
@@ -83,7 +84,8 @@ mod tests {
     /// Returns the age that planners see, at the wall-clock and steady times given.
     fn age(times: &mut PodTimes, since: Since, reported_at: i64, (now, steady): (i64, i64)) -> i64 {
         let time = at(reported_at).to_string();
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"uid": "1"}, "status": {"phase": "Failed",
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"uid": "1"},
+            "spec": {"nodeName": "a", "containers": []}, "status": {"phase": "Failed",
             "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": time}],
             "containerStatuses": [{"name": "a", "image": "a", "imageID": "", "ready": false, "restartCount": 0,
                 "state": {"terminated": {"exitCode": 1, "finishedAt": time}}}]}});
@@ -106,5 +108,16 @@ mod tests {
     fn a_new_controller_trusts_times_in_the_past() {
         let first = |reported_at| age(&mut PodTimes::default(), Since::Ready, reported_at, (0, 0));
         assert_eq!([first(-600), first(600)], [600, 0]);
+    }
+
+    #[test]
+    fn the_time_of_a_pod_without_a_node_is_kept() {
+        let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": at(-600).to_string()});
+        let mut pods = [Arc::new(Pod::from_value(&json!({"status": {"conditions": [ready]}})).expect("pod"))];
+
+        let mut times = PodTimes::default();
+        times.correct(&mut [], Since::Ready, at(0), at(0));
+        times.correct(&mut pods, Since::Ready, at(0), at(0));
+        assert_eq!(reported(&pods[0], Since::Ready), Some(at(-600)));
     }
 }
