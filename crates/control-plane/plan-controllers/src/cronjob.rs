@@ -197,8 +197,12 @@ fn schedule(
         let message = format!("The clock was set back from {last} or later; scheduling continues from now");
         return plan.push(warn(cron_job, "ClockSetBack", message));
     }
-    if let Some(next) = next_start(cron_job, &schedule, &zone, now) {
-        plan.requeue(since(now, next) + SCHEDULE_DELTA);
+    match next_start(cron_job, &schedule, &zone, now) {
+        Some(next) => plan.requeue(since(now, next) + SCHEDULE_DELTA),
+        None => {
+            let message = format!("invalid schedule: {} : no date matches it", spec.schedule);
+            plan.push(warn(cron_job, "InvalidSchedule", message));
+        }
     }
     let deadline = spec.starting_deadline_seconds.map(from_seconds);
     let earliest = deadline.and_then(|deadline| now.checked_sub(deadline).ok()).map_or(last, |start| start.max(last));
@@ -331,5 +335,13 @@ mod tests {
                 (policy == "Replace", policy == "Replace")
             );
         }
+    }
+
+    #[test]
+    fn a_date_that_never_comes_is_reported() {
+        let cron_job = json!({"spec": {"schedule": "59 23 31 2 *", "jobTemplate": {"spec": {"template": {}}}}});
+        let cron_job = CronJob::from_value(&cron_job).expect("cron job");
+        let plan = plan(&View { cron_job: &cron_job, jobs: &[] }, "2026-01-01T00:00:00Z".parse().expect("time"));
+        assert!(plan.to_string().contains("InvalidSchedule"), "{plan}");
     }
 }
