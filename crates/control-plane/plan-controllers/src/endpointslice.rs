@@ -25,6 +25,8 @@ pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 pub const CONTROLLER: &str = "endpointslice-controller.k8s.io";
 /// The value of [`MANAGED_BY`] on slices that mirror an Endpoints object.
 pub const MIRRORING: &str = "endpointslicemirroring-controller.k8s.io";
+/// Subsets are not merged beyond this number of ports.
+const MERGED_PORTS_MAX: usize = 100;
 const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// When the pod or Service changed that caused the last update. Proxies measure their delay from it.
 const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
@@ -120,29 +122,7 @@ pub fn plan_mirror(
         owned.into_iter().for_each(|slice| plan.push(Action::delete(slice)));
         return plan;
     };
-    let mut desired = DesiredEndpoints::new();
-    for subset in endpoints.subsets.iter().flatten() {
-        let mut ports: Vec<Port> = subset
-            .ports
-            .iter()
-            .flatten()
-            .map(|port| {
-                let protocol = port.protocol.clone().unwrap_or("TCP".to_owned());
-                (port.name.clone().unwrap_or_default(), protocol, port.port, port.app_protocol.clone())
-            })
-            .collect();
-        ports.sort();
-        let ready = subset.addresses.iter().flatten().map(|address| (address, true));
-        let not_ready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
-        let mut by_type = BTreeMap::<&'static str, Vec<Endpoint>>::new();
-        for (address, ready) in ready.chain(not_ready).take(addresses_max) {
-            let address_type = if service::is_ipv6(&address.ip) { "IPv6" } else { "IPv4" };
-            by_type.entry(address_type).or_default().push(mirrored_endpoint(address, ready));
-        }
-        for (address_type, endpoints) in by_type {
-            desired.entry((address_type, ports.clone())).or_default().extend(endpoints);
-        }
-    }
+    let desired = mirrored_subsets(endpoints, addresses_max);
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
     annotations.remove(TRIGGER_TIME);
     annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
@@ -243,6 +223,47 @@ fn spread(desired: &mut DesiredEndpoints, address_type: &str, shares: &Shares) {
     for (endpoint, name) in ready.into_iter().zip(assigned.into_iter().flatten()) {
         endpoint.hints = Some(EndpointHints { for_nodes: None, for_zones: Some(vec![ForZone { name }]) });
     }
+}
+
+/// Subsets with the same addresses share slices, if the names of their ports allow it.
+fn mirrored_subsets(endpoints: &Endpoints, addresses_max: usize) -> DesiredEndpoints {
+    let mut groups: Vec<(Vec<(&EndpointAddress, bool)>, BTreeMap<String, Port>)> = Vec::new();
+    let mut positions: HashMap<Vec<&str>, usize> = HashMap::new();
+    for subset in endpoints.subsets.iter().flatten() {
+        let ports = subset.ports.iter().flatten().map(|port| {
+            let name = port.name.clone().unwrap_or_default();
+            let protocol = port.protocol.clone().unwrap_or("TCP".to_owned());
+            (name.clone(), (name, protocol, port.port, port.app_protocol.clone()))
+        });
+        let ports: BTreeMap<String, Port> = ports.collect();
+
+        let ready = subset.addresses.iter().flatten().map(|address| (address, true));
+        let not_ready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
+        let addresses: Vec<_> = ready.chain(not_ready).take(addresses_max).collect();
+        let ips: Vec<&str> = addresses.iter().map(|&(address, _)| address.ip.as_str()).collect();
+
+        let position = *positions.entry(ips).or_insert(groups.len());
+        let fits = |known: &BTreeMap<String, Port>| {
+            known.len() + ports.len() <= MERGED_PORTS_MAX && ports.keys().all(|name| !known.contains_key(name))
+        };
+        match groups.get_mut(position) {
+            Some((same, known)) if *same == addresses && fits(known) => known.extend(ports),
+            _ => groups.push((addresses, ports)),
+        }
+    }
+
+    let mut desired = DesiredEndpoints::new();
+    for (addresses, ports) in groups {
+        let mut by_type = BTreeMap::<&'static str, Vec<Endpoint>>::new();
+        for (address, ready) in addresses {
+            let address_type = if service::is_ipv6(&address.ip) { "IPv6" } else { "IPv4" };
+            by_type.entry(address_type).or_default().push(mirrored_endpoint(address, ready));
+        }
+        for (address_type, endpoints) in by_type {
+            desired.entry((address_type, ports.values().cloned().collect())).or_default().extend(endpoints);
+        }
+    }
+    desired
 }
 
 fn mirrored_endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
@@ -570,5 +591,16 @@ mod tests {
         let plan = plan_mirror(Some(&endpoints), Some(&service(&json!({"selector": {}}))), &[], 150);
         let [Action::Create { object, .. }] = plan.actions.as_slice() else { panic!("{plan}") };
         assert_eq!(object["endpoints"].as_array().map(Vec::len), Some(150));
+    }
+
+    #[test]
+    fn subsets_with_the_same_addresses_share_a_mirror() {
+        let subset = |ip: &str, name: &str, port: u16| json!({"addresses": [{"ip": ip}], "ports": [{"name": name, "port": port}]});
+        for (ip, name, slices) in [("10.0.0.1", "b", 1), ("10.0.0.1", "a", 2), ("10.0.0.2", "b", 2)] {
+            let endpoints = json!({"subsets": [subset("10.0.0.1", "a", 80), subset(ip, name, 90)]});
+            let desired = mirrored_subsets(&Endpoints::from_value(&endpoints).expect("endpoints"), 1000);
+            assert_eq!(desired.len(), slices, "{ip} {name}");
+            assert_eq!(desired.keys().map(|(_, ports)| ports.len()).sum::<usize>(), 2);
+        }
     }
 }
