@@ -3,6 +3,7 @@
 //! This file is the typed surface. The [`cache`] and the [`reflector`] behind it hold objects of any kind, so that they
 //! are compiled once instead of for each kind in each crate.
 
+mod backlog;
 mod cache;
 mod reflector;
 mod summaries;
@@ -19,6 +20,7 @@ use coracle_api_types::Object;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+pub use self::backlog::render_informers;
 use self::cache::{Cache, Filler, Mailbox, Versions};
 use self::reflector::{Kind, Progress};
 pub use self::summaries::{Summaries, SummaryChange};
@@ -124,6 +126,17 @@ impl<K: Object> Informer<K> {
     #[must_use]
     pub fn list(&self) -> Vec<Arc<K>> {
         all_typed(self.cache.list())
+    }
+
+    /// Counts all objects.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.cache.count()
+    }
+
+    /// Includes this informer in [`render_informers`], under the name of its component, until it is dropped.
+    pub fn export_metrics(&self, name: &'static str) {
+        backlog::register([K::GROUP, name, K::PLURAL, K::VERSION], &self.cache);
     }
 
     /// Returns the objects of a namespace, sorted by name.

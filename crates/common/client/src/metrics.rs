@@ -9,6 +9,8 @@ use http::Method;
 
 pub use coracle_monitor::text::{Histogram, Text, label};
 
+pub use crate::informer::render_informers;
+
 /// Seconds. Source: `rest_client_request_duration_seconds`.
 const REQUEST_SECONDS: [f64; 10] = [0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0];
 /// Seconds. Source: `workqueue_queue_duration_seconds`.

@@ -77,6 +77,17 @@ impl Cache {
         locked(&self.state).buckets(name, values).count(value)
     }
 
+    pub(super) fn count(&self) -> usize {
+        locked(&self.state).objects.len()
+    }
+
+    /// Counts the changes that the slowest subscriber has not read.
+    pub(super) fn backlog(&self) -> usize {
+        let state = locked(&self.state);
+        let mailboxes = state.subscribers.iter().filter_map(Weak::upgrade);
+        mailboxes.map(|mailbox| locked(&mailbox.pending).changes.len()).max().unwrap_or(0)
+    }
+
     pub(super) fn subscribe(&self) -> Arc<Mailbox> {
         let mut state = locked(&self.state);
         let mut pending = Pending::default();
