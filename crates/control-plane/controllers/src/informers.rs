@@ -48,7 +48,9 @@ macro_rules! informers {
 }
 
 fn start_informer<K: Object>(client: &Client, stop: &CancellationToken, fields: &str) -> Informer<K> {
-    Informer::start(Api::all(client), ListParams::default().fields(fields), stop.clone())
+    let informer = Informer::start(Api::all(client), ListParams::default().fields(fields), stop.clone());
+    informer.export_metrics("kube-controller-manager");
+    informer
 }
 
 informers! {

@@ -1,7 +1,7 @@
 //! Runs all built-in controllers in one process.
 //!
 //! [`start`] starts one shared informer per kind ([`Informers`]) and runs each controller on its own queue. Controllers
-//! interact only through API objects, and nothing polls. The logic is in `plan-controllers`; this crate builds the
+//! interact only through API objects, and by default nothing polls. The logic is in `plan-controllers`; this crate builds the
 //! views, executes the plans and holds the state that spans objects (discovery, the ownership graph). It reads no
 //! flags, files or environment variables.
 
@@ -19,8 +19,10 @@ mod gc;
 mod indexes;
 mod informers;
 mod jobs;
+mod legacy_tokens;
 mod namespaces;
 mod node_ipam;
+mod node_ttl;
 mod nodes;
 mod pace;
 mod pod_times;
@@ -108,6 +110,8 @@ pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinH
             namespaces::start(&context);
             nodes::start(&context);
             context.start(Controller::NodeIpam, node_ipam::start);
+            context.start(Controller::NodeTtl, node_ttl::start);
+            context.start(Controller::LegacyTokenCleaner, legacy_tokens::start);
             jobs::start(&context);
             storage::start(&context);
             context.start(Controller::AttachDetach, attach_detach::start);
@@ -178,6 +182,30 @@ impl Context {
             }
         };
         Task::finite("CA changes", self.stop.clone().run_until_cancelled_owned(follow)).spawn_tracked(&self.tasks);
+    }
+
+    /// Queues all objects of `informer` once in each `period`, unless that is zero.
+    fn resync<K: coracle_api_types::Object>(
+        &self,
+        informer: &coracle_client::Informer<K>,
+        queue: &Queue<coracle_api_meta::ObjectKey>,
+        period: std::time::Duration,
+    ) {
+        if period.is_zero() {
+            return;
+        }
+
+        let informer = informer.clone();
+        let queue = queue.clone();
+        let repeat = async move {
+            loop {
+                tokio::time::sleep(period).await;
+                for object in informer.list() {
+                    queue.add(coracle_api_meta::ObjectKey::new(object.namespace(), object.name()));
+                }
+            }
+        };
+        Task::until("resync", &self.stop, repeat).spawn_tracked(&self.tasks);
     }
 
     /// Returns the plan executor for a controller. `component` is the source of its events.

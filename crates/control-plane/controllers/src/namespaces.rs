@@ -72,6 +72,7 @@ fn start_root_ca(context: &Context) {
 fn start_deletion(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
+    context.resync(&informers.namespaces, &queue, context.config.settings.namespace_sync_period);
     enqueue_changes(&context.tasks, &context.stop, &informers.namespaces, &queue);
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();

@@ -109,6 +109,7 @@ fn eviction_mode(informers: &Informers, node: &Node, settings: &node_lifecycle::
 fn start_lifecycle(context: &Context) {
     let queue = Queue::new();
     let informers = context.informers.clone();
+    context.resync(&informers.nodes, &queue, context.config.settings.node_sync_period);
     enqueue_changes(&context.tasks, &context.stop, &informers.nodes, &queue);
     enqueue_mapped(&context.tasks, &context.stop, &informers.leases, &queue, |change| {
         let of_node = change.key.namespace == LEASES;

@@ -49,10 +49,12 @@ controllers! {
     Expander = "persistentvolume-expander-controller" | "persistentvolume-expander";
     GarbageCollector = "garbage-collector-controller" | "garbagecollector";
     Job = "job-controller" | "job";
+    LegacyTokenCleaner = "legacy-serviceaccount-token-cleaner-controller" | "legacy-service-account-token-cleaner";
     Mirroring = "endpointslice-mirroring-controller" | "endpointslicemirroring";
     Namespace = "namespace-controller" | "namespace";
     NodeIpam = "node-ipam-controller" | "nodeipam";
     NodeLifecycle = "node-lifecycle-controller" | "nodelifecycle";
+    NodeTtl = "ttl-controller" | "ttl";
     PodGc = "pod-garbage-collector-controller" | "podgc";
     PvcProtection = "persistentvolumeclaim-protection-controller" | "pvc-protection";
     PvProtection = "persistentvolume-protection-controller" | "pv-protection";
@@ -76,8 +78,6 @@ const MISSING: &[&str] = &[
     "cloud-node-lifecycle",
     "cloud-node-lifecycle-controller",
     "kube-apiserver-serving-clustertrustbundle-publisher-controller",
-    "legacy-service-account-token-cleaner",
-    "legacy-serviceaccount-token-cleaner-controller",
     "node-route-controller",
     "podcertificaterequest-cleaner-controller",
     "podgroup-protection-controller",
@@ -90,8 +90,6 @@ const MISSING: &[&str] = &[
     "storage-version-migrator-controller",
     "storageversion-garbage-collector-controller",
     "svm",
-    "ttl",
-    "ttl-controller",
 ];
 
 /// One item of `--controllers`.
@@ -177,6 +175,6 @@ mod tests {
     fn no_name_is_silently_ignored() {
         assert_eq!(["jobs", "-*", "-"].map(Choice::parse), [None, None, None]);
         let warns = |item| matches!(Choice::parse(item), Some(Choice::Other(Some(_))));
-        assert_eq!(["ttl", "-ttl", "-service-cidr-controller"].map(warns), [true, false, true]);
+        assert_eq!(["svm", "-svm", "-service-cidr-controller"].map(warns), [true, false, true]);
     }
 }

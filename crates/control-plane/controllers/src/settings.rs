@@ -22,6 +22,14 @@ pub struct Settings {
     pub signing_duration: Duration,
     /// The time between two recounts of a quota in which nothing changes.
     pub quota_sync_period: Duration,
+    /// The time between two checks of a node in which nothing changes; zero for none.
+    pub node_sync_period: Duration,
+    /// Likewise, for namespaces.
+    pub namespace_sync_period: Duration,
+    /// Likewise, for PVs and PVCs.
+    pub binder_sync_period: Duration,
+    /// How long a legacy token may be unused until it is invalidated, and then until it is deleted.
+    pub legacy_token_period: Duration,
     /// At least 1.
     pub slice_endpoints_max: usize,
     /// How many addresses of each subset of an Endpoints object are mirrored; at least 1.
@@ -49,6 +57,10 @@ impl Default for Settings {
             finished_pods_max: Some(12_500),
             signing_duration: Duration::from_secs(365 * 24 * 3600),
             quota_sync_period: Duration::from_secs(300),
+            node_sync_period: Duration::ZERO,
+            namespace_sync_period: Duration::ZERO,
+            binder_sync_period: Duration::ZERO,
+            legacy_token_period: Duration::from_secs(365 * 24 * 3600),
             slice_endpoints_max: 100,
             mirrored_addresses_max: 1000,
             endpoints_batch_period: Duration::ZERO,

@@ -71,6 +71,7 @@ fn start_claims(context: &Context) {
     let Some(duties) = duties(context, Controller::PvcProtection) else { return };
     let queue = Queue::new();
     let informers = context.informers.clone();
+    context.resync(&informers.claims, &queue, context.config.settings.binder_sync_period);
     enqueue_changes(&context.tasks, &context.stop, &informers.claims, &queue);
     enqueue_mapped(&context.tasks, &context.stop, &informers.volumes, &queue, {
         let informers = informers.clone();
@@ -157,6 +158,7 @@ fn start_volumes(context: &Context) {
     let Some(duties) = duties(context, Controller::PvProtection) else { return };
     let queue = Queue::new();
     let informers = context.informers.clone();
+    context.resync(&informers.volumes, &queue, context.config.settings.binder_sync_period);
     enqueue_changes(&context.tasks, &context.stop, &informers.volumes, &queue);
     enqueue_mapped(&context.tasks, &context.stop, &informers.claims, &queue, |change| {
         let named = change.old.iter().chain(&change.new).filter_map(|claim| claim.spec.as_ref()?.volume_name.clone());

@@ -47,3 +47,80 @@ async fn a_quota_keeps_its_usage_until_discovery_succeeds() {
     let quota = api.get("/api/v1/resourcequotas", "ns", "q").expect("the quota");
     assert_eq!(quota["status"], json!({"hard": {"secrets": "2"}, "used": {"secrets": "2"}}));
 }
+
+#[tokio::test(start_paused = true)]
+async fn changes_of_endpoints_are_gathered_for_the_batch_period() {
+    const ENDPOINTS: &str = "/api/v1/endpoints";
+    const SLICES: &str = "/apis/discovery.k8s.io/v1/endpointslices";
+    let period = Duration::from_secs(10);
+    for (controller, written, settings) in [
+        (Controller::Endpoints, ENDPOINTS, Settings { endpoints_batch_period: period, ..Settings::default() }),
+        (Controller::EndpointSlice, SLICES, Settings { slices_batch_period: period, ..Settings::default() }),
+        (Controller::Mirroring, SLICES, Settings { mirroring_batch_period: period, ..Settings::default() }),
+    ] {
+        let api = FakeApi::default();
+        let is_mirror = controller == Controller::Mirroring;
+        let selector = if is_mirror { json!({}) } else { json!({"app": "a"}) };
+        let spec = json!({"selector": selector, "ipFamilies": ["IPv4"], "ports": [{"port": 80, "targetPort": 80}]});
+        api.put("/api/v1/services", with(object("s"), "spec", spec));
+        api.put("/api/v1/nodes", json!({"metadata": {"name": "n"}}));
+        let _running = run_only(controller, settings, &api);
+        sleep(period).await;
+
+        // The second change does not postpone the write.
+        for (ip, is_written) in [("10.0.0.1", false), ("10.0.0.2", true)] {
+            if is_mirror {
+                api.put(ENDPOINTS, with(object("s"), "subsets", json!([{"addresses": [{"ip": ip}]}])));
+            } else {
+                let pod = with(object("p"), "metadata.labels.app", json!("a"));
+                let pod = with(pod, "spec", json!({"nodeName": "n", "containers": []}));
+                api.put(PODS, with(pod, "status.podIP", json!(ip)));
+            }
+            sleep(Duration::from_secs(6)).await;
+            assert_eq!(api.list(written, "").to_string().contains(ip), is_written, "{controller:?} {ip}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sync_period_queues_objects_that_have_not_changed() {
+    let api = FakeApi::default();
+    api.put(PODS, object("a"));
+    let context = Context::new(Config::default(), clients(api.client()), CancellationToken::new());
+
+    for (seconds, is_queued) in [(0, false), (5, true), (50, false)] {
+        let queue = Queue::new();
+        context.resync(&context.informers.pods, &queue, Duration::from_secs(seconds));
+        assert_eq!(tokio::time::timeout(Duration::from_secs(10), queue.next()).await.is_ok(), is_queued);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_nodes_get_a_longer_ttl_when_the_cluster_grows() {
+    let api = FakeApi::default();
+    let _running = run_only(Controller::NodeTtl, Settings::default(), &api);
+    for (numbers, expected) in [(0..100, "0"), (100..101, "15")] {
+        for number in numbers {
+            api.put("/api/v1/nodes", json!({"metadata": {"name": format!("n{number}")}}));
+        }
+        sleep(Duration::from_secs(600)).await;
+        let node = api.get("/api/v1/nodes", "", "n0").expect("the node");
+        assert_eq!(node["metadata"]["annotations"]["node.alpha.kubernetes.io/ttl"], expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unused_legacy_token_is_invalidated() {
+    let api = FakeApi::default();
+    let tracking = json!({"namespace": "kube-system", "name": "kube-apiserver-legacy-service-account-token-tracking"});
+    api.put("/api/v1/configmaps", json!({"metadata": tracking, "data": {"since": "2020-01-01"}}));
+    api.put("/api/v1/serviceaccounts", with(object("a"), "secrets", json!([{"name": "t"}])));
+    let secret = with(object("t"), "type", json!("kubernetes.io/service-account-token"));
+    let secret = with(secret, "metadata.annotations", json!({"kubernetes.io/service-account.name": "a"}));
+    api.put("/api/v1/secrets", with(secret, "metadata.creationTimestamp", json!("2020-01-01T00:00:00Z")));
+
+    let _running = run_only(Controller::LegacyTokenCleaner, Settings::default(), &api);
+    sleep(Duration::from_secs(60)).await;
+    let secret = api.get("/api/v1/secrets", "ns", "t").expect("the secret");
+    assert!(secret["metadata"]["labels"]["kubernetes.io/legacy-token-invalid-since"].as_str().is_some(), "{secret}");
+}

@@ -94,6 +94,18 @@ pub struct ControllerFlags {
     /// Time between two recounts of a quota in which nothing changes; 0 for none.
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
     resource_quota_sync_period: Duration,
+    /// Time between two checks of a node in which nothing changes; 0 for none.
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    node_monitor_period: Duration,
+    /// Time between two checks of a namespace in which nothing changes; 0 for none.
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    namespace_sync_period: Duration,
+    /// Time between two checks of a PV or PVC in which nothing changes; 0 for none.
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    pvclaimbinder_sync_period: Duration,
+    /// A token Secret that its ServiceAccount lists is invalidated after this time without use, and deleted after another.
+    #[arg(long, value_name = "DURATION", default_value = "8760h", value_parser = positive_duration)]
+    legacy_service_account_token_clean_up_period: Duration,
     /// Whether a mounted volume stays attached to a node that has not been ready for six minutes.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_value = "false", default_missing_value = "true", action = clap::ArgAction::Set)]
     disable_force_detach_on_timeout: bool,
@@ -151,6 +163,10 @@ impl ControllerFlags {
             finished_pods_max: usize::try_from(self.terminated_pod_gc_threshold).ok().filter(|count| *count > 0),
             signing_duration: self.cluster_signing_duration,
             quota_sync_period: self.resource_quota_sync_period,
+            node_sync_period: self.node_monitor_period,
+            namespace_sync_period: self.namespace_sync_period,
+            binder_sync_period: self.pvclaimbinder_sync_period,
+            legacy_token_period: self.legacy_service_account_token_clean_up_period,
             slice_endpoints_max: self.max_endpoints_per_slice.into(),
             mirrored_addresses_max: self.mirroring_max_endpoints_per_subset.into(),
             endpoints_batch_period: self.endpoint_updates_batch_period,

@@ -122,9 +122,6 @@ pub const CONTROLLER_MANAGER: Compat = Compat {
                     "attach-detach-reconcile-sync-period",
                     "disable-attach-detach-reconcile-sync",
                     "min-resync-period",
-                    "namespace-sync-period",
-                    "node-monitor-period",
-                    "pvclaimbinder-sync-period",
                 ],
                 &[],
                 "the controllers act on each change and deadline, and do not poll",
@@ -135,7 +132,6 @@ pub const CONTROLLER_MANAGER: Compat = Compat {
                 "the controllers start and stop together",
             ),
             warn(&["concurrent-validating-admission-policy-status-syncs"], &[], "the API server writes that status"),
-            warn(&["legacy-service-account-token-clean-up-period"], &[], "unused token Secrets are not deleted"),
             warn(
                 &[
                     "pv-recycler-increment-timeout-nfs",

@@ -80,11 +80,12 @@ fn the_controller_manager_takes_its_tuning_flags() {
 
     expected.nodes.grace_period = std::time::Duration::from_secs(20);
     expected.nodes.eviction_rate = 2.5;
+    expected.node_sync_period = std::time::Duration::from_secs(5);
     expected.finished_pods_max = None;
     expected.workers.insert(Controller::Replication, 7);
     expected.controllers.insert(0, ControllerChoice::Disable(Controller::GarbageCollector));
     let flags = "--node-monitor-grace-period 20s --node-eviction-rate=2.5 --terminated-pod-gc-threshold -1
-        --concurrent_rc_syncs=7 --enable-garbage-collector=False";
+        --node-monitor-period=5s --concurrent_rc_syncs=7 --enable-garbage-collector=False";
     assert_eq!(settings(flags), expected);
 }
 
