@@ -71,7 +71,7 @@ impl Encryption {
     /// re-encrypts all data soon afterwards, so that old keys can be removed.
     pub fn reload(&self, configuration: &str) -> Result<(), ConfigError> {
         let result = Rules::parse(configuration, &self.factory).and_then(|rules| {
-            check(&rules).map_err(|reason| ConfigError::new(format!("encryption configuration: {reason}")))?;
+            check(&rules, true).map_err(|reason| ConfigError::new(format!("encryption configuration: {reason}")))?;
             self.rules.store(rules.into());
             self.edition.fetch_add(1, Ordering::SeqCst);
             Ok(())
@@ -88,7 +88,10 @@ impl Encryption {
 
     /// Checks the health of all plugins. May block.
     pub fn check(&self) -> Result<(), Unhealthy> {
-        check(&self.rules.load_full()).map_err(Unhealthy)
+        let rules = self.rules.load_full();
+        // All together, so that one response describes one moment.
+        let probes = rules.plugins.iter().any(|plugin| plugin.needs_probe());
+        check(&rules, probes).map_err(Unhealthy)
     }
 
     /// Probes all plugins immediately, ignoring cached results.
@@ -105,9 +108,9 @@ impl Encryption {
     }
 }
 
-fn check(rules: &Rules) -> Result<(), String> {
+fn check(rules: &Rules, probes: bool) -> Result<(), String> {
     let checked = rules.plugins.iter().enumerate();
-    let failed = checked.filter_map(|(at, plugin)| Some(format!("kms-provider-{at}: {}", plugin.check().err()?)));
+    let failed = checked.filter_map(|(at, plugin)| Some(format!("kms-provider-{at}: {}", plugin.check(probes).err()?)));
     let failed: Vec<String> = failed.collect();
     match failed.as_slice() {
         [] => Ok(()),

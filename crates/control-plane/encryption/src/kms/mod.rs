@@ -58,6 +58,8 @@ struct State {
 
 struct Health {
     result: Result<(), String>,
+    /// Why the call itself failed. As upstream, a check that is answered from the cache reports only this.
+    call_error: Option<String>,
     at: Instant,
 }
 
@@ -188,18 +190,25 @@ impl Kms {
         let _ = self.shared.probed.wait_timeout_while(health, self.timeout * 3, |health| health.is_none());
     }
 
-    /// Returns the plugin's health, probing it unless a recent result is cached. May block.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    /// Returns whether the cached health is too old. May block.
+    pub(crate) fn needs_probe(&self) -> bool {
         let fresh = |health: &Health| {
             let ttl = if health.result.is_ok() { POSITIVE_TTL } else { NEGATIVE_TTL };
             health.at.elapsed() < ttl
         };
         self.wait_for_first_probe();
-        if !locked(&self.shared.health).as_ref().is_some_and(fresh) {
+        !locked(&self.shared.health).as_ref().is_some_and(fresh)
+    }
+
+    /// Returns the plugin's health: from a new probe, or else from the cache. May block.
+    pub(crate) fn check(&self, probes: bool) -> Result<(), String> {
+        self.wait_for_first_probe();
+        if probes {
             self.probe();
         }
         let health = locked(&self.shared.health);
-        health.as_ref().map_or_else(|| Err("the plugin is not responding".to_owned()), |health| health.result.clone())
+        let health = health.as_ref().ok_or("the plugin is not responding")?;
+        health.call_error.clone().filter(|_| !probes).map_or_else(|| health.result.clone(), Err)
     }
 
     /// Probes the plugin immediately.
@@ -326,6 +335,7 @@ impl Worker {
     fn probe(&mut self) -> Duration {
         let name = self.shared.name.clone();
         let status = self.call::<StatusResponse>(kms::STATUS, ());
+        let call_error = status.as_ref().err().map(ToString::to_string);
         let result = match status {
             Ok(status) => self
                 .check_status(&status)
@@ -338,7 +348,7 @@ impl Worker {
             tracing::warn!(%reason, "kms plugin failed health check probe");
         }
         let interval = if result.is_ok() { POSITIVE_INTERVAL } else { NEGATIVE_INTERVAL };
-        *locked(&self.shared.health) = Some(Health { result, at: Instant::now() });
+        *locked(&self.shared.health) = Some(Health { result, call_error, at: Instant::now() });
         self.shared.probed.notify_all();
         interval
     }
@@ -418,5 +428,19 @@ impl Worker {
         let head = Object { data: Vec::new(), key_id, source: ciphertext, annotations, source_type: 1 };
         check(&head)?;
         Ok((head, Arc::new(Dek::new(1, seed)?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cached_failure_has_only_the_error_of_the_call() {
+        let config = "{apiVersion: v2, name: gone, endpoint: 'unix:///nonexistent/kms.sock', timeout: 1m}";
+        let kms = Kms::start(&serde_saphyr::from_str(config).expect("a provider"), &Arc::default()).expect("started");
+
+        assert!(kms.check(true).is_err_and(|error| error.starts_with("failed to perform status section")));
+        assert!(kms.check(false).is_err_and(|error| error.starts_with("rpc error: code = Unavailable")));
     }
 }
