@@ -13,6 +13,7 @@ mod watches;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use coracle_client::Client;
@@ -46,6 +47,8 @@ pub struct Config {
     extenders: Vec<Extender>,
     /// Shared by the clones of this configuration.
     metrics: Arc<Metrics>,
+    /// Shared likewise.
+    is_listing: Arc<AtomicBool>,
     /// Seeds tie-breaking: the same seed and events give the same placements.
     pub seed: u64,
 }
@@ -59,7 +62,7 @@ impl Config {
             Extender::new(extender.clone()).map_err(|problem| ConfigError { field, problem })
         };
         let extenders = planner.extenders.iter().map(connect).collect::<Result<_, _>>()?;
-        Ok(Self { planner: Arc::new(planner), extenders, metrics: Arc::default(), seed: 0 })
+        Ok(Self { planner: Arc::new(planner), extenders, ..Self::default() })
     }
 
     /// Returns the values of `spec.schedulerName` that this scheduler is responsible for.
@@ -71,6 +74,12 @@ impl Config {
     /// Writes the `scheduler_*` families of the schedulers that were started with this configuration or a clone of it.
     pub fn render_metrics(&self, out: &mut Text) {
         self.metrics.render(out, &self.scheduler_names());
+    }
+
+    /// Returns whether a scheduler with this configuration has begun a term, and does not know all nodes and pods yet.
+    #[must_use]
+    pub fn is_listing(&self) -> bool {
+        self.is_listing.load(Ordering::Relaxed)
     }
 
     /// Renames the profile. Fails if there are several.
@@ -85,6 +94,7 @@ impl Config {
 
 /// Runs the scheduler until `stop` is cancelled. The task finishes once all in-flight calls have.
 pub fn start(config: Config, client: Client, stop: CancellationToken) -> tokio::task::JoinHandle<()> {
+    config.is_listing.store(true, Ordering::Relaxed);
     Task::graceful("scheduler", &stop.clone(), async move {
         let (sender, inputs) = mpsc::channel(INPUTS_MAX);
         let tasks = TaskTracker::new();
@@ -96,10 +106,12 @@ pub fn start(config: Config, client: Client, stop: CancellationToken) -> tokio::
             metrics: config.metrics.clone(),
             watched: BTreeSet::new(),
             is_synced: false,
+            is_listing: config.is_listing.clone(),
             clock: Clock::system(),
         };
         stop.run_until_cancelled(scheduler.run(inputs)).await;
         config.metrics.set_pending(PendingPods::default());
+        config.is_listing.store(false, Ordering::Relaxed);
         tasks.close();
         tasks.wait().await;
     })
@@ -133,6 +145,8 @@ struct Scheduler {
     watched: BTreeSet<Source>,
     /// All nodes and pods are known.
     is_synced: bool,
+    /// For the health check.
+    is_listing: Arc<AtomicBool>,
     /// The planner gets its steady time, since it only measures backoff and ages.
     clock: Clock,
 }
@@ -231,7 +245,10 @@ impl Scheduler {
                     }
                 }
             }
-            Input::Synced(None) => self.is_synced = true,
+            Input::Synced(None) => {
+                self.is_synced = true;
+                self.is_listing.store(false, Ordering::Relaxed);
+            }
             Input::Synced(Some(source)) => self.planner.source_synced(source),
             Input::BindingFailed(binding, BindError::Abandoned) => {
                 self.planner.binding_failed(&binding, String::new(), now);

@@ -1,13 +1,15 @@
 //! The HTTPS port of the scheduler and the controller manager. Health checks are open to all; for other paths, the API
 //! server authenticates tokens and authorizes users. Source: `k8s.io/apiserver/pkg/server/options` `Delegating*`.
 
+mod health;
+
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use coracle_client::Client;
-use coracle_client::metrics::{Text, render_queues, render_requests_of};
+use coracle_client::metrics::{Text, render_informers, render_queues, render_requests_of};
 use coracle_instance::{KUBERNETES_VERSION, Scope};
 use coracle_json::{Value, json};
 use coracle_monitor::Endpoints;
@@ -22,12 +24,13 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::standalone::certificates::self_signed;
 
+const ANONYMOUS: &str = "system:anonymous";
 const CONNECTIONS_MAX: usize = 64;
 /// A connection serves one request.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(15);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Source: the default of `--authorization-always-allow-paths`.
-const OPEN_PATHS: [&str; 3] = ["/healthz", "/livez", "/readyz"];
+pub(crate) const OPEN_PATHS: [&str; 3] = ["/healthz", "/livez", "/readyz"];
 
 /// The component whose series a port serves, beside those of the process.
 pub(crate) enum Metrics {
@@ -52,6 +55,7 @@ impl Metrics {
             }
             Self::Controllers(user_agent) => {
                 render_queues(&mut out);
+                render_informers(&mut out);
                 render_requests_of(&mut out, user_agent);
             }
         }
@@ -70,11 +74,16 @@ pub(crate) struct Server {
     pub certificate: Option<Issued>,
     /// `None` accepts only tokens.
     pub client_ca_pem: Option<watch::Receiver<String>>,
+    /// Paths that need no credentials. A trailing `*` stands for any rest.
+    pub open_paths: Vec<String>,
+    /// Whether the authorizer is asked about clients without credentials. Otherwise they are forbidden.
+    pub reviews_anonymous: bool,
 }
 
 struct Handler {
     endpoints: Endpoints,
     server: Arc<Server>,
+    stop: tokio_util::sync::CancellationToken,
 }
 
 impl Server {
@@ -88,9 +97,7 @@ impl Server {
         let server = Arc::new(self);
         let measured = server.clone();
         let endpoints = Endpoints::new(move || measured.metrics.encode());
-        // A candidate that waits for the Lease is ready too.
-        endpoints.set_ready(true);
-        scope.spawn("secure port", accept(listener, Arc::new(Handler { endpoints, server })));
+        scope.spawn("secure port", accept(listener, Arc::new(Handler { endpoints, server, stop: scope.stop.clone() })));
     }
 
     fn acceptor(&self) -> Result<TlsAcceptor> {
@@ -155,12 +162,17 @@ async fn serve_connection(stream: TcpStream, acceptor: TlsAcceptor, handler: Arc
 impl Handler {
     async fn respond(&self, request: &Request<()>, peer: Option<CertificateInfo>) -> Response<String> {
         let path = request.uri().path();
-        let access = if OPEN_PATHS.contains(&path) { Ok(StatusCode::OK) } else { self.check(request, peer).await };
+        let covers = |open: &String| open.strip_suffix('*').map_or(open == path, |start| path.starts_with(start));
+        let access = if self.server.open_paths.iter().any(covers) {
+            Ok(StatusCode::OK)
+        } else {
+            self.check(request, peer).await
+        };
         let (status, body) = match access {
-            Ok(StatusCode::OK) => {
+            Ok(StatusCode::OK) => health::respond(request.uri(), &self.checks()).unwrap_or_else(|| {
                 let response = self.endpoints.respond(path);
                 (StatusCode::from_u16(response.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), response.body)
-            }
+            }),
             Ok(status) => (status, status.canonical_reason().unwrap_or_default().to_owned()),
             Err(error) => {
                 warn_limited!(error = error.with_causes(), "failed to review a request");
@@ -174,9 +186,31 @@ impl Handler {
         response
     }
 
+    /// A candidate that waits for the Lease is ready too.
+    fn checks(&self) -> Vec<health::Check> {
+        let readiness = |name, has_failed: bool, reason: &str| health::Check {
+            name,
+            endpoints: &["readyz"],
+            failure: has_failed.then(|| reason.to_owned()),
+        };
+        let mut checks = vec![
+            health::Check { name: "ping", endpoints: &["healthz", "livez", "readyz"], failure: None },
+            health::Check { name: "loops", endpoints: &["healthz", "livez"], failure: coracle_tasks::stuck_loops() },
+            readiness("shutdown", self.stop.is_cancelled(), "process is shutting down"),
+        ];
+        if let Metrics::Scheduler(config) = &self.server.metrics {
+            checks.push(readiness("sched-handler-sync", config.is_listing(), "handlers are not fully synchronized"));
+        }
+        checks
+    }
+
     /// Returns 200 if the client may get the path, and otherwise the status to reject it with.
     async fn check(&self, request: &Request<()>, peer: Option<CertificateInfo>) -> coracle_client::Result<StatusCode> {
         let Some(user) = self.authenticate(request, peer).await? else { return Ok(StatusCode::UNAUTHORIZED) };
+        if user["username"] == ANONYMOUS && !self.server.reviews_anonymous {
+            return Ok(StatusCode::FORBIDDEN);
+        }
+
         let spec = json!({
             "user": user["username"].clone(),
             "uid": user["uid"].clone(),
@@ -200,7 +234,9 @@ impl Handler {
         }
         let authorization = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let token = authorization.and_then(|value| value.strip_prefix("Bearer ")).filter(|token| !token.is_empty());
-        let Some(token) = token else { return Ok(None) };
+        let Some(token) = token else {
+            return Ok(Some(json!({"username": ANONYMOUS, "groups": ["system:unauthenticated"]})));
+        };
         let spec = json!({"token": token});
         let status = review(&self.server.authenticator, "authentication.k8s.io/v1", "TokenReview", spec).await?;
         Ok((status["authenticated"].as_bool() == Some(true)).then(|| status["user"].clone()))

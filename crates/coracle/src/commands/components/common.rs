@@ -162,6 +162,9 @@ pub struct SecurePortFlags {
     /// Kubeconfig for SubjectAccessReviews [default: --kubeconfig].
     #[arg(long, value_name = "FILE")]
     authorization_kubeconfig: Option<PathBuf>,
+    /// Paths that need no credentials. A trailing `*` stands for any rest.
+    #[arg(long, value_name = "PATHS", value_delimiter = ',', default_value = "/healthz,/readyz,/livez", value_parser = open_path)]
+    authorization_always_allow_paths: Vec<String>,
 }
 
 impl SecurePortFlags {
@@ -173,8 +176,16 @@ impl SecurePortFlags {
             client_ca_file: self.client_ca_file,
             authentication_kubeconfig: self.authentication_kubeconfig,
             authorization_kubeconfig: self.authorization_kubeconfig,
+            open_paths: self.authorization_always_allow_paths,
         }
     }
+}
+
+fn open_path(text: &str) -> Result<String, &'static str> {
+    if text.strip_suffix('*').unwrap_or(text).contains('*') {
+        return Err("only a trailing * is allowed");
+    }
+    Ok(format!("/{}", text.trim_start_matches('/')))
 }
 
 pub fn key_pair(cert: Option<PathBuf>, key: Option<PathBuf>) -> Option<KeyPairFiles> {

@@ -47,7 +47,6 @@ const LEADER: &[Unsupported] = &[
             "requestheader-group-headers",
             "requestheader-extra-headers-prefix",
             "requestheader-uid-headers",
-            "authentication-skip-lookup",
             "authentication-tolerate-lookup-failure",
         ],
         &[],
@@ -70,7 +69,7 @@ const LEADER: &[Unsupported] = &[
         &[],
         "the port of health checks and metrics has no such setting",
     ),
-    warn(&["authorization-always-allow-paths"], &["/healthz,/readyz,/livez"], "only the health checks are open to all"),
+    warn(&["authentication-skip-lookup"], &["true"], "client CAs come only from --client-ca-file"),
     reject(&["emulated-version", "min-compatibility-version"], &[], "version emulation is not supported"),
     reject(&["leader-elect-resource-lock"], &["leases"], "the lock is a Lease"),
 ];
@@ -118,11 +117,7 @@ pub const CONTROLLER_MANAGER: Compat = Compat {
                 "only cloud providers use it",
             ),
             warn(
-                &[
-                    "attach-detach-reconcile-sync-period",
-                    "disable-attach-detach-reconcile-sync",
-                    "min-resync-period",
-                ],
+                &["attach-detach-reconcile-sync-period", "disable-attach-detach-reconcile-sync", "min-resync-period"],
                 &[],
                 "the controllers act on each change and deadline, and do not poll",
             ),

@@ -110,7 +110,7 @@ fn serves_health_and_metrics(cluster: &mut Deployment) -> Result<()> {
     }
     let metrics = "curl -fsSk https://127.0.0.1:10259/healthz
         curl -sk -w 'status %{http_code}' --oauth2-bearer \"$(kubectl create token default)\" https://127.0.0.1:10259/metrics";
-    cluster.wait("a", "curl -sk -w 'status %{http_code}' https://127.0.0.1:10259/metrics", "status 401")?;
+    cluster.wait("a", "curl -sk -w 'status %{http_code}' https://127.0.0.1:10259/metrics", "status 403")?;
     cluster.wait("a", metrics, "status 403")?;
     cluster.sh(
         "a",

@@ -56,7 +56,7 @@ fn scenario([a, b]: &mut [Host; 2]) -> Result<()> {
     let _prometheus = start_prometheus(a)?;
 
     let status = "curl -sk -o /dev/null -w '%{http_code}' https://127.0.0.1:10259/metrics";
-    a.prints(status, "401")?;
+    a.prints(status, "403")?;
     a.prints(&format!("{status} --oauth2-bearer \"$(kubectl create token default)\""), "403")?;
     // A proxy times only changes that come after its start, and a trigger time has whole seconds: by the first scrape, one has passed.
     wait_for_output("the first scrape", "1", TIMEOUT, || evaluate(a, "max(up)"))?;

@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 
 use super::ControlPlane;
 use crate::cluster::Config;
-use crate::secure_port::{Metrics, Server};
+use crate::secure_port::{Metrics, OPEN_PATHS, Server};
 
 /// The ports of health checks and metrics. 0 turns one off.
 #[derive(Debug, Clone, Copy)]
@@ -83,8 +83,16 @@ impl Listeners {
                 _ => Metrics::Controllers(name),
             };
             let (authenticator, client_ca_pem) = (client.clone(), Some(plane.cas.clients.subscribe()));
-            Server { metrics, authenticator, authorizer: client, certificate: None, client_ca_pem }
-                .start(listener, scope);
+            Server {
+                metrics,
+                authenticator,
+                authorizer: client,
+                certificate: None,
+                client_ca_pem,
+                open_paths: OPEN_PATHS.map(str::to_owned).to_vec(),
+                reviews_anonymous: false,
+            }
+            .start(listener, scope);
         }
     }
 }

@@ -26,6 +26,8 @@ pub struct SecurePort {
     pub authentication_kubeconfig: Option<PathBuf>,
     /// For SubjectAccessReviews. `None` uses the component's own kubeconfig.
     pub authorization_kubeconfig: Option<PathBuf>,
+    /// Paths that need no credentials. A trailing `*` stands for any rest.
+    pub open_paths: Vec<String>,
 }
 
 impl SecurePort {
@@ -42,6 +44,8 @@ impl SecurePort {
             |path| read_ca_bundle("--client-ca-file", path).map(|pem| tokio::sync::watch::channel(pem).1);
         let server = Server {
             metrics,
+            open_paths: self.open_paths.clone(),
+            reviews_anonymous: self.authorization_kubeconfig.is_some(),
             authenticator: delegate("--authentication-kubeconfig", &self.authentication_kubeconfig)?,
             authorizer: delegate("--authorization-kubeconfig", &self.authorization_kubeconfig)?,
             certificate: self.certificate.as_ref().map(read_certificate).transpose()?,
