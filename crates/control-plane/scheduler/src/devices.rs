@@ -123,3 +123,35 @@ async fn deallocate(api: &Api<ResourceClaim>, claim: &ResourceClaim) -> Result<(
     let cleared = ResourceClaim { status: Some(ResourceClaimStatus::default()), ..claim.clone() };
     api.update_status(&cleared).await.map(drop).map_err(|error| format!("deallocate claim {}: {error}", claim.name()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_device_that_is_not_ready_by_the_binding_timeout_is_given_back() {
+        const CLAIMS: &str = "/apis/resource.k8s.io/v1/resourceclaims";
+        let device =
+            json!({"request": "r", "driver": "d", "pool": "p", "device": "a", "bindingConditions": ["Attached"]});
+        let claim = json!({"metadata": {"namespace": "ns", "name": "c"}, "spec": {}, "status": {
+            "allocation": {"devices": {"results": [device]}}, "reservedFor": [{"resource": "pods", "name": "p", "uid": "1"}]}});
+        let api = coracle_fake_api::FakeApi::default();
+        api.put(CLAIMS, claim.clone());
+        let is_allocated = || api.get(CLAIMS, "ns", "c").expect("the claim")["status"]["allocation"].is_object();
+
+        let client = api.client();
+        let pod = Pod::from_value(&json!({"metadata": {"namespace": "ns", "name": "p", "uid": "1"}})).expect("pod");
+        let planned = ClaimUse {
+            claim: ResourceClaim::from_value(&claim).expect("claim").into(),
+            allocation: None,
+            extended: None,
+        };
+        let write = DeviceWrite::Reserve(Box::new(planned), Default::default());
+        let mut waiting = std::pin::pin!(wait_ready(&client, &pod, &write, Duration::from_secs(30)));
+
+        assert!(tokio::time::timeout(Duration::from_secs(25), &mut waiting).await.is_err() && is_allocated());
+        let result = tokio::time::timeout(Duration::from_secs(10), waiting).await.expect("given up");
+        assert_eq!(result, Err("device binding timeout: claim=c".to_owned()));
+        assert!(!is_allocated());
+    }
+}
