@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use clap::Args;
 use coracle_bootstrap::DataDir;
-use coracle_doctor::{Check, Finding, Port, PortUse, Protocol, Request, Severity};
+use coracle_doctor::{Check, Finding, Ignored, Port, PortUse, Protocol, Request, Severity};
 use coracle_supervisor::ProxyAddresses;
 use coracle_well_known::ports;
 
@@ -87,14 +87,15 @@ pub async fn run(options: Options) -> Result<ExitCode> {
 
 /// Prints the warnings about a host that is to run pods, and fails on errors other than those of the `ignored` checks.
 /// Ports and firewalls are left to the components, which report their own conflicts.
-pub fn preflight(data_dir: &Path, ignored: &[Check]) -> Result<()> {
+pub fn preflight(data_dir: &Path, ignored: &[Ignored]) -> Result<()> {
     let request = Request { data_dir, node: true, ports: &[], running_pid: None, thorough: false };
     let mut problems = coracle_doctor::examine(&request);
     rootless::amend(&mut problems);
     problems.retain(|finding| finding.severity >= Severity::Warning);
     let mut failed = Vec::new();
     for problem in problems {
-        let severity = if ignored.contains(&problem.check) { Severity::Warning } else { problem.severity };
+        let severity =
+            if ignored.iter().any(|item| item.covers(problem.check)) { Severity::Warning } else { problem.severity };
         if severity == Severity::Error {
             failed.push(problem.check.name());
         }

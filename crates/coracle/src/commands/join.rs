@@ -65,9 +65,9 @@ pub struct Options {
     /// and a pod that the cluster has replaced meanwhile runs twice.
     #[arg(long)]
     start_offline: bool,
-    /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel`.
+    /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel` or `all`.
     #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
-    ignore_preflight_errors: Vec<coracle_doctor::Check>,
+    ignore_preflight_errors: Vec<coracle_doctor::Ignored>,
     /// Log level on standard error: `warn`, `info`, `debug`, or a filter such as `coracle_kubelet=debug`.
     #[arg(long, value_name = "FILTER", default_value = "warn,nlink=error,boringtun=off")]
     log: String,

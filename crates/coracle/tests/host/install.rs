@@ -161,9 +161,14 @@ fn up_stops_before_it_changes_a_host_that_cannot_run_pods() {
     assert!(code == 1 && text.contains("too old") && text.contains("--ignore-preflight-errors=kernel"), "{text}");
     assert!(!text.contains("ok  "), "only problems are printed: {text}");
     // With the check ignored, the start gets as far as the next mistake.
-    let ignored = "coracle up --data-dir data --ignore-preflight-errors=kernel --pod-max-pids 0";
-    let (_, text) = host.run(&format!("exec unshare --net setarch --uname-2.6 {ignored}"));
-    assert!(text.contains("warning kernel") && text.contains("--pod-max-pids 0"), "{text}");
+    for command in [
+        "up --ignore-preflight-errors=kernel",
+        "init --foreground --ignore-preflight-errors=all --service-dns-domain=a.test",
+    ] {
+        let ignored = format!("coracle {command} --data-dir data --pod-max-pids 0");
+        let (_, text) = host.run(&format!("exec unshare --net setarch --uname-2.6 {ignored}"));
+        assert!(text.contains("warning kernel") && text.contains("--pod-max-pids 0"), "{text}");
+    }
 }
 
 #[test]

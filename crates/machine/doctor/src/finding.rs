@@ -99,6 +99,27 @@ impl Check {
     }
 }
 
+/// An item of `--ignore-preflight-errors`: one check, or `all`. As with kubeadm, case does not matter.
+#[derive(Debug, Clone, Copy)]
+pub struct Ignored(Option<Check>);
+
+impl Ignored {
+    /// Returns whether the errors of `check` are ignored.
+    #[must_use]
+    pub fn covers(self, check: Check) -> bool {
+        self.0.is_none_or(|own| own == check)
+    }
+}
+
+impl FromStr for Ignored {
+    type Err = UnknownCheck;
+
+    fn from_str(name: &str) -> Result<Self, UnknownCheck> {
+        let name = name.to_ascii_lowercase();
+        (name != "all").then(|| name.parse()).transpose().map(Self)
+    }
+}
+
 impl FromStr for Check {
     type Err = UnknownCheck;
 

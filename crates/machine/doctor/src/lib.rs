@@ -18,7 +18,7 @@ mod sysctls;
 
 use std::path::Path;
 
-pub use finding::{Check, Finding, Severity, UnknownCheck};
+pub use finding::{Check, Finding, Ignored, Severity, UnknownCheck};
 pub use ports::{Port, PortUse, Protocol};
 
 /// The cluster that the host should be able to run.

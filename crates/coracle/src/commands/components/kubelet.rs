@@ -35,9 +35,9 @@ pub struct KubeletFlags {
     /// Port of the unauthenticated /healthz; 0 for none.
     #[arg(long, value_name = "PORT", default_value_t = ports::KUBELET_HEALTH)]
     healthz_port: u16,
-    /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel`.
+    /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel` or `all`.
     #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
-    ignore_preflight_errors: Vec<coracle_doctor::Check>,
+    ignore_preflight_errors: Vec<coracle_doctor::Ignored>,
     #[command(flatten)]
     pub log: LogFlags,
     #[command(flatten)]

@@ -22,9 +22,9 @@ pub struct RuntimeServerFlags {
     pod_cidr: Vec<ipnet::IpNet>,
     #[command(flatten)]
     handlers: crate::flags::runtime::HandlerFlags,
-    /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel`.
+    /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel` or `all`.
     #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
-    ignore_preflight_errors: Vec<coracle_doctor::Check>,
+    ignore_preflight_errors: Vec<coracle_doctor::Ignored>,
     #[command(flatten)]
     pub log: LogFlags,
     #[command(flatten)]

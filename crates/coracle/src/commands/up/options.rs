@@ -85,9 +85,9 @@ pub struct Options {
     /// such a store is rejected.
     #[arg(long)]
     pub accept_data_loss: bool,
-    /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel`.
+    /// Starts despite the errors of these checks of `coracle doctor`, such as `cgroups,kernel` or `all`.
     #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
-    pub(super) ignore_preflight_errors: Vec<coracle_doctor::Check>,
+    pub(super) ignore_preflight_errors: Vec<coracle_doctor::Ignored>,
     /// Log level on standard error: `warn`, `info`, `debug`, or a filter such as `coracle_kubelet=debug`.
     #[arg(long, value_name = "FILTER", default_value = "warn,nlink=error,boringtun=off")]
     pub(super) log: String,

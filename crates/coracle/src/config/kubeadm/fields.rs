@@ -118,7 +118,7 @@ impl Reader<'_> {
 
         let field = "nodeRegistration.ignorePreflightErrors";
         let names = self.texts(field)?.into_iter().map(|name| name.to_ascii_lowercase());
-        let (known, others): (Vec<_>, Vec<_>) = names.partition(|name| name.parse::<coracle_doctor::Check>().is_ok());
+        let (known, others): (Vec<_>, Vec<_>) = names.partition(|name| name.parse::<coracle_doctor::Ignored>().is_ok());
         for name in others {
             self.warn(&format!("{field}: {name}"), "`coracle doctor` has no check of that name");
         }
