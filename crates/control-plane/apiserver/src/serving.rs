@@ -41,6 +41,8 @@ pub struct ServingOptions {
     pub watch_buffer_bytes_max: u64,
     /// Large responses to reads that clients have not read yet.
     pub response_buffer_bytes_max: u64,
+    /// Whether the server writes the endpoints of the Service `kubernetes`.
+    pub writes_endpoints: bool,
     /// Whether `/debug/pprof` is served.
     pub profiling: bool,
     /// Flag names and values for `/flagz`.
@@ -78,6 +80,7 @@ impl Default for ServingOptions {
             lists_max: 1000,
             watch_buffer_bytes_max: 64 << 20,
             response_buffer_bytes_max: 256 << 20,
+            writes_endpoints: true,
             profiling: true,
             flags: Vec::new(),
             allowed_origins: AllowedOrigins::default(),

@@ -42,6 +42,9 @@ pub struct ServingFlags {
     /// Whether to serve /debug/pprof [default: true].
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     profiling: Option<bool>,
+    /// With `none`, the endpoints of the Service `kubernetes` are left to you. `master-count` is taken for `lease` [default: lease].
+    #[arg(long, value_name = "TYPE", value_parser = ["lease", "master-count", "none"])]
+    endpoint_reconciler_type: Option<String>,
     /// How long to retain events [default: 1h].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     event_ttl: Option<Duration>,
@@ -102,7 +105,11 @@ impl ServingFlags {
         if reading == 0 && writing == 0 {
             bail!("--max-requests-inflight and --max-mutating-requests-inflight can not both be 0");
         }
+        if self.endpoint_reconciler_type.as_deref() == Some("master-count") {
+            eprintln!("coracle: warning: --endpoint-reconciler-type=master-count is taken for lease: the servers find each other");
+        }
         Ok(ServingOptions {
+            writes_endpoints: self.endpoint_reconciler_type.as_deref() != Some("none"),
             http2_max_streams_per_connection: self
                 .http2_max_streams_per_connection
                 .unwrap_or(usual.http2_max_streams_per_connection),

@@ -26,7 +26,6 @@ const FIXED: &[(&str, &str)] = &[
     ("enable-garbage-collector", "true"),
     ("enable-logs-handler", "false"),
     ("enable-priority-and-fairness", "true"),
-    ("endpoint-reconciler-type", "lease"),
     ("livez-grace-period", "0s"),
     ("log-json-split-stream", "false"),
     ("log-text-split-stream", "false"),

@@ -19,8 +19,8 @@ use crate::registry::resources::CRDS;
 use crate::registry::{computed, delete, update};
 use crate::server::Server;
 
-/// Priorities of `metrics.k8s.io`. Source: the manifest of metrics-server.
-const METRICS: (i64, i64) = (100, 100);
+/// Priorities of `metrics.k8s.io`. It is built in, so it ranks above CRDs.
+const METRICS: (i64, i64) = (15000, 100);
 
 fn api_service(group: &str, version: &str, (group_priority, version_priority): (i64, i64), managed: &str) -> Value {
     let mut service = json!({

@@ -47,20 +47,24 @@ pub(super) async fn ensure_service(ctx: &Ctx) -> Result<(), Status> {
 /// Points the Service at the live API servers.
 pub(super) async fn ensure(ctx: &Ctx) -> Result<(), Status> {
     ensure_service(ctx).await?;
+    if !ctx.server.config.options.writes_endpoints {
+        return Ok(());
+    }
+
     let servers = peers::addresses(&ctx.server);
     let reachable = reachable(&servers);
     let Some(advertised) = reachable.first().or(servers.first()) else { return Ok(()) };
     if reachable.is_empty() {
         return update_target_port(ctx, advertised.port()).await;
     }
-    let ips = || reachable.iter().map(|server| server.ip().to_string());
-    let addresses: Vec<Value> = ips().map(|ip| json!({"ip": ip})).collect();
-    let slice_endpoints: Vec<Value> =
-        ips().map(|ip| json!({"addresses": [ip], "conditions": {"ready": true}})).collect();
+    // An EndpointSlice has one port, and nodes trust only this slice.
+    let ips =
+        reachable.iter().filter(|server| server.port() == advertised.port()).map(|server| server.ip().to_string());
+    let slice_endpoints: Vec<Value> = ips.map(|ip| json!({"addresses": [ip], "conditions": {"ready": true}})).collect();
     let endpoints = json!({
         "apiVersion": "v1", "kind": "Endpoints",
         "metadata": {"name": NAME, "namespace": NAMESPACE, "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
-        "subsets": [{"addresses": addresses, "ports": [{"name": "https", "port": advertised.port(), "protocol": "TCP"}]}],
+        "subsets": subsets(&reachable),
     });
     let slice = json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
@@ -77,6 +81,15 @@ pub(super) async fn ensure(ctx: &Ctx) -> Result<(), Status> {
     update_target_port(ctx, advertised.port()).await
 }
 
+/// Returns a subset for each run of servers with the same port.
+fn subsets(servers: &[SocketAddr]) -> Vec<Value> {
+    let subset = |servers: &[SocketAddr]| {
+        let addresses: Vec<Value> = servers.iter().map(|server| json!({"ip": server.ip().to_string()})).collect();
+        json!({"addresses": addresses, "ports": [{"name": "https", "port": servers[0].port(), "protocol": "TCP"}]})
+    };
+    servers.chunk_by(|one, other| one.port() == other.port()).map(subset).collect()
+}
+
 /// Deletes the stored EndpointSlice if the servers now have another IP family, because `addressType` is immutable.
 async fn remove_other_family(ctx: &Ctx, desired: &Value) -> Result<(), Status> {
     let target = target_of(&ctx.server, desired)?;
@@ -89,12 +102,12 @@ async fn remove_other_family(ctx: &Ctx, desired: &Value) -> Result<(), Status> {
     Ok(())
 }
 
-/// Returns the servers that pods can reach. One EndpointSlice has one port and family, which the first server decides.
+/// Returns the servers that pods can reach. The first one decides the IP family.
 fn reachable(servers: &[SocketAddr]) -> Vec<SocketAddr> {
     let is_routable = |server: &SocketAddr| !server.ip().is_loopback() && !server.ip().is_unspecified();
     let mut routable: Vec<SocketAddr> = servers.iter().copied().filter(is_routable).collect();
     if let Some(first) = routable.first().copied() {
-        routable.retain(|server| server.port() == first.port() && server.is_ipv4() == first.is_ipv4());
+        routable.retain(|server| server.is_ipv4() == first.is_ipv4());
     }
     routable
 }
@@ -113,7 +126,14 @@ async fn update_fields(ctx: &Ctx, desired: &Value, fields: &[&str]) -> Result<()
 async fn update_target_port(ctx: &Ctx, port: u16) -> Result<(), Status> {
     let named = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": NAME, "namespace": NAMESPACE}});
     let target = target_of(&ctx.server, &named)?;
-    update_if_changed(ctx, &target, |service| service["spec"]["ports"][0]["targetPort"] = port.into()).await
+    match update_if_changed(ctx, &target, |service| service["spec"]["ports"][0]["targetPort"] = port.into()).await {
+        // Its IP family is no longer configured. Only a running server lets an administrator replace it.
+        Err(status) if status.code == 422 => {
+            coracle_tasks::warn_limited!(error = status.message, "failed to update the Service default/kubernetes");
+            Ok(())
+        }
+        result => result,
+    }
 }
 
 /// Skips an update without effect, which would still call admission webhooks.

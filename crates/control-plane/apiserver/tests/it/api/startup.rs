@@ -81,3 +81,33 @@ async fn restart_changes_nothing() {
     let (admin, _server) = started(&cluster.config).await;
     assert_eq!(known(&admin).await, "server: https://example.com", "what an administrator wrote stays");
 }
+
+#[tokio::test]
+async fn starts_after_the_service_range_has_changed_its_family() {
+    let mut cluster = Cluster::start().await;
+    cluster.config.service_cidr = "2001:db8::/112".parse().expect("range");
+    cluster.config.advertise = "[2001:db8:1::1]:443".parse().expect("address");
+
+    let cluster = cluster.restart().await;
+    let service = cluster.admin().get_json("/api/v1/namespaces/default/services/kubernetes").await.expect("kept");
+    assert_eq!(service["spec"]["clusterIP"], "10.96.0.1");
+}
+
+#[tokio::test]
+async fn can_leave_its_endpoints_to_the_administrator() {
+    let cluster = Cluster::start_with("127.0.0.1:0", |config| {
+        config.advertise = "192.0.2.1:443".parse().expect("address");
+        config.options.writes_endpoints = false;
+    });
+    let endpoints = cluster.await.admin().get_json("/api/v1/endpoints").await.expect("a list");
+    assert_eq!(endpoints["items"], json!([]));
+}
+
+#[tokio::test]
+async fn built_in_groups_rank_above_those_of_crds() {
+    let cluster = Cluster::start().await;
+    let services = cluster.admin().get_json("/apis/apiregistration.k8s.io/v1/apiservices").await.expect("a list");
+    for service in services["items"].as_array().expect("items") {
+        assert!(service["spec"]["groupPriorityMinimum"].as_u64() > Some(1000), "{service}");
+    }
+}
