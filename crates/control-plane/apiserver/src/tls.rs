@@ -5,11 +5,13 @@
 //!
 //! Source: `RequestClientCert` of the secure serving options.
 
+mod p521;
+
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use coracle_tls::ClientVerifier;
-use rustls::crypto::CryptoProvider;
+use rustls::crypto::{CryptoProvider, SupportedKxGroup};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -50,6 +52,8 @@ pub struct CipherSuites {
     only_tls13: bool,
     /// Empty allows all secure suites.
     chosen: Vec<CipherSuite>,
+    /// The key exchange groups. Empty allows the default ones.
+    groups: Vec<&'static dyn SupportedKxGroup>,
 }
 
 /// Suites that Go accepts but that are insecure. They are ignored.
@@ -101,7 +105,20 @@ impl CipherSuites {
         if !names.is_empty() && !only_tls13 && chosen.iter().all(is_tls13) {
             return Err(InvalidFlag("--tls-cipher-suites includes no secure TLS 1.2 suite".to_owned()));
         }
-        Ok(Self { only_tls13, chosen })
+        Ok(Self { only_tls13, chosen, groups: Vec::new() })
+    }
+
+    /// Allows only the key exchange groups with these IANA numbers. Source: `--tls-curve-preferences`.
+    pub fn with_groups(mut self, numbers: &[u16]) -> Result<Self, InvalidFlag> {
+        let supported = || rustls::crypto::aws_lc_rs::ALL_KX_GROUPS.iter().copied().chain([p521::GROUP]);
+        for number in numbers {
+            let Some(group) = supported().find(|group| u16::from(group.name()) == *number) else {
+                let known: Vec<u16> = supported().map(|group| group.name().into()).collect();
+                return Err(InvalidFlag(format!("--tls-curve-preferences: {number} is not one of {known:?}")));
+            };
+            self.groups.push(group);
+        }
+        Ok(self)
     }
 
     /// Returns the crypto provider. As in Go, TLS 1.3 suites are not configurable.
@@ -109,6 +126,9 @@ impl CipherSuites {
         let mut provider = rustls::crypto::aws_lc_rs::default_provider();
         if !self.chosen.is_empty() {
             provider.cipher_suites.retain(|suite| suite.tls13().is_some() || self.chosen.contains(&suite.suite()));
+        }
+        if !self.groups.is_empty() {
+            provider.kx_groups.clone_from(&self.groups);
         }
         Arc::new(provider)
     }

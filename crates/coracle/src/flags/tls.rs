@@ -27,6 +27,9 @@ pub struct TlsFlags {
     /// Cipher suites for TLS 1.2 [default: all secure ones].
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     tls_cipher_suites: Vec<String>,
+    /// Key exchange groups by their IANA numbers, such as 23 for P-256, 29 for X25519 and 4588 for X25519MLKEM768.
+    #[arg(long, value_name = "NUMBERS", value_delimiter = ',')]
+    tls_curve_preferences: Vec<u16>,
     /// CA bundle that verifies client certificates, in addition to the cluster's own CA.
     #[arg(long, value_name = "FILE")]
     client_ca_file: Option<PathBuf>,
@@ -56,7 +59,7 @@ impl TlsFlags {
             private_key_file: file(&self.tls_private_key_file)?,
             named: self.tls_sni_cert_key.iter().map(make_absolute).collect::<Result<_>>()?,
             client_ca_file: file(&self.client_ca_file)?,
-            cipher_suites: ciphers.map_err(anyhow::Error::msg)?,
+            cipher_suites: ciphers?.with_groups(&self.tls_curve_preferences)?,
         })
     }
 }

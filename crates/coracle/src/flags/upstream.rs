@@ -118,7 +118,6 @@ const REJECTED: &[(&str, &[&str])] = &[
         &["service-account-signing-endpoint"],
     ),
     ("watches are closed at once on shutdown", &["shutdown-watch-termination-grace-period"]),
-    ("the key exchange groups are fixed", &["tls-curve-preferences"]),
     ("traces are not exported", &["tracing-config-file"]),
     ("lists and watches are served from memory, whatever their size", &["watch-cache-sizes"]),
 ];
