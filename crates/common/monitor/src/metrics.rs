@@ -32,6 +32,11 @@ impl Counters {
         }
     }
 
+    /// Makes a series appear with the value 0, so that its first increase can be seen.
+    pub fn declare(&self, labels: String) {
+        locked(&self.0).entry(labels).or_default();
+    }
+
     /// Writes the family, unless it has no series.
     pub fn render(&self, out: &mut Text, name: &str, help: &str) {
         let all = locked(&self.0);

@@ -51,6 +51,7 @@ pub use config::{
 };
 pub use history::HistoryConfig;
 pub use http::cors::AllowedOrigins;
+pub use http::metrics::MetricFilter;
 pub use reconfigure::Authorities;
 pub use registry::runtime_config::RuntimeConfig;
 pub use routes::{ReadObjects, RouteRules};

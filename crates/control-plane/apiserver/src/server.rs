@@ -149,6 +149,7 @@ impl Server {
             )
             .spawn();
         }
+        Authenticator::discover_issuers(&server);
         aggregation::start(&server);
         flow::refresh(&server).await;
         Task::finite("flow control reconciler", flow::run_reconciler(Arc::downgrade(&server))).spawn();
@@ -180,6 +181,11 @@ impl Server {
     /// Replaces the authentication configuration once the keys of all its issuers have been fetched.
     pub fn configure_authentication(self: &Arc<Self>, authentication: &Authentication) {
         Authenticator::configure(self, authentication);
+    }
+
+    /// Counts a change of the authentication configuration that was rejected.
+    pub fn count_invalid_authentication(&self) {
+        self.authenticator.count_failed_reload();
     }
 
     /// Replaces the default serving certificate for new connections.

@@ -43,6 +43,8 @@ pub struct ServingOptions {
     pub response_buffer_bytes_max: u64,
     /// Whether the server writes the endpoints of the Service `kubernetes`.
     pub writes_endpoints: bool,
+    /// What `/metrics` leaves out.
+    pub metric_filter: crate::MetricFilter,
     /// Whether `/debug/pprof` is served.
     pub profiling: bool,
     /// Flag names and values for `/flagz`.
@@ -81,6 +83,7 @@ impl Default for ServingOptions {
             watch_buffer_bytes_max: 64 << 20,
             response_buffer_bytes_max: 256 << 20,
             writes_endpoints: true,
+            metric_filter: crate::MetricFilter::default(),
             profiling: true,
             flags: Vec::new(),
             allowed_origins: AllowedOrigins::default(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use coracle_supervisor::{AllowedOrigins, GOAWAY_CHANCE_MAX, ServingOptions};
+use coracle_supervisor::{AllowedOrigins, GOAWAY_CHANCE_MAX, MetricFilter, ServingOptions};
 
 use crate::flags::api::duration;
 
@@ -45,6 +45,12 @@ pub struct ServingFlags {
     /// With `none`, the endpoints of the Service `kubernetes` are left to you. `master-count` is taken for `lease` [default: lease].
     #[arg(long, value_name = "TYPE", value_parser = ["lease", "master-count", "none"])]
     endpoint_reconciler_type: Option<String>,
+    /// Metric families that the API server leaves out.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    disabled_metrics: Vec<String>,
+    /// Values that a label of the API server's metrics may have; others become `unexpected`. May be repeated.
+    #[arg(long, value_name = "METRIC,LABEL=VALUES")]
+    allow_metric_labels: Vec<String>,
     /// How long to retain events [default: 1h].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     event_ttl: Option<Duration>,
@@ -106,7 +112,9 @@ impl ServingFlags {
             bail!("--max-requests-inflight and --max-mutating-requests-inflight can not both be 0");
         }
         if self.endpoint_reconciler_type.as_deref() == Some("master-count") {
-            eprintln!("coracle: warning: --endpoint-reconciler-type=master-count is taken for lease: the servers find each other");
+            eprintln!(
+                "coracle: warning: --endpoint-reconciler-type=master-count is taken for lease: the servers find each other"
+            );
         }
         Ok(ServingOptions {
             writes_endpoints: self.endpoint_reconciler_type.as_deref() != Some("none"),
@@ -123,6 +131,7 @@ impl ServingFlags {
             goaway_chance,
             strict_transport_security_directives: self.strict_transport_security_directives.clone(),
             profiling: self.profiling.unwrap_or(true),
+            metric_filter: MetricFilter::new(&self.disabled_metrics, &self.allow_metric_labels)?,
             flags: given,
             allowed_origins: AllowedOrigins::new(&self.cors_allowed_origins).map_err(anyhow::Error::msg)?,
             ..usual

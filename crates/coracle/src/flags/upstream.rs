@@ -50,8 +50,8 @@ const REJECTED: &[(&str, &[&str])] = &[
         &["advertise-address", "external-hostname", "kubernetes-service-node-port"],
     ),
     (
-        "the set of metrics is fixed",
-        &["allow-metric-labels", "allow-metric-labels-manifest", "disabled-metrics", "show-hidden-metrics-for-version"],
+        "use --allow-metric-labels", &["allow-metric-labels-manifest"]),
+    ("no metric is hidden", &["show-hidden-metrics-for-version"],
     ),
     (
         "the audit log's buffer and batch sizes are fixed",

@@ -26,7 +26,7 @@ pub use agent::shutdown::notify_service_manager;
 pub use cluster::{Cluster, Components, Config};
 pub use control_plane::ports::SecurePorts;
 pub use coracle_apiserver::{
-    AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, RuntimeConfig, ServingOptions, admission_plugins,
+    AllowedOrigins, CipherSuites, GOAWAY_CHANCE_MAX, MetricFilter, RuntimeConfig, ServingOptions, admission_plugins,
 };
 pub use coracle_ca_rotation as ca_rotation;
 pub use coracle_controllers::{

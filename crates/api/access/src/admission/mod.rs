@@ -159,6 +159,8 @@ pub struct AdmissionOutput {
     pub warnings: Vec<String>,
     /// Annotations of the audit event.
     pub audit: Vec<(String, String)>,
+    /// What PodSecurity decided, for its metrics.
+    pub pod_security: Vec<pod_security::Decision>,
 }
 
 /// Runs the mutating plugins on the defaulted object from the request.

@@ -21,6 +21,8 @@ pub struct Authentication {
     pub(crate) issuers: Vec<Issuer>,
     /// `None` defers to `--anonymous-auth`.
     pub(crate) anonymous: Option<Anonymous>,
+    /// Of the file.
+    pub(crate) hash: Option<String>,
 }
 
 /// Anonymous authentication settings.
@@ -203,7 +205,7 @@ impl Authentication {
             let message = "enabled should be set to true when conditions are defined";
             return Err(FieldError::invalid(&path, paths, message).into());
         }
-        Ok(Self { issuers, anonymous: config.anonymous })
+        Ok(Self { issuers, anonymous: config.anonymous, hash: Some(super::hash(text.as_bytes())) })
     }
 
     /// Returns whether the configuration has an `anonymous` section.
@@ -243,7 +245,7 @@ impl Authentication {
             user_rules: Vec::new(),
             algorithms: if flags.signing_algs.is_empty() { vec!["RS256".to_owned()] } else { flags.signing_algs },
         };
-        Ok(Self { issuers: vec![issuer], anonymous: None })
+        Ok(Self { issuers: vec![issuer], anonymous: None, hash: None })
     }
 }
 

@@ -11,6 +11,7 @@ mod expression;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use sha2::{Digest as _, Sha256};
 
 pub use abac::AbacPolicies;
 pub use admission::{Admission, AdmissionFiles, AdmissionFlags, admission_plugins};
@@ -40,6 +41,11 @@ impl From<FieldError> for AccessError {
     fn from(error: FieldError) -> Self {
         Self(error.to_string())
     }
+}
+
+/// Returns the digest by which metrics name a file, a URL or a server.
+pub(crate) fn hash(bytes: &[u8]) -> String {
+    format!("sha256:{}", data_encoding::HEXLOWER.encode(&Sha256::digest(bytes)))
 }
 
 /// The `apiVersion` and `kind` of a configuration file.

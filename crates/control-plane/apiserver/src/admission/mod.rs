@@ -284,6 +284,7 @@ pub(crate) async fn validate(attempt: &Attempt<'_>, object: &Value) -> Result<()
         with_request(attempt, |request| decide::validate(request, object, &view, settings, &mut notes))
     })?;
     notes.warnings.into_iter().for_each(|warning| attempt.ctx.warn(warning));
+    notes.pod_security.iter().for_each(|decision| attempt.ctx.server.metrics.pod_security.record(attempt, *decision));
     notes.audit.iter().for_each(|(key, value)| attempt.ctx.annotate(key, value));
     result?;
     event_rates::check(attempt, object)?;

@@ -66,6 +66,11 @@ impl Identity {
     }
 }
 
+/// Returns the name of this server's Lease.
+pub(crate) fn server_id() -> String {
+    name(&rustix::system::uname().nodename().to_string_lossy())
+}
+
 /// Source: `k8s.io/apiserver/pkg/server/config.go`, `APIServerID`.
 fn name(host: &str) -> String {
     let mut hash = Sha256::new();

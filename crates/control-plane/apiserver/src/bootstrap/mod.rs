@@ -12,6 +12,7 @@ mod service;
 mod service_cidrs;
 mod trust;
 
+pub(crate) use identity::server_id;
 pub(crate) use service::first_address;
 pub(crate) use service_cidrs::usable as usable_ranges;
 

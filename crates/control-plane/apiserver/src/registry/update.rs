@@ -248,6 +248,9 @@ async fn apply_once(
     let needs = Preconditions { expect: effects.expect, held: names.or_else(|| allocated.held()), is_renewal };
     match storage::commit(ctx, resource, item, condition, writes, needs).await? {
         Committed::Done(Some(entry), _) => {
+            if resource.is("certificates.k8s.io", "certificatesigningrequests") {
+                ctx.server.metrics.csr_durations.record(&new, &old);
+            }
             Ok(AttemptOutcome::Done(storage::written_bytes(&ctx.server, resource, &entry).await?))
         }
         Committed::Done(None, revision) => Ok(AttemptOutcome::Done(storage::with_revision(new, Some(revision)))),

@@ -204,6 +204,20 @@ impl Cluster {
         self.client(UserInfo::authenticated("admin", &["system:masters"]))
     }
 
+    /// Adds up the samples of `/metrics` whose lines contain all of `parts`.
+    pub async fn metric(&self, parts: &[&str]) -> f64 {
+        let body = self.admin().call(http::Method::GET, "/metrics", "", Vec::new()).await.expect("metrics");
+        let text = String::from_utf8_lossy(&body);
+        let lines = text.lines().filter(|line| parts.iter().all(|part| line.contains(*part)));
+        lines.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
+    }
+
+    /// Creates an object as the administrator.
+    pub async fn post(&self, path: &str, object: coracle_json::Value) -> coracle_client::Result<coracle_json::Value> {
+        let body = self.admin().call(http::Method::POST, path, "application/json", object.to_string().into_bytes()).await?;
+        Ok(coracle_json::from_slice(&body).expect("JSON"))
+    }
+
     pub fn client(&self, user: UserInfo) -> Client {
         Client::new(Arc::new(self.server.in_process(user)), "test/1")
     }

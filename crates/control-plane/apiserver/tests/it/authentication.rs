@@ -222,6 +222,10 @@ async fn oidc_tokens_authenticate_users() {
     let far = Authentication::parse(&far.to_string(), &["own".to_owned()]).expect("a configuration");
     cluster.server.configure_authentication(&far);
     drop(silent.accept().await.expect("the server is called"));
+    let reloads =
+        async |status: &str| cluster.metric(&["authentication_config_controller_automatic_reloads", status]).await;
+    until("the failure is counted", async || reloads("failure").await == 1.0).await;
+    assert_eq!(cluster.metric(&["jwks_fetch_last_key_set_info"]).await, 1.0);
     assert_eq!(user_of_token(&cluster, &two.token(&good)).await.1["username"], "oidc:jane");
     // A configuration whose issuer is reachable does.
     let other = json!({"claimMappings": {"username": {"claim": "sub", "prefix": "new:"}}});
@@ -230,6 +234,7 @@ async fn oidc_tokens_authenticate_users() {
     until("the new configuration takes effect", renamed).await;
     // A new configuration takes effect immediately, regardless of cached results.
     cluster.server.configure_authentication(&Authentication::default());
+    assert_eq!([reloads("success").await, cluster.metric(&["jwks_fetch"]).await], [2.0, 0.0]);
     assert_eq!(user_of_token(&cluster, &two.token(&good)).await.0, 401);
 }
 

@@ -397,7 +397,7 @@ impl ApiOptions {
             let current = files::read(AUTHENTICATION, path)?;
             files::watch(AUTHENTICATION, path.clone(), current, scope, move |text| {
                 let authentication =
-                    parse_authentication(text, &issuers, anonymous).map_err(|error| error.to_string())?;
+                    parse_authentication(text, &issuers, anonymous).inspect_err(|_| server.count_invalid_authentication()).map_err(|error| error.to_string())?;
                 server.configure_authentication(&authentication);
                 Ok(())
             })?;

@@ -38,6 +38,17 @@ const CONTROLLERS: [(&str, &str, &[&str]); 8] = [
     ("batch", "cronjobs", &["spec", "jobTemplate", "spec", "template"]),
 ];
 
+/// A result that upstream's metrics count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Decision {
+    /// The request is exempt.
+    Exempt,
+    /// The pod meets the enforced level.
+    Allow(LevelVersion),
+    /// The pod violates the level of this mode: `enforce`, `audit` or `warn`.
+    Deny(LevelVersion, &'static str),
+}
+
 impl AdmissionOutput {
     fn audit(&mut self, key: &str, value: impl Into<String>) {
         self.audit.push((format!("{PREFIX}{key}"), value.into()));
@@ -66,6 +77,7 @@ pub(super) fn validate(
     let Some(pod) = pod else { return Ok(()) };
     if let Some(reason) = settings.exemption(request.namespace, &request.user.username) {
         output.audit("exempt", reason);
+        output.pod_security.push(Decision::Exempt);
         return Ok(());
     }
     let Some(found) = lookup.find("", "namespaces", "", request.namespace) else {
@@ -76,6 +88,7 @@ pub(super) fn validate(
     let (policy, errors) = Policy::from_labels(&found, &settings.defaults);
     if errors.is_empty() && is_pod && policy.is_privileged() {
         output.audit("enforce-policy", LevelVersion::PRIVILEGED.to_string());
+        output.pod_security.push(Decision::Allow(LevelVersion::PRIVILEGED));
         return Ok(());
     }
     let no_audit_or_warn = [policy.audit, policy.warn].iter().all(|item| item.level == Level::Privileged);
@@ -86,6 +99,7 @@ pub(super) fn validate(
     }
     if settings.exempts_pod(pod) {
         output.audit("exempt", "runtimeClass");
+        output.pod_security.push(Decision::Exempt);
         return Ok(());
     }
     if !errors.is_empty() {
@@ -111,7 +125,10 @@ fn evaluate_policy(
     if enforce {
         output.audit("enforce-policy", policy.enforce.to_string());
         let violations = evaluate(policy.enforce, pod);
-        if !violations.is_empty() {
+        if violations.is_empty() {
+            output.pod_security.push(Decision::Allow(policy.enforce));
+        } else {
+            output.pod_security.push(Decision::Deny(policy.enforce, "enforce"));
             let reason = format!("violates PodSecurity \"{}\": {}", policy.enforce, details(&violations));
             result = Err(request.forbidden(&reason));
         }
@@ -122,9 +139,13 @@ fn evaluate_policy(
     };
     if let Some(text) = would_violate(policy.audit) {
         output.audit("audit-violations", text);
+        output.pod_security.push(Decision::Deny(policy.audit, "audit"));
     }
-    if result.is_ok() {
-        output.warnings.extend(would_violate(policy.warn));
+    if result.is_ok()
+        && let Some(text) = would_violate(policy.warn)
+    {
+        output.warnings.push(text);
+        output.pod_security.push(Decision::Deny(policy.warn, "warn"));
     }
     result
 }

@@ -29,7 +29,9 @@ impl Level {
         [Self::Privileged, Self::Baseline, Self::Restricted].into_iter().find(|level| level.as_str() == text)
     }
 
-    fn as_str(self) -> &'static str {
+    /// Returns the value of the label.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Privileged => "privileged",
             Self::Baseline => "baseline",

@@ -12,6 +12,7 @@ use coracle_api_meta::{UserInfo, Value};
 use coracle_client::full_body;
 use coracle_json::json;
 use coracle_pki::{JwkSet, Jwt, JwtError};
+use coracle_tasks::locked;
 use futures::future::BoxFuture;
 use http::{Request, Uri, header};
 use http_body_util::{BodyExt, Limited};
@@ -38,6 +39,7 @@ pub(super) struct TokenIssuer {
     keys: ArcSwapOption<JwkSet>,
     /// Locked during a fetch.
     fetch_state: Mutex<FetchState>,
+    pub(super) fetches: std::sync::Mutex<super::metrics::Loads>,
     /// Issuers of distributed claims.
     others: Mutex<HashMap<String, Arc<TokenIssuer>>>,
 }
@@ -52,11 +54,19 @@ struct FetchState {
 impl TokenIssuer {
     pub(super) fn new(issuer: &Issuer) -> Self {
         let keys = ArcSwapOption::empty();
-        Self { issuer: issuer.clone(), keys, fetch_state: Mutex::default(), others: Mutex::default() }
+        Self { issuer: issuer.clone(), keys, fetch_state: Mutex::default(), fetches: Default::default(), others: Mutex::default() }
     }
 
     pub(super) fn url(&self) -> &str {
         &self.issuer.url
+    }
+
+    /// Finds out where the keys are. After a failure, the first token tries again.
+    pub(super) async fn prepare(&self, outgoing: &Outgoing) {
+        match self.discover(outgoing).await {
+            Ok(location) => self.fetch_state.lock().await.location = Some(location),
+            Err(error) => tracing::warn!(issuer = %self.issuer.url, %error, "failed to reach a token issuer"),
+        }
     }
 
     /// Returns whether the keys are cached or can be fetched.
@@ -159,6 +169,7 @@ impl TokenIssuer {
         // Callers that waited for this fetch must not repeat it.
         fetch_state.last = Some(Instant::now());
         let keys = Arc::new(read.inspect_err(|error| {
+locked(&self.fetches).failed();
             tracing::warn!(issuer = %self.issuer.url, %error, "failed to fetch the keys of a token issuer");
         })?);
         self.keys.store(Some(Arc::clone(&keys)));
@@ -171,8 +182,10 @@ impl TokenIssuer {
             Some(cached) => cached,
             None => self.discover(outgoing).await?,
         };
-        let document = self.get(outgoing, &url).await?;
+        let body = self.get_bytes(outgoing, &url, "").await?;
+        let document: Value = coracle_json::from_slice(&body).map_err(|error| format!("oidc: Get {url:?}: {error}"))?;
         let keys = JwkSet::read(&document).ok_or_else(|| format!("oidc: {url:?} holds no key set"))?;
+locked(&self.fetches).succeeded(Some(crate::access::hash(&body)));
         *location = Some(url);
         Ok(keys)
     }

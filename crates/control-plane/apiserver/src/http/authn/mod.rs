@@ -9,6 +9,7 @@ mod bootstrap;
 mod front_proxy;
 mod jwt;
 pub(crate) mod last_used;
+mod metrics;
 mod webhook;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,7 +22,7 @@ use coracle_api_meta::{Status, UserInfo, Value};
 use coracle_pki::{BootstrapToken, CertificateInfo, Jwt, LEGACY_ISSUER};
 use coracle_store::{Key, Store};
 use coracle_streams::UpgradeKind;
-use coracle_tasks::Task;
+use coracle_tasks::{Task, locked};
 use futures::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, header};
@@ -83,12 +84,14 @@ pub(crate) struct Authenticator {
     active: ArcSwap<ActiveConfig>,
     /// The newest configuration that has issuers, and the task that waits for their keys.
     waiting: Mutex<Option<(Arc<ActiveConfig>, AbortHandle)>>,
+    reloads: Mutex<metrics::Loads>,
 }
 
 /// The part of the configuration that can be reloaded.
 struct ActiveConfig {
     issuers: Vec<Arc<TokenIssuer>>,
     anonymous: Anonymous,
+    hash: Option<String>,
     /// Users of recently verified tokens. Per configuration, because another may map the same token differently.
     recent: Cache<[u8; 32], UserInfo>,
 }
@@ -99,6 +102,7 @@ impl ActiveConfig {
         Self {
             issuers: authentication.issuers.iter().map(|issuer| Arc::new(TokenIssuer::new(issuer))).collect(),
             anonymous: authentication.anonymous.clone().unwrap_or_else(default),
+hash: authentication.hash.clone(),
             recent: Cache::new(CACHED_TOKENS_MAX),
         }
     }
@@ -184,7 +188,22 @@ impl Authenticator {
             webhook: webhook.map_err(StartError::Access)?,
             active: ArcSwap::from_pointee(ActiveConfig::new(config, &config.access.authentication)),
             waiting: Mutex::default(),
+            reloads: Mutex::new(metrics::Loads::starting_with(config.access.authentication.hash.clone())),
         })
+    }
+
+    /// Reads the issuers' discovery documents, so that a wrong URL or CA is logged before a user tries to log in.
+    pub(crate) fn discover_issuers(server: &Arc<Server>) {
+        for issuer in server.authenticator.active.load().issuers.clone() {
+            let stopping = server.stopping().clone();
+            let server = Arc::clone(server);
+            let discover = async move { issuer.prepare(&server.outgoing).await };
+            Task::finite("issuer discovery", stopping.run_until_cancelled_owned(discover)).spawn();
+        }
+    }
+
+    pub(crate) fn count_failed_reload(&self) {
+        locked(&self.reloads).failed();
     }
 
     pub(crate) fn usage_receiver(&self) -> Option<last_used::UsageReceiver> {
@@ -201,17 +220,22 @@ impl Authenticator {
             older.abort();
         }
         if active.issuers.is_empty() {
+locked(&authenticator.reloads).succeeded(active.hash.clone());
             authenticator.active.store(active);
             return;
         }
         let (weak, stopping) = (Arc::downgrade(server), server.stopping().clone());
         let next = Arc::clone(&active);
         let wait = async move {
+let mut has_failed = false;
             while let Some(server) = weak.upgrade() {
                 if next.is_ready(&server.outgoing).await {
                     server.authenticator.activate(next);
                     return;
                 }
+if !std::mem::replace(&mut has_failed, true) {
+server.authenticator.count_failed_reload();
+}
                 drop(server);
                 tokio::time::sleep(ISSUER_INTERVAL).await;
             }
@@ -226,6 +250,7 @@ impl Authenticator {
     fn activate(&self, active: Arc<ActiveConfig>) {
         let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if waiting.as_ref().is_some_and(|(newest, _)| Arc::ptr_eq(newest, &active)) {
+locked(&self.reloads).succeeded(active.hash.clone());
             self.active.store(active);
             tracing::info!("reloaded the authentication configuration");
         }
@@ -458,7 +483,7 @@ mod tests {
     async fn pending_configuration_yields_to_a_newer_one() {
         let active = |enabled| {
             let anonymous = Anonymous { enabled, conditions: Vec::new() };
-            Arc::new(ActiveConfig { issuers: Vec::new(), anonymous, recent: Cache::new(1) })
+            Arc::new(ActiveConfig { issuers: Vec::new(), anonymous, hash: None, recent: Cache::new(1) })
         };
         let (uses, _receiver) = last_used::channel();
         let authenticator = Authenticator {
@@ -466,6 +491,7 @@ mod tests {
             usage_receiver: Mutex::default(),
             webhook: None,
             active: ArcSwap::new(active(false)),
+reloads: Mutex::default(),
             waiting: Mutex::default(),
         };
         let (older, newer) = (active(true), active(true));

@@ -1,6 +1,9 @@
 //! Prometheus metrics, under upstream's names.
 
+mod csr;
+mod filter;
 mod list_bytes;
+mod pod_security;
 mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +18,7 @@ use super::request_info::RequestInfo;
 use histogram::{Histogram, Text, label};
 
 pub(crate) use coracle_client::metrics as histogram;
+pub use filter::MetricFilter;
 pub(crate) use list_bytes::ListBytes;
 pub(crate) use requests::Requests;
 
@@ -111,6 +115,10 @@ pub(crate) struct Metrics {
     pub(crate) webhook_fail_opens: Counters,
     /// Results of health checks, for `/metrics/slis`.
     pub(crate) health_checks: Counters,
+    pub(crate) pod_security: pod_security::PodSecurity,
+    pub(crate) csr_durations: csr::CsrDurations,
+    /// Label values that [`MetricFilter`] has replaced.
+    replaced_labels: AtomicU64,
     pub(crate) requests: Requests,
     pub(crate) lists: Arc<ListBytes>,
     /// By operation and collection.
@@ -140,6 +148,9 @@ impl Metrics {
             webhook_rejections: Counters::default(),
             webhook_fail_opens: Counters::default(),
             health_checks: Counters::default(),
+pod_security: pod_security::PodSecurity::new(),
+csr_durations: csr::CsrDurations::default(),
+replaced_labels: AtomicU64::new(0),
             requests: Requests::default(),
             lists: Arc::default(),
             storage: Durations::default(),
@@ -183,6 +194,9 @@ impl Metrics {
             out.family(name, "counter", "Uses of tokens of service accounts.");
             out.sample(name, "", count);
         }
+self.pod_security.render(out);
+self.csr_durations.render(out);
+ctx.server.authenticator.render_metrics(out);
         let errors = "apiserver_tls_handshake_errors_total";
         out.family(errors, "counter", "Connections whose TLS handshake failed.");
         out.sample(errors, "", self.handshake_errors.load(Ordering::Relaxed));
@@ -289,9 +303,9 @@ impl Metrics {
         histogram::render(&mut out);
         coracle_monitor::process::write(&mut out);
         if let Some(encryption) = &ctx.server.config.encryption {
-            return out.finish() + &encryption.metrics();
+            out.append(&encryption.metrics());
         }
-        out.finish()
+        ctx.server.config.options.metric_filter.apply(out.finish(), &self.replaced_labels)
     }
 }
 

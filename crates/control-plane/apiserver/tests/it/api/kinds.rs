@@ -250,3 +250,38 @@ async fn exec_rejects_dry_run() {
     let response = call(&cluster.admin(), Method::POST, path, "", Value::Null).await;
     assert_eq!(response, Err((400, "dryRun is not supported".to_owned())));
 }
+
+#[tokio::test]
+async fn decisions_of_pod_security_are_counted() {
+    let cluster = Cluster::start().await;
+    let labels = json!({"pod-security.kubernetes.io/enforce": "baseline", "pod-security.kubernetes.io/enforce-version": "v1.99"});
+    cluster.post("/api/v1/namespaces", json!({"metadata": {"name": "a", "labels": labels}})).await.expect("namespace");
+    default_account(&cluster.admin(), "a").await;
+
+    for (is_denied, decision) in [(true, "deny"), (false, "allow")] {
+        let pod = json!({"metadata": {"name": "p"}, "spec": {"hostPID": is_denied, "containers": [{"name": "c", "image": "i"}]}});
+        assert_eq!(cluster.post("/api/v1/namespaces/a/pods", pod).await.is_err(), is_denied);
+        assert_eq!(cluster.metric(&["pod_security_evaluations_total", decision, "enforce", "future"]).await, 1.0);
+    }
+}
+
+#[tokio::test]
+async fn the_durations_that_signers_honor_are_counted() {
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
+    const CSRS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+    let cluster = Cluster::start().await;
+    let request = rcgen::CertificateParams::default().serialize_request(&rcgen::KeyPair::generate().expect("key"));
+    let request = BASE64_STANDARD.encode(request.expect("request").pem().expect("PEM"));
+    let of_an_hour =
+        json!({"status": {"certificate": BASE64_STANDARD.encode(&cluster.config.serving.certificate_pem)}});
+
+    for (name, seconds) in [("hour", 3600), ("day", 86_400)] {
+        let spec = json!({"request": request, "signerName": "a.test/b", "usages": ["client auth"], "expirationSeconds": seconds});
+        cluster.post(CSRS, json!({"metadata": {"name": name}, "spec": spec})).await.expect("CSR");
+        call(&cluster.admin(), Method::PATCH, &format!("{CSRS}/{name}/status"), MERGE, of_an_hour.clone())
+            .await
+            .expect("signed");
+    }
+    assert_eq!(cluster.metric(&["csr_requested_duration_total", "other"]).await, 2.0);
+    assert_eq!(cluster.metric(&["csr_honored_duration_total", "other"]).await, 1.0);
+}
