@@ -37,6 +37,8 @@ pub struct ClientConfig {
     pub tls_server_name: Option<String>,
     /// Accepts any server certificate.
     pub insecure_skip_tls_verify: bool,
+    /// `None` connects directly.
+    pub dialer: Option<std::sync::Arc<dyn crate::Dial>>,
     /// Namespace of the kubeconfig context.
     pub namespace: Option<String>,
 }

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::servers::Server;
 use crate::tls::ReloadingTls;
-use crate::{Body, BoxError, ClientConfig, Transport, TransportError};
+use crate::{Body, BoxError, ByteStream, ClientConfig, Transport, TransportError};
 
 /// Maximum concurrent requests per connection; the usual server limit.
 const STREAMS_PER_CONNECTION_MAX: usize = 100;
@@ -102,8 +102,8 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Scope 
 }
 
 enum Io {
-    Plain(TcpStream),
-    Tls(Box<tokio_rustls::client::TlsStream<TcpStream>>),
+    Plain(Box<dyn ByteStream>),
+    Tls(Box<tokio_rustls::client::TlsStream<Box<dyn ByteStream>>>),
 }
 
 enum Connection {
@@ -167,9 +167,11 @@ impl HttpTransport {
     }
 
     async fn connect_to(&self, server: &Server, alpn: &[&[u8]], dial_time_max: Duration) -> Result<Io, TransportError> {
-        let tcp = dial(server, dial_time_max)
-            .await
-            .map_err(|error| TransportError::new(format!("connect to {}", server.authority), error))?;
+        let dialed = match &self.config.dialer {
+            Some(dialer) => dialer.dial(&server.host, server.port).await.map_err(BoxError::from),
+            None => dial(server, dial_time_max).await,
+        };
+        let tcp = dialed.map_err(|error| TransportError::new(format!("connect to {}", server.authority), error))?;
         let tls = self.tls().as_ref().map(ReloadingTls::current);
         let Some(mut tls) = tls else { return Ok(Io::Plain(tcp)) };
         tls.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
@@ -258,7 +260,7 @@ impl HttpTransport {
 
     async fn handshake_h2(
         &self,
-        stream: tokio_rustls::client::TlsStream<TcpStream>,
+        stream: tokio_rustls::client::TlsStream<Box<dyn ByteStream>>,
         server: Server,
     ) -> hyper::Result<Shared> {
         let scope = Scope::default();
@@ -332,7 +334,7 @@ pub(crate) fn bearer(token: &str) -> Result<HeaderValue, TransportError> {
         .map_err(|error| TransportError::new("the token has characters that are invalid in a header", error))
 }
 
-async fn dial(server: &Server, time_max: Duration) -> Result<TcpStream, BoxError> {
+async fn dial(server: &Server, time_max: Duration) -> Result<Box<dyn ByteStream>, BoxError> {
     let addresses = coracle_resolve::lookup(&server.host).await?;
     let sockets: Vec<SocketAddr> = addresses.into_iter().map(|address| SocketAddr::new(address, server.port)).collect();
     // Tries each address in turn until one connects.
@@ -343,7 +345,7 @@ async fn dial(server: &Server, time_max: Duration) -> Result<TcpStream, BoxError
     sockopt::set_tcp_keepidle(&tcp, PING_TIME_MAX)?;
     sockopt::set_tcp_keepintvl(&tcp, PING_INTERVAL)?;
     sockopt::set_tcp_keepcnt(&tcp, TCP_PROBES_MAX)?;
-    Ok(tcp)
+    Ok(Box::new(tcp))
 }
 
 async fn handshake_h1(io: Io) -> Result<H1, TransportError> {

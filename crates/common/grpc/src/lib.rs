@@ -8,6 +8,7 @@ pub mod etcd;
 pub mod etcd_cluster;
 pub mod health;
 pub mod kms;
+pub mod konnectivity;
 
 pub use connection::{Connection, describe};
 pub use prost::Message;

@@ -155,7 +155,12 @@ impl Client {
         if !origin.tls {
             return Ok(stream);
         }
-        match timeout(HANDSHAKE_TIMEOUT, proxy::open_tunnel(&mut stream, proxy, origin)).await {
+        match timeout(
+            HANDSHAKE_TIMEOUT,
+            proxy::open_tunnel(&mut stream, proxy.authorization.as_deref(), &origin.to_string()),
+        )
+        .await
+        {
             Ok(result) => result?,
             Err(_) => return Err(Error::new(Stage::Dial, "proxyconnect tcp: i/o timeout")),
         }

@@ -19,5 +19,5 @@ pub use dial::dial;
 pub use error::{Error, Result, Stage, TlsFault};
 pub use get::{REDIRECTS_MAX, STALL_TIMEOUT, fetch, next_chunk, redirect_target};
 pub use host_network::{HostDial, set_host_dialer};
-pub use proxy::Proxies;
+pub use proxy::{Proxies, open_tunnel};
 pub use tls::TlsOptions;

@@ -107,15 +107,15 @@ fn in_network(address: IpAddr, network: &str, prefix_len: &str) -> bool {
         && bits(address).checked_shr(shift).unwrap_or(0) == bits(network).checked_shr(shift).unwrap_or(0)
 }
 
-/// Sends `CONNECT` for `target` on a connection to the proxy and reads the response.
-pub(crate) async fn open_tunnel(
+/// Sends `CONNECT` for `target`, which is `host:port`, on a connection to the proxy and reads the response.
+pub async fn open_tunnel(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    proxy: &Proxy,
-    target: &Origin,
+    authorization: Option<&str>,
+    target: &str,
 ) -> Result<()> {
     let failed = |reason: &dyn std::fmt::Display| Error::new(Stage::Dial, format!("proxyconnect tcp: {reason}"));
     let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
-    if let Some(authorization) = &proxy.authorization {
+    if let Some(authorization) = authorization {
         request += &format!("Proxy-Authorization: {authorization}\r\n");
     }
     request += "\r\n";

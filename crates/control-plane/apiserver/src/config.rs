@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use coracle_api_meta::{Status, UserInfo, Value};
+pub use coracle_client::ByteStream;
 use coracle_client::ClientConfig;
 use coracle_pki::TokenKeys;
 use coracle_store::StoreError;
 use ipnet::IpNet;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::ServingOptions;
 use crate::access::{Admission, AuditPolicy, Authentication, Authorization};
@@ -225,10 +225,6 @@ pub struct AccessConfig {
     /// The admission plugins and their settings.
     pub admission: Admission,
 }
-
-/// A bidirectional byte stream.
-pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 
 /// The kubelet to connect to.
 #[derive(Debug, Clone)]

@@ -23,6 +23,7 @@ mod connection;
 mod derived;
 mod discovery;
 mod driver;
+mod egress;
 mod history;
 mod http;
 mod io_threads;
@@ -49,6 +50,7 @@ pub use config::{
     InvalidFlag, NodeConnector, NodeTarget, PodDialer, RequestHeader, ResourceMetrics, Selects, ServingCertificate,
     StartError, StorageEncryption, TokenConfig, TokenWebhook, Unhealthy,
 };
+pub use egress::Egress;
 pub use history::HistoryConfig;
 pub use http::cors::AllowedOrigins;
 pub use http::metrics::MetricFilter;

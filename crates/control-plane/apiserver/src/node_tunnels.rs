@@ -53,7 +53,15 @@ pub(crate) fn accept(ctx: &Ctx, request: Request<Body>) -> Result<Reply, Status>
 
 /// Connects to a node's kubelet: through its tunnel if it is behind NAT, where its address may be anybody's.
 pub(crate) async fn connect_to_kubelet(server: &Server, node: &NodeTarget) -> io::Result<Box<dyn ByteStream>> {
-    match connect(server, &node.name, node.kubelet_port).await? {
+    let mut stream = connect(server, &node.name, node.kubelet_port).await?;
+    if stream.is_none()
+        && let Some(proxy) = server.config.options.egress.proxy(crate::egress::Network::Cluster)
+        && let Some(address) = node.addresses.first()
+    {
+        stream = Some(proxy.connect(&address.to_string(), node.kubelet_port).await?);
+    }
+
+    match stream {
         Some(stream) => server.config.nodes.connect_through(node, stream).await,
         None => server.config.nodes.connect(node).await,
     }

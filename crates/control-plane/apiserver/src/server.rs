@@ -80,7 +80,8 @@ pub struct Server {
 
 impl Server {
     /// Validates the configuration, creates any missing bootstrap objects and starts the background controllers.
-    pub async fn new(config: Config, store: Arc<dyn Store>) -> Result<Arc<Self>, StartError> {
+    pub async fn new(mut config: Config, store: Arc<dyn Store>) -> Result<Arc<Self>, StartError> {
+        crate::Egress::apply_to(&mut config);
         let tls = tls::Tls::new(&config)?;
         let authenticator = Authenticator::new(&config)?;
         let authorizer = Authorizer::new(&config.access.authorization, config.options.node_isolation.clone())?;
@@ -95,6 +96,7 @@ impl Server {
         let outgoing = Outgoing::new(Dialers {
             store: Arc::clone(&store),
             pods: Arc::clone(&config.pods),
+egress: config.options.egress.clone(),
             front_proxy: config.front_proxy.as_ref().map(|proxy| tokio::sync::watch::Sender::new(proxy.client.clone())),
         });
         let admission = &config.access.admission;
@@ -195,7 +197,9 @@ impl Server {
 
     /// Replaces the authorization configuration for new requests.
     pub fn configure_authorization(&self, authorization: &Authorization) -> Result<(), StartError> {
-        self.authorizer.configure(authorization).map_err(StartError::Access)
+let mut authorization = authorization.clone();
+self.config.options.egress.route_authorizers(&mut authorization);
+        self.authorizer.configure(&authorization).map_err(StartError::Access)
     }
 
     /// Returns whether shutdown was requested. The server may still be serving.

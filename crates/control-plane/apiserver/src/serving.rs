@@ -45,6 +45,8 @@ pub struct ServingOptions {
     pub writes_endpoints: bool,
     /// What `/metrics` leaves out.
     pub metric_filter: crate::MetricFilter,
+    /// The proxies of outgoing connections.
+    pub egress: crate::Egress,
     /// Whether `/debug/pprof` is served.
     pub profiling: bool,
     /// Flag names and values for `/flagz`.
@@ -84,6 +86,7 @@ impl Default for ServingOptions {
             response_buffer_bytes_max: 256 << 20,
             writes_endpoints: true,
             metric_filter: crate::MetricFilter::default(),
+            egress: crate::Egress::default(),
             profiling: true,
             flags: Vec::new(),
             allowed_origins: AllowedOrigins::default(),

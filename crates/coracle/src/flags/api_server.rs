@@ -11,6 +11,8 @@ pub struct ApiServerFlags {
     #[command(flatten)]
     serving: crate::flags::serving::ServingFlags,
     #[command(flatten)]
+    outgoing: crate::flags::outgoing::OutgoingFlags,
+    #[command(flatten)]
     admission: crate::flags::admission::AdmissionFlags,
     #[command(flatten)]
     tls: crate::flags::tls::TlsFlags,
@@ -22,6 +24,7 @@ impl ApiServerFlags {
         let serving = ServingOptions { runtime_config: self.admission.runtime_config()?, ..serving };
         Ok(ApiOptions {
             serving,
+            outgoing: self.outgoing.files()?,
             shared_settings: crate::config::settings().shared(),
             admission: self.admission.options()?,
             certificates: self.tls.options()?,

@@ -17,6 +17,7 @@ pub mod kubeconfigs;
 pub mod kubelet;
 pub mod node;
 pub mod node_policy;
+pub mod outgoing;
 pub mod overlay;
 pub mod proxy;
 pub mod reclaim;

@@ -92,7 +92,6 @@ const REJECTED: &[(&str, &[&str])] = &[
         ],
     ),
     ("there is no debugging socket", &["debug-socket-path"]),
-    ("connections to pods and webhooks are direct", &["egress-selector-config-file"]),
     ("version emulation is not supported", &["emulated-version", "min-compatibility-version"]),
     (
         "all data is in one store, whose timeouts and intervals are fixed",

@@ -119,7 +119,7 @@ impl ControlPlane {
                         .tls(config.node.then_some(names.gateway).into_iter().chain(nodes_gateway).collect())?,
                     omitted_roles: omitted_roles(config),
                     node_isolation: Some(node_isolation::policy(config, names)?),
-                    ..config.api.serving.clone()
+                    ..config.api.outgoing.add_to(&config.api.serving)?
                 },
                 encryption: Some(Arc::new(EncryptionStatus(encryption.clone()))),
             },

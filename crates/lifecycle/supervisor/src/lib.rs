@@ -70,5 +70,6 @@ pub use options::admission::AdmissionOptions;
 pub use options::agent::{AgentOptions, HostGuard, KubeletAddresses, ProxyAddresses, ProxyBackend};
 pub use options::api::{ApiOptions, AuditWebhookOptions, OidcOptions};
 pub use options::history::HistoryOptions;
+pub use options::outgoing::OutgoingFiles;
 pub use options::tls::{CertificateOptions, NamedFiles};
 pub use worker::{Worker, WorkerConfig};

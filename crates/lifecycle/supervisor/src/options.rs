@@ -6,4 +6,5 @@ pub(crate) mod agent;
 pub(crate) mod api;
 pub(crate) mod files;
 pub(crate) mod history;
+pub(crate) mod outgoing;
 pub(crate) mod tls;

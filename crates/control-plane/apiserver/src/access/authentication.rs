@@ -9,6 +9,7 @@ use serde::Deserialize;
 
 use super::expression::ResultType;
 use super::{AccessError, Expression, read};
+use crate::egress::Network;
 
 const VERSIONS: [&str; 3] =
     ["apiserver.config.k8s.io/v1", "apiserver.config.k8s.io/v1beta1", "apiserver.config.k8s.io/v1alpha1"];
@@ -54,6 +55,8 @@ pub(crate) struct Issuer {
     pub discovery_url: String,
     /// CA bundle in PEM. `None` uses the system roots.
     pub ca_pem: Option<String>,
+    /// Whose egress proxy reaches it.
+    pub network: Option<Network>,
     pub audiences: Vec<String>,
     pub username: Mapping,
     pub groups: Option<Mapping>,
@@ -235,6 +238,7 @@ impl Authentication {
             discovery_url: discovery_url(&flags.issuer_url, None),
             url: flags.issuer_url,
             ca_pem: flags.ca_pem,
+            network: None,
             audiences: vec![flags.client_id],
             username: Mapping::Claim(Claim { name: claim, prefix }),
             groups: (!flags.groups_claim.is_empty()).then_some(groups),
@@ -349,6 +353,11 @@ impl Jwt {
             url: config.url.clone(),
             discovery_url: discovery_url(&config.url, config.discovery_url.as_deref()),
             ca_pem: Some(config.certificate_authority.clone()).filter(|pem| !pem.is_empty()),
+            network: match config.egress_selector_type.as_str() {
+                "cluster" => Some(Network::Cluster),
+                "controlplane" => Some(Network::ControlPlane),
+                _ => None,
+            },
             audiences: config.audiences.clone(),
             username,
             groups,

@@ -72,7 +72,7 @@ fn read_untyped<T: DeserializeOwned>(text: &str, what: &str) -> Result<T, Access
 }
 
 /// Parses YAML or JSON of the given kind. Unknown and duplicate fields are errors.
-fn read<T: DeserializeOwned>(text: &str, kind: &str, versions: &[&str]) -> Result<T, AccessError> {
+pub(crate) fn read<T: DeserializeOwned>(text: &str, kind: &str, versions: &[&str]) -> Result<T, AccessError> {
     let type_meta: TypeMeta = read_untyped(text, kind)?;
     if type_meta.kind != kind || !versions.contains(&type_meta.api_version.as_str()) {
         return Err(AccessError::new(format!(

@@ -85,7 +85,10 @@ async fn dial(dialers: &Dialers, location: Location) -> Result<Box<dyn ByteStrea
             let dialed = dialers.pods.dial(address).await;
             return dialed.map_err(|error| dial_error_message(address, &error));
         }
-        Location::Host { host, port } => (host, port),
+        Location::Host { host, port, network } => match network.and_then(|network| dialers.egress.proxy(network)) {
+            Some(proxy) => return proxy.connect(&host, port).await.map_err(|error| error.to_string()),
+            None => (host, port),
+        },
         Location::Service { .. } => return Err("a service leads to a service".to_owned()),
     };
     let literal: Option<std::net::IpAddr> = host.parse().ok();

@@ -15,6 +15,7 @@ use http_body_util::{BodyExt, Limited};
 
 use super::{Certificate, Destination, Identity, Location, Outgoing, Trust};
 use crate::access::WebhookCredentials;
+use crate::egress::Network;
 use crate::registry::objects::{DEPTH_MAX, decode_within};
 
 /// Limit on the size of a response.
@@ -58,7 +59,11 @@ impl Hook {
         }
         let uri: Uri = url.parse().map_err(|error| format!("Unparsable URL: {error}"))?;
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let location = Location::Host { host: host.clone(), port: uri.port_u16().unwrap_or(HTTPS_PORT) };
+        let location = Location::Host {
+            host: host.clone(),
+            port: uri.port_u16().unwrap_or(HTTPS_PORT),
+            network: Some(Network::ControlPlane),
+        };
         let mut url = url.split(['?', '#']).next().unwrap_or(url).to_owned();
         // In HTTP/2 the request's path would otherwise begin with the query, which servers reject.
         if uri.path() == "/" && !url.ends_with('/') {

@@ -9,7 +9,7 @@ mod tls;
 
 pub(crate) use connect::dial_error_message;
 pub(crate) use hook::{Hook, parse_response};
-pub(crate) use tls::{ca_bundle_error, handshake_error, verifier};
+pub(crate) use tls::{ca_bundle_error, handshake_error, system_roots, verifier};
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -25,6 +25,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 
 use crate::config::{ByteStream, PodDialer, ServingCertificate};
+use crate::egress::{Egress, Network};
 use connect::{Connector, DialError};
 
 /// Limit on destinations with pooled connections.
@@ -39,14 +40,12 @@ const PING_TIME_MAX: Duration = Duration::from_secs(15);
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Location {
     /// One of the endpoints of a Service.
-    Service {
-        namespace: String,
-        name: String,
-        port: u16,
-    },
+    Service { namespace: String, name: String, port: u16 },
     Host {
         host: String,
         port: u16,
+        /// Whose proxy to use. `None` is always direct.
+        network: Option<Network>,
     },
     /// An address on the pod network.
     Pod(SocketAddr),
@@ -113,6 +112,7 @@ impl Destination {
 pub(crate) struct Dialers {
     pub store: Arc<dyn Store>,
     pub pods: Arc<dyn PodDialer>,
+    pub egress: Egress,
     /// The client certificate of the front proxy.
     pub front_proxy: Option<tokio::sync::watch::Sender<ServingCertificate>>,
 }

@@ -19,7 +19,7 @@ const CA_FILES: [&str; 4] = [
 ];
 
 /// Returns the system roots, which are read once.
-fn system_roots() -> Vec<CertificateDer<'static>> {
+pub(crate) fn system_roots() -> Vec<CertificateDer<'static>> {
     static ROOTS: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
     let read = || {
         let pem = CA_FILES.iter().find_map(|path| std::fs::read(path).ok()).unwrap_or_default();

@@ -215,7 +215,11 @@ pub(crate) fn resolve_service(
     // Upstream's lister uses the singular in this error.
     let found = found.ok_or_else(|| Status::not_found(&Gvr::new("", "v1", "service"), name))?;
     if found.str_at(&["spec", "type"]) == "ExternalName" {
-        return Ok(outgoing::Location::Host { host: found.str_at(&["spec", "externalName"]).to_owned(), port });
+        return Ok(outgoing::Location::Host {
+            host: found.str_at(&["spec", "externalName"]).to_owned(),
+            port,
+            network: Some(crate::egress::Network::Cluster),
+        });
     }
     let proxy_name = ProxyName { scheme: "https", name, port: &port.to_string() };
     Ok(outgoing::Location::Pod(service(store, namespace, &proxy_name, &|_, _| true)?))

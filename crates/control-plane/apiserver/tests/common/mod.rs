@@ -2,6 +2,7 @@
 #![allow(dead_code)]
 #![allow(clippy::disallowed_methods, reason = "a test's tasks end with it")]
 
+pub mod grpc;
 pub mod tls;
 
 use std::net::SocketAddr;
@@ -214,7 +215,8 @@ impl Cluster {
 
     /// Creates an object as the administrator.
     pub async fn post(&self, path: &str, object: coracle_json::Value) -> coracle_client::Result<coracle_json::Value> {
-        let body = self.admin().call(http::Method::POST, path, "application/json", object.to_string().into_bytes()).await?;
+        let body =
+            self.admin().call(http::Method::POST, path, "application/json", object.to_string().into_bytes()).await?;
         Ok(coracle_json::from_slice(&body).expect("JSON"))
     }
 

@@ -13,6 +13,7 @@ mod authorization;
 #[path = "../common/mod.rs"]
 mod common;
 mod custom_resources;
+mod egress;
 mod frames;
 mod metrics;
 mod policies;

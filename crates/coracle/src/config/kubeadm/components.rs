@@ -16,10 +16,9 @@ use crate::flags::api_server::ApiServerFlags;
 use crate::flags::controllers::ControllerFlags;
 
 /// Ignoring one of these would allow what the user has forbidden, so it is an error.
-const RESTRICTIONS: [&str; 7] = [
+const RESTRICTIONS: [&str; 6] = [
     "allow-privileged",
     "bind-address",
-    "egress-selector-config-file",
     "enable-debugging-handlers",
     "enable-server",
     "nodeport-addresses",

@@ -103,6 +103,8 @@ pub struct ApiOptions {
     pub node_ports: Option<RangeInclusive<u16>>,
     /// Timeouts, limits and other serving options.
     pub serving: ServingOptions,
+    /// Where the server connects to.
+    pub outgoing: crate::OutgoingFiles,
     /// A webhook that also receives the audit events.
     pub audit_webhook: AuditWebhookOptions,
     /// The admission plugins and their settings.
@@ -396,8 +398,9 @@ impl ApiOptions {
             let (server, issuers, anonymous) = (Arc::clone(server), self.accounts.issuers(), self.anonymous_auth);
             let current = files::read(AUTHENTICATION, path)?;
             files::watch(AUTHENTICATION, path.clone(), current, scope, move |text| {
-                let authentication =
-                    parse_authentication(text, &issuers, anonymous).inspect_err(|_| server.count_invalid_authentication()).map_err(|error| error.to_string())?;
+                let authentication = parse_authentication(text, &issuers, anonymous)
+                    .inspect_err(|_| server.count_invalid_authentication())
+                    .map_err(|error| error.to_string())?;
                 server.configure_authentication(&authentication);
                 Ok(())
             })?;

@@ -232,7 +232,7 @@ fn server_config(
         nodes: kubelets,
         pods: Arc::new(DirectDialer),
         metrics: Some(metrics),
-        options: ServingOptions { tls: api.certificates.tls(Vec::new())?, ..api.serving.clone() },
+        options: ServingOptions { tls: api.certificates.tls(Vec::new())?, ..api.outgoing.add_to(&api.serving)? },
         encryption: None,
     })
 }

@@ -54,7 +54,13 @@ struct FetchState {
 impl TokenIssuer {
     pub(super) fn new(issuer: &Issuer) -> Self {
         let keys = ArcSwapOption::empty();
-        Self { issuer: issuer.clone(), keys, fetch_state: Mutex::default(), fetches: Default::default(), others: Mutex::default() }
+        Self {
+            issuer: issuer.clone(),
+            keys,
+            fetch_state: Mutex::default(),
+            fetches: Default::default(),
+            others: Mutex::default(),
+        }
     }
 
     pub(super) fn url(&self) -> &str {
@@ -169,7 +175,7 @@ impl TokenIssuer {
         // Callers that waited for this fetch must not repeat it.
         fetch_state.last = Some(Instant::now());
         let keys = Arc::new(read.inspect_err(|error| {
-locked(&self.fetches).failed();
+            locked(&self.fetches).failed();
             tracing::warn!(issuer = %self.issuer.url, %error, "failed to fetch the keys of a token issuer");
         })?);
         self.keys.store(Some(Arc::clone(&keys)));
@@ -185,7 +191,7 @@ locked(&self.fetches).failed();
         let body = self.get_bytes(outgoing, &url, "").await?;
         let document: Value = coracle_json::from_slice(&body).map_err(|error| format!("oidc: Get {url:?}: {error}"))?;
         let keys = JwkSet::read(&document).ok_or_else(|| format!("oidc: {url:?} holds no key set"))?;
-locked(&self.fetches).succeeded(Some(crate::access::hash(&body)));
+        locked(&self.fetches).succeeded(Some(crate::access::hash(&body)));
         *location = Some(url);
         Ok(keys)
     }
@@ -224,7 +230,11 @@ locked(&self.fetches).succeeded(Some(crate::access::hash(&body)));
             None => Trust::System,
         };
         let to = Destination {
-            location: Location::Host { host: host.clone(), port: uri.port_u16().unwrap_or(HTTPS_PORT) },
+            location: Location::Host {
+                host: host.clone(),
+                port: uri.port_u16().unwrap_or(HTTPS_PORT),
+                network: self.issuer.network,
+            },
             server_name: host,
             trust,
             identity: outgoing::Identity::Anonymous,

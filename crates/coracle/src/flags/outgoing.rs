@@ -1,0 +1,26 @@
+//! Flags for the API server's outgoing connections, with kube-apiserver's names.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use clap::Args;
+use coracle_supervisor::OutgoingFiles;
+
+use crate::flags::values::absolute;
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Serving")]
+pub struct OutgoingFlags {
+    /// An EgressSelectorConfiguration, with the proxies through which the API server reaches nodes, pods and webhooks.
+    #[arg(long, value_name = "FILE")]
+    egress_selector_config_file: Option<PathBuf>,
+}
+
+impl OutgoingFlags {
+    pub fn files(&self) -> Result<OutgoingFiles> {
+        let file = |path: &Option<PathBuf>| path.as_deref().map(absolute).transpose();
+        Ok(OutgoingFiles {
+            egress_selector_config_file: file(&self.egress_selector_config_file)?,
+        })
+    }
+}

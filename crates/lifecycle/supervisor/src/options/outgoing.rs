@@ -1,0 +1,28 @@
+//! The files that say where the API server connects to.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result};
+use coracle_apiserver::{Egress, ServingOptions};
+
+use super::files;
+
+/// Files under the names of their flags. They are read once, at the start.
+#[derive(Debug, Clone, Default)]
+pub struct OutgoingFiles {
+    /// The EgressSelectorConfiguration.
+    pub egress_selector_config_file: Option<PathBuf>,
+}
+
+impl OutgoingFiles {
+    /// Returns `options` with what the files configure.
+    pub(crate) fn add_to(&self, options: &ServingOptions) -> Result<ServingOptions> {
+        let mut options = options.clone();
+        if let Some(path) = &self.egress_selector_config_file {
+            let flag = "--egress-selector-config-file";
+            let egress = Egress::parse(&files::read(flag, path)?, &|path| std::fs::read(path));
+            options.egress = egress.with_context(|| format!("{flag} {}", path.display()))?;
+        }
+        Ok(options)
+    }
+}
