@@ -9,6 +9,7 @@ pub mod etcd_cluster;
 pub mod health;
 pub mod kms;
 pub mod konnectivity;
+pub mod otlp;
 
 pub use connection::{Connection, describe};
 pub use prost::Message;

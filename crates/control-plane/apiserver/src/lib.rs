@@ -39,6 +39,7 @@ mod serving;
 mod subresources;
 mod time;
 mod tls;
+mod traces;
 mod webhook_client;
 
 pub use access::{
@@ -60,3 +61,4 @@ pub use routes::{ReadObjects, RouteRules};
 pub use server::{InProcess, Server};
 pub use serving::{GOAWAY_CHANCE_MAX, NodeIsolation, ServingOptions};
 pub use tls::{CipherSuites, NamedCertificate, TlsOptions};
+pub use traces::Tracing;

@@ -47,6 +47,8 @@ pub struct ServingOptions {
     pub metric_filter: crate::MetricFilter,
     /// The proxies of outgoing connections.
     pub egress: crate::Egress,
+    /// `None` exports no traces.
+    pub tracing: Option<crate::Tracing>,
     /// Whether `/debug/pprof` is served.
     pub profiling: bool,
     /// Flag names and values for `/flagz`.
@@ -87,6 +89,7 @@ impl Default for ServingOptions {
             writes_endpoints: true,
             metric_filter: crate::MetricFilter::default(),
             egress: crate::Egress::default(),
+            tracing: None,
             profiling: true,
             flags: Vec::new(),
             allowed_origins: AllowedOrigins::default(),

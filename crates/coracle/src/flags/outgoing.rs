@@ -14,6 +14,9 @@ pub struct OutgoingFlags {
     /// An EgressSelectorConfiguration, with the proxies through which the API server reaches nodes, pods and webhooks.
     #[arg(long, value_name = "FILE")]
     egress_selector_config_file: Option<PathBuf>,
+    /// A TracingConfiguration, with the OpenTelemetry collector that gets a span for each sampled request.
+    #[arg(long, value_name = "FILE")]
+    tracing_config_file: Option<PathBuf>,
 }
 
 impl OutgoingFlags {
@@ -21,6 +24,7 @@ impl OutgoingFlags {
         let file = |path: &Option<PathBuf>| path.as_deref().map(absolute).transpose();
         Ok(OutgoingFiles {
             egress_selector_config_file: file(&self.egress_selector_config_file)?,
+tracing_config_file: file(&self.tracing_config_file)?,
         })
     }
 }

@@ -117,7 +117,6 @@ const REJECTED: &[(&str, &[&str])] = &[
         &["service-account-signing-endpoint"],
     ),
     ("watches are closed at once on shutdown", &["shutdown-watch-termination-grace-period"]),
-    ("traces are not exported", &["tracing-config-file"]),
     ("lists and watches are served from memory, whatever their size", &["watch-cache-sizes"]),
 ];
 

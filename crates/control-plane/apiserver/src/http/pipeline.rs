@@ -93,6 +93,9 @@ async fn handler_chain(server: Arc<Server>, request: Request<Body>) -> Reply {
     if ctx.is_allowed.load(Ordering::Relaxed) {
         response = instrument(&ctx, response);
     }
+if let Some(tracer) = &server.tracer {
+tracer.record(&ctx, response.status());
+}
     with_standard_headers(server.audit.response_ready(&ctx, response).await, &server, &audit_id)
 }
 

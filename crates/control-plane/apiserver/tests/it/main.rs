@@ -20,5 +20,6 @@ mod policies;
 mod proxy;
 mod responses;
 mod serving;
+mod traces;
 mod transport;
 mod webhooks;

@@ -56,7 +56,7 @@ apiServer:
   - {{name: service-account-issuer, value: one}}
   - {{name: service-account-issuer, value: two}}
   - {{name: enable-bootstrap-token-auth, value: 'true'}}
-  - {{name: tracing-config-file, value: /a}}
+  - {{name: debug-socket-path, value: /a}}
   - {{name: data-dir, value: /a}}
 controllerManager: {{extraArgs: [{{name: node-monitor-grace-period, value: 20s}}, {{name: controllers, value: '*,-job'}},
   {{name: bind-address, value: 0.0.0.0}}]}}
@@ -114,7 +114,7 @@ clientConnection: {{kubeconfig: /var/lib/kube-proxy/kubeconfig.conf}}
         KubeProxyConfiguration.ipvs.scheduler has no effect: the mode is not ipvs
         KubeProxyConfiguration.clientConnection.kubeconfig has no effect: Coracle has no such setting for this component
         ClusterConfiguration.kubernetesVersion has no effect: this Coracle always runs Kubernetes v1.36.2
-        ClusterConfiguration.apiServer.extraArgs.tracing-config-file: --tracing-config-file is not supported: traces are not exported; it has no effect
+        ClusterConfiguration.apiServer.extraArgs.debug-socket-path: --debug-socket-path is not supported: there is no debugging socket; it has no effect
         ClusterConfiguration.apiServer.extraArgs.data-dir has no effect: Coracle has no such setting for this component
         ClusterConfiguration.controllerManager.extraArgs.bind-address has no effect: Coracle has no such setting for this component
         ClusterConfiguration.etcd.local has no effect: the data is in the embedded store, or with --stacked-etcd in a member that Coracle configures

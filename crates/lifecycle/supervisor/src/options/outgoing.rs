@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
-use coracle_apiserver::{Egress, ServingOptions};
+use coracle_apiserver::{Egress, ServingOptions, Tracing};
 
 use super::files;
 
@@ -12,6 +12,8 @@ use super::files;
 pub struct OutgoingFiles {
     /// The EgressSelectorConfiguration.
     pub egress_selector_config_file: Option<PathBuf>,
+    /// The TracingConfiguration.
+    pub tracing_config_file: Option<PathBuf>,
 }
 
 impl OutgoingFiles {
@@ -23,6 +25,11 @@ impl OutgoingFiles {
             let egress = Egress::parse(&files::read(flag, path)?, &|path| std::fs::read(path));
             options.egress = egress.with_context(|| format!("{flag} {}", path.display()))?;
         }
+if let Some(path) = &self.tracing_config_file {
+let flag = "--tracing-config-file";
+let tracing = Tracing::parse(&files::read(flag, path)?);
+options.tracing = Some(tracing.with_context(|| format!("{flag} {}", path.display()))?);
+}
         Ok(options)
     }
 }
