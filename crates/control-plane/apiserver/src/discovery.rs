@@ -40,7 +40,7 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
         }
         ["apis", group, ..] if !groups::is_known(ctx, group) => Ok(reply::page_not_found()),
         ["api"] => groups::core(ctx),
-        ["apis"] => groups::all(ctx),
+        ["apis"] => groups::all(ctx).await,
         ["api", version] => groups::resources(ctx, "", version),
         ["apis", group] => groups::group(ctx, group),
         ["apis", group, version] => groups::resources(ctx, group, version),

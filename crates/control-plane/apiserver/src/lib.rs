@@ -29,6 +29,7 @@ mod http;
 mod io_threads;
 mod node_tunnels;
 mod outgoing;
+mod peer_proxy;
 mod pools;
 mod reconfigure;
 mod registry;

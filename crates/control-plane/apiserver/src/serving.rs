@@ -49,6 +49,8 @@ pub struct ServingOptions {
     pub egress: crate::Egress,
     /// `None` exports no traces.
     pub tracing: Option<crate::Tracing>,
+    /// The CAs of the other API servers' certificates. With `None`, no request is forwarded to them.
+    pub peer_ca_pem: Option<String>,
     /// Whether `/debug/pprof` is served.
     pub profiling: bool,
     /// Flag names and values for `/flagz`.
@@ -90,6 +92,7 @@ impl Default for ServingOptions {
             metric_filter: crate::MetricFilter::default(),
             egress: crate::Egress::default(),
             tracing: None,
+            peer_ca_pem: None,
             profiling: true,
             flags: Vec::new(),
             allowed_origins: AllowedOrigins::default(),

@@ -17,6 +17,9 @@ pub struct OutgoingFlags {
     /// A TracingConfiguration, with the OpenTelemetry collector that gets a span for each sampled request.
     #[arg(long, value_name = "FILE")]
     tracing_config_file: Option<PathBuf>,
+    /// CA bundle that verifies the other API servers. With it, they get the requests for resources that only they serve.
+    #[arg(long, value_name = "FILE")]
+    peer_ca_file: Option<PathBuf>,
 }
 
 impl OutgoingFlags {
@@ -24,7 +27,8 @@ impl OutgoingFlags {
         let file = |path: &Option<PathBuf>| path.as_deref().map(absolute).transpose();
         Ok(OutgoingFiles {
             egress_selector_config_file: file(&self.egress_selector_config_file)?,
-tracing_config_file: file(&self.tracing_config_file)?,
+            tracing_config_file: file(&self.tracing_config_file)?,
+            peer_ca_file: file(&self.peer_ca_file)?,
         })
     }
 }

@@ -76,21 +76,19 @@ const REJECTED: &[(&str, &[&str])] = &[
             "cert-dir",
             "kubelet-client-certificate",
             "kubelet-client-key",
-            "peer-ca-file",
             "proxy-client-cert-file",
             "proxy-client-key-file",
         ],
     ),
     (
-        "coordinated leader election and peer proxying are not supported",
+        "coordinated leader election is not supported",
         &[
             "coordinated-leadership-lease-duration",
             "coordinated-leadership-renew-deadline",
             "coordinated-leadership-retry-period",
-            "peer-advertise-ip",
-            "peer-advertise-port",
         ],
     ),
+    ("API servers reach each other at their advertised addresses", &["peer-advertise-ip", "peer-advertise-port"]),
     ("there is no debugging socket", &["debug-socket-path"]),
     ("version emulation is not supported", &["emulated-version", "min-compatibility-version"]),
     (

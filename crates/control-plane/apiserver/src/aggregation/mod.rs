@@ -20,7 +20,7 @@ mod services;
 mod swagger;
 
 pub(crate) use groups::{Group, Source, groups};
-pub(crate) use proxy::proxy;
+pub(crate) use proxy::{forward, proxy, set_user};
 pub(crate) use register::{built_in_services, register_built_in};
 pub(crate) use remote::Documents as RemoteDocuments;
 pub(crate) use services::{ApiService, Services};

@@ -52,10 +52,15 @@ fn unreachable(message: &str) -> Status {
 }
 
 /// Forwards a request and returns the backend's response.
-pub(crate) async fn proxy(ctx: &Arc<Ctx>, service: &ApiService, mut request: Request<Body>) -> Result<Reply, Status> {
+pub(crate) async fn proxy(ctx: &Arc<Ctx>, service: &ApiService, request: Request<Body>) -> Result<Reply, Status> {
     let Some(to) = service.destination.clone().filter(|_| service.available) else {
         return Err(Status::unavailable("service unavailable"));
     };
+    forward(ctx, to, request).await
+}
+
+/// Sends a request to another API server, as the request's user.
+pub(crate) async fn forward(ctx: &Arc<Ctx>, to: Destination, mut request: Request<Body>) -> Result<Reply, Status> {
     set_user(request.headers_mut(), &ctx.user).map_err(|error| unreachable(&error))?;
     tunnel::add_forwarded_for(request.headers_mut(), ctx.peer_address);
     let path = request.uri().path_and_query().map_or("/", http::uri::PathAndQuery::as_str).to_owned();

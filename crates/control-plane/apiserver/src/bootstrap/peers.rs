@@ -27,7 +27,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 const WITHDRAW_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Returns the advertised addresses of the live servers, in order.
-pub(super) fn addresses(server: &Server) -> Vec<SocketAddr> {
+pub(crate) fn addresses(server: &Server) -> Vec<SocketAddr> {
     let entries = if server.store.is_shared() { server.store.local_range(PEERS, "") } else { Vec::new() };
     let mut addresses: Vec<SocketAddr> = entries.iter().filter_map(|entry| entry.name().parse().ok()).collect();
     addresses.extend((!server.is_shutting_down() || !server.store.is_shared()).then(|| server.addresses.advertised()));

@@ -14,6 +14,7 @@ use super::documents;
 use crate::aggregation::{self, Group, Services, Source};
 use crate::http::negotiate::{Accept, Encoding, accept_text, media_types};
 use crate::http::{Ctx, Reply, reply};
+use crate::peer_proxy::{self, Extra};
 use crate::registry::resources::{Resource, Resources, Subresource};
 
 /// Returns whether the group is served, locally or by an aggregated server.
@@ -51,6 +52,13 @@ struct List {
     tag: String,
 }
 
+impl List {
+    fn of(body: String) -> Arc<Self> {
+        let tag = documents::etag_of(&Sha256::digest(body.as_bytes()));
+        Arc::new(Self { body: body.into(), tag })
+    }
+}
+
 /// What a document was built from: resources, APIServices and the generation of the aggregated servers' documents.
 struct Inputs(Weak<Resources>, Weak<Services>, u64);
 
@@ -66,18 +74,16 @@ impl ListCache {
         let cached =
             cache().get(&key).filter(|(cached_inputs, _)| cached_inputs.is(&inputs)).map(|(_, list)| Arc::clone(list));
         cached.unwrap_or_else(|| {
-            let body = make();
-            let tag = documents::etag_of(&Sha256::digest(body.as_bytes()));
-            let list = Arc::new(List { body: body.into(), tag });
+            let list = List::of(make());
             cache().insert(key, (inputs, Arc::clone(&list)));
             list
         })
     }
 }
 
-fn list(ctx: &Ctx, resources: &Resources, version: &str, core: bool) -> String {
+fn list(ctx: &Ctx, resources: &Resources, version: &str, core: bool, extras: &[Extra]) -> String {
     let groups = aggregation::groups(&ctx.server);
-    let items: Vec<Value> = groups
+    let mut items: Vec<Value> = groups
         .iter()
         .filter(|group| group.name.is_empty() == core)
         .map(|group| {
@@ -90,17 +96,20 @@ fn list(ctx: &Ctx, resources: &Resources, version: &str, core: bool) -> String {
             json!({"metadata": metadata, "versions": versions})
         })
         .collect();
+    peer_proxy::merge(&mut items, extras);
     let list = json!({
         "kind": "APIGroupDiscoveryList", "apiVersion": format!("apidiscovery.k8s.io/{version}"), "metadata": {}, "items": items,
     });
     list.to_string()
 }
 
-fn aggregated(ctx: &Ctx, version: &'static str, core: bool) -> Reply {
+fn aggregated(ctx: &Ctx, version: &'static str, core: bool, extras: &[Extra]) -> Reply {
     let server = &ctx.server;
     let (resources, services) = (server.resources(), server.aggregation.services(&*server.store));
     let inputs = Inputs(Arc::downgrade(&resources), Arc::downgrade(&services), server.aggregation.remote.generation());
-    let list = server.documents.lists.get((version, core), inputs, || list(ctx, &resources, version, core));
+    let make = || list(ctx, &resources, version, core, extras);
+    let list =
+        if extras.is_empty() { server.documents.lists.get((version, core), inputs, make) } else { List::of(make()) };
     let content_type = if version == "v2" {
         "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
     } else {
@@ -176,7 +185,7 @@ fn discovery_entry(resource: &Resource) -> Value {
 
 pub(super) fn core(ctx: &Ctx) -> Result<Reply, Status> {
     if let Some(version) = aggregated_version(ctx) {
-        return Ok(aggregated(ctx, version, true));
+        return Ok(aggregated(ctx, version, true, &[]));
     }
     let address = ctx.server.addresses.advertised().to_string();
     let document = json!({
@@ -186,9 +195,12 @@ pub(super) fn core(ctx: &Ctx) -> Result<Reply, Status> {
     respond(ctx, &document)
 }
 
-pub(super) fn all(ctx: &Ctx) -> Result<Reply, Status> {
+pub(super) async fn all(ctx: &Ctx) -> Result<Reply, Status> {
     if let Some(version) = aggregated_version(ctx) {
-        return Ok(aggregated(ctx, version, false));
+        let is_local =
+            media_types(accept_text(&ctx.headers)).iter().any(|media| media.parameter("profile") == "nopeer");
+        let extras = if is_local { Arc::default() } else { peer_proxy::extras(&ctx.server).await };
+        return Ok(aggregated(ctx, version, false, &extras));
     }
     let groups: Vec<Value> =
         aggregation::groups(&ctx.server).iter().filter(|group| !group.name.is_empty()).map(api_group).collect();

@@ -31,7 +31,7 @@ use super::websocket::WebSocketUpgrade;
 use super::{Ctx, Reply, authz, cors, flow, impersonate, limits, reply};
 use crate::registry::resources::object_key;
 use crate::server::Server;
-use crate::{aggregation, discovery, pools, registry, time};
+use crate::{aggregation, discovery, peer_proxy, pools, registry, time};
 
 const PATH_BYTES_MAX: usize = 64 * 1024;
 /// Requests with larger bodies move to a worker thread, so that they do not stall the I/O thread.
@@ -93,9 +93,9 @@ async fn handler_chain(server: Arc<Server>, request: Request<Body>) -> Reply {
     if ctx.is_allowed.load(Ordering::Relaxed) {
         response = instrument(&ctx, response);
     }
-if let Some(tracer) = &server.tracer {
-tracer.record(&ctx, response.status());
-}
+    if let Some(tracer) = &server.tracer {
+        tracer.record(&ctx, response.status());
+    }
     with_standard_headers(server.audit.response_ready(&ctx, response).await, &server, &audit_id)
 }
 
@@ -269,6 +269,11 @@ async fn route(ctx: &Arc<Ctx>, mut request: Request<Body>) -> Result<Reply, Stat
     }
     if let Some(Stale(status)) = request.extensions_mut().remove() {
         return Err(status);
+    }
+    if peer_proxy::is_candidate(ctx)
+        && let Some(peer) = Box::pin(peer_proxy::find(ctx)).await
+    {
+        return Box::pin(peer_proxy::forward(ctx, peer, request)).await;
     }
     let upgrade = WebSocketUpgrade::take(ctx, &mut request);
     let response = if ctx.info.is_resource {

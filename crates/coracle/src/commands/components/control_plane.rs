@@ -35,6 +35,7 @@ pub const API_SERVER_FLAGS: [&str; 7] = [
             "Serving certificate, followed by any intermediates; reloaded on change. --cert-dir DIR stands for DIR/apiserver.crt and its key."
         )
     ),
+    mut_arg("peer_ca_file", |argument| argument.requires("proxy_client_cert_file")),
     mut_arg("client_ca_file", required("CA bundle that verifies client certificates.")),
     mut_arg("service_account_signing_key_file", required("Private key that signs service account tokens."))
 )]

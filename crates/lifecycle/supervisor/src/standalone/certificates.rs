@@ -23,7 +23,7 @@ pub(super) fn read_key_pair(pair: &KeyPairFiles, cert_flag: &str, key_flag: &str
 }
 
 /// Reads a file that must contain at least one certificate.
-pub(super) fn read_ca_bundle(flag: &str, path: &Path) -> Result<String> {
+pub(crate) fn read_ca_bundle(flag: &str, path: &Path) -> Result<String> {
     let pem = files::read(flag, path)?;
     let is_valid = coracle_pki::certificates_from_pem(&pem).is_ok_and(|certificates| !certificates.is_empty());
     ensure!(is_valid, "{flag} {}: contains no certificate in PEM", path.display());
