@@ -7,6 +7,7 @@ mod connection;
 pub mod etcd;
 pub mod etcd_cluster;
 pub mod health;
+pub mod jwt_signer;
 pub mod kms;
 pub mod konnectivity;
 pub mod otlp;

@@ -70,6 +70,12 @@ impl<'a> Jwt<'a> {
         &self.algorithm
     }
 
+    /// Returns the header's `kid`.
+    #[must_use]
+    pub fn key_id(&self) -> Option<&str> {
+        self.key_id.as_deref()
+    }
+
     /// Returns the claims, which are untrusted until [`Jwt::verify`] succeeds.
     #[must_use]
     pub fn claims(&self) -> &Value {

@@ -27,7 +27,7 @@ pub struct TokenKey {
 
 /// The signing key and all verification keys.
 pub struct TokenKeys {
-    signing: TokenKey,
+    signing: Option<TokenKey>,
     jwks: Value,
     set: JwkSet,
 }
@@ -105,6 +105,25 @@ pub struct TokenRef<'a> {
     pub valid_for_seconds: i64,
 }
 
+impl TokenRef<'_> {
+    /// Returns the claims as JSON.
+    pub fn payload(&self) -> Result<String> {
+        let now = self.now.as_second();
+        let account = &self.claims;
+        let claims = Claims {
+            aud: self.audiences.clone(),
+            exp: now.saturating_add(self.valid_for_seconds),
+            iat: now,
+            iss: self.issuer.to_owned(),
+            jti: self.jti.clone(),
+            nbf: now,
+            sub: format!("system:serviceaccount:{}:{}", account.namespace, account.serviceaccount.name),
+            kubernetes: self.claims.clone(),
+        };
+        coracle_json::to_string(&claims).map_err(|error| Error::Token(error.to_string()))
+    }
+}
+
 impl TokenKey {
     /// Generates a private key in PEM.
     pub fn generate_pem() -> Result<String> {
@@ -125,19 +144,7 @@ impl TokenKey {
 
     /// Issues a token and returns it as a compact JWT.
     pub fn sign(&self, token: &TokenRef<'_>) -> Result<String> {
-        let now = token.now.as_second();
-        let account = &token.claims;
-        let claims = Claims {
-            aud: token.audiences.clone(),
-            exp: now.saturating_add(token.valid_for_seconds),
-            iat: now,
-            iss: token.issuer.to_owned(),
-            jti: token.jti.clone(),
-            nbf: now,
-            sub: format!("system:serviceaccount:{}:{}", account.namespace, account.serviceaccount.name),
-            kubernetes: token.claims.clone(),
-        };
-        self.sign_claims(&coracle_json::to_string(&claims).map_err(|error| Error::Token(error.to_string()))?)
+        self.sign_claims(&token.payload()?)
     }
 
     /// Signs a legacy token, which does not expire and is valid as long as its Secret exists.
@@ -189,12 +196,28 @@ impl TokenKeys {
         }
         let jwks = json!({"keys": keys});
         let set = JwkSet::read(&jwks).unwrap_or_default();
-        Self { signing, jwks, set }
+        Self { signing: Some(signing), jwks, set }
+    }
+
+    /// Returns keys that only verify. Each has an ID, a DER `SubjectPublicKeyInfo`, and whether [`Self::jwks`] shows it.
+    pub fn external(keys: &[(&str, &[u8], bool)]) -> Result<Self> {
+        let mut all = Vec::new();
+        let mut published = Vec::new();
+        for &(id, der, is_published) in keys {
+            let key = VerificationKey::from_spki(der);
+            let mut jwk = key.ok_or_else(|| Error::Key(format!("{id:?} is not an RSA or ECDSA public key")))?.jwk;
+            jwk["kid"] = id.into();
+            published.extend(is_published.then(|| jwk.clone()));
+            all.push(jwk);
+        }
+
+        let set = JwkSet::read(&json!({"keys": all})).unwrap_or_default();
+        Ok(Self { signing: None, jwks: json!({"keys": published}), set })
     }
 
     /// Issues a token with the signing key. The other keys only verify.
     pub fn sign(&self, token: &TokenRef<'_>) -> Result<String> {
-        self.signing.sign(token)
+        self.signing.as_ref().ok_or_else(|| Error::Key("there is no signing key".to_owned()))?.sign(token)
     }
 
     /// Verifies the signature, issuer, times and, unless `audiences` is empty, the audience. The caller must check that

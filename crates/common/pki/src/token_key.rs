@@ -129,7 +129,7 @@ impl VerificationKey {
     }
 
     /// Parses a DER `SubjectPublicKeyInfo`; its digest is the key ID.
-    fn from_spki(der: &[u8]) -> Option<Self> {
+    pub(crate) fn from_spki(der: &[u8]) -> Option<Self> {
         let (_, info) = SubjectPublicKeyInfo::from_der(der).ok()?;
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, info.raw);
         let id = URL_SAFE_NO_PAD.encode(digest);

@@ -198,13 +198,21 @@ pub struct TokenConfig {
     pub expiration_max: Option<Duration>,
     /// Extends projected tokens to a year, and reports their use after the requested lifetime.
     pub extend_expiration: bool,
+    /// Signs tokens and provides their keys, in place of [`Config::token_keys`].
+    pub signer: Option<Arc<crate::TokenSigner>>,
 }
 
 impl TokenConfig {
     /// Returns the defaults for a single issuer.
     #[must_use]
     pub fn new(issuer: &str) -> Self {
-        Self { issuers: vec![issuer.to_owned()], jwks_uri: None, expiration_max: None, extend_expiration: true }
+        Self {
+            issuers: vec![issuer.to_owned()],
+            jwks_uri: None,
+            expiration_max: None,
+            extend_expiration: true,
+            signer: None,
+        }
     }
 }
 
@@ -343,6 +351,11 @@ impl Config {
         self.tokens.issuers.first().map_or("", String::as_str)
     }
 
+    /// Returns the keys that verify service account tokens, and a number that changes with them.
+    pub(crate) fn verification_keys(&self) -> (Arc<TokenKeys>, u64) {
+        self.tokens.signer.as_ref().map_or_else(|| (Arc::clone(&self.token_keys), 0), |signer| signer.keys())
+    }
+
     /// Returns all accepted service account token issuers.
     pub(crate) fn issuers(&self) -> Vec<&str> {
         self.tokens.issuers.iter().map(String::as_str).collect()
@@ -366,6 +379,9 @@ pub enum StartError {
     /// An [`AccessConfig`] is unusable.
     #[error("invalid authentication, authorization or admission configuration: {0}")]
     Access(String),
+    /// The external signer does not respond, or its response is unusable.
+    #[error("failed to set up the signer of service account tokens: {0}")]
+    Signer(String),
     /// The audit log cannot be written.
     #[error("failed to open the audit log {path}")]
     Audit {

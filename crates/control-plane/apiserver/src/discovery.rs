@@ -53,12 +53,15 @@ pub(crate) async fn handle(ctx: &Arc<Ctx>, request: Request<Body>) -> Result<Rep
         ["debug", "pprof", profile @ ..] => Ok(debug::pprof(ctx, profile)),
         ["debug", "api_priority_and_fairness", name] => ctx.server.flow_control.dump(name),
         ["openapi", ..] => documents::openapi(ctx, &parts[1..]).await,
-        [".well-known", "openid-configuration"] => Ok(publicly_cacheable(openid_configuration(ctx))),
-        ["openid", "v1", "jwks"] => Ok(publicly_cacheable(reply::bytes(
-            StatusCode::OK,
-            "application/jwk-set+json",
-            ctx.server.config.token_keys.jwks().to_string(),
-        ))),
+        [".well-known", "openid-configuration"] => Ok(publicly_cacheable(ctx, openid_configuration(ctx))),
+        ["openid", "v1", "jwks"] => Ok(publicly_cacheable(
+            ctx,
+            reply::bytes(
+                StatusCode::OK,
+                "application/jwk-set+json",
+                ctx.server.config.verification_keys().0.jwks().to_string(),
+            ),
+        )),
         ["api" | "apis", ..] => Err(Status::no_such_path()),
         _ => Ok(reply::page_not_found()),
     }
@@ -75,8 +78,11 @@ fn version() -> coracle_json::Value {
 }
 
 /// Lets token verifiers cache the response. Source: `pkg/routes/openidmetadata.go`.
-fn publicly_cacheable(mut reply: Reply) -> Reply {
-    reply.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("public, max-age=3600"));
+fn publicly_cacheable(ctx: &Ctx, mut reply: Reply) -> Reply {
+    let seconds = ctx.server.config.tokens.signer.as_ref().map_or(3600, |signer| signer.refresh_seconds());
+    if let Ok(value) = HeaderValue::from_str(&format!("public, max-age={seconds}")) {
+        reply.headers_mut().insert(header::CACHE_CONTROL, value);
+    }
     reply
 }
 
@@ -86,6 +92,6 @@ fn openid_configuration(ctx: &Ctx) -> Reply {
     reply::json(&json!({
         "issuer": config.issuer(), "jwks_uri": config.tokens.jwks_uri.clone().unwrap_or_else(local_uri),
         "response_types_supported": ["id_token"], "subject_types_supported": ["public"],
-        "id_token_signing_alg_values_supported": config.token_keys.algorithms(),
+        "id_token_signing_alg_values_supported": config.verification_keys().0.algorithms(),
     }))
 }

@@ -40,6 +40,7 @@ mod serving;
 mod subresources;
 mod time;
 mod tls;
+mod token_signer;
 mod traces;
 mod webhook_client;
 
@@ -62,4 +63,5 @@ pub use routes::{ReadObjects, RouteRules};
 pub use server::{InProcess, Server};
 pub use serving::{GOAWAY_CHANCE_MAX, NodeIsolation, ServingOptions};
 pub use tls::{CipherSuites, NamedCertificate, TlsOptions};
+pub use token_signer::TokenSigner;
 pub use traces::Tracing;

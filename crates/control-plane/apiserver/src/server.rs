@@ -98,7 +98,7 @@ impl Server {
         let outgoing = Outgoing::new(Dialers {
             store: Arc::clone(&store),
             pods: Arc::clone(&config.pods),
-egress: config.options.egress.clone(),
+            egress: config.options.egress.clone(),
             front_proxy: config.front_proxy.as_ref().map(|proxy| tokio::sync::watch::Sender::new(proxy.client.clone())),
         });
         let admission = &config.access.admission;
@@ -110,7 +110,7 @@ egress: config.options.egress.clone(),
             flow_control: Arc::new(FlowController::new(config.options.seats())),
             authorities: tokio::sync::watch::Sender::new(crate::Authorities::of(&config)),
             addresses: crate::reconfigure::Addresses::new(&config),
-tracer: crate::traces::Tracer::start(&config.options),
+            tracer: crate::traces::Tracer::start(&config.options),
             pools: Pools::new(&config.options),
             config,
             store,
@@ -125,7 +125,7 @@ tracer: crate::traces::Tracer::start(&config.options),
             outgoing,
             node_tunnels: Default::default(),
             aggregation: Aggregation::new(),
-peers: Default::default(),
+            peers: Default::default(),
             policies: Policies::new(),
             webhooks: Webhooks::new(),
             event_rates,
@@ -139,29 +139,35 @@ peers: Default::default(),
         });
         bootstrap::run(&server).await?;
         server.policies.compile_stored(&*server.store);
+        Self::start_tasks(&server).await;
+        Ok(server)
+    }
+
+    async fn start_tasks(server: &Arc<Self>) {
+        if let Some(signer) = server.config.tokens.signer.clone() {
+            Task::until("token signer's keys", &server.stopping, signer.follow()).spawn();
+        }
         if let Some(receiver) = server.authenticator.usage_receiver() {
-            Task::finite("legacy token tracker", last_used::record_last_used(Arc::downgrade(&server), receiver))
-                .spawn();
+            Task::finite("legacy token tracker", last_used::record_last_used(Arc::downgrade(server), receiver)).spawn();
         }
         Task::finite(
             "API server reconciler",
-            bootstrap::run_reconciler(Arc::downgrade(&server), server.stopping.clone()),
+            bootstrap::run_reconciler(Arc::downgrade(server), server.stopping.clone()),
         )
         .spawn();
         if server.store.is_shared() {
             Task::finite(
                 "API server endpoints",
-                bootstrap::peers::run(Arc::downgrade(&server), server.shutting_down.clone()),
+                bootstrap::peers::run(Arc::downgrade(server), server.shutting_down.clone()),
             )
             .spawn();
         }
-        Authenticator::discover_issuers(&server);
-        aggregation::start(&server);
-        flow::refresh(&server).await;
-        Task::finite("flow control reconciler", flow::run_reconciler(Arc::downgrade(&server))).spawn();
-        Task::finite("CRD finalizer", crd_finalizer::run(Arc::downgrade(&server), server.stopping.clone())).spawn();
-        Task::finite("policy status", policy_status::run(Arc::downgrade(&server), server.stopping.clone())).spawn();
-        Ok(server)
+        Authenticator::discover_issuers(server);
+        aggregation::start(server);
+        flow::refresh(server).await;
+        Task::finite("flow control reconciler", flow::run_reconciler(Arc::downgrade(server))).spawn();
+        Task::finite("CRD finalizer", crd_finalizer::run(Arc::downgrade(server), server.stopping.clone())).spawn();
+        Task::finite("policy status", policy_status::run(Arc::downgrade(server), server.stopping.clone())).spawn();
     }
 
     pub(crate) fn resources(&self) -> Arc<Resources> {
@@ -201,8 +207,8 @@ peers: Default::default(),
 
     /// Replaces the authorization configuration for new requests.
     pub fn configure_authorization(&self, authorization: &Authorization) -> Result<(), StartError> {
-let mut authorization = authorization.clone();
-self.config.options.egress.route_authorizers(&mut authorization);
+        let mut authorization = authorization.clone();
+        self.config.options.egress.route_authorizers(&mut authorization);
         self.authorizer.configure(&authorization).map_err(StartError::Access)
     }
 

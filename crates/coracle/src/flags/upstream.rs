@@ -49,10 +49,8 @@ const REJECTED: &[(&str, &[&str])] = &[
         "the advertised address is detected automatically",
         &["advertise-address", "external-hostname", "kubernetes-service-node-port"],
     ),
-    (
-        "use --allow-metric-labels", &["allow-metric-labels-manifest"]),
-    ("no metric is hidden", &["show-hidden-metrics-for-version"],
-    ),
+    ("use --allow-metric-labels", &["allow-metric-labels-manifest"]),
+    ("no metric is hidden", &["show-hidden-metrics-for-version"]),
     (
         "the audit log's buffer and batch sizes are fixed",
         &[
@@ -111,7 +109,7 @@ const REJECTED: &[(&str, &[&str])] = &[
     ("use --log", &["log-flush-frequency", "log-json-info-buffer-size", "log-text-info-buffer-size", "vmodule"]),
     ("connections are not throttled; --max-requests-inflight bounds the work", &["max-connection-bytes-per-sec"]),
     (
-        "service account tokens are signed with a key of the cluster or with --service-account-signing-key-file",
+        "the controllers need the key too; only `coracle apiserver` takes an external signer",
         &["service-account-signing-endpoint"],
     ),
     ("watches are closed at once on shutdown", &["shutdown-watch-termination-grace-period"]),

@@ -56,7 +56,11 @@ pub(super) async fn handle(ctx: &Ctx, target: &Target, body: Bytes) -> Result<Re
     let claims = claims(ctx, target, &account, &request)?;
     let seconds = cap_expiration(ctx, &mut request);
     let token = token(ctx, claims, &request, seconds, now);
-    let signed = ctx.server.config.token_keys.sign(&token).map_err(Status::internal)?;
+    let signed = match &ctx.server.config.tokens.signer {
+        Some(signer) => Box::pin(signer.sign(&token)).await,
+        None => ctx.server.config.token_keys.sign(&token).map_err(|error| error.to_string()),
+    };
+    let signed = signed.map_err(|error| Status::internal(format!("failed to generate token: {error}")))?;
     ctx.annotate("authentication.kubernetes.io/issued-credential-id", &format!("JTI={}", token.jti));
     let expires = now.checked_add(SignedDuration::from_secs(seconds)).map_err(Status::internal)?;
     if ctx.audit.logs_responses() {
@@ -100,10 +104,17 @@ fn complete(ctx: &Ctx, target: &Target, account: &Value, request: &mut Value) ->
 fn cap_expiration(ctx: &Ctx, request: &mut Value) -> i64 {
     let seconds = request.at(&["spec", "expirationSeconds"]).and_then(Value::as_i64).unwrap_or(DEFAULT_SECONDS);
     let max = ctx.server.config.tokens.expiration_max.and_then(|max| i64::try_from(max.as_secs()).ok());
-    let Some(max) = max.filter(|max| seconds > *max) else { return seconds };
+    let max = max.unwrap_or(i64::MAX).min(signable_seconds(ctx));
+    if seconds <= max {
+        return seconds;
+    }
     ctx.warn(format!("requested expiration of {seconds} seconds shortened to {max} seconds"));
     request["spec"]["expirationSeconds"] = max.into();
     max
+}
+
+fn signable_seconds(ctx: &Ctx) -> i64 {
+    ctx.server.config.tokens.signer.as_ref().map_or(i64::MAX, |signer| signer.expiration_seconds_max())
 }
 
 fn token<'a>(
@@ -125,7 +136,7 @@ fn token<'a>(
         claims: KubernetesClaims { warnafter: extend.then(|| now.as_second() + seconds), ..claims },
         jti: time::uid(),
         now,
-        valid_for_seconds: if extend { EXTENDED_SECONDS } else { seconds },
+        valid_for_seconds: if extend { EXTENDED_SECONDS.min(signable_seconds(ctx)) } else { seconds },
     }
 }
 

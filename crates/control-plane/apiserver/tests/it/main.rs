@@ -20,6 +20,7 @@ mod policies;
 mod proxy;
 mod responses;
 mod serving;
+mod token_signer;
 mod traces;
 mod transport;
 mod webhooks;

@@ -16,7 +16,7 @@ use super::compat::{Flag, Translated};
 use super::tables;
 
 /// The flags of kube-apiserver that `coracle apiserver` implements and `coracle up` rejects.
-pub const API_SERVER_FLAGS: [&str; 7] = [
+pub const API_SERVER_FLAGS: [&str; 8] = [
     "advertise-address",
     "bind-address",
     "kubelet-client-certificate",
@@ -24,6 +24,7 @@ pub const API_SERVER_FLAGS: [&str; 7] = [
     "proxy-client-cert-file",
     "proxy-client-key-file",
     "secure-port",
+    "service-account-signing-endpoint",
 ];
 
 #[derive(Debug, Args)]
@@ -67,6 +68,9 @@ pub struct StandaloneApiFlags {
     /// Private key for --proxy-client-cert-file.
     #[arg(long, value_name = "FILE", requires = "proxy_client_cert_file")]
     proxy_client_key_file: Option<PathBuf>,
+    /// Unix socket of a program that signs service account tokens and provides their keys, in place of key files.
+    #[arg(long, value_name = "SOCKET", conflicts_with_all = ["service_account_signing_key_file", "service_account_key_file"])]
+    service_account_signing_endpoint: Option<String>,
     /// Starts with the readable part of a store that is damaged, lacks writes or cannot be decrypted.
     #[arg(long)]
     accept_data_loss: bool,
@@ -112,6 +116,7 @@ impl StandaloneApiFlags {
             secondary_service_cidr: secondary,
             kubelet_client: key_pair(self.kubelet_client_certificate, self.kubelet_client_key),
             proxy_client: key_pair(self.proxy_client_cert_file, self.proxy_client_key_file),
+            signing_endpoint: self.service_account_signing_endpoint,
             accept_data_loss: self.accept_data_loss,
             api: self.api.options()?,
         })

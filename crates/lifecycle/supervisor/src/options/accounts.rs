@@ -101,6 +101,7 @@ impl ServiceAccountOptions {
             jwks_uri: self.jwks_uri.clone(),
             expiration_max: self.max_token_expiration.filter(|max| !max.is_zero()),
             extend_expiration: self.extend_token_expiration.unwrap_or(true),
+            signer: None,
         })
     }
 }

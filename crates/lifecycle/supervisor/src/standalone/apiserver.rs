@@ -4,12 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
-use coracle_apiserver::{DirectDialer, FrontProxy, Server, ServingOptions};
+use coracle_apiserver::{DirectDialer, FrontProxy, Server, ServingOptions, TokenSigner};
 use coracle_bootstrap::{Credentials, DataDir, DataDirLock};
 use coracle_client::Client;
 use coracle_instance::STOP_TIMEOUT;
 use coracle_metrics::Metrics;
-use coracle_pki::Issued;
+use coracle_pki::{Issued, TokenKeys};
 use coracle_storage::StoreConfig;
 use coracle_store::Store;
 use ipnet::IpNet;
@@ -44,6 +44,8 @@ pub struct ApiServerConfig {
     pub kubelet_client: Option<KeyPairFiles>,
     /// The client certificate with which aggregated API servers are called.
     pub proxy_client: Option<KeyPairFiles>,
+    /// The socket of a process that signs service account tokens, in place of a key file.
+    pub signing_endpoint: Option<String>,
     /// Starts with the readable part of a damaged store.
     pub accept_data_loss: bool,
     /// Authentication, authorization, admission, audit and storage.
@@ -85,12 +87,16 @@ pub(super) async fn start(mut config: ApiServerConfig, scope: &ProcessScope) -> 
     let advertised = super::host_ip(config.advertise.or(Some(config.listen.ip())), "--advertise-address").await?;
     let metrics = Arc::new(LocalMetrics::default());
     let kubelets = Arc::new(Kubelets::new(&credentials, config.api.kubelet_ca_bundle()?)?);
-    let settings = server_config(&config, &credentials, advertised, metrics.clone(), kubelets.clone())?;
+    let mut settings = server_config(&config, &credentials, advertised, metrics.clone(), kubelets.clone())?;
+    if let Some(socket) = &config.signing_endpoint {
+        settings.tokens.signer = Some(Arc::new(TokenSigner::connect(socket).await?));
+    }
     let listener = super::bind(config.listen, "--bind-address and --secure-port").await?;
 
     let lock = config.data_dir.lock()?;
     let key_file = config.data_dir.pki("encryption.key");
-    if !config.api.storage.servers.is_empty() && !key_file.exists() && !config.data_dir.store().exists() {
+    let shares_key = !config.api.storage.servers.is_empty() && config.signing_endpoint.is_none();
+    if shares_key && !key_file.exists() && !config.data_dir.store().exists() {
         // It is stored, so that the signing key can be rotated.
         let key = coracle_storage::derive_cluster_key(&config.api.accounts.signing_key(&credentials)?);
         coracle_bootstrap::write_private(&key_file, key.as_bytes())?;
@@ -171,7 +177,9 @@ fn watch_credentials(
 fn read_credentials(config: &ApiServerConfig, serving: &KeyPairFiles) -> Result<Credentials> {
     let api = &config.api;
     let client_ca = api.certificates.client_ca_file.as_ref().context("--client-ca-file is required")?;
-    api.accounts.signing_key_file.as_ref().context("--service-account-signing-key-file is required")?;
+    if api.accounts.signing_key_file.is_none() && config.signing_endpoint.is_none() {
+        bail!("--service-account-signing-key-file is required");
+    }
     let apiserver = read_key_pair(serving, "--tls-cert-file", "--tls-private-key-file")?;
     let none = || Issued { cert_pem: String::new(), key_pem: String::new() };
     let kubelet_client = match &config.kubelet_client {
@@ -217,7 +225,10 @@ fn server_config(
             ca_pem: credentials.front_proxy_ca_cert_pem.clone(),
             client: serving_certificate(&credentials.front_proxy_client),
         }),
-        token_keys: Arc::new(api.accounts.keys(credentials)?),
+        token_keys: Arc::new(match config.signing_endpoint {
+            Some(_) => TokenKeys::external(&[])?,
+            None => api.accounts.keys(credentials)?,
+        }),
         tokens: api.accounts.config()?,
         advertise: address,
         external_address: address,

@@ -106,11 +106,12 @@ impl Accounts {
         store: &dyn Store,
         token: &str,
     ) -> Result<(UserInfo, TokenNotices), String> {
-        let digest: [u8; 32] = Sha256::digest(token.as_bytes()).into();
+        let (keys, generation) = config.verification_keys();
+        let digest = cache_key(token, generation);
         let claims = match self.legacy.get(&digest) {
             Some(claims) => claims,
             None => {
-                let claims = config.token_keys.verify_signature(token).map_err(|error| error.to_string())?;
+                let claims = keys.verify_signature(token).map_err(|error| error.to_string())?;
                 self.legacy.put(digest, claims.clone(), LEGACY_TTL);
                 claims
             }
@@ -154,7 +155,8 @@ impl Accounts {
     }
 
     fn claims(&self, config: &Config, token: &str) -> Result<Claims, String> {
-        let digest: [u8; 32] = Sha256::digest(token.as_bytes()).into();
+        let (keys, generation) = config.verification_keys();
+        let digest = cache_key(token, generation);
         let now = time::now();
         let mut verified = self.verified.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(claims) = verified.get(&digest) {
@@ -164,8 +166,7 @@ impl Accounts {
             verified.remove(&digest);
         }
         drop(verified);
-        let claims = config
-            .token_keys
+        let claims = keys
             .verify(token, &config.issuers(), &[], now)
             .map_err(|error| format!("invalid bearer token: {error}"))?;
         self.cache_claims(token, digest, &claims);
@@ -182,6 +183,11 @@ impl Accounts {
         }
         verified.insert(digest, claims.clone());
     }
+}
+
+/// Includes the generation of the keys, so that a token is verified again when one is withdrawn.
+fn cache_key(token: &str, generation: u64) -> [u8; 32] {
+    Sha256::new().chain_update(generation.to_be_bytes()).chain_update(token).finalize().into()
 }
 
 /// Returns the audit annotation for a token that has outlived its requested lifetime.

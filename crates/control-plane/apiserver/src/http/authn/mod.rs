@@ -102,7 +102,7 @@ impl ActiveConfig {
         Self {
             issuers: authentication.issuers.iter().map(|issuer| Arc::new(TokenIssuer::new(issuer))).collect(),
             anonymous: authentication.anonymous.clone().unwrap_or_else(default),
-hash: authentication.hash.clone(),
+            hash: authentication.hash.clone(),
             recent: Cache::new(CACHED_TOKENS_MAX),
         }
     }
@@ -220,22 +220,22 @@ impl Authenticator {
             older.abort();
         }
         if active.issuers.is_empty() {
-locked(&authenticator.reloads).succeeded(active.hash.clone());
+            locked(&authenticator.reloads).succeeded(active.hash.clone());
             authenticator.active.store(active);
             return;
         }
         let (weak, stopping) = (Arc::downgrade(server), server.stopping().clone());
         let next = Arc::clone(&active);
         let wait = async move {
-let mut has_failed = false;
+            let mut has_failed = false;
             while let Some(server) = weak.upgrade() {
                 if next.is_ready(&server.outgoing).await {
                     server.authenticator.activate(next);
                     return;
                 }
-if !std::mem::replace(&mut has_failed, true) {
-server.authenticator.count_failed_reload();
-}
+                if !std::mem::replace(&mut has_failed, true) {
+                    server.authenticator.count_failed_reload();
+                }
                 drop(server);
                 tokio::time::sleep(ISSUER_INTERVAL).await;
             }
@@ -250,7 +250,7 @@ server.authenticator.count_failed_reload();
     fn activate(&self, active: Arc<ActiveConfig>) {
         let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if waiting.as_ref().is_some_and(|(newest, _)| Arc::ptr_eq(newest, &active)) {
-locked(&self.reloads).succeeded(active.hash.clone());
+            locked(&self.reloads).succeeded(active.hash.clone());
             self.active.store(active);
             tracing::info!("reloaded the authentication configuration");
         }
@@ -360,6 +360,9 @@ locked(&self.reloads).succeeded(active.hash.clone());
                     Err(error) => errors.push(error),
                 }
             } else if config.issuers().contains(&jwt.issuer()) {
+                if let Some((signer, key_id)) = config.tokens.signer.as_ref().zip(jwt.key_id()) {
+                    Box::pin(signer.learn(key_id)).await;
+                }
                 match self.accounts.identify(config, &*server.store, token, audiences) {
                     Ok(identity) => return Ok(identity),
                     Err(error) => errors.push(error),
@@ -491,7 +494,7 @@ mod tests {
             usage_receiver: Mutex::default(),
             webhook: None,
             active: ArcSwap::new(active(false)),
-reloads: Mutex::default(),
+            reloads: Mutex::default(),
             waiting: Mutex::default(),
         };
         let (older, newer) = (active(true), active(true));

@@ -148,9 +148,9 @@ impl Metrics {
             webhook_rejections: Counters::default(),
             webhook_fail_opens: Counters::default(),
             health_checks: Counters::default(),
-pod_security: pod_security::PodSecurity::new(),
-csr_durations: csr::CsrDurations::default(),
-replaced_labels: AtomicU64::new(0),
+            pod_security: pod_security::PodSecurity::new(),
+            csr_durations: csr::CsrDurations::default(),
+            replaced_labels: AtomicU64::new(0),
             requests: Requests::default(),
             lists: Arc::default(),
             storage: Durations::default(),
@@ -194,9 +194,12 @@ replaced_labels: AtomicU64::new(0),
             out.family(name, "counter", "Uses of tokens of service accounts.");
             out.sample(name, "", count);
         }
-self.pod_security.render(out);
-self.csr_durations.render(out);
-ctx.server.authenticator.render_metrics(out);
+        self.pod_security.render(out);
+        self.csr_durations.render(out);
+        ctx.server.authenticator.render_metrics(out);
+        if let Some(signer) = &ctx.server.config.tokens.signer {
+            signer.render_metrics(out);
+        }
         let errors = "apiserver_tls_handshake_errors_total";
         out.family(errors, "counter", "Connections whose TLS handshake failed.");
         out.sample(errors, "", self.handshake_errors.load(Ordering::Relaxed));
