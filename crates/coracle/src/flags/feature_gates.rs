@@ -47,14 +47,17 @@ const ON: &str = "\
 
 /// Features that upstream enables and Coracle does not have.
 const ABSENT: &str = "\
-    APIServerTracing CPUManagerPolicyBetaOptions CRDObservedGenerationTracking ClientsAllowCARotation \
-    ClientsAllowTLSCacheGC ContainerCheckpoint ContextualLogging CustomCPUCFSQuotaPeriod DetectCacheInconsistency \
-    DisableCPUQuotaWithExclusiveCPUs ExternalServiceAccountTokenSigner KubeletCrashLoopBackOffMax KubeletPSI \
-    KubeletSeparateDiskGC KubeletTracing LoggingBetaOptions NodeLogQuery NodeSwap ReloadKubeletClientCAFile \
-    SELinuxChangePolicy SELinuxMountReadWriteOncePod StructuredAuthenticationConfigurationEgressSelector \
-    StructuredAuthenticationConfigurationJWKSMetrics SystemdWatchdog TopologyManagerPolicyBetaOptions \
-    TopologyManagerPolicyOptions UnknownVersionInteroperabilityProxy WatchListClient WinDSR WinOverlay \
-    WindowsGracefulNodeShutdown";
+    CPUManagerPolicyBetaOptions CRDObservedGenerationTracking ClientsAllowCARotation ClientsAllowTLSCacheGC \
+    ContainerCheckpoint ContextualLogging CustomCPUCFSQuotaPeriod DetectCacheInconsistency \
+    DisableCPUQuotaWithExclusiveCPUs KubeletCrashLoopBackOffMax KubeletPSI KubeletSeparateDiskGC KubeletTracing \
+    LoggingBetaOptions NodeLogQuery NodeSwap ReloadKubeletClientCAFile SELinuxChangePolicy \
+    SELinuxMountReadWriteOncePod SystemdWatchdog TopologyManagerPolicyBetaOptions TopologyManagerPolicyOptions \
+    WatchListClient WinDSR WinOverlay WindowsGracefulNodeShutdown";
+
+/// Features that only a flag or a file of their own turns on, so both values are accepted.
+const OPT_IN: &str = "\
+    APIServerTracing ExternalServiceAccountTokenSigner StructuredAuthenticationConfigurationEgressSelector \
+    StructuredAuthenticationConfigurationJWKSMetrics UnknownVersionInteroperabilityProxy";
 
 /// Disabled features.
 const OFF: &str = "\
@@ -89,6 +92,9 @@ pub fn check(text: &str) -> Result<(), String> {
             other => return Err(format!("--feature-gates: invalid value of {name}={other}, use true or false")),
         };
         let has = |list: &str| list.split_whitespace().any(|own| own == name.trim());
+        if has(OPT_IN) {
+            continue;
+        }
         let is_on = has(ON);
         if requested && has(ABSENT) {
             return Err(format!("--feature-gates {name}={value} is not supported: Coracle does not have this feature"));

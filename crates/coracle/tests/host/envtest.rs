@@ -14,6 +14,11 @@ fn kubeadms_files_work_and_its_flags_have_their_effect() -> Result<()> {
     run(include_str!("kubeadm_files.sh"))
 }
 
+#[test]
+fn the_flags_of_separate_components_have_their_effect() -> Result<()> {
+    run(include_str!("component_flags.sh"))
+}
+
 fn run(text: &str) -> Result<()> {
     coracle_testkit::enter_private_host();
     let dir = tempfile::tempdir()?;
