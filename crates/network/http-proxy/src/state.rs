@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use coracle_plan_routes::{Change, Listener, Model, Settings, Table, Translation};
+use coracle_plan_routes::{Change, Listener, Model, Settings, SharedMap, Table, Translation};
 use coracle_tasks::locked;
-use foldhash::HashMap;
 
 use crate::balance::{Avoided, Balancer};
 use crate::limits::Limits;
@@ -36,9 +35,9 @@ pub(crate) struct State {
     pub listeners: BTreeMap<u16, Listener>,
     pub settings: Settings,
     pub table: Arc<Table>,
-    pub endpoints: Arc<HashMap<String, Arc<Balancer>>>,
-    pub certificates: Arc<HashMap<String, Arc<Identity>>>,
-    pub translations: Arc<HashMap<String, Arc<Translation>>>,
+    pub endpoints: SharedMap<Arc<Balancer>>,
+    pub certificates: SharedMap<Arc<Identity>>,
+    pub translations: SharedMap<Arc<Translation>>,
 }
 
 impl Shared {
@@ -91,16 +90,11 @@ impl State {
 }
 
 fn changed<T, U>(
-    old: &Arc<HashMap<String, Arc<U>>>,
+    old: &SharedMap<Arc<U>>,
     changes: BTreeMap<String, Option<T>>,
     convert: fn(T) -> U,
-) -> Arc<HashMap<String, Arc<U>>> {
+) -> SharedMap<Arc<U>> {
     let mut map = old.clone();
-    for (key, value) in changes {
-        match value {
-            Some(value) => Arc::make_mut(&mut map).insert(key, Arc::new(convert(value))),
-            None => Arc::make_mut(&mut map).remove(&key),
-        };
-    }
+    map.apply(changes.into_iter().map(|(key, value)| (key, value.map(convert).map(Arc::new))));
     map
 }

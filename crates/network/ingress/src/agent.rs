@@ -9,7 +9,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::{Node, Service};
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_client::{Api, Change, Client, Index};
 use coracle_plan_routes::class::Classes;
-use coracle_plan_routes::{Model, PROXY_NAME_LABEL, Plan};
+use coracle_plan_routes::{Model, PROXY_NAME_LABEL, ServicePort};
 use tokio::sync::watch;
 
 use crate::events::Events;
@@ -36,8 +36,8 @@ struct Agent {
     watched: Watched,
     node: Option<Source<Node>>,
     slices: Option<Source<EndpointSlice>>,
-    /// Its model is the one last sent.
-    plan: Option<Plan>,
+    /// The ports of the model that was last sent.
+    open: BTreeSet<u16>,
     /// The ports that a LoadBalancer Service has, each with the message for their users.
     displaced: BTreeMap<u16, String>,
 }
@@ -52,21 +52,23 @@ pub async fn run(
 ) {
     let (mut events, mut unreachable) = (Events::new(&client, &config.node_name), config.unreachable_nodes.clone());
     let watched = Watched::start(&client);
-    let mut agent = Agent { config, watched, node: None, slices: None, plan: None, displaced: BTreeMap::new() };
+    let mut agent =
+        Agent { config, watched, node: None, slices: None, open: BTreeSet::new(), displaced: BTreeMap::new() };
     let mut translations = Translations::default();
     loop {
         let is_new = tokio::select! {
             pending = agent.watched.changed() => {
-                let is_stale = agent.plan.as_ref().is_none_or(|plan| pending.affects(plan))
-                    || (!agent.displaced.is_empty() && !pending.services.is_empty());
-                (is_stale && agent.compile()) || agent.update_endpoints(Some(&pending.endpoints))
+                let is_stale = pending.objects || (pending.services && !agent.displaced.is_empty());
+                (is_stale && agent.compile()) | agent.update_endpoints(Some(&pending.endpoints))
             }
             Ok(()) = unreachable.changed() => agent.update_endpoints(None),
             Ok(()) = unbound.changed() => false,
             () = translations.changed() => true,
         };
-        let Some(plan) = &agent.plan else { continue };
-        if is_new && let Some(model) = translations.complete(&plan.model, &client, &agent.config.node_name) {
+        if !agent.watched.is_settled || agent.slices.as_ref().is_some_and(|slices| !slices.informer.is_synced()) {
+            continue;
+        }
+        if is_new && let Some(model) = agent.model(&mut translations) {
             models.send_replace(Some(Arc::new(model)));
         }
         let (unbound, node) = (unbound.borrow_and_update().clone(), &agent.config.node_name);
@@ -77,7 +79,12 @@ pub async fn run(
         let mut problems = Vec::new();
         for (port, message) in &messages {
             problems.extend(
-                plan.port_users.get(port).into_iter().flatten().map(|item| (item, "PortUnavailable", message.as_str())),
+                agent
+                    .watched
+                    .compiler
+                    .port_users(*port)
+                    .into_iter()
+                    .map(|item| (item, "PortUnavailable", message.as_str())),
             );
         }
         events.report(problems);
@@ -87,7 +94,7 @@ pub async fn run(
 impl Agent {
     /// Returns whether there is a new plan.
     fn compile(&mut self) -> bool {
-        let Some(mut items) = self.watched.items(None) else { return false };
+        let Some(items) = self.watched.list(None) else { return false };
         let (client, wake, name) = (self.watched.client.clone(), self.watched.wake.clone(), &self.config.node_name);
         let classes = Classes::new(&items);
         let own = || {
@@ -100,10 +107,8 @@ impl Agent {
             return false;
         }
         let node = self.node.as_ref().and_then(|node| node.informer.get("", name));
-        if !classes.is_served_by(|key| node.as_ref()?.label(key)) {
-            items.clear();
-        }
-        let plan = self.watched.compile(&items);
+        let serves = classes.is_served_by(|key| node.as_ref()?.label(key));
+        let is_compiled = self.watched.compile(serves.then_some(&classes));
         let slices = || {
             Source::start(Api::all(&client), None, &wake, |change: &Change<EndpointSlice>, pending| {
                 let service = |slice: &Arc<EndpointSlice>| {
@@ -112,40 +117,37 @@ impl Agent {
                 pending.endpoints.extend(change.old.iter().chain(&change.new).filter_map(service));
             })
         };
-        let is_listed = keep(&mut self.slices, self.watched.services.is_some(), slices);
-        let Some(mut plan) = plan.filter(|_| is_listed) else { return false };
-        self.leave_ports_to_services(&mut plan.model);
-        self.plan = Some(plan);
-        self.update_endpoints(None);
-        true
+        keep(&mut self.slices, self.watched.services.is_some(), slices) && is_compiled
+    }
+
+    /// Returns the model for the proxy, or `None` until the translations that it needs have been listed.
+    fn model(&mut self, translations: &mut Translations) -> Option<Model> {
+        // The EndpointSlices may have been listed only just now.
+        self.update_endpoints(Some(&BTreeSet::new()));
+        let mut model = self.watched.compiler.model().clone();
+        self.leave_ports_to_services(&mut model);
+
+        match self.watched.compiler.has_external_names() {
+            true => translations.complete(model, &self.watched.client, &self.config.node_name),
+            false => Some(model),
+        }
     }
 
     /// Updates the endpoints of some Services, or of all. Returns whether that changed the model.
     fn update_endpoints(&mut self, services: Option<&BTreeSet<Key>>) -> bool {
-        let (Some(plan), Some(slices)) = (&mut self.plan, &self.slices) else { return false };
+        let Some(slices) = self.slices.as_ref().filter(|slices| slices.informer.is_synced()) else { return false };
         let unreachable = self.config.unreachable_nodes.borrow().clone();
-        let prefixes = match services {
-            Some(services) => services.iter().map(|(namespace, name)| format!("{namespace}/{name}:")).collect(),
-            None => vec![String::new()],
+        let read = |port: &ServicePort| {
+            let slices = slices.informer.list_indexed(&BY_SERVICE, &format!("{}/{}", port.namespace, port.service));
+            coracle_plan_routes::endpoints(port, &slices, &unreachable)
         };
-        let mut has_changed = false;
-        for prefix in prefixes.into_iter().filter(|_| slices.informer.is_synced()) {
-            for (key, port) in
-                plan.service_ports.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix))
-            {
-                let slices = slices.informer.list_indexed(&BY_SERVICE, &format!("{}/{}", port.namespace, port.service));
-                let endpoints = Arc::new(coracle_plan_routes::endpoints(port, &slices, &unreachable));
-                has_changed |= plan.model.endpoints.insert(key.clone(), endpoints.clone()) != Some(endpoints);
-            }
-        }
-        has_changed
+        self.watched.compiler.update_endpoints(services, &read)
     }
 
     /// A new listener would displace the built-in load balancer from a port of this node.
     fn leave_ports_to_services(&mut self, model: &mut Model) {
-        let is_open = |port: &u16| self.plan.as_ref().is_some_and(|plan| plan.model.listeners.contains_key(port));
         let mut displaced = BTreeMap::new();
-        for &port in model.listeners.keys().filter(|port| !is_open(port)) {
+        for &port in model.listeners.keys().filter(|port| !self.open.contains(port)) {
             let mut services = self.watched.services.iter().flat_map(|services| services.informer.list());
             let owner = services.find(|service| has_host_port(service, port));
             displaced.extend(
@@ -154,6 +156,7 @@ impl Agent {
         }
         model.listeners.retain(|port, _| !displaced.contains_key(port));
         self.displaced = displaced;
+        self.open = model.listeners.keys().copied().collect();
     }
 }
 

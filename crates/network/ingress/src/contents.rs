@@ -1,6 +1,6 @@
 //! Watches Secrets and ConfigMaps one by one, because a node may read only those that routes need.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use coracle_api_meta::Gvr;
 use coracle_backoff::Backoff;
 use coracle_client::{Client, DynamicApi, ListParams, Result, WatchEvent};
 use coracle_json::Value;
-use coracle_plan_routes::{Content, Known, Reference};
+use coracle_plan_routes::{Content, Input, Known, Reference};
 use coracle_tasks::{Task, locked, warn_limited};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -22,6 +22,8 @@ type Slot = Arc<Mutex<Known<Arc<Content>>>>;
 #[derive(Default)]
 pub(crate) struct Contents {
     watches: BTreeMap<Reference, (Slot, DropGuard)>,
+    /// Those whose first result the compiler has not been told of.
+    pub unread: BTreeSet<Reference>,
     /// A node may not watch an object before it exists. It asks again when the control plane changes this.
     pub hint: watch::Sender<String>,
 }
@@ -34,11 +36,14 @@ struct Loader {
 }
 
 impl Contents {
-    /// Watches exactly these objects.
+    /// Starts or stops watching each of these objects.
     pub fn watch(&mut self, client: &Client, wanted: &BTreeMap<Reference, bool>, wake: &Arc<Wake>) {
-        self.watches.retain(|reference, _| wanted.contains_key(reference));
-        for reference in wanted.keys() {
-            if self.watches.contains_key(reference) {
+        for (reference, is_wanted) in wanted {
+            if !is_wanted {
+                self.watches.remove(reference);
+                self.unread.remove(reference);
+            }
+            if !is_wanted || self.watches.contains_key(reference) {
                 continue;
             }
             let (slot, stop) = (Arc::new(Mutex::new(Known::Unknown)), CancellationToken::new());
@@ -46,6 +51,7 @@ impl Contents {
             let loader = Loader { api, reference: reference.clone(), slot: slot.clone(), wake: wake.clone() };
             Task::until("Ingress Secret", &stop, loader.run(self.hint.subscribe())).spawn();
             self.watches.insert(reference.clone(), (slot, stop.drop_guard()));
+            self.unread.insert(reference.clone());
         }
     }
 
@@ -98,7 +104,7 @@ impl Loader {
         });
         if new != old {
             *locked(&self.slot) = new;
-            self.wake.add(|pending| pending.objects = true);
+            self.wake.add(|pending| _ = pending.inputs.insert(Input::Content(self.reference.clone())));
         }
     }
 }

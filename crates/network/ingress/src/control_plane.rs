@@ -36,9 +36,8 @@ struct Controller {
     events: Events,
     nodes: Informer<Node>,
     is_up: fn(&Node) -> bool,
-    /// Of the last round: the IngressClasses, the plan, and the addresses if any object has them.
+    /// Of the last round: the classes, and the addresses if any object has them.
     classes: Vec<Item>,
-    plan: Plan,
     addresses: Option<Vec<String>>,
 }
 
@@ -47,9 +46,9 @@ struct Controller {
 pub async fn run(client: Client, nodes: Informer<Node>, is_up: fn(&Node) -> bool, relayed_ports: Option<[u16; 2]>) {
     nodes.wait_synced().await;
     let (watched, mut node_changes) = (Watched::start(&client), nodes.subscribe());
-    let (definitions, statuses, classes, plan, addresses) = Default::default();
+    let (definitions, statuses, classes, addresses) = Default::default();
     let events = Events::new(&client, "");
-    let mut controller = Controller { watched, definitions, statuses, events, nodes, is_up, classes, plan, addresses };
+    let mut controller = Controller { watched, definitions, statuses, events, nodes, is_up, classes, addresses };
     controller.statuses.relayed_ports = relayed_ports;
     let mut delays = BACKOFF.delays();
     loop {
@@ -61,7 +60,7 @@ pub async fn run(client: Client, nodes: Informer<Node>, is_up: fn(&Node) -> bool
         delays.reset();
         tokio::time::sleep(PAUSE).await;
         while !tokio::select! {
-            pending = controller.watched.changed() => pending.statuses || pending.affects(&controller.plan),
+            pending = controller.watched.changed() => pending.objects,
             _ = node_changes.next(), if controller.addresses.is_some() => controller.addresses != Some(controller.node_addresses()),
         } {}
     }
@@ -70,9 +69,16 @@ pub async fn run(client: Client, nodes: Informer<Node>, is_up: fn(&Node) -> bool
 impl Controller {
     async fn sync(&mut self) -> Result<()> {
         let Some(resources) = self.definitions.resources(&self.watched) else { return Ok(()) };
-        let Some(items) = self.watched.items(Some(&resources)) else { return Ok(()) };
-        let Some(plan) = self.watched.compile(&items) else { return Ok(()) };
-        self.classes = items.iter().filter(|item| item.kind == Kind::IngressClass).cloned().collect();
+        let Some(classes) = self.watched.list(Some(&resources)) else { return Ok(()) };
+        if !self.watched.compile(Some(&Classes::new(&classes))) {
+            return Ok(());
+        }
+        self.classes = classes;
+
+        let compiler = &self.watched.compiler;
+        let collect =
+            || (Vec::from_iter(Kind::ALL.into_iter().flat_map(|kind| compiler.items(kind)).cloned()), compiler.plan());
+        let (items, plan) = if self.watched.services.is_some() { coracle_tasks::blocking(collect) } else { collect() };
         let mut problems = Vec::new();
         for report in plan.reports.values() {
             problems.extend(report.problems.iter().map(|(reason, message)| (&report.item, *reason, message.as_str())));
@@ -89,7 +95,7 @@ impl Controller {
         result = result.and(self.statuses.write(&self.watched, &items, &plan, &addresses).await);
         let has_addresses = |item: &Item| matches!(item.kind, Kind::Ingress | Kind::Gateway) && classes.serves(item);
         self.addresses = items.iter().any(has_addresses).then_some(addresses);
-        self.plan = Plan { services: plan.services, possible_services: plan.possible_services, ..Plan::default() };
+
         result
     }
 

@@ -1,11 +1,10 @@
 //! Watches the addresses that nodes translate to pods, from the first route that names a host outside the cluster.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api_types::Object;
 use coracle_client::{Api, Client, ListParams, Summaries};
-use coracle_plan_routes::{Model, Translation};
+use coracle_plan_routes::{Model, SharedMap, Translation};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// With its key in [`Model::translations`].
@@ -16,16 +15,12 @@ pub(crate) struct Translations {
     /// Once started they stay, so that a route that comes and goes cannot make all nodes list the pods again.
     sources: Option<([Summaries<Keyed>; 4], DropGuard)>,
     /// `None` until all sources have been listed.
-    current: Option<BTreeMap<String, Arc<Translation>>>,
+    current: Option<SharedMap<Arc<Translation>>>,
 }
 
 impl Translations {
     /// Returns the model with the translations that it needs, or `None` until they have been listed.
-    pub fn complete(&mut self, model: &Model, client: &Client, node_name: &str) -> Option<Model> {
-        if model.endpoints.values().all(|endpoints| endpoints.external_name.is_none()) {
-            return Some(model.clone());
-        }
-
+    pub fn complete(&mut self, model: Model, client: &Client, node_name: &str) -> Option<Model> {
         self.sources.get_or_insert_with(|| {
             let stop = CancellationToken::new();
             let own_name = node_name.to_owned();
@@ -37,7 +32,7 @@ impl Translations {
             ];
             (sources, stop.drop_guard())
         });
-        Some(Model { translations: self.current.clone()?, ..model.clone() })
+        Some(Model { translations: self.current.clone()?, ..model })
     }
 
     /// Waits for the first lists, or for a change. Cancel safe.
@@ -63,7 +58,7 @@ impl Translations {
             if let Some((key, _)) = old.as_deref() {
                 current.remove(key);
             }
-            current.extend(new.as_deref().cloned());
+            current.apply(new.as_deref().cloned().map(|(key, translation)| (key, Some(translation))));
         }
     }
 }

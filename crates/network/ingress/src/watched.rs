@@ -10,7 +10,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::{Namespace, Service};
 use coracle_client::{Api, Change, Client, DynamicApi, Informer, ListParams};
 use coracle_json::Value;
 use coracle_plan_routes::class::Classes;
-use coracle_plan_routes::{Cluster, Compiler, Content, Item, Kind, Known, Ledger, Plan, Reference};
+use coracle_plan_routes::{Cluster, Compiler, Content, Input, Item, Kind, Known, Ledger, Reference};
 use coracle_tasks::{Task, locked};
 use coracle_well_known::names;
 use tokio::sync::Notify;
@@ -34,9 +34,11 @@ pub(crate) type Key = (String, String);
 /// What changed since the loop last looked.
 #[derive(Default)]
 pub(crate) struct Pending {
+    /// Whether the plan or the statuses may have changed.
     pub objects: bool,
-    pub statuses: bool,
-    pub services: BTreeSet<Key>,
+    pub services: bool,
+    items: BTreeSet<(Kind, Key)>,
+    pub inputs: BTreeSet<Input>,
     /// The Services whose EndpointSlices changed.
     pub endpoints: BTreeSet<Key>,
 }
@@ -68,7 +70,11 @@ pub(crate) struct Watched {
     pub services: Option<Source<Service>>,
     namespaces: Option<Source<Namespace>>,
     contents: Contents,
-    compiler: Compiler,
+    pub compiler: Compiler,
+    /// Whether the compiler has had the lists of all `kinds`, and needs only their changes.
+    is_listed: bool,
+    /// Whether the compiler's results may be used.
+    pub is_settled: bool,
     has_planned: bool,
     /// When the plan is no longer held back.
     deadline: Option<Instant>,
@@ -82,19 +88,14 @@ impl Wake {
     }
 }
 
-impl Pending {
-    pub fn affects(&self, plan: &Plan) -> bool {
-        self.objects
-            || self
-                .services
-                .iter()
-                .any(|service| plan.services.contains_key(service) || plan.possible_services.contains(service))
-    }
-}
-
 impl<K: Object> Source<K> {
     /// Watches all objects, or the one of that name. `note` records a change.
-    pub fn start(api: Api<K>, name: Option<&str>, wake: &Arc<Wake>, note: fn(&Change<K>, &mut Pending)) -> Self {
+    pub fn start(
+        api: Api<K>,
+        name: Option<&str>,
+        wake: &Arc<Wake>,
+        note: impl Fn(&Change<K>, &mut Pending) + Send + 'static,
+    ) -> Self {
         let stop = CancellationToken::new();
         let params =
             ListParams::default().fields(&name.map(|name| format!("metadata.name={name}")).unwrap_or_default());
@@ -115,13 +116,12 @@ impl<K: Object> Source<K> {
 
 impl Source<Tree> {
     pub fn of(api: DynamicApi, name: Option<&str>, wake: &Arc<Wake>) -> Self {
-        Source::start(api.into(), name, wake, |change, pending| {
-            let parts = ["/metadata/uid", "/metadata/annotations", "/spec", "/data"];
-            let is_same = |(old, new): (&Arc<Tree>, &Arc<Tree>)| {
-                parts.iter().all(|part| old.value.pointer(part) == new.value.pointer(part))
-            };
-            pending.objects |= !change.old.as_ref().zip(change.new.as_ref()).is_some_and(is_same);
-            pending.statuses = true;
+        Source::start(api.into(), name, wake, |_, pending| pending.objects = true)
+    }
+
+    fn of_kind(api: DynamicApi, kind: Kind, wake: &Arc<Wake>) -> Self {
+        Source::start(api.into(), None, wake, move |change, pending| {
+            pending.items.insert((kind, (change.key.namespace.clone(), change.key.name.clone())));
         })
     }
 }
@@ -140,13 +140,15 @@ impl Watched {
             namespaces: None,
             contents: Contents::default(),
             compiler: Compiler::default(),
+            is_listed: false,
+            is_settled: false,
             has_planned: false,
             deadline: None,
             is_overdue: false,
         }
     }
 
-    /// Waits for changes. Cancel safe.
+    /// Waits for changes, and tells the compiler of them. Cancel safe.
     pub async fn changed(&mut self) -> Pending {
         let is_due = tokio::select! {
             () = self.wake.notify.notified() => false,
@@ -156,7 +158,20 @@ impl Watched {
             (self.deadline, self.is_overdue) = (None, true);
         }
         let mut pending = std::mem::take(&mut *locked(&self.wake.pending));
-        pending.objects |= is_due;
+        pending.objects |= is_due || !pending.items.is_empty();
+
+        for (kind, (namespace, name)) in &pending.items {
+            match self.kinds.get(kind).and_then(|(_, source)| source.informer.get(namespace, name)) {
+                Some(tree) => self.compiler.set(Item { kind: *kind, value: tree.value.clone() }),
+                None => self.compiler.remove(*kind, namespace, name),
+            }
+        }
+        for input in std::mem::take(&mut pending.inputs) {
+            if let Input::Content(reference) = &input {
+                self.contents.unread.remove(reference);
+            }
+            pending.objects |= self.compiler.touch(input);
+        }
         pending
     }
 
@@ -164,9 +179,9 @@ impl Watched {
         self.state.informer.get(Ledger::NAMESPACE, Ledger::NAME).map(|tree| tree.value.clone())
     }
 
-    /// Returns the objects, or `None` until all have been listed. `resources` is as in [`RESOURCES_ANNOTATION`], which is
-    /// used if it is `None`.
-    pub fn items(&mut self, resources: Option<&str>) -> Option<Vec<Item>> {
+    /// Returns the classes, or `None` until all objects have been listed. `resources` is as in [`RESOURCES_ANNOTATION`],
+    /// which is used if it is `None`.
+    pub fn list(&mut self, resources: Option<&str>) -> Option<Vec<Item>> {
         let is_synced = self.state.informer.is_synced();
         let state = self.state().unwrap_or_default();
         let annotation = |name: &str| state["metadata"]["annotations"][name].as_str().unwrap_or_default();
@@ -184,11 +199,12 @@ impl Watched {
             if version != self.kinds.get(&kind).map(|(version, _)| version.as_str()) {
                 let start = |version: &str| {
                     let api = DynamicApi::all(&self.client, &Gvr::new(kind.group(), version, kind.plural()));
-                    (kind, (version.to_owned(), Source::of(api, None, &self.wake)))
+                    (kind, (version.to_owned(), Source::of_kind(api, kind, &self.wake)))
                 };
                 let started = version.map(start);
                 self.kinds.remove(&kind);
                 self.kinds.extend(started);
+                self.is_listed = false;
             }
         }
         if !is_synced || self.kinds.values().any(|(_, source)| !source.informer.is_synced()) {
@@ -197,12 +213,22 @@ impl Watched {
         let of_kind = |(&kind, (_, source)): (&Kind, &(String, Source<Tree>))| {
             source.informer.list().into_iter().map(move |tree| Item { kind, value: tree.value.clone() })
         };
-        let items = Vec::from_iter(self.kinds.iter().flat_map(of_kind));
-        if !self.has_had_gateway && serves(&items, Kind::Gateway) {
-            self.has_had_gateway = true;
-            return self.items(Some(resources));
+        if !std::mem::replace(&mut self.is_listed, true) {
+            self.compiler.set_all(self.kinds.iter().flat_map(of_kind));
         }
-        Some(items)
+
+        let classes = Vec::from_iter(
+            self.compiler.items(Kind::IngressClass).chain(self.compiler.items(Kind::GatewayClass)).cloned(),
+        );
+        if !self.has_had_gateway && self.serves(&Classes::new(&classes), Kind::Gateway) {
+            self.has_had_gateway = true;
+            return self.list(Some(resources));
+        }
+        Some(classes)
+    }
+
+    fn serves(&self, classes: &Classes<'_>, kind: Kind) -> bool {
+        self.compiler.items(kind).any(|item| classes.serves(item))
     }
 
     /// Returns the API of an object's resource.
@@ -211,47 +237,60 @@ impl Watched {
         Some(DynamicApi::namespaced(&self.client, &Gvr::new(kind.group(), version, kind.plural()), namespace))
     }
 
-    /// Returns `None` until what the objects refer to has been read.
-    pub fn compile(&mut self, items: &[Item]) -> Option<Plan> {
-        if !self.watch_referents(items) {
-            return None;
+    /// Updates the compiler. Returns false until what the objects refer to has been read. `classes` is `None` on a node
+    /// that serves nothing.
+    pub fn compile(&mut self, classes: Option<&Classes<'_>>) -> bool {
+        self.compiler.set_idle(classes.is_none());
+        if !self.watch_referents(classes) {
+            return false;
         }
-        self.compiled_state = self.state();
-        let ledger = self.compiled_state.as_deref().map(Ledger::of);
+        let state = self.state();
+        if state.as_ref().map(Arc::as_ptr) != self.compiled_state.as_ref().map(Arc::as_ptr) {
+            self.compiler.set_ledger(state.as_deref().map(Ledger::of));
+            self.compiled_state = state;
+        }
+
         let mut compiler = std::mem::take(&mut self.compiler);
-        let view = View { watched: self, missed: Default::default() };
-        let mut compile = || compiler.compile(items, ledger.as_ref(), &view);
+        let mut update = || compiler.update(&*self);
         // A cluster without Ingresses and Gateways needs no further thread.
-        let plan = if self.services.is_some() { coracle_tasks::blocking(compile) } else { compile() };
-        let has_missed = view.missed.get();
+        let references = if self.services.is_some() { coracle_tasks::blocking(update) } else { update() };
         self.compiler = compiler;
-        self.contents.watch(&self.client, &plan.references, &self.wake);
-        let wait = if self.has_planned { WAIT_MAX } else { FIRST_WAIT_MAX };
-        if has_missed && !self.is_overdue {
+        self.contents.watch(&self.client, &references, &self.wake);
+
+        self.is_settled = std::mem::take(&mut self.is_overdue) || self.contents.unread.is_empty();
+        if self.is_settled {
+            self.has_planned = true;
+            self.deadline = None;
+        } else {
+            let wait = if self.has_planned { WAIT_MAX } else { FIRST_WAIT_MAX };
             self.deadline.get_or_insert_with(|| Instant::now() + wait);
-            return None;
         }
-        (self.has_planned, self.deadline, self.is_overdue) = (true, None, false);
-        Some(plan)
+        self.is_settled
     }
 
     /// Returns whether the Services and Namespaces that are needed have been listed.
-    fn watch_referents(&mut self, items: &[Item]) -> bool {
-        let has_gateway = serves(items, Kind::Gateway);
+    fn watch_referents(&mut self, classes: Option<&Classes<'_>>) -> bool {
+        let has_gateway = classes.is_some_and(|classes| self.serves(classes, Kind::Gateway));
+        // Another controller's Gateway may still have a Service of ours.
+        let has_any_gateway = self.compiler.items(Kind::Gateway).next().is_some();
+        let needs_services = classes.is_some_and(|classes| has_any_gateway || self.serves(classes, Kind::Ingress));
+        if needs_services != self.services.is_some() || has_gateway != self.namespaces.is_some() {
+            self.compiler.invalidate();
+        }
+
         let (client, wake) = (&self.client, &self.wake);
         let services = || {
             Source::start(Api::all(client), None, wake, |change: &Change<Service>, pending| {
-                let versions = change.old.iter().chain(&change.new);
-                pending
-                    .services
-                    .extend(versions.map(|service| (service.namespace().to_owned(), service.name().to_owned())));
+                pending.services = true;
+                pending.inputs.insert(Input::Service(change.key.namespace.clone(), change.key.name.clone()));
             })
         };
-        let namespaces = || Source::start(Api::all(client), None, wake, |_, pending| pending.objects = true);
-        // Another controller's Gateway may still have a Service of ours.
-        let has_any_gateway = items.iter().any(|item| item.kind == Kind::Gateway);
-        keep(&mut self.services, has_any_gateway || serves(items, Kind::Ingress), services)
-            & keep(&mut self.namespaces, has_gateway, namespaces)
+        let namespaces = || {
+            Source::start(Api::all(client), None, wake, |change: &Change<Namespace>, pending| {
+                pending.inputs.insert(Input::Namespace(change.key.name.clone()));
+            })
+        };
+        keep(&mut self.services, needs_services, services) & keep(&mut self.namespaces, has_gateway, namespaces)
     }
 }
 
@@ -269,31 +308,18 @@ pub(crate) fn state_api(client: &Client) -> DynamicApi {
     DynamicApi::namespaced(client, &Gvr::new("", "v1", "configmaps"), Ledger::NAMESPACE)
 }
 
-fn serves(items: &[Item], kind: Kind) -> bool {
-    let classes = Classes::new(items);
-    items.iter().any(|item| item.kind == kind && classes.serves(item))
-}
-
-struct View<'a> {
-    watched: &'a Watched,
-    /// Whether a Secret or a ConfigMap was asked for that has not been read.
-    missed: std::cell::Cell<bool>,
-}
-
-impl Cluster for View<'_> {
+impl Cluster for Watched {
     fn service(&self, namespace: &str, name: &str) -> Known<Arc<Service>> {
-        let service = self.watched.services.as_ref().and_then(|services| services.informer.get(namespace, name));
+        let service = self.services.as_ref().and_then(|services| services.informer.get(namespace, name));
         service.map_or(Known::Missing, Known::Found)
     }
 
     fn content(&self, reference: &Reference) -> Known<Arc<Content>> {
-        let content = self.watched.contents.get(reference);
-        self.missed.set(self.missed.get() || matches!(content, Known::Unknown));
-        content
+        self.contents.get(reference)
     }
 
     fn namespace_labels(&self, name: &str) -> Known<BTreeMap<String, String>> {
-        let namespace = self.watched.namespaces.as_ref().and_then(|namespaces| namespaces.informer.get("", name));
+        let namespace = self.namespaces.as_ref().and_then(|namespaces| namespaces.informer.get("", name));
         namespace
             .map_or(Known::Missing, |namespace| Known::Found(namespace.metadata.labels.clone().unwrap_or_default()))
     }

@@ -85,9 +85,7 @@ impl Context<'_> {
             };
             let service = self.cluster.service(other, name);
             if at.is_some() || matches!(service, Known::Found(_)) {
-                self.plan.services.entry((other.to_owned(), name.to_owned())).or_default();
-            } else {
-                self.plan.possible_services.insert((other.to_owned(), name.to_owned()));
+                self.output.plan.services.entry((other.to_owned(), name.to_owned())).or_default();
             }
             let has_usual_domain = matches!(labels[..], [_, _, "svc"] | [_, _, "svc", "cluster", "local"]);
             if let Known::Found(service) = &service
@@ -111,7 +109,7 @@ impl Context<'_> {
         }
         let key = format!("{host}:{port}");
         let endpoints = Endpoints { addresses: Vec::new(), external_name: Some((host, port)), service_name };
-        self.plan.model.endpoints.insert(key.clone(), Arc::new(endpoints));
+        self.output.external_names.insert(key.clone(), Arc::new(endpoints));
         Ok(Backend { endpoints: key, weight: 1, ..Backend::default() })
     }
 
@@ -122,7 +120,7 @@ impl Context<'_> {
         port: Port<'_>,
         may_be_alias: bool,
     ) -> Result<Resolved, Unusable> {
-        let used = self.plan.services.entry((namespace.to_owned(), name.to_owned())).or_default();
+        let used = self.output.plan.services.entry((namespace.to_owned(), name.to_owned())).or_default();
         let service = match self.cluster.service(namespace, name) {
             Known::Found(service) => service,
             Known::Missing => return Err(Some(format!("Service {name} does not exist"))),
@@ -164,7 +162,7 @@ impl Context<'_> {
                     service: name.to_owned(),
                     name: port_name.clone(),
                 };
-                self.plan.service_ports.entry(key.clone()).or_insert_with(port);
+                self.output.service_ports.entry(key.clone()).or_insert_with(port);
                 Backend { endpoints: key, weight: 1, ..Backend::default() }
             }
         };

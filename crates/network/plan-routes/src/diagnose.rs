@@ -9,7 +9,8 @@ use coracle_json::json;
 
 use crate::access::{self, Read};
 use crate::class::{self, Classes};
-use crate::compile::{Compiler, Plan};
+use crate::compile::Plan;
+use crate::compiler::Compiler;
 use crate::objects::{Cluster, Content, Item, Kind, Known, Reference, text};
 use crate::ownership::Ledger;
 
@@ -84,17 +85,16 @@ pub fn warnings(subject: &Value, read: Read<'_>) -> Vec<String> {
     let mut compiler = Compiler::default();
     let mut plan = compile_alone(&mut compiler, &item, context.clone(), &cluster);
     let ledger = (plan.ledger != Ledger::default()).then(|| read("configmaps", Ledger::NAMESPACE, Ledger::NAME).pop());
-    let ledger = ledger.flatten().map(|config_map| Ledger::of(&config_map)).unwrap_or_default();
-    let mut rivals = ledger.rivals(&plan.ledger);
-    rivals.retain(|namespace| namespace != subject.namespace());
+    let config_map = ledger.flatten().unwrap_or_default();
+    let rivals = plan.ledger.rivals(&config_map, subject.namespace());
     if !rivals.is_empty() {
         if !item.kind.is_route() {
             context.extend(access::items(read, Kind::Gateway, ""));
         }
-        for kind in [Kind::Ingress, Kind::HttpRoute, Kind::GrpcRoute, Kind::TlsRoute] {
+        for kind in Kind::WITH_RULES {
             context.extend(rivals.iter().flat_map(|namespace| access::items(read, kind, namespace)));
         }
-        plan = compiler.compile(&with(&item, context), Some(&ledger), &cluster);
+        plan = compiler.compile(&with(&item, context), Some(&Ledger::of(&config_map)), &cluster);
     }
     let problems = plan.reports.remove(&item.title()).map(|report| report.problems).unwrap_or_default();
     problems.into_iter().filter(|(reason, _)| !NOT_WARNED.contains(reason)).map(|(_, message)| message).collect()

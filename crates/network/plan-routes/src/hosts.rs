@@ -1,32 +1,29 @@
-//! Merges the sites of all objects into the hosts of the model.
+//! Merges the sites of one host name into a host of the model.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+
 use std::sync::Arc;
 
-use coracle_api_meta::ObjectExt as _;
-use coracle_budget::SET_ASIDE;
 use foldhash::HashMap;
 
 use crate::backends;
-use crate::compile::{Context, HTTP_PORT, HTTPS_PORT};
+use crate::compile::{HTTP_PORT, HTTPS_PORT, Problem, shortened};
 use crate::ingress::ACME_PREFIX;
-use crate::local_auth;
-use crate::model::{ClientCertificates, Host, Match, PathMatch, Rule, Scope, Tls, TlsRule};
-use crate::objects::{Item, Kind, annotation};
-use crate::ownership::{self, ANY_HOST, Claim, Ledger, Ownership, SHARE_ANNOTATION};
+use crate::model::{Certificate, ClientCertificates, Host, Match, PathMatch, Rule, Scope, Tls, TlsRule};
+use crate::objects::{Item, Kind, Origin, annotation};
+use crate::ownership::{self, ANY_HOST, Claim, SHARE_ANNOTATION};
 use crate::route::{Canary, Route};
+use crate::shared_map::SharedMap;
 
 /// One object's rules for one host name.
-pub(crate) struct Site<'a> {
-    pub item: &'a Item,
-    /// The object's position among all, oldest first.
-    pub age: usize,
+#[derive(PartialEq)]
+pub(crate) struct Site {
+    pub origin: Arc<Origin>,
     pub host: String,
     /// The object whose namespace claims the name: a Gateway, if a route does not narrow its listener's name.
-    pub claimant: &'a Item,
+    pub claimant: Arc<Origin>,
     /// See [`Claim`].
-    pub via: Option<&'a str>,
+    pub via: Option<String>,
     pub takes: bool,
     pub scope: Arc<Scope>,
     /// Each with the length of its path as written.
@@ -40,18 +37,28 @@ pub(crate) struct Site<'a> {
     pub canary_paths: Vec<PathMatch>,
 }
 
-impl<'a> Site<'a> {
-    pub fn new(item: &'a Item, age: usize, host: &str, scope: &Arc<Scope>) -> Self {
-        let (host, scope, rules) = (host.to_owned(), scope.clone(), Vec::new());
+/// What the steps of a merge share.
+pub(crate) struct Merge<'a> {
+    pub certificates: &'a SharedMap<Arc<Certificate>>,
+    pub problems: Vec<Problem>,
+}
+
+impl Merge<'_> {
+    pub fn report(&mut self, site: &Site, reason: &'static str, message: &str) {
+        self.problems.push((site.origin.title.clone(), reason, shortened(message)));
+    }
+}
+
+impl Site {
+    pub fn new(origin: &Arc<Origin>, host: &str, scope: &Arc<Scope>) -> Self {
         Site {
-            item,
-            age,
-            host,
-            claimant: item,
+            origin: origin.clone(),
+            host: host.to_owned(),
+            claimant: origin.clone(),
             via: None,
             takes: true,
-            scope,
-            rules,
+            scope: scope.clone(),
+            rules: Vec::new(),
             tls: None,
             clients: None,
             canary: None,
@@ -59,66 +66,21 @@ impl<'a> Site<'a> {
         }
     }
 
-    fn key(&self) -> String {
-        match (&*self.host, &self.scope.ports[..]) {
-            ("", &[port]) if port != HTTP_PORT && port != HTTPS_PORT => format!("{ANY_HOST}:{port}"),
-            ("", _) => ANY_HOST.to_owned(),
-            (host, _) => host.to_owned(),
+    pub fn claim(&self) -> Claim<'_> {
+        let key = match (&*self.host, &self.scope.ports[..]) {
+            ("", &[port]) if port != HTTP_PORT && port != HTTPS_PORT => format!("{ANY_HOST}:{port}").into(),
+            ("", _) => ANY_HOST.into(),
+            (host, _) => host.into(),
+        };
+        Claim {
+            key,
+            namespace: &self.claimant.namespace,
+            via: self.via.as_deref(),
+            takes: self.takes,
+            one_label: self.scope.one_label,
+            shares: &self.claimant.shares,
         }
     }
-}
-
-/// Fills the model's hosts and the ledger. Returns for each site why it is refused, if it is.
-pub(crate) fn merge(
-    context: &mut Context<'_>,
-    ledger: Option<&Ledger>,
-    shared: &[(&str, &str)],
-) -> Vec<Option<String>> {
-    let mut sites = Vec::from_iter(std::mem::take(&mut context.sites).into_iter().enumerate());
-    sites.sort_by_key(|(_, site)| site.age);
-    let keys = Vec::from_iter(sites.iter().map(|(_, site)| site.key()));
-    let claims = Vec::from_iter(sites.iter().zip(&keys).map(|((_, site), key)| Claim {
-        key,
-        namespace: site.claimant.value.namespace(),
-        via: site.via,
-        takes: site.takes,
-        one_label: site.scope.one_label,
-        shares: annotation(&site.claimant.value, SHARE_ANNOTATION).unwrap_or_default(),
-    }));
-    let (ownership, refusals) = Ownership::resolve(ledger, &claims, shared);
-    let (mut by_host, mut by_position) = (BTreeMap::<&str, Vec<&Site<'_>>>::new(), vec![None; sites.len()]);
-    let mut hosts = BTreeMap::new();
-    for ((position, site), verdict) in sites.iter().zip(refusals) {
-        let refusal = verdict.unwrap_or_else(|fault| {
-            // Without this site, a path that it protects could fall to another rule of the host.
-            hosts.insert(site.host.clone(), Arc::new(closed_host()));
-            let why = format!("host {:?} is not served: {fault}", site.host);
-            context.report(site.item, SET_ASIDE, &why);
-            Some(why)
-        });
-        match &refusal {
-            None => by_host.entry(&site.host).or_default().push(site),
-            Some(why) if site.takes || site.canary.is_some() => context.report(site.item, "HostNotOwned", why),
-            Some(_) => {}
-        }
-        by_position[*position] = refusal;
-    }
-    by_host.retain(|name, _| !hosts.contains_key(*name));
-    for (name, sites) in by_host {
-        let items = Vec::from_iter(sites.iter().map(|site| site.item));
-        let host = context.within_budget(&items, |context| merge_host(context, &sites, ownership.namespaces(name)));
-        let host = host.unwrap_or_else(closed_host);
-        hosts.insert(name.to_owned(), Arc::new(host));
-    }
-    let unshortened = local_auth::shorten(&mut hosts);
-    for (_, site) in sites.iter().filter(|_| !unshortened.is_empty()) {
-        if let Some(fault) = unshortened.get(&site.item.title()) {
-            let why = format!("its auth-url is resolved by DNS, and not among the routes: {fault}");
-            context.report(site.item, SET_ASIDE, &why);
-        }
-    }
-    (context.plan.model.hosts, context.plan.ledger) = (hosts, ownership.ledger);
-    by_position
 }
 
 /// Estimates the list of namespaces that each host of the object gets from its annotation.
@@ -128,37 +90,42 @@ pub(crate) fn guest_bytes(claimant: &Item) -> usize {
 }
 
 /// A host that admits no namespace does not pass its requests on to wider rules.
-fn closed_host() -> Host {
+pub(crate) fn closed_host() -> Host {
     Host { namespaces: Some(Vec::new()), ..Host::default() }
 }
 
-fn merge_host(context: &mut Context<'_>, sites: &[&Site<'_>], namespaces: Option<Vec<String>>) -> Host {
-    let mut host = Host { rules: rules(context, sites), tls: tls_rules(context, sites), namespaces };
+/// Takes the admitted sites, oldest first.
+pub(crate) fn merge_host(merge: &mut Merge<'_>, sites: &[&Site], namespaces: Option<Vec<String>>) -> Host {
+    let mut host = Host { rules: rules(merge, sites), tls: tls_rules(merge, sites), namespaces };
     if let Some(namespaces) = &mut host.namespaces {
         sites.iter().for_each(|site| ownership::add(namespaces, &site.scope.namespace));
     }
-    add_canaries(context, &mut host, sites);
+    add_canaries(merge, &mut host, sites);
     protect_in_any_case(&mut host);
-    require_client_certificates(context, &mut host, sites);
+    require_client_certificates(merge, &mut host, sites);
     host
 }
 
 /// Orders rules as both APIs ask: exact paths, longer paths, more conditions, and then older objects.
-fn rules(context: &mut Context<'_>, sites: &[&Site<'_>]) -> Vec<Rule> {
+fn rules(merge: &mut Merge<'_>, sites: &[&Site]) -> Vec<Rule> {
     let primaries = sites.iter().filter(|site| site.canary.is_none());
     let mut all = Vec::from_iter(primaries.flat_map(|site| site.rules.iter().map(move |rule| (*site, rule))));
     all.sort_by_key(|(_, (length, matches, _))| {
         let kind = (matches!(matches.path, PathMatch::Exact(_)), matches.path != PathMatch::Any);
         Reverse((kind, *length, matches.method.is_some(), matches.headers.len(), matches.query.len()))
     });
-    let mut first = HashMap::<&Match, (&Site<'_>, &Route)>::default();
+    let mut first = HashMap::<&Match, (&Site, &Route)>::default();
     for &(site, (_, matches, route)) in all.iter().filter(|_| all.len() > 1) {
         let (older, older_route) = *first.entry(matches).or_insert((site, route));
         if route.backends.is_empty() && !route.redirects.is_empty() && route.redirects == older_route.redirects {
             continue;
         }
-        let involves_ingress = [older, site].iter().any(|site| site.item.kind == Kind::Ingress);
-        if older.age != site.age && site.takes && involves_ingress && overlap(&older.scope, &site.scope) {
+        let involves_ingress = [older, site].iter().any(|site| site.origin.kind == Kind::Ingress);
+        if older.origin.title != site.origin.title
+            && site.takes
+            && involves_ingress
+            && overlap(&older.scope, &site.scope)
+        {
             let what = match &matches.path {
                 PathMatch::Any => format!("has the default backend of host {:?}", site.host),
                 PathMatch::Prefix(path) if path.is_empty() => format!("already routes {}/", site.host),
@@ -166,10 +133,10 @@ fn rules(context: &mut Context<'_>, sites: &[&Site<'_>]) -> Vec<Rule> {
                     format!("already routes {}{path}", site.host)
                 }
             };
-            context.report(site.item, "Conflict", &format!("{} {what}", older.item.title()));
+            merge.report(site, "Conflict", &format!("{} {what}", older.origin.title));
         }
     }
-    let rule = |(site, (_, matches, route)): (&Site<'_>, &(usize, Match, Arc<Route>))| Rule {
+    let rule = |(site, (_, matches, route)): (&Site, &(usize, Match, Arc<Route>))| Rule {
         scope: site.scope.clone(),
         matches: matches.clone(),
         route: route.clone(),
@@ -181,10 +148,10 @@ fn overlap(one: &Scope, other: &Scope) -> bool {
     one.ports.iter().any(|port| other.ports.contains(port)) && one.addresses == other.addresses
 }
 
-fn tls_rules(context: &mut Context<'_>, sites: &[&Site<'_>]) -> Vec<TlsRule> {
+fn tls_rules(merge: &mut Merge<'_>, sites: &[&Site]) -> Vec<TlsRule> {
     let mut rules = Vec::<TlsRule>::new();
     for (site, tls) in sites.iter().filter_map(|site| Some((site, site.tls.as_ref()?))) {
-        let loaded = |keys: &[String]| Vec::from_iter(keys.iter().map(|key| context.plan.model.certificates.get(key)));
+        let loaded = |keys: &[String]| Vec::from_iter(keys.iter().map(|key| merge.certificates.get(key)));
         let differs = |older: &&TlsRule| match (&older.tls, tls) {
             (Tls::Terminate { certificates: one, .. }, Tls::Terminate { certificates: other, .. }) => {
                 loaded(one) != loaded(other)
@@ -194,8 +161,8 @@ fn tls_rules(context: &mut Context<'_>, sites: &[&Site<'_>]) -> Vec<TlsRule> {
         let older = rules.iter().find(|older| overlap(&older.scope, &site.scope));
         let is_repeated = older.is_some_and(|older| older.scope == site.scope);
         if older.filter(differs).is_some() && site.takes {
-            context.report(
-                site.item,
+            merge.report(
+                site,
                 "Conflict",
                 &format!("host {:?} already has another certificate or TLS backend", site.host),
             );
@@ -208,7 +175,7 @@ fn tls_rules(context: &mut Context<'_>, sites: &[&Site<'_>]) -> Vec<TlsRule> {
 }
 
 /// A canary gets the options of the rule that it joins, and is closed if it asks for other protection than that has.
-fn add_canaries(context: &mut Context<'_>, host: &mut Host, sites: &[&Site<'_>]) {
+fn add_canaries(merge: &mut Merge<'_>, host: &mut Host, sites: &[&Site]) {
     for (site, canary) in sites.iter().filter_map(|site| Some((site, site.canary.as_ref()?))) {
         for (position, (_, matches, own)) in site.rules.iter().enumerate() {
             let is_primary = |rule: &&mut Rule| {
@@ -220,7 +187,7 @@ fn add_canaries(context: &mut Context<'_>, host: &mut Host, sites: &[&Site<'_>])
             let Some(primary) = primary.map(|rule| Arc::make_mut(&mut rule.route)) else {
                 let message =
                     format!("no Ingress without a canary has the host {:?} and a path of this canary", site.host);
-                context.report(site.item, "Conflict", &message);
+                merge.report(site, "Conflict", &message);
                 continue;
             };
             let protection = |route: &Route| {
@@ -234,7 +201,7 @@ fn add_canaries(context: &mut Context<'_>, host: &mut Host, sites: &[&Site<'_>])
             if own.is_protected() && protection(own) != protection(primary) {
                 let message =
                     format!("a canary cannot have other protection than {}, so its requests get 503", primary.source);
-                context.report(site.item, "RouteClosed", &message);
+                merge.report(site, "RouteClosed", &message);
                 backend = backends::closed(503);
             }
             primary.canary = Some(Arc::new(Canary { backend, ..canary.clone() }));
@@ -254,17 +221,16 @@ fn protect_in_any_case(host: &mut Host) {
     }
 }
 
-fn require_client_certificates(context: &mut Context<'_>, host: &mut Host, sites: &[&Site<'_>]) {
+fn require_client_certificates(merge: &mut Merge<'_>, host: &mut Host, sites: &[&Site]) {
     let mut asking =
         sites.iter().filter(|site| site.canary.is_none()).filter_map(|site| Some((site, site.clients.as_ref()?)));
     let Some((site, wanted)) = asking.next() else { return };
     for (other, _) in asking.filter(|(_, clients)| clients.name != wanted.name) {
         let message = format!(
             "{} has other client authorities for host {:?}, so no client is admitted",
-            site.item.title(),
-            site.host
+            site.origin.title, site.host
         );
-        context.report(other.item, "Conflict", &message);
+        merge.report(other, "Conflict", &message);
     }
     for rule in host.rules.iter_mut().filter(|rule| rule.route.source.starts_with("Ingress ")) {
         if !matches!(&rule.matches.path, PathMatch::Exact(path) | PathMatch::Prefix(path) if path.starts_with(ACME_PREFIX))

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::route::{Range, Route, is_default};
+use crate::shared_map::SharedMap;
 use crate::translation::Translation;
 
 /// Everything that a node's proxy serves. It holds private keys.
@@ -18,13 +19,13 @@ pub struct Model {
     /// What an administrator set for all routes.
     pub settings: Settings,
     /// By name: `a.example`, `*.example`, or the empty string for any host. Read them through a [`crate::Table`].
-    pub hosts: BTreeMap<String, Arc<Host>>,
+    pub hosts: SharedMap<Arc<Host>>,
     /// By the namespace and name of the Secret.
-    pub certificates: BTreeMap<String, Arc<Certificate>>,
+    pub certificates: SharedMap<Arc<Certificate>>,
     /// By [`crate::Backend::endpoints`]. A missing key means that there are none.
-    pub endpoints: BTreeMap<String, Arc<Endpoints>>,
+    pub endpoints: SharedMap<Arc<Endpoints>>,
     /// By the kind, namespace and name of their object. Needed only if an [`Endpoints::external_name`] is set.
-    pub translations: BTreeMap<String, Arc<Translation>>,
+    pub translations: SharedMap<Arc<Translation>>,
 }
 
 /// What turns one [`Model`] into another. `None` removes an entry.
@@ -232,10 +233,10 @@ impl Model {
         Change {
             listeners: (self.listeners != new.listeners).then(|| new.listeners.clone()),
             settings: (self.settings != new.settings).then(|| new.settings.clone()),
-            hosts: diff(&self.hosts, &new.hosts),
-            certificates: diff(&self.certificates, &new.certificates),
-            endpoints: diff(&self.endpoints, &new.endpoints),
-            translations: diff(&self.translations, &new.translations),
+            hosts: self.hosts.diff(&new.hosts),
+            certificates: self.certificates.diff(&new.certificates),
+            endpoints: self.endpoints.diff(&new.endpoints),
+            translations: self.translations.diff(&new.translations),
         }
     }
 
@@ -247,10 +248,10 @@ impl Model {
         if let Some(settings) = change.settings {
             self.settings = settings;
         }
-        apply(&mut self.hosts, change.hosts);
-        apply(&mut self.certificates, change.certificates);
-        apply(&mut self.endpoints, change.endpoints);
-        apply(&mut self.translations, change.translations);
+        self.hosts.apply(change.hosts);
+        self.certificates.apply(change.certificates);
+        self.endpoints.apply(change.endpoints);
+        self.translations.apply(change.translations);
     }
 }
 
@@ -264,23 +265,5 @@ impl Change {
 impl std::fmt::Debug for Certificate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Certificate").finish_non_exhaustive()
-    }
-}
-
-fn diff<T: PartialEq>(
-    old: &BTreeMap<String, Arc<T>>,
-    new: &BTreeMap<String, Arc<T>>,
-) -> BTreeMap<String, Option<Arc<T>>> {
-    let removed = old.keys().filter(|key| !new.contains_key(*key)).map(|key| (key.clone(), None));
-    let changed = new.iter().filter(|(key, new)| old.get(*key).is_none_or(|old| !Arc::ptr_eq(old, new) && old != *new));
-    removed.chain(changed.map(|(key, value)| (key.clone(), Some(value.clone())))).collect()
-}
-
-fn apply<T>(map: &mut BTreeMap<String, T>, changes: BTreeMap<String, Option<T>>) {
-    for (key, value) in changes {
-        match value {
-            Some(value) => map.insert(key, value),
-            None => map.remove(&key),
-        };
     }
 }

@@ -8,6 +8,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 
 use crate::model::Certificate;
+use crate::ownership::SHARE_ANNOTATION;
 
 /// The API group of the Gateway API.
 pub const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
@@ -42,6 +43,22 @@ pub struct Item {
     pub kind: Kind,
     /// The object.
     pub value: Arc<Value>,
+}
+
+/// The result of [`Item::title`], which identifies an object.
+pub(crate) type Title = Arc<str>;
+
+/// What sites keep of their object. It sorts older objects first, and those that are not yet stored last.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Origin {
+    is_new: bool,
+    created: String,
+    pub namespace: String,
+    name: String,
+    pub kind: Kind,
+    pub title: Title,
+    /// The value of [`SHARE_ANNOTATION`].
+    pub shares: String,
 }
 
 /// Whether an object exists.
@@ -131,6 +148,13 @@ impl Kind {
         self.collection().split_once('/').unwrap_or_default().1
     }
 
+    /// The kinds whose objects are compiled one by one.
+    pub(crate) const WITH_RULES: [Kind; 4] = [Kind::Ingress, Kind::HttpRoute, Kind::GrpcRoute, Kind::TlsRoute];
+
+    pub(crate) fn title(self, namespace: &str, name: &str) -> String {
+        [self.name(), " ", namespace, if namespace.is_empty() { "" } else { "/" }, name].concat()
+    }
+
     pub(crate) fn is_route(self) -> bool {
         matches!(self, Kind::HttpRoute | Kind::GrpcRoute | Kind::TlsRoute)
     }
@@ -158,14 +182,20 @@ impl Item {
 
     /// Returns its kind, namespace and name, such as `Ingress shop/web`.
     pub fn title(&self) -> String {
-        let namespace = self.value.namespace();
-        [self.kind.name(), " ", namespace, if namespace.is_empty() { "" } else { "/" }, self.value.name()].concat()
+        self.kind.title(self.value.namespace(), self.value.name())
     }
 
-    /// Sorts older objects first, and those that are not yet stored last.
-    pub(crate) fn age(&self) -> (bool, &str, &str, &str) {
+    pub(crate) fn origin(&self) -> Arc<Origin> {
         let created = self.value.meta_str("creationTimestamp");
-        (created.is_empty(), created, self.value.namespace(), self.value.name())
+        Arc::new(Origin {
+            is_new: created.is_empty(),
+            created: created.to_owned(),
+            namespace: self.value.namespace().to_owned(),
+            name: self.value.name().to_owned(),
+            kind: self.kind,
+            title: self.title().into(),
+            shares: annotation(&self.value, SHARE_ANNOTATION).unwrap_or_default().to_owned(),
+        })
     }
 }
 

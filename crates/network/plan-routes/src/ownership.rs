@@ -3,6 +3,7 @@
 //! A name belongs to the namespace that claimed it first. The age of objects cannot tell which that was, because an old
 //! object can be edited, so the control plane records the holders in a [`Ledger`].
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::Value;
@@ -33,9 +34,9 @@ struct Entry {
 }
 
 /// One object's use of a name.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Claim<'a> {
-    pub key: &'a str,
+    pub key: Cow<'a, str>,
     pub namespace: &'a str,
     /// The namespace of the Gateway that admitted the route.
     pub via: Option<&'a str>,
@@ -62,7 +63,7 @@ pub(crate) struct Ownership<'a> {
     pub ledger: Ledger,
     /// By name and namespace.
     claims: HashMap<&'a str, HashMap<&'a str, Combined<'a>>>,
-    shared: &'a [(&'a str, &'a str)],
+    shared: &'a [(String, String)],
 }
 
 impl Ledger {
@@ -117,14 +118,45 @@ impl Ledger {
         add(&mut self.0.entry(port_key(port, tls)).or_default().holders, namespace);
     }
 
-    /// Returns the namespaces that hold a name of `other`, or a wildcard over one.
-    pub(crate) fn rivals(&self, other: &Ledger) -> Vec<String> {
-        let keys = other.0.keys().flat_map(|key| wildcards(key).map(|(_, wildcard)| wildcard).chain([key.clone()]));
-        let mut rivals = Vec::new();
-        keys.filter_map(|key| self.0.get(&key))
-            .flat_map(|entry| &entry.holders)
-            .for_each(|holder| add(&mut rivals, holder));
-        rivals
+    /// Returns the namespaces besides `own` that hold one of these names in the stored ledger, or a wildcard over one.
+    pub(crate) fn rivals<'c>(&self, config_map: &'c Value, own: &str) -> Vec<&'c str> {
+        let keys = self.0.keys().flat_map(|key| wildcards(key).map(|(_, wildcard)| wildcard).chain([key.clone()]));
+        let keys = BTreeSet::from_iter(keys);
+        let is_claimed = |line: &str| line.split_whitespace().next().is_some_and(|key| keys.contains(key));
+
+        let data = config_map["data"].as_object().into_iter().flat_map(|data| data.iter());
+        let rivals = data.filter(|(namespace, lines)| *namespace != own && text(lines).lines().any(is_claimed));
+        rivals.map(|(namespace, _)| namespace.as_str()).collect()
+    }
+
+    /// Returns the hosts whose entries differ, and `None` for each port that does.
+    pub(crate) fn differences<'s>(&'s self, other: &'s Ledger) -> impl Iterator<Item = Option<&'s str>> {
+        let keys = self.0.keys().chain(other.0.keys()).filter(|key| self.0.get(*key) != other.0.get(*key));
+        keys.map(|key| match key.split(':').next() {
+            Some("") => None,
+            Some(ANY_HOST) => Some(""),
+            _ => Some(key.as_str()),
+        })
+    }
+
+    /// Replaces the entries of a host with those of `other`.
+    pub(crate) fn copy_host(&mut self, host: &str, other: &Ledger) {
+        let mut keys = vec![if host.is_empty() { ANY_HOST } else { host }.to_owned()];
+        for ledger in [&*self, other].into_iter().filter(|_| host.is_empty()) {
+            let of_ports = ledger.0.range("*:".to_owned()..).map(|(key, _)| key);
+            keys.extend(of_ports.take_while(|key| key.starts_with("*:")).cloned());
+        }
+
+        for key in keys {
+            match other.0.get(&key) {
+                Some(entry) => self.0.insert(key, entry.clone()),
+                None => self.0.remove(&key),
+            };
+        }
+    }
+
+    pub(crate) fn joined(&self, other: &Ledger) -> Ledger {
+        Ledger(self.0.clone().into_iter().chain(other.0.clone()).collect())
     }
 }
 
@@ -134,11 +166,11 @@ impl<'a> Ownership<'a> {
     pub fn resolve(
         previous: Option<&Ledger>,
         claims: &'a [Claim<'a>],
-        shared: &'a [(&'a str, &'a str)],
+        shared: &'a [(String, String)],
     ) -> (Self, Vec<Verdict>) {
         let mut this = Self { ledger: previous.cloned().unwrap_or_default(), claims: HashMap::default(), shared };
         for claim in claims {
-            let combined = this.claims.entry(claim.key).or_default().entry(claim.namespace).or_default();
+            let combined = this.claims.entry(&*claim.key).or_default().entry(claim.namespace).or_default();
             combined.is_deep |= !claim.one_label;
             combined.guests.extend(words(claim.shares).chain(claim.via));
         }
@@ -153,7 +185,7 @@ impl<'a> Ownership<'a> {
         let mut refusals =
             Vec::from_iter(claims.iter().map(|claim| contain(|| claim.takes.then(|| this.take(claim)).flatten())));
         for (claim, refusal) in claims.iter().zip(&mut refusals).filter(|(claim, _)| !claim.takes) {
-            *refusal = contain(|| this.refusal(claim.key, claim.namespace));
+            *refusal = contain(|| this.refusal(&claim.key, claim.namespace));
         }
         (this, refusals)
     }
@@ -170,7 +202,7 @@ impl<'a> Ownership<'a> {
     /// Records the names as they are used by a cluster that has had no owners.
     fn adopt(&mut self, claims: &[Claim<'_>]) {
         for claim in claims.iter().filter(|claim| claim.takes) {
-            add(&mut self.ledger.0.entry(claim.key.to_owned()).or_default().holders, claim.namespace);
+            add(&mut self.ledger.0.entry(claim.key.to_string()).or_default().holders, claim.namespace);
         }
         // The oldest default backend has taken what no rule matched.
         let default = claims.iter().find(|claim| claim.key == ANY_HOST && !claim.takes).map(|claim| claim.namespace);
@@ -190,14 +222,14 @@ impl<'a> Ownership<'a> {
     }
 
     fn take(&mut self, claim: &Claim<'_>) -> Option<String> {
-        if self.ledger.0.contains_key(claim.key) {
-            return self.refusal(claim.key, claim.namespace);
+        if self.ledger.0.contains_key(&*claim.key) {
+            return self.refusal(&claim.key, claim.namespace);
         }
         let mut wider = Vec::new();
         let reaches = |(depth, key): &(usize, String)| self.held(key).any(|(_, held)| *depth == 0 || held.is_deep);
-        if let Some((_, wildcard)) = wildcards(claim.key).find(reaches) {
+        if let Some((_, wildcard)) = wildcards(&claim.key).find(reaches) {
             let is_delegated = self.held(&wildcard).any(|(holder, _)| Some(holder) == claim.via)
-                || self.is_shared(claim.key, claim.namespace);
+                || self.is_shared(&claim.key, claim.namespace);
             if let Some(refusal) = self.refusal(&wildcard, claim.namespace).filter(|_| !is_delegated) {
                 return Some(refusal);
             }
@@ -205,7 +237,7 @@ impl<'a> Ownership<'a> {
                 .filter(|(holder, _)| *holder != claim.namespace)
                 .for_each(|(holder, _)| add(&mut wider, holder));
         }
-        self.ledger.0.insert(claim.key.to_owned(), Entry { holders: vec![claim.namespace.to_owned()], wider });
+        self.ledger.0.insert(claim.key.to_string(), Entry { holders: vec![claim.namespace.to_owned()], wider });
         None
     }
 
@@ -239,7 +271,7 @@ impl<'a> Ownership<'a> {
 
     /// Returns the namespaces with which an administrator shares a name. `*` stands for all.
     fn paired<'s>(&'s self, key: &'s str) -> impl Iterator<Item = &'s str> {
-        self.shared.iter().filter(move |(pattern, _)| covers(pattern, key)).map(|pair| -> &'s str { pair.1 })
+        self.shared.iter().filter(move |(pattern, _)| covers(pattern, key)).map(|(_, namespace)| namespace.as_str())
     }
 }
 
@@ -249,7 +281,7 @@ fn port_key(port: u16, tls: bool) -> String {
 }
 
 /// Returns the wildcards over a name, from the longest, each with the number of labels that it covers beyond one.
-fn wildcards(key: &str) -> impl Iterator<Item = (usize, String)> {
+pub(crate) fn wildcards(key: &str) -> impl Iterator<Item = (usize, String)> {
     key.match_indices('.')
         .map(move |(dot, _)| format!("*{}", &key[dot..]))
         .enumerate()

@@ -15,6 +15,9 @@ const CACHE_BYTES_MAX: usize = 64 << 10;
 /// For one request. In the worst case a match takes a step for each state of the expression and each byte of the input.
 const STEPS_MAX: usize = 16_000_000;
 
+/// Changes of single objects start a round only once this many expressions are remembered.
+const REMEMBERED_MAX: usize = 20_000;
+
 /// A compiled expression.
 #[derive(Debug)]
 pub(crate) struct Pattern {
@@ -56,9 +59,11 @@ impl Budget {
 }
 
 impl Patterns {
-    /// Forgets the expressions that were not used since the last call.
-    pub fn start_round(&mut self) {
-        self.previous = std::mem::take(&mut self.current);
+    /// Forgets the expressions that were not used since the last round. `is_whole` tells that all objects follow.
+    pub fn start_round(&mut self, is_whole: bool) {
+        if is_whole || self.current.len() > REMEMBERED_MAX {
+            self.previous = std::mem::take(&mut self.current);
+        }
     }
 
     /// Returns `open`, the expression and `close` as one, or what is wrong with it.

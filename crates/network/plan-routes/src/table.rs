@@ -1,6 +1,5 @@
 //! Finds the route of a request, and computes its redirect, its rewritten path and its backend.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
@@ -11,12 +10,15 @@ use crate::path::{self, BadPath};
 use crate::pattern::{Budget, Pattern};
 use crate::request::Request;
 use crate::route::{Backend, Canary, PathRewrite, Redirect, Route};
+use crate::shared_map::SharedMap;
 
 /// The hosts of a [`crate::Model`], indexed. A lookup allocates nothing, and reads only rules whose path can match.
 #[derive(Debug, Default)]
 pub struct Table {
     /// A wildcard's key has no `*`, so that it is a suffix of the names that it covers.
-    hosts: HashMap<String, Arc<Index>>,
+    hosts: SharedMap<Arc<Index>>,
+    /// What is indexed.
+    source: SharedMap<Arc<Host>>,
 }
 
 /// The rule that a request matched.
@@ -49,16 +51,14 @@ static TOO_LONG: LazyLock<Rule> =
 
 impl Table {
     /// Indexes the hosts. It takes over from `previous` the hosts and expressions that did not change.
-    pub fn new(hosts: &BTreeMap<String, Arc<Host>>, previous: &Table) -> Table {
-        let index = |(name, host): (&String, &Arc<Host>)| {
+    pub fn new(hosts: &SharedMap<Arc<Host>>, previous: &Table) -> Table {
+        let mut table = Table { hosts: previous.hosts.clone(), source: hosts.clone() };
+        table.hosts.apply(previous.source.diff(hosts).into_iter().map(|(name, host)| {
             let key = name.trim_start_matches('*');
-            let index = match previous.hosts.get(key) {
-                Some(old) if Arc::ptr_eq(&old.host, host) => old.clone(),
-                old => Arc::new(Index::new(host, old.map(|old| &**old))),
-            };
-            (key.to_owned(), index)
-        };
-        Table { hosts: hosts.iter().map(index).collect() }
+            let old = previous.hosts.get(key).map(Arc::as_ref);
+            (key.to_owned(), host.map(|host| Arc::new(Index::new(&host, old))))
+        }));
+        table
     }
 
     /// Returns the rule for a request. The answer is 404 if there is none.

@@ -48,7 +48,7 @@ async fn a_successor_takes_over_while_connections_drain() -> Result {
         assert!(feed::receive_report(&mut reports).await?.unbound.is_empty());
         let drained = old.proxy.drain();
         while !is_told_to_close().await? {}
-        models.send_replace(Some(Arc::new(Model { endpoints: [].into(), ..old.model.clone() })));
+        models.send_replace(Some(Arc::new(Model { endpoints: Default::default(), ..old.model.clone() })));
         while !old.get("/", "").await?.starts_with("HTTP/1.1 503") {}
         while !feed::receive_report(&mut reports).await?.metrics.contains("code=\"503\"") {}
         sending.abort();

@@ -238,7 +238,7 @@ async fn relays_any_upgrade_that_carries_no_http() -> Result {
         check(&read_until(&mut stream, "\r\n\r\n").await?, 101, &[&format!("upgrade: {switched}\r\n")]);
         streams.push(stream);
     }
-    fixture.model.hosts.clear();
+    fixture.model.hosts = Default::default();
     fixture.apply();
     for mut stream in streams {
         let mut echoed = *b"GET /<";

@@ -141,7 +141,10 @@ async fn verifies_clients() -> Result {
 #[tokio::test]
 async fn verifies_backends() -> Result {
     let (mut fixture, own, other) = (Fixture::new().await?, issue("web.test")?, issue("web.test")?);
-    fixture.model.certificates.extend([("own".to_owned(), own.clone()), ("other".to_owned(), other.clone())]);
+    fixture
+        .model
+        .certificates
+        .apply([("own".to_owned(), Some(own.clone())), ("other".to_owned(), Some(other.clone()))]);
     fixture.endpoints("web", &[start_backend("web", acceptor(&own, &own)?).await?.0]);
     let (right, wrong) = (Trust::Authorities(own.chain.clone()), Trust::Authorities(other.chain.clone()));
     let uri = Some("spiffe://cluster.test/web");

@@ -49,7 +49,7 @@ pub(super) fn is_offered(context: &Context<'_>, gateway: &Item) -> bool {
 /// no Service is needed, or if Services have not been read.
 pub(super) fn assign(context: &mut Context<'_>, gateway: &Item, ports: &BTreeSet<u16>) -> Result<Vec<IpAddr>, Fault> {
     let (namespace, name) = (gateway.value.namespace().to_owned(), service_name(&gateway.value));
-    context.plan.possible_services.insert((namespace.clone(), name.clone()));
+
     let service = match context.cluster.service(&namespace, &name) {
         Known::Found(service) => Some(service),
         Known::Missing => None,
@@ -64,7 +64,7 @@ pub(super) fn assign(context: &mut Context<'_>, gateway: &Item, ports: &BTreeSet
         Some(service) if has_ports(&service, ports) => None,
         Some(_) => Some(ServiceAction::Patch(json!({"spec": {"ports": port_list(ports)}}))),
     };
-    context.plan.service_writes.extend(action.map(|action| ServiceWrite { namespace, name, action }));
+    context.output.plan.service_writes.extend(action.map(|action| ServiceWrite { namespace, name, action }));
     match (ports.is_empty(), addresses.is_empty()) {
         (true, _) => Ok(Vec::new()),
         (false, true) => Err(("AddressNotAssigned", fault)),
@@ -76,9 +76,9 @@ pub(super) fn assign(context: &mut Context<'_>, gateway: &Item, ports: &BTreeSet
 pub(super) fn release(context: &mut Context<'_>, gateway: &Item) {
     let namespace = gateway.value.namespace().to_owned();
     let name = service_name(&gateway.value);
-    context.plan.possible_services.insert((namespace.clone(), name.clone()));
+
     if matches!(context.cluster.service(&namespace, &name), Known::Found(_)) {
-        context.plan.service_writes.push(ServiceWrite { namespace, name, action: ServiceAction::Delete });
+        context.output.plan.service_writes.push(ServiceWrite { namespace, name, action: ServiceAction::Delete });
     }
 }
 

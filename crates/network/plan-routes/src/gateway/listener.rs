@@ -1,6 +1,5 @@
 //! Reads a Gateway and its listeners.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -10,18 +9,20 @@ use super::address;
 use super::status::{Condition, Fault, ListenerStatus, Status, Verdict};
 use crate::access::{self, Purpose};
 use crate::class::EXTRA_PORTS;
-use crate::compile::{Context, HTTP_PORT, HTTPS_PORT, RULE_BYTES, Unusable};
+use crate::compile::{Context, HTTP_PORT, HTTPS_PORT, Plan, RULE_BYTES, Unusable};
 use crate::hosts::{Site, guest_bytes};
 use crate::model::{ClientCertificates, Scope, Tls};
-use crate::objects::{GATEWAY_GROUP, Item, Kind, Known, Reference, list, port, text};
+use crate::objects::{GATEWAY_GROUP, Item, Kind, Known, Origin, Reference, list, port, text};
 use crate::table::covers;
 
 /// Others need an administrator's consent: a listener takes its port on every node.
 const USUAL_PORTS: [u16; 4] = [HTTP_PORT, HTTPS_PORT, 8080, 8443];
 
-pub(super) struct Gateway<'a> {
-    pub item: &'a Item,
-    pub listeners: Vec<Listener<'a>>,
+#[derive(Clone)]
+pub(super) struct Gateway {
+    pub item: Item,
+    pub origin: Arc<Origin>,
+    pub listeners: Vec<Listener>,
     /// The key of the certificate for backends, or that the one named is not usable.
     pub client_certificate: Result<Option<String>, ()>,
     addresses: Vec<IpAddr>,
@@ -39,11 +40,12 @@ pub(super) enum Mode {
     Terminate,
 }
 
-pub(super) struct Listener<'a> {
-    spec: &'a Value,
-    pub name: &'a str,
+#[derive(Clone)]
+pub(super) struct Listener {
+    spec: Value,
+    pub name: String,
     pub port: u16,
-    pub hostname: &'a str,
+    pub hostname: String,
     pub mode: Option<Mode>,
     pub kinds: Vec<Kind>,
     pub certificates: Vec<String>,
@@ -52,20 +54,28 @@ pub(super) struct Listener<'a> {
     pub scope: Scope,
     /// Whether it gets connections.
     pub serves: bool,
-    /// The ages of its routes.
-    pub attached: BTreeSet<usize>,
+    /// The number of its routes.
+    pub attached: usize,
     site: Option<usize>,
     refused: Option<Fault>,
     unresolved: Option<Fault>,
     conflict: Option<Fault>,
 }
 
-impl<'a> Gateway<'a> {
-    pub fn read(context: &mut Context<'a>, item: &'a Item, age: usize) -> Self {
+impl Gateway {
+    pub fn read<'a>(context: &mut Context<'a>, item: &'a Item) -> Self {
         let spec = &item.value["spec"];
         let (listeners, addresses, refused, unusable_address, unresolved) = Default::default();
-        let mut gateway =
-            Gateway { item, listeners, client_certificate: Ok(None), addresses, refused, unusable_address, unresolved };
+        let mut gateway = Gateway {
+            item: item.clone(),
+            origin: item.origin(),
+            listeners,
+            client_certificate: Ok(None),
+            addresses,
+            refused,
+            unusable_address,
+            unresolved,
+        };
         let class = context.classes.gateway_class(text(&spec["gatewayClassName"]));
         if !spec["infrastructure"]["parametersRef"].is_null()
             || class.is_some_and(|class| !class["spec"]["parametersRef"].is_null())
@@ -91,7 +101,7 @@ impl<'a> Gateway<'a> {
             listener.serves &= gateway.refused.is_none() && gateway.unusable_address.is_none();
             listener.compare(list(&spec["listeners"]));
             listener.scope.addresses.clone_from(&gateway.addresses);
-            listener.open(context, item, age);
+            listener.open(context, item, &gateway.origin);
             gateway.listeners.push(listener);
         }
         gateway
@@ -114,19 +124,19 @@ impl<'a> Gateway<'a> {
         }
     }
 
-    fn assign_address(&mut self, context: &mut Context<'_>, listeners: &[Listener<'_>]) {
+    fn assign_address(&mut self, context: &mut Context<'_>, listeners: &[Listener]) {
         let is_wanted = self.addresses.is_empty()
             && self.refused.is_none()
             && self.unusable_address.is_none()
-            && address::is_offered(context, self.item);
+            && address::is_offered(context, &self.item);
         let accepted = listeners.iter().filter(|listener| is_wanted && listener.refused.is_none());
-        match address::assign(context, self.item, &accepted.map(|listener| listener.port).collect()) {
+        match address::assign(context, &self.item, &accepted.map(|listener| listener.port).collect()) {
             Ok(addresses) => self.addresses.extend(addresses),
             Err(fault) => self.unusable_address = Some(fault),
         }
     }
 
-    pub fn status(mut self, context: &mut Context<'_>, refusals: &[Option<String>]) -> Status {
+    pub fn status(mut self, plan: &mut Plan, refusals: &[Option<String>]) -> Status {
         for listener in &mut self.listeners {
             if let Some(why) =
                 listener.site.and_then(|site| refusals.get(site)?.clone()).filter(|_| !listener.hostname.is_empty())
@@ -136,16 +146,16 @@ impl<'a> Gateway<'a> {
             for (reason, message) in [&listener.refused, &listener.unresolved, &listener.conflict].into_iter().flatten()
             {
                 if *reason != "HostnameConflict" {
-                    context.report(self.item, reason, &format!("listener {}: {message}", listener.name));
+                    plan.report(&self.item, reason, &format!("listener {}: {message}", listener.name));
                 }
             }
         }
         for (reason, message) in [&self.refused, &self.unusable_address, &self.unresolved].into_iter().flatten() {
-            context.report(self.item, reason, message);
+            plan.report(&self.item, reason, message);
         }
         let invalid =
             self.listeners.iter().filter(|listener| listener.refused.is_some() || listener.conflict.is_some());
-        let invalid = Vec::from_iter(invalid.map(|listener| listener.name));
+        let invalid = Vec::from_iter(invalid.map(|listener| listener.name.as_str()));
         let fault = ("ListenersNotValid", format!("these listeners are not valid: {}", invalid.join(", ")));
         let accepted = match (&self.refused, invalid.len()) {
             (None, count) if count == self.listeners.len() => Condition::unless("Accepted", Some(&fault)),
@@ -169,16 +179,16 @@ impl<'a> Gateway<'a> {
     }
 }
 
-impl<'a> Listener<'a> {
-    fn read(context: &mut Context<'a>, gateway: &'a Item, spec: &'a Value) -> Self {
+impl Listener {
+    fn read(context: &mut Context<'_>, gateway: &Item, spec: &Value) -> Self {
         let (port, mode) = (port(&spec["port"]).unwrap_or_default(), mode(spec));
         let scope = Scope { namespace: gateway.value.namespace().to_owned(), ports: vec![port], ..Scope::default() };
         let (certificates, clients, attached, site, refused, unresolved, conflict) = Default::default();
         let mut listener = Listener {
-            spec,
-            name: text(&spec["name"]),
+            spec: spec.clone(),
+            name: text(&spec["name"]).to_owned(),
             port,
-            hostname: text(&spec["hostname"]),
+            hostname: text(&spec["hostname"]).to_owned(),
             mode,
             kinds: Vec::new(),
             certificates,
@@ -196,7 +206,7 @@ impl<'a> Listener<'a> {
         if mode.is_none() {
             listener.refused =
                 Some(("UnsupportedProtocol", format!("the protocol {} is not supported", text(&spec["protocol"]))));
-        } else if !USUAL_PORTS.contains(&port) && !context.plan.model.settings.extra_ports.contains(&port) {
+        } else if !USUAL_PORTS.contains(&port) && !context.settings.extra_ports.contains(&port) {
             let message = format!(
                 "an administrator must list port {port} in the annotation {EXTRA_PORTS} of the IngressClass coracle"
             );
@@ -278,14 +288,14 @@ impl<'a> Listener<'a> {
                     "ProtocolConflict",
                     format!("listener {} has the same port and host name", text(&other["name"])),
                 ));
-            } else if hostname != self.hostname && covers(self.hostname, hostname) {
+            } else if hostname != self.hostname && covers(&self.hostname, hostname) {
                 self.scope.except.push(hostname.to_owned());
             }
         }
     }
 
     /// Takes the port, and claims the host name.
-    fn open(&mut self, context: &mut Context<'a>, gateway: &'a Item, age: usize) {
+    fn open<'a>(&mut self, context: &mut Context<'a>, gateway: &'a Item, origin: &Arc<Origin>) {
         let tls = self.mode != Some(Mode::Http);
         let taken = context.ports.has_tls(self.port);
         if self.mode.is_some() && taken.is_some_and(|taken| taken != tls) {
@@ -300,7 +310,7 @@ impl<'a> Listener<'a> {
         let site = Site {
             takes: !self.hostname.is_empty(),
             tls: self.terminates(),
-            ..Site::new(gateway, age, self.hostname, &Arc::new(self.scope.clone()))
+            ..Site::new(origin, &self.hostname, &Arc::new(self.scope.clone()))
         };
         if (site.takes || site.tls.is_some())
             && context.charge(
@@ -343,7 +353,7 @@ impl<'a> Listener<'a> {
             Condition::unless("ResolvedRefs", self.unresolved.as_ref()),
         ];
         conditions.extend(self.conflict.iter().map(|fault| Condition::because("Conflicted", fault)));
-        ListenerStatus { name: self.name.to_owned(), kinds: self.kinds, attached: self.attached.len(), conditions }
+        ListenerStatus { name: self.name, kinds: self.kinds, attached: self.attached, conditions }
     }
 }
 

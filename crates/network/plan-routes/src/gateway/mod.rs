@@ -18,43 +18,43 @@ use self::listener::{Gateway, Listener, Mode};
 use self::policy::Policies;
 use self::rules::Rules;
 use self::status::{Condition, Fault, Status, Verdict};
-use crate::compile::Context;
+use crate::compile::{Context, Plan};
 use crate::hosts::{Site, guest_bytes};
 use crate::model::{Scope, Tls};
-use crate::objects::{GATEWAY_GROUP, Item, Kind, list, port, text};
+use crate::objects::{GATEWAY_GROUP, Item, Kind, Origin, list, port, text};
 use crate::route::Route;
 use crate::table::covers;
 
-/// The Gateways of this controller, and the routes that refer to them.
-#[derive(Default)]
-pub(crate) struct Gateways<'a> {
+/// The Gateways of this controller, and the policies of their backends.
+#[derive(Clone, Default)]
+pub(crate) struct Gateways {
     /// By namespace and name.
-    gateways: BTreeMap<(&'a str, &'a str), Gateway<'a>>,
-    policies: Policies<'a>,
-    routes: Vec<Attached<'a>>,
+    gateways: BTreeMap<(String, String), Gateway>,
+    policies: Policies,
 }
 
-struct Attached<'a> {
-    item: &'a Item,
-    age: usize,
-    parents: Vec<Parent<'a>>,
-    rules: Rules<'a>,
+/// What the status of a route is made from.
+pub(crate) struct Attached {
+    origin: Arc<Origin>,
+    parents: Vec<Parent>,
+    rules: Rules,
 }
 
-struct Parent<'a> {
-    reference: &'a Value,
-    gateway: (&'a str, &'a str),
+struct Parent {
+    reference: Value,
+    gateway: (String, String),
     /// The positions of a listener and of a site on it.
     sites: Result<Vec<(usize, usize)>, Fault>,
 }
 
-impl<'a> Gateways<'a> {
-    pub fn new(context: &mut Context<'a>, oldest_first: &[&'a Item]) -> Self {
+impl Gateways {
+    pub fn new<'a>(context: &mut Context<'a>, oldest_first: &[&'a Item]) -> Self {
         let mut this = Self::default();
-        for (age, &item) in oldest_first.iter().enumerate() {
+        for &item in oldest_first {
             if item.kind == Kind::Gateway && context.classes.serves(item) {
-                let gateway = context.within_budget(&[item], |context| Gateway::read(context, item, age));
-                this.gateways.extend(gateway.map(|gateway| ((item.value.namespace(), item.value.name()), gateway)));
+                let gateway = context.within_budget(item, |context| Gateway::read(context, item));
+                let key = (item.value.namespace().to_owned(), item.value.name().to_owned());
+                this.gateways.extend(gateway.map(|gateway| (key, gateway)));
             } else if item.kind == Kind::Gateway {
                 address::release(context, item);
             } else if item.kind == Kind::GatewayClass && context.classes.serves(item) {
@@ -62,12 +62,12 @@ impl<'a> Gateways<'a> {
                 let fault =
                     has_parameters.then(|| ("InvalidParameters", "a parametersRef is not supported".to_owned()));
                 let verdict = Verdict::Class(Condition::unless("Accepted", fault.as_ref()));
-                context.plan.statuses.push(Status { item: item.clone(), verdict });
+                context.output.plan.statuses.push(Status { item: item.clone(), verdict });
             }
         }
         for &item in oldest_first.iter().filter(|item| item.kind == Kind::BackendTlsPolicy) {
             if this.gateways.is_empty() {
-                context.plan.statuses.push(Status { item: item.clone(), verdict: Verdict::Parents(Vec::new()) });
+                context.output.plan.statuses.push(Status { item: item.clone(), verdict: Verdict::Parents(Vec::new()) });
             } else {
                 this.policies.add(context, item);
             }
@@ -75,73 +75,82 @@ impl<'a> Gateways<'a> {
         this
     }
 
-    pub fn add_route(&mut self, context: &mut Context<'a>, item: &'a Item, age: usize) {
-        let mut route = Attached { item, age, parents: Vec::new(), rules: Rules::default() };
+    pub fn add_route<'a>(&self, context: &mut Context<'a>, item: &'a Item) -> Attached {
+        let mut route = Attached { origin: item.origin(), parents: Vec::new(), rules: Rules::default() };
         for reference in list(&item.value["spec"]["parentRefs"]) {
-            let key = (reference["namespace"].as_str().unwrap_or(item.value.namespace()), text(&reference["name"]));
+            let namespace = reference["namespace"].as_str().unwrap_or(item.value.namespace());
+            let key = (namespace.to_owned(), text(&reference["name"]).to_owned());
             let is_gateway = reference["group"].as_str().is_none_or(|group| group == GATEWAY_GROUP)
                 && reference["kind"].as_str().is_none_or(|kind| kind == "Gateway");
             let Some(gateway) = self.gateways.get(&key).filter(|_| is_gateway) else { continue };
             if route.parents.is_empty() {
                 route.rules = rules::read(context, &self.policies, item);
             }
-            let sites = route.attach(context, gateway, reference);
-            if sites.is_ok() {
-                route.rules.services.iter().for_each(|&service| self.policies.add_ancestor(service, gateway.item));
-            }
-            route.parents.push(Parent { reference, gateway: key, sites });
+            let sites = route.attach(context, item, gateway, reference);
+            route.parents.push(Parent { reference: reference.clone(), gateway: key, sites });
         }
-        self.routes.push(route);
+        // The sites have them now.
+        route.rules.rules = Vec::new();
+        route
     }
 
-    /// Computes the statuses, once it is known which sites were refused.
-    pub fn finish(mut self, context: &mut Context<'a>, refusals: &[Option<String>]) {
-        for Attached { item, age, parents, rules } in self.routes {
-            let invalid = (!rules.invalid.is_empty()).then(|| ("UnsupportedValue", rules.invalid.join("; ")));
-            let mut entries = Vec::new();
-            for Parent { reference, gateway, sites } in parents {
-                let refusal = |&(_, site): &(usize, usize)| refusals.get(site).cloned().flatten();
-                let lost = sites.iter().flatten().find_map(refusal).map(|why| ("HostNotOwned", why));
-                let admitted = Vec::from_iter(sites.iter().flatten().filter(|site| refusal(site).is_none()));
-                let refused = match &sites {
-                    Err(fault) => Some(fault),
-                    Ok(_) if admitted.is_empty() => lost.as_ref(),
-                    Ok(_) => invalid.as_ref().filter(|_| !rules.has_valid),
-                };
-                let mut conditions = vec![
-                    Condition::unless("Accepted", refused),
-                    Condition::unless("ResolvedRefs", rules.unresolved.as_ref()),
-                ];
-                if let Some(gateway) = self.gateways.get_mut(&gateway).filter(|_| refused.is_none()) {
-                    for (listener, _) in admitted {
-                        gateway.listeners[*listener].attached.insert(age);
-                    }
-                    let partly = invalid
-                        .as_ref()
-                        .or(lost.as_ref())
-                        .map(|(reason, why)| (*reason, format!("Dropped Rule(s): {why}")));
-                    conditions.extend(partly.map(|fault| Condition::because("PartiallyInvalid", &fault)));
-                }
-                for (reason, message) in [refused, invalid.as_ref(), rules.unresolved.as_ref()].into_iter().flatten() {
-                    context.report(item, reason, message);
-                }
-                entries.push((reference.clone(), conditions));
+    /// Computes the status of a route, and counts it for its listeners. `refusals` has one entry for each of its sites.
+    pub fn finish_route(&mut self, plan: &mut Plan, item: &Item, route: &Attached, refusals: &[Option<String>]) {
+        let Attached { parents, rules, .. } = route;
+        let mut counted = BTreeSet::new();
+        let invalid = (!rules.invalid.is_empty()).then(|| ("UnsupportedValue", rules.invalid.join("; ")));
+        let mut entries = Vec::new();
+        for Parent { reference, gateway, sites } in parents {
+            if sites.is_ok() {
+                rules.services.iter().for_each(|service| self.policies.add_ancestor(service, gateway));
             }
-            context.plan.statuses.push(Status { item: item.clone(), verdict: Verdict::Parents(entries) });
+
+            let refusal = |&(_, site): &(usize, usize)| refusals.get(site).cloned().flatten();
+            let lost = sites.iter().flatten().find_map(refusal).map(|why| ("HostNotOwned", why));
+            let admitted = Vec::from_iter(sites.iter().flatten().filter(|site| refusal(site).is_none()));
+            let refused = match sites {
+                Err(fault) => Some(fault),
+                Ok(_) if admitted.is_empty() => lost.as_ref(),
+                Ok(_) => invalid.as_ref().filter(|_| !rules.has_valid),
+            };
+            let mut conditions = vec![
+                Condition::unless("Accepted", refused),
+                Condition::unless("ResolvedRefs", rules.unresolved.as_ref()),
+            ];
+            if let Some(parent) = self.gateways.get_mut(gateway).filter(|_| refused.is_none()) {
+                for (listener, _) in admitted {
+                    parent.listeners[*listener].attached += usize::from(counted.insert((gateway, *listener)));
+                }
+                let partly = invalid
+                    .as_ref()
+                    .or(lost.as_ref())
+                    .map(|(reason, why)| (*reason, format!("Dropped Rule(s): {why}")));
+                conditions.extend(partly.map(|fault| Condition::because("PartiallyInvalid", &fault)));
+            }
+            for (reason, message) in [refused, invalid.as_ref(), rules.unresolved.as_ref()].into_iter().flatten() {
+                plan.report(item, reason, message);
+            }
+            entries.push((reference.clone(), conditions));
         }
+        plan.statuses.push(Status { item: item.clone(), verdict: Verdict::Parents(entries) });
+    }
+
+    /// Computes the other statuses, after those of all routes. `refusals` has one entry for each site of the Gateways.
+    pub fn finish(self, plan: &mut Plan, refusals: &[Option<String>]) {
         for gateway in self.gateways.into_values() {
-            let status = gateway.status(context, refusals);
-            context.plan.statuses.push(status);
+            let status = gateway.status(plan, refusals);
+            plan.statuses.push(status);
         }
-        self.policies.finish(context);
+        self.policies.finish(plan);
     }
 }
 
-impl<'a> Attached<'a> {
+impl Attached {
     fn attach(
         &self,
-        context: &mut Context<'a>,
-        gateway: &Gateway<'a>,
+        context: &mut Context<'_>,
+        item: &Item,
+        gateway: &Gateway,
         reference: &Value,
     ) -> Result<Vec<(usize, usize)>, Fault> {
         let fault =
@@ -155,16 +164,16 @@ impl<'a> Attached<'a> {
         if listeners.is_empty() {
             return Err(fault("NoMatchingParent", "with that name and port"));
         }
-        listeners.retain(|(_, listener)| listener.admits(context, self.item));
+        listeners.retain(|(_, listener)| listener.admits(context, item));
         if listeners.is_empty() {
             return Err(fault("NotAllowedByListeners", "that allows this kind of route from this namespace"));
         }
         let mut sites = Vec::new();
         for (position, listener) in listeners {
-            for host in hosts(listener.hostname, list(&self.item.value["spec"]["hostnames"])) {
+            for host in hosts(&listener.hostname, list(&item.value["spec"]["hostnames"])) {
                 let ca_bytes = listener.clients.as_ref().map_or(0, |clients| clients.ca.len());
-                let claimant = if host == listener.hostname { gateway.item } else { self.item };
-                if !context.charge(self.item, self.rules.bytes + ca_bytes + guest_bytes(claimant)) {
+                let claimant = if host == listener.hostname { &gateway.item } else { item };
+                if !context.charge(item, self.rules.bytes + ca_bytes + guest_bytes(claimant)) {
                     return Err(("LimitExceeded", "the namespace has too many rules".to_owned()));
                 }
                 sites.push((position, context.sites.len()));
@@ -179,13 +188,13 @@ impl<'a> Attached<'a> {
     }
 
     /// A listener that cannot serve still keeps the names of its routes claimed.
-    fn site(&self, gateway: &Gateway<'a>, listener: &Listener<'_>, host: &str) -> Site<'a> {
-        let scope = Scope { namespace: self.item.value.namespace().to_owned(), ..listener.scope.clone() };
-        let mut site = Site::new(self.item, self.age, host, &Arc::new(scope));
+    fn site(&self, gateway: &Gateway, listener: &Listener, host: &str) -> Site {
+        let scope = Scope { namespace: self.origin.namespace.clone(), ..listener.scope.clone() };
+        let mut site = Site::new(&self.origin, host, &Arc::new(scope));
         if host == listener.hostname {
-            site.claimant = gateway.item;
+            site.claimant = gateway.origin.clone();
         } else {
-            site.via = Some(gateway.item.value.namespace());
+            site.via = Some(gateway.origin.namespace.clone());
         }
         if !listener.serves || listener.scope.except.iter().any(|taken| covers(taken, host)) {
             return site;
@@ -213,7 +222,7 @@ impl<'a> Attached<'a> {
 }
 
 /// Adds to a route what its Gateway and listener ask for.
-fn adapt(route: &Arc<Route>, gateway: &Gateway<'_>, listener: &Listener<'_>) -> Arc<Route> {
+fn adapt(route: &Arc<Route>, gateway: &Gateway, listener: &Listener) -> Arc<Route> {
     let mut route = route.clone();
     if let Some(clients) = listener.clients.as_ref().filter(|_| listener.requires_clients) {
         Arc::make_mut(&mut route).client_ca = Some(clients.name.clone());

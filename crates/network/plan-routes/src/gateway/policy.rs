@@ -9,35 +9,36 @@ use foldhash::HashMap;
 
 use super::listener::authorities;
 use super::status::{Condition, Fault, Status, Verdict};
-use crate::compile::Context;
+use crate::compile::{Context, Plan};
 use crate::objects::{GATEWAY_GROUP, Item, Known, list, text};
 use crate::route::{BackendTls, Trust};
 
-#[derive(Default)]
-pub(super) struct Policies<'a> {
-    all: Vec<Policy<'a>>,
+#[derive(Clone, Default)]
+pub(super) struct Policies {
+    all: Vec<Policy>,
     /// The port names and positions of the policies for each namespace and Service, oldest first.
-    by_service: HashMap<(&'a str, &'a str), Vec<(&'a str, usize)>>,
+    by_service: HashMap<(String, String), Vec<(String, usize)>>,
 }
 
-struct Policy<'a> {
-    item: &'a Item,
+#[derive(Clone)]
+struct Policy {
+    item: Item,
     /// `None` if it is not usable.
     tls: Option<Arc<BackendTls>>,
     refused: Option<Fault>,
     unresolved: Option<Fault>,
     /// The namespaces and names of the Gateways whose routes use its Services.
-    ancestors: BTreeSet<(&'a str, &'a str)>,
+    ancestors: BTreeSet<(String, String)>,
 }
 
-impl<'a> Policies<'a> {
+impl Policies {
     /// Takes the policies oldest first.
-    pub fn add(&mut self, context: &mut Context<'a>, item: &'a Item) {
+    pub fn add(&mut self, context: &mut Context<'_>, item: &Item) {
         let (namespace, spec) = (item.value.namespace(), &item.value["spec"]);
         // A policy without `tls` closes the backends of its targets.
-        let mut policy = context.within_budget(&[item], |context| Policy::read(context, item)).unwrap_or_else(|| {
+        let mut policy = context.within_budget(item, |context| Policy::read(context, item)).unwrap_or_else(|| {
             let refused = Some(("Invalid", "the policy is set aside".to_owned()));
-            Policy { item, tls: None, refused, unresolved: None, ancestors: BTreeSet::new() }
+            Policy { item: item.clone(), tls: None, refused, unresolved: None, ancestors: BTreeSet::new() }
         });
         for target in list(&spec["targetRefs"]) {
             let (name, port) = (text(&target["name"]), text(&target["sectionName"]));
@@ -45,11 +46,11 @@ impl<'a> Policies<'a> {
                 policy.refused = Some(("Invalid", "only Services can be targets".to_owned()));
                 continue;
             }
-            let rivals = self.by_service.entry((namespace, name)).or_default();
-            if rivals.iter().any(|&(other, position)| other == port && position != self.all.len()) {
+            let rivals = self.by_service.entry((namespace.to_owned(), name.to_owned())).or_default();
+            if rivals.iter().any(|(other, position)| other == port && *position != self.all.len()) {
                 policy.refused = Some(("Conflicted", format!("an older policy has the Service {name}")));
             }
-            rivals.push((port, self.all.len()));
+            rivals.push((port.to_owned(), self.all.len()));
             if let Known::Found(service) = context.cluster.service(namespace, name) {
                 let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
                 if !port.is_empty() && !ports.any(|own| own.name.as_deref() == Some(port)) {
@@ -65,40 +66,40 @@ impl<'a> Policies<'a> {
 
     /// Returns the TLS of a Service's port, if a policy asks for any. It is `None` if that policy is not usable.
     pub fn of_port(&self, namespace: &str, service: &str, port: &str) -> Option<Option<Arc<BackendTls>>> {
-        let policies = self.by_service.get(&(namespace, service))?;
+        let policies = self.by_service.get(&(namespace.to_owned(), service.to_owned()))?;
         let (_, position) = [port, ""].iter().find_map(|port| policies.iter().find(|(own, _)| own == port))?;
         Some(self.all[*position].tls.clone())
     }
 
-    pub fn add_ancestor(&mut self, service: (&'a str, &'a str), gateway: &'a Item) {
-        for (_, position) in self.by_service.get(&service).into_iter().flatten() {
-            self.all[*position].ancestors.insert((gateway.value.namespace(), gateway.value.name()));
+    pub fn add_ancestor(&mut self, service: &(String, String), gateway: &(String, String)) {
+        for (_, position) in self.by_service.get(service).into_iter().flatten() {
+            self.all[*position].ancestors.insert(gateway.clone());
         }
     }
 
-    pub fn finish(self, context: &mut Context<'_>) {
+    pub fn finish(self, plan: &mut Plan) {
         for Policy { item, refused, unresolved, ancestors, .. } in self.all {
             let conditions = vec![
                 Condition::unless("Accepted", refused.as_ref()),
                 Condition::unless("ResolvedRefs", unresolved.as_ref()),
             ];
             if let Some((reason, message)) = unresolved.or(refused).filter(|_| !ancestors.is_empty()) {
-                context.report(item, reason, &message);
+                plan.report(&item, reason, &message);
             }
-            let entry = |(namespace, name): (&str, &str)| {
+            let entry = |(namespace, name): (String, String)| {
                 (
                     json!({"group": GATEWAY_GROUP, "kind": "Gateway", "namespace": namespace, "name": name}),
                     conditions.clone(),
                 )
             };
             let verdict = Verdict::Parents(ancestors.into_iter().map(entry).collect());
-            context.plan.statuses.push(Status { item: item.clone(), verdict });
+            plan.statuses.push(Status { item, verdict });
         }
     }
 }
 
-impl<'a> Policy<'a> {
-    fn read(context: &mut Context<'a>, item: &'a Item) -> Self {
+impl Policy {
+    fn read(context: &mut Context<'_>, item: &Item) -> Self {
         let validation = &item.value["spec"]["validation"];
         let (ca, unresolved) = authorities(context, item, &validation["caCertificateRefs"], "InvalidKind");
         let ca_bytes = ca.len();
@@ -117,6 +118,6 @@ impl<'a> Policy<'a> {
             subject_alt_names: list(&validation["subjectAltNames"]).iter().map(name).collect(),
             client_certificate: None,
         });
-        Policy { item, tls: tls.map(Arc::new), refused, unresolved, ancestors: BTreeSet::new() }
+        Policy { item: item.clone(), tls: tls.map(Arc::new), refused, unresolved, ancestors: BTreeSet::new() }
     }
 }

@@ -20,13 +20,13 @@ const CONDITION_BYTES: usize = 128;
 
 /// The rules of a route.
 #[derive(Default)]
-pub(super) struct Rules<'a> {
+pub(super) struct Rules {
     /// As in [`crate::hosts::Site`].
     pub rules: Vec<(usize, Match, Arc<Route>)>,
     /// What each of its sites is charged.
     pub bytes: usize,
     /// Their namespaces and names.
-    pub services: Vec<(&'a str, &'a str)>,
+    pub services: Vec<(String, String)>,
     pub unresolved: Option<Fault>,
     /// What is wrong with each rule that was dropped or closed.
     pub invalid: Vec<String>,
@@ -35,12 +35,12 @@ pub(super) struct Rules<'a> {
 
 struct Reader<'r, 'a> {
     context: &'r mut Context<'a>,
-    policies: &'r Policies<'a>,
+    policies: &'r Policies,
     item: &'a Item,
-    read: Rules<'a>,
+    read: Rules,
 }
 
-pub(super) fn read<'a>(context: &mut Context<'a>, policies: &Policies<'a>, item: &'a Item) -> Rules<'a> {
+pub(super) fn read<'a>(context: &mut Context<'a>, policies: &Policies, item: &'a Item) -> Rules {
     let mut reader = Reader { context, policies, item, read: Rules { bytes: RULE_BYTES, ..Rules::default() } };
     let rules = list(&item.value["spec"]["rules"]);
     reader.read.has_valid = rules.is_empty();
@@ -149,7 +149,7 @@ impl<'a> Reader<'_, 'a> {
         let resolved =
             self.context.service(namespace, name, Port::Number(port(&reference["port"]).unwrap_or_default()));
         let resolved = resolved.map_err(|why| why.map(|why| ("BackendNotFound", why)))?;
-        self.read.services.push((namespace, name));
+        self.read.services.push((namespace.to_owned(), name.to_owned()));
         let tls = match self.policies.of_port(namespace, name, &resolved.port_name) {
             Some(None) => return Ok(backends::closed(self.error_status())),
             None if resolved.wants_tls && self.item.kind != Kind::TlsRoute => {

@@ -54,14 +54,14 @@ const FEATURES: [&str; 34] = [
 pub(crate) type Fault = (&'static str, String);
 
 /// The status that an object should have.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Status {
     /// The object.
     pub item: Item,
     pub(crate) verdict: Verdict,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum Verdict {
     Class(Condition),
     Gateway {
@@ -74,7 +74,7 @@ pub(crate) enum Verdict {
     Parents(Vec<(Value, Vec<Condition>)>),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct ListenerStatus {
     pub name: String,
     pub kinds: Vec<Kind>,

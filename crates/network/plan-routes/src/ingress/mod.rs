@@ -38,7 +38,7 @@ struct Ingress<'r, 'a> {
     tls: BTreeMap<&'a str, Option<String>>,
 }
 
-pub(crate) fn add<'a>(context: &mut Context<'a>, item: &'a Item, age: usize) {
+pub(crate) fn add<'a>(context: &mut Context<'a>, item: &'a Item) {
     let mut annotations = Annotations::of(&item.value);
     let mut options = options::read(context, &mut annotations);
     let protection = protection::read(context, &mut annotations, item, &mut options.route);
@@ -57,15 +57,16 @@ pub(crate) fn add<'a>(context: &mut Context<'a>, item: &'a Item, age: usize) {
         + options.cookie.as_ref().map_or(0, options::Cookie::bytes)
         + options.canary.as_ref().map_or(0, |canary| REGEX_BYTES + bytes_of(canary));
     (route.source, route.closed) = (item.title(), annotations.closed.then_some(503));
-    Ingress { context, item, options, protection, rule_bytes, tls: BTreeMap::new() }.add(age);
+    Ingress { context, item, options, protection, rule_bytes, tls: BTreeMap::new() }.add();
 }
 
 /// Replaces an Ingress that is set aside. Its hosts stay claimed and answer 503, so that a path that it protects does not
 /// fall to an open rule of another Ingress.
-pub(crate) fn add_closed<'a>(context: &mut Context<'a>, item: &'a Item, age: usize) {
+pub(crate) fn add_closed<'a>(context: &mut Context<'a>, item: &'a Item) {
     let namespace = item.value.namespace().to_owned();
     let scope = Arc::new(Scope { namespace, ports: vec![HTTP_PORT, HTTPS_PORT], one_label: true, ..Scope::default() });
     let route = Arc::new(Route { source: item.title(), closed: Some(503), ..Route::default() });
+    let origin = item.origin();
     let every_path = Match { path: PathMatch::Prefix(String::new()), ..Match::default() };
 
     for host in BTreeSet::from_iter(list(&item.value["spec"]["rules"]).iter().map(|rule| text(&rule["host"]))) {
@@ -73,13 +74,13 @@ pub(crate) fn add_closed<'a>(context: &mut Context<'a>, item: &'a Item, age: usi
             break;
         }
         let rules = vec![(usize::MAX, every_path.clone(), route.clone())];
-        context.sites.push(Site { rules, ..Site::new(item, age, host, &scope) });
+        context.sites.push(Site { rules, ..Site::new(&origin, host, &scope) });
     }
     context.listen(item, HTTP_PORT, false);
 }
 
 impl<'a> Ingress<'_, 'a> {
-    fn add(mut self, age: usize) {
+    fn add(mut self) {
         let (item, spec) = (self.item, &self.item.value["spec"]);
         let mut paths = BTreeMap::<&str, Vec<&Value>>::new();
         for rule in list(&spec["rules"]) {
@@ -101,9 +102,10 @@ impl<'a> Ingress<'_, 'a> {
             coracle_budget::spend(first.len());
             paths.entry(alias).or_insert_with(|| first.clone());
         }
+        let origin = item.origin();
         let mut sites = BTreeMap::new();
         for (host, paths) in &paths {
-            sites.insert((*host).to_owned(), self.site(Site::new(item, age, host, &scope), paths));
+            sites.insert((*host).to_owned(), self.site(Site::new(&origin, host, &scope), paths));
         }
         for host in
             paths.keys().filter(|host| self.options.www_redirect && host.contains('.') && !host.starts_with('*'))
@@ -111,7 +113,7 @@ impl<'a> Ingress<'_, 'a> {
             let other = host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned);
             let redirect = Redirect { status: 308, host: Some((*host).to_owned()), ..Redirect::default() };
             let route = Arc::new(Route { source: item.title(), redirects: vec![redirect], ..Route::default() });
-            let site = Site { rules: vec![(0, Match::default(), route)], ..Site::new(item, age, &other, &scope) };
+            let site = Site { rules: vec![(0, Match::default(), route)], ..Site::new(&origin, &other, &scope) };
             sites.entry(other).or_insert(site);
         }
         if !spec["defaultBackend"].is_null()
@@ -119,11 +121,11 @@ impl<'a> Ingress<'_, 'a> {
             && self.options.canary.is_none()
             && !self.tls.contains_key("")
         {
-            let site = self.site(Site::new(item, age, "", &scope), &[]);
+            let site = self.site(Site::new(&origin, "", &scope), &[]);
             sites.insert(String::new(), Site { takes: false, tls: None, clients: None, ..site });
         }
         for host in self.tls.keys() {
-            sites.entry((*host).to_owned()).or_insert_with(|| Site::new(item, age, host, &scope));
+            sites.entry((*host).to_owned()).or_insert_with(|| Site::new(&origin, host, &scope));
         }
         // Each site has its own copy of these.
         let site_bytes = RULE_BYTES + guest_bytes(item) + self.options.canary.as_ref().map_or(0, bytes_of);
@@ -141,7 +143,7 @@ impl<'a> Ingress<'_, 'a> {
         self.context.listen(item, HTTP_PORT, false);
         if !list(&spec["tls"]).is_empty()
             || self.options.passthrough
-            || self.context.plan.model.settings.default_certificate.is_some()
+            || self.context.settings.default_certificate.is_some()
         {
             self.context.listen(item, HTTPS_PORT, true);
         }
@@ -152,7 +154,7 @@ impl<'a> Ingress<'_, 'a> {
         // Whether an earlier entry without hosts had a certificate. A later one matters only if it is the first that has.
         let mut covered = None;
         for entry in list(&self.item.value["spec"]["tls"]) {
-            let has_default = self.context.plan.model.settings.default_certificate.is_some();
+            let has_default = self.context.settings.default_certificate.is_some();
             let key = match access::own_secret(self.item.value.namespace(), text(&entry["secretName"])) {
                 Some(secret) => self.context.certificate(self.item, &secret),
                 None => Err((!has_default)
@@ -176,7 +178,7 @@ impl<'a> Ingress<'_, 'a> {
         }
     }
 
-    fn site(&mut self, mut site: Site<'a>, paths: &[&Value]) -> Site<'a> {
+    fn site(&mut self, mut site: Site, paths: &[&Value]) -> Site {
         let (shared, default) = (self.route_of_host(&site.host), &self.item.value["spec"]["defaultBackend"]);
         for path in paths {
             let written = path["path"].as_str().filter(|path| !path.is_empty()).unwrap_or("/");
@@ -231,7 +233,7 @@ impl<'a> Ingress<'_, 'a> {
     }
 
     /// As in ingress-nginx, `app-root` needs no rule for `/`, and a host without paths can redirect all of them.
-    fn add_redirects(&mut self, site: &mut Site<'a>, mut route: Route, has_no_paths: bool) {
+    fn add_redirects(&mut self, site: &mut Site, mut route: Route, has_no_paths: bool) {
         let takes_all = |(_, matches, _): &(usize, Match, Arc<Route>)| match &matches.path {
             PathMatch::Prefix(path) => path.is_empty(),
             path => *path == PathMatch::Any,

@@ -4,5 +4,6 @@ mod access;
 mod annotations;
 mod fixture;
 mod gateway;
+mod incremental;
 mod ingress;
 mod ownership;
