@@ -49,6 +49,7 @@ const CLUSTER_PORTS: [u16; 14] = [
     ports::CLOUD_CONTROLLER_MANAGER,
     ports::SCHEDULER,
 ];
+const BUFFER_BYTES_MAX: u64 = 8 << 30;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
@@ -115,6 +116,8 @@ fn proxy_config(context: &AgentContext<'_>) -> Result<coracle_http_proxy::Config
         // The process lowers it to its own limit.
         open_files_max: u64::MAX,
         head_timeout: HEAD_TIMEOUT,
+        buffer_directory: std::path::absolute(config.data_dir.node())?,
+        buffer_bytes_max: BUFFER_BYTES_MAX,
         relayed_ports: relayed_ports(),
     })
 }

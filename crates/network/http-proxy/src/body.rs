@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::Version;
+use http::{StatusCode, Version};
 use http_body::{Body as _, Frame, SizeHint};
 use hyper::body::Incoming;
 
+use crate::buffer::Spilled;
 use crate::deadline::Progress;
 use crate::mirror::Recording;
 
@@ -22,6 +23,20 @@ pub(crate) enum Error {
     Truncated,
     #[error("failed to read the body")]
     Read(#[source] hyper::Error),
+    #[error("failed to read the buffered body")]
+    File(#[source] std::io::Error),
+}
+
+impl Error {
+    /// Returns the status for a request whose body has failed.
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Error::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            Error::Stalled => StatusCode::GATEWAY_TIMEOUT,
+            Error::Read(_) | Error::Truncated => StatusCode::BAD_REQUEST,
+            Error::File(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
 }
 
 pub(crate) struct Body {
@@ -32,6 +47,7 @@ pub(crate) struct Body {
 enum Source {
     Whole(Bytes),
     Stream(Stream),
+    Spilled(Box<Spilled>),
 }
 
 struct Stream {
@@ -48,6 +64,10 @@ struct Stream {
 impl Body {
     pub fn whole(bytes: Bytes, progress: &Arc<Progress>) -> Self {
         Self { source: Source::Whole(bytes), progress: progress.clone() }
+    }
+
+    pub fn spilled(spilled: Spilled, progress: &Arc<Progress>) -> Self {
+        Self { source: Source::Spilled(Box::new(spilled)), progress: progress.clone() }
     }
 
     pub fn empty(progress: &Arc<Progress>) -> Self {
@@ -70,7 +90,7 @@ impl Body {
     pub fn record(&mut self, mut recording: Recording) {
         match &mut self.source {
             Source::Whole(bytes) if recording.push(bytes) => recording.finish(),
-            Source::Whole(_) => {}
+            Source::Whole(_) | Source::Spilled(_) => {}
             Source::Stream(stream) => stream.recording = Some(Box::new(recording)),
         }
     }
@@ -119,6 +139,11 @@ impl http_body::Body for Body {
         let stream = match source {
             Source::Whole(bytes) if bytes.is_empty() => return Poll::Ready(None),
             Source::Whole(bytes) => return Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
+            Source::Spilled(spilled) if spilled.bytes_left() == 0 => return Poll::Ready(None),
+            Source::Spilled(spilled) => {
+                progress.record();
+                return spilled.poll_read(context).map(|read| Some(read.map(Frame::data).map_err(Error::File)));
+            }
             Source::Stream(stream) => stream,
         };
         let Poll::Ready(frame) = Pin::new(&mut stream.inner).poll_frame(context) else {
@@ -136,6 +161,7 @@ impl http_body::Body for Body {
     fn is_end_stream(&self) -> bool {
         match &self.source {
             Source::Whole(bytes) => bytes.is_empty(),
+            Source::Spilled(spilled) => spilled.bytes_left() == 0,
             Source::Stream(stream) => stream.inner.is_end_stream(),
         }
     }
@@ -143,6 +169,7 @@ impl http_body::Body for Body {
     fn size_hint(&self) -> SizeHint {
         match &self.source {
             Source::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Source::Spilled(spilled) => SizeHint::with_exact(spilled.bytes_left()),
             Source::Stream(stream) => stream.inner.size_hint(),
         }
     }

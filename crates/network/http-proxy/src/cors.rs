@@ -15,7 +15,7 @@ pub(crate) enum Kind {
     Other,
 }
 
-pub(crate) fn add_headers(cors: &Cors, request: &Request<'_>, added: &mut HeaderMap) -> Kind {
+pub(crate) fn add_headers(cors: &Cors, request: &Request<'_>, is_nginx: bool, added: &mut HeaderMap) -> Kind {
     let (origin, method) = (request.headers.get(ORIGIN), request.headers.get(ACCESS_CONTROL_REQUEST_METHOD));
     let is_preflight = request.method == "OPTIONS" && origin.is_some() && method.is_some();
     let kind = if is_preflight { Kind::Preflight } else { Kind::Other };
@@ -40,5 +40,6 @@ pub(crate) fn add_headers(cors: &Cors, request: &Request<'_>, added: &mut Header
         (ACCESS_CONTROL_MAX_AGE, Some(cors.max_age_seconds.into())),
     ];
     added.extend(headers.into_iter().filter_map(|(name, value)| Some((name, value?))));
-    kind
+    // ingress-nginx answers every OPTIONS from an allowed origin.
+    if is_nginx && request.method == "OPTIONS" { Kind::Preflight } else { kind }
 }

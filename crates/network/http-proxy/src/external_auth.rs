@@ -16,6 +16,7 @@ use crate::headers::{self, Hops};
 use crate::limits::Purpose;
 use crate::peer::Client;
 use crate::server::Connection;
+use crate::steps::Additions;
 
 /// Below the time by which a connection outlives its requests.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
@@ -33,13 +34,16 @@ pub(crate) async fn ask(
     request: &Request<'_>,
     (authority, client): (&Authority, Client),
     connection: &Connection,
-    added: &mut HeaderMap,
+    Additions { headers: added, edits, .. }: &mut Additions,
 ) -> Result<Admission, StatusCode> {
     let (shared, pool) = (&connection.context.shared, &connection.context.pool);
     let slot = shared.limits.reserve(&route.source, Purpose::Authentication, IN_FLIGHT_MAX);
     let _slot = slot.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
     let mut headers = request.headers.clone();
     let hops = headers::prepare(&mut headers, authority, &connection.peer, client)?;
+    if let Some(edits) = edits {
+        edits.prepare(&mut headers);
+    }
     let head = head(auth, request, headers, hops.counted()).map_err(|_| FAILED)?;
     let progress = Progress::started(None, &Timeouts { attempt_ms: None, ..route.timeouts });
     progress.limit_to(ANSWER_TIME_MAX);

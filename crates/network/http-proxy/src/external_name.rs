@@ -182,6 +182,8 @@ mod tests {
             open_files_max: 0,
             relayed_ports: None,
             head_timeout: Duration::ZERO,
+            buffer_directory: Default::default(),
+            buffer_bytes_max: 0,
         };
         let permitted = |text: &&str| is_permitted(text.parse().expect("an address"), false, &config);
         assert!(["192.0.2.2:443", "[2001:db8::1]:80"].iter().all(permitted));

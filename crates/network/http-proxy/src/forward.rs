@@ -130,10 +130,5 @@ impl Destination<'_> {
 
 fn status_of(error: &BoxError) -> StatusCode {
     let mut causes = std::iter::successors(Some(&**error as &(dyn Error + 'static)), |&error| error.source());
-    match causes.find_map(|cause| cause.downcast_ref()) {
-        Some(body::Error::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
-        Some(body::Error::Stalled) => StatusCode::GATEWAY_TIMEOUT,
-        Some(body::Error::Read(_) | body::Error::Truncated) => StatusCode::BAD_REQUEST,
-        None => StatusCode::BAD_GATEWAY,
-    }
+    causes.find_map(|cause| cause.downcast_ref()).map_or(StatusCode::BAD_GATEWAY, body::Error::status)
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use coracle_plan_routes::{BODY_BYTES_DEFAULT, Backend, HeaderChanges, Timeouts};
+use coracle_plan_routes::{BODY_BYTES_DEFAULT, Backend, Effect, HeaderChanges, Timeouts};
 use coracle_tasks::Task;
-use http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, SET_COOKIE, UPGRADE, VARY};
+use http::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, SET_COOKIE, UPGRADE, VARY};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
 use http_body::Body as _;
@@ -16,8 +16,9 @@ use crate::body::Body;
 use crate::deadline::{self, Progress};
 use crate::forward::Destination;
 use crate::headers::Hops;
+use crate::nginx::Edits;
 use crate::server::Connection;
-use crate::steps::{self, Plan};
+use crate::steps::{self, Additions, Plan};
 use crate::{ACCESS_LOG, balance, headers, mirror, relay};
 
 pub(crate) async fn handle(
@@ -28,11 +29,16 @@ pub(crate) async fn handle(
     let (started, is_http1) = (Instant::now(), request.version() != Version::HTTP_2);
     let logged = tracing::enabled!(target: ACCESS_LOG, tracing::Level::INFO)
         .then(|| Box::new((request.method().clone(), request.uri().clone(), request.headers().get(HOST).cloned())));
-    let (mut added, has_body) = (HeaderMap::new(), !request.body().is_end_stream());
+    let mut added = Additions::default();
+    let has_body = !request.body().is_end_stream();
     let (mut response, is_own) = match respond(request, connection, &progress, &mut added).await {
         Ok(response) => (response, false),
-        Err(status) => (own_response(status, added, &progress), true),
+        Err(status) => (own_response(status, added.headers, added.body, &progress), true),
     };
+    if let Some(edits) = &added.edits {
+        edits.change_response(response.status(), response.headers_mut());
+    }
+
     let (status, duration) = (response.status(), started.elapsed());
     // hyper closes a connection whose request body is left unread, and does not tell the client.
     let is_early = has_body && progress.turn.as_ref().map_or(is_own, |turn| !turn.is_read());
@@ -53,12 +59,12 @@ pub(crate) async fn handle(
     response
 }
 
-/// An error is the status of the proxy's own response. `added` collects headers for either kind of response.
+/// An error is the status of the proxy's own response.
 async fn respond(
     request: Request<Incoming>,
     connection: &Arc<Connection>,
     progress: &Arc<Progress>,
-    added: &mut HeaderMap,
+    added: &mut Additions,
 ) -> Result<Response<Body>, StatusCode> {
     let ((mut head, body), context) = (request.into_parts(), &connection.context);
     let mut plan = steps::decide(&head, connection, progress, added).await?;
@@ -68,7 +74,17 @@ async fn respond(
     }
     let mut body = Body::of_request(body, head.version, bytes_max, progress);
     let upgrade = head.extensions.remove::<OnUpgrade>().and_then(|on| Some((on, headers::upgrade(&head.headers)?)));
-    let hops = rewrite(&mut head, &mut plan, connection)?;
+    let hops = rewrite(&mut head, &mut plan, added.edits.as_deref(), connection)?;
+
+    // The streams of gRPC go both ways at once.
+    if plan.route.buffers_request && !body.is_end_stream() && !plan.backend()?.http2 && !headers::is_grpc(&head.headers)
+    {
+        body = Box::pin(context.shared.buffers.read(body, plan.route.namespace(), progress)).await?;
+        head.headers.insert(CONTENT_LENGTH, body.size_hint().lower().into());
+        // The endpoints may have changed during a long upload.
+        plan.balancer = context.shared.state().endpoints.get(&plan.backend()?.endpoints).cloned();
+    }
+
     let (route, backend) = (&plan.route, plan.backend()?);
     if let Some((_, protocols)) = &upgrade {
         headers::set_upgrade(&mut head.headers, protocols.clone());
@@ -84,13 +100,16 @@ async fn respond(
     let (mut response, endpoint) =
         destination.send(plan.balancer.clone(), plan.preference, head, body, progress).await?;
     if let Some(cookie) = balance::cookie(route, plan.preference, endpoint, plan.client.is_https) {
-        added.append(SET_COOKIE, cookie);
+        added.headers.append(SET_COOKIE, cookie);
     }
     let switched = match response.status() {
         StatusCode::SWITCHING_PROTOCOLS => Some(switch(upgrade, &mut response, connection, progress)?),
         _ => None,
     };
-    complete(&mut response, &plan, backend, added);
+    if let Some(edits) = &added.edits {
+        edits.hide(response.headers_mut());
+    }
+    complete(&mut response, &plan, backend, &added.headers);
     if let Some(protocol) = switched {
         headers::set_upgrade(response.headers_mut(), protocol);
     }
@@ -98,9 +117,17 @@ async fn respond(
 }
 
 /// Makes the changes of the head that are the same for the backend and for mirrors.
-fn rewrite(head: &mut Parts, plan: &mut Plan, connection: &Connection) -> Result<Hops, StatusCode> {
+fn rewrite(
+    head: &mut Parts,
+    plan: &mut Plan,
+    edits: Option<&Edits>,
+    connection: &Connection,
+) -> Result<Hops, StatusCode> {
     let (route, headers) = (&plan.route, &mut head.headers);
     let hops = headers::prepare(headers, &plan.authority, &connection.peer, plan.client)?;
+    if let Some(edits) = edits {
+        edits.prepare(headers);
+    }
     if let Some(target) = plan.target.take() {
         head.uri = http::uri::PathAndQuery::try_from(target).map_err(|_| StatusCode::BAD_REQUEST)?.into();
     }
@@ -118,7 +145,12 @@ fn rewrite(head: &mut Parts, plan: &mut Plan, connection: &Connection) -> Result
         headers.insert(HOST, host.parse().map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?);
     }
     headers::apply(&route.request_headers, headers);
-    let is_unchanged = route.request_headers == HeaderChanges::default() && route.external_auth.is_none();
+    let edits = edits.filter(|edits| edits.outcome.headers.iter().any(|rule| rule.effect == Effect::Request));
+    if let Some(edits) = edits {
+        edits.change_request(headers);
+    }
+    let is_unchanged =
+        edits.is_none() && route.request_headers == HeaderChanges::default() && route.external_auth.is_none();
     Ok(if is_unchanged { hops } else { hops.counted() })
 }
 
@@ -157,10 +189,17 @@ fn complete(response: &mut Response<Body>, plan: &Plan, backend: &Backend, added
     headers::apply(&plan.route.response_headers, headers);
 }
 
-fn own_response(status: StatusCode, mut headers: HeaderMap, progress: &Arc<Progress>) -> Response<Body> {
+fn own_response(
+    status: StatusCode,
+    mut headers: HeaderMap,
+    body: Option<String>,
+    progress: &Arc<Progress>,
+) -> Response<Body> {
     progress.start(&Timeouts::default());
     let mut response = Response::new(Body::empty(progress));
-    if !status.is_success() {
+    if let Some(body) = body {
+        *response.body_mut() = Body::whole(body.into(), progress);
+    } else if !status.is_success() {
         *response.body_mut() = Body::whole(format!("{status}\n").into(), progress);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     }

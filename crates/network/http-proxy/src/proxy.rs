@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -40,6 +41,10 @@ pub struct Config {
     pub open_files_max: u64,
     /// Time for the TLS handshake and the head of the first request.
     pub head_timeout: Duration,
+    /// Where large request bodies are buffered, in files without a name.
+    pub buffer_directory: PathBuf,
+    /// The size of all those files together.
+    pub buffer_bytes_max: u64,
     /// The ports that a relay has in place of 80 and 443. Its clients are redirected to these.
     #[serde(default)]
     pub relayed_ports: Option<[u16; 2]>,

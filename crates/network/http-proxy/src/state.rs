@@ -7,6 +7,7 @@ use coracle_plan_routes::{Change, Listener, Model, Settings, SharedMap, Table, T
 use coracle_tasks::locked;
 
 use crate::balance::{Avoided, Balancer};
+use crate::buffer::Buffers;
 use crate::limits::Limits;
 use crate::metrics::Metrics;
 use crate::shares::Pools;
@@ -19,6 +20,7 @@ pub(crate) struct Shared {
     /// The ports that have a listener.
     pub bound: Mutex<BTreeSet<u16>>,
     pub pools: Pools,
+    pub buffers: Arc<Buffers>,
     pub avoided: Avoided,
     pub limits: Arc<Limits>,
     pub metrics: Metrics,
@@ -44,6 +46,7 @@ impl Shared {
     pub fn new(config: Config) -> Self {
         Self {
             pools: Pools::new(config.open_files_max),
+            buffers: Arc::new(Buffers::new(config.buffer_directory.clone(), config.buffer_bytes_max)),
             config,
             state: Mutex::default(),
             bound: Mutex::default(),

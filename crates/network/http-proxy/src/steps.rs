@@ -1,11 +1,11 @@
 //! Finds the route of a request, and takes its steps up to the choice of a backend.
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use coracle_plan_routes::{Backend, Found, Request, Route, Tls, normalize};
-use http::header::LOCATION;
+use coracle_plan_routes::{Backend, Found, Outcome, Request, Route, Tls, normalize};
+use http::header::{CONTENT_TYPE, LOCATION};
 use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderMap, Method, StatusCode};
@@ -13,6 +13,7 @@ use http::{HeaderMap, Method, StatusCode};
 use crate::balance::{Balancer, Preference};
 use crate::deadline::Progress;
 use crate::external_auth::{self, Admission};
+use crate::nginx::{self, Edits};
 use crate::peer::Client;
 use crate::server::Connection;
 use crate::state::State;
@@ -32,6 +33,15 @@ pub(crate) struct Plan {
     pub admission: Option<Box<Admission>>,
 }
 
+/// What is collected for the response, whether that is a backend's or the proxy's own.
+#[derive(Default)]
+pub(crate) struct Additions {
+    pub headers: HeaderMap,
+    pub edits: Option<Box<Edits>>,
+    /// For the proxy's own response.
+    pub body: Option<String>,
+}
+
 impl Plan {
     pub fn backend(&self) -> Result<&Backend, StatusCode> {
         let canary = || Some(&self.route.canary.as_ref()?.backend);
@@ -39,12 +49,12 @@ impl Plan {
     }
 }
 
-/// An error is the status with which the proxy answers. `added` gets headers for the response.
+/// An error is the status with which the proxy answers.
 pub(crate) async fn decide(
     head: &Parts,
     connection: &Connection,
     progress: &Progress,
-    added: &mut HeaderMap,
+    added: &mut Additions,
 ) -> Result<Plan, StatusCode> {
     let (shared, peer) = (&connection.context.shared, &connection.peer);
     let authority = headers::validate(head, peer)?;
@@ -68,14 +78,17 @@ pub(crate) async fn decide(
         query: head.uri.query(),
         headers: &head.headers,
     };
-    let found = find(&state, &request, connection)?;
+    let id = OnceLock::new();
+    let id = || id.get_or_init(|| nginx::request_id(&head.headers)).clone();
+    let found = &find(&state, &request, connection, &id)?;
     let route = found.route;
+    added.edits = Edits::of(route, found.outcome.as_deref(), &request, &id);
     let in_flight = shared.pools.admit_request(&connection.context.place, route, head.version == http::Version::HTTP_2);
     let _ = progress.in_flight.set(in_flight.ok_or(StatusCode::SERVICE_UNAVAILABLE)?);
     progress.start(&route.timeouts);
     check(found, &request, connection, progress, added)?;
     if let Some(auth) = &route.basic_auth {
-        Box::pin(shared.passwords.check(auth, &route.source, &head.headers, added)).await?;
+        Box::pin(shared.passwords.check(auth, &route.source, &head.headers, &mut added.headers)).await?;
     }
     let mut admission = None;
     if let Some(auth) = &route.external_auth {
@@ -100,7 +113,12 @@ fn lower_case(host: &str) -> Cow<'_, str> {
     if host.bytes().any(|byte| byte.is_ascii_uppercase()) { host.to_ascii_lowercase().into() } else { host.into() }
 }
 
-fn find<'a>(state: &'a State, request: &Request<'_>, connection: &Connection) -> Result<Found<'a>, StatusCode> {
+fn find<'a>(
+    state: &'a State,
+    request: &Request<'_>,
+    connection: &Connection,
+    id: &dyn Fn() -> String,
+) -> Result<Found<'a>, StatusCode> {
     // A client reuses a connection for all names of its certificate. After 421 it opens one for this name.
     if let Some(session) = connection.session.as_ref().filter(|session| session.server_name != request.host) {
         match state.table.tls(connection.peer.local, request.host) {
@@ -111,22 +129,39 @@ fn find<'a>(state: &'a State, request: &Request<'_>, connection: &Connection) ->
             _ => {}
         }
     }
-    state.table.route(request).ok_or(StatusCode::NOT_FOUND)
+    state.table.route_with_id(request, id).ok_or(StatusCode::NOT_FOUND)
 }
 
 /// Takes the steps that wait for nothing.
 fn check(
-    found: Found<'_>,
+    found: &Found<'_>,
     request: &Request<'_>,
     connection: &Connection,
     progress: &Progress,
-    added: &mut HeaderMap,
+    added: &mut Additions,
 ) -> Result<(), StatusCode> {
     let route = found.route;
     if let Some(code) = route.closed {
         return Err(status(code));
     }
-    if let Some((code, location)) = found.redirect(request) {
+    let verified = || Some(&connection.session.as_ref()?.verified.as_ref()?.name);
+    let lacks_certificate = route.client_ca.as_ref().is_some_and(|name| verified() != Some(name));
+
+    let outcome = found.outcome.as_deref();
+    let reply = outcome.and_then(|outcome| outcome.reply.clone()).filter(|_| !lacks_certificate);
+    if let Some((code, body)) = reply.as_ref().filter(|(code, _)| !Outcome::is_redirect(*code)) {
+        let content_type = outcome.and_then(|outcome| outcome.content_type.as_deref()).unwrap_or("text/html");
+        added.body = Some(body.clone()).filter(|body| !body.is_empty());
+        if let Ok(value) = content_type.parse()
+            && added.body.is_some()
+        {
+            added.headers.insert(CONTENT_TYPE, value);
+        }
+        return Err(status(*code));
+    }
+
+    let added = &mut added.headers;
+    if let Some((code, location)) = reply.or_else(|| found.redirect(request)) {
         let ports = connection.context.shared.config.relayed_ports;
         let location =
             ports.and_then(|ports| redirect::location(&location, request.authority, ports)).unwrap_or(location);
@@ -137,8 +172,10 @@ fn check(
     if !route.admits(request.client) {
         return Err(StatusCode::FORBIDDEN);
     }
-    let verified = || Some(&connection.session.as_ref()?.verified.as_ref()?.name);
-    if route.client_ca.as_ref().is_some_and(|name| verified() != Some(name)) {
+    if let Some(code) = outcome.and_then(|outcome| outcome.refusal) {
+        return Err(status(code));
+    }
+    if lacks_certificate {
         return Err(StatusCode::BAD_REQUEST);
     }
     if let Some(limit) = &route.rate_limit
@@ -148,7 +185,7 @@ fn check(
         let _ = progress.slot.set(slot.ok_or(StatusCode::SERVICE_UNAVAILABLE)?);
     }
     if let Some(policy) = &route.cors
-        && cors::add_headers(policy, request, added) == cors::Kind::Preflight
+        && cors::add_headers(policy, request, route.is_nginx, added) == cors::Kind::Preflight
     {
         return Err(StatusCode::NO_CONTENT);
     }
@@ -157,7 +194,7 @@ fn check(
 
 fn choose<'a>(
     state: &State,
-    found: Found<'a>,
+    found: &Found<'a>,
     request: &Request<'_>,
     preference: Preference,
 ) -> Result<&'a Backend, StatusCode> {

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 
 use coracle_plan_routes::{Certificate, ClientCertificates, Route, Tls};
 use coracle_tasks::locked;
@@ -21,6 +21,12 @@ use crate::state::{Shared, State};
 const HELLO_BYTES_MAX: usize = 64 << 10;
 const READ_BYTES: usize = 2048;
 const VERIFIERS_MAX: usize = 256;
+
+/// ingress-nginx completes every handshake. A CDN that does not verify its origin relies on that.
+static SELF_SIGNED: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
+    let made = rcgen::generate_simple_self_signed(["ingress.local".to_owned()]).ok()?;
+    coracle_tls::identity(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes()).ok()
+});
 
 /// A certificate and its key, which are parsed when they are first needed.
 pub(crate) struct Identity(Arc<Certificate>, OnceLock<Option<Arc<CertifiedKey>>>);
@@ -73,7 +79,8 @@ pub(crate) async fn accept(mut stream: TcpStream, shared: &Shared, local: Socket
         None => (&[][..], None, None),
     };
     let mut config = shared.acceptors.config(clients.as_ref());
-    config.cert_resolver = Arc::new(Chosen(choose(&state, names, &hello.client_hello())));
+    let made_up = || state.table.is_nginx(local, &server_name).then(|| SELF_SIGNED.clone()).flatten();
+    config.cert_resolver = Arc::new(Chosen(choose(&state, names, &hello.client_hello()).or_else(made_up)));
     if route.is_none() {
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     }

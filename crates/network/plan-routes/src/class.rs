@@ -20,6 +20,10 @@ pub const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-clas
 /// Marks the built-in class while another class is the default in its place.
 pub const YIELDED_ANNOTATION: &str = names::YIELDED_DEFAULT;
 
+/// Source: `NewDefault` in ingress-nginx's `controller/config`.
+const NGINX_HSTS: &str = "max-age=31536000; includeSubDomains";
+const NGINX_BODY_BYTES_MAX: u64 = 1 << 20;
+
 const LEGACY_ANNOTATION: &str = "kubernetes.io/ingress.class";
 pub(crate) const EXTRA_PORTS: &str = names::EXTRA_PORTS;
 /// NodeRestriction keeps a node from setting the labels of these domains on itself.
@@ -31,6 +35,15 @@ pub struct Classes<'a> {
     built_in: Option<&'a Value>,
     ingress: Vec<&'a Value>,
     gateway: Vec<&'a Value>,
+}
+
+/// What the Ingresses of a class get unless they say otherwise.
+#[derive(Debug, Default)]
+pub(crate) struct Defaults {
+    pub is_nginx: bool,
+    pub ssl_redirect: bool,
+    pub hsts: Option<String>,
+    pub body_bytes_max: Option<u64>,
 }
 
 /// The annotations of the built-in IngressClass.
@@ -87,9 +100,18 @@ impl<'a> Classes<'a> {
         is_restricted(key) && label(key).is_some_and(|found| value.is_none_or(|value| value == found))
     }
 
-    /// Returns whether the class of an Ingress redirects to HTTPS unless the Ingress says otherwise.
-    pub(crate) fn redirects(&self, ingress: &Value) -> bool {
-        self.of_ingress(ingress).is_some_and(|class| annotation(class, names::SSL_REDIRECT) == Some("true"))
+    pub(crate) fn defaults(&self, ingress: &Value) -> Defaults {
+        let Some(class) = self.of_ingress(ingress) else { return Defaults::default() };
+        let is_nginx = annotation(class, names::SEMANTICS).and_then(means_nginx).unwrap_or(class.name() == "nginx");
+        let hsts = annotation(class, names::HSTS).filter(|value| is_hsts(value)).or(is_nginx.then_some(NGINX_HSTS));
+        Defaults {
+            is_nginx,
+            ssl_redirect: annotation(class, names::SSL_REDIRECT).and_then(|it| it.parse().ok()).unwrap_or(is_nginx),
+            hsts: hsts.filter(|value| *value != "false").map(str::to_owned),
+            body_bytes_max: annotation(class, names::MAX_BODY_BYTES)
+                .and_then(positive)
+                .or(is_nginx.then_some(NGINX_BODY_BYTES_MAX)),
+        }
     }
 
     pub(crate) fn gateway_class(&self, name: &str) -> Option<&'a Value> {
@@ -137,6 +159,9 @@ pub(crate) fn administration(class: &Value) -> (Administration<'_>, Vec<String>)
         let ranges = || words(value).map(|word| word.parse::<Range>().ok()).collect::<Option<Vec<_>>>();
         let (valid, form) = match name {
             names::SSL_REDIRECT => (matches!(value, "true" | "false"), "must be true or false"),
+            names::SEMANTICS => (means_nginx(value).is_some(), "must be ingress-nginx or coracle"),
+            names::HSTS => (is_hsts(value), "must be false, or start with max-age="),
+            names::MAX_BODY_BYTES => (positive(value).is_some(), "must be a positive number"),
             _ if class.name() != NAME => (false, "has an effect only on the IngressClass coracle"),
             YIELDED_ANNOTATION => continue,
             names::DEFAULT_CERTIFICATE => (default_certificate(class).is_some(), "must be NAMESPACE/NAME"),
@@ -165,6 +190,18 @@ pub(crate) fn administration(class: &Value) -> (Administration<'_>, Vec<String>)
         problems.push("spec.parameters has no effect".to_owned());
     }
     (read, problems)
+}
+
+fn means_nginx(semantics: &str) -> Option<bool> {
+    matches!(semantics, "ingress-nginx" | "coracle").then_some(semantics != "coracle")
+}
+
+fn is_hsts(value: &str) -> bool {
+    value == "false" || (value.starts_with("max-age=") && crate::header::value(value).is_some())
+}
+
+fn positive(value: &str) -> Option<u64> {
+    value.parse().ok().filter(|number| *number > 0)
 }
 
 fn set<T>(field: &mut T, value: Option<T>) -> bool {

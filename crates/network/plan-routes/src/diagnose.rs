@@ -1,5 +1,6 @@
 //! Tells what is wrong with one object, from those that the caller can read.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -16,6 +17,8 @@ use crate::ownership::Ledger;
 
 /// How many regular expressions of one object are checked.
 const CHECKS_MAX: usize = 200;
+/// How many Services are read for the warnings of one object.
+const SERVICES_MAX: usize = 8;
 /// The problems that depend on objects which are not read for warnings, or may be created next.
 const NOT_WARNED: [&str; 6] = [
     "Conflict",
@@ -78,7 +81,8 @@ pub fn diagnose(subject: &Value, others: &[Value], is_listed: &dyn Fn(&str, &str
 /// Returns the API's warnings for whoever writes an object.
 pub fn warnings(subject: &Value, read: Read<'_>) -> Vec<String> {
     let Some(item) = Item::of(subject) else { return Vec::new() };
-    let (mut context, cluster) = (access::classes(read), Listed { objects: &[], is_listed: &|_, _| false });
+    let mut context = access::classes(read);
+    let cluster = Foreign { subject: &item, read, services: RefCell::default() };
     if item.kind.is_route() {
         context.extend(access::items(read, Kind::Gateway, ""));
     }
@@ -113,6 +117,35 @@ fn with(item: &Item, mut items: Vec<Item>) -> Vec<Item> {
     items.retain(|other| other.kind != item.kind || other.value.object_key() != item.value.object_key());
     items.push(item.clone());
     items
+}
+
+/// Knows only the Services of other namespaces that an Ingress names. Those of its own may be created next.
+struct Foreign<'a> {
+    subject: &'a Item,
+    read: Read<'a>,
+    services: RefCell<BTreeMap<(String, String), Known<Arc<Service>>>>,
+}
+
+impl Cluster for Foreign<'_> {
+    fn service(&self, namespace: &str, name: &str) -> Known<Arc<Service>> {
+        let mut services = self.services.borrow_mut();
+        let key = (namespace.to_owned(), name.to_owned());
+        // An empty name would select all Services.
+        let is_foreign = namespace != self.subject.value.namespace() && !name.is_empty();
+        if self.subject.kind == Kind::Ingress && is_foreign && services.len() < SERVICES_MAX {
+            let read = || coracle_api_types::Object::from_value(&(self.read)("services", namespace, name).pop()?).ok();
+            services.entry(key.clone()).or_insert_with(|| read().map(Arc::new).map_or(Known::Missing, Known::Found));
+        }
+        services.get(&key).cloned().unwrap_or(Known::Unknown)
+    }
+
+    fn content(&self, _: &Reference) -> Known<Arc<Content>> {
+        Known::Unknown
+    }
+
+    fn namespace_labels(&self, _: &str) -> Known<BTreeMap<String, String>> {
+        Known::Unknown
+    }
 }
 
 /// A cluster of which some objects were read.

@@ -2,7 +2,7 @@
 
 use http::{HeaderName, HeaderValue};
 
-use crate::request::unknown_variable;
+use crate::request::unknown_variables;
 
 /// The proxy alone frames messages, or a user could smuggle a request onto a shared connection.
 const FRAMING: [&str; 7] =
@@ -30,7 +30,7 @@ pub(crate) fn url_text(text: &str) -> Option<String> {
 
 /// Like [`url_text`], with only known variables.
 pub(crate) fn template(text: &str) -> Option<String> {
-    url_text(text).filter(|text| !text.is_empty() && unknown_variable(text).is_none())
+    url_text(text).filter(|text| !text.is_empty() && unknown_variables(text).next().is_none())
 }
 
 /// Accepts a host with an optional port.

@@ -1,17 +1,14 @@
 //! Merges the sites of one host name into a host of the model.
 
-use std::cmp::Reverse;
-
 use std::sync::Arc;
-
-use foldhash::HashMap;
 
 use crate::backends;
 use crate::compile::{HTTP_PORT, HTTPS_PORT, Problem, shortened};
 use crate::ingress::ACME_PREFIX;
 use crate::model::{Certificate, ClientCertificates, Host, Match, PathMatch, Rule, Scope, Tls, TlsRule};
-use crate::objects::{Item, Kind, Origin, annotation};
+use crate::objects::{Item, Origin, annotation};
 use crate::ownership::{self, ANY_HOST, Claim, SHARE_ANNOTATION};
+use crate::precedence::{self, Nginx, Server};
 use crate::route::{Canary, Route};
 use crate::shared_map::SharedMap;
 
@@ -35,6 +32,12 @@ pub(crate) struct Site {
     pub canary: Option<Canary>,
     /// For each rule of a canary, its path as a regular expression: the main Ingress decides whether it is one.
     pub canary_paths: Vec<PathMatch>,
+    pub nginx: Option<Box<Nginx>>,
+    pub server: Option<Arc<Server>>,
+    /// Whether its Ingress has `use-regex` or `rewrite-target`.
+    pub uses_regexes: bool,
+    /// Whether it has a path such as `/a/*`.
+    pub has_star: bool,
 }
 
 /// What the steps of a merge share.
@@ -63,6 +66,10 @@ impl Site {
             clients: None,
             canary: None,
             canary_paths: Vec::new(),
+            nginx: None,
+            server: None,
+            uses_regexes: false,
+            has_star: false,
         }
     }
 
@@ -96,7 +103,9 @@ pub(crate) fn closed_host() -> Host {
 
 /// Takes the admitted sites, oldest first.
 pub(crate) fn merge_host(merge: &mut Merge<'_>, sites: &[&Site], namespaces: Option<Vec<String>>) -> Host {
-    let mut host = Host { rules: rules(merge, sites), tls: tls_rules(merge, sites), namespaces };
+    let (server, rules) = precedence::rules(merge, sites);
+    let is_nginx = sites.iter().any(|site| site.nginx.is_some());
+    let mut host = Host { server, rules, is_nginx, tls: tls_rules(merge, sites), namespaces };
     if let Some(namespaces) = &mut host.namespaces {
         sites.iter().for_each(|site| ownership::add(namespaces, &site.scope.namespace));
     }
@@ -106,51 +115,17 @@ pub(crate) fn merge_host(merge: &mut Merge<'_>, sites: &[&Site], namespaces: Opt
     host
 }
 
-/// Orders rules as both APIs ask: exact paths, longer paths, more conditions, and then older objects.
-fn rules(merge: &mut Merge<'_>, sites: &[&Site]) -> Vec<Rule> {
-    let primaries = sites.iter().filter(|site| site.canary.is_none());
-    let mut all = Vec::from_iter(primaries.flat_map(|site| site.rules.iter().map(move |rule| (*site, rule))));
-    all.sort_by_key(|(_, (length, matches, _))| {
-        let kind = (matches!(matches.path, PathMatch::Exact(_)), matches.path != PathMatch::Any);
-        Reverse((kind, *length, matches.method.is_some(), matches.headers.len(), matches.query.len()))
-    });
-    let mut first = HashMap::<&Match, (&Site, &Route)>::default();
-    for &(site, (_, matches, route)) in all.iter().filter(|_| all.len() > 1) {
-        let (older, older_route) = *first.entry(matches).or_insert((site, route));
-        if route.backends.is_empty() && !route.redirects.is_empty() && route.redirects == older_route.redirects {
-            continue;
-        }
-        let involves_ingress = [older, site].iter().any(|site| site.origin.kind == Kind::Ingress);
-        if older.origin.title != site.origin.title
-            && site.takes
-            && involves_ingress
-            && overlap(&older.scope, &site.scope)
-        {
-            let what = match &matches.path {
-                PathMatch::Any => format!("has the default backend of host {:?}", site.host),
-                PathMatch::Prefix(path) if path.is_empty() => format!("already routes {}/", site.host),
-                PathMatch::Exact(path) | PathMatch::Prefix(path) | PathMatch::Regex(path) => {
-                    format!("already routes {}{path}", site.host)
-                }
-            };
-            merge.report(site, "Conflict", &format!("{} {what}", older.origin.title));
-        }
-    }
-    let rule = |(site, (_, matches, route)): (&Site, &(usize, Match, Arc<Route>))| Rule {
-        scope: site.scope.clone(),
-        matches: matches.clone(),
-        route: route.clone(),
-    };
-    all.into_iter().map(rule).collect()
-}
-
-fn overlap(one: &Scope, other: &Scope) -> bool {
+pub(crate) fn overlap(one: &Scope, other: &Scope) -> bool {
     one.ports.iter().any(|port| other.ports.contains(port)) && one.addresses == other.addresses
 }
 
 fn tls_rules(merge: &mut Merge<'_>, sites: &[&Site]) -> Vec<TlsRule> {
     let mut rules = Vec::<TlsRule>::new();
-    for (site, tls) in sites.iter().filter_map(|site| Some((site, site.tls.as_ref()?))) {
+    let is_default =
+        |tls: &Tls| matches!(tls, Tls::Terminate { certificates, clients: None } if certificates.is_empty());
+    let mut all = Vec::from_iter(sites.iter().filter_map(|site| Some((site, site.tls.as_ref()?))));
+    all.sort_by_key(|(_, tls)| is_default(tls));
+    for (site, tls) in all {
         let loaded = |keys: &[String]| Vec::from_iter(keys.iter().map(|key| merge.certificates.get(key)));
         let differs = |older: &&TlsRule| match (&older.tls, tls) {
             (Tls::Terminate { certificates: one, .. }, Tls::Terminate { certificates: other, .. }) => {
@@ -160,7 +135,7 @@ fn tls_rules(merge: &mut Merge<'_>, sites: &[&Site]) -> Vec<TlsRule> {
         };
         let older = rules.iter().find(|older| overlap(&older.scope, &site.scope));
         let is_repeated = older.is_some_and(|older| older.scope == site.scope);
-        if older.filter(differs).is_some() && site.takes {
+        if older.filter(differs).is_some() && site.takes && !is_default(tls) {
             merge.report(
                 site,
                 "Conflict",
@@ -176,15 +151,20 @@ fn tls_rules(merge: &mut Merge<'_>, sites: &[&Site]) -> Vec<TlsRule> {
 
 /// A canary gets the options of the rule that it joins, and is closed if it asks for other protection than that has.
 fn add_canaries(merge: &mut Merge<'_>, host: &mut Host, sites: &[&Site]) {
+    let has_regexes = precedence::has_regexes(sites);
     for (site, canary) in sites.iter().filter_map(|site| Some((site, site.canary.as_ref()?))) {
-        for (position, (_, matches, own)) in site.rules.iter().enumerate() {
+        for (position, (rank, matches, own)) in site.ranked(has_regexes).enumerate() {
             let is_primary = |rule: &&mut Rule| {
-                (rule.matches == *matches || site.canary_paths.get(position) == Some(&rule.matches.path))
+                (rule.matches == matches || site.canary_paths.get(position) == Some(&rule.matches.path))
                     && rule.route.source.starts_with("Ingress ")
             };
             coracle_budget::spend(host.rules.len());
             let primary = host.rules.iter_mut().find(is_primary).filter(|rule| rule.route.canary.is_none());
             let Some(primary) = primary.map(|rule| Arc::make_mut(&mut rule.route)) else {
+                // The main Ingress need not have the form with a slash that a prefix implies.
+                if !rank.is_written && rank.text.ends_with('/') {
+                    continue;
+                }
                 let message =
                     format!("no Ingress without a canary has the host {:?} and a path of this canary", site.host);
                 merge.report(site, "Conflict", &message);
@@ -198,7 +178,10 @@ fn add_canaries(merge: &mut Merge<'_>, host: &mut Host, sites: &[&Site]) {
             if let Some(other) = primary.backends.first().filter(|other| other.closed.is_none()) {
                 (backend.http2, backend.tls) = (backend.http2 || other.http2, other.tls.clone());
             }
-            if own.is_protected() && protection(own) != protection(primary) {
+            if own.is_protected()
+                && (protection(&own) != protection(primary)
+                    || (own.snippet.is_some() && own.snippet != primary.snippet))
+            {
                 let message =
                     format!("a canary cannot have other protection than {}, so its requests get 503", primary.source);
                 merge.report(site, "RouteClosed", &message);
@@ -214,7 +197,7 @@ fn add_canaries(merge: &mut Merge<'_>, host: &mut Host, sites: &[&Site]) {
 fn protect_in_any_case(host: &mut Host) {
     let is_ingress = |rule: &Rule| rule.route.source.starts_with("Ingress ");
     let has_regex = |rule: &Rule| matches!(rule.matches.path, PathMatch::Regex(_)) || rule.route.rewrite.is_some();
-    if host.rules.iter().any(|rule| is_ingress(rule) && has_regex(rule)) {
+    if host.rules.iter().any(|rule| is_ingress(rule) && !rule.route.backends.is_empty() && has_regex(rule)) {
         for rule in host.rules.iter_mut().filter(|rule| is_ingress(rule) && rule.route.is_protected()) {
             rule.matches.ignores_case = true;
         }
@@ -232,8 +215,10 @@ fn require_client_certificates(merge: &mut Merge<'_>, host: &mut Host, sites: &[
         );
         merge.report(other, "Conflict", &message);
     }
-    for rule in host.rules.iter_mut().filter(|rule| rule.route.source.starts_with("Ingress ")) {
-        if !matches!(&rule.matches.path, PathMatch::Exact(path) | PathMatch::Prefix(path) if path.starts_with(ACME_PREFIX))
+    for rule in
+        host.rules.iter_mut().chain(host.server.as_deref_mut()).filter(|rule| rule.route.source.starts_with("Ingress "))
+    {
+        if !matches!(&rule.matches.path, PathMatch::Exact(path) | PathMatch::Start(path) | PathMatch::Prefix(path) if path.starts_with(ACME_PREFIX))
         {
             Arc::make_mut(&mut rule.route).client_ca.get_or_insert_with(|| wanted.name.clone());
         }

@@ -22,9 +22,11 @@ mod objects;
 mod ownership;
 mod path;
 mod pattern;
+mod precedence;
 mod request;
 mod route;
 mod shared_map;
+mod snippet;
 mod table;
 mod translation;
 
@@ -41,5 +43,6 @@ pub use path::{BadPath, normalize};
 pub use request::Request;
 pub use route::*;
 pub use shared_map::SharedMap;
+pub use snippet::{Effect, HeaderRule, Outcome, Snippet};
 pub use table::{Found, Table};
 pub use translation::Translation;

@@ -9,11 +9,14 @@ use foldhash::HashMap;
 
 use crate::compile::Problem;
 use crate::model::{Host, PathMatch, Rule};
+use crate::pattern::Pattern;
 use crate::route::Backend;
 use crate::shared_map::SharedMap;
 
 /// How much of a path is compared in one step.
 const BYTES_PER_STEP: usize = 64;
+/// What compiling and matching an expression is charged.
+const REGEX_STEPS: usize = 100_000;
 
 type Hosts = SharedMap<Arc<Host>>;
 /// By host, each with the position of its rule.
@@ -126,12 +129,19 @@ fn public_rule<'a>(host: &'a Host, target: &str) -> Option<&'a Rule> {
         PathMatch::Prefix(prefix) => {
             path.strip_prefix(prefix.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         }
+        // The locations of snippets have no backend, and their expressions need not be anchored.
+        PathMatch::Regex(source) if rule.route.backends.is_empty() => {
+            coracle_budget::spend(REGEX_STEPS);
+            Pattern::new(source).is_none_or(|pattern| pattern.regex.is_match(path.as_bytes()))
+        }
         PathMatch::Regex(source) => {
             coracle_budget::spend(source.len());
             lowercase.starts_with(&crate::table::regex_key(source))
         }
+        PathMatch::Start(start) => crate::table::starts_with(&path, start, rule.matches.ignores_case),
         PathMatch::Any => true,
     })?;
     let is_plain = !matches!(rule.matches.path, PathMatch::Regex(_)) && rule.route.rewrite.is_none();
-    (is_plain && rule.route.source.starts_with("Ingress ") && !rule.route.is_protected()).then_some(rule)
+    let is_protected = host.server.as_deref().into_iter().chain([rule]).any(|rule| rule.route.is_protected());
+    (is_plain && rule.route.source.starts_with("Ingress ") && !is_protected).then_some(rule)
 }

@@ -112,6 +112,12 @@ pub struct Host {
     /// The namespaces whose rules for wider names apply to this one. `None` admits all.
     #[serde(skip_serializing_if = "is_default")]
     pub namespaces: Option<Vec<String>>,
+    /// Its route has the snippet that comes before all rules, or closes the host.
+    #[serde(skip_serializing_if = "is_default")]
+    pub server: Option<Box<Rule>>,
+    /// Whether an Ingress with the semantics of ingress-nginx has it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_nginx: bool,
 }
 
 /// The connections that a rule applies to.
@@ -150,7 +156,7 @@ pub struct Rule {
 pub struct Match {
     /// On the normalized path.
     pub path: PathMatch,
-    /// Whether an exact path or a prefix also matches in another case.
+    /// Whether a path that is no regular expression also matches in another case.
     #[serde(skip_serializing_if = "is_default")]
     pub ignores_case: bool,
     /// In upper case.
@@ -171,6 +177,8 @@ pub enum PathMatch {
     Exact(String),
     /// Whole segments. It has no trailing slash.
     Prefix(String),
+    /// The first characters, as in a `location` of nginx.
+    Start(String),
     /// A regular expression with its own anchors and flags.
     Regex(String),
     /// Any path: a default backend.

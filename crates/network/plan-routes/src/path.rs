@@ -38,16 +38,37 @@ pub(crate) fn rebuild(path: &str, keeps_all: bool) -> Result<String, BadPath> {
         if segment.split(';').any(|part| part == "..") {
             return Err(BadPath);
         }
-        let name = segment.split(';').next().unwrap_or_default();
+        let name = if keeps_all { segment } else { segment.split(';').next().unwrap_or_default() };
         is_directory = matches!(name, "" | ".");
         if !is_directory {
-            normal.extend(["/", if keeps_all { segment } else { name }]);
+            normal.extend(["/", name]);
         }
     }
     if is_directory {
         normal.push('/');
     }
     Ok(normal)
+}
+
+/// Returns the form of the first characters of paths. Its last segment is incomplete, so `/.` stays as it is.
+pub(crate) fn start(written: &str) -> Option<String> {
+    let mut start = rebuild(&format!("{written}x"), true).ok()?;
+    start.pop().map(|_| start)
+}
+
+/// Returns a path as nginx's expressions see it, if that differs. Their `$` also matches before a final line break.
+pub(crate) fn decoded(path: &str) -> Option<String> {
+    let bytes = path.contains('%').then(|| Vec::from_iter(decode(path).map(|(_, byte)| byte)))?;
+    Some(String::from_utf8_lossy(bytes.strip_suffix(b"\n").unwrap_or(&bytes)).into_owned())
+}
+
+/// Encodes all but visible ASCII.
+pub(crate) fn encoded(text: &str) -> String {
+    let mut encoded = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if byte.is_ascii_graphic() { encoded.push(byte.into()) } else { push_encoded(&mut encoded, byte) }
+    }
+    encoded
 }
 
 /// Returns what follows a normalized prefix in the path as the client wrote it: nothing, or a slash and more.

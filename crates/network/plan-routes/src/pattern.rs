@@ -49,8 +49,12 @@ impl Pattern {
 impl Budget {
     /// Returns whether the expression may be run on the input.
     pub fn spend(&self, pattern: &Pattern, input: &[u8]) -> bool {
-        self.0.set(self.0.get().saturating_add(pattern.states.saturating_mul(input.len())));
+        self.add(pattern.states.saturating_mul(input.len()));
         !self.is_exceeded()
+    }
+
+    pub fn add(&self, steps: usize) {
+        self.0.set(self.0.get().saturating_add(steps));
     }
 
     pub fn is_exceeded(&self) -> bool {
@@ -85,6 +89,12 @@ impl Patterns {
             _ => Ok(source),
         }
     }
+}
+
+/// Returns whether an expression has a `|` outside of all groups.
+pub(crate) fn is_alternation(expression: &str) -> bool {
+    use regex_syntax::ast::{Ast, parse::Parser};
+    expression.len() <= SOURCE_BYTES_MAX && matches!(Parser::new().parse(expression), Ok(Ast::Alternation(_)))
 }
 
 fn compile(source: &str) -> Result<Regex, Error> {

@@ -75,7 +75,7 @@ impl<'a> Request<'a> {
     }
 
     /// Returns `None` for an unknown variable.
-    fn variable(&self, name: &str) -> Option<String> {
+    pub(crate) fn variable(&self, name: &str) -> Option<String> {
         let uri = || self.query.map_or_else(|| self.raw_path.to_owned(), |query| format!("{}?{query}", self.raw_path));
         let text = match name {
             "scheme" | "pass_access_scheme" => self.scheme(),
@@ -91,10 +91,14 @@ impl<'a> Request<'a> {
             "server_port" => return Some(self.port.to_string()),
             _ => match name.split_once('_')? {
                 ("http", header) => {
-                    self.headers.get(header.replace('_', "-")).and_then(|value| value.to_str().ok()).unwrap_or_default()
+                    let value = self.headers.get(header.replace('_', "-")).map(|value| value.as_bytes());
+                    return Some(String::from_utf8_lossy(value.unwrap_or_default()).into_owned());
                 }
                 ("cookie", cookie) => self.cookie(cookie).unwrap_or_default(),
-                ("arg", parameter) => self.parameter(parameter).unwrap_or_default(),
+                ("arg", parameter) => {
+                    let mut pairs = self.query.unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
+                    pairs.find(|(key, _)| key.eq_ignore_ascii_case(parameter)).unwrap_or_default().1
+                }
                 _ => return None,
             },
         };
@@ -102,8 +106,8 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Returns the first variable of a template that [`Request::expand`] does not know.
-pub(crate) fn unknown_variable(template: &str) -> Option<&str> {
+/// Returns the variables of a template that [`Request::expand`] does not know.
+pub(crate) fn unknown_variables(template: &str) -> impl Iterator<Item = &str> {
     let (any, headers) = (IpAddr::from([0; 4]), &HeaderMap::new());
     let (method, authority, host, path, raw_path) = Default::default();
     let request = Request {
@@ -119,12 +123,13 @@ pub(crate) fn unknown_variable(template: &str) -> Option<&str> {
         query: None,
         headers,
     };
-    let mut names = parts(template).map(|(_, name)| name);
-    names.find(|name| !name.is_empty() && name.parse::<u8>().is_err() && request.variable(name).is_none())
+    let mut names = Vec::from_iter(parts(template).map(|(_, name)| name));
+    names.retain(|name| !name.is_empty() && name.parse::<u8>().is_err() && request.variable(name).is_none());
+    names.into_iter()
 }
 
 /// Splits a template into pieces of text, each with the name of the variable that follows it, if any.
-fn parts(template: &str) -> impl Iterator<Item = (&str, &str)> {
+pub(crate) fn parts(template: &str) -> impl Iterator<Item = (&str, &str)> {
     let mut rest = Some(template);
     std::iter::from_fn(move || {
         let text = rest.take()?;

@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::model::TextMatch;
+use crate::snippet::Snippet;
 
 /// What happens to a request. The steps are taken in the order of the fields.
 ///
@@ -19,6 +20,9 @@ pub struct Route {
     /// Answers every request with this status.
     #[serde(skip_serializing_if = "is_default")]
     pub closed: Option<u16>,
+    /// See [`crate::Found::outcome`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub snippet: Option<Arc<Snippet>>,
     /// See [`crate::Found::redirect`].
     #[serde(skip_serializing_if = "is_default")]
     pub redirects: Vec<Redirect>,
@@ -46,6 +50,15 @@ pub struct Route {
     /// A larger request body gets 413. `None` is [`BODY_BYTES_DEFAULT`].
     #[serde(skip_serializing_if = "is_default")]
     pub body_bytes_max: Option<u64>,
+    /// Whether the whole body is read before a backend is chosen.
+    #[serde(skip_serializing_if = "is_default")]
+    pub buffers_request: bool,
+    /// Whether headers are set and dropped as by ingress-nginx.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_nginx: bool,
+    /// The `Strict-Transport-Security` of responses over TLS.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hsts: Option<String>,
     /// How long things may take.
     #[serde(skip_serializing_if = "is_default")]
     pub timeouts: Timeouts,
@@ -159,6 +172,10 @@ pub struct Redirect {
     pub status: u16,
     /// Applies only to requests without TLS.
     pub only_plain: bool,
+    /// Applies only if the host has TLS, from whichever object.
+    pub only_with_tls: bool,
+    /// Drops a slash at the end of the location, as ingress-nginx does.
+    pub drops_slash: bool,
     /// Applies only to this normalized path.
     pub only_path: Option<String>,
     /// The whole location, as a template for [`crate::Request::expand`]. The fields below are then unused.
@@ -317,6 +334,7 @@ impl Route {
             || self.client_ca.is_some()
             || self.basic_auth.is_some()
             || self.external_auth.is_some()
+            || self.snippet.as_deref().is_some_and(Snippet::guards)
     }
 
     /// Returns whether the client passes `allow` and `deny`. The answer is 403 otherwise.

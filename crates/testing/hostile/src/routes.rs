@@ -12,11 +12,12 @@ use coracle_plan_routes::{
 };
 
 /// The path of a request, the path of a rule, and annotations of ingress-nginx, one on each line.
-pub(crate) const SEEDS: [&str; 4] = [
+pub(crate) const SEEDS: [&str; 5] = [
     "/a/d\n/a(/|$)(.*)\nuse-regex true\nrewrite-target /$2?h=$host\nx-forwarded-prefix /a\nproxy-body-size 8m",
     "/\n/\napp-root /é\npermanent-redirect https://b.test${request_uri}\nserver-alias *.c.test\nproxy-read-timeout 9s",
     "/a//./%2e\n/a/*\nauth-url http://$host/a?$args\nauth-signin /in?x=1\nallowlist-source-range 127.0.0.0/8,::1\nlimit-rps 5",
     "/a\n/a\nenable-cors true\ncors-allow-origin https://*.a.test:1\naffinity cookie\nupstream-hash-by $cookie_a$http_b",
+    "/a;b\n/a\nserver-snippet location ~ ^/b { deny ::1; }\nconfiguration-snippet if ($uri ~ '(a)') { rewrite ^ /b$1; }",
 ];
 
 /// Compiles an Ingress and an HTTPRoute from the lines of the input, and routes a request through each.

@@ -47,6 +47,8 @@ pub fn config() -> Config {
         open_files_max: 1 << 20,
         relayed_ports: None,
         head_timeout: TIMEOUT,
+        buffer_directory: std::env::temp_dir(),
+        buffer_bytes_max: 1 << 30,
     }
 }
 

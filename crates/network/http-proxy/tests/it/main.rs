@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods)]
 
+mod buffer;
 mod fixture;
 mod lifecycle;
 mod messages;

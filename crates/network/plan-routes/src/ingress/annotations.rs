@@ -4,6 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use crate::objects::text;
 use crate::ownership::SHARE_ANNOTATION;
+use crate::snippet::syntax::guards;
 
 pub(crate) const NGINX: &str = "nginx.ingress.kubernetes.io/";
 
@@ -71,22 +72,6 @@ const HARMLESS: [&str; 12] = [
     "referrer-policy",
     "security-policy",
     "ssl-policy",
-];
-/// Starts of the words in a snippet that can refuse a request.
-const GUARDS: [&str; 13] = [
-    "deny",
-    "allow",
-    "auth_",
-    "satisfy",
-    "internal",
-    "limit_except",
-    "ssl_verify_client",
-    "ssl_client",
-    "secure_link",
-    "valid_referers",
-    "modsecurity",
-    "include",
-    "reject",
 ];
 
 /// The annotations of one Ingress that have not been read.
@@ -163,11 +148,11 @@ impl<'a> Annotations<'a> {
             }
             let is_snippet = short.contains("snippet") || short.starts_with("config-");
             if is_snippet && guards(value) {
-                self.close(name, "can refuse requests, but snippets are never run");
+                self.close(name, "can refuse requests, but this kind of snippet is not read");
             } else if asks_for_protection(domain, short, value) {
                 self.close(name, "asks for protection that Coracle cannot give");
             } else if is_snippet {
-                self.warn(name, "has no effect: snippets are never run");
+                self.warn(name, "has no effect: this kind of snippet is not read");
             } else {
                 self.warn(name, "has no effect");
             }
@@ -199,14 +184,4 @@ fn asks_for_protection(domain: &str, name: &str, value: &str) -> bool {
     (is_listed && !is_open)
         || (domain.contains("pomerium") && name.starts_with("allow_any"))
         || (name == "scheme" && value == "internal")
-}
-
-fn guards(snippet: &str) -> bool {
-    let words =
-        Vec::from_iter(snippet.split(|c: char| c.is_whitespace() || ";{}".contains(c)).filter(|word| !word.is_empty()));
-    let has = |wanted: &str| words.contains(&wanted);
-    let is_error = |status: &str| status.len() == 3 && status.starts_with(['4', '5']);
-    words.iter().any(|word| word.contains("_by_lua") || GUARDS.iter().any(|guard| word.starts_with(guard)))
-        || words.windows(2).any(|pair| pair[0] == "return" && is_error(pair[1]))
-        || ((has("location") || has("if")) && (has("return") || has("rewrite")))
 }

@@ -1,8 +1,11 @@
 //! Turns an Ingress into sites.
 
 pub(crate) mod annotations;
+mod nginx;
 mod options;
+mod paths;
 mod protection;
+mod snippets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,19 +15,17 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use self::annotations::Annotations;
 use self::options::Options;
 use self::protection::Protection;
+use crate::access;
 use crate::backends::{self, Port};
 use crate::compile::{Context, HTTP_PORT, HTTPS_PORT, REGEX_BYTES, RULE_BYTES, bytes_of};
 use crate::hosts::{Site, guest_bytes};
 use crate::model::{Match, PathMatch, Scope, Tls};
 use crate::objects::{Item, list, port, text};
+use crate::precedence::Server;
 use crate::route::{Backend, BackendTls, Redirect, Route, Trust};
-use crate::{access, normalize};
 
 /// Where a certificate authority looks for the answer to an HTTP-01 challenge.
 pub(crate) const ACME_PREFIX: &str = "/.well-known/acme-challenge/";
-const ACME_SOLVER_PREFIX: &str = "cm-acme-http-solver-";
-const REGEX_OPEN: &str = "^(?i:";
-const REGEX_CLOSE: &str = ")";
 const REGEX_CHARS: [char; 10] = ['*', '+', '?', '(', '[', '{', '|', '^', '$', '\\'];
 
 struct Ingress<'r, 'a> {
@@ -32,6 +33,7 @@ struct Ingress<'r, 'a> {
     item: &'a Item,
     options: Options<'a>,
     protection: Protection,
+    server: Option<Arc<Server>>,
     /// What each rule is charged.
     rule_bytes: usize,
     /// The hosts of its `tls` entries, each with its certificate if that is usable.
@@ -40,11 +42,18 @@ struct Ingress<'r, 'a> {
 
 pub(crate) fn add<'a>(context: &mut Context<'a>, item: &'a Item) {
     let mut annotations = Annotations::of(&item.value);
-    let mut options = options::read(context, &mut annotations);
+    let defaults = context.classes.defaults(&item.value);
+    let mut options = options::read(context, &mut annotations, defaults);
     let protection = protection::read(context, &mut annotations, item, &mut options.route);
     let route = &mut options.route;
-    if options.passthrough && (route.basic_auth.is_some() || route.client_ca.is_some() || protection.external.is_some())
-    {
+    route.snippet = snippets::configuration(context, &mut annotations);
+    let bare = Route { source: item.title(), ..Route::default() };
+    let server = snippets::server(context, &mut annotations, bare).map(Arc::new);
+
+    let has_guard = route.snippet.as_ref().is_some_and(|snippet| snippet.guards())
+        || server.as_ref().is_some_and(|server| server.route.is_protected() || !server.locations.literal.is_empty());
+    let authenticates = route.basic_auth.is_some() || route.client_ca.is_some() || protection.external.is_some();
+    if options.passthrough && (authenticates || has_guard) {
         annotations.close("ssl-passthrough", "leaves no way to authenticate requests");
     }
     annotations.finish();
@@ -57,7 +66,7 @@ pub(crate) fn add<'a>(context: &mut Context<'a>, item: &'a Item) {
         + options.cookie.as_ref().map_or(0, options::Cookie::bytes)
         + options.canary.as_ref().map_or(0, |canary| REGEX_BYTES + bytes_of(canary));
     (route.source, route.closed) = (item.title(), annotations.closed.then_some(503));
-    Ingress { context, item, options, protection, rule_bytes, tls: BTreeMap::new() }.add();
+    Ingress { context, item, options, protection, server, rule_bytes, tls: BTreeMap::new() }.add();
 }
 
 /// Replaces an Ingress that is set aside. Its hosts stay claimed and answer 503, so that a path that it protects does not
@@ -111,29 +120,48 @@ impl<'a> Ingress<'_, 'a> {
             paths.keys().filter(|host| self.options.www_redirect && host.contains('.') && !host.starts_with('*'))
         {
             let other = host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned);
-            let redirect = Redirect { status: 308, host: Some((*host).to_owned()), ..Redirect::default() };
+            let redirect = Redirect {
+                status: 308,
+                host: Some((*host).to_owned()),
+                drops_slash: self.options.route.is_nginx,
+                ..Redirect::default()
+            };
             let route = Arc::new(Route { source: item.title(), redirects: vec![redirect], ..Route::default() });
             let site = Site { rules: vec![(0, Match::default(), route)], ..Site::new(&origin, &other, &scope) };
             sites.entry(other).or_insert(site);
         }
         if !spec["defaultBackend"].is_null()
+            && !self.options.route.is_nginx
             && !sites.contains_key("")
             && self.options.canary.is_none()
             && !self.tls.contains_key("")
         {
             let site = self.site(Site::new(&origin, "", &scope), &[]);
-            sites.insert(String::new(), Site { takes: false, tls: None, clients: None, ..site });
+            sites.insert(String::new(), Site { takes: false, tls: None, clients: None, server: None, ..site });
         }
         for host in self.tls.keys() {
             sites.entry((*host).to_owned()).or_insert_with(|| Site::new(&origin, host, &scope));
         }
+        self.finish_sites(sites);
+    }
+
+    fn finish_sites(&mut self, mut sites: BTreeMap<String, Site>) {
+        let item = self.item;
+        let is_nginx = self.options.route.is_nginx;
+        if is_nginx {
+            self.choose_certificates(&mut sites);
+        }
+
         // Each site has its own copy of these.
-        let site_bytes = RULE_BYTES + guest_bytes(item) + self.options.canary.as_ref().map_or(0, bytes_of);
+        let site_bytes = RULE_BYTES
+            + guest_bytes(item)
+            + snippets::bytes(&self.options.route, self.server.as_deref())
+            + self.options.canary.as_ref().map_or(0, bytes_of);
         for (host, mut site) in sites {
             if !self.context.charge(item, site_bytes + site.clients.as_ref().map_or(0, |clients| clients.ca.len())) {
                 continue;
             }
-            let key = self.tls.get(&*host).cloned().flatten();
+            let key = self.tls.get(&*host).cloned().flatten().filter(|_| !is_nginx);
             site.tls = site.tls.or(key.map(|key| Tls::Terminate { certificates: vec![key], clients: None }));
             if let Some(canary) = &self.options.canary {
                 (site.takes, site.tls, site.canary) = (false, None, Some(canary.clone()));
@@ -141,7 +169,8 @@ impl<'a> Ingress<'_, 'a> {
             self.context.sites.push(site);
         }
         self.context.listen(item, HTTP_PORT, false);
-        if !list(&spec["tls"]).is_empty()
+        if is_nginx
+            || !list(&item.value["spec"]["tls"]).is_empty()
             || self.options.passthrough
             || self.context.settings.default_certificate.is_some()
         {
@@ -180,38 +209,20 @@ impl<'a> Ingress<'_, 'a> {
 
     fn site(&mut self, mut site: Site, paths: &[&Value]) -> Site {
         let (shared, default) = (self.route_of_host(&site.host), &self.item.value["spec"]["defaultBackend"]);
+        site.nginx = shared.is_nginx.then(Box::default);
+        site.server.clone_from(&self.server);
+        site.uses_regexes = self.options.use_regex || self.options.rewrite_target.is_some();
         for path in paths {
-            let written = path["path"].as_str().filter(|path| !path.is_empty()).unwrap_or("/");
-            if !self.context.charge(self.item, self.rule_bytes + written.len()) {
+            if !self.context.charge(self.item, self.rule_bytes + text(&path["path"]).len()) {
                 break;
             }
-            let is_challenge = written.starts_with(ACME_PREFIX)
-                && text(&path["backend"]["service"]["name"]).starts_with(ACME_SOLVER_PREFIX);
-            // cert-manager can add its solver to the application's Ingress, whose options are not meant for it.
-            let mut route =
-                if is_challenge { Route { source: shared.source.clone(), ..Route::default() } } else { shared.clone() };
-            route.backends = vec![self.backend(&path["backend"], !is_challenge)];
-            let found = match normalize(written) {
-                Ok(normal) if is_challenge => Some(PathMatch::Exact(normal.into_owned())),
-                _ => self.path_match(text(&path["pathType"]), written, &mut route),
-            };
-            let Some(path) = found else { continue };
-            // A solver under another name has no certificate yet either.
-            if written.starts_with(ACME_PREFIX.trim_end_matches('/')) {
-                route.redirects.retain(|redirect| !redirect.only_plain);
-            }
-            if self.options.canary.is_some() {
-                site.canary_paths.push(PathMatch::Regex([REGEX_OPEN, written, REGEX_CLOSE].concat()));
-            }
-            let (length, cookie_path) = match &path {
-                PathMatch::Exact(path) | PathMatch::Prefix(path) if !path.is_empty() => (path.len(), path.as_str()),
-                PathMatch::Regex(_) => (written.trim_end_matches('/').len(), "/"),
-                _ => (0, "/"),
-            };
-            if !is_challenge {
-                self.finish_route(&mut route, written, cookie_path);
-            }
-            site.rules.push((length, Match { path, ..Match::default() }, Arc::new(route)));
+            self.add_path(&mut site, path, &shared);
+        }
+        if let Some(nginx) = &mut site.nginx
+            && !site.host.is_empty()
+            && self.context.charge(self.item, self.rule_bytes)
+        {
+            nginx.fallback = Some(Arc::new(Route { backends: vec![backends::closed(404)], ..shared.clone() }));
         }
         if !default.is_null() && self.context.charge(self.item, self.rule_bytes) {
             let mut route = Route { backends: vec![self.backend(default, true)], ..shared.clone() };
@@ -219,7 +230,7 @@ impl<'a> Ingress<'_, 'a> {
             site.rules.push((0, Match::default(), Arc::new(route)));
         }
         if self.options.passthrough {
-            let root = site.rules.iter().min_by_key(|(length, ..)| *length).map(|(_, _, route)| Route::clone(route));
+            let root = site.ranked(true).min_by_key(|(rank, ..)| rank.length).map(|(_, _, route)| Route::clone(&route));
             site.tls = root.map(|mut route| {
                 route.backends.iter_mut().for_each(|backend| backend.tls = None);
                 Tls::Passthrough(Arc::new(route))
@@ -271,11 +282,14 @@ impl<'a> Ingress<'_, 'a> {
     fn route_of_host(&mut self, host: &str) -> Route {
         coracle_budget::produce(self.rule_bytes);
         let mut route = self.options.route.clone();
-        let asked = self.options.ssl_redirect.unwrap_or_else(|| self.context.classes.redirects(&self.item.value));
-        if self.options.force_ssl_redirect || (asked && (self.options.passthrough || self.has_tls(host))) {
+        let Options { ssl_redirect, force_ssl_redirect, passthrough, drops_slash, .. } = self.options;
+        if force_ssl_redirect || (ssl_redirect && (route.is_nginx || passthrough || self.has_tls(host))) {
+            let only_with_tls = route.is_nginx && !force_ssl_redirect;
+            let scheme = Some("https".to_owned());
             let redirect =
-                Redirect { status: 308, only_plain: true, scheme: Some("https".to_owned()), ..Redirect::default() };
-            route.redirects.insert(0, redirect);
+                Redirect { status: 308, only_plain: true, only_with_tls, drops_slash, scheme, ..Redirect::default() };
+            // In ingress-nginx it is made by Lua, which runs after the other redirects.
+            route.redirects.insert(if route.is_nginx { route.redirects.len() } else { 0 }, redirect);
         }
         match self
             .protection
@@ -309,53 +323,6 @@ impl<'a> Ingress<'_, 'a> {
         if let Some(cookie) = &self.options.cookie {
             route.affinity = Some(Arc::new(cookie.affinity(cookie_path)));
         }
-    }
-
-    fn path_match(&mut self, kind: &str, written: &str, route: &mut Route) -> Option<PathMatch> {
-        let has_operators = written.contains(REGEX_CHARS);
-        let is_regex = (self.options.use_regex && (kind != "Exact" || has_operators))
-            || (self.options.rewrite_target.is_some() && has_operators);
-        if is_regex && written != "/" {
-            self.context.charge(self.item, REGEX_BYTES).then_some(())?;
-            let why = match self.context.patterns.check(REGEX_OPEN, written, REGEX_CLOSE) {
-                Ok(source) => return Some(PathMatch::Regex(source)),
-                Err(why) => why,
-            };
-            // Its requests must not reach a rule that is open to all.
-            let start = String::from_iter(
-                written.chars().take_while(|&c| c.is_ascii_alphanumeric() || "/-_".contains(c)).take(100),
-            );
-            let closes = route.is_protected();
-            let result = if closes {
-                format!("paths that start with {start:?} answer 503")
-            } else {
-                "it has no effect".to_owned()
-            };
-            self.context.report(self.item, "InvalidPath", &format!("{why}, so {result}"));
-            route.closed = Some(503);
-            return closes.then(|| PathMatch::Regex(format!("^(?i:{start})")));
-        }
-        // Other controllers read `/*` as all that follows.
-        let literal = written
-            .strip_suffix('*')
-            .filter(|path| kind == "ImplementationSpecific" && path.ends_with('/'))
-            .unwrap_or(written);
-        if literal.contains(['*', '(', '[', '|']) && self.options.canary.is_none() {
-            let message = format!(
-                "the path {written:?} is taken literally; {}use-regex makes it a regular expression",
-                annotations::NGINX
-            );
-            self.context.report(self.item, "InvalidPath", &message);
-        }
-        let Ok(path) = normalize(literal) else {
-            self.context.report(self.item, "InvalidPath", &format!("no request can have the path {written:?}"));
-            return None;
-        };
-        Some(if kind == "Exact" {
-            PathMatch::Exact(path.into_owned())
-        } else {
-            PathMatch::Prefix(path.trim_end_matches('/').to_owned())
-        })
     }
 
     fn backend(&mut self, backend: &Value, has_options: bool) -> Backend {

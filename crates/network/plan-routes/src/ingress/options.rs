@@ -5,6 +5,7 @@ use std::sync::Arc;
 use coracle_well_known::names::{MAX_BODY_BYTES, TIMEOUT_SECONDS};
 
 use super::annotations::Annotations;
+use crate::class::Defaults;
 use crate::compile::Context;
 use crate::header;
 use crate::model::TextMatch;
@@ -12,6 +13,7 @@ use crate::objects::words;
 use crate::route::{Affinity, Canary, Cors, PathRewrite, RateLimit, Redirect, Route};
 
 const TIMEOUT_SECONDS_MAX: u64 = 86_400;
+const NGINX_CONNECT_MS: u64 = 5000;
 const ALIASES_MAX: usize = 64;
 const URL_FORM: &str = "a URL without spaces and unknown variables";
 
@@ -22,7 +24,9 @@ pub(crate) struct Options<'a> {
     pub route: Route,
     pub use_regex: bool,
     pub rewrite_target: Option<String>,
-    pub ssl_redirect: Option<bool>,
+    pub ssl_redirect: bool,
+    /// Whether that redirect drops a slash at the end.
+    pub drops_slash: bool,
     pub force_ssl_redirect: bool,
     pub https_only: bool,
     pub passthrough: bool,
@@ -51,7 +55,11 @@ impl Cookie {
     }
 }
 
-pub(crate) fn read<'a>(context: &mut Context<'_>, annotations: &mut Annotations<'a>) -> Options<'a> {
+pub(crate) fn read<'a>(
+    context: &mut Context<'_>,
+    annotations: &mut Annotations<'a>,
+    defaults: Defaults,
+) -> Options<'a> {
     let is_host =
         |host: &&str| coracle_api_meta::names::is_dns1123_subdomain(host.strip_prefix("*.").unwrap_or(host)).is_empty();
     let aliases =
@@ -61,7 +69,8 @@ pub(crate) fn read<'a>(context: &mut Context<'_>, annotations: &mut Annotations<
         use_regex: annotations.flag("use-regex") == Some(true),
         rewrite_target: annotations
             .required("rewrite-target", URL_FORM, |value| header::template(value).filter(|text| !text.contains('#'))),
-        ssl_redirect: annotations.flag("ssl-redirect"),
+        ssl_redirect: annotations.flag("ssl-redirect").unwrap_or(defaults.ssl_redirect),
+        drops_slash: defaults.is_nginx && annotations.flag("preserve-trailing-slash") != Some(true),
         force_ssl_redirect: annotations.flag("force-ssl-redirect") == Some(true),
         https_only: annotations.flag("kubernetes.io/ingress.allow-http") == Some(false),
         passthrough: annotations.flag("ssl-passthrough") == Some(true),
@@ -72,6 +81,7 @@ pub(crate) fn read<'a>(context: &mut Context<'_>, annotations: &mut Annotations<
     };
     let route = &mut options.route;
     limits(annotations, route);
+    apply_defaults(annotations, route, defaults);
     route.redirects = redirects(annotations);
     route.rate_limit = rate_limit(annotations).map(Arc::new);
     route.cors = cors(annotations).map(Arc::new);
@@ -87,7 +97,6 @@ pub(crate) fn read<'a>(context: &mut Context<'_>, annotations: &mut Annotations<
         ("preserve-trailing-slash", "true"),
         ("proxy-buffering", "off"),
         ("proxy-http-version", "1.1"),
-        ("proxy-request-buffering", "off"),
         ("satisfy", "all"),
         ("service-upstream", "false"),
     ] {
@@ -104,10 +113,24 @@ pub(crate) fn apply_rewrite(route: &mut Route, target: &str) {
         } else {
             format!("{target}$is_args$args")
         };
-        route.redirects.push(Redirect { status: 302, url: Some(url), ..Redirect::default() });
+        let to_https = route.redirects.iter().position(|redirect| route.is_nginx && redirect.only_plain);
+        route.redirects.insert(
+            to_https.unwrap_or(route.redirects.len()),
+            Redirect { status: 302, url: Some(url), ..Redirect::default() },
+        );
     } else {
         route.rewrite = Some(PathRewrite::Template(target.to_owned()));
     }
+}
+
+fn apply_defaults(annotations: &mut Annotations<'_>, route: &mut Route, defaults: Defaults) {
+    let switch = |value| matches!(value, "on" | "off").then_some(value == "on");
+    route.buffers_request =
+        annotations.parsed("proxy-request-buffering", "on or off", switch).unwrap_or(defaults.is_nginx);
+    route.body_bytes_max = route.body_bytes_max.or(defaults.body_bytes_max);
+    route.timeouts.connect_ms = route.timeouts.connect_ms.or(defaults.is_nginx.then_some(NGINX_CONNECT_MS));
+    route.is_nginx = defaults.is_nginx;
+    route.hsts = defaults.hsts;
 }
 
 fn limits(annotations: &mut Annotations<'_>, route: &mut Route) {

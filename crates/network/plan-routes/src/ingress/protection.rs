@@ -185,13 +185,10 @@ fn external(annotations: &mut Annotations<'_>) -> Option<External> {
         ("x-forwarded-method", "$request_method"),
         ("x-auth-request-redirect", redirect.as_deref().unwrap_or("$request_uri")),
     ];
-    // A snippet that only sets these headers has nothing left to do.
-    annotations.required("auth-snippet", "absent, because snippets are never run", |snippet| {
-        let is_done = |words: Vec<&str>| {
-            matches!(words[..], ["proxy_set_header", name, value] if request_headers.contains(&(&name.to_ascii_lowercase(), value)))
-        };
-        snippet.split_terminator(';').all(|statement| is_done(statement.split_whitespace().collect())).then_some(())
-    });
+    let mut request_headers = Vec::from_iter(request_headers.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    let form = "only proxy_set_header with known variables";
+    request_headers
+        .extend(annotations.required("auth-snippet", form, super::snippets::auth_headers).into_iter().flatten());
     let parameter =
         annotations.parsed("auth-signin-redirect-param", "a name", |value| header::name(value).map(|_| value));
     let sign_in = annotations.parsed("auth-signin", "a URL", header::template).map(|url| {
@@ -211,7 +208,7 @@ fn external(annotations: &mut Annotations<'_>) -> Option<External> {
         method: annotations.required("auth-method", "GET, HEAD or POST", |value| {
             matches!(value, "GET" | "HEAD" | "POST").then(|| value.to_owned())
         }),
-        request_headers: request_headers.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        request_headers,
         response_headers: annotations
             .required("auth-response-headers", "a list of header names", names)
             .unwrap_or_default(),

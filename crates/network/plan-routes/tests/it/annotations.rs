@@ -150,14 +150,15 @@ fn protection_is_honoured_or_closes_the_route() {
         (&[("auth-url", "ftp://auth.example/")], "503"),
         (&[("auth-url", "http://$http_x_target/")], "503"),
         (&[("auth-url", "http://auth.other.svc/")], "503"),
-        (&[("auth-url", "http://auth.example/"), ("auth-snippet", "proxy_set_header X-Group admin;")], "503"),
+        (&[("auth-url", "http://auth.example/"), ("auth-snippet", "proxy_set_header X-Group admin;")], "ns/web"),
+        (&[("auth-url", "http://auth.example/"), ("auth-snippet", "proxy_method PUT;")], "503"),
         (&[("auth-url", "http://auth.example/"), ("auth-response-headers", "Content-Length")], "503"),
         (&[("auth-tls-secret", "ns/ca"), ("auth-tls-match-cn", "CN=ann")], "503"),
         (&[("auth-tls-secret", "ns/ca"), ("auth-tls-verify-client", "optional")], "503"),
         (&[("backend-protocol", "HTTPS"), ("proxy-ssl-verify", "on")], "503"),
         (&[("enable-modsecurity", "true")], "503"),
         (&[("enable-modsecurity", "false")], "ns/web"),
-        (&[("server-snippet", "location /x {deny all;}")], "503"),
+        (&[("server-snippet", "location /x {deny all;}")], "403"),
         (&[("configuration-snippet", "if ($bad) { return 403; }")], "503"),
         (&[("configuration-snippet", "more_set_headers \"X-Frame-Options: DENY\";")], "ns/web"),
         (&[("rewrite-target", "/a\r\nX-Injected: 1")], "503"),
@@ -187,7 +188,7 @@ fn authenticates_with_passwords_services_and_certificates() {
         compile("a.test/x", &[("auth-type", "basic"), ("auth-secret", "ns/users"), ("auth-realm", "\"Staff\"")]);
     let auth = basic.route("a.test/x").basic_auth.clone().expect("basic");
     assert_eq!((&*auth.realm, &auth.users[..]), ("Staff", &[("ann".to_owned(), "$apr1$salt$hash".to_owned())][..]));
-    assert_eq!(basic.reasons("Ingress ns/web"), ["InvalidSecret"]);
+    assert_eq!(basic.reasons("Ingress ns/web"), ["InvalidSecret", "NarrowProtection"]);
 
     for (url, endpoints, trust) in [
         ("https://$host/oauth2/auth", "ns/open:web", None),
@@ -314,9 +315,9 @@ fn warns_about_whatever_has_no_effect() {
     cluster.ingress("ns/missing", &["a.test/*.php"], &annotations);
     expect![[r#"
         nginx.ingress.kubernetes.io/proxy-body-size must be a size such as 8m, or 0, and has no effect
+        nginx.ingress.kubernetes.io/server-snippet has a directive "gzip" that is not supported as written, and has no effect
         nginx.ingress.kubernetes.io/proxy-buffer-size has no effect
         nginx.ingress.kubernetes.io/cors-max-age has no effect
-        nginx.ingress.kubernetes.io/server-snippet has no effect: snippets are never run
         haproxy.org/auth-type asks for protection that Coracle cannot give, so the routes of this Ingress answer 503
         the path "/*.php" is taken literally; nginx.ingress.kubernetes.io/use-regex makes it a regular expression"#]]
     .assert_eq(&cluster.warnings("Ingress", "ns/missing"));

@@ -97,7 +97,9 @@ impl Fixture {
         }
         let is_in = |object: &Value| {
             Kind::of(object)
-                .map_or(object.kind() == "Node" && collection == "nodes", |kind| kind.collection() == collection)
+                .map_or(matches!((object.kind(), collection), ("Node", "nodes") | ("Service", "services")), |kind| {
+                    kind.collection() == collection
+                })
         };
         let is_named = |object: &Value| {
             [(namespace, object.namespace()), (name, object.name())]
@@ -172,9 +174,15 @@ impl Compiled {
             let Some(found) = found else { return "404".to_owned() };
             let backend = found.backend(request, 30);
             let refused = found.route.closed.or((!found.route.admits(request.client)).then_some(403));
-            match (refused, found.redirect(request), found.target(request), backend) {
+            let outcome = found.outcome.clone().unwrap_or_default();
+            match (
+                refused.or(outcome.refusal),
+                outcome.reply.or(found.redirect(request)),
+                found.target(request),
+                backend,
+            ) {
                 (Some(status), ..) => status.to_string(),
-                (_, Some((status, location)), ..) => format!("{status} {location}"),
+                (_, Some((status, location)), ..) => format!("{status} {location}").trim().to_owned(),
                 (_, _, Err(BadPath), _) => "400".to_owned(),
                 (.., None) => "500".to_owned(),
                 (.., Some(Backend { closed: Some(status), .. })) => status.to_string(),

@@ -75,6 +75,7 @@ fn serves_every_class_of_this_controller_and_no_other() {
     ]);
     cluster.add("IngressClass", "nginx", "spec: {controller: coracle.local/ingress}");
     cluster.annotate("IngressClass", "nginx", "coracle.local/ssl-redirect", "true");
+    cluster.annotate("IngressClass", "nginx", "coracle.local/semantics", "coracle");
     let compiled = cluster.compile();
     compiled.check(&[
         ("coracle.test/", "ns/coracle"),

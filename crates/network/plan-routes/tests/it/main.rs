@@ -6,4 +6,5 @@ mod fixture;
 mod gateway;
 mod incremental;
 mod ingress;
+mod nginx;
 mod ownership;

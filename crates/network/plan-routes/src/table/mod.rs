@@ -1,18 +1,24 @@
 //! Finds the route of a request, and computes its redirect, its rewritten path and its backend.
 
+mod locate;
+
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 use foldhash::HashMap;
 
+use crate::compile::HTTPS_PORT;
 use crate::model::{Host, PathMatch, Rule, Scope, TextMatch, Tls};
 use crate::path::{self, BadPath};
 use crate::pattern::{Budget, Pattern};
 use crate::request::Request;
 use crate::route::{Backend, Canary, PathRewrite, Redirect, Route};
 use crate::shared_map::SharedMap;
+use crate::snippet::Outcome;
+use crate::snippet::evaluate::Means;
 
-/// The hosts of a [`crate::Model`], indexed. A lookup allocates nothing, and reads only rules whose path can match.
+/// The hosts of a [`crate::Model`], indexed. A lookup reads only rules whose path can match, and allocates only for
+/// snippets and unusual paths.
 #[derive(Debug, Default)]
 pub struct Table {
     /// A wildcard's key has no `*`, so that it is a suffix of the names that it covers.
@@ -22,10 +28,13 @@ pub struct Table {
 }
 
 /// The rule that a request matched.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Found<'a> {
     /// What happens to the request.
     pub route: &'a Arc<Route>,
+    /// What snippets have decided, if there are any.
+    pub outcome: Option<Box<Outcome>>,
+    table: &'a Table,
     rule: &'a Rule,
     index: &'a Index,
 }
@@ -63,12 +72,22 @@ impl Table {
 
     /// Returns the rule for a request. The answer is 404 if there is none.
     pub fn route(&self, request: &Request<'_>) -> Option<Found<'_>> {
+        self.route_with_id(request, &String::new)
+    }
+
+    /// Like [`Table::route`], with the value of the variable `$req_id`.
+    pub fn route_with_id(&self, request: &Request<'_>, request_id: &dyn Fn() -> String) -> Option<Found<'_>> {
         let budget = Budget::default();
         self.find((request.local, request.port).into(), request.host, |index, applies| {
-            let rule = index.first(request, applies, &budget);
-            let rule = if budget.is_exceeded() { &*TOO_LONG } else { rule? };
-            Some(Found { route: &rule.route, rule, index })
+            let located = index.locate(request, applies, Means { budget: &budget, request_id });
+            let (rule, outcome) = if budget.is_exceeded() { (&*TOO_LONG, None) } else { located? };
+            Some(Found { route: &rule.route, outcome, table: self, rule, index })
         })
+    }
+
+    /// Returns whether a server name has the semantics of ingress-nginx.
+    pub fn is_nginx(&self, local: SocketAddr, server_name: &str) -> bool {
+        self.find(local, server_name, |index, _| Some(index.host.is_nginx)) == Some(true)
     }
 
     /// Returns what happens to a TLS connection, by its server name in lower case, which is empty without SNI.
@@ -112,6 +131,10 @@ pub(crate) fn covers(pattern: &str, name: &str) -> bool {
     pattern.is_empty() || pattern == name || pattern.strip_prefix('*').is_some_and(|suffix| name.ends_with(suffix))
 }
 
+pub(crate) fn starts_with(path: &str, start: &str, ignores_case: bool) -> bool {
+    path.get(..start.len()).is_some_and(|head| head == start || (ignores_case && head.eq_ignore_ascii_case(start)))
+}
+
 impl Index {
     fn new(host: &Arc<Host>, old: Option<&Index>) -> Index {
         let (literal, folded, regexes) = Default::default();
@@ -124,17 +147,21 @@ impl Index {
                     (&mut index.folded, path.to_ascii_lowercase())
                 }
                 PathMatch::Exact(path) | PathMatch::Prefix(path) => (&mut index.literal, path.clone()),
+                PathMatch::Start(start) => {
+                    let end = start.rfind('/').filter(|end| *end <= REGEX_KEY_BYTES_MAX).unwrap_or(0);
+                    (&mut index.folded, start[..end].to_ascii_lowercase())
+                }
                 PathMatch::Any => (&mut index.literal, String::new()),
                 PathMatch::Regex(source) => (&mut index.folded, regex_key(source)),
             };
             index.key_bytes_max = index.key_bytes_max.max(key.len());
             map.entry(key).or_default().push(position);
-            for source in regexes_of(rule) {
-                let known = index.regexes.get(source).or_else(|| old?.regexes.get(source)).cloned();
-                // The compiler lets no invalid expression into a model.
-                if let Some(regex) = known.or_else(|| Pattern::new(source).map(Arc::new)) {
-                    index.regexes.insert(source.clone(), regex);
-                }
+        }
+        for source in host.rules.iter().chain(host.server.as_deref()).flat_map(regexes_of) {
+            let known = index.regexes.get(source).or_else(|| old?.regexes.get(source)).cloned();
+            // The compiler lets no invalid expression into a model.
+            if let Some(regex) = known.or_else(|| Pattern::new(source).map(Arc::new)) {
+                index.regexes.insert(source.clone(), regex);
             }
         }
         index
@@ -180,7 +207,12 @@ impl Index {
         (match &matches.path {
             PathMatch::Exact(path) => path.len() == request.path.len(),
             PathMatch::Prefix(_) | PathMatch::Any => true,
-            PathMatch::Regex(source) => self.is_match(source, request.path.as_bytes(), budget),
+            PathMatch::Start(start) => starts_with(request.path, start, matches.ignores_case),
+            PathMatch::Regex(source) => {
+                let is_match = |path: &str| self.is_match(source, path.as_bytes(), budget);
+                is_match(request.path)
+                    || (rule.route.is_protected() && path::decoded(request.path).is_some_and(|path| is_match(&path)))
+            }
         }) && matches.method.as_ref().is_none_or(|method| method == request.method)
             && matches.headers.iter().all(has_header)
             && matches.query.iter().all(has_parameter)
@@ -202,6 +234,7 @@ fn regexes_of(rule: &Rule) -> impl Iterator<Item = &String> {
     let canary = rule.route.canary.as_ref().and_then(|canary| canary.header_value.as_ref());
     let values = rule.matches.headers.iter().chain(&rule.matches.query).map(|(_, value)| value).chain(canary);
     let values = values.filter_map(|value| if let TextMatch::Regex(source) = value { Some(source) } else { None });
+    let values = values.chain(rule.route.snippet.iter().flat_map(|snippet| snippet.regexes()));
     values.chain(if let PathMatch::Regex(source) = &rule.matches.path { Some(source) } else { None })
 }
 
@@ -239,6 +272,8 @@ impl<'a> Found<'a> {
         let applies = |redirect: &&Redirect| {
             !(redirect.only_plain && request.https)
                 && redirect.only_path.as_ref().is_none_or(|path| path == request.path)
+                && (!redirect.only_with_tls
+                    || self.table.tls((request.local, HTTPS_PORT).into(), request.host).is_some())
         };
         let redirect = self.route.redirects.iter().find(applies)?;
         if let Some(url) = &redirect.url {
@@ -252,13 +287,19 @@ impl<'a> Found<'a> {
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
         let (host, target) =
             (redirect.host.as_deref().unwrap_or(request.host), self.rewrite(redirect.path.as_ref(), request));
+        let target = target.strip_suffix('/').filter(|_| redirect.drops_slash).unwrap_or(&target);
         Some((redirect.status, format!("{scheme}://{host}{port}{target}")))
     }
 
     /// Returns the path and query for the backend, if they are not the client's.
     pub fn target(&self, request: &Request<'_>) -> Result<Option<String>, BadPath> {
-        let Some(rewrite) = &self.route.rewrite else { return Ok(None) };
-        let target = self.rewrite(Some(rewrite), request);
+        let outcome = self.outcome.as_deref();
+        let rewrite = self.route.rewrite.as_ref().filter(|_| !outcome.is_some_and(|outcome| outcome.is_final));
+        if rewrite.is_none() && outcome.is_none_or(|outcome| outcome.rewritten.is_none()) {
+            return Ok(None);
+        }
+
+        let target = self.rewrite(rewrite, &outcome.map_or(*request, |outcome| outcome.request(request)));
         // A group can complete a `..`.
         path::normalize(target.split('?').next().unwrap_or_default())?;
         Ok(Some(target))

@@ -1,0 +1,132 @@
+//! Turns a path of an Ingress into a rule.
+
+use std::sync::Arc;
+
+use coracle_api_meta::Value;
+
+use super::annotations::NGINX;
+use super::{ACME_PREFIX, Ingress, REGEX_CHARS};
+use crate::compile::REGEX_BYTES;
+use crate::hosts::Site;
+use crate::model::{Match, PathMatch};
+use crate::normalize;
+use crate::objects::text;
+use crate::pattern::is_alternation;
+use crate::precedence::NARROW_PROTECTION;
+use crate::route::Route;
+
+const ACME_SOLVER_PREFIX: &str = "cm-acme-http-solver-";
+const REGEX_OPEN: &str = "^(?i:";
+const REGEX_CLOSE: &str = ")";
+
+impl Ingress<'_, '_> {
+    pub(super) fn add_path(&mut self, site: &mut Site, path: &Value, shared: &Route) {
+        let written = path["path"].as_str().filter(|path| !path.is_empty()).unwrap_or("/");
+        let kind = text(&path["pathType"]);
+        let is_challenge = written.starts_with(ACME_PREFIX)
+            && text(&path["backend"]["service"]["name"]).starts_with(ACME_SOLVER_PREFIX);
+
+        // cert-manager can add its solver to the application's Ingress, whose options are not meant for it.
+        let mut route =
+            if is_challenge { Route { source: shared.source.clone(), ..Route::default() } } else { shared.clone() };
+        route.backends = vec![self.backend(&path["backend"], !is_challenge)];
+        // A solver under another name has no certificate yet either.
+        if written.starts_with(ACME_PREFIX.trim_end_matches('/')) {
+            route.redirects.retain(|redirect| !redirect.only_plain);
+        }
+
+        let found = match (normalize(written), &mut site.nginx) {
+            (Ok(normal), _) if is_challenge => Some(PathMatch::Exact(normal.into_owned())),
+            (_, Some(nginx)) => return self.add_location(nginx, kind, written, route),
+            _ => self.path_match(kind, written, &mut route),
+        };
+        let Some(path) = found else { return };
+        site.has_star |= matches!(&path, PathMatch::Prefix(path) if !path.is_empty()) && written.ends_with("/*");
+        if route.is_protected() && route.closed.is_none() {
+            self.warn_if_narrower(kind, written, &path);
+        }
+        if self.options.canary.is_some() {
+            site.canary_paths.push(PathMatch::Regex([REGEX_OPEN, written, REGEX_CLOSE].concat()));
+        }
+
+        let (length, cookie_path) = match &path {
+            PathMatch::Exact(path) | PathMatch::Prefix(path) if !path.is_empty() => (path.len(), path.as_str()),
+            PathMatch::Regex(_) => (written.trim_end_matches('/').len(), "/"),
+            _ => (0, "/"),
+        };
+        if !is_challenge {
+            self.finish_route(&mut route, written, cookie_path);
+        }
+        site.rules.push((length, Match { path, ..Match::default() }, Arc::new(route)));
+    }
+
+    /// If the expression is not usable, a protected route is closed for all paths that start as it does.
+    pub(super) fn regex_path(&mut self, written: &str, route: &mut Route) -> Option<PathMatch> {
+        self.context.charge(self.item, REGEX_BYTES).then_some(())?;
+        // ingress-nginx anchors only the first alternative.
+        let open = if route.is_nginx && is_alternation(written) { "(?i:^" } else { REGEX_OPEN };
+        let why = match self.context.patterns.check(open, written, REGEX_CLOSE) {
+            Ok(source) => return Some(PathMatch::Regex(source)),
+            Err(why) => why,
+        };
+
+        // Its requests must not reach a rule that is open to all.
+        let start = String::from_iter(
+            written.chars().take_while(|&c| c.is_ascii_alphanumeric() || "/-_".contains(c)).take(100),
+        );
+        let closes = route.is_protected();
+        let result =
+            if closes { format!("paths that start with {start:?} answer 503") } else { "it has no effect".to_owned() };
+        self.context.report(self.item, "InvalidPath", &format!("{why}, so {result}"));
+        route.closed = Some(503);
+        closes.then(|| PathMatch::Regex(format!("^(?i:{start})")))
+    }
+
+    fn path_match(&mut self, kind: &str, written: &str, route: &mut Route) -> Option<PathMatch> {
+        let has_operators = written.contains(REGEX_CHARS);
+        let is_regex = (self.options.use_regex && (kind != "Exact" || has_operators))
+            || (self.options.rewrite_target.is_some() && has_operators);
+        if is_regex && written != "/" {
+            return self.regex_path(written, route);
+        }
+
+        // Other controllers read `/*` as all that follows.
+        let literal = written
+            .strip_suffix('*')
+            .filter(|path| kind == "ImplementationSpecific" && path.ends_with('/'))
+            .unwrap_or(written);
+        let is_doubtful =
+            literal.contains(['*', '(', '[', '|']) || (route.is_protected() && literal.contains(REGEX_CHARS));
+        if is_doubtful && self.options.canary.is_none() {
+            let message =
+                format!("the path {written:?} is taken literally; {NGINX}use-regex makes it a regular expression");
+            self.context.report(self.item, "InvalidPath", &message);
+        }
+        let Ok(path) = normalize(literal) else {
+            self.context.report(self.item, "InvalidPath", &format!("no request can have the path {written:?}"));
+            return None;
+        };
+        Some(if kind == "Exact" {
+            PathMatch::Exact(path.into_owned())
+        } else {
+            PathMatch::Prefix(path.trim_end_matches('/').to_owned())
+        })
+    }
+
+    fn warn_if_narrower(&mut self, kind: &str, written: &str, path: &PathMatch) {
+        let more = match path {
+            PathMatch::Prefix(_) if kind != "Prefix" && !written.ends_with(['/', '*']) => {
+                format!("{written}.php; use the class nginx for that, or else pathType Prefix")
+            }
+            PathMatch::Regex(_) if is_alternation(written) => {
+                "its later alternatives in the middle of a path".to_owned()
+            }
+            _ => return,
+        };
+        self.context.report(
+            self.item,
+            NARROW_PROTECTION,
+            &format!("unlike in ingress-nginx, the path {written:?} does not protect {more}"),
+        );
+    }
+}

@@ -1,0 +1,130 @@
+//! What a comparison with nginx cannot show: warnings, limits, and where Coracle protects more.
+
+use crate::fixture::Fixture;
+
+const NGINX: (&str, &str) = ("kubernetes.io/ingress.class", "nginx");
+const OFFICE: (&str, &str) = ("allowlist-source-range", "10.0.0.0/8");
+
+fn cluster() -> Fixture {
+    let mut cluster = Fixture::new();
+    cluster.add("IngressClass", "nginx", "spec: {controller: coracle.local/ingress}");
+    cluster
+}
+
+#[test]
+fn what_nginx_protects_is_protected_in_its_class_and_reported_in_ours() {
+    for (kind, guarded, open, regex, request) in [
+        ("ImplementationSpecific", "/admin", "/", "false", "/admin.php"),
+        ("ImplementationSpecific", "/private/.+", "/", "true", "/private/a"),
+        ("Prefix", "/admin", "/", "true", "/Administrator"),
+        ("Exact", "/metrics", "/", "true", "/metrics/a"),
+        ("Prefix", "/", "/open/*", "false", "/open/a"),
+    ] {
+        for (class, expected) in [("nginx", "403"), ("coracle", "ns/open")] {
+            let mut cluster = cluster();
+            let ingress = cluster.ingress("ns/guard", &[&format!("a.test{guarded}")], &[(NGINX.0, class), OFFICE]);
+            ingress["spec"]["rules"][0]["http"]["paths"][0]["pathType"] = kind.into();
+            cluster.ingress("ns/open", &[&format!("a.test{open}")], &[(NGINX.0, class), ("use-regex", regex)]);
+
+            let compiled = cluster.compile();
+            compiled.check(&[(&format!("a.test{request}"), expected)]);
+            assert_eq!(
+                compiled.reasons("Ingress ns/guard").contains(&"NarrowProtection"),
+                class == "coracle",
+                "{guarded}"
+            );
+        }
+    }
+}
+
+#[test]
+fn no_spelling_of_a_path_passes_a_guard() {
+    for class in ["nginx", "coracle"] {
+        let mut cluster = cluster();
+        let snippet = r"location ~ \.php$ { deny all; } location = /admin { deny all; } location /. { deny all; }";
+        cluster.ingress("ns/web", &["a.test/"], &[(NGINX.0, class), ("server-snippet", snippet)]);
+        let compiled = cluster.compile();
+        for path in ["/a;b.php", "/;b.php", "/a.php;b", "/a.ph%70", "/a.php%0a", "/admin;a", "/\\admin", "//.git"] {
+            compiled.check(&[(&format!("a.test{path}"), "403"), ("a.test/a;b", "ns/web")]);
+        }
+    }
+}
+
+#[test]
+fn a_directive_is_honoured_or_reported_or_closes_the_route() {
+    let doubling = format!("set $a 12345678; {}", "set $a $a$a;".repeat(100));
+    let deep = "if ($uri) {".repeat(2000) + "return 403;";
+    for (snippet, expected, is_reported) in [
+        ("more_set_headers 'Strict-Transport-Security: max-age=1; includeSubDomains' 'A: deny';", "ns/web", false),
+        ("# deny all;\nadd_header A 'return 403';", "ns/web", false),
+        ("deny 198.51.100.7; allow all;", "403", false),
+        ("rewrite ^ /again last;", "500", false),
+        ("rewrite ^ /a/../b break;", "400", false),
+        (&doubling, "414", false),
+        ("gzip on;", "ns/web", true),
+        ("location / { expires 1d; }", "ns/web", true),
+        ("if ($geoip_city) { set $a 1; }", "ns/web", true),
+        ("more_set_headers 'Content-Length: 0';", "ns/web", true),
+        ("proxy_pass http://other.test;", "ns/web", true),
+        ("include other.conf;", "503", true),
+        ("access_by_lua_block { ngx.exit(403) }", "503", true),
+        ("deny all", "503", true),
+        ("} server { deny all;", "503", true),
+        ("if ($uri ~ '(?!a)') { return 403; }", "503", true),
+        ("set $a 0; if ($geoip_city) { set $a 1; } if ($a) { return 403; }", "503", true),
+        (&deep, "503", true),
+    ] {
+        let mut cluster = cluster();
+        cluster.ingress("ns/web", &["a.test/"], &[("configuration-snippet", snippet)]);
+        assert_eq!(cluster.compile().ask("a.test/"), expected, "{snippet}");
+        assert_eq!(!cluster.warnings("Ingress", "ns/web").is_empty(), is_reported, "{snippet}");
+    }
+}
+
+#[test]
+fn a_server_snippet_guards_all_ingresses_of_its_host_and_no_other_namespace() {
+    for (snippet, expected) in [("deny all;", "403"), ("auth_request /check;", "503")] {
+        let mut cluster = cluster();
+        cluster.ingress("other/web", &["b.test/"], &[]);
+        cluster.ingress("ns/web", &["a.test/"], &[]);
+        cluster.ingress("ns/guard", &["a.test/x", "b.test/x", "*.test/x"], &[("server-snippet", snippet)]);
+        cluster.compile().check(&[("a.test/", expected), ("b.test/", "other/web")]);
+    }
+}
+
+#[test]
+fn an_auth_url_in_another_namespace_is_reported_when_it_is_applied() {
+    let mut cluster = cluster();
+    cluster.add("Service", "auth/login", "spec: {ports: [{port: 80}]}");
+    cluster.ingress("ns/web", &["a.test/"], &[("auth-url", "http://login.auth.svc.cluster.local/check")]);
+    assert!(cluster.warnings("Ingress", "ns/web").contains("coracle.local/share-with does not list ns"));
+    cluster.annotate("Service", "auth/login", "coracle.local/share-with", "ns");
+    assert_eq!(cluster.warnings("Ingress", "ns/web"), "");
+}
+
+#[test]
+fn a_canary_joins_either_form_of_a_path() {
+    for regex in ["true", "false"] {
+        let mut cluster = cluster();
+        for (name, annotations) in [
+            ("ns/main", &[NGINX, ("use-regex", regex)][..]),
+            ("ns/new", &[NGINX, ("canary", "true"), ("canary-weight", "100")]),
+        ] {
+            cluster.ingress(name, &["a.test/app"], annotations)["spec"]["rules"][0]["http"]["paths"][0]["pathType"] =
+                "Prefix".into();
+        }
+        let compiled = cluster.compile();
+        assert!(compiled.plan.reports.is_empty(), "{:?}", compiled.plan.reports);
+        compiled.check(&[("a.test/app/x", "ns/new")]);
+    }
+}
+
+#[test]
+fn a_class_can_change_its_defaults() {
+    let mut cluster = cluster();
+    cluster.ingress("ns/web", &["a.test/"], &[NGINX]);
+    cluster.annotate("IngressClass", "nginx", "coracle.local/hsts", "false");
+    cluster.annotate("IngressClass", "nginx", "coracle.local/max-body-bytes", "5");
+    let route = cluster.compile().route("a.test/");
+    assert_eq!((route.hsts.as_deref(), route.body_bytes_max, route.buffers_request), (None, Some(5), true));
+}
