@@ -30,6 +30,7 @@ impl Engine {
             source: self.mount_source(&mount.source, container.record.first_host_id.unwrap_or(0)),
             target: mount.target.clone(),
             read_only: mount.read_only,
+            writable_submounts: false,
             propagation: match mount.propagation {
                 Propagation::Private => MountPropagation::Private,
                 Propagation::Slave => MountPropagation::HostToContainer,

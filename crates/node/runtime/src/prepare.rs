@@ -288,7 +288,7 @@ pub(crate) fn check_target(target: &Path, source: &MountSource) -> Result<()> {
     let Ok(inside) = plain.strip_prefix("/proc") else { return Ok(()) };
     let is_proc = match source {
         MountSource::Path(path) => host_fs::is_proc(path),
-        MountSource::Image { .. } | MountSource::Tmpfs { .. } => false,
+        _ => false,
     };
     if OVERRIDABLE.iter().any(|name| inside == Path::new(name)) || (inside.as_os_str().is_empty() && is_proc) {
         return Ok(());

@@ -200,6 +200,9 @@ fn enter_pod(spec: &ShimSpec) -> Result<Option<OwnedFd>, Failure> {
     }
     let own_uts = spec.standalone.map_or(spec.netns.is_some(), |standalone| !standalone.host_uts);
     let own_network = spec.standalone.is_some_and(|standalone| standalone.own_network);
+    if let Some(pid) = spec.standalone.and_then(|standalone| standalone.ipc_of) {
+        process::enter(process::namespace_of(pid, Namespace::Ipc)?, Namespace::Ipc)?;
+    }
     own.extend(own_uts.then_some(Namespace::Uts));
     own.extend(own_network.then_some(Namespace::Network));
     let users = match (&spec.users, &spec.netns) {

@@ -14,7 +14,7 @@ const REAL_TIME: (i32, i32) = (34, 64);
 pub fn number(text: &str) -> Option<i32> {
     let upper = text.trim().to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    if let Ok(number) = name.parse::<i32>() {
+    if let Ok(number) = upper.parse::<i32>() {
         return (1..=REAL_TIME.1).contains(&number).then_some(number);
     }
     let name = match name {

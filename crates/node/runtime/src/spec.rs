@@ -57,6 +57,9 @@ pub(crate) struct StandaloneSpec {
     /// Keeps the host's UTS namespace after all.
     #[serde(default)]
     pub host_uts: bool,
+    /// A process whose IPC namespace is joined.
+    #[serde(default)]
+    pub ipc_of: Option<i32>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +70,8 @@ pub(crate) enum PidMode {
     Host,
     /// The PID namespace of another container of the pod.
     Container(String),
+    /// That of a process of another standalone container.
+    Process(i32),
 }
 
 /// Everything a shim needs to run a container.
@@ -97,6 +102,9 @@ pub(crate) struct ContainerSpec {
     pub readonly_paths: Vec<String>,
     /// The directory to mount at `/dev/shm`; `None` for a private tmpfs.
     pub shm: Option<PathBuf>,
+    /// Mounts nothing at `/dev/shm`.
+    #[serde(default)]
+    pub no_shm: bool,
     pub process: ProcessSpec,
     pub cgroup: String,
     pub cgroup_procs: Vec<PathBuf>,
@@ -230,6 +238,13 @@ impl ExecOverrides {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum MountSource {
     Path(PathBuf),
+    /// A path without the mounts below it. Only standalone containers have this and the next.
+    SingleMount(PathBuf),
+    /// A path in a directory, which no symlink may lead out of.
+    Beneath {
+        dir: PathBuf,
+        path: PathBuf,
+    },
     /// The layers of an image and the directory in it to mount.
     Image {
         layers: Vec<PathBuf>,

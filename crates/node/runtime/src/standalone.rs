@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use coracle_cri::{ContainerConfig, Error, NamespaceMode, Result};
-use coracle_host::cgroup::Cgroups;
+use coracle_host::cgroup::{Cgroups, DeviceRule};
 use coracle_host::{Context as _, caps};
 use coracle_image::ImageConfig;
 
@@ -38,6 +38,19 @@ pub enum Network {
     Existing(PathBuf),
 }
 
+/// What a container shares with others, apart from the network.
+#[derive(Debug, Clone, Default)]
+pub struct Sharing {
+    /// A process whose PID namespace it joins.
+    pub pid_of: Option<i32>,
+    /// A process whose IPC namespace it joins.
+    pub ipc_of: Option<i32>,
+    /// The directory to mount at `/dev/shm`, in place of a new tmpfs.
+    pub shm: Option<PathBuf>,
+    /// Mounts neither.
+    pub no_shm: bool,
+}
+
 /// Everything needed to run a container once.
 #[derive(Debug, Clone)]
 pub struct Container {
@@ -59,6 +72,10 @@ pub struct Container {
     pub ulimits: Vec<Ulimit>,
     /// The network namespace that it runs in.
     pub network: Network,
+    /// Its other namespaces.
+    pub sharing: Sharing,
+    /// The devices that it may use beyond those of `config`.
+    pub device_rules: Vec<DeviceRule>,
     /// Dotted names and values, set in its namespaces.
     pub sysctls: Vec<(String, String)>,
     /// An existing cgroup.
@@ -106,7 +123,7 @@ impl Shim {
 }
 
 fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Result<ContainerSpec, Failure> {
-    let Container { root, config, .. } = container;
+    let Container { root, config, sharing, .. } = container;
     let context = &config.linux.security_context;
     let base = root.prepare()?;
     let tables = root.user_tables().map_err(internal)?;
@@ -114,22 +131,30 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Resu
     for group in &container.groups {
         user.groups.push(tables.group(group).map_err(Error::InvalidArgument)?);
     }
+    user.groups.sort_unstable();
+    user.groups.dedup();
     let own_caps = caps::effective().map_err(internal)?;
     let host = ProcessHost { hostname: &container.hostname, own_caps, instance: &container.instance };
     let mut process = prepare::process(config, &ImageConfig::default(), &user, host)?;
     process.terminal_size = container.terminal_size;
     process.ulimits.clone_from(&container.ulimits);
-    let (devices, device_rules) = prepare::devices(config)?;
+    let (devices, mut device_rules) = prepare::devices(config)?;
+    device_rules.extend(container.device_rules.iter().filter(|_| !context.privileged).cloned());
     let group = cgroups.group(&container.cgroup).map_err(internal)?;
     group.set_devices(&device_rules).map_err(internal)?;
     Ok(ContainerSpec {
         devices,
         init: container.init,
         privileged: context.privileged,
-        pid: if context.namespaces.pid == NamespaceMode::Node { PidMode::Host } else { PidMode::Own },
+        pid: if context.namespaces.pid == NamespaceMode::Node {
+            PidMode::Host
+        } else {
+            sharing.pid_of.map_or(PidMode::Own, PidMode::Process)
+        },
         masked_paths: context.masked_paths.clone(),
         readonly_paths: context.readonly_paths.clone(),
-        shm: (context.namespaces.ipc == NamespaceMode::Node).then(|| "/dev/shm".into()),
+        shm: (context.namespaces.ipc == NamespaceMode::Node).then(|| "/dev/shm".into()).or_else(|| sharing.shm.clone()),
+        no_shm: sharing.no_shm,
         process,
         cgroup: container.cgroup.clone(),
         cgroup_procs: group.procs_files(),
@@ -152,7 +177,8 @@ fn shim_spec(container: &Container) -> ShimSpec {
     ShimSpec {
         sandbox_id: id_of(dir),
         netns: if let Network::Existing(path) = &container.network { Some(path.clone()) } else { None },
-        own_ipc: container.config.linux.security_context.namespaces.ipc != NamespaceMode::Node,
+        own_ipc: container.config.linux.security_context.namespaces.ipc != NamespaceMode::Node
+            && container.sharing.ipc_of.is_none(),
         hostname: container.hostname.clone(),
         shared_pid: false,
         sysctls: defaults.chain(container.sysctls.iter().cloned()).collect(),
@@ -165,6 +191,7 @@ fn shim_spec(container: &Container) -> ShimSpec {
             owner_pid: rustix::process::getpid().as_raw_pid(),
             own_network,
             host_uts: container.host_uts,
+            ipc_of: container.sharing.ipc_of,
         }),
     }
 }

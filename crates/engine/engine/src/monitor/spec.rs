@@ -33,7 +33,7 @@ pub(super) fn container(
     for (source, target, read_only) in files {
         if !config.mounts.iter().any(|mount| mount.target == target) {
             let (source, propagation) = (MountSource::Path(source), cri::MountPropagation::Private);
-            root.mounts.push(Mount { source, target, read_only, propagation });
+            root.mounts.push(Mount { source, target, read_only, writable_submounts: false, propagation });
         }
     }
     if let Some(size) = config.shm_size {
@@ -41,7 +41,13 @@ pub(super) fn container(
         let source = MountSource::Tmpfs { options, exec: false };
         root.mounts.insert(
             0,
-            Mount { source, target: "/dev/shm".into(), read_only: false, propagation: cri::MountPropagation::Private },
+            Mount {
+                source,
+                target: "/dev/shm".into(),
+                read_only: false,
+                writable_submounts: false,
+                propagation: cri::MountPropagation::Private,
+            },
         );
     }
     let domain = (!config.domainname.is_empty()).then(|| ("kernel.domainname".to_owned(), config.domainname.clone()));
@@ -55,6 +61,8 @@ pub(super) fn container(
         init: config.init,
         ulimits: config.ulimits.clone(),
         network,
+        sharing: standalone::Sharing::default(),
+        device_rules: Vec::new(),
         sysctls: config.sysctls.clone().into_iter().chain(domain).collect(),
         cgroup: engine.names.cgroup(container.id()),
         terminal_size,

@@ -36,11 +36,14 @@ pub(super) fn set_up(root: impl AsFd, spec: &ContainerSpec, shm: Option<OwnedFd>
     let options = [("newinstance", ""), ("ptmxmode", "0666"), ("mode", "0620"), ("gid", &tty)];
     attach_dir(&root, "/dev/pts", &mount::filesystem("devpts", &options, noexec)?)?;
     let restricted = NewAttributes { nosuid: true, noexec: true, nodev: true, ..NewAttributes::default() };
-    let shm = match shm {
-        Some(shm) => shm,
-        None => mount::filesystem("tmpfs", &[("mode", "1777"), ("size", "65536k")], restricted)?,
-    };
-    attach_dir(&root, "/dev/shm", &shm)?;
+    match shm {
+        _ if spec.no_shm => {}
+        Some(shm) => attach_dir(&root, "/dev/shm", &shm)?,
+        None => {
+            let shm = mount::filesystem("tmpfs", &[("mode", "1777"), ("size", "65536k")], restricted)?;
+            attach_dir(&root, "/dev/shm", &shm)?;
+        }
+    }
     match super::rootfs::new_or_of_host("mqueue", "/dev/mqueue", restricted) {
         // The host has not mounted its own either.
         Err(error) if error.is_not_found() => {}

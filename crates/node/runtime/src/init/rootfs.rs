@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_host::mount::{self, Attributes, NewAttributes, OverlayUpper};
 use coracle_host::{Context, Error, Result, fs as host_fs, process, rootless};
-use rustix::fs::{AtFlags, Mode, OFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
 use super::{Failure, SharedPidNamespace, dev};
@@ -38,7 +38,9 @@ pub(super) fn enter(
     for (volume, tree) in spec.mounts.iter().zip(volumes) {
         attach_volume(&root, volume, &tree).map_err(|error| {
             let source = match &volume.source {
-                MountSource::Path(path) => path.display().to_string(),
+                MountSource::Path(path) | MountSource::SingleMount(path) | MountSource::Beneath { path, .. } => {
+                    path.display().to_string()
+                }
                 MountSource::Image { .. } => "image".to_owned(),
                 MountSource::Tmpfs { .. } => "tmpfs".to_owned(),
             };
@@ -68,7 +70,9 @@ pub(crate) fn enter_files(spec: &ContainerSpec, users: Option<&OwnedFd>) -> std:
     mount_layers(&spec.layers, Some(upper), spec, users)?;
     let root = host_fs::open_dir(&spec.rootfs)?;
     for volume in &spec.mounts {
-        if let MountSource::Path(path) = &volume.source {
+        if let MountSource::Path(path) | MountSource::SingleMount(path) | MountSource::Beneath { path, .. } =
+            &volume.source
+        {
             attach_volume(&root, volume, &open_host_path(volume, path, users)?)?;
         }
     }
@@ -103,7 +107,9 @@ fn open_host_trees(
     users: Option<&OwnedFd>,
 ) -> std::result::Result<Vec<Option<OwnedFd>>, Failure> {
     let host_trees = spec.mounts.iter().map(|volume| match &volume.source {
-        MountSource::Path(path) => open_host_path(volume, path, users).map(Some),
+        MountSource::Path(path) | MountSource::SingleMount(path) | MountSource::Beneath { path, .. } => {
+            open_host_path(volume, path, users).map(Some)
+        }
         MountSource::Tmpfs { options, exec } => open_tmpfs(volume, options, *exec).map(Some),
         MountSource::Image { .. } => Ok(None),
     });
@@ -275,7 +281,11 @@ fn cgroups(root: &OwnedFd, spec: &ContainerSpec) -> Result<()> {
 }
 
 fn open_host_path(volume: &MountSpec, path: &Path, users: Option<&OwnedFd>) -> std::result::Result<OwnedFd, Failure> {
-    let tree = mount::clone_tree(path, true).map_err(|error| {
+    let cloned = match &volume.source {
+        MountSource::Beneath { dir, .. } => open_beneath(dir, path).and_then(|file| mount::clone_tree_of(file, true)),
+        source => mount::clone_tree(path, !matches!(source, MountSource::SingleMount(_))),
+    };
+    let tree = cloned.map_err(|error| {
         Failure::during(&format!("error mounting {:?} to rootfs at {:?}", path, volume.target), error)
     })?;
     if let Some(users) = users {
@@ -298,9 +308,24 @@ fn open_host_path(volume: &MountSpec, path: &Path, users: Option<&OwnedFd>) -> s
     Ok(tree)
 }
 
+/// The messages are Docker's.
+fn open_beneath(dir: &Path, path: &Path) -> Result<OwnedFd> {
+    /// The kernel asks for another attempt if anything on the host is renamed or mounted while it follows a `..`.
+    const ATTEMPTS_MAX: usize = 64;
+
+    let dir = host_fs::open_dir(dir)?;
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+    let open = |_| rustix::fs::openat2(&dir, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve);
+    match (0..ATTEMPTS_MAX).map(open).find(|result| !matches!(result, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN)) {
+        Err(Errno::XDEV) => Err(Error::new("path concatenation escapes the base directory", libc::EXDEV)),
+        result => result.context(|| format!("cannot access path {}", path.display())),
+    }
+}
+
 fn open_tmpfs(volume: &MountSpec, options: &[(String, String)], exec: bool) -> std::result::Result<OwnedFd, Failure> {
-    let options = options.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect::<Vec<_>>();
-    let attributes = NewAttributes { readonly: volume.readonly, noexec: !exec, ..RESTRICTED };
+    let mut options = options.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect::<Vec<_>>();
+    let [nosuid, nodev] = ["suid", "dev"].map(|flag| options.extract_if(.., |(name, _)| *name == flag).count() == 0);
+    let attributes = NewAttributes { readonly: volume.readonly, noexec: !exec, nosuid, nodev };
     mount::filesystem("tmpfs", &options, attributes)
         .map_err(|error| Failure::during(&format!("error mounting \"tmpfs\" to rootfs at {:?}", volume.target), error))
 }

@@ -203,6 +203,7 @@ impl Shim {
             PidMode::Own | PidMode::Host => None,
             PidMode::Pod => Some(self.pod_pid.ok_or_else(|| Error::new("join the pod's PID namespace", libc::ESRCH))?),
             PidMode::Container(target) => Some(self.running_pid(target)?),
+            PidMode::Process(pid) => Some(*pid),
         };
         if let Some(oci) = &spec.oci {
             let Cloned::Parent(pid) = process::clone_process(&[Namespace::Mount])? else {
@@ -216,7 +217,9 @@ impl Shim {
             Some(pid) if self.users.is_none() => {
                 let pids = process::namespace_of(pid, Namespace::Pid)?;
                 let (proc, mounts) = match &spec.pid {
-                    PidMode::Container(_) => ("/proc".into(), Some(process::namespace_of(pid, Namespace::Mount)?)),
+                    PidMode::Container(_) | PidMode::Process(_) => {
+                        ("/proc".into(), Some(process::namespace_of(pid, Namespace::Mount)?))
+                    }
                     _ => (proc_of(&self.spec), None),
                 };
                 (None, Some(init::SharedPidNamespace { pids, proc, mounts }))

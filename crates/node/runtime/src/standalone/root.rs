@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use coracle_cri::{MountPropagation, Result};
+use coracle_cri::{ContainerSecurityContext, Error, MountPropagation, Result};
 use coracle_host::process::{self, Namespace};
 use coracle_host::userns::{self, IdMap};
 use coracle_host::{fs as host_fs, mount, rootless};
@@ -47,6 +47,8 @@ pub struct Mount {
     pub target: PathBuf,
     /// Forbids writes through the mount.
     pub read_only: bool,
+    /// Exempts the mounts below it from `read_only`.
+    pub writable_submounts: bool,
     /// All but the default need [`super::share_mount`].
     pub propagation: MountPropagation,
 }
@@ -56,9 +58,18 @@ pub struct Mount {
 pub enum MountSource {
     /// A file or directory of the host.
     Path(PathBuf),
+    /// Like [`Self::Path`], without the mounts below it.
+    SingleMount(PathBuf),
+    /// A part of a directory that containers can write.
+    Beneath {
+        /// No symlink may lead out of it.
+        dir: PathBuf,
+        /// Relative to `dir`.
+        path: PathBuf,
+    },
     /// A new tmpfs with these options.
     Tmpfs {
-        /// Names and values, such as `size` and `64m`.
+        /// Names and values, such as `size` and `64m`. `suid` and `dev` have no value.
         options: Vec<(String, String)>,
         /// Allows executing files on it.
         exec: bool,
@@ -83,6 +94,13 @@ impl Root {
         let users = users.map(|owned| owned.user);
         init::enter_files(&spec, users.as_ref()).map_err(internal)?;
         users.map_or(Ok(()), |users| init::enter_user_namespace(&users).map_err(internal))
+    }
+
+    /// Returns the user and group IDs that `user[:group]` has in these files.
+    pub fn ids_of(&self, user: &str) -> Result<(u32, u32)> {
+        let tables = self.user_tables().map_err(internal)?;
+        let user = tables.resolve(&ContainerSecurityContext::default(), user).map_err(Error::InvalidArgument)?;
+        Ok((user.uid, user.gid))
     }
 
     /// Creates the directories of the overlay, and returns the part of a spec that describes the root.
@@ -118,6 +136,8 @@ impl Root {
     fn mount_spec(&self, mount: &Mount) -> Result<MountSpec> {
         let source = match &mount.source {
             MountSource::Path(path) => spec::MountSource::Path(path.clone()),
+            MountSource::SingleMount(path) => spec::MountSource::SingleMount(path.clone()),
+            MountSource::Beneath { dir, path } => spec::MountSource::Beneath { dir: dir.clone(), path: path.clone() },
             MountSource::Tmpfs { options, exec } => {
                 let owner = self.users.iter().flat_map(|map| [("uid", map.uid(0)), ("gid", map.gid(0))]);
                 let owner = owner.map(|(name, id)| (name.to_owned(), id.to_string()));
@@ -129,7 +149,7 @@ impl Root {
             source,
             target: mount.target.clone(),
             readonly: mount.read_only,
-            recursive_readonly: mount.read_only,
+            recursive_readonly: mount.read_only && !mount.writable_submounts,
             propagation: mount.propagation.into(),
         })
     }
