@@ -121,6 +121,16 @@ impl ImageStore {
         })
     }
 
+    /// Removes all names of an image, and keeps the image.
+    pub fn untag(&self, id: &Digest) -> Result<()> {
+        self.update_index(|index| {
+            if let Some(found) = index.images.get_mut(id) {
+                found.tags.clear();
+                found.digests.clear();
+            }
+        })
+    }
+
     /// Keeps an image from being removed by the kubelet's garbage collection.
     pub fn pin(&self, image: &str) -> Result<()> {
         let record = self.find(image).ok_or_else(|| not_found(image))?;
