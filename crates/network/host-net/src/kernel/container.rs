@@ -4,13 +4,51 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use ipnet::IpNet;
+use nlink::netlink::link::{BridgePortConfig, MacvlanLink, MacvlanMode};
+use nlink::netlink::namespace::Netns;
 use nlink::{Ipv4Route, Ipv6Route};
 
 use super::{Kernel, links, pod};
-use crate::Result;
 use crate::error::Context;
+use crate::{Error, Result};
 
 impl Kernel {
+    /// Returns whether the host has an interface of this name.
+    pub async fn has_interface(&self, name: &str) -> Result<bool> {
+        Ok(links::link(&self.route, name).await?.is_some())
+    }
+
+    /// Creates a macvlan interface on `parent`, in one of the modes of ip-link(8).
+    pub async fn add_macvlan(&self, name: &str, parent: &str, mode: &str, mac: [u8; 6]) -> Result<()> {
+        let mode = match mode {
+            "bridge" => MacvlanMode::Bridge,
+            "private" => MacvlanMode::Private,
+            "vepa" => MacvlanMode::Vepa,
+            "passthru" => MacvlanMode::Passthru,
+            _ => return Err(Error::Invalid(format!("unknown macvlan mode {mode}"))),
+        };
+        let link = MacvlanLink::with_parent_index(name, links::index(&self.route, parent).await?);
+        self.route.add_link(link.mode(mode).address(mac)).await.context(|| format!("create a macvlan on {parent}"))
+    }
+
+    /// Moves an interface of the host into the namespace, and names it `interface` there.
+    pub async fn move_interface(&self, name: &str, netns: &Path, interface: &str) -> Result<()> {
+        let what = || format!("move {name} into {}", netns.display());
+        let namespace = Netns::from_path(netns).context(what)?;
+        let index = links::index(&self.route, name).await?;
+        self.route.set_link_netns_fd_by_index(index, &namespace).await.context(what)?;
+
+        let route = pod::open(netns)?;
+        route.set_link_name_by_index(links::index(&route, name).await?, interface).await.context(what)
+    }
+
+    /// Keeps a port of a bridge from exchanging frames with the other isolated ports.
+    pub async fn isolate_port(&self, name: &str) -> Result<()> {
+        let index = links::index(&self.route, name).await?;
+        let isolated = self.route.set_bridge_port_by_index(index, BridgePortConfig::new().isolated(true)).await;
+        isolated.context(|| format!("isolate {name}"))
+    }
+
     /// Brings an interface of the namespace up with these addresses, whose networks are on its link.
     pub async fn configure_interface(netns: &Path, interface: &str, addresses: &[IpNet]) -> Result<()> {
         let route = pod::open(netns)?;
