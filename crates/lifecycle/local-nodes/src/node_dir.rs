@@ -57,7 +57,9 @@ impl NodeDir {
     }
 
     pub fn has_volumes(&self) -> bool {
-        std::fs::read_dir(self.data_dir.volumes()).is_ok_and(|mut entries| entries.next().is_some())
+        let disks = std::fs::read_dir(self.data_dir.root().join(coracle_well_known::volume_dirs::DISKS_DIR));
+        let mut dirs = disks.into_iter().flatten().flatten().map(|disk| disk.path()).chain([self.data_dir.volumes()]);
+        dirs.any(|dir| std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()))
     }
 
     /// Deletes the directory of a node that is powered off. The record goes last, so that this can be repeated.

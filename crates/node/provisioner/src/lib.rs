@@ -24,6 +24,7 @@ mod volume;
 pub use class::{ensure_class, remove_class};
 pub use requests::DIRECTORY_ANNOTATION;
 pub use run::run;
+pub use volume::allows;
 
 /// The value of `provisioner` in StorageClasses.
 pub const PROVISIONER: &str = names::LOCAL_PATH_PROVISIONER;

@@ -75,9 +75,13 @@ impl Reconcile for Directories {
             return self.publish(&node).await.map(|()| None);
         }
         let Some(operation) = requests_of(&node).remove(&request.key) else { return Ok(None) };
-        let path = self.config.volumes_dir.join(&request.key);
+        let volumes_dir = self.config.volumes_dir.clone();
+        let name = request.key.clone();
         let error = tokio::task::spawn_blocking(move || {
-            execute(&path, operation).err().map(|error| format!("{}: {error}", path.display()))
+            let path = coracle_well_known::volume_dirs::path(&volumes_dir, &name);
+            // Also for a removal, which would seem to succeed.
+            let checked = coracle_volumes::check_disk_of(&volumes_dir, &name);
+            checked.and_then(|()| execute(&path, operation)).err().map(|error| format!("{}: {error}", path.display()))
         });
         let error = error.await.unwrap_or_else(|error| Some(error.to_string()));
         locked(&self.results).insert(request.key, Outcome::new(operation, error.as_deref()));
@@ -111,8 +115,6 @@ impl Directories {
 }
 
 fn execute(path: &Path, operation: Operation) -> std::io::Result<()> {
-    // Also for a removal, which would seem to succeed.
-    path.parent().map_or(Ok(()), coracle_volumes::check_disk)?;
     match operation {
         Operation::Create(bytes) => coracle_volumes::create_volume_dir(path, bytes),
         Operation::Resize(bytes) => coracle_volumes::set_quota(path, bytes),

@@ -37,7 +37,7 @@ pub(crate) fn place(claim: &PersistentVolumeClaim, class: &StorageClass, nodes: 
     if !volume::awaits_volume(claim) || class.provisioner != PROVISIONER {
         return Placement::Keep;
     }
-    if let Some(reason) = volume::unsupported_reason(claim) {
+    if let Some(reason) = volume::unsupported_reason(claim, class) {
         return Placement::Reject(reason);
     }
     let Some(selected) = claim.annotation(SELECTED_NODE) else {
@@ -158,17 +158,17 @@ impl Planner<'_> {
     }
 
     fn add_claim(&mut self, claim: &PersistentVolumeClaim, class: &StorageClass) {
-        let is_supported = class.provisioner == PROVISIONER && volume::unsupported_reason(claim).is_none();
+        let is_supported = class.provisioner == PROVISIONER && volume::unsupported_reason(claim, class).is_none();
         let Some(dir) = directory_of(self.node).filter(|_| is_supported && volume::allows(class, self.node)) else {
             return;
         };
-        let (name, reference) = (volume::dir_name(claim), reference_to(claim));
+        let (name, reference) = (volume::dir_name(claim, class), reference_to(claim));
         // Until the node has discarded the directory, its result may be that of an earlier request to create it.
         let is_discarded = self.results.get(&name).is_some_and(|outcome| outcome.operation == Operation::Discard);
         if self.asked.get(&name) == Some(&Operation::Discard) && !is_discarded {
             return;
         }
-        let path = dir.join(&name);
+        let path = coracle_well_known::volume_dirs::path(dir, &name);
         match self.ask(&name, Operation::Create(volume::requested(claim).map_or(0, bytes))) {
             None => {}
             Some(Some(error)) => self.warn(reference, "ProvisioningFailed", provisioning_failed(class.name(), &error)),
@@ -181,9 +181,9 @@ impl Planner<'_> {
     }
 
     fn announce(&mut self, claim: &PersistentVolumeClaim, class: &StorageClass, path: &Path) {
-        for name in class.parameters.iter().flat_map(|all| all.keys()) {
+        for name in class.parameters.iter().flat_map(|all| all.keys()).filter(|name| *name != volume::DISK) {
             let message = format!(
-                "{PROVISIONER} takes no parameters: {name:?} has no effect, and the volume is {}",
+                "{PROVISIONER} takes only the parameter disk: {name:?} has no effect, and the volume is {}",
                 path.display()
             );
             self.warn(reference_to(claim), "UnknownParameter", message);

@@ -10,14 +10,14 @@ use std::path::Path;
 pub(crate) use coracle_api_access::admission::node_isolation::VOLUME_REQUESTS as REQUESTS_ANNOTATION;
 use coracle_api_types::Object as _;
 use coracle_json::{Value, json};
-use coracle_well_known::names;
+use coracle_well_known::{names, volume_dirs};
 use k8s_openapi::api::core::v1::Node;
 
 /// The annotation in which a node that serves requests names its volumes directory.
 pub const DIRECTORY_ANNOTATION: &str = names::VOLUMES_DIRECTORY;
 pub(crate) const RESULTS_ANNOTATION: &str = names::VOLUME_RESULTS;
-/// Linux's `NAME_MAX`.
-pub(crate) const NAME_BYTES_MAX: usize = 255;
+/// Begins a request for a named disk, so that a node of release 0.3.0 skips it and does not use its default disk.
+const ON_DISK: &str = "on disk: ";
 const PATH_BYTES_MAX: usize = 3072;
 const ERROR_CHARS_MAX: usize = 400;
 
@@ -81,7 +81,7 @@ pub(crate) fn directory_of(node: &Node) -> Option<&Path> {
 }
 
 pub(crate) fn requests_of(node: &Node) -> Requests {
-    entries(node, REQUESTS_ANNOTATION, |request| Operation::parse(request.as_str()?))
+    entries(node, REQUESTS_ANNOTATION, |request| Operation::parse(request.as_str()?.trim_start_matches(ON_DISK)))
 }
 
 pub(crate) fn results_of(node: &Node) -> Results {
@@ -92,7 +92,9 @@ pub(crate) fn results_of(node: &Node) -> Results {
 
 /// Returns a merge patch of the Node.
 pub(crate) fn requests_patch(requests: &Requests) -> Value {
-    patch(REQUESTS_ANNOTATION, requests, |operation| operation.to_string().into())
+    patch(REQUESTS_ANNOTATION, requests, |name, operation| {
+        format!("{}{operation}", volume_dirs::disk_of(name).map_or("", |_| ON_DISK)).into()
+    })
 }
 
 /// Returns a merge patch of the Node.
@@ -100,7 +102,7 @@ pub(crate) fn results_patch(results: &Results) -> Value {
     patch(
         RESULTS_ANNOTATION,
         results,
-        |outcome| json!({"request": outcome.operation.to_string(), "error": outcome.error}),
+        |_, outcome| json!({"request": outcome.operation.to_string(), "error": outcome.error}),
     )
 }
 
@@ -113,7 +115,7 @@ fn entries<T>(node: &Node, annotation: &str, parse: impl Fn(&Value) -> Option<T>
     named.filter_map(|(name, value)| Some((name.clone(), parse(value)?))).collect()
 }
 
-fn patch<T>(annotation: &str, entries: &BTreeMap<String, T>, encode: impl Fn(&T) -> Value) -> Value {
-    let object: Value = entries.iter().map(|(name, entry)| (name.clone(), encode(entry))).collect();
+fn patch<T>(annotation: &str, entries: &BTreeMap<String, T>, encode: impl Fn(&str, &T) -> Value) -> Value {
+    let object: Value = entries.iter().map(|(name, entry)| (name.clone(), encode(name, entry))).collect();
     json!({"metadata": {"annotations": {(annotation): (!entries.is_empty()).then(|| object.to_string())}}})
 }

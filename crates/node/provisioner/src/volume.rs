@@ -5,17 +5,19 @@ use std::path::{Path, PathBuf};
 use coracle_api_meta::Quantity;
 use coracle_api_types::Object;
 use coracle_json::{Value, json};
+use coracle_well_known::{names, volume_dirs};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::PROVISIONER;
-use crate::requests::NAME_BYTES_MAX;
 
 pub(crate) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 pub(crate) const STORAGE_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// Keeps a PV until its directory is removed, even if the PV is deleted first.
 pub(crate) const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
+/// The one parameter of a class.
+pub(crate) const DISK: &str = "disk";
 const HOST_NAME: &str = "kubernetes.io/hostname";
 /// The deprecated annotation, which takes precedence over `spec.storageClassName`.
 const BETA_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
@@ -44,8 +46,18 @@ pub(crate) fn name_for(claim: &PersistentVolumeClaim) -> String {
 }
 
 /// Returns the name of the directory that a PVC gets.
-pub(crate) fn dir_name(claim: &PersistentVolumeClaim) -> String {
-    format!("{}_{}_{}", name_for(claim), claim.namespace(), claim.name()).chars().take(NAME_BYTES_MAX).collect()
+pub(crate) fn dir_name(claim: &PersistentVolumeClaim, class: &StorageClass) -> String {
+    volume_dirs::name(&format!("{}_{}_{}", name_for(claim), claim.namespace(), claim.name()), None, disk_of(class))
+}
+
+fn disk_of(class: &StorageClass) -> Option<&str> {
+    class.parameters.as_ref()?.get(DISK).map(String::as_str)
+}
+
+/// Returns whether a PVC is to be a copy of another one in its namespace.
+fn is_clone(claim: &PersistentVolumeClaim) -> bool {
+    let source = claim.spec.as_ref().and_then(|spec| spec.data_source.as_ref());
+    source.is_some_and(|it| it.kind == "PersistentVolumeClaim" && it.api_group.as_deref().is_none_or(str::is_empty))
 }
 
 /// Returns the name of the PV in a [`dir_name`].
@@ -54,7 +66,8 @@ pub(crate) fn name_of_dir(dir_name: &str) -> &str {
 }
 
 /// Whether the class allows volumes on the node. Source: `MatchTopologySelectorTerms`.
-pub(crate) fn allows(class: &StorageClass, node: &Node) -> bool {
+#[must_use]
+pub fn allows(class: &StorageClass, node: &Node) -> bool {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
     terms.is_empty()
         || terms.iter().filter_map(|term| term.match_label_expressions.as_ref().filter(|all| !all.is_empty())).any(
@@ -62,7 +75,13 @@ pub(crate) fn allows(class: &StorageClass, node: &Node) -> bool {
         )
 }
 
-pub(crate) fn unsupported_reason(claim: &PersistentVolumeClaim) -> Option<String> {
+pub(crate) fn unsupported_reason(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<String> {
+    if let Some(disk) = disk_of(class).filter(|disk| !coracle_api_meta::names::is_dns1123_label(disk).is_empty()) {
+        return Some(format!(
+            "the disk {disk:?} is not a name such as ssd-1, for an entry of disks/ in the data directory"
+        ));
+    }
+
     let spec = claim.spec.as_ref()?;
     let modes = spec.access_modes.as_deref().unwrap_or_default();
     if spec.selector.is_some() {
@@ -71,8 +90,8 @@ pub(crate) fn unsupported_reason(claim: &PersistentVolumeClaim) -> Option<String
     if spec.volume_mode.as_deref() == Some("Block") {
         return Some(format!("{PROVISIONER} does not support block volume provisioning"));
     }
-    if spec.data_source.is_some() || spec.data_source_ref.is_some() {
-        return Some("a data source is not supported".to_owned());
+    if (spec.data_source.is_some() || spec.data_source_ref.is_some()) && !is_clone(claim) {
+        return Some("a data source other than a PersistentVolumeClaim is not supported".to_owned());
     }
     if modes.iter().any(|mode| mode != "ReadWriteOnce" && mode != "ReadWriteOncePod") {
         return Some("only support ReadWriteOnce and ReadWriteOncePod access modes".to_owned());
@@ -106,6 +125,12 @@ pub(crate) fn object(path: &Path, claim: &PersistentVolumeClaim, class: &Storage
             "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
         },
     });
+    if is_clone(claim) {
+        // Until it is filled, the PV is reserved for a name that no PVC can have.
+        let reserved = json!({"namespace": claim.namespace(), "name": format!("{}:cloning", claim.name())});
+        let owner = std::mem::replace(&mut volume["spec"]["claimRef"], reserved);
+        volume["metadata"]["annotations"][names::VOLUME_CLONE_FOR] = owner.to_string().into();
+    }
     if let Some(options) = &class.mount_options {
         volume["spec"]["mountOptions"] = json!(options);
     }
@@ -201,6 +226,7 @@ pub(crate) fn node_names(volume: &PersistentVolume) -> impl Iterator<Item = &str
 pub(crate) fn managed_dir<'a>(volume: &'a PersistentVolume, volumes_dir: &Path) -> Option<&'a str> {
     let path = Path::new(&volume.spec.as_ref()?.local.as_ref()?.path);
     let name = path.file_name()?.to_str()?;
-    (path.parent()?.file_name() == volumes_dir.file_name() && name.starts_with(&format!("{}_", volume.name())))
-        .then_some(name)
+    (path.parent()?.file_name() == volume_dirs::parent(volumes_dir, name).file_name()
+        && name.starts_with(&format!("{}_", volume.name())))
+    .then_some(name)
 }

@@ -6,6 +6,8 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use coracle_well_known::volume_dirs;
+
 /// In the data directory: the mount point that the volumes were last seen on, relative to it if it is inside.
 const RECORD_FILE: &str = "node/volumes-disk";
 /// The same for the volumes of containers, in `engine`.
@@ -19,6 +21,16 @@ static RECORDING: Mutex<()> = Mutex::new(());
 /// disk if it is.
 pub fn check_disk(claims_dir: &Path) -> io::Result<()> {
     check(claims_dir, RECORD_FILE)
+}
+
+/// Like [`check_disk`], for the disk of the volume whose directory is `name`. A disk that a StorageClass names must exist.
+pub fn check_disk_of(claims_dir: &Path, name: &str) -> io::Result<()> {
+    let Some(disk) = volume_dirs::disk_of(name) else { return check_disk(claims_dir) };
+    let dir = volume_dirs::parent(claims_dir, name);
+    if !dir.is_dir() {
+        return Err(io::Error::other(format!("the node has no disk {disk}: mount or link it at {}", dir.display())));
+    }
+    check(&dir, &format!(".{disk}.mount"))
 }
 
 /// Like [`check_disk`], for the volumes of containers.

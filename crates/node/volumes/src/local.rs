@@ -4,6 +4,7 @@ use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use coracle_well_known::volume_dirs;
 use serde::{Deserialize, Serialize};
 
 use crate::{Incoming, remove_volume_dir, tree};
@@ -53,11 +54,19 @@ impl Volumes {
 
     /// Returns all volumes, sorted. Other files in their directories are not listed.
     pub fn list(&self) -> io::Result<Vec<VolumeId>> {
-        let claims = names_in(&self.claims_dir)?.into_iter().filter(|name| is_claim_dir(name)).map(VolumeId::Claim);
+        let mut names = names_in(&self.claims_dir)?;
+        let disks = self.claims_dir.with_file_name(volume_dirs::DISKS_DIR);
+        // That directory is the user's, and one broken disk must not hide the volumes of the others.
+        for disk in names_in(&disks).into_iter().flatten() {
+            names.extend(names_in(&disks.join(disk)).into_iter().flatten());
+        }
+
+        let claims = names.into_iter().filter(|name| is_claim_dir(name)).map(VolumeId::Claim);
         let containers = names_in(&self.containers_dir)?.into_iter().map(VolumeId::Container);
 
         let mut all: Vec<VolumeId> = claims.chain(containers).filter(|id| self.exists(id)).collect();
         all.sort();
+        all.dedup();
         Ok(all)
     }
 
@@ -111,20 +120,24 @@ impl Volumes {
 
     /// Begins a new volume. Fails with `AlreadyExists` if anything has its name, other than a record without files.
     pub fn receive(&self, id: &VolumeId) -> io::Result<Incoming> {
-        match id {
-            VolumeId::Claim(_) => crate::check_disk(&self.claims_dir)?,
-            VolumeId::Container(_) => self.check_containers_disk()?,
-        }
+        self.check_disk_of(id)?;
 
         let has_only_record = self.exists(id) && !self.has_files(id);
-        Incoming::begin(id, self.parent(id), self.dir(id)?, has_only_record)
+        Incoming::begin(id, &self.parent(id), self.dir(id)?, has_only_record)
     }
 
-    /// Returns the directory that holds all volumes of the same kind.
-    pub(crate) fn parent(&self, id: &VolumeId) -> &Path {
+    pub(crate) fn check_disk_of(&self, id: &VolumeId) -> io::Result<()> {
         match id {
-            VolumeId::Claim(_) => &self.claims_dir,
-            VolumeId::Container(_) => &self.containers_dir,
+            VolumeId::Claim(name) => crate::check_disk_of(&self.claims_dir, name),
+            VolumeId::Container(_) => self.check_containers_disk(),
+        }
+    }
+
+    /// Returns the directory that holds all volumes of the same kind and disk.
+    pub(crate) fn parent(&self, id: &VolumeId) -> PathBuf {
+        match id {
+            VolumeId::Claim(name) => volume_dirs::parent(&self.claims_dir, name),
+            VolumeId::Container(_) => self.containers_dir.clone(),
         }
     }
 

@@ -111,7 +111,7 @@ pub fn local_path_grows(cluster: &Cluster<'_>) -> Result<()> {
     immediate["spec"]["storageClassName"] = json!("now");
     cluster.apply(&[class, immediate])?;
     cluster.prints("kubectl get pvc local -o jsonpath='{.status.phase}'", "Bound")?;
-    wait_event(cluster, "takes no parameters: .nodePath. has no effect")?;
+    wait_event(cluster, "takes only the parameter disk: .nodePath. has no effect")?;
     cluster.prints("find one -path '*/volumes/pvc-*' | wc -l", "1")
 }
 

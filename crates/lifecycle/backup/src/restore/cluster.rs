@@ -10,6 +10,7 @@ use coracle_format::human_size;
 use coracle_instance::names::LOCAL_NODE_FILE;
 use coracle_storage::objects::{Keys, Object, write_store};
 use coracle_volumes::{VolumeId, Volumes};
+use coracle_well_known::volume_dirs;
 
 use super::journal::{Journal, create_dir};
 use super::relocate::{self, Machine};
@@ -151,7 +152,7 @@ impl Backup {
         let mut arrivals = Arrivals::default();
         for volume in parse_all(objects, VOLUMES)?.iter().filter_map(LocalVolume::of) {
             let Some(node) = succession.heir_of(&volume.node) else { continue };
-            let path = succession.data_dir_of(node, data_dir).volumes().join(&volume.dir);
+            let path = volume_dirs::path(&succession.data_dir_of(node, data_dir).volumes(), &volume.dir);
             let is_saved = self.summary.volumes.contains_key(&volume.name);
             let claim = &volume.claim;
             match (path.is_dir(), is_saved) {
@@ -239,7 +240,9 @@ impl Backup {
 
     /// Fails before the disk is filled, if it is too small for the PVs.
     fn check_space(&self, deliveries: &[Delivery], dir: &Path) -> Result<()> {
-        let claims = deliveries.iter().filter(|delivery| matches!(delivery.source, Source::Claim(_)));
+        let claims = deliveries
+            .iter()
+            .filter(|it| matches!(&it.id, VolumeId::Claim(dir) if volume_dirs::disk_of(dir).is_none()));
         let sizes = Vec::from_iter(claims.map(|delivery| (delivery, self.usage(&delivery.source).bytes)));
         let Some(&(largest, size)) = sizes.iter().max_by_key(|(_, size)| *size) else { return Ok(()) };
         let needed = sizes.iter().map(|(_, size)| *size).fold(0, u64::saturating_add);

@@ -248,7 +248,10 @@ impl Refill<'_> {
         }
 
         let mut volume = model.clone();
-        let path = disk_of(self.storage, node)?.claims_dir.join(local.dir.replacen(&local.name, name, 1));
+        let path = coracle_well_known::volume_dirs::path(
+            &disk_of(self.storage, node)?.claims_dir,
+            &local.dir.replacen(&local.name, name, 1),
+        );
         volume.set_meta("name", name);
         volumes::move_to(&mut volume, &path, node);
         Ok(volume)

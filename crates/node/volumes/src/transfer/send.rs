@@ -26,7 +26,7 @@ pub(super) fn send(
 ) -> io::Result<()> {
     let mut sources = Vec::new();
     for (index, id) in (0..).zip(&group.volumes) {
-        match volumes.path(id).and_then(|path| Source::open(&path, volumes.parent(id))) {
+        match volumes.path(id).and_then(|path| Source::open(&path, &volumes.parent(id))) {
             Ok(source) => sources.push((index, source)),
             Err(error) => _ = put_pass(out, index, |_| Err(error))?,
         }
@@ -41,7 +41,7 @@ pub(super) fn send(
     }
 
     let frozen = match group.volumes.first().filter(|_| !sources.is_empty()) {
-        Some(first) => send_last(&mut sources, volumes.parent(first), group, freezer, session, out)?,
+        Some(first) => send_last(&mut sources, &volumes.parent(first), group, freezer, session, out)?,
         None => Duration::ZERO,
     };
     out.write_all(&DONE.to_le_bytes())?;
