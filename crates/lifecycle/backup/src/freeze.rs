@@ -107,6 +107,10 @@ enum State {
 }
 
 impl Freezer for Users {
+    fn is_unused(&self, group: &Group) -> io::Result<bool> {
+        Ok(self.list(group).map_err(io::Error::other)?.iter().all(|user| user.state == State::Stopped))
+    }
+
     fn while_frozen(&self, group: &Group, work: &mut dyn FnMut() -> io::Result<()>) -> io::Result<Option<String>> {
         self.freeze_for(group, work).map_err(|error| io::Error::other(format!("{error:#}")))
     }

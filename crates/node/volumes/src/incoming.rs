@@ -89,6 +89,11 @@ impl Incoming {
         Ok(incoming)
     }
 
+    /// Writes what has arrived to the disk, so that the commit has little left to do.
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        Ok(rustix::fs::syncfs(&self.lock)?)
+    }
+
     fn dir(&self) -> PathBuf {
         self.stage.join("volume")
     }
@@ -140,7 +145,7 @@ impl Drop for Incoming {
 }
 
 /// Removes the unfinished volumes of processes that were killed.
-fn remove_abandoned(parent: &Path) -> io::Result<()> {
+pub(crate) fn remove_abandoned(parent: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(parent)? {
         let path = entry?.path();
         let suffix = path.file_name().and_then(|name| name.to_str()?.strip_prefix(STAGE_PREFIX));

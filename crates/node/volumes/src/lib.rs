@@ -23,4 +23,4 @@ pub use disk::{check_disk, check_disk_of};
 pub use incoming::{Incoming, Placement, Received, Sink};
 pub use local::{VolumeId, Volumes};
 pub use space::Space;
-pub use transfer::{Download, Freezer, Group, Inventory, Remote, Server, Transport, Upload};
+pub use transfer::{Download, Freezer, Group, Handover, Inventory, Probe, Remote, Server, Transport, Upload};

@@ -5,6 +5,7 @@
 //! at the chunk where a connection broke. A session does not survive a restart of its node or its client.
 
 mod channel;
+mod handover;
 mod message;
 mod remote;
 mod send;
@@ -18,6 +19,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::handover::Handover;
 pub use self::remote::{Download, Remote, Upload};
 pub use self::server::Server;
 use crate::VolumeId;
@@ -33,6 +35,8 @@ pub trait Freezer: Send {
     /// Calls `work` while all users of `group` are frozen. Returns the name of one that ran nevertheless, because it
     /// started meanwhile.
     fn while_frozen(&self, group: &Group, work: &mut dyn FnMut() -> io::Result<()>) -> io::Result<Option<String>>;
+    /// Returns whether no user of `group` has a process.
+    fn is_unused(&self, group: &Group) -> io::Result<bool>;
 }
 
 /// Volumes of one node that are read as of the same moment.
@@ -55,4 +59,16 @@ pub struct Inventory {
     pub free_bytes: u64,
     /// Those of [`crate::Volumes::list`] that have their files.
     pub volumes: Vec<VolumeId>,
+}
+
+/// The place of one volume on a node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Probe {
+    /// Whether the volume is there.
+    pub exists: bool,
+    /// The directory that holds it, or would.
+    pub parent: PathBuf,
+    /// How much can be written there without making the kubelet evict pods.
+    pub room_bytes: u64,
 }

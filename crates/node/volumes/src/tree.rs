@@ -8,6 +8,7 @@
 
 mod blocks;
 mod early;
+mod outline;
 mod pack;
 mod scan;
 #[cfg(test)]
@@ -16,6 +17,7 @@ mod unpack;
 
 use std::io::{self, Read, Write};
 
+pub use outline::Outline;
 pub(crate) use pack::Source;
 pub use pack::pack;
 pub use scan::{Scan, Usage, scan};

@@ -19,6 +19,8 @@ pub(super) const MESSAGE_BYTES_MAX: usize = 3 << 20;
 /// In the input of [`Job::Receive`].
 pub(super) const PASS: u8 = 1;
 pub(super) const COMMIT: u8 = 2;
+/// Is answered with one byte, once the passes before it are on the disk.
+pub(super) const SYNC: u8 = 3;
 /// In the output of [`Job::Send`], in place of a volume's index.
 pub(super) const DONE: u32 = u32::MAX;
 
@@ -49,6 +51,25 @@ pub(super) enum Job {
     Send(Group),
     /// Writes one byte when it is ready. Reads passes and then a `Placement`, and writes a `Received`.
     Receive(VolumeId),
+    /// Writes a `Probe`.
+    Probe(VolumeId),
+    /// Writes an `Outline`.
+    Outline(VolumeId),
+    /// Writes the passes of one volume, each when it is asked to. See `handover`.
+    HandOver(Group),
+    /// Ends the transfers of a volume, removes it, and writes `null`.
+    Remove(VolumeId),
+}
+
+impl Job {
+    /// Returns the volumes that the job sends or receives.
+    pub fn transferred(&self) -> &[VolumeId] {
+        match self {
+            Self::Send(group) | Self::HandOver(group) => &group.volumes,
+            Self::Receive(id) => std::slice::from_ref(id),
+            Self::Inventory | Self::Probe(_) | Self::Outline(_) | Self::Remove(_) => &[],
+        }
+    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

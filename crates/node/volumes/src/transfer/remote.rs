@@ -1,12 +1,13 @@
-//! Lists, reads and creates the volumes of any node.
+//! Lists, reads, creates and removes the volumes of any node.
 
 use std::io::{self, Read, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::channel::Channel;
-use super::message::{self, COMMIT, DONE, HEADER_BYTES_MAX, Job, PASS};
-use super::{Group, Inventory, Transport};
+use super::message::{self, COMMIT, DONE, HEADER_BYTES_MAX, Job, PASS, SYNC};
+use super::{Group, Handover, Inventory, Probe, Transport};
+use crate::tree::Outline;
 use crate::wire::{self, Chunks, invalid};
 use crate::{Placement, Received, Sink, VolumeId};
 
@@ -26,6 +27,30 @@ impl Remote {
     /// Lists the volumes.
     pub fn inventory(&self) -> io::Result<Inventory> {
         message::get_json(&mut Channel::open(self.0.clone(), Job::Inventory)?, INVENTORY_BYTES_MAX)
+    }
+
+    /// Looks at the place of a volume. Fails if its disk is not mounted.
+    pub fn probe(&self, id: &VolumeId) -> io::Result<Probe> {
+        self.ask(Job::Probe(id.clone()))
+    }
+
+    /// Describes a volume's files. Fails if it has something that a copy would lack.
+    pub fn outline(&self, id: &VolumeId) -> io::Result<Outline> {
+        self.ask(Job::Outline(id.clone()))
+    }
+
+    /// Removes a volume, or what has arrived of it. Succeeds if there is neither.
+    pub fn remove(&self, id: &VolumeId) -> io::Result<()> {
+        self.ask(Job::Remove(id.clone()))
+    }
+
+    /// Begins to read the one volume of `group`, whose users the caller stops before the last pass.
+    pub fn hand_over(&self, group: &Group) -> io::Result<Handover> {
+        Channel::open(self.0.clone(), Job::HandOver(group.clone())).map(Handover)
+    }
+
+    fn ask<T: serde::de::DeserializeOwned>(&self, job: Job) -> io::Result<T> {
+        message::get_json(&mut Channel::open(self.0.clone(), job)?, HEADER_BYTES_MAX)
     }
 
     /// Begins to read some volumes.
@@ -69,6 +94,15 @@ impl Download {
 
 /// A [`Sink`] on any node. A pass that the node rejects may fail only a later call.
 pub struct Upload(Channel);
+
+impl Upload {
+    /// Returns when the passes so far are on the node's disk.
+    pub fn sync(&mut self) -> io::Result<()> {
+        self.0.write_all(&[SYNC])?;
+        self.0.flush()?;
+        wire::get::<1>(&mut self.0).map(drop)
+    }
+}
 
 impl Sink for Upload {
     fn add(&mut self, pass: &mut dyn Read) -> io::Result<()> {

@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex};
 
 use coracle_tasks::locked;
 
-use super::message::{self, Action, COMMIT, HEADER_BYTES_MAX, Job, MARK, PASS, Request, Response};
+use super::message::{self, Action, COMMIT, HEADER_BYTES_MAX, Job, MARK, PASS, Request, Response, SYNC};
 use super::session::{JobStream, Session};
-use super::{Freezer, Inventory, send};
+use super::{Freezer, Inventory, Probe, handover, send};
+use crate::tree::Outline;
 use crate::wire::{self, Chunks, invalid};
 use crate::{Sink as _, Space, VolumeId, Volumes};
 
@@ -18,7 +19,7 @@ const SESSIONS_MAX: usize = 64;
 
 type Sessions = Arc<Mutex<BTreeMap<String, Arc<Session>>>>;
 
-/// The node's end of transfers. Its clients can read every volume and add new ones, but change or remove none.
+/// The node's end of transfers. Its clients can read, add and remove volumes, but change none.
 pub struct Server {
     volumes: Volumes,
     sessions: Sessions,
@@ -67,7 +68,7 @@ impl Server {
     }
 
     fn open(&self, id: &str, job: Job, freezer: Box<dyn Freezer>) -> io::Result<()> {
-        let session = Arc::new(Session::default());
+        let session = Arc::new(Session::new(job.transferred().to_vec()));
         session.keep_alive();
         {
             let mut sessions = locked(&self.sessions);
@@ -83,7 +84,7 @@ impl Server {
         let registration = Registration { sessions: self.sessions.clone(), id: id.to_owned() };
         let volumes = self.volumes.clone();
         let work = move || {
-            session.finish(&run(&job, &volumes, &*freezer, &session));
+            session.finish(&run(&job, &volumes, &*freezer, &session, &registration.sessions));
             drop(registration);
         };
         coracle_tasks::spawn_request_thread("volume transfer", work).map(drop)
@@ -102,12 +103,16 @@ impl Drop for Registration {
     }
 }
 
-fn run(job: &Job, volumes: &Volumes, freezer: &dyn Freezer, session: &Session) -> io::Result<()> {
+fn run(job: &Job, volumes: &Volumes, freezer: &dyn Freezer, session: &Session, all: &Sessions) -> io::Result<()> {
     let mut stream = JobStream::new(session);
     match job {
         Job::Inventory => message::put_json(&mut stream, &inventory(volumes)?)?,
         Job::Send(group) => send::send(volumes, group, freezer, session, &mut stream)?,
         Job::Receive(id) => receive(volumes, id, &mut stream)?,
+        Job::Probe(id) => message::put_json(&mut stream, &probe(volumes, id)?)?,
+        Job::Outline(id) => message::put_json(&mut stream, &Outline::of(&volumes.path(id)?, &|| session.progress())?)?,
+        Job::HandOver(group) => handover::serve(volumes, group, freezer, session, &mut stream)?,
+        Job::Remove(id) => remove(volumes, id, session, all).and_then(|()| message::put_json(&mut stream, &()))?,
     }
     stream.flush()
 }
@@ -120,6 +125,33 @@ fn inventory(volumes: &Volumes) -> io::Result<Inventory> {
     Ok(Inventory { claims_dir, free_bytes, volumes: present.collect() })
 }
 
+fn probe(volumes: &Volumes, id: &VolumeId) -> io::Result<Probe> {
+    volumes.check_disk_of(id)?;
+    let parent = volumes.parent(id);
+    let space = Space::of(&File::open(parent.ancestors().find(|dir| dir.exists()).unwrap_or(&parent))?)?;
+    let room_bytes = if space.total == 0 { u64::MAX } else { space.free.saturating_sub(space.node_reserve()) };
+    Ok(Probe { exists: volumes.exists(id), parent, room_bytes })
+}
+
+fn remove(volumes: &Volumes, id: &VolumeId, session: &Session, all: &Sessions) -> io::Result<()> {
+    volumes.check_disk_of(id)?;
+    // Otherwise the commit of a killed client could bring the volume back, or a backup could read half of it.
+    let find_transfer = || locked(all).values().find(|other| other.volumes.contains(id)).cloned();
+    while let Some(transfer) = find_transfer() {
+        transfer.close();
+        session.progress()?;
+        std::thread::sleep(handover::POLL_INTERVAL);
+    }
+
+    let parent = volumes.parent(id);
+    if !parent.exists() {
+        return Ok(());
+    }
+    volumes.remove(id)?;
+    crate::incoming::remove_abandoned(&parent)?;
+    File::open(parent)?.sync_all()
+}
+
 fn receive(volumes: &Volumes, id: &VolumeId, stream: &mut JobStream<'_>) -> io::Result<()> {
     let mut incoming = Box::new(volumes.receive(id)?);
     stream.write_all(&[0])?;
@@ -128,6 +160,11 @@ fn receive(volumes: &Volumes, id: &VolumeId, stream: &mut JobStream<'_>) -> io::
     loop {
         match wire::get(stream)? {
             [PASS] => incoming.add(&mut Chunks::new(&mut *stream))?,
+            [SYNC] => {
+                incoming.sync()?;
+                stream.write_all(&[0])?;
+                stream.flush()?;
+            }
             [COMMIT] => break,
             _ => return Err(invalid("it is neither a pass nor a commit")),
         }

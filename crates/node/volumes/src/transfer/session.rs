@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use coracle_tasks::locked;
 
 use super::message::{CHUNK_BYTES, Response};
+use crate::VolumeId;
 
 /// A client that sends no request for this long is gone.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(120);
@@ -20,6 +21,8 @@ const OUTPUT_CHUNKS_MAX: usize = 2;
 
 #[derive(Default)]
 pub(super) struct Session {
+    /// Those that its job sends or receives.
+    pub volumes: Vec<VolumeId>,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -49,6 +52,10 @@ impl State {
 }
 
 impl Session {
+    pub fn new(volumes: Vec<VolumeId>) -> Self {
+        Self { volumes, ..Self::default() }
+    }
+
     pub fn keep_alive(&self) {
         locked(&self.state).last_request = Some(Instant::now());
     }

@@ -52,6 +52,10 @@ struct Pod {
 }
 
 impl Freezer for Pod {
+    fn is_unused(&self, _: &Group) -> io::Result<bool> {
+        Ok(!self.log.exists())
+    }
+
     fn while_frozen(&self, _: &Group, work: &mut dyn FnMut() -> io::Result<()>) -> io::Result<Option<String>> {
         fs::File::options().append(true).create(true).open(&self.log)?.write_all(b"x")?;
         work()?;
@@ -115,4 +119,41 @@ fn a_node_of_an_older_release_is_recognized() {
         }
     }
     assert_eq!(Remote::new(Arc::new(Older)).inventory().expect_err("older").kind(), ErrorKind::Unsupported);
+}
+
+#[test]
+fn a_volume_is_handed_over_only_once_its_pod_is_gone() -> io::Result<()> {
+    let (volumes, from) = Node::start(0)?;
+    let (_, to) = Node::start(0)?;
+    let original = volumes.path(&data())?;
+    fs::create_dir_all(&original)?;
+    fs::write(original.join("log"), "rows")?;
+
+    let mut upload = Box::new(to.upload(&data())?);
+    let mut handover = from.hand_over(&Group { volumes: vec![data()], claims: Vec::new() })?;
+    upload.add(&mut handover.early_pass()?)?;
+    upload.sync()?;
+    assert!(handover.last_pass()?.is_none());
+
+    fs::rename(original.join("log"), original.join("closed"))?;
+    upload.add(&mut handover.last_pass()?.expect("unused"))?;
+    assert_eq!(fs::read(upload.commit(&Placement::default())?.path.join("closed"))?, b"rows");
+    assert_eq!(from.outline(&data())?.digest, to.outline(&data())?.digest);
+
+    fs::write(original.join("closed"), "late rows")?;
+    assert_ne!(from.outline(&data())?.digest, to.outline(&data())?.digest);
+    Ok(())
+}
+
+#[test]
+fn a_removed_volume_cannot_arrive_afterwards() -> io::Result<()> {
+    let (volumes, node) = Node::start(0)?;
+    let mut upload = Box::new(node.upload(&data())?);
+    upload.add(&mut packed(tempfile::tempdir()?.path())?.as_slice())?;
+
+    node.remove(&data())?;
+
+    upload.commit(&Placement::default()).expect_err("ended");
+    assert_eq!(volumes.claims_dir.read_dir()?.count(), 0);
+    Ok(())
 }

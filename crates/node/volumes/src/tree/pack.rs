@@ -64,7 +64,7 @@ impl Source {
     }
 }
 
-fn open_root(root: &Path) -> io::Result<File> {
+pub(super) fn open_root(root: &Path) -> io::Result<File> {
     Ok(rustix::fs::open(root, FLAGS | OFlags::DIRECTORY, Mode::empty())?.into())
 }
 
@@ -173,7 +173,7 @@ pub(super) fn for_each_child(
     Ok(())
 }
 
-fn kind_of(file: &File, metadata: &Metadata) -> io::Result<Option<Kind>> {
+pub(super) fn kind_of(file: &File, metadata: &Metadata) -> io::Result<Option<Kind>> {
     Ok(Some(match metadata.file_type() {
         kind if kind.is_dir() => Kind::Directory,
         kind if kind.is_file() => Kind::File(metadata.len()),
