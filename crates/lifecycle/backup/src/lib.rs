@@ -34,10 +34,12 @@ pub use directory::NewDirectory;
 pub use envelope::Key;
 pub use freeze::{Container, ListContainers, THAW_COMMAND, thaw_main};
 pub use location::{Location, S3Options};
-pub use node::NodeData;
+pub use node::{NodeData, remote};
 pub use report::{LastBackup, Status};
+pub use restore::placement;
 pub use restore::{NamespaceOptions, Report, Target};
 pub use schedule::Schedule;
+pub use volumes::{LocalVolume, claims_of, group, move_to};
 
 /// Runs a future from code that blocks.
 fn wait<F: Future>(future: F) -> F::Output {

@@ -15,7 +15,8 @@ use coracle_kubelet::{Exporter, Pods};
 use coracle_volumes::{Freezer as _, Group, Server, VolumeId, Volumes};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::client::{call, remote, survey};
+pub use self::client::remote;
+pub(crate) use self::client::{call, survey};
 use crate::freeze::{ListContainers, Machine, Users};
 use crate::{tree, wire};
 

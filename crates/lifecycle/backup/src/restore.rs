@@ -11,7 +11,7 @@ mod item;
 mod journal;
 mod namespace;
 mod needs;
-mod placement;
+pub mod placement;
 mod recreate;
 mod refill;
 mod relocate;

@@ -10,17 +10,21 @@ pub(crate) const HOST_NAME: &str = "kubernetes.io/hostname";
 
 /// A PersistentVolume of `local-path`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LocalVolume {
+pub struct LocalVolume {
+    /// The PV's name.
     pub name: String,
+    /// The node that has its files.
     pub node: String,
     /// The name of its directory, which is all that is believed of its path.
     pub dir: String,
     /// `NAMESPACE/NAME`.
     pub claim: String,
+    /// In bytes.
     pub capacity: u64,
 }
 
 impl LocalVolume {
+    /// Returns `None` for any other PV.
     pub fn of(volume: &Value) -> Option<Self> {
         let (name, spec) = (volume.name(), &volume["spec"]);
         let provisioner = volume.str_at(&["metadata", "annotations", "pv.kubernetes.io/provisioned-by"]);
@@ -41,14 +45,14 @@ impl LocalVolume {
 }
 
 /// Points a PersistentVolume of `local-path` at another directory and node.
-pub(crate) fn move_to(volume: &mut Value, path: &Path, node: &str) {
+pub fn move_to(volume: &mut Value, path: &Path, node: &str) {
     let term = json!({"matchExpressions": [{"key": HOST_NAME, "operator": "In", "values": [node]}]});
     volume["spec"]["local"]["path"] = json!(path.to_string_lossy());
     volume["spec"]["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [term]}});
 }
 
 /// Returns the PVCs of a pod as `NAMESPACE/NAME`, with those of its ephemeral volumes.
-pub(crate) fn claims_of(pod: &Value) -> BTreeSet<String> {
+pub fn claims_of(pod: &Value) -> BTreeSet<String> {
     let claim = |volume: &Value| {
         let named = volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned);
         let name = named
@@ -59,7 +63,7 @@ pub(crate) fn claims_of(pod: &Value) -> BTreeSet<String> {
 }
 
 /// Groups the volumes of one node so that those of a pod, such as a database's data and log, are of the same moment.
-pub(crate) fn group<'a>(volumes: &[&'a LocalVolume], pods: &[Value]) -> Vec<Vec<&'a LocalVolume>> {
+pub fn group<'a>(volumes: &[&'a LocalVolume], pods: &[Value]) -> Vec<Vec<&'a LocalVolume>> {
     let mut groups: Vec<Vec<&LocalVolume>> = volumes.iter().map(|volume| vec![*volume]).collect();
     for claims in pods.iter().map(claims_of).filter(|claims| claims.len() > 1) {
         let is_used = |group: &Vec<&LocalVolume>| group.iter().any(|volume| claims.contains(&volume.claim));

@@ -22,7 +22,7 @@ const SURVEY_TIME_MAX: Duration = Duration::from_secs(600);
 const SURVEY_BYTES_MAX: u64 = 4 << 20;
 
 /// Returns the volumes of a node.
-pub(crate) fn remote(client: &Client, node: &str) -> Remote {
+pub fn remote(client: &Client, node: &str) -> Remote {
     Remote::new(Arc::new(NodeProxy { client: client.clone(), node: node.to_owned(), runtime: Handle::current() }))
 }
 

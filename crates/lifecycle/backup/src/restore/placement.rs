@@ -1,4 +1,4 @@
-//! Chooses nodes for volumes whose own are gone, by asking the scheduler's plugins where their pods can run.
+//! Chooses nodes for volumes that need a new one, by asking the scheduler's plugins where their pods can run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,27 +12,30 @@ use super::{elements, has_finished, remove};
 use crate::volumes::claims_of;
 
 /// PVCs are named `NAMESPACE/NAME`.
-pub(super) struct Problem<'a> {
+pub struct Problem<'a> {
     /// The Nodes, Namespaces and Pods of the running cluster.
     pub cluster: &'a [Value],
     /// The nodes that can receive a volume.
     pub candidates: &'a BTreeSet<String>,
-    /// The pods and workloads of the backup.
+    /// The pods and workloads that may use the PVCs.
     pub workloads: &'a [Value],
     /// The PVCs whose node is known.
     pub settled: &'a BTreeMap<String, String>,
+    /// Those that need a node.
     pub unplaced: &'a [String],
 }
 
+/// Where a volume goes.
 #[derive(Debug, Clone)]
-pub(super) struct Choice {
+pub struct Choice {
+    /// The best of the candidates.
     pub node: String,
     /// Why the pod cannot run even there.
     pub obstacle: Option<String>,
 }
 
 /// Returns a choice for each unplaced PVC, unless there is no candidate.
-pub(super) fn place(problem: &Problem<'_>) -> Result<BTreeMap<String, Choice>> {
+pub fn place(problem: &Problem<'_>) -> Result<BTreeMap<String, Choice>> {
     let mut simulation = simulate_settled(problem)?;
     let mut nodes = problem.settled.clone();
     let mut choices = BTreeMap::new();

@@ -32,6 +32,7 @@ pub(super) async fn start(
     };
     let nodes = coracle_addons::start(&addons, &admin, scope).await?;
     start_provisioner(config, plane, scope);
+    start_volume_mover(config, plane, &admin, scope);
     ingress::start_controller(config.parts.ingress, &admin, &nodes, scope);
     let election = election(config, &*plane.store, load_balancer::NAME);
     load_balancer::start_controller(&config.parts.load_balancer, election, &admin, &nodes, scope);
@@ -53,4 +54,21 @@ fn start_provisioner(config: &Config, plane: &ControlPlane, scope: &Scope) {
         "volumes",
         coracle_provisioner::run(settings, plane.client(system_account(NAME), NAME), scope.stop.clone()),
     );
+}
+
+fn start_volume_mover(config: &Config, plane: &ControlPlane, admin: &coracle_client::Client, scope: &Scope) {
+    let election = election(config, &*plane.store, coracle_volume_move::NAME);
+    let client = admin.with_user_agent(coracle_volume_move::NAME);
+    let stop = scope.stop.clone();
+    scope.run("volume mover", async move {
+        if stop.run_until_cancelled(coracle_volume_move::wait_until_needed(&client)).await.is_none() {
+            return Ok(());
+        }
+
+        let terms = super::leader::run(election, client.clone(), stop, move |term| {
+            let mover = coracle_volume_move::run(client.until(&term), term.clone());
+            coracle_tasks::Task::graceful("volume mover", &term, mover).spawn()
+        });
+        terms.await
+    });
 }

@@ -1,0 +1,67 @@
+//! Reads and writes objects from code that blocks. It uses no cache, because a stale read could lose data.
+
+use anyhow::Result;
+use coracle_api_meta::{Gvr, ObjectExt as _};
+use coracle_client::{Client, DeleteParams, DynamicApi, Error, ListParams};
+use coracle_json::{Value, json};
+
+pub(crate) const VOLUMES: &str = "persistentvolumes";
+pub(crate) const CLAIMS: &str = "persistentvolumeclaims";
+
+pub(crate) fn wait<F: Future>(future: F) -> F::Output {
+    tokio::runtime::Handle::current().block_on(future)
+}
+
+/// `resource` is `NAME[.GROUP]`, of version v1. The empty namespace stands for all.
+pub(crate) fn of(client: &Client, resource: &str, namespace: &str) -> DynamicApi {
+    let (name, group) = resource.split_once('.').unwrap_or((resource, ""));
+    DynamicApi::namespaced(client, &Gvr::new(group, "v1", name), namespace)
+}
+
+pub(crate) fn get(client: &Client, resource: &str, namespace: &str, name: &str) -> Result<Option<Value>> {
+    match wait(of(client, resource, namespace).get(name)) {
+        Err(error) if error.is_not_found() => Ok(None),
+        found => Ok(Some(coracle_json::from_slice(&found?)?)),
+    }
+}
+
+pub(crate) fn list(client: &Client, resource: &str, namespace: &str) -> Result<Vec<Value>> {
+    Ok(wait(of(client, resource, namespace).list(&ListParams::default()))?)
+}
+
+/// Returns `false` if a PDB forbids the eviction.
+pub(crate) fn evict(client: &Client, pod: &Value, is_dry_run: bool) -> Result<bool> {
+    if is_deleting(pod) {
+        return Ok(true);
+    }
+
+    let options =
+        DeleteParams { dry_run: Vec::from_iter(is_dry_run.then(|| "All".to_owned())), ..DeleteParams::uid(pod.uid()) };
+    let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod.name()}, "deleteOptions": options});
+    match wait(of(client, "pods", pod.namespace()).create_subresource(
+        pod.name(),
+        "eviction",
+        eviction.to_string().into_bytes(),
+    )) {
+        Err(Error::Api(status)) if status.code == 429 => Ok(false),
+        Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.into()),
+        _ => Ok(true),
+    }
+}
+
+pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+pub(crate) fn is_deleting(object: &Value) -> bool {
+    !object["metadata"]["deletionTimestamp"].is_null()
+}
+
+pub(crate) fn is_active(pod: &Value) -> bool {
+    !matches!(pod.str_at(&["status", "phase"]), "Succeeded" | "Failed")
+}
+
+/// Returns the kind of an object's controller.
+pub(crate) fn controller_of(object: &Value) -> Option<&str> {
+    items(&object["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true).map(|owner| owner.kind())
+}

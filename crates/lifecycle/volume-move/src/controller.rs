@@ -1,0 +1,109 @@
+//! Gives each PV that moves, or waits to be filled, a thread.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use coracle_api_types::Object as _;
+use coracle_client::{Api, Client, EventRecorder, Informer, ListParams};
+use coracle_driver::{Failure, Queue, Reconcile, Request, enqueue_mapped};
+use coracle_api_meta::ObjectKey;
+use coracle_well_known::names::{VOLUME_CLONE_FOR, VOLUME_MOVE};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::mover::Mover;
+use crate::plan::Record;
+
+/// The name of the controller, and of its Lease.
+pub const NAME: &str = "coracle-volume-mover";
+/// The volumes of one pod wait for each other, so they must all have a worker.
+pub(crate) const MOVES_MAX: usize = 32;
+/// Tenants start these, so they have workers of their own, at which namespaces take turns.
+const CLONES_MAX: usize = 2;
+
+/// Returns once there is work, so that other clusters have no election.
+pub async fn wait_until_needed(client: &Client) {
+    let stop = CancellationToken::new();
+    let _stop = stop.clone().drop_guard();
+    let volumes = Informer::<PersistentVolume>::start(Api::all(client), ListParams::default(), stop);
+    let mut changes = volumes.subscribe();
+    while !changes.next().await.into_iter().any(|change| change.new.as_deref().and_then(key_of).is_some()) {}
+}
+
+/// Moves and fills volumes until `stop` is cancelled. Two at once lose no data, but interrupt each other.
+pub async fn run(client: Client, stop: CancellationToken) {
+    let volumes = Informer::<PersistentVolume>::start(Api::all(&client), ListParams::default(), stop.clone());
+    let tasks = TaskTracker::new();
+    let work = |of_clones: bool, workers: usize| {
+        let queue = Queue::new();
+        enqueue_mapped(&tasks, &stop, &volumes, &queue, move |change| {
+            // The mover's own writes must not cut its delays short.
+            let [old, new] = [&change.old, &change.new].map(|it| it.as_deref().map(|it| (key_of(it), request_of(it))));
+            let is_new = old != new;
+            Vec::from_iter(new.and_then(|(key, _)| key).filter(|key| is_new && key.namespace.is_empty() != of_clones))
+        });
+        let recorder = EventRecorder::new(&client, NAME, "");
+        let name = if of_clones { "volume-clones" } else { "volume-moves" };
+        coracle_driver::run(Movers { name, client: client.clone(), recorder, stop: stop.clone() }, queue, workers, stop.clone())
+    };
+
+    tokio::join!(work(false, MOVES_MAX), work(true, CLONES_MAX));
+    tasks.close();
+    tasks.wait().await;
+}
+
+/// The key of a clone has the namespace of its PVC.
+fn key_of(volume: &PersistentVolume) -> Option<ObjectKey> {
+    let namespace = match volume.annotation(VOLUME_CLONE_FOR) {
+        Some(_) => volume.spec.as_ref()?.claim_ref.as_ref()?.namespace.as_deref()?,
+        None => volume.annotation(VOLUME_MOVE).map(|_| "")?,
+    };
+    Some(ObjectKey::new(namespace, volume.name()))
+}
+
+/// Returns what differs after a command has asked for a move or canceled one.
+fn request_of(volume: &PersistentVolume) -> Option<(bool, bool)> {
+    let record: Record = coracle_json::from_str(volume.annotation(VOLUME_MOVE)?).ok()?;
+    Some((record.attempts == 0, record.is_canceled))
+}
+
+struct Movers {
+    name: &'static str,
+    client: Client,
+    recorder: EventRecorder,
+    stop: CancellationToken,
+}
+
+#[async_trait]
+impl Reconcile for Movers {
+    type Key = ObjectKey;
+
+    fn name(&self) -> &str {
+        self.name
+    }
+
+    async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
+        let mover = Mover::new(self.client.clone(), self.recorder.clone());
+        let runtime = Handle::current();
+        let stop = self.stop.clone();
+        let (sender, result) = tokio::sync::oneshot::channel();
+        // Not a blocking task, which the process would wait for when it stops.
+        let thread = coracle_tasks::spawn_request_thread("volume move", move || {
+            let _context = runtime.enter();
+            sender.send(mover.run(&request.key.name, &stop)).ok();
+        });
+
+        let finished = async {
+            thread?;
+            result.await?
+        };
+        self.stop.run_until_cancelled(finished).await.unwrap_or(Ok(None)).map_err(|error| Failure {
+            verb: "update",
+            resource: crate::api::VOLUMES.to_owned(),
+            message: format!("{error:#}"),
+            reason: String::new(),
+        })
+    }
+}
