@@ -65,7 +65,7 @@ enum Command {
     JoinControlPlane(Box<join_control_plane::Options>),
     /// Shows the nodes, API servers, leaders, etcd members and this machine's certificates. Fails if any has a problem.
     Status(status::Options),
-    /// Lists, adds, stops, starts and removes the nodes that `up --nodes` runs on this machine.
+    /// Drains any node. Lists, adds, stops, starts and removes those that `up --nodes` runs on this machine.
     #[command(subcommand)]
     Node(node::Command),
     /// Manages the bootstrap tokens with which machines join.
@@ -337,7 +337,10 @@ fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
             Command::Dashboard(options) => coracle_dashboard::run(options).await,
             Command::Envtest(options) => commands::envtest::run(options).await.map(|()| ExitCode::SUCCESS),
             Command::Bench(bench) => coracle_bench::run(bench).await.map(|()| ExitCode::SUCCESS),
-            Command::Engine(command) => Ok(coracle_engine_cli::run(command)),
+            Command::Engine(command) => match command.volume_move() {
+                Some(options) => commands::volume_move::move_claim(options).map(|()| ExitCode::SUCCESS),
+                None => Ok(coracle_engine_cli::run(command)),
+            },
             Command::Images(command) => coracle_engine_cli::images::run(command).await,
             Command::Kubectl(arguments) => coracle_kubectl::run(arguments).await,
             Command::Insight(command) => coracle_insight::run(command).await,

@@ -27,3 +27,4 @@ pub mod status;
 pub mod token;
 pub mod up;
 pub mod upgrade;
+pub mod volume_move;

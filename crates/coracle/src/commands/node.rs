@@ -94,6 +94,8 @@ pub enum Command {
         #[command(flatten)]
         location: coracle_location::ClusterLocation,
     },
+    /// Cordons any node of the cluster and evicts its pods, within their PodDisruptionBudgets. It can take their volumes along.
+    Drain(super::volume_move::DrainOptions),
     /// Stops a node as a power cut would: its agent and pods are killed, and its files stay.
     Stop {
         /// Name of the node.
@@ -123,6 +125,7 @@ pub enum Command {
 
 pub async fn run(command: Command) -> Result<ExitCode> {
     let (location, request, verb) = match command {
+        Command::Drain(options) => return super::volume_move::drain(&options).await.map(|()| ExitCode::SUCCESS),
         Command::Ls { location } => (location, Request::List, None),
         Command::Add { name, location } => (location, Request::Add { name }, Some("Added")),
         Command::Stop { name, location } => (location, Request::Stop { name }, Some("Stopped")),

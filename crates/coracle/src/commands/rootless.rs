@@ -44,6 +44,7 @@ pub fn enter(command: &Command, matches: &ArgMatches) -> Result<()> {
         // The pods may have outlived their data directory.
         Command::Reset(_) if coracle_rootless::has_namespaces() => location.enter_namespaces(Reach::All),
         Command::Reset(_) | Command::Net(_) if has_node() => location.enter_namespaces(Reach::All),
+        Command::Node(super::node::Command::Drain(_)) => Ok(()),
         Command::Node(_) | Command::History(_) if has_node() => location.enter_namespaces(Reach::Files),
         Command::Images(images::Command::Login(_) | images::Command::Logout(_)) => Ok(()),
         Command::Images(command) if command.is_build() => {

@@ -24,6 +24,8 @@ mod top;
 mod unsupported;
 mod volume;
 
+pub use volume::{EvictionFlags, MoveOptions};
+
 use std::io::Write as _;
 use std::process::ExitCode;
 
@@ -99,7 +101,7 @@ pub enum Command {
     Info(system::Info),
     /// Lists the published ports of a container.
     Port(ps::Port),
-    /// Manages the volumes of containers.
+    /// Manages the volumes of containers, and moves those of PVCs between nodes.
     #[command(subcommand)]
     Volume(volume::Command),
     /// Manages all containers, networks, volumes and images at once.
@@ -164,6 +166,10 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
     if let Some(code) = internal.or_else(|| coracle_engine_api::run_internal_command(arguments)) {
         return Some(exit_code(code));
     }
+    if matches!(arguments, [_, group, verb, ..] if group == "volume" && verb == "move") {
+        return None;
+    }
+
     let is_network_verb = arguments.get(2).is_some_and(|verb| NetworkCommand::has_subcommand(verb));
     arguments.get(1).filter(|name| Command::has_subcommand(name) || (*name == "network" && is_network_verb))?;
     let parsed = parse(arguments.to_vec());
@@ -184,6 +190,14 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
             if error.use_stderr() { ExitCode::from(ENGINE_ERROR_CODE) } else { ExitCode::SUCCESS }
         }
     })
+}
+
+impl Command {
+    /// Returns the flags of `volume move`, which [`main`] leaves to its caller.
+    #[must_use]
+    pub fn volume_move(&self) -> Option<&MoveOptions> {
+        if let Self::Volume(volume::Command::Move(options)) = self { Some(options) } else { None }
+    }
 }
 
 /// Makes an ordinary user root in that user's namespaces.

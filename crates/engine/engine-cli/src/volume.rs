@@ -66,6 +66,8 @@ pub enum Command {
         #[arg(value_name = "VOLUME", required = true)]
         names: Vec<String>,
     },
+    /// Moves the local-path volume of a PVC to another node. Its pods run during the copy, and then restart there.
+    Move(MoveOptions),
     /// Removes the anonymous volumes that no container mounts.
     Prune {
         #[command(flatten)]
@@ -74,6 +76,45 @@ pub enum Command {
         #[arg(long, short)]
         all: bool,
     },
+}
+
+/// The flags of `volume move`, which the binary runs: the engine knows no cluster.
+#[derive(Debug, Args)]
+pub struct MoveOptions {
+    /// Selects the cluster.
+    #[command(flatten)]
+    pub location: ClusterLocation,
+    /// Name of the PVC. The other volumes of its pods move with it.
+    pub claim: String,
+    /// Namespace of the PVC [default: the context's, or `default`].
+    #[arg(long, short, value_name = "NAME")]
+    pub namespace: Option<String>,
+    /// The node that gets the volume.
+    #[arg(long, value_name = "NODE", required_unless_present = "cancel")]
+    pub to: Option<String>,
+    /// Ends a move that is under way, and removes the second copy.
+    #[arg(long, conflicts_with_all = ["to", "dry_run"])]
+    pub cancel: bool,
+    /// What may be lost, and how long to wait.
+    #[command(flatten)]
+    pub eviction: EvictionFlags,
+}
+
+/// The flags that `volume move` and `node drain` share.
+#[derive(Debug, Args)]
+pub struct EvictionFlags {
+    /// Also evicts pods without a controller. While this command runs, it creates those again whose volumes move.
+    #[arg(long)]
+    pub force: bool,
+    /// Also evicts pods with emptyDir volumes, whose data is lost.
+    #[arg(long)]
+    pub delete_emptydir_data: bool,
+    /// Checks and prints what would be done.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// How long to wait, such as 10m [default: no limit]. A move that has begun continues.
+    #[arg(long, value_name = "DURATION")]
+    pub timeout: Option<jiff::SignedDuration>,
 }
 
 #[derive(Debug, Args)]
@@ -95,6 +136,7 @@ impl Command {
     pub(crate) fn run(self) -> Result<ExitCode> {
         match self {
             Self::Ls(options) => options.run(),
+            Self::Move(_) => anyhow::bail!("`volume move` needs a cluster, and is not a command of the engine"),
             Self::Create { location, label, driver: _, opt, name } => {
                 let (labels, options) = (label.into_iter().collect(), opt.into_iter().collect());
                 let volume = Volume { name: name.unwrap_or_default(), labels, options, ..Volume::default() };

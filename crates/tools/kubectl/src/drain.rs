@@ -126,6 +126,13 @@ pub struct Losses {
     pub force: bool,
 }
 
+impl Losses {
+    /// Fails if the eviction of `pods` would lose more than this.
+    pub fn check(self, pods: &[Value]) -> Result<()> {
+        evictable(self, pods).map(drop)
+    }
+}
+
 /// A pod that a drain still waits for.
 #[derive(Debug, serde::Serialize)]
 pub struct Remaining {

@@ -1,0 +1,131 @@
+//! `coracle volume move` and `coracle node drain`.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use coracle_api_meta::Gvr;
+use coracle_client::{DynamicApi, ListParams, Patch, PatchParams};
+use coracle_engine_cli::{EvictionFlags, MoveOptions};
+use coracle_json::json;
+use coracle_kubectl::{Connection, Flags, Losses, drain_round};
+use coracle_location::ClusterLocation;
+use coracle_volume_move::Move;
+use tokio::task::block_in_place;
+
+const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Args)]
+pub struct DrainOptions {
+    /// Name of the node.
+    name: String,
+    /// Moves the node's local-path volumes to nodes where their pods can run, those of one pod at a time.
+    #[arg(long)]
+    move_volumes: bool,
+    /// The node that gets all volumes [default: the best one for each pod].
+    #[arg(long, value_name = "NODE", requires = "move_volumes")]
+    to: Option<String>,
+    #[command(flatten)]
+    eviction: EvictionFlags,
+    #[command(flatten)]
+    location: ClusterLocation,
+}
+
+pub fn move_claim(options: &MoveOptions) -> Result<()> {
+    let Connection { client, namespace, .. } = connect(&options.location, options.namespace.clone())?;
+    let deadline = deadline(&options.eviction);
+    block_in_place(|| {
+        let planned = Move::of_claim(&client, &namespace, options.claim.trim_start_matches("pvc/"))?;
+        let Some(wanted) = &options.to else { return coracle_volume_move::cancel(&planned, deadline, &report) };
+
+        let node = check(&planned, "", Some(wanted), &options.eviction)?;
+        if options.eviction.dry_run { Ok(()) } else { planned.run(&node, deadline, &report) }
+    })
+}
+
+pub async fn drain(options: &DrainOptions) -> Result<()> {
+    let DrainOptions { name, to, eviction, .. } = options;
+    ensure!(to.as_ref() != Some(name), "--to names the node that is drained");
+    let connection = connect(&options.location, None)?;
+    let deadline = deadline(eviction);
+    let [nodes, pods] =
+        ["nodes", "pods"].map(|resource| DynamicApi::all(&connection.client, &Gvr::new("", "v1", resource)));
+    let volumes = || block_in_place(|| Move::off_node(&connection.client, name));
+
+    // All that can be known is checked before anything changes.
+    nodes.get(name).await?;
+    losses(eviction).check(&pods.list(&ListParams::default().fields(&format!("spec.nodeName={name}"))).await?)?;
+    for planned in volumes()? {
+        if options.move_volumes {
+            block_in_place(|| check(&planned, name, to.as_deref(), eviction))?;
+        } else {
+            eprintln!(
+                "coracle: warning: {} stays, so its pods can run nowhere else: see --move-volumes",
+                planned.label()
+            );
+        }
+    }
+    if eviction.dry_run {
+        say!("Would drain node {name}.");
+        return Ok(());
+    }
+
+    nodes.patch(name, "", &Patch::Merge(json!({"spec": {"unschedulable": true}})), &PatchParams::default()).await?;
+    while options.move_volumes
+        && let Some(planned) = volumes()?.pop()
+    {
+        block_in_place(|| planned.run(&check(&planned, name, to.as_deref(), eviction)?, deadline, &report))?;
+    }
+
+    evict_all(&connection, options, deadline).await?;
+    say!("Node {name} is drained. `coracle kubectl uncordon {name}` lets it have pods again.");
+    Ok(())
+}
+
+async fn evict_all(connection: &Connection, options: &DrainOptions, deadline: Option<Instant>) -> Result<()> {
+    let mut shown = BTreeSet::new();
+    loop {
+        let remaining = drain_round(connection, &options.name, losses(&options.eviction)).await?;
+        if remaining.is_empty() {
+            return Ok(());
+        }
+
+        let lines = remaining.iter().map(|it| format!("Pod {}: {}", it.pod, it.reason));
+        lines.filter(|line| shown.insert(line.clone())).for_each(|line| report(&line));
+        ensure!(deadline.is_none_or(|end| Instant::now() < end), "timed out: node {} still has pods", options.name);
+        tokio::time::sleep(EVICTION_INTERVAL).await;
+    }
+}
+
+/// Returns the node that the volumes can move to.
+fn check(planned: &Move, source: &str, wanted: Option<&str>, flags: &EvictionFlags) -> Result<String> {
+    let node = planned.target(source, wanted)?;
+    losses(flags).check(&planned.evicted_for(&node))?;
+    if flags.dry_run {
+        say!("Would move {} to node {node}.", planned.label());
+    }
+    Ok(node)
+}
+
+fn connect(location: &ClusterLocation, namespace: Option<String>) -> Result<Connection> {
+    let ClusterLocation { data_dir, kubeconfig, context } = location;
+    Connection::open(&Flags {
+        data_dir: data_dir.clone(),
+        kubeconfig: kubeconfig.clone(),
+        context: context.clone(),
+        namespace,
+    })
+}
+
+fn losses(flags: &EvictionFlags) -> Losses {
+    Losses { ignore_daemonsets: true, delete_emptydir_data: flags.delete_emptydir_data, force: flags.force }
+}
+
+fn deadline(flags: &EvictionFlags) -> Option<Instant> {
+    Instant::now().checked_add(flags.timeout.filter(|timeout| timeout.is_positive())?.unsigned_abs())
+}
+
+fn report(line: &str) {
+    say!("{line}");
+}
