@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
+use anyhow::Result;
+use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object as _;
 use coracle_client::{Api, Client, EventRecorder, Informer, ListParams};
-use coracle_driver::{Failure, Queue, Reconcile, Request, enqueue_mapped};
-use coracle_api_meta::ObjectKey;
+use coracle_driver::{Queue, enqueue_mapped};
 use coracle_well_known::names::{VOLUME_CLONE_FOR, VOLUME_MOVE};
+use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -44,9 +45,7 @@ pub async fn run(client: Client, stop: CancellationToken) {
             let is_new = old != new;
             Vec::from_iter(new.and_then(|(key, _)| key).filter(|key| is_new && key.namespace.is_empty() != of_clones))
         });
-        let recorder = EventRecorder::new(&client, NAME, "");
-        let name = if of_clones { "volume-clones" } else { "volume-moves" };
-        coracle_driver::run(Movers { name, client: client.clone(), recorder, stop: stop.clone() }, queue, workers, stop.clone())
+        stop.run_until_cancelled(serve(&client, queue, workers, &stop))
     };
 
     tokio::join!(work(false, MOVES_MAX), work(true, CLONES_MAX));
@@ -69,41 +68,39 @@ fn request_of(volume: &PersistentVolume) -> Option<(bool, bool)> {
     Some((record.attempts == 0, record.is_canceled))
 }
 
-struct Movers {
-    name: &'static str,
-    client: Client,
-    recorder: EventRecorder,
-    stop: CancellationToken,
+/// The driver's own loop would report a copy that takes hours as stuck.
+async fn serve(client: &Client, queue: Queue<ObjectKey>, workers: usize, stop: &CancellationToken) {
+    let recorder = EventRecorder::new(client, NAME, "");
+    let mut running = futures::stream::FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            key = queue.next(), if running.len() < workers => {
+                running.push(reconcile(Mover::new(client.clone(), recorder.clone()), key, &queue, stop));
+            }
+            Some(()) = running.next() => {}
+        }
+    }
 }
 
-#[async_trait]
-impl Reconcile for Movers {
-    type Key = ObjectKey;
-
-    fn name(&self) -> &str {
-        self.name
+async fn reconcile(mover: Mover, key: ObjectKey, queue: &Queue<ObjectKey>, stop: &CancellationToken) {
+    match on_thread(mover, key.clone(), stop.clone()).await {
+        Ok(Some(delay)) => queue.add_after(key.clone(), delay),
+        Ok(None) => queue.forget(&key),
+        Err(error) => {
+            coracle_tasks::warn_limited!(%error, volume = %key.name, "failed to move a volume");
+            queue.retry(key.clone());
+        }
     }
+    queue.done(&key);
+}
 
-    async fn reconcile(&self, request: Request<ObjectKey>) -> Result<Option<Duration>, Failure> {
-        let mover = Mover::new(self.client.clone(), self.recorder.clone());
-        let runtime = Handle::current();
-        let stop = self.stop.clone();
-        let (sender, result) = tokio::sync::oneshot::channel();
-        // Not a blocking task, which the process would wait for when it stops.
-        let thread = coracle_tasks::spawn_request_thread("volume move", move || {
-            let _context = runtime.enter();
-            sender.send(mover.run(&request.key.name, &stop)).ok();
-        });
-
-        let finished = async {
-            thread?;
-            result.await?
-        };
-        self.stop.run_until_cancelled(finished).await.unwrap_or(Ok(None)).map_err(|error| Failure {
-            verb: "update",
-            resource: crate::api::VOLUMES.to_owned(),
-            message: format!("{error:#}"),
-            reason: String::new(),
-        })
-    }
+/// Not a blocking task, which the process would wait for when it stops.
+async fn on_thread(mover: Mover, key: ObjectKey, stop: CancellationToken) -> Result<Option<Duration>> {
+    let runtime = Handle::current();
+    let (sender, result) = tokio::sync::oneshot::channel();
+    coracle_tasks::spawn_request_thread("volume move", move || {
+        let _context = runtime.enter();
+        sender.send(mover.run(&key.name, !key.namespace.is_empty(), &stop)).ok();
+    })?;
+    result.await?
 }

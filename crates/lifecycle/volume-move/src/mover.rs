@@ -47,17 +47,20 @@ impl Mover {
     }
 
     /// Works on the PV `name`, and returns when to do so again.
-    pub fn run(mut self, name: &str, stop: &CancellationToken) -> Result<Option<Duration>> {
+    pub fn run(mut self, name: &str, is_clone: bool, stop: &CancellationToken) -> Result<Option<Duration>> {
         while !stop.is_cancelled() {
             let Some(volume) = Volume::read(&self.client, name)? else { break };
-            let Some(record) = volume.record.clone() else { break };
+            // A clone that is filled goes to the workers of moves.
+            let Some(record) = volume.record.clone().filter(|_| volume.clone_for.is_some() == is_clone) else { break };
             let message = match self.step(&volume, record.clone()) {
                 Ok(Next::Step) => continue,
                 Ok(Next::Leave(delay)) => return Ok(delay),
-                Err(error) => coracle_volumes::wire::printable(&format!("{:.MESSAGE_CHARS_MAX$}", format!("{error:#}"))),
+                Err(error) => {
+                    coracle_volumes::wire::printable(&format!("{:.MESSAGE_CHARS_MAX$}", format!("{error:#}")))
+                }
             };
 
-            self.report(&volume, "Warning", if volume.clone_for.is_some() { "ProvisioningFailed" } else { "VolumeMoveFailed" }, &message);
+            self.report(&volume, "Warning", if is_clone { "ProvisioningFailed" } else { "VolumeMoveFailed" }, &message);
             if matches!(std::mem::take(&mut self.progress), Progress::Unknown | Progress::Removed) {
                 self.explain(&volume, record, &message)?;
                 return Ok(Some(RETRY_DELAY));
@@ -78,7 +81,8 @@ impl Mover {
             self.progress = Progress::Unknown;
         }
 
-        let mut pods = if is_clone { Vec::new() } else { api::list(&self.client, "pods", volume.owner().str_at(&["namespace"]))? };
+        let mut pods =
+            if is_clone { Vec::new() } else { api::list(&self.client, "pods", volume.owner().str_at(&["namespace"]))? };
         pods.retain(|pod| claims_of(pod).contains(&volume.local.claim));
         record.had_pods |= pods.iter().any(api::is_active);
 
@@ -90,7 +94,8 @@ impl Mover {
             is_clone,
             pods: self.judge_pods(volume, &record, &pods)?,
             peers: self.judge_peers(&record)?,
-            is_lost: may_remove && !remote(&self.client, node).probe(&volume.id()).with_context(|| format!("node {node}"))?.exists,
+            is_lost: may_remove
+                && !remote(&self.client, node).probe(&volume.id()).with_context(|| format!("node {node}"))?.exists,
         };
         let action = plan(&view);
         self.execute(action, volume, record, &pods)
@@ -104,7 +109,8 @@ impl Mover {
             }
         }
 
-        let is_running = |pod: &Value| pod["spec"]["nodeName"] == record.to.as_str() && pod["status"]["phase"] == "Running";
+        let is_running =
+            |pod: &Value| pod["spec"]["nodeName"] == record.to.as_str() && pod["status"]["phase"] == "Running";
         let is_expected = pods.iter().any(api::is_active) || (record.had_pods && self.since.elapsed() < PATIENCE);
         // What a clone leaves behind is empty.
         let has_left = record.spare.as_ref().is_some_and(|spare| spare.node != volume.local.node);
@@ -120,7 +126,9 @@ impl Mover {
     fn judge_peers(&self, record: &Record) -> Result<Peers> {
         let mut slowest = Peers::Ready;
         for name in record.with.iter().filter(|_| record.phase == Phase::Copied) {
-            let Some(peer) = Volume::read(&self.client, name)?.filter(|peer| peer.local.node != record.to) else { continue };
+            let Some(peer) = Volume::read(&self.client, name)?.filter(|peer| peer.local.node != record.to) else {
+                continue;
+            };
             slowest = slowest.max(match peer.active_record().filter(|it| it.to == record.to).map(|it| it.phase) {
                 Some(Phase::Copied | Phase::Stopping) => Peers::Ready,
                 Some(_) => Peers::Busy,
@@ -224,7 +232,9 @@ impl Mover {
             return volume.save(&self.client, None).map(|_| Next::Leave(Some(STOP_POLL_INTERVAL)));
         }
         // No PVC waits for it any more. The provisioner removes its empty directory.
-        api::wait(api::of(&self.client, api::VOLUMES, "").delete(&volume.local.name, &DeleteParams::uid(volume.object.uid())))?;
+        api::wait(
+            api::of(&self.client, api::VOLUMES, "").delete(&volume.local.name, &DeleteParams::uid(volume.object.uid())),
+        )?;
         Ok(Next::Leave(None))
     }
 
@@ -251,6 +261,9 @@ impl Mover {
 
 /// Returns the pods on the node that the volume leaves, or has left.
 fn at_source<'a>(volume: &Volume, record: &Record, pods: &'a [Value]) -> Vec<&'a Value> {
-    let source = record.spare.iter().map(|spare| &spare.node).chain([&volume.local.node]).find(|node| **node != record.to);
-    pods.iter().filter(|pod| api::is_active(pod) && source.is_some_and(|node| pod["spec"]["nodeName"] == node.as_str())).collect()
+    let source =
+        record.spare.iter().map(|spare| &spare.node).chain([&volume.local.node]).find(|node| **node != record.to);
+    pods.iter()
+        .filter(|pod| api::is_active(pod) && source.is_some_and(|node| pod["spec"]["nodeName"] == node.as_str()))
+        .collect()
 }

@@ -134,7 +134,10 @@ fn a_pv_is_created_after_its_directory() {
     let volume = provisioned(&[]);
     assert_eq!((volume.name(), volume::claim_of(&volume)), ("pvc-u1", Some(("a", "c", "u1"))));
     assert_eq!(Vec::from_iter(volume::node_names(&volume)), ["n1"]);
-    assert_eq!(volume::dir_name(&claim(None, &[("metadata name", json!("c".repeat(253)))])).len(), 255);
+    assert_eq!(
+        volume::dir_name(&claim(None, &[("metadata name", json!("c".repeat(253)))]), &class("Immediate")).len(),
+        255
+    );
 }
 
 #[test]
@@ -224,4 +227,18 @@ fn deletes_host_paths_only_below_tmp() {
         let only = format!("host_path deleter only supports /tmp/.+ but received provided {path}");
         assert_eq!(reclaim(path, "Delete"), Some(Err(only)));
     }
+}
+
+#[test]
+fn a_disk_is_a_name_whose_requests_an_older_node_cannot_read() {
+    let on = |disk: &str| StorageClass {
+        parameters: Some([("disk".into(), disk.into())].into()),
+        ..(*class("Immediate")).clone()
+    };
+    for disk in ["", "..", "/mnt/ssd"] {
+        assert!(matches!(place(&claim(None, &[]), &on(disk), &[]), Placement::Reject(_)), "{disk}");
+    }
+
+    let name = volume::dir_name(&claim(None, &[]), &on("ssd"));
+    assert!(requests::requests_patch(&[(name, CREATE)].into()).to_string().contains("on disk: create 1024"));
 }

@@ -5,7 +5,7 @@ use coracle_testkit::{Lab, Process};
 
 use crate::cluster::host::{self, Host, IMAGE};
 
-const SQL: &str = "kubectl -n shop exec db-0 -- psql -At postgres -c";
+pub(super) const SQL: &str = "kubectl -n shop exec db-0 -- psql -At postgres -c";
 const ROWS: &str = "1000|500500";
 const BACKUP: &str = "coracle backup --data-dir data --volumes --images";
 /// Prints how many pods of the machine are frozen, on either version of cgroups.
@@ -57,7 +57,7 @@ fn scenario(hosts: &mut Vec<Host>) -> Result<()> {
 }
 
 /// The image is built on the worker, and only there.
-fn run_database(first: &mut Host, worker: &mut Host) -> Result<()> {
+pub(super) fn run_database(first: &mut Host, worker: &mut Host) -> Result<()> {
     let init = format!("init --foreground --control-plane-endpoint {}", first.machine.address());
     let join = host::join_arguments(&first.start(&init, "--discovery-token-ca-cert-hash")?)?;
     worker.start(&format!("{join} --foreground"), "Ready after")?;

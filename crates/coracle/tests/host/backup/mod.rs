@@ -4,6 +4,7 @@ mod damages;
 mod disaster;
 mod live;
 mod losses;
+mod moves;
 mod one_machine;
 mod s3;
 

@@ -31,6 +31,7 @@ pub const ALL: &[Command] = commands! {
     write_file: 3 if |_| true;
     create_pod: 6 if |it| it.process.is_some() && it.namespaces.is_empty();
     backup: 6 if |it| it.process.is_some() && !it.namespaces.is_empty() && it.saved.is_empty();
+    move_clone: 3 if |it| it.process.is_some() && !it.namespaces.is_empty() && !it.has_moved;
     delete_pod: 3 if |it| it.process.is_some() && !it.namespaces.is_empty();
     restore: 20 if |it| it.process.is_some() && it.namespaces.is_empty() && !it.saved.is_empty();
     run: 3 if |_| true;
@@ -48,7 +49,7 @@ pub const ALL: &[Command] = commands! {
 fn up(world: &mut World, index: usize) -> Result<()> {
     load_image(world, index)?;
     let arguments = format!(
-        "up --data-dir data-{index} --listen 127.0.0.1:744{index} --pod-cidr 10.20{index}.0.0/24 \
+        "up --data-dir data-{index} --listen 127.0.0.1:744{index} --nodes 1 --pod-cidr 10.10{index}.0.0/24 \
          --service-cidr 10.21{index}.0.0/24 --backup-interval 0s"
     );
     world.maybe_interrupt(index, &format!("$C {arguments}"))?;
@@ -109,6 +110,40 @@ fn mark_pod(world: &mut World, index: usize, id: usize) -> Result<()> {
     world.clusters[index].namespaces.push(id);
     world.mark(index, Holder::EmptyDir(id), &scratch)?;
     world.mark(index, Holder::Claim(id), &claim)
+}
+
+/// Clones the PVC, moves the clone to a new node, and drains that. Each command is killed, and perhaps one of the nodes.
+fn move_clone(world: &mut World, index: usize) -> Result<()> {
+    world.clusters[index].has_moved = true;
+    let id = world.clusters[index].namespaces[0];
+    world.sh(index, &format!("$K -n n{id} create --validate=false -f - <<END\n{}END", include_str!("clone.yaml")))?;
+    world.sh(index, &format!("$K -n n{id} wait pvc/clone --for=jsonpath='{{.status.phase}}'=Bound --timeout=180s"))?;
+    world.sh(index, "$C node add $D second")?;
+
+    let copies = format!(
+        "$(find data-{index}/volumes data-{index}/local-nodes/second/volumes -name '*_n{id}_clone*' -o -name '.incoming*')"
+    );
+    for (command, dir) in [
+        (format!("$C volume move $D -n n{id} clone --to second"), "local-nodes/second/volumes"),
+        ("$C node drain $D second --move-volumes".to_owned(), "volumes"),
+    ] {
+        world.interrupt(index, &command, TRANSFER_MILLIS_MAX)?;
+        match world.random(3) {
+            0 => kill(world, index).and_then(|()| up(world, index))?,
+            1 => drop(world.sh(index, "$C node stop $D second; $C node start $D second")?),
+            _ => {}
+        }
+
+        // A node that has just started may still have a taint.
+        try_wait_for("the move", WAIT_MAX, || world.sh(index, &format!("{command} --timeout 3m")))?;
+        world.sh(
+            index,
+            &format!("set -- {copies}; test $# = 1; cmp data-{index}/{dir}/*_n{id}_clone*/rows home/pod-{id}/rows"),
+        )?;
+    }
+
+    world.sh(index, &format!("$C node rm $D second; $K -n n{id} delete pvc/clone --timeout=180s"))?;
+    try_wait_for("the PV's deletion", WAIT_MAX, || world.sh(index, "test $($K get pv -o name | wc -l) = 1")).map(drop)
 }
 
 fn delete_pod(world: &mut World, index: usize) -> Result<()> {
@@ -209,6 +244,7 @@ fn upgrade(world: &mut World, index: usize) -> Result<()> {
     let command = format!("$C upgrade $D {target}");
 
     let millis = 1 + world.random(UPGRADE_MILLIS_MAX);
+    println!("upgrade {target}, killed after {millis} ms");
     world.sh(index, &format!("timeout --foreground -s KILL {millis}e-3 {command} >killed.log 2>&1 || true"))?;
     if world.random(2) == 0 {
         kill(world, index)?;
@@ -262,7 +298,7 @@ fn reset_with(world: &mut World, index: usize, flags: &str, goes: fn(Holder) -> 
         world.sh(index, &format!("test ! -e {}", mark.path))?;
     }
     let marks = std::mem::take(&mut world.clusters[index].marks);
-    world.clusters[index] = Cluster { marks, ..Cluster::default() };
+    world.clusters[index] = Cluster { marks, has_moved: world.clusters[index].has_moved, ..Cluster::default() };
     Ok(())
 }
 

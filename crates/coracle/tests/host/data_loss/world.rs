@@ -29,6 +29,8 @@ pub struct Mark {
 pub struct Cluster {
     pub process: Option<Process>,
     pub has_image: bool,
+    /// A move needs another node, which is too costly to add again and again.
+    pub has_moved: bool,
     /// Whether it has the kubeconfig's current context since its start.
     pub is_current: bool,
     pub containers: Vec<usize>,

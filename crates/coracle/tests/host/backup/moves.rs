@@ -1,0 +1,157 @@
+//! Volumes move between two machines, on the transfers that backups use.
+
+use anyhow::{Context as _, Result, ensure};
+use coracle_testkit::Lab;
+
+use super::disaster::{SQL, run_database};
+use crate::cluster::host::{self, Host, IMAGE, TIMEOUT};
+
+const PHASES: &str =
+    r#"echo $(kubectl get pv -o jsonpath='{..annotations.coracle\.local/volume-move}' | grep -oP 'phase":"\K\w+')"#;
+/// Counts a machine's volumes, also the unfinished ones.
+const COPIES: &str = "find data/volumes data/disks/ssd/ -mindepth 1 -maxdepth 1 2>/dev/null | wc -l || true";
+const MOVE: &str = "coracle volume move --data-dir data";
+
+fn on_two_machines(scenario: fn(&mut Host, &mut Host) -> Result<()>) -> Result<()> {
+    let lab = Lab::new()?;
+    let mut hosts = [Host::new(&lab, "first")?, Host::new(&lab, "worker")?];
+    let [first, worker] = &mut hosts;
+    let result = scenario(first, worker);
+    host::with_logs(result, &hosts)
+}
+
+#[test]
+fn a_drain_loses_no_committed_row() -> Result<()> {
+    on_two_machines(|first, worker| {
+        run_database(first, worker)?;
+        let drain = "coracle node drain --data-dir data worker --move-volumes";
+        first.fails(drain, "its pod cannot run on node first")?;
+        first.sh("coracle image fetch --data-dir data worker database:1; kubectl uncordon first
+            kubectl -n shop create pdb db --selector app=db --min-available 1")?;
+        first.prints("kubectl get node first -o jsonpath='{.spec.taints}'", "")?;
+
+        // psql prints an ID once its row is committed.
+        let inserts =
+            "i=1000; while usleep 10000; do echo \"insert into orders values ($((++i))) returning id;\"; done";
+        let script = format!("kubectl -n shop exec db-0 -- sh -c '{inserts} | psql -Atq postgres' >committed");
+        let mut writer = first.machine.spawn("writer", first.machine.command("sh").args(["-c", &script]))?;
+        first.prints("head -1 committed", "1001")?;
+
+        let mut command =
+            first.machine.spawn("drain", first.machine.command("sh").args(["-c", &format!("exec bin/{drain}")]))?;
+        command.wait_for_log("waiting for a PodDisruptionBudget", TIMEOUT)?;
+        command.stop("KILL")?;
+        let copied = first.sh("wc -l <committed")?;
+        first.prints(&format!("test $(wc -l <committed) -gt {copied}"), "")?;
+
+        first.sh(&format!("kubectl -n shop delete pdb db; {drain} --timeout 5m"))?;
+        ensure!(worker.sh(COPIES)? == "0" && first.sh(COPIES)? == "1");
+        writer.wait(TIMEOUT)?;
+        let last = first.sh("sort -n committed | tail -1")?;
+        first.prints(&format!("{SQL} 'select count(distinct id) from orders where id <= {last}'"), &last)?;
+        first.prints("kubectl get pods -A --field-selector spec.nodeName=worker -o name", "")
+    })
+}
+
+#[test]
+fn volumes_move_through_kills_and_are_cloned() -> Result<()> {
+    on_two_machines(|first, worker| {
+        let init = format!("init --foreground --control-plane-endpoint {}", first.machine.address());
+        let join = host::join_arguments(&first.start(&init, "--discovery-token-ca-cert-hash")?)?;
+        worker.start(&format!("{join} --foreground"), "Ready after")?;
+        first.load_image()?;
+        std::fs::write(first.machine.dir().join("app.yaml"), include_str!("moves.yaml").replace("IMAGE", IMAGE))?;
+        first.sh("mkdir -p data/disks/ssd; kubectl cordon worker; kubectl apply -f app.yaml")?;
+        first.prints("cat data/disks/ssd/*/rows", "start")?;
+        first.prints("kubectl get pdb app -o jsonpath='{.status.currentHealthy}'", "1")?;
+
+        bad_requests_change_nothing(first, worker).context("bad requests")?;
+        each_side_is_killed(first, worker, &init).context("kills")?;
+        a_clone_gets_the_data_of_another_node(first, worker).context("clone")
+    })
+}
+
+fn bad_requests_change_nothing(first: &Host, worker: &Host) -> Result<()> {
+    first.sh("kubectl uncordon worker")?;
+    first.prints("kubectl get node worker -o jsonpath='{.spec.taints}'", "")?;
+    first.fails(&format!("{MOVE} none --to worker"), "PVC default/none does not exist")?;
+    first.fails(&format!("{MOVE} data --to none"), "there is no node none")?;
+    first.fails(&format!("{MOVE} data --to worker"), "the node has no disk ssd")?;
+    first.fails(r#"kubectl patch $(kubectl get pv -o name) -p '{"spec": {"local": {"path": "/a"}}}'"#, "immutable")?;
+
+    let pin = |node: &str| {
+        first.sh(&format!(
+            r#"kubectl patch sts app -p '{{"spec": {{"template": {{"spec": {{"nodeName": "{node}"}}}}}}}}'"#
+        ))
+    };
+    pin("first")?;
+    first.fails(&format!("{MOVE} data --to worker"), "has nodeName: first")?;
+    pin("")?;
+
+    worker.sh("mkdir ssd data/disks; ln -s $PWD/ssd data/disks/")?;
+    first.sh("cd data/volumes/*; mknod null c 1 3")?;
+    first.fails(&format!("{MOVE} data --to worker"), "has the device")?;
+    first.sh(&format!("rm data/volumes/*/null; {MOVE} data --to worker --dry-run"))?;
+    ensure!(first.sh(PHASES)?.is_empty());
+
+    first.fails(&format!("{MOVE} data --to worker --timeout 1ms"), "continues")?;
+    first.prints(PHASES, "Copied Copied")?;
+    first.sh(&format!("{MOVE} data --cancel"))?;
+    ensure!(worker.sh(COPIES)? == "0");
+    Ok(())
+}
+
+/// A PDB, a pod that is slow to stop and a cordon each hold the move in one phase.
+fn each_side_is_killed(first: &mut Host, worker: &mut Host, init: &str) -> Result<()> {
+    first.fails(&format!("{MOVE} data --to worker --timeout 1ms"), "continues")?;
+    first.prints(PHASES, "Copied Copied")?;
+    worker.process()?.stop("KILL")?;
+    worker.start("join --foreground", "Ready after")?;
+
+    first.sh("kubectl cordon worker; kubectl delete pdb app")?;
+    first.prints(PHASES, "Stopping Stopping")?;
+    first.prints("tail -1 data/volumes/*/rows", "stopping")?;
+    first.process()?.stop("KILL")?;
+    first.start(init, "--discovery-token-ca-cert-hash")?;
+
+    // No further pod starts there, which could be evicted before it has set its trap.
+    first.sh("kubectl cordon first; cd data/volumes/*; touch may-stop")?;
+    first.prints(PHASES, "Switched Switched")?;
+    let rows = first.sh("cat data/volumes/*/rows data/disks/ssd/*/rows")?;
+    ensure!(rows.ends_with("stopped") && worker.sh("cat data/volumes/*/rows ssd/*/rows")? == rows, "{rows}");
+
+    first.sh(&format!("kubectl uncordon worker; {MOVE} data --to worker --timeout 5m"))?;
+    ensure!(first.sh(COPIES)? == "0" && worker.sh(COPIES)? == "2");
+    worker.prints("tail -1 ssd/*/rows", "start")
+}
+
+fn a_clone_gets_the_data_of_another_node(first: &Host, worker: &Host) -> Result<()> {
+    let create = |size: &str| {
+        let objects = include_str!("moves-clone.yaml").replace("IMAGE", IMAGE).replace("SIZE", size);
+        first.sh(&format!("kubectl create -f - <<END\n{objects}END"))
+    };
+    first.sh("kubectl cordon worker; kubectl uncordon first")?;
+    create("1Ki")?;
+    first.prints("kubectl get events | grep 'at least the size of PVC default/data' >/dev/null", "")?;
+    first.sh("kubectl delete pod/reader pvc/clone")?;
+    first.prints(COPIES, "0")?;
+
+    create("1Mi")?;
+    let rows = worker.sh("cat data/volumes/*/rows")?;
+    first.prints("kubectl logs reader", &rows)?;
+    first.prints(PHASES, "")?;
+
+    first.sh("kubectl uncordon worker")?;
+    first.prints("kubectl get node worker -o jsonpath='{.spec.taints}'", "")?;
+    first.fails(&format!("{MOVE} clone --to worker"), "--force")?;
+    first.sh(&format!("{MOVE} clone --to worker --force --timeout 5m"))?;
+    first.prints("kubectl logs reader", &rows)?;
+
+    // A volume that has moved is saved, deleted and restored like any other.
+    first.sh("coracle backup --data-dir data --volumes saved; kubectl delete pod/reader pvc/clone")?;
+    worker.prints(COPIES, "2")?;
+    first.prints("kubectl get pv -o name | wc -l", "2")?;
+    first.sh("coracle restore --data-dir data saved --namespace default")?;
+    first.prints("kubectl logs reader", &rows)?;
+    worker.prints("cat ssd/*_clone*/rows", &rows)
+}
