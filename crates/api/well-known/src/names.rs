@@ -65,6 +65,8 @@ documented! {
     "Annotations that Coracle sets on Nodes" {
         /// The node runs Coracle's agent, in this version. The API server verifies its kubelet and its pods' addresses.
         AGENT = "coracle.local/agent";
+        /// The ports on which the node's Ingress proxy cannot listen, as `PORT,...`.
+        UNBOUND_PORTS = "coracle.local/unbound-ports";
         /// With `true`, other machines cannot open connections to the node, and API servers reach it through its
         /// tunnel.
         BEHIND_NAT = "coracle.local/behind-nat";

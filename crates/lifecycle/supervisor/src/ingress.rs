@@ -54,22 +54,43 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
     let AgentContext { config, names, host, clients, scope, .. } = *context;
-    let ((model_sender, models), (unbound, unbound_receiver)) = (watch::channel(None), watch::channel(BTreeMap::new()));
+    let ((model_sender, models), (mut unbound, unbound_receiver)) =
+        (watch::channel(None), watch::channel(BTreeMap::new()));
     let node_name = config.settings.node_name.clone();
     let agent_config = agent::Config { node_name, unreachable_nodes: host.network.unreachable_nodes() };
     let client = clients.client(Identity::Agent, "coracle-ingress");
     scope.spawn("Ingress routes", agent::run(agent_config, client, model_sender, unbound_receiver));
     // Local nodes have network namespaces of their own.
     if coracle_rootless::is_inside() && coracle_instance::names::cluster_of(&config.data_dir).is_none() {
-        scope.spawn(
-            "Ingress ports",
-            forward_from_localhost(Publisher::new(&names.host.run_dir, "ingress"), models.clone()),
-        );
+        let publisher = Publisher::new(&names.host.run_dir, "ingress");
+        let (of_proxy, from_proxy) = watch::channel(BTreeMap::new());
+        scope.spawn("Ingress port failures", join_failures(from_proxy, publisher.failures(), unbound));
+        scope.spawn("Ingress ports", forward_from_localhost(publisher, models.clone()));
+        unbound = of_proxy;
     }
     let (server, network, tasks) = (proxy::server(&names.host), host.network.clone(), scope.tasks.clone());
     let supervisor = proxy::Supervisor { config: proxy_config(context)?, server, models, unbound, network, tasks };
     scope.spawn("Ingress proxy", supervisor.run());
     Ok(())
+}
+
+/// Ports, each with the reason why it is not available.
+type Failures = BTreeMap<u16, String>;
+
+/// A port that is not forwarded from localhost is of as little use as one that is not bound.
+async fn join_failures(
+    mut unbound: watch::Receiver<Failures>,
+    mut unforwarded: watch::Receiver<Failures>,
+    all: watch::Sender<Failures>,
+) {
+    loop {
+        tokio::select! {
+            Ok(()) = unbound.changed() => {}
+            Ok(()) = unforwarded.changed() => {}
+            else => std::future::pending().await,
+        }
+        all.send_replace(unbound.borrow().clone().into_iter().chain(unforwarded.borrow().clone()).collect());
+    }
 }
 
 /// Makes the proxy of an ordinary user's cluster reachable from the host.

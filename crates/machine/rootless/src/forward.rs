@@ -80,13 +80,20 @@ pub struct Publisher {
     owner: PathBuf,
     /// `None` until the keeper has been told, since it may hold those of an earlier process.
     results: Option<BTreeMap<Forward, Result<SocketAddr, String>>>,
+    failures: tokio::sync::watch::Sender<BTreeMap<u16, String>>,
 }
 
 impl Publisher {
     /// Takes over the forwards of this `name`. They end when `run_dir` is removed.
     #[must_use]
     pub fn new(run_dir: &Path, name: &str) -> Self {
-        Self { owner: run_dir.join(name), results: None }
+        Self { owner: run_dir.join(name), results: None, failures: Default::default() }
+    }
+
+    /// Follows the target ports that are not forwarded, each with the reason.
+    #[must_use]
+    pub fn failures(&self) -> tokio::sync::watch::Receiver<BTreeMap<u16, String>> {
+        self.failures.subscribe()
     }
 
     /// Replaces the forwards, each of which has a description, and tells the user about the changes. Then it keeps trying
@@ -124,6 +131,9 @@ impl Publisher {
                 Err(reason) => tracing::warn!("{name} is not forwarded from localhost: {reason}"),
             }
         }
+        let failures =
+            results.iter().filter_map(|(forward, result)| Some((forward.target.port(), result.clone().err()?)));
+        self.failures.send_replace(failures.collect());
         self.results = Some(results);
     }
 }

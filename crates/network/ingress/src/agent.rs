@@ -43,12 +43,27 @@ struct Agent {
 }
 
 /// Sends each new model to `models`, until the future is dropped. The first is sent once all that it needs has been read.
-/// `unbound` has the ports on which the proxy cannot listen, each with the cause; they are reported as Events.
+/// `unbound` has the ports on which the proxy cannot listen, each with the cause; they are reported as Events, and on the Node.
 pub async fn run(
     config: Config,
     client: Client,
     models: watch::Sender<Option<Arc<Model>>>,
+    unbound: watch::Receiver<BTreeMap<u16, String>>,
+) {
+    let (lacking, to_publish) = watch::channel(None);
+    let name = config.node_name.clone();
+    tokio::join!(
+        follow(config, client.clone(), models, unbound, lacking),
+        crate::addresses::publish(&client, &name, to_publish)
+    );
+}
+
+async fn follow(
+    config: Config,
+    client: Client,
+    models: watch::Sender<Option<Arc<Model>>>,
     mut unbound: watch::Receiver<BTreeMap<u16, String>>,
+    lacking: watch::Sender<Option<BTreeSet<u16>>>,
 ) {
     let (mut events, mut unreachable) = (Events::new(&client, &config.node_name), config.unreachable_nodes.clone());
     let watched = Watched::start(&client);
@@ -88,6 +103,11 @@ pub async fn run(
             );
         }
         events.report(problems);
+
+        let ports = BTreeSet::from_iter(messages.iter().map(|(port, _)| *port));
+        if !agent.watched.compiler.model().listeners.is_empty() && lacking.borrow().as_ref() != Some(&ports) {
+            lacking.send_replace(Some(ports));
+        }
     }
 }
 

@@ -5,7 +5,6 @@ mod definitions;
 mod install;
 mod statuses;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_api_meta::{Gvr, fnv};
@@ -22,6 +21,7 @@ use coracle_well_known::names;
 use self::definitions::Definitions;
 pub use self::install::{disable, enable};
 use self::statuses::Statuses;
+use crate::addresses::Addresses;
 use crate::events::Events;
 use crate::watched::{RESOURCES_ANNOTATION, SECRETS_ANNOTATION, Watched, state_api};
 
@@ -38,7 +38,7 @@ struct Controller {
     is_up: fn(&Node) -> bool,
     /// Of the last round: the classes, and the addresses if any object has them.
     classes: Vec<Item>,
-    addresses: Option<Vec<String>>,
+    addresses: Option<Addresses>,
 }
 
 /// Runs until the future is dropped. `is_up` selects the nodes that can run a proxy. With `relayed_ports`, clients
@@ -99,18 +99,21 @@ impl Controller {
         result
     }
 
-    fn node_addresses(&self) -> Vec<String> {
+    fn node_addresses(&self) -> Addresses {
         let classes = Classes::new(&self.classes);
         let nodes = self
             .nodes
             .list()
             .into_iter()
             .filter(|node| (self.is_up)(node) && classes.is_served_by(|key| node.label(key)));
-        let addresses = nodes.filter_map(|node| match self.statuses.relayed_ports {
-            Some(_) => Some(std::net::Ipv4Addr::LOCALHOST.to_string()),
-            None => address_of(&node),
-        });
-        Vec::from_iter(addresses.collect::<BTreeSet<_>>())
+        let mut addresses = Addresses::default();
+        for node in nodes {
+            let localhost = self.statuses.relayed_ports.map(|_| std::net::Ipv4Addr::LOCALHOST.to_string());
+            if let Some(address) = localhost.or_else(|| address_of(&node)) {
+                addresses.add(address, &node);
+            }
+        }
+        addresses
     }
 
     /// Writes the ledger and what else nodes need to know, on top of the version that the plan was made from.

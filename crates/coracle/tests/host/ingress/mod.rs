@@ -38,11 +38,17 @@ fn scenario([first, second]: &mut [Host; 2]) -> Result<()> {
     second.prints(LISTENERS, "1")?;
     deploy(first)?;
     wait_for_event(first, "node second cannot listen on port 80")?;
+    // Only an Ingress with TLS has a port there.
+    first.sh("kubectl create ingress plain --rule 'plain.test/*=web:80'")?;
+    first.prints(&ADDRESSES.replace("web", "plain"), &first.machine.address().to_string())?;
     other.stop("TERM")?;
     let worker = second.machine.address();
     let curl = format!("curl -sS -m 60 --noproxy '*' --resolve web.test:80:{worker} --resolve web.test:443:{worker}");
     first.prints(&format!("{curl} http://web.test"), "one")?;
     first.prints(ADDRESSES, &format!("{} {worker}", first.machine.address()))?;
+
+    first.prints(&ADDRESSES.replace("web", "plain"), &format!("{} {worker}", first.machine.address()))?;
+    first.sh("kubectl delete ingress plain")?;
 
     let https = format!("{curl} --cacert tls.crt https://web.test");
     replace_certificates(first, &https)?;

@@ -41,4 +41,8 @@ says two coracle run --rm --add-host laptop:host-gateway web:1 wget -qO- laptop:
 kill $!
 
 says 'only one at a time can serve Ingresses' coracle up --name second --detach
+# The first cluster answers at that port, so the second must not show it.
+kubectl create ingress other --rule 'other.localhost/*=web:8090'
+eventually says 'cannot listen on port 80' kubectl get events
+eventually says '<>' kubectl get ingress other -o 'jsonpath=<{.status.loadBalancer.ingress[*].ip}>'
 coracle cluster rm second

@@ -10,6 +10,7 @@ use coracle_plan_routes::class::Classes;
 use coracle_plan_routes::{Item, Kind, Plan};
 
 use super::ignore_outdated;
+use crate::addresses::Addresses;
 use crate::watched::Watched;
 
 /// The ledger must not wait for more. Each write causes a change, and so another round.
@@ -26,13 +27,13 @@ pub(super) struct Statuses {
 
 impl Statuses {
     /// An object that cannot be written does not hold up the others.
-    pub async fn write(&mut self, watched: &Watched, items: &[Item], plan: &Plan, addresses: &[String]) -> Result<()> {
+    pub async fn write(&mut self, watched: &Watched, items: &[Item], plan: &Plan, addresses: &Addresses) -> Result<()> {
         let now = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
         let (mut writes, mut result) = (0, Ok(()));
         for status in &plan.statuses {
             let (object, api) = (&status.item.value, || watched.api(status.item.kind, status.item.value.namespace()));
             if writes < WRITES_PER_ROUND_MAX
-                && let Some(update) = status.update(addresses, &now)
+                && let Some(update) = status.update(&addresses.with_any(&status.ports()), &now)
                 && let Some(api) = api()
             {
                 let written = patch_status(&api, object, update).await;
@@ -41,10 +42,18 @@ impl Statuses {
             }
         }
         let (classes, mut previous) = (Classes::new(items), std::mem::take(&mut self.published));
+        let plain = addresses.with_any(&[80]);
+        let with_tls = addresses.with_any(&[80, 443]);
         for item in items.iter().filter(|item| item.kind == Kind::Ingress) {
             let old = previous.remove(item.value.uid());
             let new = match &old {
-                _ if classes.serves(item) => addresses,
+                _ if classes.serves(item) => {
+                    if item.value["spec"]["tls"].is_null() {
+                        &plain[..]
+                    } else {
+                        &with_tls[..]
+                    }
+                }
                 Some(old) if !old.is_empty() && has_addresses(&item.value, old) => &[],
                 _ => continue,
             };

@@ -353,7 +353,13 @@ impl Listener {
             Condition::unless("ResolvedRefs", self.unresolved.as_ref()),
         ];
         conditions.extend(self.conflict.iter().map(|fault| Condition::because("Conflicted", fault)));
-        ListenerStatus { name: self.name, kinds: self.kinds, attached: self.attached, conditions }
+        ListenerStatus {
+            name: self.name,
+            kinds: self.kinds,
+            attached: self.attached,
+            port: self.serves.then_some(self.port),
+            conditions,
+        }
     }
 }
 

@@ -79,6 +79,8 @@ pub(crate) struct ListenerStatus {
     pub name: String,
     pub kinds: Vec<Kind>,
     pub attached: usize,
+    /// `None` unless it serves.
+    pub port: Option<u16>,
     pub conditions: Vec<Condition>,
 }
 
@@ -121,8 +123,9 @@ impl Status {
                 };
                 let mut conditions = conditions.clone();
                 if *is_programmed {
-                    let fault =
-                        nodes.is_empty().then(|| ("AddressNotAssigned", "no Ready node serves Gateways".to_owned()));
+                    let fault = nodes
+                        .is_empty()
+                        .then(|| ("AddressNotAssigned", "no Ready node listens on its ports".to_owned()));
                     conditions.push(Condition::unless("Programmed", fault.as_ref()));
                 }
                 let addresses = addresses.into_iter().take(if *is_programmed { ADDRESSES_MAX } else { 0 });
@@ -139,6 +142,12 @@ impl Status {
             |(field, value): (&String, &Value)| field != "supportedFeatures" && list(&old[field]) != list(value);
         let is_new = new.as_object().is_some_and(|fields| fields.iter().any(differs));
         is_new.then_some(new)
+    }
+
+    /// Returns the ports on which a Gateway serves.
+    pub fn ports(&self) -> Vec<u16> {
+        let Verdict::Gateway { listeners, .. } = &self.verdict else { return Vec::new() };
+        listeners.iter().filter_map(|listener| listener.port).collect()
     }
 
     pub(crate) fn has_parents(&self) -> bool {
