@@ -25,6 +25,7 @@ const IN_FLIGHT_MAX: u32 = 512;
 const FAILED: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
 
 /// The headers of a response that has admitted a request.
+#[derive(Default)]
 pub(crate) struct Admission(HeaderMap);
 
 /// An error is the status for the client. `added` gets its headers.

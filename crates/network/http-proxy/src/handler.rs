@@ -137,11 +137,15 @@ fn rewrite(
     if route.client_ca.is_some() {
         headers::remove_matching(headers, |name| name.starts_with("ssl-client-"));
         headers.insert("ssl-client-verify", HeaderValue::from_static("SUCCESS"));
+        let session = connection.session.as_ref().filter(|_| route.passes_client_certificate);
+        if let Some(certificate) = session.and_then(|session| session.escaped_certificate()) {
+            headers.insert("ssl-client-cert", certificate);
+        }
     }
     if let Some((auth, admission)) = route.external_auth.as_ref().zip(plan.admission.as_ref()) {
         admission.change_request(auth, headers);
     }
-    if let Some(host) = &route.host {
+    if let Some(host) = &plan.host {
         headers.insert(HOST, host.parse().map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?);
     }
     headers::apply(&route.request_headers, headers);

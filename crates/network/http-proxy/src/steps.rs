@@ -30,6 +30,8 @@ pub(crate) struct Plan {
     pub client: Client,
     /// The path and query, if they are not the client's.
     pub target: Option<String>,
+    /// The `Host`, if it is not the client's.
+    pub host: Option<String>,
     pub admission: Option<Box<Admission>>,
 }
 
@@ -87,26 +89,51 @@ pub(crate) async fn decide(
     let _ = progress.in_flight.set(in_flight.ok_or(StatusCode::SERVICE_UNAVAILABLE)?);
     progress.start(&route.timeouts);
     check(found, &request, connection, progress, added)?;
-    if let Some(auth) = &route.basic_auth {
-        Box::pin(shared.passwords.check(auth, &route.source, &head.headers, &mut added.headers)).await?;
-    }
     let mut admission = None;
-    if let Some(auth) = &route.external_auth {
-        let asking = external_auth::ask(auth, route, &request, (&authority, client), connection, added);
-        admission = Some(Box::new(Box::pin(asking).await?));
+    if route.basic_auth.is_some() || route.external_auth.is_some() {
+        admission =
+            Some(Box::new(Box::pin(authenticate(route, &request, (&authority, client), connection, added)).await?));
         progress.record();
     }
     let target = found.target(&request).map_err(|_| StatusCode::BAD_REQUEST)?;
+    let host = route.host.as_ref().map(|template| request.expand(template));
     let preference = Preference::of(route, &request);
     let backend = choose(&state, found, &request, preference)?;
     let balancer = state.endpoints.get(&backend.endpoints).cloned();
     let backend = route.backends.iter().position(|other| std::ptr::eq(other, backend));
-    Ok(Plan { route: route.clone(), backend, balancer, preference, authority, client, target, admission })
+    Ok(Plan { route: route.clone(), backend, balancer, preference, authority, client, target, host, admission })
 }
 
 /// Converts a status of the model.
 pub(crate) fn status(code: u16) -> StatusCode {
     StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+}
+
+/// If the service is not asked, the admission is empty, and still removes the client's copies of its headers.
+async fn authenticate(
+    route: &Route,
+    request: &Request<'_>,
+    asker: (&Authority, Client),
+    connection: &Connection,
+    added: &mut Additions,
+) -> Result<Admission, StatusCode> {
+    if route.satisfy_any && !route.allow.is_empty() && route.admits(request.client) {
+        return Ok(Admission::default());
+    }
+
+    if let Some(auth) = &route.basic_auth {
+        let passwords = &connection.context.shared.passwords;
+        match passwords.check(auth, &route.source, request.headers, &mut added.headers).await {
+            Ok(()) if route.satisfy_any => return Ok(Admission::default()),
+            Err(_) if route.satisfy_any && route.external_auth.is_some() => {}
+            verdict => verdict?,
+        }
+    }
+
+    let Some(auth) = &route.external_auth else { return Ok(Admission::default()) };
+    let admission = external_auth::ask(auth, route, request, asker, connection, added).await?;
+    added.headers.remove(http::header::WWW_AUTHENTICATE);
+    Ok(admission)
 }
 
 fn lower_case(host: &str) -> Cow<'_, str> {
@@ -169,7 +196,7 @@ fn check(
         headers::apply(&route.response_headers, added);
         return Err(status(code));
     }
-    if !route.admits(request.client) {
+    if !route.admits(request.client) && !route.satisfy_any {
         return Err(StatusCode::FORBIDDEN);
     }
     if let Some(code) = outcome.and_then(|outcome| outcome.refusal) {

@@ -4,6 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use coracle_plan_routes::{Certificate, ClientCertificates, Route, Tls};
 use coracle_tasks::locked;
 use foldhash::HashMap;
@@ -37,6 +39,8 @@ pub(crate) struct Session {
     pub server_name: String,
     /// The authorities that have verified the client.
     pub verified: Option<Arc<ClientCertificates>>,
+    /// Its certificate, in DER.
+    certificate: Option<Vec<u8>>,
 }
 
 pub(crate) enum Accepted {
@@ -53,6 +57,16 @@ pub(crate) struct Acceptors {
 
 #[derive(Debug)]
 struct Chosen(Option<Arc<CertifiedKey>>);
+
+impl Session {
+    /// Returns the client's certificate as nginx's `$ssl_client_escaped_cert` has it.
+    pub fn escaped_certificate(&self) -> Option<http::HeaderValue> {
+        const ESCAPED: &percent_encoding::AsciiSet = &percent_encoding::NON_ALPHANUMERIC.remove(b'-');
+        let lines = Vec::from_iter(self.certificate.as_ref()?.chunks(48).map(|line| STANDARD.encode(line)));
+        let pem = format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"));
+        percent_encoding::utf8_percent_encode(&pem, ESCAPED).to_string().try_into().ok()
+    }
+}
 
 impl Identity {
     pub fn new(certificate: Arc<Certificate>) -> Self {
@@ -79,17 +93,18 @@ pub(crate) async fn accept(mut stream: TcpStream, shared: &Shared, local: Socket
         None => (&[][..], None, None),
     };
     let mut config = shared.acceptors.config(clients.as_ref());
-    let made_up = || state.table.is_nginx(local, &server_name).then(|| SELF_SIGNED.clone()).flatten();
+    let made_up = || state.table.expects_tls(local, &server_name).then(|| SELF_SIGNED.clone()).flatten();
     config.cert_resolver = Arc::new(Chosen(choose(&state, names, &hello.client_hello()).or_else(made_up)));
     if route.is_none() {
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     }
     drop(state);
     let stream = StartHandshake::from_parts(hello, stream).into_stream(Arc::new(config)).await?;
-    let verified = clients.filter(|_| stream.get_ref().1.peer_certificates().is_some_and(|chain| !chain.is_empty()));
+    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| Some(chain.first()?.to_vec()));
+    let verified = clients.filter(|_| certificate.is_some());
     Ok(match route {
         Some(route) => Accepted::Relay { stream: Box::new(stream), read: Vec::new(), route },
-        None => Accepted::Http(Box::new(stream), Session { server_name, verified }),
+        None => Accepted::Http(Box::new(stream), Session { server_name, verified, certificate }),
     })
 }
 

@@ -171,8 +171,9 @@ fn add_canaries(merge: &mut Merge<'_>, host: &mut Host, sites: &[&Site]) {
                 continue;
             };
             let protection = |route: &Route| {
-                let Route { closed, allow, deny, client_ca, basic_auth, external_auth, .. } = route.clone();
-                (closed, allow, deny, client_ca, basic_auth, external_auth)
+                let Route { closed, allow, deny, client_ca, basic_auth, external_auth, satisfy_any, .. } =
+                    route.clone();
+                (closed, allow, deny, client_ca, basic_auth, external_auth, satisfy_any)
             };
             let mut backend = own.backends.first().cloned().unwrap_or_default();
             if let Some(other) = primary.backends.first().filter(|other| other.closed.is_none()) {
@@ -215,12 +216,15 @@ fn require_client_certificates(merge: &mut Merge<'_>, host: &mut Host, sites: &[
         );
         merge.report(other, "Conflict", &message);
     }
+    let passes = host.rules.iter().any(|rule| rule.route.passes_client_certificate);
     for rule in
         host.rules.iter_mut().chain(host.server.as_deref_mut()).filter(|rule| rule.route.source.starts_with("Ingress "))
     {
         if !matches!(&rule.matches.path, PathMatch::Exact(path) | PathMatch::Start(path) | PathMatch::Prefix(path) if path.starts_with(ACME_PREFIX))
         {
-            Arc::make_mut(&mut rule.route).client_ca.get_or_insert_with(|| wanted.name.clone());
+            let route = Arc::make_mut(&mut rule.route);
+            route.passes_client_certificate = passes;
+            route.client_ca.get_or_insert_with(|| wanted.name.clone());
         }
     }
     if !host.tls.iter().any(|rule| overlap(&rule.scope, &site.scope)) {

@@ -35,6 +35,12 @@ pub struct Route {
     /// The answer is 400 unless the client's certificate was verified by the [`crate::ClientCertificates`] of this name.
     #[serde(skip_serializing_if = "is_default")]
     pub client_ca: Option<String>,
+    /// Whether the backend gets that certificate in `ssl-client-cert`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub passes_client_certificate: bool,
+    /// Whether one of `allow`, `basic_auth` and `external_auth` is enough. Set only with one of the last two.
+    #[serde(skip_serializing_if = "is_default")]
+    pub satisfy_any: bool,
     /// Limits each client address.
     #[serde(skip_serializing_if = "is_default")]
     pub rate_limit: Option<Arc<RateLimit>>,
@@ -65,7 +71,7 @@ pub struct Route {
     /// See [`crate::Found::target`].
     #[serde(skip_serializing_if = "is_default")]
     pub rewrite: Option<PathRewrite>,
-    /// Replaces the `Host` header.
+    /// Replaces the `Host` header. A template for [`crate::Request::expand`].
     #[serde(skip_serializing_if = "is_default")]
     pub host: Option<String>,
     /// Applied after the proxy has set its own headers.

@@ -226,6 +226,7 @@ impl<'a> Ingress<'_, 'a> {
         }
         if !default.is_null() && self.context.charge(self.item, self.rule_bytes) {
             let mut route = Route { backends: vec![self.backend(default, true)], ..shared.clone() };
+            route.host = route.host.map(|template| self.virtual_host(&template, default));
             self.finish_route(&mut route, "", "/");
             site.rules.push((0, Match::default(), Arc::new(route)));
         }

@@ -10,6 +10,7 @@ use crate::compile::Context;
 use crate::header;
 use crate::model::TextMatch;
 use crate::objects::words;
+use crate::request::unknown_variables;
 use crate::route::{Affinity, Canary, Cors, PathRewrite, RateLimit, Redirect, Route};
 
 const TIMEOUT_SECONDS_MAX: u64 = 86_400;
@@ -85,7 +86,13 @@ pub(crate) fn read<'a>(
     route.redirects = redirects(annotations);
     route.rate_limit = rate_limit(annotations).map(Arc::new);
     route.cors = cors(annotations).map(Arc::new);
-    route.host = annotations.parsed("upstream-vhost", "a host name", header::authority);
+    route.host = annotations.parsed("upstream-vhost", "a host name with known variables", |value| {
+        let is_known = |name: &str| matches!(name, "namespace" | "ingress_name" | "service_name" | "service_port");
+        header::authority(value).or_else(|| {
+            header::url_text(value)
+                .filter(|text| (1..=8).contains(&text.matches('$').count()) && unknown_variables(text).all(is_known))
+        })
+    });
     let prefix = annotations.parsed("x-forwarded-prefix", "a path without variables", |value| {
         header::url_text(value).filter(|text| !text.contains('$'))
     });

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_api_meta::Value;
+use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::annotations::NGINX;
 use super::{ACME_PREFIX, Ingress, REGEX_CHARS};
@@ -30,6 +30,7 @@ impl Ingress<'_, '_> {
         let mut route =
             if is_challenge { Route { source: shared.source.clone(), ..Route::default() } } else { shared.clone() };
         route.backends = vec![self.backend(&path["backend"], !is_challenge)];
+        route.host = route.host.map(|template| self.virtual_host(&template, &path["backend"]));
         // A solver under another name has no certificate yet either.
         if written.starts_with(ACME_PREFIX.trim_end_matches('/')) {
             route.redirects.retain(|redirect| !redirect.only_plain);
@@ -58,6 +59,22 @@ impl Ingress<'_, '_> {
             self.finish_route(&mut route, written, cookie_path);
         }
         site.rules.push((length, Match { path, ..Match::default() }, Arc::new(route)));
+    }
+
+    /// Replaces those variables of `upstream-vhost` that do not depend on the request.
+    pub(super) fn virtual_host(&self, template: &str, backend: &Value) -> String {
+        let service = &backend["service"];
+        let port =
+            service["port"]["name"].as_str().map_or_else(|| service["port"]["number"].to_string(), str::to_owned);
+        let replace = |(literal, name): (&str, &str)| match name {
+            "" => literal.to_owned(),
+            "namespace" => [literal, self.item.value.namespace()].concat(),
+            "ingress_name" => [literal, self.item.value.name()].concat(),
+            "service_name" => [literal, text(&service["name"])].concat(),
+            "service_port" => [literal, &port].concat(),
+            _ => format!("{literal}${{{name}}}"),
+        };
+        crate::request::parts(template).map(replace).inspect(|part| coracle_budget::produce(part.len())).collect()
     }
 
     /// If the expression is not usable, a protected route is closed for all paths that start as it does.

@@ -16,8 +16,9 @@ pub(super) const RANGES_FORM: &str = "a list of at most 1000 addresses or CIDR r
 const RANGES_MAX: usize = 1000;
 const SECRET_FORM: &str = "the name of a Secret in the namespace of the Ingress";
 /// The hashes that the proxy can check.
-const SCHEMES: [&str; 8] = ["$apr1$", "$1$", "$2a$", "$2b$", "$2y$", "{SHA}", "{SSHA}", "{PLAIN}"];
+const SCHEMES: [&str; 10] = ["$apr1$", "$5$", "$6$", "$1$", "$2a$", "$2b$", "$2y$", "{SHA}", "{SSHA}", "{PLAIN}"];
 const BCRYPT_COST_MAX: u8 = 12;
+const SHA_CRYPT_ROUNDS_MAX: u64 = 100_000;
 
 /// What cannot go into the route that all paths share.
 #[derive(Default)]
@@ -62,9 +63,15 @@ pub(crate) fn read(
     let protocol = reader.annotations.required("backend-protocol", "HTTP, HTTPS, AUTO_HTTP, GRPC or GRPCS", |value| {
         ["HTTP", "HTTPS", "AUTO_HTTP", "GRPC", "GRPCS"].into_iter().find(|known| known.eq_ignore_ascii_case(value))
     });
+    route.passes_client_certificate =
+        clients.is_some() && reader.annotations.flag("auth-tls-pass-certificate-to-upstream") == Some(true);
+    let external = external(reader.annotations);
+    let is_any = reader.annotations.parsed("satisfy", "all or any", |value| (value == "any").then_some(()));
+    route.satisfy_any = is_any.is_some() && (route.basic_auth.is_some() || external.is_some());
+
     Protection {
         clients,
-        external: external(reader.annotations),
+        external,
         http2: matches!(protocol, Some("GRPC" | "GRPCS")),
         backend_tls: matches!(protocol, Some("HTTPS" | "GRPCS")).then(|| Arc::new(reader.backend_tls())),
         names_protocol: protocol.is_some(),
@@ -110,11 +117,13 @@ impl Reader<'_, '_, '_> {
         let mut users = access::users(&content);
         let (count, is_costly) = (users.len(), |hash: &str| {
             hash.starts_with("$2") && hash.get(4..6).and_then(|cost| cost.parse().ok()) > Some(BCRYPT_COST_MAX)
+                || hash.split('$').nth(2).and_then(|it| it.strip_prefix("rounds=")?.parse().ok())
+                    > Some(SHA_CRYPT_ROUNDS_MAX)
         });
         users.retain(|(_, hash)| SCHEMES.iter().any(|scheme| hash.starts_with(scheme)) && !is_costly(hash));
         if users.len() < count {
             let message = format!(
-                "Secret {}: only users with MD5, SHA-1, or bcrypt of cost {BCRYPT_COST_MAX} or less can sign in",
+                "Secret {}: only users with MD5, SHA-1, SHA-crypt of {SHA_CRYPT_ROUNDS_MAX} rounds or fewer, or bcrypt of cost {BCRYPT_COST_MAX} or less can sign in",
                 secret.name
             );
             self.annotations.problems.push(("InvalidSecret", message));

@@ -85,9 +85,12 @@ impl Table {
         })
     }
 
-    /// Returns whether a server name has the semantics of ingress-nginx.
-    pub fn is_nginx(&self, local: SocketAddr, server_name: &str) -> bool {
-        self.find(local, server_name, |index, _| Some(index.host.is_nginx)) == Some(true)
+    /// Returns whether a server name needs a handshake even without a certificate: it redirects clients to HTTPS, or has
+    /// the semantics of ingress-nginx.
+    pub fn expects_tls(&self, local: SocketAddr, server_name: &str) -> bool {
+        let redirects = |rule: &Rule| rule.route.redirects.iter().any(|redirect| redirect.only_plain);
+        self.find(local, server_name, |index, _| Some(index.host.is_nginx || index.host.rules.iter().any(redirects)))
+            == Some(true)
     }
 
     /// Returns what happens to a TLS connection, by its server name in lower case, which is empty without SNI.

@@ -9,7 +9,7 @@ use crate::fixture::{CA, Compiled, Fixture};
 /// Compiles the Ingress `ns/web` for one rule, beside an open one for the whole host.
 fn compile(rule: &str, annotations: &[(&str, &str)]) -> Compiled {
     let mut cluster = Fixture::new();
-    cluster.secret("ns/users", &[("auth", "ann:$apr1$salt$hash\n# comment\nbob:$6$too$slow\n")]);
+    cluster.secret("ns/users", &[("auth", "ann:$apr1$salt$hash\n# comment\nbob:$6$rounds=999999$too$slow\n")]);
     cluster.secret("ns/database", &[("password", "sample")]);
     cluster.secret("ns/ca", &[("ca.crt", CA)]);
     cluster.secret("other/users", &[("auth", "ann:{SHA}hash")]);
