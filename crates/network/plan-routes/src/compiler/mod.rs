@@ -18,6 +18,7 @@ use self::linked::Linked;
 use self::unit::{Base, Need};
 use crate::backends::ServicePort;
 use crate::compile::Plan;
+use crate::gateway::distinct::accepted_listeners;
 use crate::model::{Endpoints, Model};
 use crate::objects::{Cluster, Item, Kind, Reference, Title};
 use crate::ownership::Ledger;
@@ -25,7 +26,7 @@ use crate::pattern::Patterns;
 
 /// The title of the base's unit.
 const BASE: &str = "";
-/// What compiling reads of an object.
+/// What compiling reads of an object, besides the listeners that the status of a Gateway accepts.
 const COMPILED_PARTS: [&str; 4] = ["/metadata/uid", "/metadata/creationTimestamp", "/metadata/annotations", "/spec"];
 
 /// Compiles objects to a [`Model`] and a [`Plan`]. Tell it what has changed, and then call [`Compiler::update`].
@@ -73,8 +74,10 @@ impl Compiler {
     /// Adds or replaces an object.
     pub fn set(&mut self, item: Item) {
         let title = Title::from(item.title());
-        let is_same =
-            |old: &Item| COMPILED_PARTS.iter().all(|part| old.value.pointer(part) == item.value.pointer(part));
+        let is_same = |old: &Item| {
+            COMPILED_PARTS.iter().all(|part| old.value.pointer(part) == item.value.pointer(part))
+                && accepted_listeners(&old.value) == accepted_listeners(&item.value)
+        };
         if !self.items.get(&title).is_some_and(is_same) {
             self.stale.insert(unit_of(item.kind, &title));
         }

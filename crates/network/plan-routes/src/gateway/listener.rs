@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coracle_api_meta::{LabelSelector, ObjectExt as _, Value};
 
 use super::address;
+use super::distinct::{Equals, Rival};
 use super::status::{Condition, Fault, ListenerStatus, Status, Verdict};
 use crate::access::{self, Purpose};
 use crate::class::EXTRA_PORTS;
@@ -63,7 +64,7 @@ pub(super) struct Listener {
 }
 
 impl Gateway {
-    pub fn read<'a>(context: &mut Context<'a>, item: &'a Item) -> Self {
+    pub fn read<'a>(context: &mut Context<'a>, item: &'a Item, equals: &Equals<'a>) -> Self {
         let spec = &item.value["spec"];
         let (listeners, addresses, refused, unusable_address, unresolved) = Default::default();
         let mut gateway = Gateway {
@@ -97,7 +98,15 @@ impl Gateway {
         }
         let listeners = Vec::from_iter(list(&spec["listeners"]).iter().map(|own| Listener::read(context, item, own)));
         gateway.assign_address(context, &listeners);
-        for mut listener in listeners {
+        for (mut listener, written) in listeners.into_iter().zip(list(&spec["listeners"])) {
+            if let Some(rival @ (Rival::Wins(other) | Rival::Shares(other))) = equals.rival(context, item, written) {
+                let mut why = format!("{} has the same address, port and host name", other.title());
+                match rival {
+                    Rival::Wins(_) => listener.conflict = Some(("HostnameConflict", why.clone())),
+                    Rival::Shares(_) => why.push_str("; the one that is edited next stops serving there"),
+                }
+                context.report(item, "Conflict", &format!("listener {}: {why}", listener.name));
+            }
             listener.serves &= gateway.refused.is_none() && gateway.unusable_address.is_none();
             listener.compare(list(&spec["listeners"]));
             listener.scope.addresses.clone_from(&gateway.addresses);

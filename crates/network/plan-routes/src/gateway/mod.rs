@@ -2,6 +2,7 @@
 //! Source: the Gateway API's `apis/v1`, release 1.6.
 
 pub(crate) mod address;
+pub(crate) mod distinct;
 mod filters;
 mod listener;
 mod policy;
@@ -50,9 +51,10 @@ struct Parent {
 impl Gateways {
     pub fn new<'a>(context: &mut Context<'a>, oldest_first: &[&'a Item]) -> Self {
         let mut this = Self::default();
+        let equals = distinct::Equals::new(context, oldest_first);
         for &item in oldest_first {
             if item.kind == Kind::Gateway && context.classes.serves(item) {
-                let gateway = context.within_budget(item, |context| Gateway::read(context, item));
+                let gateway = context.within_budget(item, |context| Gateway::read(context, item, &equals));
                 let key = (item.value.namespace().to_owned(), item.value.name().to_owned());
                 this.gateways.extend(gateway.map(|gateway| (key, gateway)));
             } else if item.kind == Kind::Gateway {

@@ -9,11 +9,11 @@ use crate::class::GATEWAY_CONTROLLER;
 use crate::compile::shortened;
 use crate::objects::{GATEWAY_GROUP, Item, Kind, list, text};
 
-const ADDRESSES_MAX: usize = 16;
+pub(super) const ADDRESSES_MAX: usize = 16;
 const ANCESTORS_MAX: usize = 16;
 const PARENTS_MAX: usize = 32;
 /// Sorted, as the API asks.
-const FEATURES: [&str; 34] = [
+const FEATURES: [&str; 36] = [
     "BackendTLSPolicy",
     "BackendTLSPolicySANValidation",
     "GRPCRoute",
@@ -48,6 +48,8 @@ const FEATURES: [&str; 34] = [
     "HTTPRouteSchemeRedirect",
     "ReferenceGrant",
     "TLSRoute",
+    "TLSRouteModeMixed",
+    "TLSRouteModeTerminate",
 ];
 
 /// The reason and the message of a condition that is not as it should be.
@@ -138,8 +140,10 @@ impl Status {
             Verdict::Parents(parents) => self.parents(parents, now),
         };
         // Older CRDs drop the features, or have them in another form.
-        let differs =
-            |(field, value): (&String, &Value)| field != "supportedFeatures" && list(&old[field]) != list(value);
+        let has_features = list(&old["supportedFeatures"]).iter().any(|feature| !feature["name"].is_null());
+        let differs = |(field, value): (&String, &Value)| {
+            (has_features || field != "supportedFeatures") && list(&old[field]) != list(value)
+        };
         let is_new = new.as_object().is_some_and(|fields| fields.iter().any(differs));
         is_new.then_some(new)
     }

@@ -320,3 +320,42 @@ fn a_backend_tls_policy_is_honoured_or_closes_the_backend() {
     assert_eq!((tls.server_name.as_deref(), &tls.trust), (Some("first.test"), &Trust::Authorities(format!("{CA}\n"))));
     assert_eq!([of(&with, "first"), of(&with, "second")], ["", "Accepted False Conflicted"]);
 }
+
+#[test]
+fn equal_listeners_of_one_namespace_conflict_unless_both_were_accepted() {
+    let spec = format!("{{metadata: {{generation: 1}}, spec: {{gatewayClassName: coracle, listeners: [{HTTP}]}}}}");
+    let accepted = json!({"listeners": [{"name": "http", "conditions": [{"type": "Accepted", "status": "True", "observedGeneration": 1}]}]});
+    for (were_accepted, serve) in
+        [([false, false], [true, false]), ([false, true], [false, true]), ([true, true], [true, true])]
+    {
+        let mut cluster = Fixture::new();
+        cluster.add("Gateway", "other/edge", &spec);
+        for (name, was_accepted) in ["old", "new"].into_iter().zip(were_accepted) {
+            let key = format!("ns/{name}");
+            cluster.add("Gateway", &key, &spec)["status"] = if was_accepted { accepted.clone() } else { Value::Null };
+            route(
+                &mut cluster,
+                "HTTPRoute",
+                &key,
+                &format!("parentRefs: [{{name: {name}}}], hostnames: [{name}.test], rules: [{{to(web)to}}]"),
+            );
+        }
+
+        let compiled = cluster.compile();
+        assert_eq!(["old.test/", "new.test/"].map(|url| compiled.ask(url) == "ns/web"), serve);
+        assert_eq!(
+            ["Gateway ns/old", "Gateway ns/new"].map(|title| faults(&status(&compiled, title)).is_empty()),
+            serve
+        );
+        assert_eq!(faults(&status(&compiled, "Gateway other/edge")), "");
+    }
+}
+
+#[test]
+fn a_class_of_an_older_release_gets_the_present_features() {
+    let mut cluster = Fixture::new();
+    let mut old = status(&cluster.compile(), "GatewayClass coracle");
+    old["supportedFeatures"] = json!([{"name": "TLSRoute"}]);
+    cluster.add("GatewayClass", "coracle", "spec: {controllerName: coracle.local/gateway}")["status"] = old;
+    assert!(status(&cluster.compile(), "GatewayClass coracle").to_string().contains("TLSRouteModeTerminate"));
+}
