@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use coracle_api_meta::fnv;
+use coracle_api_types::Object as _;
 use coracle_api_types::k8s_openapi::api::core::v1::Service;
 
 use crate::report::{Port, PortState, Reach};
@@ -31,15 +32,24 @@ pub(crate) fn by_address(services: &[Arc<Service>]) -> BTreeMap<IpAddr, (&Servic
 
 /// Returns the members that may hold the address, in order. Adding or removing one leaves the order of the others.
 pub(crate) fn candidates<'a>(ports: &BTreeSet<Port>, address: IpAddr, members: &[&'a Member]) -> Vec<&'a Member> {
-    let can_hold = |member: &&Member| {
-        coracle_budget::spend(ports.len());
-        let is_reserved = |port| member.report.ports.get(port) == Some(&PortState::Reserved);
-        member.report.addresses.get(&address) == Some(&Reach::OnLink) && !ports.iter().any(is_reserved)
-    };
-    let mut candidates: Vec<&Member> = members.iter().copied().filter(can_hold).collect();
+    let mut candidates: Vec<&Member> =
+        members.iter().copied().filter(|member| can_hold(member, ports, address, Reach::OnLink)).collect();
     candidates.sort_by_cached_key(|member| rank(&format!("{}/{address}", member.name)));
     candidates.truncate(CANDIDATES_MAX);
     candidates
+}
+
+/// Returns whether a member that advertises an address by BGP must also have it. The service proxy translates other
+/// addresses before they are routed, but that of a Gateway has to reach a socket of the node.
+pub(crate) fn needs_loopback(service: &Service, ports: &BTreeSet<Port>, address: IpAddr, member: &Member) -> bool {
+    service.label("service.kubernetes.io/service-proxy-name") == Some("coracle-gateway")
+        && can_hold(member, ports, address, Reach::Bgp)
+}
+
+fn can_hold(member: &Member, ports: &BTreeSet<Port>, address: IpAddr, reach: Reach) -> bool {
+    coracle_budget::spend(ports.len());
+    let is_reserved = |port| member.report.ports.get(port) == Some(&PortState::Reserved);
+    member.report.addresses.get(&address) == Some(&reach) && !ports.iter().any(is_reserved)
 }
 
 /// FNV-1a with a final mix. Nodes of different releases must agree on it.

@@ -252,11 +252,16 @@ impl Active<'_> {
                 (election::candidates(&ports, address, &members), members)
             };
             let Some((candidates, members)) = view::contained(service, elect) else { continue };
-            advertised.extend(members.iter().any(|member| member.name == *name).then_some(address));
+            let own = members.iter().find(|member| member.name == *name);
+            advertised.extend(own.map(|_| address));
+            if own.is_some_and(|own| election::needs_loopback(service, &ports, address, own)) {
+                held.insert(address, Wanted { ports, has_standby: false, is_routed: true });
+                continue;
+            }
             let Some(position) = candidates.iter().position(|member| member.name == *name) else { continue };
             let above: Vec<SocketAddr> = candidates.iter().take(position).filter_map(|it| it.kubelet).collect();
             if above.iter().all(|kubelet| self.probes.has_failed(kubelet)) {
-                held.insert(address, Wanted { ports, has_standby: candidates.len() > 1 });
+                held.insert(address, Wanted { ports, has_standby: candidates.len() > 1, is_routed: false });
             }
             targets.extend(above);
         }

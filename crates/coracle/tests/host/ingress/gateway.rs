@@ -63,12 +63,12 @@ pub fn check(first: &Host, second: &Host) -> Result<()> {
     second.prints("ss -Hltn 'sport = :8080' | wc -l", "0")
 }
 
-/// Needs the Service `front` with port 8080, and `address` as the only free one of the load balancer's range.
-pub fn check_own_address(first: &Host, client: &Host, address: &str) -> Result<()> {
+/// Needs the Service `front` with this port, and `address` as the next free one of the load balancer's range.
+pub fn check_own_address(first: &Host, client: &Host, address: &str, port: u16) -> Result<()> {
     apply(first, "definitions.json", ["GatewayClass", "Gateway", "HTTPRoute"].map(definition).to_vec())?;
     first.prints("kubectl annotate --overwrite gatewayclass coracle coracle.local/own-address=true >/dev/null", "")?;
     let listeners = json!([{"name": "http", "protocol": "HTTP", "port": 80}]);
-    let rule = json!({"backendRefs": [{"name": "front", "port": 8080}]});
+    let rule = json!({"backendRefs": [{"name": "front", "port": port}]});
     let objects = vec![
         object("Gateway", "default", json!({"gatewayClassName": "coracle", "listeners": listeners})),
         object("HTTPRoute", "default", json!({"parentRefs": [{"name": "edge"}], "rules": [rule]})),

@@ -58,6 +58,8 @@ fn scenario([first, second]: &mut [Host; 2], router: &Host) -> Result<()> {
     let route = "ip route show 203.0.113.8 | cut -d' ' -f3";
     router.prints(route, "192.0.2.11")?;
     router.prints(&format!("{CURL} 203.0.113.8"), "hello")?;
+    crate::ingress::gateway::check_own_address(first, router, "203.0.113.9", 80)?;
+    first.prints("ip -o address show to 203.0.113.9", "")?;
     // An orderly stop withdraws the address, but not the pods, which keep running.
     first.stop()?;
     router.prints(route, "")?;

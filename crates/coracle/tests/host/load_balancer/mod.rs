@@ -40,7 +40,7 @@ fn scenario([first, second, third]: &mut [Host; 3], client: &Host) -> Result<()>
     first.stop()?;
     first.start(&format!("{init} --load-balancer-range {FIRST_OF_RANGE}-192.0.2.201"), "Ready after")?;
     addresses_of_a_range(first, client)?;
-    crate::ingress::gateway::check_own_address(first, client, "192.0.2.201")?;
+    crate::ingress::gateway::check_own_address(first, client, "192.0.2.201", 8080)?;
     let survivor = fail_over(first, [second, third], client)?;
 
     first.start(&format!("{init} --disable load-balancer"), "Ready after")?;

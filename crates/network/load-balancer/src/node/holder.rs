@@ -81,6 +81,8 @@ pub(super) struct Wanted {
     pub ports: BTreeSet<Port>,
     /// Without another candidate, the address stays while Coracle is stopped.
     pub has_standby: bool,
+    /// Whether routers bring its traffic. It is then held on the loopback interface, and not announced.
+    pub is_routed: bool,
 }
 
 pub(super) struct Holder<'a> {
@@ -147,10 +149,21 @@ impl<'a> Holder<'a> {
         }
         let mut result = Ok(());
         for (address, wanted) in wanted {
-            result = result.and(self.hold(*address, wanted.has_standby.then_some(LIFETIME)).await);
+            let held = match wanted.is_routed {
+                true => self.hold_on_loopback(*address).await,
+                false => self.hold(*address, wanted.has_standby.then_some(LIFETIME)).await,
+            };
+            result = result.and(held);
         }
         self.synced = result.is_ok().then(|| (now, wanted.clone()));
         result
+    }
+
+    async fn hold_on_loopback(&self, address: IpAddr) -> Result<(), Error> {
+        if let Some(loopback) = self.floating.interface_named("lo").await? {
+            self.floating.hold(&loopback, address, None).await?;
+        }
+        Ok(())
     }
 
     /// After a failure the interface is looked up again.
