@@ -1,5 +1,6 @@
 //! Groups of flags that subcommands share, and their validation.
 
+pub mod acme;
 pub mod admission;
 pub mod agent;
 pub mod agent_kubelet;

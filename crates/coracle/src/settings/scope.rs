@@ -25,7 +25,8 @@ const FIRST_START: [&str; 6] = [
     "kubernetes-version",
 ];
 /// The beginnings of the names.
-const CLUSTER: [&str; 23] = [
+const CLUSTER: [&str; 24] = [
+    "acme-",
     "admission-control",
     "anonymous-auth",
     "api-audiences",

@@ -116,6 +116,8 @@ pub struct Components {
     pub controllers: bool,
     /// Whether nodes serve the IngressClass `coracle`.
     pub ingress: bool,
+    /// Where Ingresses and Gateways get certificates.
+    pub acme: Option<crate::Acme>,
     /// What serves Services of type LoadBalancer.
     pub load_balancer: crate::LoadBalancer,
     /// Which controllers run, and how.

@@ -149,7 +149,13 @@ fn relayed_ports() -> Option<[u16; 2]> {
 }
 
 /// Runs in the background, because an admission webhook may reject its writes until pods are running.
-pub(crate) fn start_controller(enabled: bool, admin: &Client, nodes: &Informer<Node>, scope: &Scope) {
+pub(crate) fn start_controller(
+    enabled: bool,
+    acme: Option<crate::Acme>,
+    admin: &Client,
+    nodes: &Informer<Node>,
+    scope: &Scope,
+) {
     const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(10);
     let (client, nodes) = (admin.with_user_agent("coracle-ingress"), nodes.clone());
     scope.spawn("Ingress controller", async move {
@@ -160,7 +166,7 @@ pub(crate) fn start_controller(enabled: bool, admin: &Client, nodes: &Informer<N
             tokio::time::sleep(RETRY_DELAY).await;
         }
         if enabled {
-            control_plane::run(client, nodes, can_serve, relayed_ports()).await;
+            control_plane::run(client, nodes, can_serve, relayed_ports(), acme).await;
         } else {
             std::future::pending().await
         }

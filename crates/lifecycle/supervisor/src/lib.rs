@@ -36,6 +36,7 @@ pub use coracle_cri::CgroupDriver;
 pub use coracle_cri_grpc::RemoteConfig;
 pub use coracle_ha as ha;
 pub use coracle_image::{DEFAULT_HOSTS_DIRS, Proxies};
+pub use coracle_ingress::acme::{Config as Acme, DEFAULT_SERVER as DEFAULT_ACME_SERVER};
 pub use coracle_instance::cluster_network::{
     effective_cluster_cidr, first_node_cidr, secondary_cluster_cidr, validate_network,
 };

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use coracle_plan_routes::acme::CHALLENGE_PREFIX;
 use coracle_plan_routes::{Backend, Found, Outcome, Request, Route, Tls, normalize};
 use http::header::{CONTENT_TYPE, LOCATION};
 use http::request::Parts;
@@ -66,6 +67,13 @@ pub(crate) async fn decide(
     let state = shared.state();
     let client = peer.client(&state.settings.trusted_proxies, &head.headers);
     let host = lower_case(authority.host().trim_end_matches('.'));
+    if let Some(response) = state.settings.challenges.get(&*host)
+        && head.uri.path().strip_prefix(CHALLENGE_PREFIX) == response.split('.').next()
+    {
+        added.body = Some(response.clone());
+        return Err(StatusCode::OK);
+    }
+
     let path = normalize(head.uri.path()).map_err(|_| StatusCode::BAD_REQUEST)?;
     let request = Request {
         local: peer.local.ip(),

@@ -145,6 +145,13 @@ impl Agent {
         // The EndpointSlices may have been listed only just now.
         self.update_endpoints(Some(&BTreeSet::new()));
         let mut model = self.watched.compiler.model().clone();
+        if let Some(state) = self.watched.compiled_state.as_ref().filter(|_| self.slices.is_some()) {
+            model.settings.challenges = crate::acme::challenges::read(state);
+        }
+        // A Gateway may have only a listener for HTTPS.
+        if !model.settings.challenges.is_empty() {
+            model.listeners.entry(80).or_default();
+        }
         self.leave_ports_to_services(&mut model);
 
         match self.watched.compiler.has_external_names() {

@@ -5,6 +5,7 @@ mod definitions;
 mod install;
 mod statuses;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_meta::{Gvr, fnv};
@@ -17,23 +18,28 @@ use coracle_plan_routes::class::{self, Classes};
 use coracle_plan_routes::{Item, Kind, Ledger, Plan, ServiceAction, ServiceWrite};
 use coracle_tasks::warn_limited;
 use coracle_well_known::names;
+use tokio::sync::watch;
 
 use self::definitions::Definitions;
 pub use self::install::{disable, enable};
 use self::statuses::Statuses;
+use crate::acme::{self, Demand};
 use crate::addresses::Addresses;
 use crate::events::Events;
 use crate::watched::{RESOURCES_ANNOTATION, SECRETS_ANNOTATION, Watched, state_api};
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Lets a burst of changes share one compilation and one write of the ledger.
-const PAUSE: Duration = Duration::from_millis(200);
+const PAUSE: Duration = Duration::from_millis(150);
+/// A round reads the statuses of all objects. The node beside it should have the new route live before that takes a core.
+const HEAD_START: Duration = Duration::from_millis(50);
 
 struct Controller {
     watched: Watched,
     definitions: Definitions,
     statuses: Statuses,
     events: Events,
+    demand: watch::Sender<Arc<Demand>>,
     nodes: Informer<Node>,
     is_up: fn(&Node) -> bool,
     /// Of the last round: the classes, and the addresses if any object has them.
@@ -43,12 +49,30 @@ struct Controller {
 
 /// Runs until the future is dropped. `is_up` selects the nodes that can run a proxy. With `relayed_ports`, clients
 /// reach it at those ports of localhost, which stand for 80 and 443.
-pub async fn run(client: Client, nodes: Informer<Node>, is_up: fn(&Node) -> bool, relayed_ports: Option<[u16; 2]>) {
+pub async fn run(
+    client: Client,
+    nodes: Informer<Node>,
+    is_up: fn(&Node) -> bool,
+    relayed_ports: Option<[u16; 2]>,
+    acme: Option<acme::Config>,
+) {
+    let (demand, to_issuer) = watch::channel(Arc::default());
+    tokio::join!(follow(client.clone(), nodes, is_up, relayed_ports, demand), acme::run(acme, client, to_issuer));
+}
+
+async fn follow(
+    client: Client,
+    nodes: Informer<Node>,
+    is_up: fn(&Node) -> bool,
+    relayed_ports: Option<[u16; 2]>,
+    demand: watch::Sender<Arc<Demand>>,
+) {
     nodes.wait_synced().await;
     let (watched, mut node_changes) = (Watched::start(&client), nodes.subscribe());
     let (definitions, statuses, classes, addresses) = Default::default();
     let events = Events::new(&client, "");
-    let mut controller = Controller { watched, definitions, statuses, events, nodes, is_up, classes, addresses };
+    let mut controller =
+        Controller { watched, definitions, statuses, events, demand, nodes, is_up, classes, addresses };
     controller.statuses.relayed_ports = relayed_ports;
     let mut delays = BACKOFF.delays();
     loop {
@@ -63,6 +87,7 @@ pub async fn run(client: Client, nodes: Informer<Node>, is_up: fn(&Node) -> bool
             pending = controller.watched.changed() => pending.objects,
             _ = node_changes.next(), if controller.addresses.is_some() => controller.addresses != Some(controller.node_addresses()),
         } {}
+        tokio::time::sleep(HEAD_START).await;
     }
 }
 
@@ -88,6 +113,10 @@ impl Controller {
         let mut result = Ok(());
         if classes.is_enabled() {
             result = self.write_state(&plan, &resources).await.and(self.write_classes(&items).await);
+        }
+        let certificates = coracle_plan_routes::acme::wanted(&items, &plan.ledger);
+        if !(certificates.is_empty() && self.demand.borrow().certificates.is_empty()) {
+            self.demand.send_replace(Arc::new(Demand { certificates, addresses: addresses.with_any(&[80]) }));
         }
         for write in &plan.service_writes {
             result = result.and(ignore_outdated(self.write_service(write).await));
@@ -136,6 +165,9 @@ impl Controller {
         let Some(old) = &self.watched.compiled_state else {
             return ignore_outdated(api.create(new.to_string().into_bytes(), &params).await.map(drop));
         };
+        if let Some(challenges) = old["metadata"]["annotations"][names::LEDGER_CHALLENGES].as_str() {
+            new["metadata"]["annotations"][names::LEDGER_CHALLENGES] = challenges.into();
+        }
         if Ledger::of(old) == Ledger::of(&new) && old["metadata"]["annotations"] == new["metadata"]["annotations"] {
             return Ok(());
         }

@@ -7,6 +7,7 @@
 //! ConfigMap, because an object's age does not tell when it got its host. That ConfigMap also tells nodes which CRDs
 //! are installed, and when to ask again for a Secret that they were refused.
 
+pub mod acme;
 mod addresses;
 pub mod agent;
 mod contents;

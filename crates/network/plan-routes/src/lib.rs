@@ -7,6 +7,7 @@
 //! admitted, and `hosts` merges those. [`access`] and [`diagnose()`] answer the API server's questions.
 
 pub mod access;
+pub mod acme;
 mod backends;
 pub mod class;
 mod compile;

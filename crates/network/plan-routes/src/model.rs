@@ -65,6 +65,8 @@ pub struct Settings {
     pub default_certificate: Option<String>,
     /// Ports below 1024 that listeners may have besides 80 and 443.
     pub extra_ports: Vec<u16>,
+    /// The pending ACME challenges: by host, the key authorization, which is the token, a dot and more.
+    pub challenges: BTreeMap<String, String>,
 }
 
 /// A certificate chain and its key.

@@ -111,7 +111,11 @@ impl Ledger {
     }
 
     pub(crate) fn holds_port(&self, namespace: &str, port: u16, tls: bool) -> bool {
-        self.0.get(&port_key(port, tls)).is_some_and(|entry| entry.holders.iter().any(|holder| holder == namespace))
+        self.holds(namespace, &port_key(port, tls))
+    }
+
+    pub(crate) fn holds(&self, namespace: &str, key: &str) -> bool {
+        self.0.get(key).is_some_and(|entry| entry.holders.iter().any(|holder| holder == namespace))
     }
 
     pub(crate) fn add_port(&mut self, namespace: &str, port: u16, tls: bool) {

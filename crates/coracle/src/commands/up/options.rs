@@ -54,6 +54,8 @@ pub struct Options {
     pub(super) no_controllers: bool,
     #[command(flatten)]
     pub(super) disable: crate::flags::disable::DisableFlag,
+    #[command(flatten)]
+    pub(super) acme: crate::flags::acme::AcmeFlags,
     /// Addresses of which each LoadBalancer Service gets one, as CIDRs or FIRST-LAST. Nodes announce them by ARP or NDP,
     /// and with `--network bgp` or `ipip` also by BGP [default: Services get the nodes' addresses].
     #[arg(long, value_name = "RANGE,...", value_delimiter = ',')]

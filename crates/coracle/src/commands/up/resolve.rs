@@ -70,6 +70,7 @@ impl Options {
         tracing_subscriber::EnvFilter::try_new(&self.log).context("--log")?;
         check_settings(self)?;
         self.backups.schedule()?;
+        self.acme.config(!self.disable.has_ingress())?;
         scheduler_config::load("--scheduler-config", self.scheduler_config.as_deref())?;
         self.load_balancer(&self.agent.options(&self.data_dir()?, primary(&self.pod_cidr))?)?;
         self.api.options().map(drop)
@@ -135,6 +136,7 @@ pub(super) fn cluster_config(
             scheduler: !options.no_scheduler,
             controllers: !options.no_controllers,
             ingress: !options.disable.has_ingress(),
+            acme: options.acme.config(!options.disable.has_ingress())?,
             load_balancer,
             controller_settings: options.controllers.settings(options.node_monitor_grace_period),
             secure_ports: SecurePorts {

@@ -84,7 +84,7 @@ pub fn check_own_address(first: &Host, client: &Host, address: &str, port: u16) 
 }
 
 /// A CRD without a schema.
-fn definition(kind: &str) -> Value {
+pub(super) fn definition(kind: &str) -> Value {
     let (plural, scope) = match kind {
         "GatewayClass" => ("gatewayclasses".to_owned(), "Cluster"),
         _ => (format!("{}s", kind.to_lowercase()), "Namespaced"),
@@ -101,7 +101,7 @@ fn object(kind: &str, namespace: &str, spec: Value) -> Value {
 }
 
 /// Tries again while kubectl does not know a new kind.
-fn apply(host: &Host, file: &str, items: Vec<Value>) -> Result<()> {
+pub(super) fn apply(host: &Host, file: &str, items: Vec<Value>) -> Result<()> {
     std::fs::write(
         host.machine.dir().join(file),
         json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string(),

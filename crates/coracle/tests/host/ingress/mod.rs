@@ -1,7 +1,9 @@
 //! An Ingress with TLS on two machines, called through the worker.
 
+mod acme;
 pub mod gateway;
 mod hung;
+mod nginx;
 mod restart;
 mod tenants;
 
@@ -12,6 +14,9 @@ use coracle_json::json;
 use coracle_testkit::Lab;
 use host::{Host, IMAGE};
 
+/// Where `scripts/setup` unpacks nginx and pebble.
+const PEERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/edge/usr");
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/host/ingress");
 const LISTENERS: &str = "ss -Hltn 'sport = :80 or sport = :443' | wc -l";
 const ADDRESSES: &str = "kubectl get ingress web -o jsonpath='{.status.loadBalancer.ingress[*].ip}'";
 const ROLES: &str = "kubectl get roles,rolebindings -o name";

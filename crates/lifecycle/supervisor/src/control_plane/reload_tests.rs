@@ -94,6 +94,7 @@ impl Plane {
                 scheduler: false,
                 controllers: false,
                 ingress: false,
+                acme: None,
                 load_balancer: crate::LoadBalancer::External,
                 controller_settings: Default::default(),
                 secure_ports: crate::SecurePorts::default(),

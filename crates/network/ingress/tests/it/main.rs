@@ -60,7 +60,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 async fn with_controller(api: &FakeApi, test: impl Future<Output = ()>) {
     let nodes = Informer::start(Api::all(&api.client()), ListParams::default(), CancellationToken::new());
     tokio::select! {
-        () = control_plane::run(api.client(), nodes, |_| true, None) => panic!("the controller has ended"),
+        () = control_plane::run(api.client(), nodes, |_| true, None, None) => panic!("the controller has ended"),
         () = test => {}
     }
 }

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_well_known::names::ACME;
 
 use self::annotations::Annotations;
 use self::options::Options;
@@ -46,8 +47,8 @@ pub(crate) fn add<'a>(context: &mut Context<'a>, item: &'a Item) {
     let mut options = options::read(context, &mut annotations, defaults);
     let protection = protection::read(context, &mut annotations, item, &mut options.route);
     let route = &mut options.route;
-    route.snippet = snippets::configuration(context, &mut annotations);
-    let bare = Route { source: item.title(), ..Route::default() };
+    route.snippet = snippets::configuration(context, &mut annotations, route.is_nginx);
+    let bare = Route { source: item.title(), is_nginx: route.is_nginx, ..Route::default() };
     let server = snippets::server(context, &mut annotations, bare).map(Arc::new);
 
     let has_guard = route.snippet.as_ref().is_some_and(|snippet| snippet.guards())
@@ -55,6 +56,10 @@ pub(crate) fn add<'a>(context: &mut Context<'a>, item: &'a Item) {
     let authenticates = route.basic_auth.is_some() || route.client_ca.is_some() || protection.external.is_some();
     if options.passthrough && (authenticates || has_guard) {
         annotations.close("ssl-passthrough", "leaves no way to authenticate requests");
+    }
+    let has_secret = list(&item.value["spec"]["tls"]).iter().any(|entry| !text(&entry["secretName"]).is_empty());
+    if annotations.parsed(ACME, "true or false", |value| value.parse().ok()) == Some(true) && !has_secret {
+        annotations.warn(ACME, "has no effect without a secretName in spec.tls");
     }
     annotations.finish();
     annotations.problems.iter().for_each(|(reason, message)| context.report(item, reason, message));

@@ -1,6 +1,7 @@
 //! Compiles objects, and sends requests through the resulting table.
 
 mod access;
+mod acme;
 mod annotations;
 mod fixture;
 mod gateway;

@@ -44,6 +44,11 @@ pub fn check(secret: &Value, now: Timestamp) -> Option<Fault> {
 pub fn serves(exam: &mut Exam<'_>, namespace: &str, name: &str, hosts: &[&str]) {
     let (subject, now) = (exam.view.subject("secrets", namespace, name), exam.view.now());
     exam.link(&subject, "TLS");
+    let exists = !matches!(exam.view.get(&subject), Ok(None));
+    if super::acme::check(exam, name, exists) && !exists {
+        return;
+    }
+
     let fault = Fault::new(format!("cannot serve TLS with {}", subject.object));
     let secret = match exam.view.get(&subject) {
         Ok(Some(secret)) => secret,

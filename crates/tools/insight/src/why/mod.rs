@@ -5,6 +5,7 @@
 //! into chains that end at a cause.
 
 mod access;
+mod acme;
 mod backend_tls;
 mod built_in;
 mod calls;
