@@ -94,7 +94,12 @@ pub(crate) async fn accept(mut stream: TcpStream, shared: &Shared, local: Socket
     };
     let mut config = shared.acceptors.config(clients.as_ref());
     let made_up = || state.table.expects_tls(local, &server_name).then(|| SELF_SIGNED.clone()).flatten();
-    config.cert_resolver = Arc::new(Chosen(choose(&state, names, &hello.client_hello()).or_else(made_up)));
+    let chosen = choose(&state, names, &hello.client_hello()).or_else(made_up);
+    // The Gateway API asks that such a connection is closed, and not answered with an alert.
+    if chosen.is_none() && state.table.tls(local, &server_name).is_none() {
+        return Err(io::Error::other("no rule has the server name"));
+    }
+    config.cert_resolver = Arc::new(Chosen(chosen));
     if route.is_none() {
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     }

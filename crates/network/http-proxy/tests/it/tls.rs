@@ -74,7 +74,9 @@ async fn selects_and_reloads_certificates() -> Result {
     fixture.model.certificates.insert("default".to_owned(), default.clone());
     let renewed = terminate(&mut fixture, "a.test", None)?;
     connect(fixture.https, "a.test", client(&renewed, None)?).await?;
-    connect(fixture.https, "c.test", client(&default, None)?).await.expect_err("no certificate covers the name");
+    let error =
+        connect(fixture.https, "c.test", client(&default, None)?).await.expect_err("no certificate covers the name");
+    assert!(error.downcast::<std::io::Error>()?.kind() != std::io::ErrorKind::InvalidData, "an alert was sent");
     fixture.model.settings.default_certificate = Some("default".to_owned());
     fixture.apply();
     check(&get(fixture.https, ["c.test"; 2], client(&default, None)?).await?, 404, &[]);
