@@ -20,7 +20,7 @@ use coracle_runtime::standalone::new_id;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::bridge::{release_abandoned, reset};
-pub(crate) use self::dns::ADDRESS as DNS_ADDRESS;
+pub(crate) use self::dns::{ADDRESS as DNS_ADDRESS, SYSTEMD_RESOLV_CONF};
 pub(crate) use self::links::{LinkRemoval, Links};
 pub use self::subnets::Subnet;
 use crate::store::{create_private_dir, entry_names, read_json};

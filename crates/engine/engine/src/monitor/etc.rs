@@ -5,19 +5,21 @@ use std::net::{IpAddr, Ipv4Addr};
 use coracle_host::Context as _;
 
 use crate::names::short_id;
-use crate::network::DNS_ADDRESS;
+use crate::network::{DNS_ADDRESS, SYSTEMD_RESOLV_CONF};
 use crate::{Container, DEFAULT_NETWORK, Dns, Engine, HostAddress, NetworkMode, Result};
 
 pub(super) const FILES: [&str; 3] = ["hostname", "hosts", "resolv.conf"];
-const LOCALHOST: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n";
-/// The servers behind systemd-resolved's stub, which a container cannot reach.
-const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
+const LOCALHOST: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
+    ff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 
 /// Writes the files into the container's directory. `peer` is the container whose network it shares.
 pub(super) fn write(engine: &Engine, container: &Container, has_dns: bool, peer: Option<&Container>) -> Result<()> {
     let (config, address) = (container.config(), container.status.address);
     let on_host = config.network == NetworkMode::Host;
-    let mut hosts = if on_host { read_optional("/etc/hosts") + "\n" } else { LOCALHOST.to_owned() };
+    let mut hosts = if on_host { read_optional("/etc/hosts") } else { LOCALHOST.to_owned() };
+    if !hosts.ends_with('\n') {
+        hosts.push('\n');
+    }
     let gateway = if on_host { Some(Ipv4Addr::LOCALHOST) } else { address.map(|address| address.gateway) };
     // Without root, the bridge ends in the user's network namespace.
     let gateway = gateway.map(|gateway| coracle_rootless::host_address().unwrap_or(gateway));
@@ -36,7 +38,7 @@ pub(super) fn write(engine: &Engine, container: &Container, has_dns: bool, peer:
     if !on_host && of_host.contains("127.0.0.53") {
         of_host = Some(read_optional(SYSTEMD_RESOLV_CONF)).filter(|text| !text.is_empty()).unwrap_or(of_host);
     }
-    let dns = if has_dns { with_own_server(&config.dns) } else { config.dns.clone() };
+    let dns = if has_dns { with_own_server(&config.dns, &of_host) } else { config.dns.clone() };
     let contents = [format!("{}\n", config.hostname), hosts, resolv_conf(&of_host, &dns, on_host)];
     for (name, content) in FILES.iter().zip(contents) {
         let path = container.dir.join(name);
@@ -64,8 +66,12 @@ fn linked_hosts(engine: &Engine, container: &Container) -> Result<String> {
 }
 
 /// With `ndots:0`, a container's name is looked up before any search domain is tried.
-fn with_own_server(dns: &Dns) -> Dns {
+fn with_own_server(dns: &Dns, of_host: &str) -> Dns {
     let mut options = dns.options.clone();
+    if options.is_empty() {
+        let inherited = of_host.lines().filter_map(|line| line.strip_prefix("options")).flat_map(str::split_whitespace);
+        options.extend(inherited.filter(|option| !option.starts_with("ndots:")).map(str::to_owned));
+    }
     if !options.iter().any(|option| option.starts_with("ndots:")) {
         options.push("ndots:0".to_owned());
     }

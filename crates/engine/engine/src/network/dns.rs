@@ -1,9 +1,10 @@
 //! The DNS server of a container on a user-defined network, which its monitor runs.
 //!
 //! It listens in the container's network namespace, so no other container can ask it, and it needs no port of the host. It answers
-//! the names on the container's networks from their leases, and forwards all other queries.
+//! the names on the container's networks from their leases, and forwards all other queries from that namespace.
 
 mod answer;
+mod upstream;
 
 use std::io::{self, PipeReader, PipeWriter, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -14,12 +15,13 @@ use std::time::Duration;
 
 use coracle_host::{Context as _, netns};
 use coracle_nft::{ChainHook, Expr, Family, Hook, Parts, Proto, Rule};
-use coracle_resolve::ResolvConf;
 use coracle_tasks::{locked, spawn_request_thread};
 use coracle_well_known::ports;
 use rustix::event::{PollFd, PollFlags, poll};
 
 use self::answer::{Directory, Outcome};
+pub(crate) use self::upstream::SYSTEMD_RESOLV_CONF;
+use self::upstream::Side;
 use super::bridge::{replace_table, with_kernel};
 use super::lease::Pool;
 use crate::Result;
@@ -39,8 +41,8 @@ const UDP_BYTES_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(super) struct Scope {
     pub zones: Vec<Zone>,
-    /// Whether it has a network that is not internal, and so may use the host's servers.
-    pub is_open: bool,
+    /// Its addresses on the networks that are not internal.
+    pub open_addresses: Vec<IpAddr>,
 }
 
 /// One network of a container.
@@ -62,7 +64,8 @@ struct Shared {
     scope: Mutex<Arc<Scope>>,
     udp: UdpSocket,
     netns: OwnedFd,
-    /// Those of `--dns`, which are asked from the container's namespace.
+    host_netns: OwnedFd,
+    /// Those of `--dns`.
     servers: Vec<IpAddr>,
     /// Each worker holds a clone.
     workers: Arc<()>,
@@ -73,7 +76,8 @@ impl Server {
         let (udp, tcp) = netns::run_in(netns, listen)??;
         let servers = servers.iter().copied().filter(|server| *server != ADDRESS).collect();
         let (scope, workers) = (Mutex::default(), Arc::default());
-        let shared = Arc::new(Shared { scope, udp, netns: netns::open(netns)?, servers, workers });
+        let host_netns = netns::open(Path::new("/proc/thread-self/ns/net"))?;
+        let shared = Arc::new(Shared { scope, udp, netns: netns::open(netns)?, host_netns, servers, workers });
         let (stopped, stop) = io::pipe().context(|| "create a pipe".to_owned())?;
         let own = shared.clone();
         spawn_request_thread("dns", move || own.serve(&tcp, &stopped)).context(|| "start a thread".to_owned())?;
@@ -173,17 +177,14 @@ impl Shared {
 
     /// Asks the upstream servers in turn. It may leave this thread in the container's network namespace.
     fn forward(&self, query: &[u8], ask: fn(SocketAddr, &[u8]) -> io::Result<Vec<u8>>) -> Option<Vec<u8>> {
-        let is_open = locked(&self.scope).is_open;
-        let servers: Vec<SocketAddr> = if !self.servers.is_empty() {
-            netns::enter(&self.netns).ok()?;
-            self.servers.iter().map(|server| (*server, ports::DNS).into()).collect()
-        } else if is_open {
-            let of_host = ResolvConf::read(Path::new("/etc/resolv.conf")).unwrap_or_default();
-            of_host.effective_nameservers().iter().map(|server| server.address).collect()
-        } else {
-            return None;
-        };
-        let mut responses = servers.into_iter().filter_map(|server| ask(server, query).ok());
+        let scope = locked(&self.scope).clone();
+        netns::enter(&self.netns).ok()?;
+        let servers = upstream::find(&self.servers, &scope.open_addresses);
+
+        let mut responses = servers.into_iter().filter_map(|(server, side)| {
+            netns::enter(if side == Side::Host { &self.host_netns } else { &self.netns }).ok()?;
+            ask(server, query).ok()
+        });
         responses.find(|response| answer::is_final(query, response))
     }
 }

@@ -149,8 +149,8 @@ impl Links {
             pool: link.pool.clone(),
             links: link.endpoint.link_names().map(|(name, alias)| (name.to_owned(), alias.to_owned())).collect(),
         });
-        let is_open = self.links.iter().any(|link| !link.network.config.internal);
-        server.set_scope(Scope { zones: zones.collect(), is_open });
+        let open = self.links.iter().filter(|link| !link.network.config.internal);
+        server.set_scope(Scope { zones: zones.collect(), open_addresses: open.flat_map(Link::ips).collect() });
     }
 
     /// Publishes the container's current names.
