@@ -27,7 +27,7 @@ pub(crate) fn inspect(service: &Service, request: &mut Request, name: &str) -> R
 
 pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
     let network = service.engine.create_network(config(decode(&request.json()?)?)?)?;
-    Ok(Response::json(201, &json!({"Id": network.id, "Warning": ""})))
+    Ok(Response::json(201, &json!({"Id": network.id, "Warning": network.config.warning().unwrap_or_default()})))
 }
 
 pub(crate) fn remove(service: &Service, _: &mut Request, name: &str) -> Result<Response> {
@@ -55,9 +55,12 @@ pub(crate) fn disconnect(service: &Service, request: &mut Request, name: &str) -
 
 pub(crate) fn config(body: NetworkCreateRequest) -> Result<NetworkConfig> {
     let ipam = body.ipam.unwrap_or_default();
-    for (driver, own) in [(body.driver, "bridge"), (ipam.driver, "default")] {
+    let macvlan = body.driver.as_deref() == Some("macvlan");
+    for (driver, own) in [(body.driver.filter(|_| !macvlan), "bridge"), (ipam.driver, "default")] {
         if let Some(driver) = driver.filter(|driver| !driver.is_empty() && driver != own) {
-            return Err(Error::not_found(format!("plugin {driver:?} not found: Coracle has only the driver {own}")));
+            return Err(Error::not_found(format!(
+                "plugin {driver:?} not found: Coracle has bridge and macvlan networks with the default IPAM"
+            )));
         }
     }
     reject_settings(&[
@@ -69,12 +72,13 @@ pub(crate) fn config(body: NetworkCreateRequest) -> Result<NetworkConfig> {
         ("ConfigOnly", body.config_only == Some(true)),
         ("ConfigFrom", body.config_from.and_then(|from| from.network).is_some_and(|name| !name.is_empty())),
         ("a network without IPv4", body.enable_ipv4 == Some(false)),
-        ("an option of IPAM", ipam.options.is_some_and(|options| !options.is_empty())),
     ])?;
     Ok(NetworkConfig {
         name: body.name,
         labels: body.labels.into_iter().flatten().collect(),
         options: body.options.into_iter().flatten().collect(),
+        ipam_options: ipam.options.into_iter().flatten().collect(),
+        macvlan,
         internal: body.internal == Some(true),
         attachable: body.attachable == Some(true),
         ipv6: body.enable_ipv6 == Some(true),

@@ -51,9 +51,9 @@ pub enum Command {
 pub struct Create {
     #[command(flatten)]
     location: ClusterLocation,
-    /// The kind of network. There is only one.
-    #[arg(long = "driver", short = 'd', value_name = "DRIVER", default_value = "bridge", value_parser = ["bridge"])]
-    _driver: String,
+    /// The kind of network. macvlan puts containers on the link of the option parent=INTERFACE.
+    #[arg(long = "driver", short = 'd', value_name = "DRIVER", default_value = "bridge", value_parser = ["bridge", "macvlan"])]
+    driver: String,
     /// Addresses of the network, once for each IP family [default: a free /22 of 172.24.0.0/13].
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     subnet: Vec<IpNet>,
@@ -78,7 +78,7 @@ pub struct Create {
     /// Sets a label.
     #[arg(long, value_name = "KEY[=VALUE]", value_parser = values::key_value)]
     label: Vec<(String, String)>,
-    /// com.docker.network.driver.mtu=BYTES or com.docker.network.bridge.enable_ip_masquerade=false.
+    /// An option of Docker's driver, such as com.docker.network.driver.mtu=BYTES.
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = values::key_value)]
     opt: Vec<(String, String)>,
     /// Name of the network.
@@ -211,7 +211,12 @@ impl Create {
             ipv6: self.ipv6,
             attachable: self.attachable,
             options: self.opt.into_iter().collect(),
+            macvlan: self.driver == "macvlan",
+            ..NetworkConfig::default()
         };
+        if let Some(warning) = config.warning() {
+            eprintln!("coracle: warning: {warning}");
+        }
         print(&format!("{}\n", open(&self.location)?.create_network(config)?.id))
     }
 
@@ -245,7 +250,7 @@ impl List {
             let created = timestamp(network.created_at).to_zoned(jiff::tz::TimeZone::system());
             json!({
                 "CreatedAt": created.strftime("%F %T %z %Z").to_string(),
-                "Driver": network.driver.name(),
+                "Driver": network.driver_name(),
                 "ID": if self.no_trunc { network.id.as_str() } else { short_id(&network.id) },
                 "IPv6": network.config.ipv6.to_string(),
                 "Internal": network.config.internal.to_string(),

@@ -121,7 +121,7 @@ fn ports(container: &Container) -> String {
     let published = &container.status.ports;
     let exposed = container.config().exposed_ports.iter().filter(|_| container.status.address.is_some());
     let unpublished = exposed.filter(|port| !published.iter().any(|binding| binding.exposed_port() == **port));
-    let bindings = published.iter().map(|port| format!("{}:{}->{}", port.host_ip, port.host_port, port.exposed_port()));
+    let bindings = published.iter().map(|port| format!("{}->{}", port.host_address(), port.exposed_port()));
     unpublished.cloned().chain(bindings).collect::<Vec<_>>().join(", ")
 }
 
@@ -142,7 +142,7 @@ impl Port {
         let selected =
             self.port.as_ref().map(|port| if port.contains('/') { port.clone() } else { format!("{port}/tcp") });
         let lines = container.status.ports.iter().filter_map(|binding| {
-            let address = format!("{}:{}\n", binding.host_ip, binding.host_port);
+            let address = format!("{}\n", binding.host_address());
             match &selected {
                 Some(port) => (*port == binding.exposed_port()).then_some(address),
                 None => Some(format!("{} -> {address}", binding.exposed_port())),

@@ -29,6 +29,11 @@ impl Engine {
     /// Connects a container to a further network.
     pub fn connect(&self, container: &Container, mut endpoint: Endpoint) -> Result<()> {
         self.resolve_endpoint(&mut endpoint)?;
+        let is_new = self.network(&endpoint.network)?.config.needs_current_monitor() || !endpoint.link_local.is_empty();
+        if is_new && container.status.phase.is_active() && !container.status.knows_network_options {
+            return Err(container.conflict("cannot join that network in this run: stop it and start it first"));
+        }
+
         self.change(container, Change::Connect(endpoint))
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{AddrParseError, IpAddr, Ipv4Addr};
+use std::net::{AddrParseError, IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -108,7 +108,7 @@ pub struct Config {
     pub networks: Vec<Endpoint>,
     /// `port/protocol` entries.
     pub exposed_ports: BTreeSet<String>,
-    /// The published ports, which need [`NetworkMode::Bridge`].
+    /// The published ports, which have an effect only with [`NetworkMode::Bridge`].
     pub ports: Vec<PortBinding>,
     /// Also publishes each other exposed port, on any free port of the host.
     pub publish_all: bool,
@@ -367,7 +367,11 @@ pub struct PortBinding {
     /// The protocol of both ports.
     pub protocol: Protocol,
     /// Unspecified for every address of the host.
-    pub host_ip: Ipv4Addr,
+    pub host_ip: IpAddr,
+    /// Whether the user has named no address, so that it is published for IPv6 too. `None` in a record of release 0.3.0 or
+    /// earlier, for which that holds only if the container has an IPv6 address.
+    #[serde(default)]
+    pub dual_stack: Option<bool>,
     /// 0 for any free port.
     pub host_port: u16,
     /// If it is above `host_port`, the first free port up to this one is taken.
@@ -376,6 +380,25 @@ pub struct PortBinding {
 }
 
 impl PortBinding {
+    /// Returns a binding to any free port, of `host_ip` or else of all addresses.
+    #[must_use]
+    pub fn new(container_port: u16, protocol: Protocol, host_ip: Option<IpAddr>) -> Self {
+        let dual_stack = Some(host_ip.is_none());
+        let host_ip = host_ip.map_or(Ipv4Addr::UNSPECIFIED.into(), |ip| ip.to_canonical());
+        Self { container_port, protocol, host_ip, dual_stack, host_port: 0, host_port_last: 0 }
+    }
+
+    /// Returns the host's side.
+    #[must_use]
+    pub fn host_address(&self) -> SocketAddr {
+        (self.host_ip, self.host_port).into()
+    }
+
+    /// Returns whether the user has named no address.
+    pub(crate) fn is_for_any_address(&self) -> bool {
+        self.dual_stack.unwrap_or_else(|| self.host_ip.is_unspecified())
+    }
+
     /// Returns the container's side, such as `80/tcp`.
     #[must_use]
     pub fn exposed_port(&self) -> String {

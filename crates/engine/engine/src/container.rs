@@ -154,6 +154,10 @@ pub struct Status {
     pub(crate) boot_id: String,
     /// The published ports, with the host ports that were chosen.
     pub ports: Vec<PortBinding>,
+    /// The IPv6 side of those that name no address.
+    pub implied_ports: Vec<PortBinding>,
+    /// Whether its monitor knows macvlan networks and all options of bridges, unlike that of release 0.3.0.
+    pub(crate) knows_network_options: bool,
 }
 
 impl Status {

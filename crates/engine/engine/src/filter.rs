@@ -176,7 +176,7 @@ impl Engine {
             }
             "label" => Box::new(move |network| has_label(&network.config.labels, value)),
             "label!" => Box::new(move |network| !has_label(&network.config.labels, value)),
-            "driver" => Box::new(move |network| network.driver.name() == value),
+            "driver" => Box::new(move |network| network.driver_name() == value),
             "scope" => Box::new(move |_| value == "local"),
             "type" => {
                 one_of(key, value, &["builtin", "custom"])?;

@@ -77,7 +77,7 @@ impl Engine {
             "Images": self.images()?.list().len(),
             "Driver": "overlay2",
             "LoggingDriver": "json-file",
-            "Plugins": {"Volume": ["local"], "Network": ["bridge", "host", "null"], "Log": ["json-file", "local"]},
+            "Plugins": {"Volume": ["local"], "Network": ["bridge", "host", "macvlan", "null"], "Log": ["json-file", "local"]},
             "DockerRootDir": self.data_dir,
             "SecurityOptions": ["name=seccomp,profile=builtin", "name=cgroupns"],
             "Swarm": {"LocalNodeState": "inactive"},

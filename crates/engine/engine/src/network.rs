@@ -6,7 +6,9 @@ mod bridge;
 mod dns;
 mod lease;
 mod links;
+mod options;
 mod ports;
+mod relay;
 mod rules;
 mod subnets;
 
@@ -30,9 +32,6 @@ use crate::{Container, Engine, Error, Event, Result, names};
 pub const DEFAULT_NETWORK: &str = "bridge";
 const PREDEFINED: [(&str, NetworkDriver); 3] =
     [(DEFAULT_NETWORK, NetworkDriver::Bridge), ("host", NetworkDriver::Host), ("none", NetworkDriver::Null)];
-const MTU_OPTION: &str = "com.docker.network.driver.mtu";
-const MASQUERADE_OPTION: &str = "com.docker.network.bridge.enable_ip_masquerade";
-const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";
 /// Each takes a bridge and a table, which every forwarded packet passes.
 const NETWORKS_MAX: usize = 256;
 /// Of one container on one network.
@@ -54,8 +53,13 @@ pub struct NetworkConfig {
     pub attachable: bool,
     /// At most one of each family. Those that are missing are chosen at creation.
     pub subnets: Vec<Subnet>,
-    /// Options of Docker's bridge driver: the MTU, and whether traffic is masqueraded.
+    /// Options of Docker's driver, such as the MTU.
     pub options: BTreeMap<String, String>,
+    /// Recorded for Docker's clients. They have no effect.
+    pub ipam_options: BTreeMap<String, String>,
+    /// Its containers are on the link of a host's interface instead of a bridge. This is no [`NetworkDriver`], because the
+    /// monitors of earlier releases read all networks.
+    pub macvlan: bool,
 }
 
 /// What kind of network it is.
@@ -105,12 +109,10 @@ impl Network {
         PREDEFINED.iter().any(|(name, _)| *name == self.config.name)
     }
 
-    fn mtu(&self) -> Option<u32> {
-        self.config.options.get(MTU_OPTION)?.parse().ok()
-    }
-
-    fn masquerades(&self) -> bool {
-        !self.config.internal && self.config.options.get(MASQUERADE_OPTION).is_none_or(|value| value != "false")
+    /// Returns Docker's name for its kind.
+    #[must_use]
+    pub fn driver_name(&self) -> &'static str {
+        if self.config.macvlan { "macvlan" } else { self.driver.name() }
     }
 }
 
@@ -126,6 +128,8 @@ pub struct Endpoint {
     pub ipv4: Option<Ipv4Addr>,
     /// A fixed IPv6 address.
     pub ipv6: Option<Ipv6Addr>,
+    /// Further addresses, which are valid only on the link.
+    pub link_local: Vec<IpAddr>,
     /// A fixed MAC address.
     pub mac: Option<[u8; 6]>,
     /// `container[:alias]` entries: names by which this container finds others.
@@ -207,6 +211,11 @@ impl Engine {
         if others.iter().any(|other| other.config.name == *name) {
             return Err(Error::Conflict(format!("network with name {name} already exists")));
         }
+        if let Some(bridge) =
+            config.bridge_name().filter(|name| others.iter().any(|it| it.config.bridge_name() == Some(*name)))
+        {
+            return Err(Error::Forbidden(format!("another network has the bridge {bridge}")));
+        }
         if others.len() >= NETWORKS_MAX + PREDEFINED.len() {
             return Err(Error::Forbidden(format!("there are {NETWORKS_MAX} networks: remove those that are not used")));
         }
@@ -259,7 +268,7 @@ impl Engine {
     }
 
     pub(crate) fn record_network(&self, network: &Network, action: &str, container: Option<&str>) {
-        let own = [("name", network.config.name.as_str()), ("type", network.driver.name())];
+        let own = [("name", network.config.name.as_str()), ("type", network.driver_name())];
         let attributes: Vec<_> = own.into_iter().chain(container.map(|id| ("container", id))).collect();
         self.record(Event::new("network", action, &network.id, &attributes));
     }
@@ -271,19 +280,7 @@ fn validate(config: &NetworkConfig) -> Result<()> {
     if name == "default" || PREDEFINED.iter().any(|(predefined, _)| *predefined == name) {
         return Err(Error::Forbidden(format!("{name} is a pre-defined network and cannot be created")));
     }
-    let mtu_min = if config.ipv6 { 1280 } else { 68 };
-    for (key, value) in &config.options {
-        match (key.as_str(), value.as_str()) {
-            (MTU_OPTION, mtu) if mtu.parse::<u16>().is_ok_and(|mtu| mtu >= mtu_min) => {}
-            (MASQUERADE_OPTION, "true" | "false") | (ICC_OPTION, "true") => {}
-            _ => {
-                return Err(Error::Invalid(format!(
-                    "the network option {key}={value} is not supported: use {MTU_OPTION}={mtu_min}..65535 or \
-                     {MASQUERADE_OPTION}=false"
-                )));
-            }
-        }
-    }
+    options::validate(config)?;
     subnets::validate(&config.subnets, config.ipv6)
 }
 
@@ -302,6 +299,13 @@ fn validate_endpoint(endpoint: &Endpoint, network: &Network) -> Result<()> {
     endpoint.aliases.iter().map(String::as_str).chain(links).try_for_each(|alias| names::validate("host", alias))?;
     if endpoint.mac.is_some_and(|mac| mac[0] & 1 != 0 || mac == [0; 6]) {
         return invalid("the MAC address must be a unicast address".to_owned());
+    }
+    let is_link_local = |address: &IpAddr| match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    if endpoint.link_local.len() > ALIASES_MAX || !endpoint.link_local.iter().all(is_link_local) {
+        return invalid(format!("use at most {ALIASES_MAX} link-local addresses, of 169.254.0.0/16 or fe80::/10"));
     }
     for address in endpoint.fixed_addresses() {
         if !network.has_own_subnet {
@@ -336,15 +340,10 @@ mod tests {
     }
 
     #[test]
-    fn predefined_names_and_unknown_options_are_refused() {
-        let status = |name: &str, options: &[(&str, &str)]| {
-            let options = options.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-            let config = NetworkConfig { name: name.into(), options, ..NetworkConfig::default() };
-            validate(&config).err().map(|error| error.status())
+    fn predefined_names_are_refused() {
+        let status = |name: &str| {
+            validate(&NetworkConfig { name: name.into(), ..NetworkConfig::default() }).err().map(|error| error.status())
         };
-        assert_eq!([status("app", &[(MTU_OPTION, "1400")]), status("host", &[])], [None, Some(403)]);
-        for option in [(MTU_OPTION, "1"), (ICC_OPTION, "false"), ("parent", "eth0")] {
-            assert_eq!(status("app", &[option]), Some(400), "{option:?}");
-        }
+        assert_eq!([status("app"), status("host")], [None, Some(403)]);
     }
 }

@@ -1,6 +1,6 @@
 //! Translates the settings of a request into the engine's. What the engine cannot do is rejected by name.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use bollard_stubs::models::{
     ContainerCreateBody, HealthConfig, HostConfig, HostConfigCgroupnsModeEnum, HostConfigIsolationEnum, PortMap,
@@ -229,16 +229,11 @@ fn ports(map: PortMap) -> Result<Vec<PortBinding>> {
         // Clients ask for any free port with an empty list too.
         let bindings = bindings.filter(|bindings| !bindings.is_empty()).unwrap_or_else(|| vec![Default::default()]);
         for binding in bindings {
-            let host_ip = optional::<Ipv4Addr>("IPv4 address of the host", binding.host_ip.as_deref())?;
+            let host_ip = optional::<IpAddr>("address of the host", binding.host_ip.as_deref())?;
             let host_ports = binding.host_port.as_deref().filter(|text| !text.is_empty());
             let (host_port, last) = host_ports.map_or(Ok(0..=0), coracle_engine::parse::port_range)?.into_inner();
-            ports.push(PortBinding {
-                container_port: port,
-                protocol,
-                host_ip: host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED),
-                host_port,
-                host_port_last: if last > host_port { last } else { 0 },
-            });
+            let host_port_last = if last > host_port { last } else { 0 };
+            ports.push(PortBinding { host_port, host_port_last, ..PortBinding::new(port, protocol, host_ip) });
         }
     }
     ports.sort();

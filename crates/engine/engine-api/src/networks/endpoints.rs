@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use bollard_stubs::models::EndpointSettings;
 use coracle_engine::{Endpoint, NetworkMode, parse};
 
-use crate::containers::settings::optional;
+use crate::containers::settings::{optional, parse_text};
 use crate::error::{Error, Result, reject_settings};
 
 /// Returns the endpoints of a new container, that of `mode` first. `links` and `mac` are for that one.
@@ -50,10 +50,10 @@ pub(crate) fn of_container(
 pub(super) fn endpoint(network: String, settings: EndpointSettings) -> Result<Endpoint> {
     let ipam = settings.ipam_config.unwrap_or_default();
     let options: BTreeMap<_, _> = settings.driver_opts.into_iter().flatten().collect();
-    reject_settings(&[
-        ("LinkLocalIPs", ipam.link_local_ips.is_some_and(|addresses| !addresses.is_empty())),
-        ("an endpoint's option com.docker.network.*", options.keys().any(|key| key.starts_with("com.docker.network."))),
-    ])?;
+    reject_settings(&[(
+        "an endpoint's option com.docker.network.*",
+        options.keys().any(|key| key.starts_with("com.docker.network.")),
+    )])?;
     let mut links = settings.links.unwrap_or_default();
     links.sort();
     links.dedup();
@@ -63,6 +63,7 @@ pub(super) fn endpoint(network: String, settings: EndpointSettings) -> Result<En
         ipv4: optional("IPv4 address", ipam.ipv4_address.as_deref())?,
         ipv6: optional("IPv6 address", ipam.ipv6_address.as_deref())?,
         mac: settings.mac_address.filter(|mac| !mac.is_empty()).map(|mac| parse::mac(&mac)).transpose()?,
+        link_local: ipam.link_local_ips.iter().flatten().map(|ip| parse_text("address", ip)).collect::<Result<_>>()?,
         links,
         options,
     })

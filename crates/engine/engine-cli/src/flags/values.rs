@@ -1,7 +1,5 @@
 //! Parses the values of flags, in Docker's syntax.
 
-use std::net::Ipv4Addr;
-
 use anyhow::{Context as _, Result, bail, ensure};
 pub(crate) use coracle_engine::parse::boolean;
 use coracle_engine::{Device, Mount, MountSource, PortBinding, Propagation, Protocol, RestartPolicy, Ulimit, parse};
@@ -67,12 +65,12 @@ pub(super) fn ports(text: &str) -> Result<Vec<PortBinding>> {
     ensure!(choices.is_none() || container_ports.len() == 1, "the ranges differ in length");
     let host_port_last = choices.map_or(0, |ports| *ports.end());
     let host_ip = match parts.next() {
-        None | Some("") => Ipv4Addr::UNSPECIFIED,
-        Some(ip) => ip.parse().ok().with_context(|| format!("{ip:?} is not an IPv4 address"))?,
+        None | Some("") => None,
+        Some(ip) => Some(ip.trim_matches(['[', ']']).parse().ok().with_context(|| format!("{ip:?} is not an IP address"))?),
     };
     let pairs = container_ports.zip(host_ports.into_iter().flatten().chain(std::iter::repeat(0)));
     Ok(pairs
-        .map(|(container_port, host_port)| PortBinding { container_port, protocol, host_ip, host_port, host_port_last })
+        .map(|(container_port, host_port)| PortBinding { host_port, host_port_last, ..PortBinding::new(container_port, protocol, host_ip) })
         .collect())
 }
 
@@ -119,7 +117,8 @@ mod tests {
         assert_eq!(parsed("8080:80"), "0.0.0.0:8080>80/tcp");
         assert_eq!(parsed("127.0.0.1::53/udp"), "127.0.0.1:0>53/udp");
         assert_eq!(parsed("90-91:80-81"), "0.0.0.0:90>80/tcp 0.0.0.0:91>81/tcp");
-        for text in ["", "0", "70000:80", "80:x", "1-3:80-81", "81-80", "80/icmp", "[::1]:80:80"] {
+        assert_eq!(parsed("[::1]:81:80"), "::1:81>80/tcp");
+        for text in ["", "0", "70000:80", "80:x", "1-3:80-81", "81-80", "80/icmp", "[::x]:80:80"] {
             assert!(ports(text).is_err(), "{text}");
         }
     }

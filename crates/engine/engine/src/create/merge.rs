@@ -1,6 +1,5 @@
 //! Completes a container's configuration from its image. Source: Docker's `daemon/commit.go` `merge`.
 
-use std::net::Ipv4Addr;
 use std::path::Path;
 
 use coracle_image::ProcessConfig;
@@ -55,13 +54,7 @@ fn to_any_host_port(exposed: &str) -> Option<PortBinding> {
         (port, "udp") => (port, Protocol::Udp),
         _ => return None,
     };
-    Some(PortBinding {
-        container_port: port.parse().ok()?,
-        protocol,
-        host_ip: Ipv4Addr::UNSPECIFIED,
-        host_port: 0,
-        host_port_last: 0,
-    })
+    Some(PortBinding::new(port.parse().ok()?, protocol, None))
 }
 
 #[cfg(test)]

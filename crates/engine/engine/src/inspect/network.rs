@@ -35,10 +35,10 @@ impl Engine {
             "Id": network.id,
             "Created": time(network.created_at),
             "Scope": "local",
-            "Driver": network.driver.name(),
+            "Driver": network.driver_name(),
             "EnableIPv4": true,
             "EnableIPv6": config.ipv6,
-            "IPAM": {"Driver": "default", "Options": null, "Config": subnets},
+            "IPAM": {"Driver": "default", "Options": (!config.ipam_options.is_empty()).then_some(&config.ipam_options), "Config": subnets},
             "Internal": config.internal,
             "Attachable": config.attachable,
             "Ingress": false,
@@ -53,7 +53,7 @@ impl Engine {
     /// Returns the field `NetworkSettings` of a container.
     pub fn network_settings(&self, container: &Container) -> Result<Value> {
         let (config, status, known) = (container.config(), &container.status, self.networks()?);
-        let mut ports = port_map(&status.ports);
+        let mut ports = port_map(&[status.ports.as_slice(), &status.implied_ports].concat());
         for port in config.exposed_ports.iter().filter(|_| status.address.is_some()) {
             ports.entry(port.clone()).or_default();
         }
@@ -68,10 +68,16 @@ impl Engine {
             if let Some(fixed) = it.mac {
                 details["MacAddress"] = json!(mac(fixed));
             }
-            (&it.network, details)
+            (it.network.as_str(), details)
         });
         let networks: BTreeMap<_, _> = networks.collect();
-        Ok(merge([addresses(attachment(DEFAULT_NETWORK)), json!({"Ports": ports, "Networks": networks})]))
+        let settings = json!({
+            "EndpointID": text(networks.get(DEFAULT_NETWORK).and_then(|it| it["EndpointID"].as_str())),
+            "SandboxKey": text((status.pid != 0).then(|| format!("/proc/{}/ns/net", status.pid))),
+            "Ports": ports,
+            "Networks": networks,
+        });
+        Ok(merge([addresses(attachment(DEFAULT_NETWORK)), settings]))
     }
 }
 
@@ -114,6 +120,9 @@ fn endpoint(container: &Container, endpoint: &Endpoint, network: Option<&Network
     for address in endpoint.fixed_addresses() {
         let key = if address.is_ipv4() { "IPv4Address" } else { "IPv6Address" };
         fixed = merge([fixed, json!({(key): address})]);
+    }
+    if !endpoint.link_local.is_empty() {
+        fixed = merge([fixed, json!({"LinkLocalIPs": endpoint.link_local})]);
     }
     let (id, has_dns) = (text(network.map(|it| &it.id)), network.is_none_or(|it| !it.is_predefined()));
     json!({

@@ -69,13 +69,13 @@ impl Run {
         let shim_pid = self.shim.pid()?;
         let config = container.config();
         if config.network == NetworkMode::Bridge {
-            let links = self.links.insert(Links::new(netns_of(shim_pid), &config.ports)?);
+            let links = self.links.insert(Links::new(engine, netns_of(shim_pid), config)?);
             links.connect(engine, container, &config.networks)?;
         }
         self.publish_network(engine, container, peer)?;
         let (started_at, pid) = (info::now_nanos(), self.shim.start(streams)?);
         self.checks = Checks::new(container);
-        let Status { finished_at, restart_count, address, attachments, ports, health, .. } =
+        let Status { finished_at, restart_count, address, attachments, ports, implied_ports, health, .. } =
             std::mem::take(&mut container.status);
         let log = health.map(|health| health.log).unwrap_or_default();
         container.status = Status {
@@ -88,6 +88,8 @@ impl Run {
             address,
             attachments,
             ports,
+implied_ports,
+knows_network_options: true,
             health: self.checks.is_some().then(|| Health { log, ..Health::default() }),
             boot_id: info::boot_id(),
             ..Status::default()
@@ -102,7 +104,7 @@ impl Run {
         let status = &mut container.status;
         status.attachments = self.links.as_ref().map(Links::attachments).unwrap_or_default();
         status.address = status.attachments.first().and_then(|attachment| attachment.ipv4());
-        status.ports = self.links.as_ref().map(Links::published_ports).unwrap_or_default();
+        (status.ports, status.implied_ports) = self.links.as_ref().map(Links::published_ports).unwrap_or_default();
         etc::write(engine, container, self.links.as_ref().is_some_and(Links::has_dns), peer)
     }
 

@@ -25,7 +25,9 @@ pub(super) fn create(
     save: impl FnOnce(&Network) -> Result<()> + Send,
 ) -> Result<()> {
     with_host_kernel(async |host| {
-        subnets::complete(network, others, &host.routes().await?)?;
+        // The subnet of a macvlan network is usually the host's own.
+        let routes = if network.config.macvlan && network.has_own_subnet { Vec::new() } else { host.routes().await? };
+        subnets::complete(network, others, &routes)?;
         let pool = Pool::of(names, network);
         let _lock = pool.lock()?;
         let created = match save(network) {
@@ -67,12 +69,27 @@ async fn delete(host: &Kernel, pool: &Pool) -> Result<()> {
         }
     }
     host.delete_link(&pool.bridge()).await?;
-    Ok(())
+    Ok(host_fs::remove_all(&pool.bridge_claim())?)
 }
 
 /// Creates or repairs the bridge of a user-defined network, whose pool is locked. Returns the firewalls that may block it.
 pub(super) async fn ensure(names: &HostNames, host: &Kernel, network: &Network) -> Result<Vec<FirewallFinding>> {
     let (pool, name) = (Pool::of(names, network), &network.config.name);
+    if let Some((parent, _)) = network.config.macvlan_link() {
+        let missing = || {
+            Error::Invalid(format!("the parent of the network {name} does not exist: create the interface {parent}"))
+        };
+        return host.has_interface(parent).await?.then(Vec::new).ok_or_else(missing);
+    }
+    if let Some(bridge) = network.config.bridge_name().filter(|_| !pool.bridge_claim().exists()) {
+        if host.has_interface(bridge).await? {
+            return Err(Error::Forbidden(format!(
+                "the host has an interface {bridge}: choose another name for the bridge"
+            )));
+        }
+        host_fs::replace(&pool.bridge_claim(), bridge.as_bytes(), false)?;
+    }
+
     let (bridge, mut routes) = (pool.bridge(), host.routes().await?);
     let exists = routes.iter().any(|route| route.device == bridge);
     routes.retain(|_| !exists);
@@ -115,7 +132,7 @@ pub(super) fn default_subnets(names: &HostNames, networks: &[Network]) -> Result
 }
 
 pub(super) async fn mtu(host: &Kernel, network: &Network) -> Result<u32> {
-    match network.mtu() {
+    match network.config.mtu() {
         Some(mtu) => Ok(mtu),
         None => Ok(host.default_mtu().await?.unwrap_or(MTU_DEFAULT)),
     }

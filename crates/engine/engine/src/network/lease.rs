@@ -73,7 +73,14 @@ impl Pool {
     }
 
     pub fn bridge(&self) -> String {
-        self.id.as_ref().map_or_else(|| self.names.bridge.clone(), |id| format!("cnet{id:.11}"))
+        let generated = |_| self.id.as_ref().map_or_else(|| self.names.bridge.clone(), |id| format!("cnet{id:.11}"));
+        std::fs::read_to_string(self.bridge_claim()).unwrap_or_else(generated)
+    }
+
+    /// Returns the file with the name that the user has chosen for the bridge. It is written only if no interface has that
+    /// name, so that one of another owner is never changed or deleted.
+    pub fn bridge_claim(&self) -> PathBuf {
+        self.names.run_dir().join(format!("bridge-{}", self.id.as_deref().unwrap_or_default()))
     }
 
     /// The table of the bridge. A cluster that is reset leaves the host's sysctls alone while one has such a name.

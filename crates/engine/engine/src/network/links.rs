@@ -16,8 +16,9 @@ use ipnet::IpNet;
 use super::bridge::{self, with_kernel};
 use super::dns::{self, Scope, Zone};
 use super::lease::{Holder, Lease, Pool};
+use super::relay::Relay;
 use super::{Endpoint, Network, Subnet, ports, validate_endpoint};
-use crate::{Attachment, Container, Engine, Error, InterfaceAddress, PortBinding, Record, Result};
+use crate::{Attachment, Config, Container, Engine, Error, InterfaceAddress, PortBinding, Record, Result};
 
 const LINK_POLL_INTERVAL: Duration = Duration::from_micros(500);
 
@@ -26,6 +27,7 @@ pub(crate) struct Links {
     netns: PathBuf,
     /// The first that is not internal has the default route and the published ports.
     links: Vec<Link>,
+    /// Those of the user, followed by the IPv6 side of those that name no address.
     ports: Vec<PortBinding>,
     /// One for each port, which it reserves.
     sockets: Vec<OwnedFd>,
@@ -40,26 +42,40 @@ struct Link {
     /// One for each address. The first names the veth.
     leases: Vec<Lease>,
     published: Vec<Published>,
+    /// Serves IPv6 ports, if this link has the IPv4 rules.
+    relay: Option<Relay>,
+    /// The container's namespace, once a macvlan interface is in it.
+    macvlan_netns: Option<OwnedFd>,
 }
 
 /// The rules that forward the ports to one address of a link.
 struct Published {
     family: Family,
     table: String,
-    _sockets: Vec<OwnedFd>,
 }
 
 impl Links {
     /// Reserves the ports. They are published once a network is connected.
-    pub fn new(netns: PathBuf, ports: &[PortBinding]) -> Result<Self> {
-        let (ports, sockets) = ports::reserve(ports)?;
+    pub fn new(engine: &Engine, netns: PathBuf, config: &Config) -> Result<Self> {
+        let mut ports = config.ports.clone();
+        for endpoint in config.networks.iter().filter(|_| !config.ports.is_empty()) {
+            let Some(host_ip) = engine.network(&endpoint.network)?.config.host_binding() else { continue };
+            for port in ports.iter_mut().filter(|port| port.is_for_any_address()) {
+                *port = PortBinding { host_ip, dual_stack: Some(false), ..*port };
+            }
+        }
+
+        let (mut ports, mut sockets) = ports::reserve(&ports)?;
+        let (implied, implied_sockets) = ports::reserve_implied(&ports);
+        ports.extend(implied);
+        sockets.extend(implied_sockets);
         Ok(Self { netns, links: Vec::new(), ports, sockets, dns: None })
     }
 
     /// Without root, opens the ports again that were lost with the keeper. One that fails does not hold up the others.
     pub fn restore_ports(&mut self) -> Result<()> {
         let mut result = Ok(());
-        for (port, socket) in self.ports.iter().zip(&mut self.sockets) {
+        for (port, socket) in self.ports.iter().zip(&mut self.sockets).filter(|(port, _)| port.host_ip.is_ipv4()) {
             result = result.and(ports::restore_relay(port, socket));
         }
         result
@@ -69,8 +85,12 @@ impl Links {
         self.links.iter().map(|link| link.attachment.clone()).collect()
     }
 
-    pub fn published_ports(&self) -> Vec<PortBinding> {
-        if self.links.iter().any(|link| !link.published.is_empty()) { self.ports.clone() } else { Vec::new() }
+    /// Returns the user's ports, and the IPv6 side of those that name no address.
+    pub fn published_ports(&self) -> (Vec<PortBinding>, Vec<PortBinding>) {
+        let is_published = self.links.iter().any(|link| !link.published.is_empty());
+        let served =
+            self.ports.iter().filter(|port| is_published && (port.host_ip.is_ipv4() || ports::is_relayed(port)));
+        served.copied().partition(|port| port.host_ip.is_ipv4() || !port.is_for_any_address())
     }
 
     pub fn has_dns(&self) -> bool {
@@ -85,6 +105,7 @@ impl Links {
             }
             self.route(&host).await
         })?;
+        self.relay()?;
         if self.dns.is_none() && self.links.iter().any(|link| !link.network.is_predefined()) {
             self.dns = Some(dns::Server::start(&self.netns, &container.config().dns.servers)?);
         }
@@ -110,10 +131,21 @@ impl Links {
         }
         drop(lock);
         let is_free = |name: &String| self.links.iter().all(|link| link.attachment.interface != *name);
-        let interface = (0..=self.links.len()).map(|number| format!("eth{number}")).find(is_free).unwrap_or_default();
+        let prefix = network.config.interface_prefix();
+        let interface =
+            (0..=self.links.len()).map(|number| format!("{prefix}{number}")).find(is_free).unwrap_or_default();
         let mut attachment = Attachment::new(&network, interface, addresses);
         attachment.mac = endpoint.mac.unwrap_or(attachment.mac);
-        let link = Link { network, endpoint: endpoint.clone(), pool, attachment, leases, published: Vec::new() };
+        let mut link = Link {
+            network,
+            endpoint: endpoint.clone(),
+            pool,
+            attachment,
+            leases,
+            published: Vec::new(),
+            relay: None,
+            macvlan_netns: None,
+        };
         let created = link.create(host, &self.netns).await;
         engine.record_network(&link.network, "connect", Some(&record.id));
         self.links.push(link);
@@ -123,21 +155,37 @@ impl Links {
     /// Gives the default routes and the published ports to the first links that can have them.
     async fn route(&mut self, host: &Kernel) -> Result<()> {
         for family in [Family::Ip, Family::Ip6] {
-            let first = self.links.iter_mut().filter(|link| !link.network.config.internal).find_map(|link| {
+            let open = self.links.iter_mut().filter(|link| !link.network.config.internal).filter_map(|link| {
                 let index = link.attachment.addresses.iter().position(|address| Family::of(address.ip) == family)?;
                 Some((link, index))
             });
+            // The host cannot forward ports to a macvlan interface.
+            let first = open.min_by_key(|(link, _)| link.network.config.macvlan && !self.ports.is_empty());
             let Some((link, index)) = first else { continue };
             let (address, table) = (link.attachment.addresses[index], link.leases[index].table.clone());
             Kernel::set_default_route(&self.netns, &link.attachment.interface, address.gateway).await?;
-            if self.ports.is_empty() || link.published.iter().any(|published| published.family == family) {
+            if self.ports.is_empty()
+                || link.network.config.macvlan
+                || link.published.iter().any(|published| published.family == family)
+            {
                 continue;
             }
-            let (ports, sockets) =
-                if family == Family::Ip { (self.ports.clone(), Vec::new()) } else { ports::reserve_ipv6(&self.ports) };
-            link.published.push(Published { family, table: table.clone(), _sockets: sockets });
+            let ports: Vec<_> = self.ports.iter().copied().filter(|port| Family::of(port.host_ip) == family).collect();
+            link.published.push(Published { family, table: table.clone() });
             bridge::replace_table(host, family, &table, &ports::table(address, &ports)).await?;
             ports::delete_udp_flows(host, family, &ports).await?;
+        }
+        Ok(())
+    }
+
+    /// Relays the IPv6 ports to the link that has the IPv4 ports.
+    fn relay(&mut self) -> Result<()> {
+        let ports: Vec<_> = self.ports.iter().zip(&self.sockets).filter(|(port, _)| ports::is_relayed(port)).collect();
+        let link = self.links.iter_mut().find(|link| link.published.iter().any(|it| it.family == Family::Ip));
+        if let Some(link) = link.filter(|link| link.relay.is_none())
+            && let Some(address) = link.attachment.ipv4()
+        {
+            link.relay = Some(Relay::start(&ports, address.ip.into()).context(|| "relay the IPv6 ports".to_owned())?);
         }
         Ok(())
     }
@@ -165,7 +213,8 @@ impl Links {
         let link = self.links.remove(index);
         self.update_dns();
         link.remove(engine, id, &self.ports)?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        with_kernel(async |host| self.route(&host).await)
+        with_kernel(async |host| self.route(&host).await)?;
+        self.relay()
     }
 
     /// Removes the rules and the links, and frees the ports.
@@ -198,9 +247,20 @@ impl Link {
         self.attachment.addresses.iter().map(|address| address.ip).collect()
     }
 
-    async fn create(&self, host: &Kernel, netns: &std::path::Path) -> Result<()> {
+    async fn create(&mut self, host: &Kernel, netns: &std::path::Path) -> Result<()> {
         let Attachment { interface, mac, addresses, .. } = self.attachment.clone();
         let (port, bridge) = (self.veth().to_owned(), self.pool.bridge());
+        let mut nets: Vec<_> = addresses.iter().map(|it| IpNet::new_assert(it.ip, it.prefix_len)).collect();
+        nets.extend(
+            self.endpoint.link_local.iter().map(|ip| IpNet::new_assert(*ip, if ip.is_ipv4() { 16 } else { 64 })),
+        );
+        if let Some((parent, mode)) = self.network.config.macvlan_link() {
+            host.add_macvlan(&port, parent, mode, mac).await?;
+            host.move_interface(&port, netns, &interface).await?;
+            self.macvlan_netns = Some(coracle_host::netns::open(netns)?);
+            return Ok(Kernel::configure_interface(netns, &interface, &nets).await?);
+        }
+
         let veth = VethSpec {
             name: port.clone(),
             bridge: bridge.clone(),
@@ -210,8 +270,10 @@ impl Link {
             peer_mac: mac,
         };
         host.add_veth(&veth).await?;
+        if self.network.config.isolates() {
+            host.isolate_port(&port).await?;
+        }
         host.bind(&PodAttachment { bridge: bridge.clone(), port, mac, addresses: self.ips() }).await?;
-        let nets: Vec<_> = addresses.iter().map(|it| IpNet::new_assert(it.ip, it.prefix_len)).collect();
         Kernel::configure_interface(netns, &interface, &nets).await?;
         let gateways = addresses.iter().map(|address| address.gateway).collect();
         Ok(host.pin_gateways(netns, &PodInterface { name: interface, bridge, addresses: self.ips(), gateways }).await?)
@@ -219,19 +281,24 @@ impl Link {
 
     /// Removes the rules, and starts to delete the veth. After a failure the leases stay marked for the next sweep.
     fn remove(mut self, engine: &Engine, id: &str, ports: &[PortBinding]) -> Result<JoinHandle<Result<()>>> {
+        self.relay = None;
         let holder = Holder { id: id.to_owned(), names: Vec::new(), has_left: true };
         self.leases.iter().try_for_each(|lease| lease.write(&holder))?;
         engine.record_network(&self.network, "disconnect", Some(id));
-        for Published { family, table, .. } in &std::mem::take(&mut self.published) {
+        for Published { family, table } in &std::mem::take(&mut self.published) {
             with_kernel(async |host| {
                 host.apply(*family, table, &[Change::DeleteTable]).await?;
                 ports::delete_udp_flows(&host, *family, ports).await
             })?;
         }
         let thread = spawn_thread("link removal", move || {
+            self.macvlan_netns.iter().try_for_each(coracle_host::netns::enter)?;
+            let name = if self.macvlan_netns.is_some() { self.attachment.interface.as_str() } else { self.veth() };
             with_kernel(async |host| {
-                host.unbind(&self.pool.bridge(), &self.ips()).await?;
-                host.delete_link(self.veth()).await?;
+                if !self.network.config.macvlan {
+                    host.unbind(&self.pool.bridge(), &self.ips()).await?;
+                }
+                host.delete_link(name).await?;
                 self.leases.iter().try_for_each(Lease::clear)
             })
         });

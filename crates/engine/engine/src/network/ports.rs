@@ -1,7 +1,7 @@
 //! Published ports: a socket reserves each, and DNAT rules forward it.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv6Addr, SocketAddrV4, SocketAddrV6, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
 use coracle_host_net::{HostNet as _, Kernel};
@@ -15,15 +15,16 @@ use crate::{Error, InterfaceAddress, PortBinding, Protocol, Result};
 /// After the host ports of pods and before the Service rules.
 const PRIORITY_DESTINATION_NAT: i32 = -103;
 const PRIORITY_SOURCE_NAT: i32 = 100;
+const BACKLOG: i32 = 1024;
 
 /// Binds the host ports, so that no other program can take them. Returns the bindings with the ports that the kernel chose.
 pub(super) fn reserve(ports: &[PortBinding]) -> Result<(Vec<PortBinding>, Vec<OwnedFd>)> {
     let reserve_exactly = |port: &PortBinding| -> Result<(PortBinding, OwnedFd)> {
-        let address = SocketAddrV4::new(port.host_ip, port.host_port);
-        let bound = match port.protocol {
-            Protocol::Tcp => TcpListener::bind(address).and_then(|socket| Ok((socket.local_addr()?, socket.into()))),
-            Protocol::Udp => UdpSocket::bind(address).and_then(|socket| Ok((socket.local_addr()?, socket.into()))),
-        };
+        let address = port.host_address();
+        if address.is_ipv6() && coracle_rootless::is_inside() {
+            return Err(Error::Invalid(format!("publishing a port on {address} needs root: use an IPv4 address")));
+        }
+        let bound = bind(port, true);
         // The rules would also take a port from a program in the user's network namespace.
         if coracle_rootless::is_inside() && !bound.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
             return reserve_outside(port);
@@ -50,7 +51,7 @@ pub(super) fn reserve(ports: &[PortBinding]) -> Result<(Vec<PortBinding>, Vec<Ow
 fn reserve_outside(port: &PortBinding) -> Result<(PortBinding, OwnedFd)> {
     use coracle_rootless::{Forward, NODE_IP, Protocol as Relayed};
     let protocol = if port.protocol == Protocol::Tcp { Relayed::Tcp } else { Relayed::Udp };
-    let target = if port.host_ip.is_unspecified() { NODE_IP } else { port.host_ip };
+    let target = if port.host_ip.is_unspecified() { NODE_IP.into() } else { port.host_ip };
     let forward = Forward { protocol, listen: (port.host_ip, port.host_port).into(), target: (target, 0).into() };
     let held = coracle_rootless::hold(forward);
     let held =
@@ -68,17 +69,36 @@ pub(super) fn restore_relay(port: &PortBinding, socket: &mut OwnedFd) -> Result<
     Ok(())
 }
 
-/// Binds the ports without a host address for IPv6 too, and returns those that were free. The sockets do not listen, so a
-/// client that tries `::1` first is refused at once and goes on to 127.0.0.1.
-pub(super) fn reserve_ipv6(ports: &[PortBinding]) -> (Vec<PortBinding>, Vec<OwnedFd>) {
+/// Binds the reserved ports that name no address for IPv6 too, and returns those that were free.
+pub(super) fn reserve_implied(ports: &[PortBinding]) -> (Vec<PortBinding>, Vec<OwnedFd>) {
     let reserve_one = |port: &PortBinding| {
-        let kind = if port.protocol == Protocol::Tcp { SocketType::STREAM } else { SocketType::DGRAM };
-        let socket = net::socket_with(AddressFamily::INET6, kind, SocketFlags::CLOEXEC, None).ok()?;
-        net::sockopt::set_ipv6_v6only(&socket, true).ok()?;
-        net::bind(&socket, &SocketAddrV6::new(Ipv6Addr::UNSPECIFIED, port.host_port, 0, 0)).ok()?;
-        Some((*port, socket))
+        let port = PortBinding { host_ip: Ipv6Addr::UNSPECIFIED.into(), ..*port };
+        Some((port, bind(&port, is_relayed(&port)).ok()?.1))
     };
-    ports.iter().filter(|port| port.host_ip.is_unspecified()).filter_map(reserve_one).unzip()
+    ports.iter().filter(|port| port.is_for_any_address()).filter_map(reserve_one).unzip()
+}
+
+/// Returns whether the port's socket gets the traffic that no rule forwards. See [`super::relay`].
+pub(super) fn is_relayed(port: &PortBinding) -> bool {
+    port.host_ip.is_ipv6() && port.dual_stack.is_some() && !coracle_rootless::is_inside()
+}
+
+/// Unless the socket `listens`, a client that tries `::1` first is refused at once and goes on to 127.0.0.1.
+fn bind(port: &PortBinding, listens: bool) -> std::io::Result<(SocketAddr, OwnedFd)> {
+    let family = if port.host_ip.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let kind = if port.protocol == Protocol::Tcp { SocketType::STREAM } else { SocketType::DGRAM };
+    let listens = listens && port.protocol == Protocol::Tcp;
+    let socket = net::socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+    net::sockopt::set_socket_reuseaddr(&socket, listens)?;
+    if port.host_ip.is_ipv6() {
+        net::sockopt::set_ipv6_v6only(&socket, true)?;
+    }
+
+    net::bind(&socket, &port.host_address())?;
+    if listens {
+        net::listen(&socket, BACKLOG)?;
+    }
+    Ok((SocketAddr::try_from(net::getsockname(&socket)?)?, socket))
 }
 
 /// Returns the table that forwards `ports` to the container at `address`.
@@ -88,7 +108,7 @@ pub(super) fn table(address: InterfaceAddress, ports: &[PortBinding]) -> Parts {
         let destination = if port.host_ip.is_unspecified() {
             Expr::DestinationLocal { not: false }
         } else {
-            Expr::Destination { net: IpAddr::V4(port.host_ip).into(), not: false }
+            Expr::Destination { net: port.host_ip.into(), not: false }
         };
         let protocol = Expr::L4Proto(if port.protocol == Protocol::Tcp { Proto::Tcp } else { Proto::Udp });
         let mut exprs = vec![protocol, Expr::DestinationPort(port.host_port), destination];
@@ -130,7 +150,7 @@ mod tests {
     use super::*;
 
     fn binding(host_ip: Ipv4Addr, host_port: u16, protocol: Protocol) -> PortBinding {
-        PortBinding { container_port: 80, protocol, host_ip, host_port, host_port_last: 0 }
+        PortBinding { host_port, ..PortBinding::new(80, protocol, Some(host_ip.into())) }
     }
 
     #[test]

@@ -14,7 +14,10 @@ const PRIORITY_SOURCE_NAT: i32 = 100;
 pub(super) fn table(network: &Network, net: IpNet, bridge: &str, default_bridge: &str) -> Parts {
     let from = || Expr::InInterface { name: bridge.to_owned(), not: false };
     let to = |name: &str| Expr::OutInterface { name: name.to_owned(), not: false };
-    let mut forward = vec![Rule::new(vec![from(), to(bridge), Expr::accept()])];
+    let mut forward = Vec::new();
+    if !network.config.isolates() {
+        forward.push(Rule::new(vec![from(), to(bridge), Expr::accept()]));
+    }
     if network.config.internal {
         forward.push(Rule::new(vec![from(), Expr::drop()]));
     } else {
@@ -31,7 +34,7 @@ pub(super) fn table(network: &Network, net: IpNet, bridge: &str, default_bridge:
     let input = vec![from(), Expr::Destination { net: loopback, not: false }, Expr::CtDnat { not: true }, Expr::drop()];
     let local = Rule::new(vec![Expr::Source { net: loopback, not: false }, to(bridge), Expr::Masquerade]);
     let mut postrouting = vec![local.comment("localhost to a published port")];
-    if network.masquerades() {
+    if network.config.masquerades() {
         let leaves = [bridge, "lo"].map(|name| Expr::OutInterface { name: name.to_owned(), not: true });
         postrouting.push(Rule::new([&[Expr::Source { net, not: false }], &leaves[..], &[Expr::Masquerade]].concat()));
     }
