@@ -1,4 +1,4 @@
-//! Serves the API from a child process, which gets the socket as its standard input and ends with its parent.
+//! Serves the API from a child process, which gets the socket as its standard input.
 
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
@@ -10,7 +10,7 @@ use coracle_backoff::Backoff;
 use coracle_host::{Context as _, process};
 use coracle_tasks::warn_limited;
 
-use crate::server::{readable, serve_until};
+use crate::server::{readable, serve_engine, serve_until, set_up};
 use crate::{IDLE_TIME_DEFAULT, ServeError, Socket};
 
 /// The hidden subcommand.
@@ -22,6 +22,13 @@ const BESIDE: &str = "beside";
 
 /// Starts a process that serves `socket` whenever a client connects and there is none. It exits when it is idle. Never returns.
 pub async fn serve_on_demand(socket: &Socket, data_dir: &Path) {
+    // A container may mount the socket before any client has connected.
+    if let Err(error) =
+        coracle_engine::Engine::open(data_dir).and_then(|engine| engine.announce_api_socket(&socket.path))
+    {
+        tracing::warn!(%error, "failed to record the Docker API's socket");
+    }
+
     let mut delays = Backoff::new(Duration::from_millis(100), Duration::from_secs(10)).delays();
     loop {
         match serve_once(socket, data_dir).await {
@@ -58,9 +65,7 @@ fn command(socket: &Socket, data_dir: &Path, mode: &str) -> std::io::Result<Comm
 
 pub(crate) fn main(data_dir: &Path, parent: &str, mode: &str) -> i32 {
     let run = || {
-        let listener = std::io::stdin().as_fd().try_clone_to_owned().context(|| "copy stdin".to_owned())?;
-        process::redirect_to_null(std::io::stdin())?;
-        let socket = Socket::inherited(listener.into(), mode == BESIDE)?;
+        let socket = socket_on_stdin(mode == BESIDE)?;
         // The parent has exited already if this process has another one.
         let exited = parent.parse().ok().and_then(|pid| process::pidfd(pid).ok());
         let Some(exited) = exited.filter(|_| std::os::unix::process::parent_id().to_string() == parent) else {
@@ -70,11 +75,25 @@ pub(crate) fn main(data_dir: &Path, parent: &str, mode: &str) -> i32 {
         process::set_oom_score(0).ok();
         serve_until(socket, data_dir, (mode == ON_DEMAND).then_some(IDLE_TIME_DEFAULT), Some(exited))
     };
-    run().map_or_else(
-        |error| {
-            eprintln!("coracle: {error}");
-            1
-        },
-        |()| 0,
-    )
+    exit_code(run())
+}
+
+/// Serves the socket that containers mount. It outlives the monitor that has started it, which other clients do not depend on.
+pub(crate) fn main_for_containers(data_dir: &Path) -> i32 {
+    let run = || {
+        // Monitors block SIGTERM.
+        nix::sys::signal::SigSet::all().thread_unblock().context(|| "unblock signals".to_owned())?;
+        serve_engine(socket_on_stdin(false)?, set_up(data_dir)?, data_dir, Some(IDLE_TIME_DEFAULT), None)
+    };
+    exit_code(run())
+}
+
+fn socket_on_stdin(is_owned: bool) -> Result<Socket, ServeError> {
+    let listener = std::io::stdin().as_fd().try_clone_to_owned().context(|| "copy stdin".to_owned())?;
+    process::redirect_to_null(std::io::stdin())?;
+    Socket::inherited(listener.into(), is_owned)
+}
+
+fn exit_code(result: Result<(), ServeError>) -> i32 {
+    i32::from(result.inspect_err(|error| eprintln!("coracle: {error}")).is_err())
 }

@@ -7,6 +7,7 @@ pub(crate) mod logs;
 pub(crate) mod mounts;
 pub(crate) mod settings;
 pub(crate) mod stats;
+mod support;
 pub(crate) mod wait;
 
 use bollard_stubs::models::HostConfig;
@@ -14,6 +15,7 @@ use coracle_engine::{Container, Engine, signal_number};
 use coracle_image::ChangeKind;
 use coracle_json::{Value, json};
 
+use crate::version::Version;
 use crate::error::{Error, Result};
 use crate::http::{Query, Request, Response, decode};
 use crate::{Service, set_fields};
@@ -91,9 +93,18 @@ pub(crate) fn rename(service: &Service, request: &mut Request, name: &str) -> Re
 
 pub(crate) fn update(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
     // The fields of an update are some of those of a host configuration.
-    let (container, host) = (service.container(name)?, decode::<HostConfig>(&request.json()?)?);
-    let warnings = settings::warnings(&service.engine, &host)?;
-    service.engine.update(&container, settings::resources(&host)?, settings::restart_policy(&host)?)?;
+    let mut host: HostConfig = decode(&request.json()?)?;
+    let container = service.container(name)?;
+    let mut warnings = support::discard(&service.engine, &mut host)?;
+    // Clients of earlier versions send 0 where they mean no change. Later ones mean no limit.
+    if request.version < Version(1, 40) && host.pids_limit.take().is_some_and(|limit| limit != 0) {
+        warnings.push("Updating PidsLimit needs API version 1.40. It is discarded.".to_owned());
+    }
+    host.pids_limit = host.pids_limit.map(|limit| if limit > 0 { limit } else { -1 });
+
+    let resources = settings::resources(&host)?;
+    warnings.extend(service.engine.limits_warning(&resources)?);
+    service.engine.update(&container, resources, settings::restart_policy(&host)?)?;
     Ok(Response::json(200, &json!({"Warnings": warnings})))
 }
 

@@ -33,10 +33,11 @@ mod watch;
 use std::path::PathBuf;
 
 pub use child::{serve_beside, serve_on_demand};
+pub use coracle_engine::DEFAULT_SOCKET;
 use coracle_engine::{Container, Engine};
 pub use error::ServeError;
 pub use server::{IDLE_TIME_DEFAULT, serve};
-pub use socket::{DEFAULT_SOCKET, Socket};
+pub use socket::Socket;
 
 /// What the requests of one process share.
 struct Service {
@@ -59,6 +60,9 @@ impl Service {
 pub fn run_internal_command(arguments: &[String]) -> Option<i32> {
     match arguments {
         [_, command, data_dir] if command == helper::COMMAND => Some(helper::main(data_dir.as_ref())),
+        [_, command, data_dir] if command == coracle_engine::API_SERVICE_COMMAND => {
+            Some(child::main_for_containers(data_dir.as_ref()))
+        }
         [_, command, data_dir, parent, mode] if command == child::COMMAND => {
             Some(child::main(data_dir.as_ref(), parent, mode))
         }

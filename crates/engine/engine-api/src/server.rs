@@ -36,17 +36,34 @@ pub(crate) fn serve_until(
     idle_time: Option<Duration>,
     stop: Option<OwnedFd>,
 ) -> Result<(), ServeError> {
-    coracle_host::process::raise_open_files();
-    coracle_host::process::set_umask(0o022);
-    // This fails only if the caller has set up logging.
-    let log = tracing_subscriber::fmt().with_env_filter("warn,nlink=error").with_writer(std::io::stderr);
-    log.with_ansi(false).log_internal_errors(false).try_init().ok();
-    let engine = Engine::open(data_dir)?;
+    let engine = set_up(data_dir)?;
+    engine.announce_api_socket(&socket.path)?;
     for (container, error) in
         engine.restore()?.into_iter().filter_map(|(container, result)| Some((container, result.err()?)))
     {
         tracing::warn!(%error, container = container.config().name, "failed to start a container by its restart policy");
     }
+    serve_engine(socket, engine, data_dir, idle_time, stop)
+}
+
+/// Prepares this process for serving.
+pub(crate) fn set_up(data_dir: &Path) -> Result<Engine, ServeError> {
+    coracle_host::process::raise_open_files();
+    coracle_host::process::set_umask(0o022);
+    // This fails only if the caller has set up logging.
+    let log = tracing_subscriber::fmt().with_env_filter("warn,nlink=error").with_writer(std::io::stderr);
+    log.with_ansi(false).log_internal_errors(false).try_init().ok();
+    Ok(Engine::open(data_dir)?)
+}
+
+/// Like [`serve_until`], without applying restart policies.
+pub(crate) fn serve_engine(
+    socket: Socket,
+    engine: Engine,
+    data_dir: &Path,
+    idle_time: Option<Duration>,
+    stop: Option<OwnedFd>,
+) -> Result<(), ServeError> {
     let (execs, sessions, watches) = Default::default();
     let service = Arc::new(Service { engine, data_dir: data_dir.to_owned(), execs, sessions, watches });
     let mut builder = tokio::runtime::Builder::new_multi_thread();

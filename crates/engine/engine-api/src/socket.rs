@@ -6,22 +6,20 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _}
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
+use coracle_engine::is_dockers_socket;
 use coracle_host::Context as _;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
 use crate::ServeError;
 
-/// Where the API is served unless the user chooses another path.
-pub const DEFAULT_SOCKET: &str = "/run/coracle-docker.sock";
-const DOCKER_SOCKETS: [&str; 2] = ["/run/docker.sock", "/var/run/docker.sock"];
 const BACKLOG: i32 = 1024;
 
 /// A listening socket. If this process has created its file, dropping it removes that.
 #[derive(Debug)]
 pub struct Socket {
     pub(crate) listener: UnixListener,
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     /// The inode of the file to remove.
     inode: Option<u64>,
 }
@@ -36,7 +34,7 @@ impl Socket {
         let refuse = |reason| ServeError::Socket { path: path.clone(), reason };
         let (dir, name) = path.parent().zip(path.file_name()).ok_or_else(|| refuse("it is a directory"))?;
         fs::create_dir_all(dir).context(operation)?;
-        if is_dockers(&path) || is_dockers(&dir.canonicalize().context(operation)?.join(name)) {
+        if is_dockers_socket(&path) || is_dockers_socket(&dir.canonicalize().context(operation)?.join(name)) {
             return Err(refuse("that is Docker's own socket: choose another path, and set DOCKER_HOST"));
         }
         let address = SocketAddrUnix::new(&path).map_err(|_| refuse("the path is longer than 108 bytes"))?;
@@ -104,10 +102,6 @@ impl Drop for Socket {
     }
 }
 
-pub(crate) fn is_dockers(path: &Path) -> bool {
-    DOCKER_SOCKETS.iter().any(|docker| path == Path::new(docker))
-}
-
 fn new_socket() -> coracle_host::Result<std::os::fd::OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
@@ -149,8 +143,10 @@ mod tests {
 
     #[test]
     fn knows_dockers_socket() {
-        assert!(is_dockers(Path::new("/var/run//docker.sock")) && is_dockers(Path::new("/run/./docker.sock")));
-        assert!(!is_dockers(Path::new(DEFAULT_SOCKET)));
+        assert!(
+            is_dockers_socket(Path::new("/var/run//docker.sock")) && is_dockers_socket(Path::new("/run/./docker.sock"))
+        );
+        assert!(!is_dockers_socket(Path::new(crate::DEFAULT_SOCKET)));
     }
 
     #[test]

@@ -109,7 +109,7 @@ struct StorageFlags {
     #[arg(long, short, value_name = "[SOURCE:]TARGET[:OPTIONS]", value_parser = parse::volume)]
     volume: Vec<Mount>,
     /// Mounts by fields: type (volume, bind or tmpfs), source, target, readonly, bind-propagation, volume-nocopy,
-    /// tmpfs-size, tmpfs-mode.
+    /// volume-subpath, bind-recursive, tmpfs-size, tmpfs-mode.
     #[arg(long, value_name = "KEY=VALUE,...", value_parser = values::mount)]
     mount: Vec<Mount>,
     /// Mounts a tmpfs. Options: size=SIZE, mode=OCTAL, uid=ID, gid=ID, exec, noexec, ro, rw.
@@ -118,9 +118,12 @@ struct StorageFlags {
     /// Mounts the volumes and host paths of another container.
     #[arg(long, value_name = "CONTAINER[:ro]")]
     volumes_from: Vec<String>,
-    /// Adds a device of the host.
+    /// Adds a device of the host, or all in a directory.
     #[arg(long, value_name = "PATH[:TARGET][:rwm]", value_parser = values::device)]
     device: Vec<Device>,
+    /// Allows devices by their numbers, such as "c 189:* rwm".
+    #[arg(long, value_name = "RULE")]
+    device_cgroup_rule: Vec<String>,
     /// Size of /dev/shm [default: 64m].
     #[arg(long, value_name = "SIZE", value_parser = coracle_format::parse_size)]
     shm_size: Option<u64>,
@@ -179,11 +182,11 @@ struct SecurityFlags {
     /// With `auto` or no mode, the container gets a user namespace, so that its root is an unprivileged user of the host.
     #[arg(long, value_name = "MODE", value_parser = ["auto", "private", "host"])]
     userns: Option<String>,
-    /// With `host`, the container shares the host's PID namespace.
-    #[arg(long, value_name = "MODE", value_parser = ["private", "host"])]
+    /// The PID namespace: private, host or container:NAME.
+    #[arg(long, value_name = "MODE")]
     pid: Option<String>,
-    /// With `host`, the container shares the host's IPC namespace.
-    #[arg(long, value_name = "MODE", value_parser = ["private", "host"])]
+    /// The IPC namespace: private, shareable, none, host or container:NAME.
+    #[arg(long, value_name = "MODE")]
     ipc: Option<String>,
     /// With `host`, the container shares the host's UTS namespace, and so its name.
     #[arg(long, value_name = "MODE", value_parser = ["private", "host"])]
@@ -194,21 +197,13 @@ struct SecurityFlags {
 }
 
 impl ContainerFlags {
-    /// Returns the host paths of `--volume`, which are created if they are missing.
-    pub fn created_host_paths(&self) -> Vec<PathBuf> {
-        let sources = self.storage.volume.iter().filter_map(|mount| match &mount.source {
-            coracle_engine::MountSource::Bind(path) => Some(path.clone()),
-            _ => None,
-        });
-        sources.collect()
-    }
-
     pub fn into_config(self) -> Result<Config> {
-        let (storage, network, mut arguments) = (self.storage, self.network, self.arguments.into_iter());
+        let (mut storage, network, mut arguments) = (self.storage, self.network, self.arguments.into_iter());
         let ports = |specs: &[String], flag: &str| -> Result<Vec<_>> {
             let parsed = specs.iter().map(|spec| values::ports(spec).with_context(|| format!("invalid {flag} {spec}")));
             Ok(parsed.collect::<Result<Vec<_>>>()?.concat())
         };
+        storage.volume.iter_mut().for_each(|mount| mount.options.creates_source = true);
         let (mode, networks) = network.endpoints.into_networks()?;
         Ok(Config {
             name: self.name.unwrap_or_default(),
@@ -230,6 +225,7 @@ impl ContainerFlags {
             stop_timeout: self.stop_timeout,
             mounts: [storage.volume, storage.mount, storage.tmpfs].concat(),
             devices: storage.device,
+            device_rules: storage.device_cgroup_rule,
             volumes_from: storage.volumes_from,
             network: mode,
             networks,
@@ -292,11 +288,12 @@ impl SecurityFlags {
             cap_add: self.cap_add,
             cap_drop: self.cap_drop,
             user_namespace: self.userns.is_some_and(|mode| mode != "host"),
-            host_pid: self.pid.is_some_and(|mode| mode == "host"),
-            host_ipc: self.ipc.is_some_and(|mode| mode == "host"),
-            host_uts: self.uts.is_some_and(|mode| mode == "host"),
             ..Security::default()
         };
+        parse::namespaces(
+            &mut security,
+            [&self.pid, &self.ipc, &self.uts].map(|mode| mode.as_deref().unwrap_or_default()),
+        )?;
         for option in &self.security_opt {
             parse::security_option(&mut security, option)?;
         }

@@ -126,15 +126,17 @@ pub(crate) fn run(options: Run) -> Result<ExitCode> {
 
 fn create_container(options: Create, adjust: impl FnOnce(&mut Config) -> Result<()>) -> Result<(Engine, Container)> {
     options.platform.as_deref().map_or(Ok(()), coracle_dockerfile::check_platform)?;
-    let host_paths = options.flags.created_host_paths();
     let mut config = options.flags.into_config()?;
+    for (name, value) in crate::images::docker_config::proxies() {
+        if !config.environment.iter().any(|entry| entry.split('=').next() == Some(name.as_str())) {
+            config.environment.push(format!("{name}={value}"));
+        }
+    }
     adjust(&mut config)?;
     let engine = open(&options.location)?;
     let images = engine.images()?;
     let image = find_image(&options.location, &images, &config.image, options.pull, options.quiet)?;
-    for path in host_paths.iter().filter(|path| path.symlink_metadata().is_err()) {
-        std::fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
-    }
+    engine.check_startable(&config)?;
     let id_file =
         options.cidfile.as_ref().map(|path| File::create_new(path).with_context(|| format!("create {path:?}")));
     let id_file = id_file.transpose()?;
@@ -143,7 +145,7 @@ fn create_container(options: Create, adjust: impl FnOnce(&mut Config) -> Result<
         std::fs::remove_file(path).ok();
     }
     let container = created?;
-    if let Some(warning) = engine.limits_warning(&container.config().resources)? {
+    for warning in engine.warnings(container.config())? {
         eprintln!("coracle: warning: {warning}");
     }
     if let Some(mut file) = id_file {

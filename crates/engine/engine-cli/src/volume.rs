@@ -37,7 +37,7 @@ pub enum Command {
         /// The kind of volume. There is only one.
         #[arg(long, short, default_value = "local", value_parser = ["local"])]
         driver: String,
-        /// type=none, o=bind and device=PATH together make the volume a name for a directory of the host.
+        /// type=TYPE, device=SOURCE and o=OPTIONS make the volume a name for what mount(8) would mount with them.
         #[arg(long, short, value_name = "KEY=VALUE", value_parser = values::key_value)]
         opt: Vec<(String, String)>,
         /// Name of the volume [default: a random one].

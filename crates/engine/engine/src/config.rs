@@ -1,5 +1,8 @@
 //! The configuration of a container. It is stored, so these types may only gain fields.
 
+mod mount;
+mod security;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{AddrParseError, IpAddr, Ipv4Addr, SocketAddr};
@@ -9,6 +12,8 @@ use std::str::FromStr;
 use coracle_host::cgroup::IoLimitKind;
 use serde::{Deserialize, Serialize};
 
+pub use self::mount::{Mount, MountOptions, MountSource, Propagation};
+pub use self::security::{IpcMode, Seccomp, Security};
 use crate::{Endpoint, Healthcheck, Ulimit};
 
 /// How long a container may take to exit after its stop signal, unless configured otherwise.
@@ -99,8 +104,10 @@ pub struct Config {
     pub mounts: Vec<Mount>,
     /// `container[:ro]` entries, whose volumes and host paths are added to `mounts` at creation.
     pub volumes_from: Vec<String>,
-    /// Device files of the host that the container may use.
+    /// Device files of the host that the container may use, or directories of them.
     pub devices: Vec<Device>,
+    /// Further devices that it may use, such as `c 189:* rwm`.
+    pub device_rules: Vec<String>,
     /// The network namespace to run in.
     pub network: NetworkMode,
     /// The networks of [`NetworkMode::Bridge`]; if there are none at creation, the default one. The first that is not internal
@@ -165,6 +172,11 @@ impl Config {
         self.network_names().into_iter().next().unwrap_or_else(|| self.network.to_string())
     }
 
+    /// Returns the size of its own `/dev/shm`.
+    pub(crate) fn shm_bytes(&self) -> u64 {
+        self.shm_size.unwrap_or(64 << 20)
+    }
+
     pub(crate) fn stop_signal_number(&self) -> i32 {
         crate::signal_number(&self.stop_signal).unwrap_or(libc::SIGTERM)
     }
@@ -210,102 +222,14 @@ impl RestartPolicy {
     }
 }
 
-/// A mount in a container.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mount {
-    /// What is mounted.
-    pub source: MountSource,
-    /// The mount point in the container: an absolute path without `..`, and not `/`.
-    pub target: PathBuf,
-    /// Forbids writes through the mount.
-    pub read_only: bool,
-    /// Only a path of the host can have other than the default.
-    #[serde(default)]
-    pub propagation: Propagation,
-}
-
-impl Mount {
-    /// Creates a private mount.
-    #[must_use]
-    pub fn new(source: MountSource, target: impl Into<PathBuf>, read_only: bool) -> Self {
-        Self { source, target: target.into(), read_only, propagation: Propagation::Private }
-    }
-}
-
-/// Who sees what is later mounted below a [`Mount`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Propagation {
-    /// Only the side that mounts it.
-    #[default]
-    Private,
-    /// The container sees the host's mounts too.
-    Slave,
-    /// Each side sees the other's mounts.
-    Shared,
-}
-
-impl Propagation {
-    /// Returns Docker's name.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Private => "rprivate",
-            Self::Slave => "rslave",
-            Self::Shared => "rshared",
-        }
-    }
-}
-
 /// What is kept of a container's output.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogConfig {
-    /// `none` keeps nothing. `json-file`, `local` and no name all mean the engine's log.
+    /// `none` keeps nothing. All of Docker's other drivers mean the engine's log.
     pub driver: String,
-    /// `max-size` and `max-file`, whose product is how much of the log's end is kept.
+    /// The driver's. The product of `max-size` and `max-file` is how much of the log's end is kept.
     pub options: BTreeMap<String, String>,
-}
-
-/// What a [`Mount`] mounts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MountSource {
-    /// An existing file or directory of the host.
-    Bind(PathBuf),
-    /// A volume, which is created if it is missing. An empty name requests an anonymous one. With `populate`, an empty
-    /// volume is filled with the image's files.
-    Volume {
-        /// The volume's name, which is generated at creation if it is empty.
-        name: String,
-        /// Copies the image's files at the target into the volume, if that is empty.
-        populate: bool,
-    },
-    /// A new tmpfs for each run.
-    Tmpfs {
-        /// The limit in bytes; `None` for the default.
-        size: Option<u64>,
-        /// The permission bits of its root; `None` for the default.
-        mode: Option<u32>,
-        /// Allows executing files on it.
-        exec: bool,
-        /// The owner of its root; `None` for the container's root user.
-        #[serde(default)]
-        uid: Option<u32>,
-        /// The group of its root; `None` for that user's.
-        #[serde(default)]
-        gid: Option<u32>,
-    },
-}
-
-impl MountSource {
-    /// Returns the path on the host or the volume's name.
-    #[must_use]
-    pub fn name(&self) -> Option<String> {
-        match self {
-            Self::Bind(path) => Some(path.display().to_string()),
-            Self::Volume { name, .. } => Some(name.clone()),
-            Self::Tmpfs { .. } => None,
-        }
-    }
 }
 
 /// A device of the host that the container may use.
@@ -459,46 +383,6 @@ pub struct IoRate {
     pub device: PathBuf,
     /// The maximum per second, in bytes or operations.
     pub rate: u64,
-}
-
-/// Privileges and isolation.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Security {
-    /// Gives all capabilities and the host's devices, and masks no paths.
-    pub privileged: bool,
-    /// Mounts the root file system read-only.
-    pub read_only: bool,
-    /// Added to the default set, by name such as `NET_ADMIN`, or `ALL`.
-    pub cap_add: Vec<String>,
-    /// Removed from the default set, by name or `ALL`.
-    pub cap_drop: Vec<String>,
-    /// Keeps setuid programs and file capabilities from raising privileges.
-    pub no_new_privileges: bool,
-    /// The system call filter.
-    pub seccomp: Seccomp,
-    /// The name of a loaded profile, or `unconfined`.
-    pub apparmor: Option<String>,
-    /// Maps the container's users to 65536 host IDs that no other container has.
-    pub user_namespace: bool,
-    /// Shares the host's PID namespace.
-    pub host_pid: bool,
-    /// Shares the host's IPC namespace.
-    pub host_ipc: bool,
-    /// Shares the host's UTS namespace, and so its name.
-    pub host_uts: bool,
-}
-
-/// The system call filter of a container.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Seccomp {
-    /// The profile that comes with the runtime.
-    #[default]
-    Default,
-    /// No filter.
-    Unconfined,
-    /// The absolute path of a profile.
-    File(String),
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use std::io::{self, Read as _, Write as _};
 
 use coracle_host::Context as _;
 use coracle_host::process::{self, Cloned};
-use coracle_runtime::standalone::enter_running;
+use coracle_runtime::standalone::{MountSource, enter_running};
 
 use self::archive::Unpack;
 use self::pack::pack;
@@ -69,7 +69,10 @@ impl Engine {
         }
         // A stopped container must not start while its writable layer is mounted here.
         let _lock = (!container.status.phase.is_active()).then_some(lock);
-        let root = self.root(&container)?;
+        let _mounts = self.provide_sources(&container)?;
+        let mut root = self.root(&container)?;
+        // That socket exists only while a container runs.
+        root.mounts.retain(|mount| !matches!(&mount.source, MountSource::Path(path) if *path == self.api_socket_path()));
         let (mut errors, mut error_writer) = io::pipe().context(|| "create a pipe".to_owned())?;
         let Cloned::Parent(pid) = process::clone_process(&[])? else {
             drop(outside);

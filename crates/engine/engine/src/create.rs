@@ -4,17 +4,18 @@ mod merge;
 mod validate;
 
 use std::collections::BTreeSet;
+use std::path::{Component, Path, PathBuf};
 
 use coracle_host::{Context as _, fs as host_fs, info};
 use coracle_image::{ImageRecord, ImageStore};
-use coracle_runtime::standalone::{Root, new_id};
+use coracle_runtime::standalone::new_id;
 
 pub(crate) use self::validate::{networks as validate_networks, update as validate_update};
 use crate::container::USER_NAMESPACE_IDS;
 use crate::store::{CONFIG_FILE, create_private_dir};
 use crate::{
-    Config, Container, DEFAULT_NETWORK, Endpoint, Engine, Error, Mount, MountSource, NetworkMode, Record, Result,
-    Status, Volume, names,
+    Config, Container, DEFAULT_NETWORK, Endpoint, Engine, Error, IpcMode, Mount, MountSource, NetworkMode, Record,
+    Result, Status, Volume, mounts, names,
 };
 
 /// The host IDs of user namespaces, far above those of pods and of `/etc/subuid`.
@@ -23,7 +24,14 @@ const HOST_IDS: std::ops::Range<u32> = 0x4000_0000..0x6000_0000;
 impl Engine {
     /// Creates a container from an image of `images`. Nothing is left behind on failure, except new named volumes.
     pub fn create(&self, mut config: Config, images: &ImageStore, image: &ImageRecord) -> Result<Container> {
+        validate::process(&config)?;
+        config.working_dir = clean(Path::new(&config.working_dir)).to_string_lossy().into_owned();
+        for mount in &mut config.mounts {
+            mount.target = clean(&mount.target);
+            mount.options.is_api_socket = matches!(&mount.source, MountSource::Bind(path) if self.is_api_socket(path));
+        }
         self.inherit_mounts(&mut config)?;
+
         let config = merge::with_image(config, &images.image_config(&image.id)?.config);
         let mut record = self.new_record(config)?;
         record.image_id = image.id.to_string();
@@ -45,13 +53,48 @@ impl Engine {
         Ok(container)
     }
 
+    /// Fails unless the networks and devices exist, which [`Self::create`] leaves to the start, as Docker does.
+    pub fn check_startable(&self, config: &Config) -> Result<()> {
+        if let NetworkMode::Container(reference) = &config.network {
+            self.container(reference)?;
+        }
+        config.networks.iter().try_for_each(|endpoint| self.network(&endpoint.network).map(drop))?;
+        crate::monitor::devices::find(&config.devices).map(drop)
+    }
+
+    /// Finds a container that a setting names. Clients would take the status of a missing one for a missing image.
+    fn referenced(&self, reference: &str) -> Result<Container> {
+        self.container(reference).map_err(|error| match error {
+            Error::NoSuchContainer(_) => Error::Invalid(format!("could not get container for {reference}: {error}")),
+            other => other,
+        })
+    }
+
+    /// Replaces references by what stays the same. Networks, and a container whose network is shared, may be created later.
+    fn resolve_references(&self, config: &mut Config) -> Result<()> {
+        for endpoint in &mut config.networks {
+            match self.resolve_endpoint(endpoint) {
+                Err(Error::NoSuchNetwork(_)) => {}
+                resolved => resolved?,
+            }
+        }
+        config.legacy_links().try_for_each(|(name, _)| self.referenced(name).map(drop))?;
+
+        let security = &mut config.security;
+        let ipc_container = if let IpcMode::Container(reference) = &mut security.ipc { Some(reference) } else { None };
+        for reference in security.pid_container.iter_mut().chain(ipc_container) {
+            *reference = self.referenced(reference)?.record.id;
+        }
+        Ok(())
+    }
+
     fn inherit_mounts(&self, config: &mut Config) -> Result<()> {
         for reference in &config.volumes_from {
             let (name, mode) = reference.split_once(':').unwrap_or((reference, "rw"));
             if mode != "ro" && mode != "rw" {
                 return Err(Error::Invalid(format!("invalid --volumes-from {reference}: the mode must be ro or rw")));
             }
-            for mount in self.container(name)?.record.config.mounts {
+            for mount in self.referenced(name)?.record.config.mounts {
                 if mount.source.name().is_some() && !config.mounts.iter().any(|own| own.target == mount.target) {
                     config.mounts.push(Mount { read_only: mount.read_only || mode == "ro", ..mount });
                 }
@@ -65,13 +108,18 @@ impl Engine {
         if config.network == NetworkMode::Bridge && config.networks.is_empty() {
             config.networks.push(Endpoint::on(DEFAULT_NETWORK));
         }
-        config.networks.iter_mut().try_for_each(|endpoint| self.resolve_endpoint(endpoint))?;
+        self.resolve_references(&mut config)?;
         validate::config(&config, &info::machine())?;
+        mounts::create_host_dirs(&config)?;
         validate::host_paths(&config)?;
         let id = new_id()?;
-        if let NetworkMode::Container(reference) = &mut config.network {
-            let other = self.container(reference)?;
+        if let NetworkMode::Container(reference) = &mut config.network
+            && let Ok(other) = self.container(reference)
+        {
             config.hostname.clone_from(&other.config().hostname);
+            if config.domainname.is_empty() && !config.security.host_uts {
+                config.domainname.clone_from(&other.config().domainname);
+            }
             *reference = other.record.id;
         } else if config.hostname.is_empty() && (config.network == NetworkMode::Host || config.security.host_uts) {
             config.hostname = info::machine().hostname;
@@ -110,22 +158,18 @@ impl Engine {
 
     fn create_files(&self, record: &mut Record, images: &ImageStore, image: &ImageRecord) -> Result<()> {
         images.add_lease(&record.id, image)?;
-        let root = Root { layers: images.layer_dirs(&image.layers), ..Root::default() };
+        let layers = images.layer_dirs(&image.layers);
         let own_volumes = record.config.own_volumes.get_or_insert_default();
         for mount in &mut record.config.mounts {
-            let MountSource::Volume { name, populate } = &mut mount.source else { continue };
+            let MountSource::Volume { name, .. } = &mut mount.source else { continue };
             let is_anonymous = name.is_empty();
-            *name = self.ensure_volume(Volume { name: name.clone(), ..Volume::default() })?.name;
+            let volume = self.ensure_volume(Volume { name: name.clone(), ..Volume::default() })?;
+            name.clone_from(&volume.name);
             own_volumes.extend(is_anonymous.then(|| name.clone()));
 
-            let path = self.volume_source(name);
-            if *populate && std::fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none()) {
-                root.copy_from_layers(&mount.target, &path).inspect_err(|_| {
-                    // A partly filled volume would not be filled again.
-                    for entry in std::fs::read_dir(&path).into_iter().flatten().flatten() {
-                        host_fs::remove_all(&entry.path()).ok();
-                    }
-                })?;
+            // The others are filled at the first start: a server that hangs must not keep the engine locked.
+            if volume.file_system().is_none() {
+                mounts::populate(&layers, mount, &self.volume_source(&volume.name))?;
             }
         }
         self.link_name(record)?;
@@ -138,4 +182,17 @@ impl Engine {
         host_fs::remove_all(&link)?;
         Ok(std::os::unix::fs::symlink(&record.id, &link).context(|| format!("create {}", link.display()))?)
     }
+}
+
+/// Removes `.`, `..` and surplus slashes from an absolute path. Source: Go's `path.Clean`.
+fn clean(path: &Path) -> PathBuf {
+    let mut cleaned = PathBuf::new();
+    for part in path.components() {
+        if part == Component::ParentDir {
+            cleaned.pop();
+        } else {
+            cleaned.push(part);
+        }
+    }
+    cleaned
 }

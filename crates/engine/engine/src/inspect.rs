@@ -82,7 +82,12 @@ impl Engine {
             "SecurityOptions": ["name=seccomp,profile=builtin", "name=cgroupns"],
             "Swarm": {"LocalNodeState": "inactive"},
         });
+        let swap_file =
+            if cgroups.is_v2() { "/proc/swaps" } else { "/sys/fs/cgroup/memory/memory.memsw.limit_in_bytes" };
+        let forwarding = std::fs::read_to_string("/proc/sys/net/ipv4/ip_forward");
         let limits = json!({
+            "SwapLimit": cgroups.has_controller("memory") && std::path::Path::new(swap_file).exists(),
+            "IPv4Forwarding": forwarding.is_ok_and(|value| value.trim() == "1"),
             "CgroupDriver": "cgroupfs",
             "CgroupVersion": if cgroups.is_v2() { "2" } else { "1" },
             "MemoryLimit": cgroups.has_controller("memory"),
@@ -226,7 +231,8 @@ fn host_config(config: &Config) -> Value {
         "GroupAdd": config.groups,
         "Devices": devices,
         "Sysctls": config.sysctls,
-        "ShmSize": config.shm_size.unwrap_or(64 << 20),
+        "ShmSize": config.shm_bytes(),
+        "DeviceCgroupRules": config.device_rules,
     })
 }
 
@@ -239,14 +245,19 @@ fn security(security: &Security) -> Value {
     let apparmor = security.apparmor.as_ref().map(|profile| format!("apparmor={profile}"));
     let no_new_privileges = security.no_new_privileges.then(|| "no-new-privileges".to_owned());
     let options: Vec<_> = [no_new_privileges, seccomp, apparmor].into_iter().flatten().collect();
+    let [masked_paths, readonly_paths] = security.restricted_paths();
+    let pid_container = security.pid_container.as_ref().map(|id| format!("container:{id}"));
     json!({
+        "MaskedPaths": masked_paths,
+        "ReadonlyPaths": readonly_paths,
+        "CgroupnsMode": if security.privileged { "host" } else { "private" },
         "CapAdd": security.cap_add,
         "CapDrop": security.cap_drop,
         "Privileged": security.privileged,
         "ReadonlyRootfs": security.read_only,
         "SecurityOpt": options,
-        "IpcMode": if security.host_ipc { "host" } else { "private" },
-        "PidMode": if security.host_pid { "host" } else { "" },
+        "IpcMode": if security.host_ipc { "host".to_owned() } else { security.ipc.to_string() },
+        "PidMode": if security.host_pid { "host" } else { pid_container.as_deref().unwrap_or_default() },
         "UTSMode": if security.host_uts { "host" } else { "" },
         "UsernsMode": if security.user_namespace { "auto" } else { "" },
     })
@@ -267,7 +278,7 @@ fn resources(resources: &Resources) -> Value {
         "CpuShares": resources.cpu_shares,
         "CpusetCpus": resources.cpuset_cpus,
         "CpusetMems": resources.cpuset_mems,
-        "PidsLimit": (resources.pids != 0).then_some(resources.pids),
+        "PidsLimit": (resources.pids != 0).then_some(resources.pids.max(0)),
         "BlkioWeight": resources.io_weight,
         "BlkioDeviceReadBps": rates(IoLimitKind::ReadBytes),
         "BlkioDeviceWriteBps": rates(IoLimitKind::WriteBytes),

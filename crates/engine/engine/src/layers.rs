@@ -1,19 +1,19 @@
 //! A container's root file system: its layers and mounts, its changes, and images made from it.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::Write;
 use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::PathBuf;
 
-use coracle_cri::MountPropagation;
 use coracle_host::userns::{self, IdMap, IdRange};
 use coracle_host::{Context as _, mount};
 use coracle_image::{Change, Commit, History, ImageConfig, ImageRecord, Reference, Tree};
 use coracle_json::json;
-use coracle_runtime::standalone::{self, Root};
+use coracle_runtime::standalone::Root;
 
 use crate::container::USER_NAMESPACE_IDS;
-use crate::{Container, Engine, Error, Event, MountSource, Phase, Propagation, Result};
+use crate::{Container, Engine, Error, Event, MountSource, Phase, Result};
 
 /// The mount points that every container gets in its writable layer, unless its image has them.
 pub const MOUNT_POINTS: [&str; 6] = ["/dev", "/proc", "/sys", "/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
@@ -24,19 +24,10 @@ impl Engine {
         let config = container.config();
         let (layers, work) = match &container.record.step {
             Some(step) => (step.layers.clone(), step.work.clone()),
-            None => (self.layer_dirs(container)?, container.dir.join("work")),
+            None => (self.all_layers(container)?, container.dir.join("work")),
         };
-        let mounts = config.mounts.iter().map(|mount| standalone::Mount {
-            source: self.mount_source(&mount.source, container.record.first_host_id.unwrap_or(0)),
-            target: mount.target.clone(),
-            read_only: mount.read_only,
-            writable_submounts: false,
-            propagation: match mount.propagation {
-                Propagation::Private => MountPropagation::Private,
-                Propagation::Slave => MountPropagation::HostToContainer,
-                Propagation::Shared => MountPropagation::Bidirectional,
-            },
-        });
+        let mounts =
+            config.mounts.iter().map(|mount| self.runtime_mount(mount, container.record.first_host_id.unwrap_or(0)));
         Ok(Root {
             dir: container.dir.clone(),
             layers,
@@ -49,19 +40,24 @@ impl Engine {
         })
     }
 
-    fn mount_source(&self, source: &MountSource, first_host_id: u32) -> standalone::MountSource {
-        match source {
-            MountSource::Bind(path) => standalone::MountSource::Path(path.clone()),
-            MountSource::Volume { name, .. } => standalone::MountSource::Path(self.volume_source(name)),
-            MountSource::Tmpfs { size, mode, exec, uid, gid } => {
-                let mut options = vec![("mode".to_owned(), format!("{:o}", mode.unwrap_or(0o1777)))];
-                options.extend(size.map(|size| ("size".to_owned(), size.to_string())));
-                for (name, id) in [("uid", uid), ("gid", gid)] {
-                    options.extend(id.map(|id| (name.to_owned(), first_host_id.saturating_add(id).to_string())));
-                }
-                standalone::MountSource::Tmpfs { options, exec: *exec }
+    /// Returns the image's layers above one with `/.dockerenv` and `/etc/mtab`, by which programs tell where they run.
+    fn all_layers(&self, container: &Container) -> Result<Vec<PathBuf>> {
+        let dir = container.dir.join("base");
+        let create = || {
+            std::fs::create_dir_all(dir.join("etc"))?;
+            File::create(dir.join(".dockerenv"))?;
+            for name in [".", "etc", ".dockerenv"] {
+                std::fs::set_permissions(dir.join(name), Permissions::from_mode(0o755))?;
             }
+            std::os::unix::fs::symlink("/proc/mounts", dir.join("etc/mtab"))
+        };
+        let is_complete = || dir.join("etc/mtab").is_symlink();
+        if !is_complete() {
+            // An export may be doing the same.
+            let created = create().or_else(|error: std::io::Error| if is_complete() { Ok(()) } else { Err(error) });
+            created.context(|| format!("create {}", dir.display()))?;
         }
+        Ok([vec![dir], self.layer_dirs(container)?].concat())
     }
 
     /// Returns the directories of the layers of a container's image, the lowest first.
@@ -82,7 +78,11 @@ impl Engine {
         if !container.upper_dir().exists() {
             return Ok(Vec::new());
         }
-        Ok(coracle_image::changes(&container.upper_dir(), &self.layer_dirs(container)?, &mount_points(container))?)
+        Ok(coracle_image::changes(
+            &container.upper_dir(),
+            &self.layer_dirs(container)?,
+            &MOUNT_POINTS.map(PathBuf::from),
+        )?)
     }
 
     /// Returns the configuration of the container's image, with the container's own settings applied.
@@ -107,7 +107,7 @@ impl Engine {
     /// Writes the container's files, without its mounts, as a tar archive. With a user namespace, the process must have one
     /// thread.
     pub fn export(&self, container: &Container, output: &mut dyn Write) -> Result<()> {
-        let (mut layers, upper) = (self.layer_dirs(container)?, container.upper_dir());
+        let (mut layers, upper) = (self.all_layers(container)?, container.upper_dir());
         let first_host_id = container.record.first_host_id.filter(|_| upper.exists());
         let mapped = first_host_id.map(|first| with_container_ids(&upper, first)).transpose()?;
         let top = mapped.as_ref().map_or(upper, |mapped| format!("/proc/self/fd/{}/.", mapped.as_raw_fd()).into());
@@ -117,7 +117,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Makes an image with one layer of a tar archive, which may be compressed. The platform in `config` is ignored.
+    /// Makes an image with one layer of a tar archive, which may be compressed. Without an architecture in
+    /// `config`, it is for this machine.
     pub fn import(
         &self,
         archive: &File,
@@ -128,9 +129,14 @@ impl Engine {
         let images = self.images()?;
         let (mut draft, files) = (images.draft(None)?, images.temporary("import"));
         (draft.config.config, draft.config.author) = (config.config, config.author);
+        if !config.architecture.is_empty() {
+            draft.config.architecture = config.architecture;
+            draft.config.variant = config.variant;
+        }
+
         files.create_dir()?;
-        if coracle_image::extract_archive(archive, files.path())?.is_none() {
-            return Err(Error::Invalid("the input is not a tar archive with any files".to_owned()));
+        if coracle_image::extract_archive(archive, files.path())?.is_none() && !is_empty_archive(archive) {
+            return Err(Error::Invalid("the input is not a tar archive".to_owned()));
         }
         draft.add_diff(history, None, files.path(), &[])?;
         let image = draft.finish(names)?;
@@ -167,7 +173,7 @@ impl Engine {
         if pauses {
             freeze(true)?;
         }
-        let exclude = mount_points(container);
+        let exclude = MOUNT_POINTS.map(PathBuf::from);
         let image = images.commit(Commit { parent: &parent, upper: &upper, exclude: &exclude, config, history, names });
         if pauses {
             freeze(false)?;
@@ -183,7 +189,9 @@ fn with_container_ids(dir: &std::path::Path, first_host_id: u32) -> Result<Owned
     Ok(mount::clone_mapped(dir, &users.user)?)
 }
 
-fn mount_points(container: &Container) -> Vec<PathBuf> {
-    let targets = container.config().mounts.iter().map(|mount| mount.target.clone());
-    MOUNT_POINTS.iter().map(PathBuf::from).chain(targets).collect()
+/// Returns whether a file has nothing but the end of a tar archive.
+fn is_empty_archive(file: &File) -> bool {
+    // More than the record to which tar pads it.
+    let mut start = vec![0; 16 << 10];
+    file.read_at(&mut start, 0).is_ok_and(|length| length < start.len()) && start.iter().all(|byte| *byte == 0)
 }

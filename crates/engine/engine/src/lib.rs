@@ -16,9 +16,11 @@
 //! socket inside its container's network namespace, so a name ends with the process that holds it and no server is
 //! shared.
 //!
-//! All mounts and namespaces are private to the shim, which kills the container if the monitor dies. What is left then
-//! (a cgroup, a veth and an nftables table) is removed by the next command that loads the container.
+//! Mounts that containers do not share, and all namespaces, are private to the shim, which kills the container if the
+//! monitor dies. What is left then (a cgroup, a veth and an nftables table) is removed by the next command that
+//! loads the container.
 
+mod api_socket;
 mod change;
 mod config;
 mod container;
@@ -34,10 +36,12 @@ pub mod images;
 mod inspect;
 mod journal;
 mod layers;
+mod legacy_links;
 mod limits;
 mod log;
 mod log_records;
 mod monitor;
+mod mounts;
 mod names;
 mod network;
 pub mod parse;
@@ -48,11 +52,13 @@ mod store;
 mod top;
 mod usage;
 mod volumes;
+mod warnings;
 
 use std::path::{Path, PathBuf};
 
+pub use api_socket::{API_SERVICE_COMMAND, DEFAULT_SOCKET, is_dockers_socket};
 pub use config::{
-    Config, Device, Dns, HostAddress, IoRate, LogConfig, Mount, MountSource, NetworkMode, PortBinding, Propagation,
+IpcMode, MountOptions,     Config, Device, Dns, HostAddress, IoRate, LogConfig, Mount, MountSource, NetworkMode, PortBinding, Propagation,
     Protocol, Resources, RestartPolicy, Seccomp, Security,
 };
 pub use container::{Address, Attachment, Container, InterfaceAddress, Phase, Record, Status};

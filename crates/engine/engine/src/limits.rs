@@ -1,4 +1,4 @@
-//! Limits that a user without root cannot enforce, for lack of a delegated cgroup controller.
+//! Limits that cannot be enforced, as by a user without root who lacks a delegated cgroup controller.
 
 use crate::{Engine, Resources, Result};
 
@@ -9,6 +9,23 @@ impl Engine {
         let names = enforceable(resources, |controller| cgroups.skips(controller)).1.join(", ");
         let text = format!("limits are not enforced for {names}: this user has no cgroup with those controllers");
         Ok((!names.is_empty()).then_some(text))
+    }
+
+    /// Returns whether this host's cgroups take a weight for block IO, which only some IO schedulers have.
+    pub fn has_io_weights(&self) -> Result<bool> {
+        self.register()?;
+        let group = self.cgroups()?.group(&self.names.cgroup(&format!("probe-{:.12}", crate::new_id()?)))?;
+        group.create()?;
+        let is_accepted = group.set_io_weight(100).is_ok();
+        group.remove()?;
+        Ok(is_accepted)
+    }
+
+    /// Returns whether a container below the cgroup `parent` could be under a limit. A new cgroup has none.
+    pub fn may_have_limits(&self, parent: &str) -> Result<bool> {
+        let Some(top) = parent.split('/').find(|part| !part.is_empty()) else { return Ok(false) };
+        // systemd creates the cgroup of a slice only when it is used.
+        Ok(top.contains('.') || self.cgroups()?.top_level_names().iter().any(|name| name == top))
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! The start of a long log is replaced by a hole. Offsets stay valid, so neither the shim nor a reader has to reopen the file.
 
+mod options;
+
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -12,31 +14,13 @@ use coracle_host::Context as _;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 
-use crate::{Container, Error, LogConfig, Result};
+use self::options::bytes_max;
+pub(crate) use self::options::{validate, warning};
+use crate::{Container, Result};
 
-/// How much of a log's end is kept by default.
-const BYTES_DEFAULT: u64 = 64 << 20;
 pub(crate) const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 /// A log may exceed its limit by this part of it, so that it is not trimmed after every line.
 const SLACK_DIVISOR: u64 = 32;
-
-/// Checks the settings, and returns how much of the log's end is kept.
-pub(crate) fn bytes_max(config: &LogConfig) -> Result<u64> {
-    let invalid = |text: String| Err(Error::Invalid(text));
-    if !["", "json-file", "local", "none"].contains(&config.driver.as_str()) {
-        return invalid(format!("the log driver {:?} is not supported: use json-file, local or none", config.driver));
-    }
-    let (mut size, mut files) = (BYTES_DEFAULT, 1);
-    for (key, value) in &config.options {
-        match (key.as_str(), coracle_format::parse_size(value), value.parse()) {
-            ("max-size", ..) if value == "-1" => size = u64::MAX,
-            ("max-size", Ok(bytes @ 1..), _) => size = bytes,
-            ("max-file", _, Ok(count @ 1_u64..)) => files = count,
-            _ => return invalid(format!("invalid log option {key}={value}: use max-size=SIZE and max-file=NUMBER")),
-        }
-    }
-    Ok(size.saturating_mul(files))
-}
 
 /// Frees the disk space of all but about the allowed end of a container's log, if it has one.
 pub(crate) fn limit(container: &Container) -> Result<()> {

@@ -6,7 +6,9 @@
 mod backoff;
 mod changes;
 mod checks;
+pub(crate) mod devices;
 mod etc;
+mod peers;
 pub(crate) mod protocol;
 mod run;
 mod spec;

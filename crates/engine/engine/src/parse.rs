@@ -1,10 +1,12 @@
 //! Parses the texts that Docker's flags and its API have in common.
 
 use coracle_format::parse_size;
+use coracle_host::cgroup::DeviceRule;
 use jiff::{SignedDuration, Timestamp, civil};
 
+use crate::mounts::IDLE_TMPFS_OPTIONS;
 use crate::{DEFAULT_NETWORK, Endpoint, Error, HostAddress, Mount, MountSource, NetworkMode, Propagation, Result};
-use crate::{Seccomp, Security};
+use crate::{IpcMode, Seccomp, Security};
 
 fn invalid<T>(text: impl Into<String>) -> Result<T> {
     Err(Error::Invalid(text.into()))
@@ -109,32 +111,76 @@ pub fn volume(text: &str) -> Result<Mount> {
     } else {
         MountSource::Volume { name: source.to_owned(), populate }
     };
-    Ok(Mount { source, target: target.into(), read_only, propagation: mode })
+    Ok(Mount { propagation: mode, ..Mount::new(source, target, read_only) })
 }
 
 /// Parses `TARGET[:OPTIONS]`.
 pub fn tmpfs(text: &str) -> Result<Mount> {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
+    let mut others: Vec<String> = Vec::new();
     let (mut uid, mut gid) = (None, None);
     let (mut size, mut mode, mut exec, mut read_only) = (None, None, false, false);
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=').unwrap_or((option, "")) {
-            ("size", value) => size = Some(parse_size(value).map_err(unparsable)?),
+            ("size", value) if !value.ends_with('%') => size = Some(parse_size(value).map_err(unparsable)?),
             ("mode", value) => mode = Some(u32::from_str_radix(value, 8).map_err(unparsable)?),
             ("uid", value) => uid = Some(value.parse().map_err(unparsable)?),
             ("gid", value) => gid = Some(value.parse().map_err(unparsable)?),
             ("exec" | "noexec", "") => exec = option == "exec",
             ("ro" | "rw", "") => read_only = option == "ro",
-            // Always set.
-            ("nosuid" | "nodev", "") => {}
-            _ => {
-                return invalid(format!(
-                    "the option {option:?} is not supported: use size, mode, uid, gid, exec, noexec, ro or rw"
-                ));
+            ("nosuid" | "nodev", "") => others.retain(|other| option.strip_prefix("no") != Some(other.as_str())),
+            // These are the defaults.
+            ("defaults" | "relatime" | "atime" | "diratime" | "async" | "private" | "rprivate", "") => {}
+            ("suid" | "dev" | "noswap", "") | ("size" | "nr_inodes" | "nr_blocks" | "mpol", _) => {
+                others.push(option.to_owned())
             }
+            _ if IDLE_TMPFS_OPTIONS.contains(&option) => others.push(option.to_owned()),
+            _ => return invalid(format!("invalid option {option:?} for a tmpfs")),
         }
     }
-    Ok(Mount::new(MountSource::Tmpfs { size, mode, exec, uid, gid }, target, read_only))
+
+    let mut mount = Mount::new(MountSource::Tmpfs { size, mode, exec, uid, gid }, target, read_only);
+    mount.options.tmpfs = others;
+    Ok(mount)
+}
+
+/// Parses a rule of the device cgroup, such as `c 189:* rwm`.
+pub fn device_rule(text: &str) -> Result<DeviceRule> {
+    let number = |part: &str| if part == "*" { Ok(None) } else { part.parse().map(Some).map_err(unparsable) };
+    match *text.split([' ', ':']).collect::<Vec<_>>() {
+        [kind @ ("a" | "b" | "c"), major, minor, access]
+            if (1..=3).contains(&access.len()) && access.chars().all(|c| "rwm".contains(c)) =>
+        {
+            Ok(DeviceRule {
+                kind: kind.parse().map_err(unparsable)?,
+                major: number(major)?,
+                minor: number(minor)?,
+                access: access.to_owned(),
+            })
+        }
+        _ => invalid(format!("invalid device cgroup rule {text:?}: use one such as \"c 189:* rwm\"")),
+    }
+}
+
+/// Applies the values of `--pid`, `--ipc` and `--uts`, which may be empty.
+pub fn namespaces(security: &mut Security, [pid, ipc, uts]: [&str; 3]) -> Result<()> {
+    let container = |mode: &str| mode.strip_prefix("container:").filter(|name| !name.is_empty()).map(str::to_owned);
+    let is_plain = |mode: &str| ["", "private", "host"].contains(&mode);
+    [security.host_pid, security.host_ipc, security.host_uts] = [pid, ipc, uts].map(|mode| mode == "host");
+
+    security.pid_container = container(pid);
+    if !is_plain(pid) && security.pid_container.is_none() {
+        return invalid(format!("invalid PID mode: {pid}"));
+    }
+
+    security.ipc = match (ipc, container(ipc)) {
+        (_, Some(name)) => IpcMode::Container(name),
+        ("shareable", _) => IpcMode::Shareable,
+        ("none", _) => IpcMode::None,
+        _ if is_plain(ipc) => IpcMode::Private,
+        _ => return invalid(format!("invalid IPC mode: {ipc}")),
+    };
+    if is_plain(uts) { Ok(()) } else { invalid(format!("invalid UTS mode: {uts}")) }
 }
 
 /// Applies one value of `--security-opt`.
@@ -151,6 +197,11 @@ pub fn security_option(security: &mut Security, option: &str) -> Result<()> {
         ("apparmor", profile) => security.apparmor = Some(profile.to_owned()),
         // Containers never have an SELinux label.
         ("label", "disable") => {}
+        ("label", label) => security.labels.push(label.to_owned()),
+        ("systempaths", "unconfined") => {
+            security.masked_paths = Some(Vec::new());
+            security.readonly_paths = Some(Vec::new());
+        }
         _ => {
             return invalid(format!(
                 "unsupported --security-opt {option:?}: use no-new-privileges, seccomp= or apparmor="

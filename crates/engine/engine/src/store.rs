@@ -12,6 +12,7 @@ use coracle_host::cgroup::Cgroups;
 use coracle_host::{Context as _, fs as host_fs, info, unix};
 use serde::de::DeserializeOwned;
 
+use crate::mounts::SharedMount;
 use crate::{Attachment, Container, Engine, Error, Phase, Record, Result, Status, names, network};
 
 pub(crate) const CONFIG_FILE: &str = "config.json";
@@ -72,7 +73,7 @@ impl Engine {
     fn resolve(&self, reference: &str) -> Result<String> {
         let name = reference.strip_prefix('/').unwrap_or(reference);
         if !names::is_valid(name) {
-            return Err(Error::NoSuchContainer(reference.to_owned()));
+            return self.id_of_link(name).ok_or_else(|| Error::NoSuchContainer(reference.to_owned()));
         }
         if self.container_dir(name).exists() {
             return Ok(name.to_owned());
@@ -175,6 +176,7 @@ impl Engine {
     fn recover(&self, container: &mut Container) -> Result<()> {
         self.cgroups()?.group(&self.names.cgroup(container.id()))?.remove()?;
         network::release_abandoned(&self.names)?;
+        SharedMount::release_abandoned(self, container)?;
         if container.config().auto_remove {
             self.record_for(container, "die", &[("exitCode", &UNKNOWN_EXIT_CODE.to_string())]);
             self.delete(container, true)?;
@@ -230,6 +232,7 @@ impl Engine {
     pub(crate) fn delete_files(&self, id: &str) -> Result<()> {
         // It exists only if a monitor was killed while it started the container.
         self.cgroups()?.group(&self.names.cgroup(id))?.remove()?;
+        SharedMount::of_shm(self, id).remove()?;
         self.images()?.remove_lease(id)?;
         host_fs::remove_all(&self.spare_status_path(id))?;
         Ok(host_fs::remove_all(&self.container_dir(id))?)

@@ -9,6 +9,7 @@ use coracle_runtime::standalone::new_id;
 use coracle_volumes::{VolumeId, Volumes};
 use serde::{Deserialize, Serialize};
 
+use crate::mounts::{FileSystem, SharedMount};
 use crate::store::{entry_names, read_json};
 use crate::{Engine, Error, Event, Record, Result, names};
 
@@ -28,7 +29,7 @@ pub struct Volume {
     pub created_at: i64,
     /// Given at creation. One of them marks an anonymous volume.
     pub labels: BTreeMap<String, String>,
-    /// None, or `type=none`, `o=bind` and `device`, which make it a name for a directory of the host.
+    /// None, or the `type`, `device` and options `o` of mount(8), which make it a name for that file system.
     pub options: BTreeMap<String, String>,
 }
 
@@ -51,15 +52,31 @@ impl Volume {
         self.is_anonymous() && (0..CREATION_NANOS_MAX).contains(&self.created_at.saturating_sub(container.created_at))
     }
 
+    /// Returns what must be mounted on the host before a container can use the volume.
+    pub(crate) fn file_system(&self) -> Option<FileSystem> {
+        Some(self.parse_options()).filter(|parsed| !self.options.is_empty() && !parsed.is_plain_bind())
+    }
+
+    fn option(&self, key: &str) -> &str {
+        self.options.get(key).map_or("", String::as_str)
+    }
+
+    fn parse_options(&self) -> FileSystem {
+        FileSystem::new(self.option("type"), self.option("device"), self.option("o"))
+    }
+
     fn validate_options(&self) -> Result<()> {
-        let option = |key: &str| self.options.get(key).map_or("", String::as_str);
-        let is_bind =
-            ["bind", "rbind", "bind,rw", "rw,bind"].contains(&option("o")) && option("device").starts_with('/');
-        let are_known = self.options.keys().all(|key| ["type", "o", "device"].contains(&key.as_str()));
-        if self.options.is_empty() || (is_bind && are_known) {
-            return Ok(());
-        }
-        Err(Error::Invalid("the only volume options that are supported are type=none, o=bind and device=/PATH".into()))
+        let is_bind = self.parse_options().is_bind();
+        let problem = match self.options.keys().find(|key| !["type", "o", "device"].contains(&key.as_str())) {
+            Some(key) => format!("the volume option {key:?} is not supported: use type, device and o"),
+            None if is_bind && !self.option("device").starts_with('/') => "o=bind needs device=/PATH".to_owned(),
+            None if is_bind || self.options.is_empty() => return Ok(()),
+            None if [self.option("type"), self.option("device")].contains(&"") => {
+                "a volume's options need both type and device".to_owned()
+            }
+            None => return Ok(()),
+        };
+        Err(Error::Invalid(problem))
     }
 }
 
@@ -76,8 +93,11 @@ impl Engine {
 
     /// Returns the directory that is mounted for a volume. That of the host is never removed with the volume.
     pub(crate) fn volume_source(&self, name: &str) -> PathBuf {
-        let device = self.volume(name).ok().and_then(|mut volume| volume.options.remove("device"));
-        device.map_or_else(|| self.volume_path(name), PathBuf::from)
+        match self.volume(name) {
+            Ok(volume) if volume.file_system().is_some() => SharedMount::of_volume(self, name).path(),
+            Ok(volume) if !volume.options.is_empty() => volume.option("device").into(),
+            _ => self.volume_path(name),
+        }
     }
 
     /// Finds a volume by its name.
@@ -168,6 +188,7 @@ impl Engine {
     }
 
     fn delete_volume(&self, name: &str) -> Result<()> {
+        SharedMount::of_volume(self, name).remove()?;
         let removed = Volumes::in_data_dir(&self.data_dir).remove(&VolumeId::Container(name.to_owned()));
         removed.map_err(|error| Error::Failed(format!("remove {name}: {error}")))?;
         self.record(Event::new("volume", "destroy", name, &[("driver", "local")]));

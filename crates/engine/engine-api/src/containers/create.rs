@@ -6,7 +6,7 @@ use coracle_image::Digest;
 use coracle_json::{Value, json};
 
 use super::mounts::Mounts;
-use super::settings;
+use super::{settings, support};
 use crate::error::{Error, Result};
 use crate::http::{Request, Response, decode};
 use crate::{Service, images};
@@ -35,9 +35,9 @@ const ECHOED: [(&str, &[&str]); 2] = [
 pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
     let json = request.json()?;
     let mut body: ContainerCreateBody = decode(&json)?;
-    let host = body.host_config.take().unwrap_or_default();
+    let mut host = body.host_config.take().unwrap_or_default();
     images::check_platform(&request.query)?;
-    let warnings = settings::warnings(&service.engine, &host)?;
+    let mut warnings = support::discard(&service.engine, &mut host)?;
     let mounts = Mounts::of(&host, body.volumes.as_deref().unwrap_or_default())?;
     let (mut config, seccomp_profile) = settings::config(body, host, json["MacAddress"].as_str().unwrap_or_default())?;
     request.query.text("name").clone_into(&mut config.name);
@@ -53,6 +53,7 @@ pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Resul
         config.security.seccomp = store_seccomp_profile(service, &profile)?;
     }
     mounts.prepare(&service.engine, &mut config)?;
+    warnings.extend(service.engine.warnings(&config)?);
     let container = service.engine.create(config, &store, &image)?;
     Ok(Response::json(201, &json!({"Id": container.id(), "Warnings": warnings})))
 }

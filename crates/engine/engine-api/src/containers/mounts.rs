@@ -1,19 +1,16 @@
 //! Joins the four ways in which a request names mounts: `Binds`, `Mounts`, `Tmpfs` and `Volumes`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bollard_stubs::models::{self, HostConfig, MountBindOptionsPropagationEnum as Sharing, MountType};
-use coracle_engine::{Config, Engine, Mount, MountSource, Propagation, Volume, parse};
+use coracle_engine::{Config, Engine, Mount, MountOptions, MountSource, Propagation, Volume, parse};
 
 use super::settings::convert_number;
 use crate::error::{Error, Result, reject_settings};
-use crate::socket::{DEFAULT_SOCKET, is_dockers};
 
 #[derive(Debug, Default)]
 pub(crate) struct Mounts {
     mounts: Vec<Mount>,
-    /// Directories of the host to create if nothing is there.
-    host_dirs: Vec<PathBuf>,
     /// Volumes with labels or options, by the index of their mount.
     volumes: Vec<(usize, Volume)>,
 }
@@ -26,11 +23,9 @@ impl Mounts {
             if bind.starts_with('.') {
                 return Err(Error::invalid(format!("invalid volume {bind:?}: a path of the host must be absolute")));
             }
-            let mount =
+            let mut mount =
                 parse::volume(bind).map_err(|error| Error::invalid(format!("invalid volume {bind:?}: {error}")))?;
-            if let MountSource::Bind(path) = &mount.source {
-                all.host_dirs.push(path.clone());
-            }
+            mount.options.creates_source = matches!(mount.source, MountSource::Bind(_));
             all.mounts.push(mount);
         }
         host.mounts.iter().flatten().try_for_each(|mount| all.add(mount.clone()))?;
@@ -46,17 +41,8 @@ impl Mounts {
         Ok(all)
     }
 
-    /// Creates the directories and volumes that the engine does not create, and puts the mounts into `config`.
+    /// Creates the volumes that the engine does not create, and puts the mounts into `config`.
     pub fn prepare(mut self, engine: &Engine, config: &mut Config) -> Result<()> {
-        for path in self.host_dirs.iter().filter(|path| path.symlink_metadata().is_err()) {
-            // A directory there would keep Docker from starting.
-            if is_dockers(path) {
-                let advice = format!("mount the socket of `coracle system service`, by default {DEFAULT_SOCKET}");
-                return Err(Error::invalid(format!("{} does not exist: {advice}", path.display())));
-            }
-            std::fs::create_dir_all(path)
-                .map_err(|error| Error::invalid(format!("create {}: {error}", path.display())))?;
-        }
         for (index, volume) in self.volumes {
             if let MountSource::Volume { name, .. } = &mut self.mounts[index].source {
                 let is_anonymous = name.is_empty();
@@ -70,13 +56,21 @@ impl Mounts {
 
     fn add(&mut self, mount: models::Mount) -> Result<()> {
         let (source, bind) = (mount.source.unwrap_or_default(), mount.bind_options.unwrap_or_default());
+        let sub_path = mount.volume_options.as_ref().and_then(|options| options.subpath.clone());
+        let options = MountOptions {
+            creates_source: bind.create_mountpoint == Some(true),
+            no_submounts: bind.non_recursive == Some(true),
+            writable_submounts: bind.read_only_non_recursive == Some(true)
+                && bind.read_only_force_recursive != Some(true),
+            sub_path: sub_path.filter(|path| !path.is_empty()).map(Into::into),
+            ..MountOptions::default()
+        };
+        if options.sub_path.is_some() && mount.typ != Some(MountType::VOLUME) {
+            return Err(Error::invalid("only a volume can have a Subpath"));
+        }
+
         let source = match mount.typ {
-            Some(MountType::BIND) if source.starts_with('/') => {
-                let is_partial = bind.non_recursive == Some(true) || bind.read_only_force_recursive == Some(true);
-                reject_settings(&[("NonRecursive or ReadOnlyForceRecursive", is_partial)])?;
-                self.host_dirs.extend((bind.create_mountpoint == Some(true)).then(|| source.clone().into()));
-                MountSource::Bind(source.into())
-            }
+            Some(MountType::BIND) if source.starts_with('/') => MountSource::Bind(source.into()),
             Some(MountType::BIND) => {
                 return Err(Error::invalid(format!("invalid mount path {source:?}: it must be absolute")));
             }
@@ -94,12 +88,11 @@ impl Mounts {
             _ => Propagation::Private,
         };
         let (target, read_only) = (mount.target.unwrap_or_default().into(), mount.read_only == Some(true));
-        self.mounts.push(Mount { source, target, read_only, propagation });
+        self.mounts.push(Mount { source, target, read_only, propagation, options });
         Ok(())
     }
 
     fn volume(&mut self, name: String, options: models::MountVolumeOptions) -> Result<MountSource> {
-        reject_settings(&[("a volume's Subpath", options.subpath.is_some_and(|path| !path.is_empty()))])?;
         let driver = options.driver_config.unwrap_or_default();
         let volume = crate::volumes::volume(Some(name.clone()), driver.name, driver.options, options.labels)?;
         if !volume.labels.is_empty() || !volume.options.is_empty() {
@@ -140,12 +133,12 @@ mod tests {
             {"Type": "volume", "Source": "db", "Target": "/data", "VolumeOptions": {"NoCopy": true}},
             {"Type": "tmpfs", "Target": "/t", "TmpfsOptions": {"SizeBytes": 1024, "Options": [["exec"]]}},
         ]});
-        let [short, long] = [short, long].map(|host| mounts(&host).expect("mounts"));
+        let [mut short, long] = [short, long].map(|host| mounts(&host).expect("mounts"));
+        // Only the short form creates a missing path.
+        assert!(std::mem::take(&mut short.mounts[0].options.creates_source));
         assert_eq!(short.mounts, long.mounts);
         let targets: Vec<_> = short.mounts.iter().map(|mount| mount.target.to_string_lossy()).collect();
         assert_eq!(targets, ["/www", "/data", "/t", "/cache"]);
-        // Only the short form creates a missing path.
-        assert_eq!((short.host_dirs, long.host_dirs), (vec![PathBuf::from("/srv")], Vec::new()));
     }
 
     #[test]

@@ -1,65 +1,16 @@
-//! Translates the settings of a request into the engine's. What the engine cannot do is rejected by name.
+//! Translates the settings of a request into the engine's.
 
 use std::net::IpAddr;
 
-use bollard_stubs::models::{
-    ContainerCreateBody, HealthConfig, HostConfig, HostConfigCgroupnsModeEnum, HostConfigIsolationEnum, PortMap,
-    RestartPolicyNameEnum,
-};
+use bollard_stubs::models::{ContainerCreateBody, HealthConfig, HostConfig, PortMap, RestartPolicyNameEnum};
 use coracle_engine::{
     Config, Device, Dns, IoLimitKind, IoRate, LogConfig, PortBinding, Protocol, Resources, RestartPolicy, Security,
     Ulimit, parse,
 };
 use coracle_image::Healthcheck;
 
-use crate::error::{Error, Result, reject_settings};
+use crate::error::{Error, Result};
 use crate::networks::endpoints;
-
-/// Returns a warning for each setting that has no effect. Fails for those that are not supported.
-pub(super) fn warnings(engine: &coracle_engine::Engine, host: &HostConfig) -> Result<Vec<String>> {
-    let discarded = check_supported(host)?.into_iter().map(str::to_owned);
-    Ok(discarded.chain(engine.limits_warning(&resources(host)?)?).collect())
-}
-
-/// Returns the warnings for settings that Docker too discards where the kernel lacks them.
-pub(super) fn check_supported(host: &HostConfig) -> Result<Vec<&'static str>> {
-    let is_none_of = |text: &Option<String>, known: &[&str]| !known.contains(&text.as_deref().unwrap_or_default());
-    let is_isolated =
-        matches!(host.isolation, Some(HostConfigIsolationEnum::PROCESS | HostConfigIsolationEnum::HYPERV));
-    let windows_limits = [host.cpu_count, host.cpu_percent, host.io_maximum_iops, host.io_maximum_bandwidth];
-    reject_settings(&[
-        ("CgroupParent", is_none_of(&host.cgroup_parent, &[""])),
-        ("Cgroup", is_none_of(&host.cgroup, &[""])),
-        ("BlkioWeightDevice", has_items(&host.blkio_weight_device)),
-        ("CpuRealtimePeriod", host.cpu_realtime_period.unwrap_or(0) != 0),
-        ("CpuRealtimeRuntime", host.cpu_realtime_runtime.unwrap_or(0) != 0),
-        ("DeviceCgroupRules", has_items(&host.device_cgroup_rules)),
-        ("DeviceRequests", has_items(&host.device_requests)),
-        ("StorageOpt", host.storage_opt.as_ref().is_some_and(|options| !options.is_empty())),
-        ("MaskedPaths", host.masked_paths.is_some()),
-        ("ReadonlyPaths", host.readonly_paths.is_some()),
-        ("this VolumeDriver", is_none_of(&host.volume_driver, &["", "local"])),
-        // The name of Docker's default stands for the built-in runtime.
-        ("this Runtime", is_none_of(&host.runtime, &["", "runc"])),
-        ("this PidMode", is_none_of(&host.pid_mode, &["", "private", "host"])),
-        ("this IpcMode", is_none_of(&host.ipc_mode, &["", "private", "shareable", "host"])),
-        ("this UTSMode", is_none_of(&host.uts_mode, &["", "host"])),
-        ("this UsernsMode", is_none_of(&host.userns_mode, &["", "host", "auto", "private"])),
-        ("a setting for Windows", is_isolated || windows_limits.iter().any(|limit| limit.unwrap_or(0) != 0)),
-    ])?;
-    let warnings = [
-        (
-            host.memory_swappiness.is_some_and(|value| value >= 0),
-            "Coracle does not set MemorySwappiness. It is discarded.",
-        ),
-        (host.oom_kill_disable == Some(true), "Coracle does not set OomKillDisable. It is discarded."),
-        (
-            host.cgroupns_mode == Some(HostConfigCgroupnsModeEnum::HOST),
-            "Coracle chooses a container's cgroup namespace itself. CgroupnsMode is discarded.",
-        ),
-    ];
-    Ok(warnings.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect())
-}
 
 /// Returns all but the name and the mounts, and the content of a seccomp profile if the request has one.
 pub(crate) fn config(body: ContainerCreateBody, host: HostConfig, mac: &str) -> Result<(Config, Option<String>)> {
@@ -120,6 +71,7 @@ fn host_config(host: HostConfig) -> Result<Config> {
         init: host.init == Some(true),
         groups: host.group_add.unwrap_or_default(),
         devices: devices.collect(),
+        device_rules: host.device_cgroup_rules.unwrap_or_default(),
         ulimits: ulimits.collect(),
         volumes_from: host.volumes_from.unwrap_or_default(),
         ports: ports(host.port_bindings.unwrap_or_default())?,
@@ -138,18 +90,19 @@ fn host_config(host: HostConfig) -> Result<Config> {
 }
 
 fn security(host: &HostConfig) -> Result<(Security, Option<String>)> {
-    let is_host = |mode: &Option<String>| mode.as_deref() == Some("host");
     let mut security = Security {
         privileged: host.privileged == Some(true),
         read_only: host.readonly_rootfs == Some(true),
         cap_add: host.cap_add.clone().unwrap_or_default(),
         cap_drop: host.cap_drop.clone().unwrap_or_default(),
         user_namespace: matches!(host.userns_mode.as_deref(), Some("auto" | "private")),
-        host_pid: is_host(&host.pid_mode),
-        host_ipc: is_host(&host.ipc_mode),
-        host_uts: is_host(&host.uts_mode),
+        masked_paths: host.masked_paths.clone(),
+        readonly_paths: host.readonly_paths.clone(),
         ..Security::default()
     };
+    let modes = [&host.pid_mode, &host.ipc_mode, &host.uts_mode].map(|mode| mode.as_deref().unwrap_or_default());
+    parse::namespaces(&mut security, modes)?;
+
     let mut profile = None;
     for option in host.security_opt.iter().flatten() {
         match option.split_once(['=', ':']) {
@@ -184,7 +137,8 @@ pub(super) fn resources(host: &HostConfig) -> Result<Resources> {
         nano_cpus: convert_number("NanoCpus", host.nano_cpus)?.unwrap_or_default(),
         cpu_period: convert_number("CpuPeriod", host.cpu_period)?.unwrap_or_default(),
         cpu_quota: host.cpu_quota.unwrap_or_default(),
-        cpu_shares: convert_number("CpuShares", host.cpu_shares)?.unwrap_or_default(),
+        // The kernel does the same with a weight that is out of range.
+        cpu_shares: convert_number::<u64>("CpuShares", host.cpu_shares)?.map_or(0, |shares| shares.clamp(2, 262_144)),
         cpuset_cpus: host.cpuset_cpus.clone().unwrap_or_default(),
         cpuset_mems: host.cpuset_mems.clone().unwrap_or_default(),
         pids: host.pids_limit.unwrap_or_default(),
@@ -268,15 +222,12 @@ pub(crate) fn parse_text<T: std::str::FromStr>(what: &str, text: &str) -> Result
     text.parse().map_err(|_| Error::invalid(format!("invalid {what}: {text:.200?}")))
 }
 
-fn has_items<T>(list: &Option<Vec<T>>) -> bool {
-    list.as_ref().is_some_and(|list| !list.is_empty())
-}
-
 #[cfg(test)]
 mod tests {
     use coracle_json::{Value, json};
 
     use super::*;
+    use crate::containers::support::check_supported;
     use crate::http::decode;
 
     fn convert(host: &Value) -> Result<Config> {
@@ -308,8 +259,8 @@ mod tests {
     #[test]
     fn names_what_is_wrong() {
         for (host, name) in [
-            (json!({"CgroupParent": "a"}), "CgroupParent"),
-            (json!({"PidMode": "container:a"}), "PidMode"),
+            (json!({"StorageOpt": {"size": "1G"}}), "StorageOpt"),
+            (json!({"PidMode": "container:"}), "PID mode"),
             (json!({"Memory": -1}), "Memory"),
             (json!({"OomScoreAdj": 1_i64 << 40}), "OomScoreAdj"),
             (json!({"Dns": ["a"]}), "DNS server"),

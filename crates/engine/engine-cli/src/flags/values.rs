@@ -2,7 +2,9 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 pub(crate) use coracle_engine::parse::boolean;
-use coracle_engine::{Device, Mount, MountSource, PortBinding, Propagation, Protocol, RestartPolicy, Ulimit, parse};
+use coracle_engine::{
+    Device, Mount, MountOptions, MountSource, PortBinding, Propagation, Protocol, RestartPolicy, Ulimit, parse,
+};
 use coracle_format::parse_size;
 
 pub(crate) fn absolute_path(text: &str) -> Result<String> {
@@ -66,11 +68,17 @@ pub(super) fn ports(text: &str) -> Result<Vec<PortBinding>> {
     let host_port_last = choices.map_or(0, |ports| *ports.end());
     let host_ip = match parts.next() {
         None | Some("") => None,
-        Some(ip) => Some(ip.trim_matches(['[', ']']).parse().ok().with_context(|| format!("{ip:?} is not an IP address"))?),
+        Some(ip) => {
+            Some(ip.trim_matches(['[', ']']).parse().ok().with_context(|| format!("{ip:?} is not an IP address"))?)
+        }
     };
     let pairs = container_ports.zip(host_ports.into_iter().flatten().chain(std::iter::repeat(0)));
     Ok(pairs
-        .map(|(container_port, host_port)| PortBinding { host_port, host_port_last, ..PortBinding::new(container_port, protocol, host_ip) })
+        .map(|(container_port, host_port)| PortBinding {
+            host_port,
+            host_port_last,
+            ..PortBinding::new(container_port, protocol, host_ip)
+        })
         .collect())
 }
 
@@ -78,6 +86,7 @@ pub(super) fn mount(text: &str) -> Result<Mount> {
     let (mut kind, mut source, mut target) = ("volume", "", None);
     let (mut read_only, mut populate, mut size, mut mode) = (false, true, None, None);
     let mut propagation = Propagation::Private;
+    let mut options = MountOptions::default();
     for field in text.split(',') {
         match field.split_once('=').unwrap_or((field, "true")) {
             ("type", value) => kind = value,
@@ -86,6 +95,11 @@ pub(super) fn mount(text: &str) -> Result<Mount> {
             ("readonly" | "ro", value) => read_only = boolean(value)?,
             ("volume-nocopy", value) => populate = !boolean(value)?,
             ("bind-propagation", value) => propagation = parse::propagation(value)?,
+            ("volume-subpath", value) => options.sub_path = Some(value.into()),
+            ("bind-recursive", value @ ("enabled" | "disabled" | "writable" | "readonly")) => {
+                options.no_submounts = value == "disabled";
+                options.writable_submounts = value == "writable";
+            }
             ("tmpfs-size", value) => size = Some(parse_size(value)?),
             ("tmpfs-mode", value) => mode = Some(u32::from_str_radix(value, 8)?),
             ("consistency", "default" | "cached" | "delegated" | "consistent") => {}
@@ -93,13 +107,15 @@ pub(super) fn mount(text: &str) -> Result<Mount> {
         }
     }
     ensure!(kind == "tmpfs" || (size.is_none() && mode.is_none()), "tmpfs-size and tmpfs-mode need type=tmpfs");
+    ensure!(kind == "volume" || options.sub_path.is_none(), "volume-subpath needs type=volume");
+    ensure!(kind == "bind" || !options.no_submounts, "bind-recursive needs type=bind");
     let source = match (kind, source) {
         ("volume", name) => MountSource::Volume { name: name.to_owned(), populate },
         ("bind", path) if !path.is_empty() => MountSource::Bind(std::path::absolute(path)?),
         ("tmpfs", "") => MountSource::Tmpfs { size, mode, exec: false, uid: None, gid: None },
         _ => bail!("use type=volume, type=bind with a source, or type=tmpfs without one"),
     };
-    Ok(Mount { source, target: target.context("the field target is missing")?.into(), read_only, propagation })
+    Ok(Mount { source, target: target.context("the field target is missing")?.into(), read_only, propagation, options })
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ macro_rules! output {
 
 mod archive;
 mod build;
-mod docker_config;
+pub(crate) mod docker_config;
 mod fetch;
 mod image;
 mod list;

@@ -8,8 +8,8 @@ use coracle_host::fs as host_fs;
 use coracle_host::info::Machine;
 
 use crate::{
-    Config, Dns, Error, MountSource, NetworkMode, Propagation, Resources, RestartPolicy, Result, Ulimit, health, log,
-    names, signal_number,
+    Config, Dns, Error, IpcMode, MountSource, NetworkMode, Propagation, Resources, RestartPolicy, Result, Ulimit,
+    health, log, names, parse, signal_number,
 };
 
 /// Source: Docker's `linuxMinMemory`.
@@ -26,13 +26,25 @@ fn reject(problems: &[(bool, &str)]) -> Result<()> {
     problems.iter().find(|(is_present, _)| *is_present).map_or(Ok(()), |(_, text)| Err(Error::Invalid((*text).into())))
 }
 
+/// Checks what the user has set, before the image's settings are added.
+pub(super) fn process(config: &Config) -> Result<()> {
+    if let Some(entry) = config.environment.iter().find(|entry| entry.is_empty() || entry.starts_with('=')) {
+        return Err(Error::Invalid(format!("invalid environment variable: {entry}")));
+    }
+
+    let dir = &config.working_dir;
+    reject(&[(!dir.is_empty() && !dir.starts_with('/'), &format!("the working directory {dir:?} must be absolute"))])
+}
+
 pub(super) fn config(config: &Config, machine: &Machine) -> Result<()> {
     let security = &config.security;
     let has_stop_signal = config.stop_signal.is_empty() || signal_number(&config.stop_signal).is_some();
-    let shares_namespace =
-        security.host_pid || security.host_ipc || matches!(config.network, NetworkMode::Container(_));
+    let shares_namespace = security.host_pid
+        || security.pid_container.is_some()
+        || !has_own_ipc(config)
+        || matches!(config.network, NetworkMode::Container(_));
     reject(&[
-        (config.arguments().first().is_none_or(String::is_empty), "no command specified"),
+        (config.arguments().is_empty(), "no command specified"),
         (config.lxcfs && security.user_namespace, "conflicting options: --userns and --lxcfs"),
         (
             security.host_uts && !(config.hostname.is_empty() && config.domainname.is_empty()),
@@ -46,9 +58,12 @@ pub(super) fn config(config: &Config, machine: &Machine) -> Result<()> {
         (security.user_namespace && security.privileged, "conflicting options: --userns and --privileged"),
         (
             security.user_namespace && shares_namespace,
-            "--userns conflicts with --pid host, --ipc host and --network container:",
+            "--userns conflicts with a shared --pid or --ipc, and with --network container:",
         ),
-        (security.host_ipc && config.shm_size.is_some(), "conflicting options: --shm-size and --ipc host"),
+        (
+            !security.labels.is_empty() && Path::new("/sys/fs/selinux/enforce").exists(),
+            "SELinux labels are not supported",
+        ),
     ])?;
     let is_capability = |name: &&String| name.eq_ignore_ascii_case("ALL") || Caps::from_name(name).is_some();
     if let Some(name) = security.cap_add.iter().chain(&security.cap_drop).find(|name| !is_capability(name)) {
@@ -60,12 +75,15 @@ pub(super) fn config(config: &Config, machine: &Machine) -> Result<()> {
     networks(config)?;
     config.ulimits.iter().try_for_each(ulimit)?;
     config.healthcheck.iter().try_for_each(health::validate)?;
-    log::bytes_max(&config.log)?;
+    config.device_rules.iter().try_for_each(|rule| parse::device_rule(rule).map(drop))?;
+    log::validate(&config.log)?;
     changeable(config, machine)
 }
 
 /// Checks what `update` can change.
 pub(crate) fn update(config: &Config) -> Result<()> {
+    let is_refused = config.auto_remove && config.restart != RestartPolicy::No;
+    reject(&[(is_refused, "Restart policy cannot be updated because AutoRemove is enabled for the container")])?;
     changeable(config, &coracle_host::info::machine())
 }
 
@@ -99,7 +117,7 @@ fn network(config: &Config) -> Result<()> {
     let sets_files = !config.hostname.is_empty() || config.dns != Dns::default() || !config.extra_hosts.is_empty();
     reject(&[
         (
-            config.network != NetworkMode::Bridge && !config.ports.is_empty(),
+            matches!(config.network, NetworkMode::Container(_)) && !config.ports.is_empty(),
             &format!("conflicting options: published ports and --network {}", config.network),
         ),
         (
@@ -119,13 +137,17 @@ fn network(config: &Config) -> Result<()> {
     }
 }
 
+fn has_own_ipc(config: &Config) -> bool {
+    !config.security.host_ipc && !matches!(config.security.ipc, IpcMode::Container(_))
+}
+
 /// Only sysctls of the container's own namespaces are allowed. Source: runc `validate.sysctl`.
 fn sysctls(config: &Config) -> Result<()> {
     let own_network = matches!(config.network, NetworkMode::Bridge | NetworkMode::None);
     for name in config.sysctls.keys() {
         let is_ipc =
             ["kernel.msg", "kernel.sem", "kernel.shm", "fs.mqueue."].iter().any(|start| name.starts_with(start));
-        let is_own = (is_ipc && !config.security.host_ipc) || (name.starts_with("net.") && own_network);
+        let is_own = (is_ipc && has_own_ipc(config)) || (name.starts_with("net.") && own_network);
         reject(&[(!is_own, &format!("sysctl {name:?} is not allowed: it would change more than this container"))])?;
     }
     Ok(())
@@ -137,8 +159,17 @@ fn mounts(config: &Config) -> Result<()> {
         let target = &mount.target;
         let is_clean = target.is_absolute() && !target.components().any(|part| part == Component::ParentDir);
         reject(&[
-            (!is_clean, &format!("invalid mount path {target:?}: it must be absolute and without \"..\"")),
-            (target == Path::new("/"), "invalid mount path: it cannot be \"/\""),
+            (!is_clean, &format!("invalid mount path {target:?}: mount path must be absolute and without \"..\"")),
+            (target == Path::new("/"), "invalid mount path: destination can't be '/'"),
+            (
+                mount
+                    .options
+                    .sub_path
+                    .iter()
+                    .flat_map(|path| path.components())
+                    .any(|part| matches!(part, Component::RootDir | Component::ParentDir)),
+                "subpath must be a relative path within the volume",
+            ),
             (
                 mount.propagation != Propagation::Private && !matches!(mount.source, MountSource::Bind(_)),
                 &format!("invalid mount at {target:?}: only a path of the host can propagate mounts"),
@@ -161,7 +192,7 @@ fn resources(resources: &Resources, machine: &Machine) -> Result<()> {
     let cpus = machine.cpus as u64;
     reject(&[
         (is_outside(memory, MEMORY_BYTES_MIN..=u64::MAX), "the minimum memory limit is 6MB"),
-        (memory_swap != 0 && memory == 0, "--memory-swap needs --memory"),
+        (memory_swap > 0 && memory == 0, "--memory-swap needs --memory"),
         (memory_swap > 0 && memory_swap.unsigned_abs() < memory, "--memory-swap must not be less than --memory"),
         (memory != 0 && memory_reservation > memory, "--memory-reservation must not be more than --memory"),
         (nano_cpus != 0 && (cpu_period != 0 || cpu_quota != 0), "--cpus conflicts with --cpu-period and --cpu-quota"),
@@ -174,15 +205,12 @@ fn resources(resources: &Resources, machine: &Machine) -> Result<()> {
     ])
 }
 
-/// Checks that the files and devices of the host exist.
+/// Checks that the files and disks of the host exist.
 pub(super) fn host_paths(config: &Config) -> Result<()> {
-    for mount in &config.mounts {
+    for mount in config.mounts.iter().filter(|mount| !mount.options.is_api_socket) {
         if let MountSource::Bind(path) = &mount.source {
             reject(&[(!path.exists(), &format!("the bind source {path:?} does not exist"))])?;
         }
-    }
-    for path in config.devices.iter().map(|device| Path::new(&device.source)) {
-        reject(&[(host_fs::device_node(path).is_none(), &format!("{path:?} is not a device"))])?;
     }
     for path in config.resources.io_rates.iter().map(|rate| &rate.device) {
         let is_block_device = host_fs::device_node(path).is_some_and(|node| !node.character);

@@ -4,9 +4,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use coracle_host::Context as _;
 
-use crate::names::short_id;
 use crate::network::{DNS_ADDRESS, SYSTEMD_RESOLV_CONF};
-use crate::{Container, DEFAULT_NETWORK, Dns, Engine, HostAddress, NetworkMode, Result};
+use crate::{Container, Dns, Engine, HostAddress, NetworkMode, Result};
 
 pub(super) const FILES: [&str; 3] = ["hostname", "hosts", "resolv.conf"];
 const LOCALHOST: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
@@ -33,7 +32,7 @@ pub(super) fn write(engine: &Engine, container: &Container, has_dns: bool, peer:
     };
     let own = container.status.attachments.iter().flat_map(|it| &it.addresses).map(|it| (&own_names, it.ip));
     hosts.extend(extra.chain(own).map(|(name, ip)| format!("{ip}\t{name}\n")));
-    hosts += &linked_hosts(engine, container)?;
+    hosts += &engine.link_hosts(config)?;
     let mut of_host = read_optional("/etc/resolv.conf");
     if !on_host && of_host.contains("127.0.0.53") {
         of_host = Some(read_optional(SYSTEMD_RESOLV_CONF)).filter(|text| !text.is_empty()).unwrap_or(of_host);
@@ -49,20 +48,6 @@ pub(super) fn write(engine: &Engine, container: &Container, has_dns: bool, peer:
         written.context(|| format!("write {}", path.display()))?;
     }
     Ok(())
-}
-
-/// The default network has no DNS, so its links are entries of `/etc/hosts`.
-fn linked_hosts(engine: &Engine, container: &Container) -> Result<String> {
-    let endpoints = container.config().networks.iter().filter(|endpoint| endpoint.network == DEFAULT_NETWORK);
-    let entry = |(name, alias)| {
-        let other = engine.linked_container(name)?;
-        let attachment = other.status.attachments.iter().find(|attachment| attachment.network == DEFAULT_NETWORK);
-        let address = attachment.and_then(|attachment| attachment.ipv4());
-        let address =
-            address.ok_or_else(|| other.conflict("cannot be linked to: it does not run on the default network"))?;
-        Ok(format!("{}\t{alias} {} {}\n", address.ip, short_id(other.id()), other.config().name))
-    };
-    endpoints.flat_map(|endpoint| endpoint.link_names()).map(entry).collect()
 }
 
 /// With `ndots:0`, a container's name is looked up before any search domain is tried.

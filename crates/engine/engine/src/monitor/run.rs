@@ -1,13 +1,15 @@
 //! One run of a container: its cgroup, shim and network.
 
-use std::path::PathBuf;
+use std::io::PipeWriter;
 
 use coracle_host::cgroup::{Cgroup, Cgroups, IoLimit, Limits};
 use coracle_host::{fs as host_fs, info};
-use coracle_runtime::standalone::{Network, ShimProgram};
+use coracle_runtime::standalone::ShimProgram;
 
 use super::checks::Checks;
+use super::peers::{Peers, netns_of};
 use super::{etc, spec};
+use crate::mounts::Hold;
 use crate::network::{LinkRemoval, Links};
 use crate::{Container, Engine, Error, Health, NetworkMode, Phase, Resources, Result, Shim, Status, Streams};
 
@@ -22,6 +24,8 @@ pub(super) struct Run {
     /// What the cgroup was last given, or `None` if that has failed.
     resources: Option<Resources>,
     pub links: Option<Links>,
+    _mounts: Vec<Hold>,
+    _api_socket: Option<PipeWriter>,
 }
 
 impl Run {
@@ -33,10 +37,15 @@ impl Run {
         streams: &Streams,
         terminal_size: Option<(u16, u16)>,
     ) -> Result<Self> {
-        let (network, peer) = network_of(engine, container)?;
+        let mut peers = Peers::of(engine, container)?;
+        let mut mounts = engine.provide_sources(container)?;
+        mounts.extend(peers.shm.take());
+        let uses_api = container.config().mounts.iter().any(|mount| mount.options.is_api_socket);
+        let api_socket = uses_api.then(|| engine.hold_api_socket()).transpose()?;
+
         let (cgroups, cgroup) = (engine.cgroups()?, engine.names.cgroup(container.id()));
         let resources = &container.config().resources;
-        let spec = spec::container(engine, container, network, terminal_size)?;
+        let spec = spec::container(engine, container, &peers, terminal_size)?;
         let group = cgroups.group(&cgroup)?;
         let spawned =
             set_up_cgroup(cgroups, &group, resources).and_then(|()| Ok(Shim::spawn(program, &spec, cgroups)?));
@@ -48,8 +57,10 @@ impl Run {
             cgroup,
             resources: Some(resources.clone()),
             links: None,
+            _mounts: mounts,
+            _api_socket: api_socket,
         };
-        match run.launch(engine, container, peer.as_ref(), streams) {
+        match run.launch(engine, container, peers.network_owner.as_ref(), streams) {
             Ok(()) => Ok(run),
             Err(error) => {
                 // The first error is the one to report.
@@ -88,8 +99,8 @@ impl Run {
             address,
             attachments,
             ports,
-implied_ports,
-knows_network_options: true,
+            implied_ports,
+            knows_network_options: true,
             health: self.checks.is_some().then(|| Health { log, ..Health::default() }),
             boot_id: info::boot_id(),
             ..Status::default()
@@ -152,25 +163,6 @@ knows_network_options: true,
     }
 }
 
-fn netns_of(pid: i32) -> PathBuf {
-    format!("/proc/{pid}/ns/net").into()
-}
-
-/// Returns the container's network namespace, and the container that it shares it with.
-fn network_of(engine: &Engine, container: &Container) -> Result<(Network, Option<Container>)> {
-    match &container.config().network {
-        NetworkMode::Bridge | NetworkMode::None => Ok((Network::New, None)),
-        NetworkMode::Host => Ok((Network::Host, None)),
-        NetworkMode::Container(id) => {
-            let peer = engine.load(id)?;
-            if !peer.status.phase.has_processes() {
-                return Err(peer.conflict("is not running, so its network cannot be joined: start it first"));
-            }
-            Ok((Network::Existing(netns_of(peer.status.shim_pid)), Some(peer)))
-        }
-    }
-}
-
 fn set_up_cgroup(cgroups: &Cgroups, group: &Cgroup<'_>, resources: &Resources) -> Result<()> {
     let (resources, _) = &crate::limits::enforceable(resources, |controller| cgroups.skips(controller));
     if resources.pids > 0 && !cgroups.has_controller("pids") {
@@ -188,7 +180,7 @@ fn set_up_cgroup(cgroups: &Cgroups, group: &Cgroup<'_>, resources: &Resources) -
     group.set(&Limits { cpuset_cpus, cpuset_mems, ..Limits::default() }).map_err(|error| {
         Error::Invalid(format!("the requested CPUs or memory nodes are not available on this host: {error}"))
     })?;
-    if resources.memory_swap < 0 || resources.memory_swap > memory {
+    if memory > 0 && !(0..=memory).contains(&resources.memory_swap) {
         group.allow_swap(resources.memory, u64::try_from(resources.memory_swap.saturating_sub(memory)).ok())?;
     }
     if resources.memory_reservation > 0 {

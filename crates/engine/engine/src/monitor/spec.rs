@@ -2,30 +2,33 @@
 
 use std::path::Path;
 
-use coracle_cri::{self as cri, MASKED_PATHS, NamespaceMode, READONLY_PATHS, SecurityProfile};
+use coracle_cri::{self as cri, NamespaceMode, SecurityProfile};
 use coracle_host::{Context as _, lxcfs};
-use coracle_runtime::standalone::{self, Mount, MountSource, Network};
+use coracle_runtime::standalone::{self, Mount, MountSource};
 
-use super::etc;
-use crate::{Container, Engine, Error, Result, Seccomp, Security};
+use super::peers::Peers;
+use super::{devices, etc};
+use crate::{Container, Engine, Error, IpcMode, Result, Seccomp, Security, parse};
 
 pub(super) fn container(
     engine: &Engine,
     container: &Container,
-    network: Network,
+    peers: &Peers,
     terminal_size: Option<(u16, u16)>,
 ) -> Result<standalone::Container> {
     let config = container.config();
     let mut root = engine.root(container)?;
     for mount in root.mounts.iter().filter(|mount| mount.propagation != cri::MountPropagation::Private) {
-        if let MountSource::Path(path) = &mount.source {
+        if let MountSource::Path(path) | MountSource::SingleMount(path) = &mount.source {
             let path = path.canonicalize().context(|| format!("find {}", path.display()))?;
             standalone::share_mount(&path, &engine.names.run_dir())?;
         }
     }
     let read_only = config.security.read_only;
+    // A VPN container changes its `resolv.conf` for all that share its network.
+    let network_owner = peers.network_owner.as_ref().unwrap_or(container);
     let mut files =
-        Vec::from(etc::FILES.map(|name| (container.dir.join(name), Path::new("/etc").join(name), read_only)));
+        Vec::from(etc::FILES.map(|name| (network_owner.dir.join(name), Path::new("/etc").join(name), read_only)));
     if config.lxcfs {
         let found = lxcfs::files().map_err(|error| Error::Invalid(format!("--lxcfs: {error}")))?;
         files.extend(found.into_iter().map(|(source, target)| (source, target, true)));
@@ -36,7 +39,8 @@ pub(super) fn container(
             root.mounts.push(Mount { source, target, read_only, writable_submounts: false, propagation });
         }
     }
-    if let Some(size) = config.shm_size {
+    if let Some(size) = config.shm_size.filter(|_| !config.security.host_ipc && config.security.ipc == IpcMode::Private)
+    {
         let options = vec![("size".to_owned(), size.to_string()), ("mode".to_owned(), "1777".to_owned())];
         let source = MountSource::Tmpfs { options, exec: false };
         root.mounts.insert(
@@ -50,19 +54,21 @@ pub(super) fn container(
             },
         );
     }
+    // Programs that read the mount table would find the size of a tmpfs that is covered.
+    let no_shm = peers.sharing.no_shm || root.mounts.iter().any(|mount| mount.target == Path::new("/dev/shm"));
     let domain = (!config.domainname.is_empty()).then(|| ("kernel.domainname".to_owned(), config.domainname.clone()));
     Ok(standalone::Container {
         root,
-        config: process(container),
+        config: process(engine, container)?,
         user: config.user.clone(),
         groups: config.groups.clone(),
-        hostname: config.hostname.clone(),
+        hostname: network_owner.config().hostname.clone(),
         host_uts: config.security.host_uts,
         init: config.init,
         ulimits: config.ulimits.clone(),
-        network,
-        sharing: standalone::Sharing::default(),
-        device_rules: Vec::new(),
+        network: peers.network.clone(),
+        sharing: standalone::Sharing { no_shm, ..peers.sharing.clone() },
+        device_rules: config.device_rules.iter().map(|rule| parse::device_rule(rule)).collect::<Result<_>>()?,
         sysctls: config.sysctls.clone().into_iter().chain(domain).collect(),
         cgroup: engine.names.cgroup(container.id()),
         terminal_size,
@@ -71,34 +77,30 @@ pub(super) fn container(
     })
 }
 
-fn process(container: &Container) -> cri::ContainerConfig {
+fn process(engine: &Engine, container: &Container) -> Result<cri::ContainerConfig> {
     let config = container.config();
-    let variables = config.environment.iter().filter_map(|entry| entry.split_once('='));
-    let devices = config.devices.iter().map(|device| cri::Device {
-        container_path: device.target.clone(),
-        host_path: device.source.clone(),
-        permissions: device.permissions.clone(),
-    });
+    let of_links = engine.link_variables(config)?;
+    let variables = of_links.iter().chain(&config.environment).filter_map(|entry| entry.split_once('='));
     let has_log = container.record.step.is_none() && config.log.driver != "none";
     let log_path = has_log.then(|| container.log_path().to_string_lossy().into_owned());
     let resources =
         cri::LinuxContainerResources { oom_score_adj: config.resources.oom_score_adj, ..Default::default() };
-    cri::ContainerConfig {
+    Ok(cri::ContainerConfig {
         command: config.arguments(),
         working_dir: config.working_dir.clone(),
         envs: variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
-        devices: devices.collect(),
+        devices: devices::find(&config.devices)?,
         log_path: log_path.unwrap_or_default(),
         stdin: config.open_stdin,
         stdin_once: config.stdin_once,
         tty: config.tty,
         linux: cri::LinuxContainerConfig { resources, security_context: security_context(&config.security) },
         ..cri::ContainerConfig::default()
-    }
+    })
 }
 
 fn security_context(security: &Security) -> cri::ContainerSecurityContext {
-    let restricted = |paths: &[&str]| paths.iter().filter(|_| !security.privileged).map(ToString::to_string).collect();
+    let [masked_paths, readonly_paths] = security.restricted_paths();
     let mode = |of_host: bool| if of_host { NamespaceMode::Node } else { NamespaceMode::Container };
     let apparmor = security.apparmor.as_deref().map(|name| match name {
         "unconfined" => SecurityProfile::Unconfined,
@@ -110,8 +112,8 @@ fn security_context(security: &Security) -> cri::ContainerSecurityContext {
         drop_capabilities: security.cap_drop.clone(),
         privileged: security.privileged,
         no_new_privs: security.no_new_privileges,
-        masked_paths: restricted(&MASKED_PATHS),
-        readonly_paths: restricted(&READONLY_PATHS),
+        masked_paths,
+        readonly_paths,
         seccomp: match &security.seccomp {
             Seccomp::Default => SecurityProfile::RuntimeDefault,
             Seccomp::Unconfined => SecurityProfile::Unconfined,

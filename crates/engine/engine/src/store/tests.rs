@@ -19,6 +19,7 @@ fn mounting(volumes: &[&str]) -> Config {
         target: Path::new("/").join(name),
         read_only: false,
         propagation: crate::Propagation::Private,
+        options: crate::MountOptions::default(),
     };
     Config { mounts: volumes.iter().map(mount).collect(), ..Config::default() }
 }

@@ -1,0 +1,64 @@
+//! The settings that the engine does not have. One that protects something, or that a container cannot work without, is
+//! refused. The others are discarded with a warning.
+
+use bollard_stubs::models::{HostConfig, HostConfigCgroupnsModeEnum, HostConfigIsolationEnum};
+use coracle_engine::Engine;
+
+use crate::error::{Error, Result, reject_settings};
+
+/// The parent that buildx gives its builders unless the user chooses one.
+const BUILDX_CGROUP: &str = "/docker/buildx";
+
+/// Returns the warnings, and removes what this host cannot apply.
+pub(super) fn discard(engine: &Engine, host: &mut HostConfig) -> Result<Vec<String>> {
+    let mut discarded = check_supported(host)?;
+    if let Some(parent) = host.cgroup_parent.as_deref().filter(|parent| !parent.is_empty()) {
+        let may_have_limits = parent != BUILDX_CGROUP && engine.may_have_limits(parent)?;
+        reject_settings(&[("a CgroupParent that may have limits", may_have_limits)])?;
+        discarded.push("CgroupParent");
+    }
+    if host.blkio_weight.is_some_and(|weight| weight > 0) && !engine.has_io_weights()? {
+        host.blkio_weight = None;
+        discarded.push("BlkioWeight on this host");
+    }
+    Ok(discarded.into_iter().map(|name| format!("Coracle does not set {name}. It is discarded.")).collect())
+}
+
+/// Returns the names of the settings that are discarded on any host.
+pub(super) fn check_supported(host: &HostConfig) -> Result<Vec<&'static str>> {
+    let is_none_of = |text: &Option<String>, known: &[&str]| !known.contains(&text.as_deref().unwrap_or_default());
+    let is_any_set = |numbers: &[Option<i64>]| numbers.iter().flatten().any(|number| *number != 0);
+    reject_settings(&[
+        ("Cgroup", is_none_of(&host.cgroup, &[""])),
+        ("DeviceRequests", host.device_requests.as_ref().is_some_and(|list| !list.is_empty())),
+        ("StorageOpt", host.storage_opt.as_ref().is_some_and(|options| !options.is_empty())),
+        ("this VolumeDriver", is_none_of(&host.volume_driver, &["", "local"])),
+        // The name of Docker's default stands for the built-in runtime.
+        ("this Runtime", is_none_of(&host.runtime, &["", "runc", "io.containerd.runc.v2"])),
+        ("this UsernsMode", is_none_of(&host.userns_mode, &["", "host", "auto", "private"])),
+        (
+            "this Isolation",
+            matches!(host.isolation, Some(HostConfigIsolationEnum::PROCESS | HostConfigIsolationEnum::HYPERV)),
+        ),
+        ("a limit on IO for Windows", is_any_set(&[host.io_maximum_iops, host.io_maximum_bandwidth])),
+    ])?;
+    if host.annotations.as_ref().is_some_and(|annotations| annotations.contains_key("")) {
+        return Err(Error::invalid("invalid Annotations: the empty string is not permitted as an annotation key"));
+    }
+
+    // A privileged container is in the host's cgroup namespace, and any other in its own.
+    let other_cgroupns = if host.privileged == Some(true) {
+        HostConfigCgroupnsModeEnum::PRIVATE
+    } else {
+        HostConfigCgroupnsModeEnum::HOST
+    };
+    let discarded = [
+        ("MemorySwappiness", host.memory_swappiness.is_some_and(|value| value >= 0)),
+        ("OomKillDisable", host.oom_kill_disable == Some(true)),
+        ("CgroupnsMode", host.cgroupns_mode == Some(other_cgroupns)),
+        ("BlkioWeightDevice", host.blkio_weight_device.as_ref().is_some_and(|list| !list.is_empty())),
+        ("a real-time budget", is_any_set(&[host.cpu_realtime_period, host.cpu_realtime_runtime])),
+        ("a CPU limit for Windows", is_any_set(&[host.cpu_count, host.cpu_percent])),
+    ];
+    Ok(discarded.into_iter().filter_map(|(name, is_set)| is_set.then_some(name)).collect())
+}

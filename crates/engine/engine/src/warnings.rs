@@ -1,0 +1,30 @@
+//! Names the settings of a container that are accepted and have no effect. None of them protects anything.
+
+use crate::mounts::IDLE_TMPFS_OPTIONS;
+use crate::{Config, Engine, IpcMode, NetworkMode, Result, log};
+
+impl Engine {
+    /// Returns a warning for each setting without effect.
+    pub fn warnings(&self, config: &Config) -> Result<Vec<String>> {
+        let mut networks = config.networks.iter().map(|endpoint| self.network(&endpoint.network));
+        let can_publish = config.ports.is_empty()
+            || (config.network == NetworkMode::Bridge
+                && networks.any(|network| !network.is_ok_and(|it| it.config.macvlan || it.config.internal)));
+        let security = &config.security;
+        let has_own_shm = !security.host_ipc && matches!(security.ipc, IpcMode::Private | IpcMode::Shareable);
+        let fixed = [
+            (!can_publish, "published ports have no effect without a bridge network that is not internal"),
+            (config.shm_size.is_some() && !has_own_shm, "the size of /dev/shm has no effect in this IPC mode"),
+            (!security.labels.is_empty(), "an SELinux label has no effect on this host"),
+        ];
+        let mut warnings: Vec<_> =
+            fixed.iter().filter(|(applies, _)| *applies).map(|(_, text)| (*text).to_owned()).collect();
+
+        let tmpfs = config.mounts.iter().flat_map(|mount| &mount.options.tmpfs);
+        let idle = tmpfs.filter(|option| IDLE_TMPFS_OPTIONS.contains(&option.as_str()));
+        warnings.extend(idle.map(|option| format!("the option {option} has no effect on a tmpfs")));
+        warnings.extend(log::warning(&config.log));
+        warnings.extend(self.limits_warning(&config.resources)?);
+        Ok(warnings)
+    }
+}
