@@ -26,7 +26,7 @@ pub(crate) enum Job {
     /// Writes an archive of a path.
     Pack(String),
     /// Unpacks an archive into a directory.
-    Unpack(String),
+    Unpack { path: String, to_user: bool },
     /// Writes an archive of the root file system.
     Export,
     /// Writes the image's ID.
@@ -83,11 +83,11 @@ fn run_job(data_dir: &Path) -> Result<()> {
     let (id, job): (String, Job) = coracle_json::from_str(&line)?;
     let engine = Engine::open(data_dir)?;
     let container = engine.container(&id)?;
-    let options = CopyOptions { keep_owners: true, follow_link: false };
+    let options = CopyOptions { keep_owners: true, ..CopyOptions::default() };
     match job {
         Job::Stat(path) => coracle_json::to_writer(io::stdout(), &engine.stat_path(&container, &path)?)?,
         Job::Pack(path) => engine.copy_out(&container, &path, "-", options)?,
-        Job::Unpack(path) => engine.copy_in(&container, "-", &path, options)?,
+        Job::Unpack { path, to_user } => engine.copy_in(&container, "-", &path, CopyOptions { to_user, ..options })?,
         Job::Export => engine.export(&container, &mut io::stdout())?,
         Job::Commit { config, history, name, pause } => {
             let name = name.as_deref().map(Reference::parse_tag).transpose()?;

@@ -30,7 +30,7 @@ pub struct Cp {
 impl Cp {
     pub(crate) fn run(&self) -> Result<ExitCode> {
         let engine = open(&self.location)?;
-        let options = CopyOptions { keep_owners: self.archive, follow_link: self.follow_link };
+        let options = CopyOptions { keep_owners: self.archive, to_user: self.archive, follow_link: self.follow_link };
         match (in_container(&self.source), in_container(&self.destination)) {
             (Some((name, path)), None) => {
                 engine.copy_out(&engine.container(name)?, path, &self.destination, options)?

@@ -95,11 +95,15 @@ impl Change {
         let (mut config, name) = (config.clone(), &config.name);
         let is_on = |config: &Config, network: &str| config.networks.iter().any(|own| own.network == network);
         match self {
-            Self::Rename(new) if new == name => return Err(Error::Invalid(format!("{name} has that name already"))),
-            Self::Rename(new) => {
-                crate::names::validate("container", new)?;
-                config.name.clone_from(new);
+            Self::Rename(new) if new == name => {
+                return Err(Error::Invalid("Renaming a container with the same name as its current name".to_owned()));
             }
+            Self::Rename(new) if !crate::names::is_valid(new) => {
+                return Err(Error::Invalid(format!(
+                    "Invalid container name ({new}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"
+                )));
+            }
+            Self::Rename(new) => config.name.clone_from(new),
             Self::Update(resources, restart) => {
                 config.resources = updated(&config.resources, resources)?;
                 config.restart = restart.unwrap_or(config.restart);

@@ -26,6 +26,8 @@ const STREAM: &str = "-";
 pub struct CopyOptions {
     /// Keeps owners and set-ID bits. Otherwise the copies belong to root.
     pub keep_owners: bool,
+    /// Gives what is copied into a container to that container's user, if it has one.
+    pub to_user: bool,
     /// Copies the target of the source if that is a symlink.
     pub follow_link: bool,
 }
@@ -35,7 +37,8 @@ impl Engine {
     pub fn copy_out(&self, container: &Container, source: &str, destination: &str, options: CopyOptions) -> Result<()> {
         let (reader, writer) = io::pipe().context(|| "create a pipe".to_owned())?;
         let inside = move || pack(&absolute(source), options.follow_link, writer);
-        let unpack = Unpack { keep_owners: options.keep_owners, is_confined: true, is_single_source: true };
+        let unpack =
+            Unpack { keep_owners: options.keep_owners, owner: None, is_confined: true, is_single_source: true };
         let outside = move || match destination {
             STREAM => io::copy(&mut &reader, &mut io::stdout().lock()).and_then(|_| io::stdout().flush()),
             path => unpack.run(reader, path),
@@ -46,8 +49,10 @@ impl Engine {
     /// The reverse of [`Self::copy_out`].
     pub fn copy_in(&self, container: &Container, source: &str, destination: &str, options: CopyOptions) -> Result<()> {
         let (reader, writer) = io::pipe().context(|| "create a pipe".to_owned())?;
+        let user = &container.config().user;
+        let owner = if options.to_user && !user.is_empty() { Some(self.root(container)?.ids_of(user)?) } else { None };
         let unpack =
-            Unpack { keep_owners: options.keep_owners, is_confined: false, is_single_source: source != STREAM };
+            Unpack { keep_owners: options.keep_owners, owner, is_confined: false, is_single_source: source != STREAM };
         let inside = move || unpack.run(reader, &absolute(destination));
         let outside = move || match source {
             STREAM => io::copy(&mut io::stdin().lock(), &mut &writer).map(drop),
@@ -72,7 +77,8 @@ impl Engine {
         let _mounts = self.provide_sources(&container)?;
         let mut root = self.root(&container)?;
         // That socket exists only while a container runs.
-        root.mounts.retain(|mount| !matches!(&mount.source, MountSource::Path(path) if *path == self.api_socket_path()));
+        root.mounts
+            .retain(|mount| !matches!(&mount.source, MountSource::Path(path) if *path == self.api_socket_path()));
         let (mut errors, mut error_writer) = io::pipe().context(|| "create a pipe".to_owned())?;
         let Cloned::Parent(pid) = process::clone_process(&[])? else {
             drop(outside);

@@ -8,13 +8,14 @@ use crate::{Container, Engine, Error, Network, Phase, Result, Volume, parse};
 
 const STATES: [&str; 7] = ["created", "restarting", "running", "removing", "paused", "exited", "dead"];
 const HEALTH_STATES: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
-const CONTAINER_KEYS: [&str; 14] = [
+const CONTAINER_KEYS: [&str; 15] = [
     "ancestor",
     "before",
     "exited",
     "expose",
     "health",
     "id",
+    "is-task",
     "label",
     "name",
     "network",
@@ -82,7 +83,8 @@ impl Engine {
         let all = all.last().map_or(Ok(false), |(_, value)| parse::boolean(value))?;
         self.check_records()?;
         let (mut volumes, is_unused) = (self.volumes()?, self.volume_filter("dangling", "true")?);
-        volumes.retain(|volume| (all || volume.is_anonymous()) && is_unused(volume));
+        // A volume with options takes no space here, and its name would come back as an empty local one.
+        volumes.retain(|volume| (all || volume.is_anonymous()) && volume.options.is_empty() && is_unused(volume));
         let selected = select(volumes, &filters, &["label", "label!"], |key, value| self.volume_filter(key, value))?;
         prune(&selected, |volume| {
             let bytes = disk_usage(&self.volume_path(&volume.name)).0;
@@ -99,7 +101,6 @@ impl Engine {
     }
 
     fn container_filter<'a>(&self, key: &str, value: &'a str) -> Result<Filter<'a, Container>> {
-        let port = if value.contains('/') { value.to_owned() } else { format!("{value}/tcp") };
         Ok(match key {
             "id" => Box::new(move |it| it.id().starts_with(value)),
             "name" => {
@@ -141,10 +142,11 @@ impl Engine {
                 let name = self.network(value).map_or_else(|_| value.to_owned(), |network| network.config.name);
                 Box::new(move |it| it.config().network_names().contains(&name))
             }
-            "expose" => Box::new(move |it| it.config().exposed_ports.contains(&port)),
-            "publish" => Box::new(move |it| {
-                it.status.ports.iter().any(|binding| format!("{}/{}", binding.host_port, binding.protocol) == port)
-            }),
+            "expose" | "publish" => port_filter(key == "publish", value)?,
+            "is-task" => {
+                let is_task = parse::boolean(value)?;
+                Box::new(move |_| !is_task)
+            }
             _ => Box::new(move |it| it.config().restart.name() == value),
         })
     }
@@ -193,6 +195,23 @@ impl Engine {
             }
         })
     }
+}
+
+/// `value` is a port or a range, with an optional protocol.
+fn port_filter(is_of_host: bool, value: &str) -> Result<Filter<'_, Container>> {
+    let (range, protocol) = value.split_once('/').unwrap_or((value, "tcp"));
+    let range = parse::port_range(range)?;
+    Ok(Box::new(move |it| {
+        if is_of_host {
+            return it
+                .status
+                .ports
+                .iter()
+                .any(|port| range.contains(&port.host_port) && port.protocol.to_string() == protocol);
+        }
+        let mut exposed = it.config().exposed_ports.iter().filter_map(|port| port.split_once('/'));
+        exposed.any(|(port, own)| own == protocol && port.parse::<u16>().is_ok_and(|port| range.contains(&port)))
+    }))
 }
 
 /// All labels must match, and one filter of each other key. `build` is called with known keys only.

@@ -135,10 +135,18 @@ pub(crate) fn merge(own: Option<Healthcheck>, of_image: Option<&Healthcheck>) ->
 }
 
 pub(crate) fn validate(check: &Healthcheck) -> Result<()> {
-    let durations = [check.interval, check.timeout, check.start_period, check.start_interval];
+    let durations = [
+        ("Interval", check.interval),
+        ("Timeout", check.timeout),
+        ("StartPeriod", check.start_period),
+        ("StartInterval", check.start_interval),
+    ];
+    if let Some((name, _)) = durations.iter().find(|(_, nanos)| *nanos != 0 && *nanos < DURATION_NANOS_MIN) {
+        return Err(Error::Invalid(format!("{name} in Healthcheck cannot be less than 1ms")));
+    }
+
     let problem = match check.test.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-        _ if durations.iter().any(|nanos| *nanos != 0 && *nanos < DURATION_NANOS_MIN) => "times must be at least 1ms",
-        _ if check.retries < 0 => "retries cannot be negative",
+        _ if check.retries < 0 => "Retries in Healthcheck cannot be negative",
         [] | ["NONE" | "", ..] | ["CMD" | "CMD-SHELL", _, ..] => return Ok(()),
         _ => "its test must be NONE, or CMD or CMD-SHELL and a command",
     };

@@ -11,7 +11,7 @@ use coracle_runtime::pod_containers;
 
 pub use self::describe::{created_time, image_history, inspect_image};
 pub use self::filter::ImageFilter;
-use crate::{Error, Result};
+use crate::{Engine, Error, Result};
 
 /// The images of a data directory, which containers and pods use.
 #[derive(Clone)]
@@ -19,6 +19,7 @@ pub struct LocalImages {
     /// Holds the images.
     pub store: ImageStore,
     runtime_dir: PathBuf,
+    engine: Engine,
 }
 
 /// One effect of removing an image.
@@ -45,12 +46,17 @@ impl LocalImages {
     /// `store` must be that of `data_dir`.
     #[must_use]
     pub fn new(store: ImageStore, data_dir: &Path) -> Self {
-        Self { store, runtime_dir: data_dir.join("node/runtime") }
+        Self { store, runtime_dir: data_dir.join("node/runtime"), engine: Engine::at(data_dir) }
     }
 
     /// Adds a name to an image, and keeps the image from the kubelet's garbage collection. Returns its new record.
     pub fn tag(&self, image: &str, name: &str) -> Result<ImageRecord> {
         let id = self.store.resolve(image)?.id;
+        if familiar(name).starts_with("sha256:") {
+            return Err(Error::Invalid(
+                "refusing to create an ambiguous tag using digest algorithm as name".to_owned(),
+            ));
+        }
         self.store.tag(id.as_str(), name)?;
         self.store.pin(id.as_str())?;
         Ok(self.store.resolve(id.as_str())?)
@@ -115,7 +121,7 @@ impl LocalImages {
     }
 
     /// Removes a name, and the image if that was its last or an ID. Without `force`, fails if the image is in use or in
-    /// several repositories. [`Self::collect`] frees the space.
+    /// several repositories. The image of a running container only loses its name. [`Self::collect`] frees the space.
     pub fn remove(&self, name: &str, force: bool) -> Result<Vec<Removed>> {
         let image = self.store.resolve(name)?;
         let Removal { is_name, only_name, users } = self.removal(&image, name)?;
@@ -123,6 +129,18 @@ impl LocalImages {
             self.store.remove(name)?;
             return Ok(vec![Removed::Untagged(reference.familiar())]);
         }
+        if let Some(container) = self.running_user(&image)?.filter(|_| force || !is_name) {
+            if !is_name {
+                let problem = format!("image is being used by running container {container:.12}");
+                return Err(Error::Conflict(format!(
+                    "conflict: unable to delete {:.12} (cannot be forced) - {problem}",
+                    image.id.hex()
+                )));
+            }
+            self.store.untag(&image.id)?;
+            return Ok(untagged(&image).collect());
+        }
+
         let repositories: BTreeSet<_> = image.tags.iter().filter_map(|tag| Some(tag.rsplit_once(':')?.0)).collect();
         let problem = match users.first() {
             Some(user) if !force => format!("image is being used by {user}"),
@@ -155,9 +173,18 @@ impl LocalImages {
 
     fn delete(&self, image: &ImageRecord) -> Result<Vec<Removed>> {
         self.store.remove(image.id.as_str())?;
-        let names = image.tags.iter().chain(&image.digests).map(|name| Removed::Untagged(familiar(name)));
-        Ok(names.chain([Removed::Deleted(image.id.to_string())]).collect())
+        Ok(untagged(image).chain([Removed::Deleted(image.id.to_string())]).collect())
     }
+
+    /// Returns the ID of a running container that has the image.
+    fn running_user(&self, image: &ImageRecord) -> Result<Option<String>> {
+        let mut users = self.store.leases()?.into_iter().filter(|(_, leased)| leased.id == image.id).map(|(id, _)| id);
+        Ok(users.find(|id| self.engine.load(id).is_ok_and(|container| container.status.phase.is_active())))
+    }
+}
+
+fn untagged(image: &ImageRecord) -> impl Iterator<Item = Removed> {
+    image.tags.iter().chain(&image.digests).map(|name| Removed::Untagged(familiar(name)))
 }
 
 /// Returns a stored name as Docker prints it.

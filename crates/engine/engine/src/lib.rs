@@ -58,8 +58,8 @@ use std::path::{Path, PathBuf};
 
 pub use api_socket::{API_SERVICE_COMMAND, DEFAULT_SOCKET, is_dockers_socket};
 pub use config::{
-IpcMode, MountOptions,     Config, Device, Dns, HostAddress, IoRate, LogConfig, Mount, MountSource, NetworkMode, PortBinding, Propagation,
-    Protocol, Resources, RestartPolicy, Seccomp, Security,
+    Config, Device, Dns, HostAddress, IoRate, IpcMode, LogConfig, Mount, MountOptions, MountSource, NetworkMode,
+    PortBinding, Propagation, Protocol, Resources, RestartPolicy, Seccomp, Security,
 };
 pub use container::{Address, Attachment, Container, InterfaceAddress, Phase, Record, Status};
 pub use control::{Started, Waiter};
@@ -96,8 +96,12 @@ impl Engine {
         if !rustix::process::geteuid().is_root() {
             return Err(Error::Invalid("containers need root: run this command with sudo".to_owned()));
         }
+        Ok(Self::at(data_dir))
+    }
+
+    fn at(data_dir: &Path) -> Self {
         let data_dir = names::canonical(data_dir);
-        Ok(Self { names: HostNames::of(&data_dir), data_dir })
+        Self { names: HostNames::of(&data_dir), data_dir }
     }
 
     /// Opens the image store that the engine shares with the node.

@@ -1,6 +1,6 @@
 //! Copies files out of and into containers, as tar archives.
 
-use std::io::{self, BufRead as _, BufReader};
+use std::io::{self, BufReader, Read};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -11,8 +11,6 @@ use crate::error::{Error, Result};
 use crate::helper::Job;
 use crate::http::{Request, Response, TAR};
 use crate::{Service, format_time};
-
-const GZIP_FIRST_BYTES: [u8; 2] = [0x1f, 0x8b];
 
 pub(crate) fn stat(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
     let (_, path, stat) = find(service, request, name)?;
@@ -31,12 +29,8 @@ pub(crate) fn upload(service: &Service, request: &mut Request, name: &str) -> Re
     if !stat.leads_to_dir {
         return Err(Error::invalid("extraction point is not a directory"));
     }
-    let (job, mut body) = (Job::Unpack(path), BufReader::new(&mut request.body));
-    if body.fill_buf()?.starts_with(&GZIP_FIRST_BYTES) {
-        job.run(service, &container, &mut flate2::bufread::MultiGzDecoder::new(body), &mut io::sink())?;
-    } else {
-        job.run(service, &container, &mut body, &mut io::sink())?;
-    }
+    let job = Job::Unpack { path, to_user: request.query.flag("copyUIDGID") };
+    job.run(service, &container, &mut decompress(&mut request.body)?, &mut io::sink())?;
     Ok(Response::empty(200))
 }
 
@@ -45,6 +39,20 @@ pub(crate) fn export(service: &Service, request: &mut Request, name: &str) -> Re
     request.output.begin(TAR);
     Job::Export.run(service, &container, &mut io::empty(), &mut request.output)?;
     Ok(Response::default())
+}
+
+fn decompress<'a>(mut body: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let mut magic = Vec::new();
+    (&mut body).take(10).read_to_end(&mut magic)?;
+    let whole = BufReader::new(io::Cursor::new(magic.clone()).chain(body));
+    Ok(match magic.as_slice() {
+        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(whole)),
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Box::new(lzma_rust2::XzReader::new(whole, true)),
+        [b'B', b'Z', b'h', _, b'1', b'A', b'Y', b'&', b'S', b'Y'] => {
+            Box::new(bzip2::bufread::MultiBzDecoder::new(whole))
+        }
+        _ => Box::new(whole),
+    })
 }
 
 fn find(service: &Service, request: &Request, name: &str) -> Result<(Container, String, PathStat)> {

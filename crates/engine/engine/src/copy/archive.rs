@@ -25,6 +25,8 @@ fn invalid(path: &Path, problem: &str) -> io::Error {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Unpack {
     pub keep_owners: bool,
+    /// The user and group that replace those which would be kept.
+    pub owner: Option<(u32, u32)>,
     /// Nothing may be written outside of the destination, not even through a symlink.
     pub is_confined: bool,
     /// The archive is from [`super::pack::pack`], so its top entry is renamed unless the destination is a directory.
@@ -125,7 +127,8 @@ impl Unpack {
 
     fn set_metadata(self, header: &Header, path: &Path) -> io::Result<()> {
         if self.keep_owners {
-            let (uid, gid) = (u32::try_from(header.uid()?).ok(), u32::try_from(header.gid()?).ok());
+            let uid = self.owner.map(|(uid, _)| uid).or(u32::try_from(header.uid()?).ok());
+            let gid = self.owner.map(|(_, gid)| gid).or(u32::try_from(header.gid()?).ok());
             coracle_host::rootless::require_ids(uid.as_slice(), gid.as_slice())?;
             lchown(path, uid, gid)?;
         }
@@ -154,7 +157,7 @@ mod tests {
     use super::*;
     use crate::copy::pack::pack;
 
-    const ON_HOST: Unpack = Unpack { keep_owners: false, is_confined: true, is_single_source: true };
+    const ON_HOST: Unpack = Unpack { keep_owners: false, owner: None, is_confined: true, is_single_source: true };
 
     #[test]
     fn follows_the_rules_of_cp() -> io::Result<()> {

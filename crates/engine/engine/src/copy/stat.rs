@@ -40,8 +40,8 @@ impl Engine {
 
 fn stat(path: &Path) -> io::Result<Option<PathStat>> {
     let metadata = match path.symlink_metadata() {
-        Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => return Ok(None),
-        other => other?,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        other => other.map_err(super::archive::at(path))?,
     };
     let dangling = |_| path.read_link().map(|target| path.with_file_name("").join(target));
     let target = metadata.is_symlink().then(|| path.canonicalize().or_else(dangling)).transpose()?;

@@ -74,19 +74,23 @@ impl Checks {
 
 /// Returns the exit code and output. The shim kills a check that is still running when this returns.
 fn run(dir: &Path, pid: i32, check: Check) -> Result<(i32, String)> {
-    let deadline = Instant::now() + check.timeout;
     let mut shim = Shim::connect(dir)?;
     let (own, mut ends) = Streams::pipes([false, true, false])?;
     ends.stderr = ends.stdout.as_ref().and_then(|pipe| pipe.try_clone().ok());
     shim.exec(pid, Exec { arguments: check.arguments, ..Exec::default() }, &ends)?;
     drop(ends);
+
+    // The time that a loaded host takes to start it is not the check's.
+    let deadline = Instant::now() + check.timeout;
     let (mut pipe, mut output, mut buffer) = (own.stdout.map(File::from), Vec::new(), [0; OUTPUT_BYTES_MAX]);
     loop {
         let code = shim.exec_code();
         let left = deadline.saturating_duration_since(Instant::now());
         if code.is_none() && left.is_zero() {
             let timeout = duration::format(check.timeout);
-            return Err(Error::Failed(format!("Health check exceeded timeout ({timeout})")));
+            let output =
+                if output.is_empty() { String::new() } else { format!(": {}", String::from_utf8_lossy(&output)) };
+            return Err(Error::Failed(format!("Health check exceeded timeout ({timeout}){output}")));
         }
         let sources = [shim.as_fd()].into_iter().chain(pipe.as_ref().map(File::as_fd));
         let mut polled: Vec<_> = sources.map(|source| PollFd::from_borrowed_fd(source, PollFlags::IN)).collect();
