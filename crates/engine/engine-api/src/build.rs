@@ -63,6 +63,11 @@ pub(crate) fn build(service: &Service, request: &mut Request, _: &str) -> Result
 }
 
 pub(crate) fn prune(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
+    // `system prune` passes its filters on, and nothing in the cache has a label.
+    if request.query.filters()?.iter().any(|(key, _)| key == "label") {
+        return Ok(Response::json(200, &json!({"CachesDeleted": [], "SpaceReclaimed": 0})));
+    }
+
     let keeps_some = request.query.number::<i64>("keep-storage")?.is_some_and(|bytes| bytes > 0);
     reject_settings(&[("pruning a part of the build cache", keeps_some || !request.query.filters()?.is_empty())])?;
     let freed = images::open(service)?.prune_build_cache()?;

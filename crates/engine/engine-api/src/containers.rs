@@ -3,6 +3,7 @@
 pub(crate) mod archive;
 pub(crate) mod attach;
 pub(crate) mod create;
+mod echo;
 pub(crate) mod logs;
 pub(crate) mod mounts;
 pub(crate) mod settings;
@@ -15,10 +16,10 @@ use coracle_engine::{Container, Engine, signal_number};
 use coracle_image::ChangeKind;
 use coracle_json::{Value, json};
 
-use crate::version::Version;
+use crate::Service;
 use crate::error::{Error, Result};
 use crate::http::{Query, Request, Response, decode};
-use crate::{Service, set_fields};
+use crate::version::Version;
 
 pub(crate) fn list(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
     let query = &request.query;
@@ -132,10 +133,11 @@ pub(crate) fn prune(service: &Service, request: &mut Request, _: &str) -> Result
 
 /// Describes containers as `GET /containers/json` does. Those that are removed meanwhile are left out.
 pub(crate) fn summaries(service: &Service, containers: &[Container], has_size: bool) -> Result<Vec<Value>> {
+    let links = service.engine.link_names()?;
     let mut summaries = Vec::new();
     for container in containers {
         match describe(&service.engine, container, has_size) {
-            Ok(details) => summaries.push(summary(container, &details)),
+            Ok(details) => summaries.push(summary(container, &details, &links)),
             Err(_) if service.container(container.id()).is_err() => {}
             Err(error) => return Err(error),
         }
@@ -146,17 +148,17 @@ pub(crate) fn summaries(service: &Service, containers: &[Container], has_size: b
 /// Adds what the client has sent and expects back unchanged.
 fn describe(engine: &Engine, container: &Container, has_size: bool) -> Result<Value> {
     let mut details = engine.inspect_container(container, has_size)?;
-    for part in ["Config", "HostConfig"] {
-        set_fields(&mut details[part], &container.config().client_settings[part]);
-    }
+    echo::apply(container.config(), &mut details);
     Ok(details)
 }
 
-fn summary(container: &Container, details: &Value) -> Value {
+fn summary(container: &Container, details: &Value, links: &[(String, String)]) -> Value {
     let config = container.config();
+    let mut names = vec![format!("/{}", config.name)];
+    names.extend(links.iter().filter(|(id, _)| id == container.id()).map(|(_, name)| name.clone()));
     let mut summary = json!({
         "Id": container.id(),
-        "Names": [details["Name"]],
+        "Names": names,
         "Image": config.image,
         "ImageID": container.record.image_id,
         "Command": config.arguments().join(" "),

@@ -74,7 +74,8 @@ impl Execs {
 }
 
 pub(crate) fn create(service: &Service, request: &mut Request, name: &str) -> Result<Response> {
-    let (container, body) = (service.container(name)?, request.json()?);
+    let body = request.json()?;
+    let container = service.container(name)?;
     let config: ExecConfig = decode(&body)?;
     if config.cmd.as_ref().is_none_or(Vec::is_empty) {
         return Err(Error::invalid("No exec command specified"));
@@ -97,7 +98,8 @@ pub(crate) fn create(service: &Service, request: &mut Request, name: &str) -> Re
 }
 
 pub(crate) fn start(service: &Service, request: &mut Request, id: &str) -> Result<Response> {
-    let (exec, options) = (service.execs.get(id)?, decode::<ExecStartConfig>(&request.json()?)?);
+    let options: ExecStartConfig = decode(&request.json()?)?;
+    let exec = service.execs.get(id)?;
     let container = service.container(&exec.container_id)?;
     let mut shim = service.engine.shim(&container)?;
     let (is_attached, is_multiplexed) = (options.detach != Some(true), options.tty != Some(true));

@@ -2,6 +2,7 @@
 
 mod client;
 mod decode;
+mod json;
 mod output;
 mod query;
 mod request;

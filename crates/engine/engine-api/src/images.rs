@@ -1,6 +1,7 @@
 //! Lists, describes, names and removes images, and makes them from containers.
 
 pub(crate) mod credentials;
+pub(crate) mod platform;
 pub(crate) mod progress;
 pub(crate) mod transfer;
 
@@ -147,6 +148,7 @@ pub(crate) fn spool(store: &ImageStore, request: &mut Request) -> Result<Tempora
 }
 
 pub(crate) fn check_platform(query: &Query) -> Result<()> {
+    platform::requested(query)?;
     let checked = query.optional("platform").map_or(Ok(()), coracle_dockerfile::check_platform);
     checked.map_err(|error| Error::invalid(format!("invalid platform: {error}")))
 }

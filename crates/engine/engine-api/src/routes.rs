@@ -16,6 +16,7 @@ const ROUTES: &[(&str, &str, Handler)] = &[
     ("HEAD", "/_ping", system::ping),
     ("GET", "/version", system::version),
     ("GET", "/info", system::info),
+    ("GET", "/plugins", system::plugins),
     ("GET", "/events", system::events),
     ("GET", "/system/df", system::disk_usage_report),
     ("POST", "/auth", transfer::login),
@@ -128,7 +129,7 @@ mod tests {
             ("PUT", "/containers/a/start", Err(404)),
             ("GET", "", Err(404)),
             ("POST", "/swarm/init", Err(503)),
-            ("GET", "/plugins", Err(501)),
+            ("POST", "/plugins/pull", Err(501)),
             ("POST", "/build/cancel", Err(501)),
         ] {
             assert_eq!(find(method, path).map(|(_, name)| name).map_err(|error| error.status), expected, "{path}");

@@ -18,7 +18,8 @@ pub(crate) fn ping(_: &Service, _: &mut Request, _: &str) -> Result<Response> {
     Ok(response
         .with_header("builder-version", "2")
         .with_header("swarm", "inactive")
-        .with_header("cache-control", "no-store"))
+        .with_header("cache-control", "no-cache, no-store, must-revalidate")
+        .with_header("pragma", "no-cache"))
 }
 
 pub(crate) fn version(_: &Service, _: &mut Request, _: &str) -> Result<Response> {
@@ -47,6 +48,11 @@ pub(crate) fn info(service: &Service, _: &mut Request, _: &str) -> Result<Respon
     let mut info = service.engine.info()?;
     let for_clients = json!({
         "ServerVersion": SERVER_VERSION,
+        // Clients look for `volumes` and `containers` there.
+        "DockerRootDir": std::path::Path::new(info["DockerRootDir"].as_str().unwrap_or_default()).join("engine"),
+        // The name of Docker's default stands for the built-in runtime.
+        "DefaultRuntime": "runc",
+        "Runtimes": {"runc": {}},
         "Debug": false,
         "ExperimentalBuild": false,
         "LiveRestoreEnabled": true,
@@ -56,6 +62,11 @@ pub(crate) fn info(service: &Service, _: &mut Request, _: &str) -> Result<Respon
     });
     set_fields(&mut info, &for_clients);
     Ok(Response::json(200, &info))
+}
+
+/// None can be installed.
+pub(crate) fn plugins(_: &Service, _: &mut Request, _: &str) -> Result<Response> {
+    Ok(Response::json(200, &json!([])))
 }
 
 pub(crate) fn events(service: &Service, request: &mut Request, _: &str) -> Result<Response> {

@@ -39,7 +39,11 @@ impl Dockerfile {
             dockerfile.push(instruction).map_err(|error| error.at(name, line))?;
         }
         if dockerfile.stages.is_empty() {
-            return Err(invalid!("{name} has no FROM instruction"));
+            return Err(match (content.is_empty(), dockerfile.global_args.is_empty()) {
+                (true, _) => invalid!("{name} cannot be empty"),
+                (_, true) => invalid!("{name} is a file with no instructions"),
+                _ => invalid!("{name} has no FROM instruction"),
+            });
         }
         Ok(dockerfile)
     }

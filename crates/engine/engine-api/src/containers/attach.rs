@@ -55,9 +55,11 @@ pub(crate) fn attach(service: &Service, request: &mut Request, name: &str) -> Re
     let log = query.flag("logs").then(|| LogRecords::open(&container.log_path(), earlier)).transpose()?;
     let running = watch.as_ref().map(|_| attach_if_running(service, container.id(), selected)).transpose()?.flatten();
 
+    service.engine.record_for(&container, "attach", &[]);
     let mut connection = request.hijack(!config.tty)?;
     if let Some(mut log) = log {
-        logs::Format { is_multiplexed: !config.tty, outputs, has_times: false }.copy(&mut log, &mut connection)?;
+        logs::Format { is_multiplexed: !config.tty, outputs, has_times: false, details: None }
+            .copy(&mut log, &mut connection)?;
     }
     let streams = match (running, watch) {
         (None, Some(watch)) => await_start(service, &container, &watch, selected, &connection.client)?,

@@ -17,13 +17,18 @@ pub(super) struct Format {
     /// Whether to send stdout and stderr.
     pub outputs: [bool; 2],
     pub has_times: bool,
+    /// What goes before the text of each record.
+    pub details: Option<String>,
 }
 
 impl Format {
     /// Sends the records that have been written so far.
     pub fn copy(&self, log: &mut LogRecords, to: &mut dyn Write) -> Result<()> {
         let mut to = BufWriter::with_capacity(BUFFER_BYTES, to);
-        while let Some(record) = log.next_record()? {
+        while let Some(mut record) = log.next_record()? {
+            if let Some(details) = &self.details {
+                record.text = [details.as_bytes(), b" ", &record.text].concat();
+            }
             if self.outputs[usize::from(record.is_stderr)] {
                 write_output(&mut to, self.is_multiplexed, record.is_stderr, &record.into_line(self.has_times))?;
             }
@@ -41,7 +46,11 @@ pub(crate) fn logs(service: &Service, request: &mut Request, name: &str) -> Resu
     if container.config().log.driver == "none" {
         return Err(Error::new(501, "configured logging driver does not support reading"));
     }
-    let format = Format { is_multiplexed: !container.config().tty, outputs, has_times: query.flag("timestamps") };
+    let details = query.flag("details").then(|| container.log_details()).transpose()?;
+    let details = details
+        .map(|pairs| form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish().replace('&', ","));
+    let format =
+        Format { is_multiplexed: !container.config().tty, outputs, has_times: query.flag("timestamps"), details };
     // Whatever is no count means all, as in Docker.
     let tail = query.text("tail").parse().ok();
     let selection =

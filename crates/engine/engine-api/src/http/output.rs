@@ -69,6 +69,10 @@ impl Output {
         self.begin_with(Response::empty(200).with_header("content-type", content_type));
     }
 
+    pub fn has_begun(&self) -> bool {
+        locked(&self.0).head.is_none()
+    }
+
     pub fn begin_with(&self, response: Response) {
         let mut state = locked(&self.0);
         if let Some(head) = state.head.take() {

@@ -68,7 +68,7 @@ impl Request {
         if bytes.trim_ascii().is_empty() {
             return Ok(Value::Null);
         }
-        coracle_json::from_slice(&bytes).map_err(|error| Error::invalid(format!("invalid JSON: {error}")))
+        super::json::parse(self.header("content-type"), &bytes)
     }
 
     /// Returns the content type of a container's output.
@@ -94,8 +94,10 @@ impl Request {
 
     /// Takes the connection from HTTP/1, and answers that HTTP/2 follows.
     pub fn upgrade_to_h2c(&mut self) -> Result<Hijacked> {
-        if self.header("upgrade") != "h2c" {
-            return Err(Error::invalid("the request needs the header Upgrade: h2c"));
+        match self.header("upgrade") {
+            "h2c" => {}
+            "" => return Err(Error::invalid("no upgrade proto in request")),
+            other => return Err(Error::invalid(format!("protocol {other} not supported"))),
         }
 
         let mut hijacked = self.take_connection()?;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::BufWriter;
 
 use coracle_engine::images::{LocalImages, familiar, has_tag};
-use coracle_image::{History, ImageConfig, PullOptions};
+use coracle_image::{History, PullOptions};
 use coracle_json::json;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -18,7 +18,6 @@ use crate::http::{Client, Request, Response, TAR, decode};
 const SAVE_BUFFER_BYTES: usize = 64 << 10;
 
 pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
-    check_platform(&request.query)?;
     match (request.query.optional("fromImage"), request.query.text("fromSrc")) {
         (Some(name), _) => pull(service, request, name)?,
         (None, "-") => import(service, request)?,
@@ -29,6 +28,7 @@ pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Resul
 }
 
 fn pull(service: &Service, request: &Request, name: &str) -> Result<()> {
+    check_platform(&request.query)?;
     let (reference, images, output) = (with_tag(name, &request.query)?, open(service)?, &request.output);
     let credentials = credentials::from_header(request.header("x-registry-auth"));
     let progress = progress::layers(output.clone(), progress::PULL, Some(progress::pulling(&reference)));
@@ -43,6 +43,9 @@ fn pull(service: &Service, request: &Request, name: &str) -> Result<()> {
         }
         result => collect_on_error(&images, result.map_err(Error::from)),
     }?;
+    if !output.has_begun() {
+        output.message(&progress::pulling(&reference))?;
+    }
     record(service, "pull", &reference.familiar(), &reference.familiar());
     if !has_tag(name) && request.query.optional("tag").is_none() {
         output.message(&json!({"status": "Pulled only the tag latest: Coracle does not list a repository's tags"}))?;
@@ -51,7 +54,8 @@ fn pull(service: &Service, request: &Request, name: &str) -> Result<()> {
 }
 
 fn import(service: &Service, request: &mut Request) -> Result<()> {
-    let (name, images, mut config) = (new_name(&request.query)?, open(service)?, ImageConfig::default());
+    let (name, images, mut config) =
+        (new_name(&request.query)?, open(service)?, super::platform::for_import(&request.query)?);
     apply_changes(&mut config, &request.query)?;
     let comment = request.query.optional("message").unwrap_or("Imported from -").to_owned();
     let upload = spool(&images.store, request)?;
