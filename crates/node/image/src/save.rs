@@ -23,9 +23,13 @@ impl ImageStore {
     pub fn save(&self, images: &[(ImageRecord, Vec<Reference>)], output: impl Write) -> Result<()> {
         let _guard = self.pause_collection()?;
         let (mut blobs, mut descriptors, mut saved) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut times = BTreeMap::new();
         for (image, tags) in images {
             let manifest = self.manifest(image)?;
-            let layers = manifest.filesystem_layers(self.image_config(&image.id)?.rootfs.diff_ids.len())?;
+            let config = self.image_config(&image.id)?;
+            let created = config.created.parse::<jiff::Timestamp>().map_or(0, |time| time.as_second());
+            times.insert(&image.id, u64::try_from(created).unwrap_or(0));
+            let layers = manifest.filesystem_layers(config.rootfs.diff_ids.len())?;
             for digest in layers.iter().map(|layer| &layer.digest).chain([&image.id, &image.manifest]) {
                 blobs.insert(digest.clone(), self.archive_size(digest)?);
             }
@@ -48,24 +52,25 @@ impl ImageStore {
         for (digest, size) in &blobs {
             let path = self.blob_path(digest);
             let file = File::open(&path).context(|| format!("open {}", path.display()))?;
-            append(&mut archive, &blob_path(digest), *size, file)?;
+            append(&mut archive, &blob_path(digest), *size, times.get(digest).copied().unwrap_or(0), file)?;
         }
         let index = json!({"schemaVersion": 2, "mediaType": crate::manifest::OCI_INDEX, "manifests": descriptors});
         let layout = json!({"imageLayoutVersion": "1.0.0"});
         for (name, document) in [("index.json", index), ("manifest.json", json!(saved)), ("oci-layout", layout)] {
             let content = to_json(&document)?;
-            append(&mut archive, name, content.len() as u64, content.as_slice())?;
+            append(&mut archive, name, content.len() as u64, 0, content.as_slice())?;
         }
         Ok(archive.into_inner().and_then(|mut output| output.flush()).context(|| "write the archive".into())?)
     }
 }
 
-fn append(archive: &mut tar::Builder<impl Write>, path: &str, size: u64, content: impl Read) -> Result<()> {
+fn append(archive: &mut tar::Builder<impl Write>, path: &str, size: u64, time: u64, content: impl Read) -> Result<()> {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(tar::EntryType::Regular);
     header.set_mode(0o644);
     header.set_uid(0);
     header.set_gid(0);
+    header.set_mtime(time);
     header.set_size(size);
     Ok(archive.append_data(&mut header, path, content).context(|| "write the archive".into())?)
 }
