@@ -62,3 +62,21 @@ build_image() {
   printf 'FROM scratch\nCOPY busybox /\nCMD ["/busybox", "sleep", "3600"]\n' >context/Dockerfile
   "$coracle" build --data-dir data -t "$1" context >/dev/null 2>&1
 }
+
+# Writes the contexts `base`, for the image localhost/base, and `app`, which builds on that.
+write_build_contexts() {
+  mkdir -p base/root/bin app/src
+  cp /bin/busybox base/root/bin/
+  for applet in sh true cat mkdir; do ln -s busybox "base/root/bin/$applet"; done
+  printf 'FROM scratch\nCOPY root /\n' >base/Dockerfile
+  for index in $(seq 200); do seq "$index" 2000 >"app/src/$index.txt"; done
+  cat >app/Dockerfile <<'DOCKERFILE'
+FROM localhost/base
+WORKDIR /app
+COPY src src
+RUN cat src/* >all.txt
+RUN mkdir /data
+ENV MODE=production
+CMD ["cat", "all.txt"]
+DOCKERFILE
+}
