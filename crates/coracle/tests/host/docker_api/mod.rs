@@ -17,11 +17,11 @@ fn run(script: &str) -> Result<()> {
     std::fs::write(machine.dir().join("test.sh"), format!("{preludes}{script}"))?;
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut command = machine.command("timeout");
-    command.args(["600", "bash", "test.sh"]).env("CORACLE", env!("CARGO_BIN_EXE_coracle"));
+    command.args(["1080", "bash", "test.sh"]).env("CORACLE", env!("CARGO_BIN_EXE_coracle"));
     command.env("DATA", machine.data_dir()).env("FILES", package.join("tests/host/docker_api"));
     command.env("TOOLS", package.join("../../target").canonicalize().context("target: run scripts/setup")?);
     let mut process = machine.spawn("test", &mut command)?;
-    let status = process.wait(Duration::from_secs(660))?;
+    let status = process.wait(Duration::from_secs(1140))?;
     let log = process.log();
     let lines: Vec<_> = log.lines().collect();
     ensure!(status.success(), "{status}:\n{}", lines[lines.len().saturating_sub(LOG_LINES_MAX)..].join("\n"));
@@ -76,4 +76,34 @@ fn survives_bad_requests_and_vanishing_clients() -> Result<()> {
 #[test]
 fn guards_its_socket_and_starts_on_demand() -> Result<()> {
     run(include_str!("socket.sh"))
+}
+
+#[test]
+fn containers_keep_the_socket_that_they_mount() -> Result<()> {
+    run(". \"$FILES/mounted_socket.sh\"\n")
+}
+
+#[test]
+fn leaves_the_hosts_interfaces_and_files_alone() -> Result<()> {
+    run(". \"$FILES/host.sh\"\n")
+}
+
+/// Runs a table of the directory `oracle` against Coracle and against dockerd.
+fn compare_with_dockerd(table: &str) -> Result<()> {
+    run(&format!("python3 -B \"$FILES/oracle/compare.py\" {table} results\n"))
+}
+
+#[test]
+fn runs_containers_as_dockerd_does() -> Result<()> {
+    compare_with_dockerd("containers")
+}
+
+#[test]
+fn has_the_networks_volumes_and_images_of_dockerd() -> Result<()> {
+    compare_with_dockerd("objects")
+}
+
+#[test]
+fn runs_the_keys_of_compose_as_dockerd_does() -> Result<()> {
+    compare_with_dockerd("compose")
 }

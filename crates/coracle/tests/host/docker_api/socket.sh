@@ -5,8 +5,6 @@ service_at() { "$CORACLE" system service --data-dir "$DATA" "$@"; }
 exits 1 "Docker's own socket" service_at unix:///run/docker.sock
 exits 125 'only on a Unix socket' service_at tcp://127.0.0.1:2375
 serve
-exits 125 'does not exist: mount the socket' docker run --rm -v /run/docker.sock:/socket busybox true
-[[ ! -e /run/docker.sock ]]
 exits 1 'another process is listening' service_at "$SOCKET"
 exits 7 '' as_user 4321
 kill $service

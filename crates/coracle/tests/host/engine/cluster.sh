@@ -32,7 +32,10 @@ kubectl delete pod pod --grace-period 1
 # The runtime collects unused layers when it starts. The containers hold the only reference to theirs.
 exits 1 'container' c rmi busybox
 eventually 'is used by container' c image rm busybox
+c stop -t 0 web
 c rmi -f busybox
+c start web
+pid=$(field web .State.Pid)
 kill -TERM $cluster
 wait $cluster
 up

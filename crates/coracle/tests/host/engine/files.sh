@@ -18,7 +18,7 @@ exits 0 '^Deleted Volumes:.kept' c volume prune -af
 
 c run -d --name base -e KEPT=1 -v /data busybox sh -c "echo new > /tmp/new; rm /bin/vi; echo x >> /etc/hosts; $IDLE" > /dev/null
 eventually ready c logs base
-prints $'C /bin\nD /bin/vi\nC /tmp\nA /tmp/new' c diff base
+prints $'C /bin\nD /bin/vi\nA /data\nC /tmp\nA /tmp/new' c diff base
 
 mkdir -p tree/sub
 echo leaf > tree/sub/leaf

@@ -48,6 +48,9 @@ mount --bind resolv.conf /etc/resolv.conf
 "${dns[@]}" &
 eventually 203.0.113.7 c exec proxy nslookup -type=a outside.test
 exits 1 SERVFAIL c exec db nslookup -type=a outside.test
+# Nor is the host asked for a container that sends its traffic elsewhere, as into a VPN.
+exits 1 SERVFAIL c run --rm --network front --cap-add NET_ADMIN busybox \
+    sh -c 'ip address add 10.77.0.2/24 dev eth0 && ip route replace default via 10.77.0.1 && nslookup -type=a outside.test'
 kill $!
 nsenter -t "$(field proxy .State.Pid)" -n "${dns[@]}" &
 eventually 203.0.113.7 c run --rm --network front --dns "$(address proxy front)" busybox nslookup -type=a outside.test

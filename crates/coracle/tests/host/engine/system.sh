@@ -32,7 +32,7 @@ c run --name short --log-opt max-size=32k --log-opt max-file=2 busybox seq 20000
 lines=$(c logs short | wc -l)
 ((lines > 1000 && lines < 2000)) || fail "the log has $lines lines"
 prints 20000 c logs --tail 1 short
-exits 125 'log driver "syslog" is not supported' c run --log-driver syslog busybox true
+exits 125 'log driver "loki" is not supported' c run --log-driver loki busybox true
 
 c network create unused
 prints '3 1 2' c info -f '{{.Containers}} {{.ContainersRunning}} {{.Images}}'

@@ -5,6 +5,7 @@ usage: compare.py TABLE DIRECTORY    An engine whose results are in DIRECTORY al
 
 import difflib
 import json
+import os
 import re
 import subprocess
 import sys
@@ -20,7 +21,7 @@ VARIABLES = [
     (r"/[^ \"]*/(dockerd/data|coracle/data/engine)/", "DATA/"),
     (r"\b[0-9a-f]{64}\b", "ID"),
     (r"\b[0-9a-f]{12}\b", "SHORT-ID"),
-    (r"\b2\d{3}-\d\d-\d\dT[\d:.]+Z", "TIME"),
+    (r"2\d{3}-\d\d-\d\dT[\d:.]+Z", "TIME"),
     (r"\b172\.(1[6-9]|2\d|3[01])\.\d+\.\d+(/\d+)?", "ADDRESS"),
     (r"\b02:42:ac(:[0-9a-f]{2}){3}", "MAC"),
     (r"(\.(Pid|Created) = )\d+", r"\1NUMBER"),
@@ -47,9 +48,11 @@ def mask(line: str) -> str:
 
 def flatten(value: object, path: str = "") -> Iterator[str]:
     """Gives a line for each field. As for Docker's client, an empty field is the same as none."""
-    if isinstance(value, dict):
+    if isinstance(value, dict) and path == ".Containers":
+        yield from flatten(sorted(value.values(), key=lambda endpoint: endpoint["Name"]), f"{path}.ID")
+    elif isinstance(value, dict):
         for key, field in sorted(value.items()):
-            is_set = path.endswith((".Volumes", "Ports", ".Labels", ".Tmpfs"))
+            is_set = path.endswith(("Config.Volumes", "Ports", ".Labels", ".Tmpfs"))
             yield from flatten(field or is_set, f"{path}.{key}")
     elif isinstance(value, list) and UNORDERED.search(path):
         labels = [item.get("Destination", "") if isinstance(item, dict) else "" for item in value]
@@ -79,10 +82,22 @@ def explains(difference: dict, row: str, line: str) -> bool:
     return any(part in row and re.search(pattern, line) for part, pattern in difference["allows"])
 
 
+def check_manual(intended: list[dict]) -> None:
+    page = HERE.parents[5] / "docs/guides/docker-api.md"
+    items = "".join(f"- {difference['text']}".replace("\n", "\n  ") + "\n" for difference in intended)
+    before, marker, rest = page.read_text().partition("<!-- generated from differences.toml -->\n\n")
+    expected = before + marker + items + rest[rest.index("\n\n") + 1 :]
+    if os.environ.get("UPDATE_EXPECT"):
+        page.write_text(expected)
+    if page.read_text() != expected:
+        sys.exit(f"{page} has another list of differences: run this test with UPDATE_EXPECT=1")
+
+
 def main(name: str, directory: Path) -> None:
     table = HERE / f"{name}.txt"
     intended = tomllib.loads((HERE / "differences.toml").read_text())["difference"]
     unseen = {difference["text"] for difference in intended if difference["seen_in"] == name}
+    check_manual(intended)
     record(table, directory)
 
     report = []

@@ -14,7 +14,7 @@ services:
     healthcheck: {test: "true", interval: 1h, timeout: 1m, retries: 2, start_period: 1h, start_interval: 100ms}
     label_file: vars
     labels: {a: b}
-    logging: {driver: local, options: {max-size: 1m, tag: "{{.Name}}"}}
+    logging: {driver: json-file, options: {max-size: 1m, tag: "{{.Name}}"}}
     network_mode: none
     platform: linux
     post_start: [{command: touch /started, user: root}]
@@ -26,6 +26,7 @@ services:
     stop_signal: SIGHUP
     tty: true
     user: app
+    volumes: [{type: tmpfs, target: /t, tmpfs: {size: 1m}}]
     working_dir: /seed
   limits:
     <<: *idle
@@ -59,7 +60,7 @@ services:
     secrets: [key]
     shm_size: 2m
     tmpfs: ["/scratch:size=1m"]
-    volumes: ["data:/seed", "fast:/fast", "./host:/host:ro", /anonymous, {type: tmpfs, target: /t, tmpfs: {size: 1m}}]
+    volumes: ["data:/seed", "fast:/fast", "./host:/host:ro", /anonymous]
   web:
     <<: *idle
     depends_on: {process: {condition: service_healthy}}

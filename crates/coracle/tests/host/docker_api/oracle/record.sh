@@ -16,13 +16,17 @@ dnsmasq --conf-file=/dev/null --no-resolv --no-hosts --pid-file= --bind-interfac
     --host-record=outside.test,192.0.2.77 --local=/#/
 
 if [[ $engine == dockerd ]]; then
-    "$HERE/../../../../../../scripts/dockerd" "$directory/data" /run/api.sock &
+    "$HERE/../../../../../../scripts/dockerd" "$directory/data" /run/api.sock 2> >(grep -v level=info >&2) &
 else
     "$CORACLE" system service --data-dir "$directory/data" /run/api.sock &
 fi
 service=$!
 
-docker() { timeout 120 "$TOOLS/docker-cli/usr/bin/docker" "$@"; }
+docker() {
+    # The client would ask for an image of Docker Hub after any 404.
+    [[ $1 != run && $1 != create ]] || set -- "$1" --pull never "${@:2}"
+    timeout 120 "$TOOLS/docker-cli/usr/bin/docker" "$@"
+}
 compose() { timeout 300 "$TOOLS/conda-forge/bin/docker-compose" --progress quiet --project-directory . -f "$HERE/compose.yaml" "$@"; }
 request() { curl -sS --max-time 120 --unix-socket /run/api.sock -X "$1" "http://docker/v1.45$2" ${3:+--json "$3"} "${@:4}"; }
 # api METHOD PATH [BODY]: prints the status code, and the body unless it is an error's message.
@@ -32,8 +36,10 @@ create() { request POST /containers/create "{\"Image\":\"box\",${2:+$2,}\"HostCo
 # try FLAG... IMAGE COMMAND...: runs a container, and describes it.
 try() { docker run --name try "$@"; echo "exit code $?"; request GET /containers/try/json; request DELETE '/containers/try?v=1' > /dev/null; }
 # idle NAME FLAG...: starts a container that serves /etc on port 80.
-idle() { docker run -d --init --name "$@" box serve && await docker exec "$1" test -e /dev/ready; }
+idle() { must docker run -d --init --name "$@" box serve && must await docker exec "$1" test -e /dev/ready; }
 await() { local end=$((SECONDS + 120)); until "$@" &> /dev/null; do ((SECONDS < end)) || return; sleep 0.1; done; }
+# must COMMAND: later rows depend on it, so it is a difference even if it fails with both engines.
+must() { "$@" || { echo "failed with $engine: $*"; false; }; }
 is() { [[ $(docker inspect -f "{{$2}}" "$1") == "$3" ]]; }
 get() { curl -fsS --max-time 60 "http://$1/group"; }
 remove_all() { docker ps -aq | xargs -r "$TOOLS/docker-cli/usr/bin/docker" rm -fv > /dev/null; }

@@ -16,7 +16,7 @@ for topic; do
             grep -s . memory/memory.limit_in_bytes memory/memory.memsw.limit_in_bytes cpu/cpu.cfs_quota_us cpu/cpu.cfs_period_us \
                 cpu/cpu.shares cpuset/cpuset.cpus pids/pids.max memory.max memory.swap.max cpu.max cpuset.cpus pids.max
             ;;
-        /*) awk -v path="$topic" '$2 == path { print $3, $4 }' /proc/mounts | tail -n 1
+        /*) awk -v path="$topic" '$2 == path { print $3, $4 }' /proc/mounts
             find "$topic" -exec stat -c '%N %F %a %u:%g' {} + | sort ;;
     esac | sed "s|^|$topic: |"
 done
