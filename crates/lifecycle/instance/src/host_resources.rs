@@ -150,10 +150,10 @@ async fn names_on_host() -> Result<Vec<String>> {
 /// Returns the instance that a host resource of this name belongs to.
 fn instance_of(name: &str) -> Option<String> {
     let is_hash = |text: &str| text.len() == HASH_LENGTH && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if name == "coracle0" {
+    if name == "coracle0" || name == "cnidns0" {
         return Some("coracle".to_owned());
     }
-    if let Some(hash) = name.strip_prefix("cor").filter(|hash| is_hash(hash)) {
+    if let Some(hash) = name.strip_prefix("cor").or(name.strip_prefix("cnidns")).filter(|hash| is_hash(hash)) {
         return Some(format!("coracle-{hash}"));
     }
     let hash = name.strip_prefix("coracle-").and_then(|rest| rest.get(..HASH_LENGTH)).filter(|hash| is_hash(hash));
@@ -177,7 +177,7 @@ pub async fn remove_node_resources(cluster: &HostCluster) -> Result<Vec<String>>
     }
     leftovers.extend(remove_policy_rules(&names, &host).await);
     leftovers.extend(remove_load_balancer(&names).await);
-    let network = coracle_network::reset(&names.network_config(), &host).await;
+    let network = crate::bridge::reset_network(&names, &host).await;
     leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.reason)));
     leftovers.extend(remove_dir(&names.run_dir));
     Ok(leftovers)

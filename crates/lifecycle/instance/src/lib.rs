@@ -3,6 +3,7 @@
 //! Several clusters can share a host, each under an instance name that is derived from its data directory. The crates that
 //! start, join and remove a cluster agree on all of this here.
 
+pub mod bridge;
 pub mod cluster_network;
 pub mod configs;
 pub mod dns_probe;

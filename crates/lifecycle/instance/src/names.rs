@@ -47,6 +47,13 @@ impl HostNames {
         }
     }
 
+    /// Returns the name of the bridge under `--network cni`, where its address is the same on every node. Calico does not
+    /// take the address of a link named `cni*` for the node's.
+    #[must_use]
+    pub fn cni_bridge(&self) -> String {
+        format!("cnidns{}", self.netns_prefix.strip_prefix("coracle-").unwrap_or("0"))
+    }
+
     /// Returns the pod network's configuration, without CIDRs.
     pub fn network_config(&self) -> coracle_network::Config {
         coracle_network::Config {

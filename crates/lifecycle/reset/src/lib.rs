@@ -172,15 +172,14 @@ fn recorded_plugins(data_dir: &DataDir) -> Arc<dyn coracle_cri::PodNetwork> {
 async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Names) -> Result<Vec<String>> {
     let mut leftovers = remote_runtime::release(data_dir, &names.host).await;
     let host = Arc::new(Kernel::new().context("open netlink")?);
-    let network_config = network_config(names);
     let shim = std::env::current_exe().context("find this binary")?;
-    match Network::start(network_config.clone(), host.clone()).await {
+    let network = match names.cni_cidrs {
+        Some(_) => Ok(recorded_plugins(data_dir)),
+        None => Network::start(network_config(names), host.clone()).await.map(|it| it as Arc<dyn coracle_cri::PodNetwork>),
+    };
+    match network {
         Ok(_) if !data_dir.node().exists() => {}
         Ok(network) => {
-            let network: Arc<dyn coracle_cri::PodNetwork> = match names.cni_cidrs {
-                Some(_) => recorded_plugins(data_dir),
-                None => network,
-            };
             let images = open_images(data_dir, Default::default()).await.context("open the images")?;
             let runtime = Runtime::start(runtime_config(data_dir, &shim, &names.host), images, network).await;
             match runtime {
@@ -206,7 +205,7 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
     }
     leftovers.extend(host_resources::remove_policy_rules(&names.host, &host).await);
     leftovers.extend(host_resources::remove_load_balancer(&names.host).await);
-    let network = coracle_network::reset(&network_config, &*host).await;
+    let network = coracle_instance::bridge::reset_network(&names.host, &host).await;
     leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.reason)));
     leftovers.extend(host_resources::unmount_volumes(data_dir));
     Ok(leftovers)

@@ -104,6 +104,7 @@ impl NodeHost {
         let host = Arc::new(Kernel::new().context("open netlink")?);
         let (guard, ran_before) = (&config.options.host_guard, config.data_dir.node().join("runtime").exists());
         let network = coracle_network::Config {
+            bridge: coracle_instance::bridge::choose(names, &host).await?,
             host_sockets: guarded_sockets(config, names),
             reserved_ports: host_guard::reserved_ports(&config.settings)?,
             redirectable_ports: guard.redirectable_ports.clone(),

@@ -52,5 +52,5 @@ pub use forwarding::enable_forwarding;
 pub use host_access::OpenToPods;
 pub use names::veth_name;
 pub use network::Network;
-pub use reset::{Leftover, reset};
+pub use reset::{Leftover, remove_links, reset};
 pub use rules::HOST_PORT_MAPS;

@@ -20,11 +20,7 @@ pub struct Leftover {
 /// sysctls. A failure is reported and does not stop the remaining steps. Only the names and the state directory of the
 /// config are used.
 pub async fn reset(config: &Config, host: &dyn HostNet) -> Vec<Leftover> {
-    overlay::bgp::withdrawal::withdraw(&overlay::names::Names::of(config)).await;
-    let mut leftovers = Vec::new();
-    for error in overlay::firewall::remove_all(host, &overlay::names::Names::of(config)).await {
-        leftovers.push(Leftover { what: "the network between nodes".to_owned(), reason: error.to_string() });
-    }
+    let mut leftovers = remove_links(config, host).await;
     for family in [Family::Ip, Family::Ip6] {
         let removed = host.apply(family, &config.table, &[Change::DeleteTable]).await;
         record_failure(&mut leftovers, format!("nftables table {family} {}", config.table), removed);
@@ -33,6 +29,17 @@ pub async fn reset(config: &Config, host: &dyn HostNet) -> Vec<Leftover> {
             let removed = host.apply(family, &table, &[Change::DeleteTable]).await;
             record_failure(&mut leftovers, format!("nftables table {family} {table}"), removed);
         }
+    }
+    restore_sysctls(config, host, &mut leftovers).await;
+    leftovers
+}
+
+/// Like [`reset`], but leaves the node's own tables and the sysctls.
+pub async fn remove_links(config: &Config, host: &dyn HostNet) -> Vec<Leftover> {
+    overlay::bgp::withdrawal::withdraw(&overlay::names::Names::of(config)).await;
+    let mut leftovers = Vec::new();
+    for error in overlay::firewall::remove_all(host, &overlay::names::Names::of(config)).await {
+        leftovers.push(Leftover { what: "the network between nodes".to_owned(), reason: error.to_string() });
     }
     let withdrawn = host.withdraw(&config.bridge).await;
     record_failure(
@@ -51,7 +58,6 @@ pub async fn reset(config: &Config, host: &dyn HostNet) -> Vec<Leftover> {
     }
     let removed = host.delete_link(&config.bridge).await;
     record_failure(&mut leftovers, format!("link {}", config.bridge), removed.map(|_| ()));
-    restore_sysctls(config, host, &mut leftovers).await;
     leftovers
 }
 

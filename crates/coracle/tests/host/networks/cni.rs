@@ -31,6 +31,8 @@ fn run_plugins(a: &mut Host) -> Result<()> {
     let ready =
         |field| format!("kubectl get node a -o jsonpath='{{.status.conditions[?(@.type==\"Ready\")].{field}}}'");
     a.prints(&(ready("message") + " | grep -c 'no CNI configuration in .*: install a network plugin'"), "1")?;
+    // Calico takes the node's address from a link of any other name.
+    a.prints("ip -o -4 address | awk '$2 !~ /^(lo|cni)/ { print $2 }'", "eth0")?;
     let mut on_host = server("on-host", "a");
     on_host["spec"]["hostNetwork"] = json!(true);
     apply(a, &[on_host])?;
@@ -60,7 +62,7 @@ fn run_plugins(a: &mut Host) -> Result<()> {
     gets(a, "client", "web", "web")?;
     a.prints("curl -s 192.0.2.11:8080", "web")?;
     a.prints(
-        "tc qdisc | grep -o 'rate [^ ]*'; ip -brief link show master $(ip -brief link | grep -om1 '^cor[^ ]*')",
+        "tc qdisc | grep -o 'rate [^ ]*'; ip -brief link show master $(ip -brief link | grep -om1 '^cnidns[^ ]*')",
         "rate 100Mbit",
     )?;
     a.prints(
@@ -81,6 +83,7 @@ fn run_plugins(a: &mut Host) -> Result<()> {
     a.prints(&format!("kubectl exec client -- true && {addresses}"), "1")?;
     a.stop()?;
     a.sh("coracle reset --data-dir data --yes")?;
+    a.prints("ip link show type bridge", "")?;
     a.prints(addresses, "0")
 }
 

@@ -21,7 +21,8 @@ impl NodeRollback {
     pub async fn begin(data_dir: &DataDir, settings: &ClusterSettings) -> Result<Self> {
         let names = HostNames::of(&settings.instance);
         let host = Kernel::new().context("open netlink")?;
-        let had_network = host.routes().await?.iter().any(|route| route.device == names.bridge);
+        let had_network =
+            host.routes().await?.iter().any(|route| route.device == names.bridge || route.device == names.cni_bridge());
         coracle_instance::host_resources::record_data_dir(&names.run_dir, data_dir.root())?;
         Ok(Self { data_dir: data_dir.clone(), instance: settings.instance.clone(), host, had_network })
     }
@@ -52,7 +53,7 @@ impl NodeRollback {
         if let Err(error) = coracle_proxy::reset(&names.proxy_config(""), &self.host).await {
             tracing::warn!(%error, "failed to remove the Service rules after a failed start");
         }
-        for left in coracle_network::reset(&names.network_config(), &self.host).await {
+        for left in coracle_instance::bridge::reset_network(&names, &self.host).await {
             tracing::warn!(
                 what = left.what,
                 why = left.reason,
