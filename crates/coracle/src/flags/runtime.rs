@@ -38,6 +38,9 @@ pub struct HandlerFlags {
     /// crun=/usr/bin/crun. May be repeated.
     #[arg(long, value_name = "NAME=PROGRAM")]
     runtime_handler: Vec<String>,
+    /// The handler of --runtime-handler that runs new pods without a RuntimeClass [default: the built-in runtime].
+    #[arg(long, value_name = "NAME")]
+    default_runtime_handler: Option<String>,
 }
 
 impl RuntimeFlags {
@@ -80,6 +83,10 @@ impl HandlerFlags {
                 all.insert(name.to_owned(), program.to_owned()).is_none(),
                 "--runtime-handler {name} is given twice"
             );
+        }
+        if let Some(name) = self.default_runtime_handler.as_deref().filter(|name| !["", "coracle"].contains(name)) {
+            let missing = || format!("--default-runtime-handler {name} needs --runtime-handler {name}=PROGRAM");
+            all.insert(String::new(), all.get(name).with_context(missing)?.clone());
         }
         Ok(all)
     }
@@ -135,6 +142,7 @@ mod tests {
             ("--container-runtime-endpoint=tcp://a:1", "must be unix://"),
             ("--image-service-endpoint=/a", "requires --container-runtime-endpoint"),
             ("--cgroup-driver=none", "must be cgroupfs or systemd"),
+            ("--default-runtime-handler=nvidia", "needs --runtime-handler nvidia="),
             ("--runtime-handler=runc", "expected NAME=PROGRAM"),
             ("--runtime-handler=Runc=/bin/sh", "RFC 1123"),
             ("--runtime-handler=runc=runc", "absolute path"),

@@ -16,7 +16,11 @@ impl Runtime {
         let names = OWN_NAMES.into_iter().filter(|name| !configured.contains_key(*name));
         let handlers = names.map(|name| RuntimeHandler { name: name.to_owned(), features: own });
         let features = RuntimeFeatures { user_namespaces: false, ..own };
-        handlers.chain(configured.keys().map(|name| RuntimeHandler { name: name.clone(), features })).collect()
+        let mut all = Vec::from_iter(
+            handlers.chain(configured.keys().map(|name| RuntimeHandler { name: name.clone(), features })),
+        );
+        all.sort_by_key(|handler| !handler.name.is_empty());
+        all
     }
 
     /// Returns the OCI runtime of a new sandbox, or `None` for this runtime.
