@@ -28,6 +28,9 @@ pub struct RuntimeFlags {
     /// Cgroup driver of that runtime, cgroupfs or systemd, unless it reports its own [default: cgroupfs].
     #[arg(long, value_name = "DRIVER")]
     cgroup_driver: Option<CgroupDriver>,
+    /// Cgroup in which `kubepods` is created [default: /, or for another --data-dir a cgroup that is named after it].
+    #[arg(long, value_name = "CGROUP")]
+    cgroup_root: Option<String>,
     #[command(flatten)]
     handlers: HandlerFlags,
 }
@@ -51,6 +54,7 @@ impl RuntimeFlags {
         let image_socket = endpoint("--image-service-endpoint", &self.image_service_endpoint)?;
         let request_timeout = self.runtime_request_timeout.filter(|timeout| !timeout.is_zero());
         let oci_runtimes = self.handlers.oci_runtimes()?;
+        let cgroup_root = self.cgroup_root.as_deref().filter(|path| !path.is_empty()).map(cgroup).transpose()?;
         let Some(socket) = endpoint("--container-runtime-endpoint", &self.container_runtime_endpoint)? else {
             ensure!(image_socket.is_none(), "--image-service-endpoint requires --container-runtime-endpoint");
             // The configuration files of other kubelets have these.
@@ -62,7 +66,7 @@ impl RuntimeFlags {
             if request_timeout.is_some_and(|timeout| timeout != REQUEST_TIMEOUT) {
                 tracing::warn!("--runtime-request-timeout has no effect without --container-runtime-endpoint");
             }
-            return Ok(RuntimeOptions { oci_runtimes, ..RuntimeOptions::default() });
+            return Ok(RuntimeOptions { cgroup_root, oci_runtimes, ..RuntimeOptions::default() });
         };
         ensure!(
             oci_runtimes.is_empty(),
@@ -70,7 +74,7 @@ impl RuntimeFlags {
         );
         let image_socket = image_socket.unwrap_or_else(|| socket.clone());
         let remote = RemoteConfig { socket, image_socket, request_timeout: request_timeout.unwrap_or(REQUEST_TIMEOUT) };
-        Ok(RuntimeOptions { remote: Some(remote), cgroup_driver: self.cgroup_driver, oci_runtimes })
+        Ok(RuntimeOptions { remote: Some(remote), cgroup_driver: self.cgroup_driver, cgroup_root, oci_runtimes })
     }
 }
 
@@ -97,6 +101,14 @@ pub fn socket(flag: &str, text: &str) -> Result<PathBuf> {
     let path = Path::new(text.strip_prefix("unix://").unwrap_or(text));
     ensure!(path.is_absolute(), "{flag} {text:?}: must be unix:// and the absolute path of a socket");
     Ok(path.to_owned())
+}
+
+fn cgroup(path: &str) -> Result<String> {
+    ensure!(
+        !path.split('/').any(|name| name == "." || name == ".."),
+        "--cgroup-root {path:?}: must not contain . or .."
+    );
+    Ok(CgroupDriver::Cgroupfs.path(path))
 }
 
 fn handler(item: &str) -> Result<(&str, &Path)> {
@@ -141,6 +153,7 @@ mod tests {
         for (arguments, message) in [
             ("--container-runtime-endpoint=tcp://a:1", "must be unix://"),
             ("--image-service-endpoint=/a", "requires --container-runtime-endpoint"),
+            ("--cgroup-root=/a/..", "must not contain"),
             ("--cgroup-driver=none", "must be cgroupfs or systemd"),
             ("--default-runtime-handler=nvidia", "needs --runtime-handler nvidia="),
             ("--runtime-handler=runc", "expected NAME=PROGRAM"),

@@ -281,7 +281,8 @@ fn check_node_flags(cluster: &Cluster) {
     let settings = std::fs::read(cluster.scratch().join("data/cluster.json")).expect("settings");
     let settings: coracle_json::Value = coracle_json::from_slice(&settings).expect("JSON");
     let cgroups = coracle_host::cgroup::Cgroups::discover().expect("cgroups");
-    let group = cgroups.group(settings["instance"].as_str().expect("instance")).expect("cgroup");
+    let group =
+        cgroups.group(&format!("{}/kubepods", settings["instance"].as_str().expect("instance"))).expect("cgroup");
     let limit = i64::try_from(coracle_host::info::machine().memory - (256 << 20)).expect("bytes");
     wait_for("the memory limit of all pods", WAIT_MAX, || (group.limits().memory == limit).then_some(()));
 }

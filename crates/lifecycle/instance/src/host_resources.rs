@@ -11,7 +11,7 @@ use coracle_host::cgroup::Cgroups;
 use coracle_host_net::{HostNet as _, Kernel};
 use coracle_nft::Family;
 
-use crate::{HostNames, reservations};
+use crate::{HostNames, pod_cgroups, reservations};
 
 /// File in a cluster's `/run` directory that holds the path of its data directory.
 const DATA_DIR_FILE: &str = "data-dir";
@@ -91,7 +91,7 @@ pub fn check_volumes_unused(data_dir: &DataDir, instance: &str) -> Result<()> {
         if other == instance || instance_of(&other).as_ref() != Some(&other) {
             continue;
         }
-        let pids = groups.group(&HostNames::of(&other).cgroup_root)?.pids();
+        let pids = pod_cgroups::pids(&groups, &HostNames::of(&other))?;
         if coracle_host::mount::is_in_containers(&volumes, &pids)? {
             let user = recorded_data_dir(&other).map_or(other, |path| path.display().to_string());
             anyhow::bail!(
@@ -168,6 +168,8 @@ fn instance_of(name: &str) -> Option<String> {
 /// Removes a stopped cluster's pods, mounts and network. Returns what could not be removed.
 pub async fn remove_node_resources(cluster: &HostCluster) -> Result<Vec<String>> {
     let names = HostNames::of(&cluster.instance);
+    // `remove_run_dir` tries again, and reports a failure.
+    let _ = pod_cgroups::remove(&names);
     let mut leftovers =
         coracle_runtime::remove_leftovers(&names.cgroup_root, &cluster.instance, std::slice::from_ref(&names.run_dir));
     leftovers.extend(cluster.data_dir.iter().flat_map(|root| unmount_volumes(&DataDir::new(root))));
@@ -179,8 +181,13 @@ pub async fn remove_node_resources(cluster: &HostCluster) -> Result<Vec<String>>
     leftovers.extend(remove_load_balancer(&names).await);
     let network = crate::bridge::reset_network(&names, &host).await;
     leftovers.extend(network.into_iter().map(|leftover| format!("{}: {}", leftover.what, leftover.reason)));
-    leftovers.extend(remove_dir(&names.run_dir));
+    leftovers.extend(remove_run_dir(&names));
     Ok(leftovers)
+}
+
+/// Removes the cluster's directory below `/run`, unless it records pods that cannot be killed. Returns what is left.
+pub fn remove_run_dir(names: &HostNames) -> Option<String> {
+    pod_cgroups::remove(names).err().map(|error| format!("{error:#}")).or_else(|| remove_dir(&names.run_dir))
 }
 
 /// Removes a directory. Returns what could not be removed.

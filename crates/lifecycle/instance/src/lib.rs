@@ -13,6 +13,7 @@ pub mod host_resources;
 pub mod names;
 pub mod nodes;
 mod options;
+pub mod pod_cgroups;
 pub mod remote_runtime;
 pub mod reservations;
 mod scope;

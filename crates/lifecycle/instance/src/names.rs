@@ -22,7 +22,7 @@ pub struct HostNames {
     pub policy_table: String,
     /// The nftables table of the load balancer.
     pub load_balancer_table: String,
-    /// Parent of all pod cgroups, such as `/coracle`.
+    /// The instance's own cgroup, such as `/coracle`. See [`crate::pod_cgroups`] for those of pods.
     pub cgroup_root: String,
     /// Directory of sockets and other state that does not survive a reboot.
     pub run_dir: std::path::PathBuf,

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use coracle_bootstrap::DataDir;
-use coracle_cri::{CgroupDriver, RuntimeService as _};
+use coracle_cri::RuntimeService as _;
 use coracle_cri_grpc::{RemoteConfig, RemoteRuntime};
-use coracle_kubelet::CgroupTree;
 use serde::{Deserialize, Serialize};
 
 use crate::HostNames;
@@ -61,8 +60,7 @@ fn path(data_dir: &DataDir) -> PathBuf {
 /// removed.
 pub async fn release(data_dir: &DataDir, names: &HostNames) -> Vec<String> {
     let Some(record) = Record::load(data_dir, names) else { return Vec::new() };
-    let trees =
-        [CgroupDriver::Cgroupfs, CgroupDriver::Systemd].map(|driver| CgroupTree::new(&names.cgroup_root, driver));
+    let trees = crate::pod_cgroups::trees(names);
     let pods_dir = crate::reservations::kubelet_dir(data_dir).join("pods");
     let is_own = |uid: &str| pods_dir.join(uid).is_dir() || trees.iter().any(|tree| tree.has_pod(uid));
     let removed = remove_pods(&record.socket, is_own).await;

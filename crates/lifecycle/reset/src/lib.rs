@@ -10,7 +10,7 @@ use coracle_bootstrap::{
 };
 use coracle_host_net::Kernel;
 use coracle_instance::configs::{network_config, open_images, proxy_config, runtime_config};
-use coracle_instance::host_resources::{self, remove_dir};
+use coracle_instance::host_resources::{self};
 use coracle_instance::reservations::{self, Logs};
 use coracle_instance::{HostCluster, HostNames, Names, instance_name, is_root, remote_runtime};
 use coracle_network::Network;
@@ -125,7 +125,7 @@ fn own_settings(data_dir: &DataDir) -> Result<Option<ClusterSettings>> {
 /// Fails if a process has survived the kill. It may still write to its volumes.
 fn check_pods_ended(instance: &str) -> Result<()> {
     let Ok(groups) = coracle_host::cgroup::Cgroups::discover() else { return Ok(()) };
-    match groups.group(&HostNames::of(instance).cgroup_root)?.pids().last() {
+    match coracle_instance::pod_cgroups::pids(&groups, &HostNames::of(instance))?.last() {
         Some(pid) => anyhow::bail!(
             "no volume was removed: process {pid} of a pod cannot be killed; run this again once it has exited"
         ),
@@ -159,7 +159,7 @@ async fn reset_host(data_dir: &DataDir, settings: &ClusterSettings) -> Result<Ve
     if is_root() && (data_dir.claims().exists() || data_dir.node().exists() || names.host.run_dir.exists()) {
         leftovers.extend(reservations::release(Some(data_dir), &settings.instance, Logs::Remove).await);
     }
-    leftovers.extend(remove_dir(&names.host.run_dir));
+    leftovers.extend(host_resources::remove_run_dir(&names.host));
     Ok(leftovers)
 }
 
@@ -194,7 +194,8 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
             leftovers.extend(coracle_runtime::remove_leftovers(&names.host.cgroup_root, &settings.instance, &dirs));
         }
     }
-    // Only the empty QoS cgroups remain.
+    // Only the empty QoS cgroups remain. `remove_run_dir` reports a failure.
+    let _ = coracle_instance::pod_cgroups::remove(&names.host);
     let group =
         coracle_host::cgroup::Cgroups::discover().and_then(|groups| groups.group(&names.host.cgroup_root)?.remove());
     if let Err(error) = group {

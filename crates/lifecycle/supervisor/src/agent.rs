@@ -329,6 +329,9 @@ async fn start_kubelet(
         options.shim.clone(),
         &names.host.run_dir,
     );
+    // The added nodes of `up --nodes` have the flags and the cgroups of the first one's host.
+    let is_added = coracle_instance::names::cluster_of(&config.data_dir).is_some();
+    let cgroup_root = options.runtime.cgroup_root.as_deref().filter(|_| !is_added);
     let settings = coracle_kubelet::Config {
         exporter: Some(Arc::new(exporter)),
         upgrader: Some(upgrade),
@@ -344,7 +347,7 @@ async fn start_kubelet(
         listener: Some(host.reservations.kubelet_listener.clone()),
         host_sockets: host_sockets(config, names),
         tls: Some(tls),
-        cgroup_root: names.host.cgroup_root.trim_start_matches('/').to_owned(),
+        cgroup_root: coracle_instance::pod_cgroups::claim(&names.host, cgroup_root)?,
         cgroup_driver: node_runtime.cgroup_driver(),
         node_credentials: options.registries.node_credentials.clone(),
         credential_providers: options.registries.credential_providers.clone(),

@@ -61,6 +61,15 @@ impl CgroupTree {
         classes.into_iter().any(|class| groups.group(&self.pod_path(class, uid)).is_ok_and(|group| group.exists()))
     }
 
+    /// Returns whether any pod has a cgroup in this tree. Those of a tree below it do not count.
+    #[must_use]
+    pub fn has_pods(&self) -> bool {
+        let Ok(groups) = Cgroups::discover() else { return false };
+        let classes = [QosClass::Guaranteed, QosClass::Burstable, QosClass::BestEffort];
+        let classes = classes.into_iter().filter_map(|class| groups.group(&self.class_path(class)).ok());
+        classes.flat_map(|class| class.children()).any(|name| name.starts_with("pod") || name.contains("-pod"))
+    }
+
     /// Removes a pod's cgroup, whatever its class, and kills what is left in it.
     pub(crate) fn remove_pod(&self, uid: &str) -> Result<()> {
         let classes = [QosClass::Guaranteed, QosClass::Burstable, QosClass::BestEffort];

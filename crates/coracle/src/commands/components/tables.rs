@@ -207,7 +207,7 @@ pub const SCHEDULER_FILE: ConfigFile = ConfigFile {
 
 const KUBELET_ONLY: &[Unsupported] = &[
     warn(&["pod-infra-container-image"], &[], "the runtime chooses the image of sandboxes"),
-    warn(&["cgroup-root", "kubelet-cgroups", "runtime-cgroups"], &[], "cgroups are named after --data-dir"),
+    warn(&["kubelet-cgroups", "runtime-cgroups"], &[], "cgroups are named after --data-dir"),
     warn(&["root-dir"], &["/var/lib/kubelet"], "the files of pods are in --data-dir"),
     warn(&["fail-swap-on", "fail-cgroupv1"], &["false"], "the kubelet starts regardless"),
     warn(&["read-only-port"], &["0"], "there is no unauthenticated port"),

@@ -10,7 +10,7 @@ const ROWS: &str = "1000|500500";
 const BACKUP: &str = "coracle backup --data-dir data --volumes --images";
 /// Prints how many pods of the machine are frozen, on either version of cgroups.
 const FROZEN: &str = r#"name=$(sed -n 's/.*"instance": "\(.*\)".*/\1/p' data/cluster.json)
-    { cat /sys/fs/cgroup/{freezer/,}$name/*/pod*/{freezer.state,cgroup.freeze} 2>/dev/null || true; } | awk '/^(FROZEN|1)$/' | wc -l"#;
+    { cat /sys/fs/cgroup/{freezer/,}$name/kubepods/*/pod*/{freezer.state,cgroup.freeze} 2>/dev/null || true; } | awk '/^(FROZEN|1)$/' | wc -l"#;
 /// Prints all that a backup must keep of the files that `add_odd_files` makes.
 const ODD_FILES: &str = r#"cd data/volumes/*_shop_data-db-0; stat -c '%N %F %a %u:%g %h %s %y' . odd odd/*
     test $(stat -c %b odd/sparse) -lt 1000; python3 -c 'import os; print(os.getxattr("odd/owned", "trusted.note"))'"#;

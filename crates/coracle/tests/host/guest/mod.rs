@@ -80,7 +80,7 @@ impl GuestCluster {
     /// Returns the directory of a pod's cgroup.
     fn cgroup(&self, pod: &str) -> String {
         let uid = self.kubectl.value(&format!("pod/{pod}"), ".metadata.uid");
-        self.ok(&format!("find /sys/fs/cgroup/coracle -type d -name pod{uid}"))
+        self.ok(&format!("find /sys/fs/cgroup/kubepods -type d -name pod{uid}"))
     }
 
     /// Reads a file of the pod's cgroup or, with the prefix `*/`, of its container's.
@@ -232,7 +232,7 @@ fn oom_scores_and_cpu_weights_follow_qos(cluster: &GuestCluster) {
     assert_eq!(cluster.cgroup_file("besteffort", "cpu.weight"), "1");
     // QoS cgroups are weighted by the requests of their pods.
     wait_for("the weights of the QoS cgroups", TIMEOUT, || {
-        let text = cluster.ok("cd /sys/fs/cgroup/coracle; cat besteffort/cpu.weight burstable/cpu.weight");
+        let text = cluster.ok("cd /sys/fs/cgroup/kubepods; cat besteffort/cpu.weight burstable/cpu.weight");
         (text == "1\n63").then_some(())
     });
     let open_files: u64 = cluster.in_container("guaranteed", "ulimit -Hn").parse().expect("a number");
@@ -294,7 +294,7 @@ fn exec_joins_nested_cgroups(cluster: &GuestCluster) {
     start_with_context(cluster, "nested", nest, "{privileged: true}");
     wait_for("nested cgroups", TIMEOUT, || cluster.kubectl.ok(&["logs", "nested"]).contains("nested").then_some(()));
     let cgroup = cluster.in_container("nested", "cat /proc/self/cgroup");
-    assert!(cgroup.starts_with("0::/coracle/besteffort/pod") && cgroup.ends_with("/inner"), "{cgroup}");
+    assert!(cgroup.starts_with("0::/kubepods/besteffort/pod") && cgroup.ends_with("/inner"), "{cgroup}");
 }
 
 /// Before Linux 6.3 they work only for pods without a volume on tmpfs.
@@ -332,7 +332,7 @@ fn reset_removes_everything(cluster: &GuestCluster) {
     wait_for("the last process to exit", TIMEOUT, || {
         cluster.guest.run("! ps | grep -q '[c]oracle'", TIMEOUT).ok().filter(|outcome| outcome.code == 0)
     });
-    let leftovers = cluster.ok("find /sys/fs/cgroup -name '*coracle*'\n\
+    let leftovers = cluster.ok("find /sys/fs/cgroup -name '*coracle*' -o -name kubepods\n\
          find /run/netns /var/lib/coracle 2>/dev/null | grep coracle || true\n\
          grep coracle /proc/mounts /sys/kernel/security/apparmor/profiles || true");
     assert_eq!(leftovers, "");

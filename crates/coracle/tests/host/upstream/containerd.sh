@@ -23,7 +23,7 @@ reset_node() {
 }
 node_condition() { value node/ours '.status.conditions[?(@.type=="Ready")].message'; }
 # usage: pod_cgroups NAME ; prints the directories
-pod_cgroups() { find /sys/fs/cgroup/{,*/}coracle-* -maxdepth 2 -name "pod$1" 2>/dev/null || true; }
+pod_cgroups() { find /sys/fs/cgroup/{,*/}coracle-* -maxdepth 3 -name "pod$1" 2>/dev/null || true; }
 tasks() { ctr --namespace k8s.io tasks list --quiet | wc -l; }
 # usage: call METHOD FRAME ; calls the CRI socket of `up`, and prints the headers and trailers
 call() {

@@ -33,7 +33,9 @@ pub struct RuntimeOptions {
     pub remote: Option<RemoteConfig>,
     /// That of `remote`, if it is too old to report it.
     pub cgroup_driver: Option<CgroupDriver>,
-    /// The built-in runtime's OCI runtimes, by RuntimeClass handler.
+    /// The cgroup in which `kubepods` is to be.
+    pub cgroup_root: Option<String>,
+    /// The built-in runtime's OCI runtimes, by RuntimeClass handler. The empty name is the default handler.
     pub oci_runtimes: BTreeMap<String, PathBuf>,
 }
 

@@ -141,7 +141,7 @@ async fn claim_host(config: &KubeletConfig, instance: &str, names: &HostNames) -
         listener: Some(Arc::new(listener)),
         annotations: [(coracle_scheduler::HOST_SOCKETS_ANNOTATION.to_owned(), sockets.join(","))].into(),
         host_sockets,
-        cgroup_root: names.cgroup_root.trim_start_matches('/').to_owned(),
+        cgroup_root: coracle_instance::pod_cgroups::claim(names, config.runtime.cgroup_root.as_deref())?,
         node_credentials: config.registries.node_credentials.clone(),
         credential_providers: config.registries.credential_providers.clone(),
         version: coracle_instance::KUBERNETES_VERSION.to_owned(),
