@@ -152,7 +152,7 @@ fn main() -> ExitCode {
     if let Some(code) = coracle_engine_cli::main(&arguments) {
         return code;
     }
-    if let Some(code) = detached::main(&arguments) {
+    if let Some(code) = detached::main(&arguments).or_else(|| coracle_supervisor::KubeletStandIn::main(&arguments)) {
         return code;
     }
     if let Some(command) = arguments.first().and_then(|program| components::command_of_program(program)) {

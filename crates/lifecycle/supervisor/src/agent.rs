@@ -342,6 +342,7 @@ async fn start_kubelet(
         volumes_dir: Some(config.data_dir.volumes()),
         external_ips: options.node.external_ips.clone(),
         root_dir,
+        stand_in: (!is_added).then(|| Arc::new(coracle_kubelet::StandIn::new(host.reservations.kubelet_root.clone()))),
         logs: host.reservations.logs.clone(),
         static_pod_dir: options.kubelet.static_pod_dir.clone().or_else(|| Some(config.data_dir.manifests())),
         listener: Some(host.reservations.kubelet_listener.clone()),

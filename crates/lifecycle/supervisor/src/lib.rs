@@ -51,6 +51,7 @@ pub use coracle_join::{
     CaSource, Discovery, check_join, enroll, is_member, is_pinned, rejoin, renew_worker_certificates, tokens,
     user_kubeconfig, write_node_kubeconfig,
 };
+pub use coracle_kubelet::StandIn as KubeletStandIn;
 pub use coracle_kubelet::{
     Cloud, Config as KubeletSettings, CpuPolicy, CpuSet, EvictionPolicy, Reserved, StaticPolicy, SysctlPattern,
 };

@@ -38,6 +38,8 @@ pub struct Config {
     pub tls: Option<ServingTls>,
     /// Serves the node's part of `coracle backup`. Without it, that route does not exist.
     pub exporter: Option<Arc<dyn crate::Exporter>>,
+    /// Shows the kubelet's root to pods with `hostPID`.
+    pub stand_in: Option<Arc<crate::StandIn>>,
     /// Serves the node's part of `coracle upgrade` in the same way.
     pub upgrader: Option<Arc<dyn crate::Exporter>>,
     /// Exchanges images with other nodes. Without it, pods use only this node's images and registries.
@@ -119,6 +121,7 @@ impl Default for Config {
             host_sockets: Vec::new(),
             tls: None,
             exporter: None,
+            stand_in: None,
             upgrader: None,
             shared_images: None,
             cgroup_root: "coracle".to_owned(),

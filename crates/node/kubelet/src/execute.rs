@@ -187,6 +187,11 @@ impl Worker {
         if let Err(error) = sandbox::create_cgroup(&self.ctx, &config).await {
             return self.sandbox_failed(&error);
         }
+        let sees_host = self.pod.spec.as_ref().is_some_and(|spec| spec.host_pid == Some(true));
+        if let Some(stand_in) = self.ctx.config.stand_in.as_ref().filter(|_| sees_host) {
+            coracle_tasks::blocking(|| stand_in.ensure_running());
+        }
+
         match self.ctx.runtime.run_pod_sandbox(&config, &handler).await {
             Ok(id) => {
                 self.known_sandboxes.push(id);

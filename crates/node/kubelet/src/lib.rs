@@ -47,6 +47,7 @@ mod sandbox;
 mod security;
 mod shutdown;
 mod source;
+mod stand_in;
 mod termination;
 mod tokens;
 mod users;
@@ -67,6 +68,7 @@ pub use error::{Error, Result};
 pub use log_dirs::LogDirs;
 pub use node::start::{InProcessConnector, Kubelet, Updater};
 pub use shutdown::Shutdown;
+pub use stand_in::StandIn;
 
 /// What the tests that need root use beside the public items.
 #[doc(hidden)]
