@@ -15,6 +15,9 @@ pub struct AgentFlags {
     host_guard: crate::flags::host_guard::HostGuardFlags,
     #[command(flatten)]
     cni: crate::flags::overlay::CniFlags,
+    /// Writes a configuration to --cni-conf-dir, and runs the plugins that are appended to it after the built-in network.
+    #[arg(long)]
+    cni_chain: bool,
     /// Address of the service proxy's health check, as in kube-proxy.
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().healthz)]
     healthz_bind_address: SocketAddr,
@@ -60,7 +63,7 @@ impl AgentFlags {
             proxy: ProxyAddresses { healthz: self.healthz_bind_address, metrics: self.metrics_bind_address },
             host_guard: self.host_guard.options(),
             manual_upgrades: self.manual_upgrades,
-            cni: self.cni.options()?,
+            cni: coracle_supervisor::CniOptions { is_chained: self.cni_chain, ..self.cni.options()? },
             proxy_backend: self.proxy_mode.backend()?,
             registries: kubelet.registries.resolve(data_dir.root(), |name| std::env::var(name).ok())?,
         })

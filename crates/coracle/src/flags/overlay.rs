@@ -40,10 +40,10 @@ impl OverlayFlags {
 
 #[derive(Debug, Args)]
 pub struct CniFlags {
-    /// With `--network cni` or --container-runtime-endpoint, the directory whose first file configures the plugins.
+    /// With `--network cni`, --cni-chain or --container-runtime-endpoint, the directory whose first file configures the plugins.
     #[arg(long, value_name = "DIR", default_value_os_t = CniOptions::default().conf_dir)]
     cni_conf_dir: PathBuf,
-    /// With `--network cni` or --container-runtime-endpoint, the directories of the plugins [default: /opt/cni/bin,/usr/lib/cni].
+    /// With `--network cni`, --cni-chain or --container-runtime-endpoint, the directories of the plugins [default: /opt/cni/bin,/usr/lib/cni].
     #[arg(long, value_name = "DIR,...", value_delimiter = ',')]
     cni_bin_dir: Vec<PathBuf>,
 }
@@ -52,6 +52,6 @@ impl CniFlags {
     pub fn options(&self) -> anyhow::Result<CniOptions> {
         let dirs = if self.cni_bin_dir.is_empty() { CniOptions::default().bin_dirs } else { self.cni_bin_dir.clone() };
         let bin_dirs = dirs.iter().map(|dir| crate::flags::values::absolute(dir)).collect::<anyhow::Result<_>>()?;
-        Ok(CniOptions { conf_dir: crate::flags::values::absolute(&self.cni_conf_dir)?, bin_dirs })
+        Ok(CniOptions { conf_dir: crate::flags::values::absolute(&self.cni_conf_dir)?, bin_dirs, is_chained: false })
     }
 }

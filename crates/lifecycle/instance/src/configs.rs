@@ -61,7 +61,13 @@ pub async fn open_images(data_dir: &DataDir, registries: Registries) -> Result<I
 
 /// Returns the pod network of `--network cni`.
 pub fn cni_plugins(config: &cni::Config, pod_cidrs: Vec<IpNet>, data_dir: &DataDir) -> Arc<dyn PodNetwork> {
-    Arc::new(cni::Plugins::new(config.clone(), pod_cidrs, &data_dir.node().join("cni")))
+    Arc::new(cni::Plugins::new(config.clone(), pod_cidrs, &cni_state_dir(data_dir)))
+}
+
+/// Returns where the node records what it has done with CNI plugins.
+#[must_use]
+pub fn cni_state_dir(data_dir: &DataDir) -> std::path::PathBuf {
+    data_dir.node().join("cni")
 }
 
 /// Returns where the load balancer keeps its state on the host.

@@ -165,7 +165,7 @@ async fn reset_host(data_dir: &DataDir, settings: &ClusterSettings) -> Result<Ve
 
 /// A pod is detached by the CNI plugins that it was attached with, whatever the configuration says.
 fn recorded_plugins(data_dir: &DataDir) -> Arc<dyn coracle_cri::PodNetwork> {
-    let config = coracle_network::cni::Config { conf_dir: Default::default(), bin_dirs: Vec::new() };
+    let config = coracle_network::cni::Config { conf_dir: Default::default(), ..Default::default() };
     coracle_instance::configs::cni_plugins(&config, Vec::new(), data_dir)
 }
 
@@ -173,9 +173,17 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
     let mut leftovers = remote_runtime::release(data_dir, &names.host).await;
     let host = Arc::new(Kernel::new().context("open netlink")?);
     let shim = std::env::current_exe().context("find this binary")?;
+    if names.cni_cidrs.is_none() {
+        leftovers.extend(recorded_plugins(data_dir).reconcile(&[]).await.err().map(|error| error.to_string()));
+    }
+    let chain = coracle_network::cni::chain::uninstall(&coracle_instance::configs::cni_state_dir(data_dir));
+    leftovers.extend(chain.err().map(|error| format!("the configuration of --cni-chain: {error}")));
+
     let network = match names.cni_cidrs {
         Some(_) => Ok(recorded_plugins(data_dir)),
-        None => Network::start(network_config(names), host.clone()).await.map(|it| it as Arc<dyn coracle_cri::PodNetwork>),
+        None => {
+            Network::start(network_config(names), host.clone()).await.map(|it| it as Arc<dyn coracle_cri::PodNetwork>)
+        }
     };
     match network {
         Ok(_) if !data_dir.node().exists() => {}

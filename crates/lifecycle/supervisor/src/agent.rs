@@ -4,6 +4,7 @@
 
 pub(crate) mod clients;
 pub(crate) mod cni;
+mod cni_chain;
 pub(crate) mod control;
 pub(crate) mod cri;
 pub(crate) mod detached;
@@ -225,6 +226,7 @@ impl Agent {
             Some(cache) => cache.pod_network(pod_network, &names.pod_cidrs()),
             None => pod_network,
         };
+        let pod_network = cni_chain::after(pod_network, config, names)?;
         let (options, data_dir, shim) = (&config.options.runtime, &config.data_dir, config.options.shim.as_path());
         let setup = RuntimeSetup { options, data_dir, shim, names: &names.host, images, network: pod_network.clone() };
         let runtime = NodeRuntime::start(setup, scope).await?;

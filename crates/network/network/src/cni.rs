@@ -4,6 +4,7 @@
 //! a plugin that another container runtime can run.
 
 mod attachment;
+pub mod chain;
 mod exec;
 mod list;
 mod orphans;

@@ -37,11 +37,17 @@ pub struct Config {
     pub conf_dir: PathBuf,
     /// Searched in order for the plugins' programs.
     pub bin_dirs: Vec<PathBuf>,
+    /// Whether the plugins are to [follow the built-in network](super::chain).
+    pub is_chained: bool,
 }
 
 impl Default for Config {
     fn default() -> Config {
-        Config { conf_dir: "/etc/cni/net.d".into(), bin_dirs: vec!["/opt/cni/bin".into(), "/usr/lib/cni".into()] }
+        Config {
+            conf_dir: "/etc/cni/net.d".into(),
+            bin_dirs: vec!["/opt/cni/bin".into(), "/usr/lib/cni".into()],
+            is_chained: false,
+        }
     }
 }
 
@@ -103,13 +109,28 @@ impl Plugins {
         Ok(arguments)
     }
 
-    async fn attach(&self, request: &PodNetworkRequest) -> Result<Vec<IpAddr>, Error> {
+    /// Runs the plugins. With the `previous` result of the built-in network, it runs those that follow it.
+    pub(super) async fn attach_after(
+        &self,
+        request: &PodNetworkRequest,
+        previous: Option<Value>,
+    ) -> Result<Vec<IpAddr>, Error> {
+        self.orphans.before_attaching(request).await;
+        let attached = self.attach(request, previous).await;
+        if attached.is_err() {
+            self.detach(&request.sandbox_id).await?;
+        }
+        attached
+    }
+
+    async fn attach(&self, request: &PodNetworkRequest, previous: Option<Value>) -> Result<Vec<IpAddr>, Error> {
         let id = &request.sandbox_id;
         if let Some(result) = self.store.get::<Attachment>(id).and_then(|attachment| attachment.result) {
             return Ok(addresses(&result, self.pod_cidrs.first()));
         }
+        let list = NetworkList::load(&self.config.conf_dir)?;
         let mut attachment = Attachment {
-            list: NetworkList::load(&self.config.conf_dir)?,
+            list: if previous.is_some() { super::chain::after_built_in(list)? } else { list },
             bin_dirs: self.config.bin_dirs.clone(),
             sandbox: request.clone(),
             arguments: self.arguments(request)?,
@@ -118,7 +139,7 @@ impl Plugins {
         Kernel::enable_loopback(Path::new(&request.netns_path)).await?;
         // First, so that the next start can clean up after a crash.
         self.store.put(id, &attachment)?;
-        let (call, mut result) = (attachment.call("ADD", ATTACH_TIMEOUT), None);
+        let (call, mut result) = (attachment.call("ADD", ATTACH_TIMEOUT), previous);
         for plugin in &attachment.list.plugins {
             result = Some(call.run(&attachment.list.input(plugin, &attachment.arguments, result.as_ref())).await?);
         }
@@ -143,6 +164,12 @@ impl Plugins {
                 self.orphans.add(&attachment.sandbox, &error);
                 Ok(())
             }
+        }
+    }
+
+    pub(super) async fn detach_or_retry_later(&self, sandbox: &PodNetworkRequest) {
+        if let Err(error) = self.detach(&sandbox.sandbox_id).await {
+            self.orphans.add(sandbox, &error);
         }
     }
 
@@ -192,11 +219,7 @@ impl PodNetwork for Plugins {
     }
 
     async fn setup(&self, request: &PodNetworkRequest) -> coracle_cri::Result<PodNetworkStatus> {
-        self.orphans.before_attaching(request).await;
-        let attached = self.attach(request).await;
-        if attached.is_err() {
-            self.detach(&request.sandbox_id).await?;
-        }
+        let attached = self.attach_after(request, None).await;
         Ok(PodNetworkStatus { ips: attached?.iter().map(IpAddr::to_string).collect() })
     }
 
@@ -207,10 +230,8 @@ impl PodNetwork for Plugins {
     /// Failures are only logged: the plugin may need a pod that can start only after this.
     async fn reconcile(&self, live: &[PodNetworkRequest]) -> coracle_cri::Result<()> {
         for Attachment { sandbox, .. } in self.store.all() {
-            if live.iter().all(|other| other.sandbox_id != sandbox.sandbox_id)
-                && let Err(error) = self.detach(&sandbox.sandbox_id).await
-            {
-                self.orphans.add(&sandbox, &error);
+            if live.iter().all(|other| other.sandbox_id != sandbox.sandbox_id) {
+                self.detach_or_retry_later(&sandbox).await;
             }
         }
         if let Err(error) = self.collect_garbage(live).await {

@@ -43,7 +43,11 @@ impl Fixture {
 
     fn plugins(&self) -> Plugins {
         let dir = self.dir.path();
-        Plugins::new(Config { conf_dir: dir.into(), bin_dirs: vec![dir.into()] }, Vec::new(), &dir.join("state"))
+        Plugins::new(
+            Config { conf_dir: dir.into(), bin_dirs: vec![dir.into()], is_chained: false },
+            Vec::new(),
+            &dir.join("state"),
+        )
     }
 
     fn request(&self, sandbox: &str, pod: &str) -> PodNetworkRequest {
