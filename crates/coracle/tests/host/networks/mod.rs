@@ -5,6 +5,7 @@ mod cni;
 mod dual_stack;
 mod guards;
 mod local_nodes;
+mod node_interface;
 
 use crate::cluster::host;
 
