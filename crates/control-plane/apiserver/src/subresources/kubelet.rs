@@ -67,7 +67,10 @@ fn target_of(node: &Value) -> NodeTarget {
     NodeTarget {
         name: node.name().to_owned(),
         addresses: addresses.into_iter().map(|(_, address)| address).collect(),
-        kubelet_port: port.and_then(|port| u16::try_from(port).ok()).unwrap_or(ports::KUBELET),
+        kubelet_port: port
+            .and_then(|port| u16::try_from(port).ok())
+            .filter(|port| *port != 0)
+            .unwrap_or(ports::KUBELET),
         insecure_skip_tls_verify: false,
     }
 }
