@@ -389,8 +389,8 @@ async fn certificate_expiry_applies_to_open_connections() {
     let now = Timestamp::now();
     let (authority, ca) = Authority::create("clients", now, SignedDuration::from_hours(1)).expect("authority");
     let cluster = Cluster::start_with("127.0.0.1:0", |config| config.client_ca_pem = ca.cert_pem).await;
-    let leaf = jane(&[], SignedDuration::from_secs(3));
-    let issued = authority.issue(&leaf, now).expect("certificate");
+    let leaf = jane(&[], SignedDuration::from_secs(10));
+    let issued = authority.issue(&leaf, Timestamp::now()).expect("certificate");
     let jane = transport(&cluster, |config| {
         config.client_cert_pem = Some(issued.cert_pem.into_bytes());
         config.client_key_pem = Some(issued.key_pem.into_bytes());
