@@ -94,7 +94,7 @@ fn had_service(known: &mut HashSet<ObjectKey>, key: &ObjectKey, exists: bool, ha
 }
 
 fn start_endpoints(context: &Context) {
-    let queue = Queue::new();
+    let queue = Queue::with_clock(context.config.clock.clone());
     let informers = context.informers.clone();
     enqueue_changes(&context.tasks, &context.stop, &informers.services, &queue);
     enqueue_changes(&context.tasks, &context.stop, &informers.endpoints, &queue);
@@ -158,7 +158,7 @@ fn services_of_node(informers: &Informers, change: &Change<Node>) -> Vec<ObjectK
 }
 
 fn start_slices(context: &Context) {
-    let queue = Queue::new();
+    let queue = Queue::with_clock(context.config.clock.clone());
     let informers = context.informers.clone();
     enqueue_changes(&context.tasks, &context.stop, &informers.services, &queue);
     enqueue_mapped(&context.tasks, &context.stop, &informers.slices, &queue, service_of_slice);
@@ -195,7 +195,7 @@ fn start_slices(context: &Context) {
 }
 
 fn start_mirroring(context: &Context) {
-    let queue = Queue::new();
+    let queue = Queue::with_clock(context.config.clock.clone());
     let informers = context.informers.clone();
     let period = context.config.settings.mirroring_batch_period;
     let addresses_max = context.config.settings.mirrored_addresses_max;

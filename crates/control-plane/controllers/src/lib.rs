@@ -73,6 +73,8 @@ pub struct Config {
     pub signers: BTreeMap<String, ClusterCa>,
     /// Which controllers run, and how.
     pub settings: Settings,
+    /// Times the batch periods of endpoints.
+    pub clock: coracle_tasks::Clock,
 }
 
 /// The CAs that the controllers publish and sign with, in PEM.
@@ -120,6 +122,8 @@ pub fn start(config: Config, clients: Clients, stop: CancellationToken) -> JoinH
             let index = gc::start(&context);
             policy::start(&context, &index);
         }
+        // There may be no controller to wait for.
+        context.stop.cancelled().await;
         context.tasks.close();
         context.tasks.wait().await;
     })

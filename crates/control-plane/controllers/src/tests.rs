@@ -15,7 +15,8 @@ const PODS: &str = "/api/v1/pods";
 fn run_only(controller: Controller, settings: Settings, api: &FakeApi) -> DropGuard {
     let stop = CancellationToken::new();
     let settings = Settings { controllers: vec![Choice::Enable(controller)], ..settings };
-    start(Config { settings, ..Config::default() }, clients(api.client()), stop.clone());
+    let clock = coracle_tasks::Clock::simulated(jiff::Timestamp::now());
+    start(Config { settings, clock, ..Config::default() }, clients(api.client()), stop.clone());
     stop.drop_guard()
 }
 
@@ -123,4 +124,11 @@ async fn an_unused_legacy_token_is_invalidated() {
     sleep(Duration::from_secs(60)).await;
     let secret = api.get("/api/v1/secrets", "ns", "t").expect("the secret");
     assert!(secret["metadata"]["labels"]["kubernetes.io/legacy-token-invalid-since"].as_str().is_some(), "{secret}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_manager_without_controllers_keeps_running() {
+    let config = Config { settings: Settings { controllers: Vec::new(), ..Settings::default() }, ..Config::default() };
+    let running = start(config, clients(FakeApi::default().client()), CancellationToken::new());
+    assert!(tokio::time::timeout(Duration::from_secs(60), running).await.is_err());
 }
