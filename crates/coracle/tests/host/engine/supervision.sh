@@ -84,7 +84,7 @@ c rm -f no always unless-stopped on-failure stopped-always stopped-unless-stoppe
 
 # A monitor logs what it cannot tell anybody.
 mkdir gone
-c run -d --name failing --restart always -v ./gone:/gone busybox sh -c 'while [ ! -e /go ]; do sleep 0.1; done'
+c run -d --name failing --restart always --mount type=bind,src=./gone,dst=/gone busybox sh -c 'while [ ! -e /go ]; do sleep 0.1; done'
 rmdir gone
 c exec failing touch /go || true
 eventually 'container failing .*failed to start.*gone' cat "$DATA/engine/log/monitor.log"
