@@ -74,8 +74,7 @@ impl Engine {
         let [api, handover] = self.receive_listeners()?.map_or_else(|| self.create_listeners(), Ok)?;
 
         let operation = || "hold the socket of the Docker API".to_owned();
-        let holder =
-            Holder { engine: self.clone(), program: std::env::current_exe().context(operation)?, api, handover };
+        let holder = Holder { engine: self.clone(), api, handover };
         let (stopped, stop) = io::pipe().context(operation)?;
         spawn_request_thread("api socket", move || holder.run(&stopped)).context(operation)?;
         Ok(stop)
@@ -144,8 +143,6 @@ fn identity(path: &Path) -> Option<String> {
 
 struct Holder {
     engine: Engine,
-    /// The path of this binary, at which an upgrade puts the next.
-    program: PathBuf,
     api: OwnedFd,
     handover: OwnedFd,
 }
@@ -178,8 +175,7 @@ impl Holder {
             return Ok(());
         }
 
-        let mut command =
-            Command::new(if self.program.exists() { self.program.as_path() } else { Path::new("/proc/self/exe") });
+        let mut command = Command::new(crate::control::program());
         command.arg0("coracle").arg(API_SERVICE_COMMAND).arg(&self.engine.data_dir).process_group(0);
         let mut service = command.stdin(self.api.try_clone()?).stdout(lock).spawn()?;
         spawn_request_thread("api service", move || service.wait()).map(drop)

@@ -2,6 +2,7 @@
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use coracle_host::{Context as _, unix};
@@ -75,7 +76,7 @@ impl Engine {
     }
 
     fn spawn_monitor(&self, id: &str, socket: OwnedFd) -> Result<()> {
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = Command::new(program());
         command.arg0("coracle").arg(monitor::COMMAND).arg(&self.data_dir).arg(id).current_dir("/");
         command.env_clear().envs(monitor::ENVIRONMENT).stdin(socket).stdout(Stdio::null()).stderr(Stdio::null());
         // This process forks the monitor and exits. The caller sees a failure as a closed socket.
@@ -180,4 +181,11 @@ impl Engine {
         container.require_running()?;
         Shim::connect(&container.dir).map_err(|_| container.conflict("is not running"))
     }
+}
+
+/// Returns this binary, or the one that an upgrade has put in its place: a monitor cannot mount a deleted file for its shim.
+pub(crate) fn program() -> PathBuf {
+    let own = PathBuf::from("/proc/self/exe");
+    let replaced = own.read_link().ok().and_then(|path| path.to_str()?.strip_suffix(" (deleted)").map(PathBuf::from));
+    replaced.filter(|path| path.exists()).unwrap_or(own)
 }

@@ -1,4 +1,9 @@
-serve
+# The service goes on starting containers after an upgrade has replaced its binary.
+cp "$CORACLE" installed
+CORACLE=$PWD/installed serve
+ln -sf "$CORACLE" installed
+prints started docker run --rm --network none busybox echo started
+
 shared_mounts() { grep -c ' /run/coracle-engine' /proc/mounts || true; }
 
 # A bridge of another owner is neither taken nor removed.
