@@ -112,7 +112,8 @@ pub(crate) fn disk_usage_report(service: &Service, request: &mut Request, _: &st
     }
     if is_wanted("volume") {
         let mut volumes = Vec::new();
-        for volume in engine.volumes()? {
+        // The files of a volume with options are elsewhere.
+        for volume in engine.volumes()?.into_iter().filter(|volume| volume.options.is_empty()) {
             let (size, users) = (disk_usage(&engine.volume_path(&volume.name)).0, engine.volume_users(&volume.name)?);
             let mut details = engine.inspect_volume(&volume);
             details["UsageData"] = json!({"Size": size, "RefCount": users.len()});
