@@ -19,7 +19,21 @@ pub struct ApiServerFlags {
 }
 
 impl ApiServerFlags {
+    /// Returns the options of a server that Coracle's nodes and commands depend on.
     pub fn options(&self) -> Result<ApiOptions> {
+        self.tls.check_own_clients()?;
+        self.read()
+    }
+
+    /// Returns the options of `coracle apiserver`, whose clients may all be other programs.
+    pub fn standalone_options(&self) -> Result<ApiOptions> {
+        if let Err(error) = self.tls.check_own_clients() {
+            eprintln!("coracle: warning: {error}");
+        }
+        self.read()
+    }
+
+    fn read(&self) -> Result<ApiOptions> {
         let serving = self.serving.options(crate::config::own_flags())?;
         let serving = ServingOptions { runtime_config: self.admission.runtime_config()?, ..serving };
         Ok(ApiOptions {

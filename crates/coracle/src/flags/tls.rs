@@ -2,11 +2,14 @@
 
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use coracle_supervisor::{CertificateOptions, CipherSuites, NamedFiles};
 
 use crate::flags::values::absolute;
+
+/// The key exchange groups that Coracle offers as a client. Source: rustls' `DEFAULT_KX_GROUPS`.
+const CLIENT_GROUPS: [u16; 4] = [23, 24, 29, 4588];
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Certificates")]
@@ -47,6 +50,16 @@ fn named(text: &str) -> Result<NamedFiles, String> {
 }
 
 impl TlsFlags {
+    /// Fails if Coracle's own clients could not complete a handshake.
+    pub fn check_own_clients(&self) -> Result<()> {
+        let groups = &self.tls_curve_preferences;
+        ensure!(
+            groups.is_empty() || groups.iter().any(|group| CLIENT_GROUPS.contains(group)),
+            "--tls-curve-preferences has none of {CLIENT_GROUPS:?}, so Coracle's nodes and commands cannot connect"
+        );
+        Ok(())
+    }
+
     pub fn options(&self) -> Result<CertificateOptions> {
         let file = |path: &Option<PathBuf>| path.as_deref().map(absolute).transpose();
         let make_absolute = |files: &NamedFiles| {

@@ -71,6 +71,12 @@ shows 'code="unexpected"' 7002/metrics --oauth2-bearer admin
 shows status=200 7002/readyz --curves P-521
 shows status=000 7002/readyz --curves X25519:P-256
 
+: A whole cluster must admit its own clients.
+dry_run() { "$0" up --dry-run --no-node --data-dir=whole "$@" 2>&1; }
+dry_run --tls-curve-preferences=25,24
+if dry_run --tls-curve-preferences=25 >refusal; then exit 1; fi
+grep -q 'cannot connect' refusal
+
 : The CA of proxies is reloaded too.
 shows status=200 7001/api --cert proxy.crt --key proxy.key -H 'X-Remote-User: a'
 cp old.crt proxies.crt

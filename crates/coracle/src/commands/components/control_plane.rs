@@ -118,7 +118,7 @@ impl StandaloneApiFlags {
             proxy_client: key_pair(self.proxy_client_cert_file, self.proxy_client_key_file),
             signing_endpoint: self.service_account_signing_endpoint,
             accept_data_loss: self.accept_data_loss,
-            api: self.api.options()?,
+            api: self.api.standalone_options()?,
         })
     }
 }
