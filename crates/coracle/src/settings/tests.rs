@@ -49,7 +49,13 @@ fn a_dropped_protection_is_named() {
         the last start had --anonymous-auth=false, and this one does not: requests without credentials are accepted
         the last start had --enable-admission-plugins=A,B, and this one has --enable-admission-plugins=A: fewer admission plugins are enabled"#]].assert_eq(&protections::dropped(&up(line), &weaker).join("\n"));
 
-    for flag in ["--profiling=false", "--tls-cipher-suites=TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"] {
+    for flag in [
+        "--profiling=false",
+        "--tls-cipher-suites=TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
+        "--tls-curve-preferences=4588",
+        "--egress-selector-config-file=/e",
+        "--audit-log-mode=blocking-strict",
+    ] {
         assert!(protections::dropped(&up(flag), &up("")).concat().contains(flag), "{flag}");
     }
 
