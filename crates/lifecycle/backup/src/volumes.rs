@@ -1,10 +1,12 @@
 //! Recognizes the PersistentVolumes of `local-path`, and decides which are copied together.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::{Value, json};
+use coracle_volumes::VolumeId;
+use coracle_well_known::names::VOLUME_MOVE;
 
 pub(crate) const HOST_NAME: &str = "kubernetes.io/hostname";
 
@@ -41,6 +43,44 @@ impl LocalVolume {
         };
         let is_node = coracle_api_meta::names::is_dns1123_subdomain(&local.node).is_empty();
         (is_ours && is_node && term["key"] == HOST_NAME).then_some(local)
+    }
+
+    /// Returns those directories of a node that belong to this PV. Each move gives the directory a new name.
+    pub fn copies_among<'a>(&self, volumes: impl IntoIterator<Item = &'a VolumeId>) -> Vec<&'a str> {
+        let prefix = format!("{}_", self.name);
+        let dirs = volumes.into_iter().filter_map(|id| match id {
+            VolumeId::Claim(dir) => Some(dir.as_str()),
+            VolumeId::Container(_) => None,
+        });
+        dirs.filter(|dir| dir.starts_with(&prefix)).collect()
+    }
+
+    /// Leaves the choice to the user: a copy may also be an outdated one, or a worker's invention.
+    pub(crate) fn describe_copy(&self, node: &str, dir: &str) -> String {
+        let (namespace, name) = self.claim.split_once('/').unwrap_or_default();
+        format!(
+            "its directory is missing, but a move has left {dir} on node {node}, which may be newer than the backup: \
+             take it with `coracle volume move {name} -n {namespace} --to {node}`, or move it away and restore --volumes"
+        )
+    }
+}
+
+pub(crate) fn has_move(volume: &Value) -> bool {
+    !volume["metadata"]["annotations"][VOLUME_MOVE].is_null()
+}
+
+/// Ends the move of a PV that gets a backup's data. It would remove its other copy, which may be the newest.
+pub(crate) fn forget_move(volume: &mut Value) {
+    let Some(local) = LocalVolume::of(volume).filter(|_| has_move(volume)) else { return };
+    // While its pods are stopped, the PV matches no node.
+    let path = PathBuf::from(volume.str_at(&["spec", "local", "path"]));
+    move_to(volume, &path, &local.node);
+
+    if let Some(annotations) = volume["metadata"]["annotations"].as_object_mut() {
+        annotations.remove(VOLUME_MOVE);
+    }
+    if let Some(finalizers) = volume.pointer_mut("/metadata/finalizers").and_then(Value::as_array_mut) {
+        finalizers.retain(|name| *name != VOLUME_MOVE);
     }
 }
 

@@ -70,6 +70,16 @@ impl Storage {
         matches!(self.disks.get(&volume.node), Some(Ok(disk)) if disk.volumes.contains(&VolumeId::Claim(volume.dir.clone())))
     }
 
+    /// Returns the node and the name of any directory of the PV, unless its own node may still have the right one.
+    pub fn find_copy(&self, volume: &LocalVolume) -> Option<(&str, &str)> {
+        if matches!(self.disks.get(&volume.node), Some(Err(_))) {
+            return None;
+        }
+        self.disks
+            .iter()
+            .find_map(|(node, disk)| Some((node.as_str(), volume.copies_among(&disk.as_ref().ok()?.volumes).pop()?)))
+    }
+
     fn decide_existing<'a>(&'a self, saved: &Saved, claim: &'a Value) -> Action<'a> {
         let name = claim.str_at(&["spec", "volumeName"]);
         // A provisioner names a PV after its PVC's UID, and a restore does not.
@@ -92,7 +102,7 @@ impl Storage {
             return Action::Rebind(volume);
         }
 
-        let has_directory = LocalVolume::of(&saved.volume).is_some_and(|volume| self.has_directory(&volume));
+        let has_directory = LocalVolume::of(&saved.volume).is_some_and(|volume| self.find_copy(&volume).is_some());
         let is_adoptable = has_directory || (!saved.has_data && is_retained(&saved.volume));
         if is_adoptable && self.volume(saved.volume.name()).is_none() {
             Action::Adopt

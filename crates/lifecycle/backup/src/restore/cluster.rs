@@ -155,6 +155,14 @@ impl Backup {
             let path = volume_dirs::path(&succession.data_dir_of(node, data_dir).volumes(), &volume.dir);
             let is_saved = self.summary.volumes.contains_key(&volume.name);
             let claim = &volume.claim;
+            if !path.is_dir() {
+                let present = Volumes::in_data_dir(succession.data_dir_of(node, data_dir).root()).list();
+                if let Some(dir) = volume.copies_among(present.iter().flatten()).pop() {
+                    report.note(format!("PVC {claim}: {}", volume.describe_copy(node, dir)));
+                    continue;
+                }
+            }
+
             match (path.is_dir(), is_saved) {
                 (true, true) => {
                     report.note(format!("PVC {claim} keeps the data that has survived in {}", path.display()))

@@ -11,6 +11,7 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_client::Client;
 use coracle_json::{Value, json};
 use coracle_storage::objects::Object;
+use coracle_well_known::names::VOLUME_MOVE;
 
 use super::claims::{Action, Disk, Saved, Storage};
 use super::item::{Item, list, wait_until};
@@ -187,11 +188,22 @@ impl Refill<'_> {
         };
         self.bindings.volume_names.insert(key.to_owned(), Some(volume.name().to_owned()));
 
-        match LocalVolume::of(&volume).filter(|local| !self.storage.has_directory(local)) {
+        let missing = LocalVolume::of(&volume).filter(|local| !self.storage.has_directory(local));
+        if let Some(local) = &missing
+            && let Some((node, dir)) = self.storage.find_copy(local)
+        {
+            self.report.fail(format!("{label}: {}", local.describe_copy(node, dir)));
+            return Ok(());
+        }
+
+        match missing {
             Some(local) if saved.has_data => {
                 if matches!(action, Action::Keep(_)) && disk_of(self.storage, &local.node).is_ok() {
                     let remedy = "delete its pods that are running, which still have the lost one mounted";
                     self.report.note(format!("{label} has lost its directory: afterwards, {remedy}"));
+                }
+                if volumes::has_move(&volume) && disk_of(self.storage, &local.node).is_ok() {
+                    self.end_move(volume)?;
                 }
                 self.deliveries.push(Delivery::of_claim(saved.volume.name(), &local));
             }
@@ -206,6 +218,13 @@ impl Refill<'_> {
                 .note(format!("{label} gets the data that has survived in PersistentVolume {}", volume.name())),
         }
         Ok(())
+    }
+
+    /// The move's other copy may be on a node that is down.
+    fn end_move(&self, mut volume: Value) -> Result<()> {
+        volumes::forget_move(&mut volume);
+        volume["metadata"]["annotations"][VOLUME_MOVE] = Value::Null;
+        Item::new(VOLUMES, volume.clone()).patch(self.client, "", volume).context("end its move").map(drop)
     }
 
     /// Replaces the PV of an existing PVC by one of the same name on another node: a PV's node cannot be changed.
@@ -259,6 +278,7 @@ impl Refill<'_> {
 
     fn create(&mut self, mut volume: Value, claim_uid: Option<&str>) -> Result<Value> {
         recreate::strip(VOLUMES, &mut volume);
+        volumes::forget_move(&mut volume);
         if let Some(uid) = claim_uid {
             volume["spec"]["claimRef"]["uid"] = json!(uid);
         }

@@ -113,6 +113,7 @@ impl Machine<'_> {
             (VOLUMES, _) => {
                 let Some((node, path)) = self.volumes.get(&object.name) else { return Ok(Some(object)) };
                 let mut volume = parse(&object)?;
+                volumes::forget_move(&mut volume);
                 volumes::move_to(&mut volume, path, node);
                 volume
             }

@@ -14,9 +14,9 @@ use coracle_storage::objects::{Keys, Object, Snapshot, write_store};
 use super::journal::create_dir;
 use super::relocate::node_of;
 use super::succession::addresses;
-use super::{NODES, Report, VOLUMES, elements, parse, parse_all};
+use super::{NODES, PODS, Report, VOLUMES, elements, has_finished, is_managed, parse, parse_all};
 use crate::contents::Setup;
-use crate::volumes::LocalVolume;
+use crate::volumes::{LocalVolume, claims_of, has_move};
 use crate::{Backup, wait};
 
 impl Backup {
@@ -90,7 +90,8 @@ impl Backup {
         match read_store(data_dir, keys) {
             Ok((revision, present)) => {
                 self.summary.revision = self.summary.revision.max(revision);
-                merge_volumes(objects, &present, report)?;
+                let left = merge_volumes(objects, &present, report)?;
+drop_stranded_pods(objects, &left, report)?;
                 merge_nodes(objects, present, report)?;
             }
             // A damaged store is the usual reason for this restore.
@@ -155,18 +156,25 @@ fn collide(one: &Value, other: &Value) -> bool {
             .any(|cidr| elements(&other["spec"]["podCIDRs"]).any(|taken| taken == cidr))
 }
 
-/// Keeps the PVs whose data has moved to another node, and names the volumes that only one side has.
-fn merge_volumes(objects: &mut [Object], present: &[Object], report: &mut Report) -> Result<()> {
+/// Keeps the PVs whose data has moved or is moving, and names the volumes that only one side has. Returns the
+/// backup's volumes that have left their node.
+fn merge_volumes(objects: &mut [Object], present: &[Object], report: &mut Report) -> Result<Vec<LocalVolume>> {
     let mut current = BTreeMap::new();
     for object in present.iter().filter(|object| object.collection == VOLUMES) {
         current.extend(LocalVolume::of(&parse(object)?).map(|volume| (object.name.clone(), (volume, object))));
     }
 
+    let mut left = Vec::new();
     for object in objects.iter_mut().filter(|object| object.collection == VOLUMES) {
         let Some(saved) = LocalVolume::of(&parse(object)?) else { continue };
         match current.remove(&saved.name) {
-            Some((volume, moved)) if volume.node != saved.node => object.clone_from(moved),
-            Some(_) => {}
+            Some((volume, moved)) => {
+                let is_moving = has_move(&parse(moved)?) || has_move(&parse(object)?);
+                if is_moving || volume.node != saved.node || volume.dir != saved.dir {
+                    object.clone_from(moved);
+                }
+                left.extend((volume.node != saved.node).then_some(saved));
+            }
             None => {
                 report.note(format!("PVC {} was deleted after the backup, and is back without its data", saved.claim))
             }
@@ -176,6 +184,25 @@ fn merge_volumes(objects: &mut [Object], present: &[Object], report: &mut Report
         report.note(format!(
             "PVC {claim} is newer than the backup, and is gone: its data stays in volumes/{dir} on {node}"
         ));
+    }
+    Ok(left)
+}
+
+/// A pod on a node that its volume has left would never start, and would keep its controller from making another.
+fn drop_stranded_pods(objects: &mut Vec<Object>, left: &[LocalVolume], report: &mut Report) -> Result<()> {
+    for object in std::mem::take(objects) {
+        if object.collection == PODS && !left.is_empty() {
+            let pod = parse(&object)?;
+            let claims = claims_of(&pod);
+            let node = pod.str_at(&["spec", "nodeName"]);
+            if !has_finished(&pod) && left.iter().any(|volume| volume.node == node && claims.contains(&volume.claim)) {
+                if is_managed(&pod) {
+                    continue;
+                }
+                report.note(format!("Pod {} must be created again: its volume has left node {node}", object.name));
+            }
+        }
+        objects.push(object);
     }
     Ok(())
 }
@@ -202,6 +229,29 @@ mod tests {
 
         assert_eq!(objects, [saved[0], saved[3], present[1], present[2]].map(node));
         assert_eq!(report.notes[2], "Node retired stays deleted: later has its pod CIDR or address");
+        Ok(())
+    }
+
+    #[test]
+    fn a_move_is_not_taken_back_and_strands_no_pod() -> Result<()> {
+        let pod = |claim: &str, has_controller: bool| {
+            let metadata =
+                json!({"namespace": "shop", "name": claim, "ownerReferences": [{"controller": has_controller}]});
+            let spec = json!({"nodeName": "old", "volumes": [{"persistentVolumeClaim": {"claimName": claim}}]});
+            stored(PODS, &json!({"metadata": metadata, "spec": spec}))
+        };
+        let mut returned = volume("back", "old");
+        crate::move_to(&mut returned, Path::new("/old/volumes/pv-back_shop_back+1"), "old");
+        let present = [stored(VOLUMES, &returned), stored(VOLUMES, &volume("away", "new"))];
+        let mut objects = ["back", "away"].map(|claim| stored(VOLUMES, &volume(claim, "old"))).to_vec();
+        objects.extend([pod("back", true), pod("away", true), pod("away", false)]);
+        let mut report = Report::default();
+
+        let left = merge_volumes(&mut objects, &present, &mut report)?;
+        drop_stranded_pods(&mut objects, &left, &mut report)?;
+
+        assert_eq!(objects, [present, [pod("back", true), pod("away", false)]].concat());
+        assert!(report.notes[0].contains("must be created again"));
         Ok(())
     }
 
