@@ -36,11 +36,22 @@ pub fn move_claim(options: &MoveOptions) -> Result<()> {
     let Connection { client, namespace, .. } = connect(&options.location, options.namespace.clone())?;
     let deadline = deadline(&options.eviction);
     block_in_place(|| {
-        let planned = Move::of_claim(&client, &namespace, options.claim.trim_start_matches("pvc/"))?;
+        let claim = options.claim.trim_start_matches("pvc/");
+        let is_dry_run = options.eviction.dry_run;
+        if let Some(node) = &options.to
+            && let Some(path) = coracle_volume_move::recover(&client, &namespace, claim, node, is_dry_run)?
+        {
+            let verb = if is_dry_run { "would get" } else { "now has" };
+            say!("PVC {namespace}/{claim} has lost its directory, and {verb} the copy {path} on node {node}.");
+            say!("Its pods use the copy once they are created again.");
+            return Ok(());
+        }
+
+        let planned = Move::of_claim(&client, &namespace, claim)?;
         let Some(wanted) = &options.to else { return coracle_volume_move::cancel(&planned, deadline, &report) };
 
         let node = check(&planned, "", Some(wanted), &options.eviction)?;
-        if options.eviction.dry_run { Ok(()) } else { planned.run(&node, deadline, &report) }
+        if is_dry_run { Ok(()) } else { planned.run(&node, deadline, &report) }
     })
 }
 

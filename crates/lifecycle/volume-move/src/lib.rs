@@ -12,9 +12,11 @@ mod controller;
 mod copy;
 mod mover;
 mod plan;
+mod recover;
 mod request;
 mod target;
 mod volume;
 
 pub use controller::{NAME, run, wait_until_needed};
+pub use recover::recover;
 pub use request::{Move, cancel};

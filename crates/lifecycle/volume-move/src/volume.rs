@@ -86,10 +86,11 @@ impl Volume {
         self.record.as_ref().filter(|record| record.phase != Phase::Failed)
     }
 
-    /// Returns whether the PV is being deleted, or will be.
+    /// Returns whether the PV is being deleted, or will be. One that was deleted by mistake serves for as long as its PVC exists.
     pub fn is_going(&self) -> bool {
         let deletes = self.object["spec"]["persistentVolumeReclaimPolicy"] == "Delete";
-        api::is_deleting(&self.object) || (deletes && self.object["status"]["phase"] == "Released")
+        let phase = self.object.str_at(&["status", "phase"]);
+        (api::is_deleting(&self.object) && phase != "Bound") || (deletes && phase == "Released")
     }
 
     /// Writes the PV with `record`, and the node affinity and finalizer that follow from that. Returns `false` if the PV has
@@ -107,7 +108,10 @@ impl Volume {
 
         let metadata = &mut object["metadata"];
         let others = api::items(&metadata["finalizers"]).filter(|name| **name != VOLUME_MOVE).cloned();
-        let own = record.filter(|record| record.spare.is_some()).map(|_| json!(VOLUME_MOVE));
+        // An object that is being deleted can get no new finalizer.
+        let may_hold =
+            !api::is_deleting(&self.object) || api::items(&metadata["finalizers"]).any(|name| *name == VOLUME_MOVE);
+        let own = record.filter(|record| may_hold && record.spare.is_some()).map(|_| json!(VOLUME_MOVE));
         metadata["finalizers"] = Vec::from_iter(others.chain(own)).into();
 
         let record = record.map(coracle_json::to_string).transpose()?;

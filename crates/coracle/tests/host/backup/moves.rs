@@ -71,6 +71,58 @@ fn volumes_move_through_kills_and_are_cloned() -> Result<()> {
     })
 }
 
+#[test]
+fn a_backup_from_before_a_move_costs_no_newer_data() -> Result<()> {
+    const ROWS: &str = "$(kubectl get pv -o jsonpath='{..local.path}')/rows";
+    const RESTORE: &str = "coracle restore --data-dir data saved";
+    const STARTED: &str = "--discovery-token-ca-cert-hash";
+    const RECORD_A_MOVE: &str =
+        r#"kubectl annotate pv --all coracle.local/volume-move='{"version":1,"to":"worker","phase":"Failed"}'"#;
+    on_two_machines(|first, worker| {
+        let init = format!("init --foreground --control-plane-endpoint {}", first.machine.address());
+        let join = host::join_arguments(&first.start(&init, STARTED)?)?;
+        worker.start(&format!("{join} --foreground"), "Ready after")?;
+        first.sh("echo 'apiVersion: v1\nkind: PersistentVolumeClaim\n\
+            metadata: {name: data, annotations: {volume.kubernetes.io/selected-node: first}}\n\
+            spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}' | kubectl create -f -")?;
+        first.prints("kubectl get pvc data -o jsonpath='{.status.phase}'", "Bound")?;
+        first.prints("kubectl get nodes -o jsonpath='{..taints}'", "")?;
+        first.sh(&format!("echo old >{ROWS}; {RECORD_A_MOVE}; coracle backup --data-dir data --volumes saved"))?;
+
+        // A move that outlived a restore of the data would remove its other copy.
+        first.sh(&format!("rm -r data/volumes/pvc-*; {RESTORE} --volumes"))?;
+        ensure!(first.sh(PHASES)?.is_empty());
+
+        first.sh(&format!("echo new >{ROWS}; {MOVE} data --to worker; {MOVE} data --to first"))?;
+        first.stop()?;
+        first.sh(&format!("{RESTORE} --replace"))?;
+        first.start(&init, STARTED)?;
+        first.prints(&format!("cat {ROWS}"), "new").context("there and back")?;
+
+        let start_from_backup = |first: &mut Host| {
+            first.stop()?;
+            first.sh("coracle reset --data-dir data --keep-volumes --yes")?;
+            first.start("init --foreground --from saved", STARTED)?;
+            first.prints("for it in first worker; do kubectl get --raw /api/v1/nodes/$it/proxy/healthz; done", "okok")
+        };
+        start_from_backup(first)?;
+        first.fails(&format!("{RESTORE} --volumes"), "volume move data -n default --to first")?;
+        first.fails(&format!("{MOVE} data --to worker"), "has no copy")?;
+        first.sh(&format!("{MOVE} data --to first"))?;
+        ensure!(first.sh(&format!("cat {ROWS}"))? == "new" && first.sh(COPIES)? == "1");
+
+        // A PV that was deleted is still in use, so a drain must not leave it behind.
+        first.sh("kubectl delete pv --all --wait=false; coracle node drain --data-dir data first --move-volumes")?;
+        ensure!(first.sh(COPIES)? == "0");
+
+        start_from_backup(first)?;
+        ensure!(first.sh(PHASES)?.is_empty());
+        first.sh(&format!("mv data/volumes/pvc-* outdated; {MOVE} data --to worker"))?;
+        ensure!(worker.sh(&format!("cat {}", first.sh(&format!("echo {ROWS}"))?))? == "new");
+        Ok(())
+    })
+}
+
 fn bad_requests_change_nothing(first: &Host, worker: &Host) -> Result<()> {
     first.sh("kubectl uncordon worker")?;
     first.prints("kubectl get node worker -o jsonpath='{.spec.taints}'", "")?;
