@@ -1,5 +1,8 @@
 //! The calls that describe the builder, and those for its cache.
 
+use std::time::{Duration, SystemTime};
+
+use coracle_engine::images::{CacheFilter, CacheLimits};
 use tonic::Status;
 
 use crate::messages::control::{
@@ -21,7 +24,7 @@ const GATEWAY_CAPABILITIES: &str = "solve.base return proto.refarray reference.o
     importcaches gateway.evaluate gateway.solve.evaluate";
 /// With those of simple LLB, a client sends it and is told why that fails. Otherwise it would advise upgrading BuildKit.
 const SOLVER_CAPABILITIES: &str = "exporter.multiple exporter.sourcedateepoch constraints platform meta.description \
-    source.http source.git source.git.fullurl source.git.httpauth source.git.keepgitdir source.git.subdir";
+    source.http source.git source.git.fullurl source.git.httpauth source.git.keepgitdir source.git.subdir gc.freespacefilter";
 
 pub(crate) async fn info(_: Caller, (): ()) -> Reply<Info> {
     let version =
@@ -42,22 +45,39 @@ pub(crate) async fn capabilities(_: Caller, (): ()) -> Reply<Pong> {
 }
 
 pub(crate) async fn disk_usage(caller: Caller, request: UsageRequest) -> Reply<Usage> {
-    if !request.filters.concat().is_empty() {
-        return Err(Status::unimplemented("filtering the build cache is not supported by Coracle"));
-    }
+    let filters = parse_filters(&request.filters)?;
+    let mut records = on_thread(move || Ok(caller.host.images.store.cache_records()?)).await?;
+    records.retain(|record| filters.iter().all(|filter| filter.matches(record)));
 
-    let usage = on_thread(move || Ok(caller.host.images.store.build_cache_usage()?)).await?;
-    reply(Usage {
-        records: usage.into_iter().map(|(id, bytes)| UsageRecord { id, bytes: bytes.cast_signed() }).collect(),
-    })
+    let records = records.into_iter().filter_map(|it| Some(UsageRecord { id: it.id, bytes: it.bytes?.cast_signed() }));
+    reply(Usage { records: records.collect() })
 }
 
-pub(crate) async fn prune(caller: Caller, mut request: PruneRequest) -> Reply<UsageRecord> {
-    request.filters.retain(|filter| !filter.is_empty());
-    if request != PruneRequest::default() {
-        return Err(Status::unimplemented("pruning a part of the build cache is not supported by Coracle"));
+pub(crate) async fn prune(caller: Caller, request: PruneRequest) -> Reply<UsageRecord> {
+    let unsigned = |number: i64| u64::try_from(number).map_err(|_| Status::unknown("a size or a duration is negative"));
+    let limits = CacheLimits {
+        reserved: unsigned(request.reserved_bytes)?,
+        used_max: unsigned(request.used_bytes_max)?,
+        free_min: unsigned(request.free_bytes_min)?,
+    };
+    let mut filters = parse_filters(&request.filters)?;
+    if request.keep_nanos != 0 {
+        filters.push(CacheFilter::Until(SystemTime::now() - Duration::from_nanos(unsigned(request.keep_nanos)?)));
     }
 
-    let freed = on_thread(move || Ok(caller.host.images.prune_build_cache()?)).await?;
-    reply(UsageRecord { id: "all".to_owned(), bytes: freed.cast_signed() })
+    let (removed, freed) = on_thread(move || Ok(caller.host.images.prune_build_cache(&filters, limits)?)).await?;
+    // Only the sum of the freed bytes is known.
+    reply(UsageRecord { id: format!("{} records", removed.len()), bytes: freed.cast_signed() })
+}
+
+/// Parses conditions such as `type==regular,id~=abc`.
+fn parse_filters(alternatives: &[String]) -> Result<Vec<CacheFilter>, Status> {
+    if alternatives.len() > 1 {
+        return Err(Status::unknown("alternative filters are not supported by Coracle"));
+    }
+
+    let conditions = alternatives.iter().flat_map(|text| text.split_terminator(','));
+    let pairs = conditions.map(|text| text.split_once('=').unwrap_or((text, "")));
+    let pairs: Vec<_> = pairs.map(|(key, value)| (key.to_owned(), value.trim_start_matches('=').to_owned())).collect();
+    CacheFilter::parse_all(&pairs).map_err(|error| Status::unknown(error.to_string()))
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use coracle_builder::{Builder, Cancel, Context, Event, Options, Settings, Sink};
+use coracle_engine::images::{CacheFilter, CacheLimits};
 use coracle_engine::{Resources, parse};
 use coracle_image::{Progress, Reference};
 use coracle_json::json;
@@ -63,15 +64,16 @@ pub(crate) fn build(service: &Service, request: &mut Request, _: &str) -> Result
 }
 
 pub(crate) fn prune(service: &Service, request: &mut Request, _: &str) -> Result<Response> {
-    // `system prune` passes its filters on, and nothing in the cache has a label.
-    if request.query.filters()?.iter().any(|(key, _)| key == "label") {
-        return Ok(Response::json(200, &json!({"CachesDeleted": [], "SpaceReclaimed": 0})));
-    }
+    let filters = CacheFilter::parse_all(&request.query.filters()?)?;
+    let bytes = |name: &str| request.query.number::<u64>(name).map(Option::unwrap_or_default);
+    let limits = CacheLimits {
+        reserved: bytes("keep-storage")?.max(bytes("reserved-space")?),
+        used_max: bytes("max-used-space")?,
+        free_min: bytes("min-free-space")?,
+    };
 
-    let keeps_some = request.query.number::<i64>("keep-storage")?.is_some_and(|bytes| bytes > 0);
-    reject_settings(&[("pruning a part of the build cache", keeps_some || !request.query.filters()?.is_empty())])?;
-    let freed = images::open(service)?.prune_build_cache()?;
-    Ok(Response::json(200, &json!({"CachesDeleted": [], "SpaceReclaimed": freed})))
+    let (removed, freed) = images::open(service)?.prune_build_cache(&filters, limits)?;
+    Ok(Response::json(200, &json!({"CachesDeleted": removed, "SpaceReclaimed": freed})))
 }
 
 impl From<coracle_builder::Error> for Error {

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
-use coracle_engine::images::{ImageFilter, LocalImages, Removed};
+use coracle_engine::images::{CacheFilter, ImageFilter, LocalImages, Removed};
 use coracle_format::{Template, binary_size};
 use coracle_location::ClusterLocation;
 
@@ -121,6 +121,7 @@ impl PruneAll {
         let parse = |(key, value): &(String, String)| ImageFilter::parse(&format!("{key}={value}"), &images.store);
         let mut image_filters = filters.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         image_filters.extend((!self.all).then_some(ImageFilter::Dangling(true)));
+        let cache_filters = CacheFilter::parse_all(filters)?;
         let (ids, mut bytes) = engine.prune_containers(filters)?;
         print(&deleted("Containers", &ids))?;
         print(&deleted("Networks", &engine.prune_networks(filters)?.0))?;
@@ -130,8 +131,7 @@ impl PruneAll {
             bytes += freed;
         }
         let (removed, freed) = images.prune(&image_filters)?;
-        // The cache has neither labels nor one age.
-        bytes += freed + if filters.is_empty() { images.prune_build_cache()? } else { 0 };
+        bytes += freed + images.prune_build_cache(&cache_filters, Default::default())?.1;
         let lines = removed.into_iter().map(|removed| match removed {
             Removed::Untagged(name) => format!("untagged: {name}"),
             Removed::Deleted(id) => format!("deleted: {id}"),

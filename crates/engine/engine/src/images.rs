@@ -1,5 +1,6 @@
 //! The image store with Docker's rules: what may be removed, and what a name stands for.
 
+mod build_cache;
 mod describe;
 mod filter;
 
@@ -9,6 +10,7 @@ use std::path::{Path, PathBuf};
 use coracle_image::{Digest, ImageRecord, ImageStore, Reference};
 use coracle_runtime::pod_containers;
 
+pub use self::build_cache::{CacheFilter, CacheLimits};
 pub use self::describe::{created_time, image_history, inspect_image};
 pub use self::filter::ImageFilter;
 use crate::{Engine, Error, Result};
@@ -164,11 +166,6 @@ impl LocalImages {
             }
         }
         Ok((removed, self.collect()?))
-    }
-
-    /// Removes the build cache. Returns the bytes freed.
-    pub fn prune_build_cache(&self) -> Result<u64> {
-        Ok(self.store.prune_build_cache()? + self.collect()?)
     }
 
     fn delete(&self, image: &ImageRecord) -> Result<Vec<Removed>> {

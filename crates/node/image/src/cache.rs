@@ -1,7 +1,7 @@
 //! The build cache: the layer that each build step produced, and the directories of `RUN --mount=type=cache`.
 
-use std::collections::BTreeMap;
-use std::fs::File;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{DirEntry, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -33,6 +33,31 @@ pub(crate) struct CacheEntry {
     pub created: String,
 }
 
+/// What a part of the build cache holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CacheKind {
+    /// The steps that produce one layer, or a step that changes no files.
+    Step,
+    /// The directory of a cache mount.
+    Mount,
+    /// The copy of a client's context.
+    Context,
+}
+
+/// A part of the build cache that can be removed alone.
+#[derive(Debug)]
+pub struct CacheRecord {
+    /// The ID of its layer, or else the name of its file.
+    pub id: String,
+    /// What it holds.
+    pub kind: CacheKind,
+    /// The size of its files. `None` for a step that has no layer, or one that an image has too.
+    pub bytes: Option<u64>,
+    /// When a build last used it.
+    pub used_at: SystemTime,
+    paths: Vec<PathBuf>,
+}
+
 /// A directory that outlives builds. It is not pruned while this value exists.
 pub struct CacheMount {
     path: PathBuf,
@@ -53,7 +78,11 @@ impl ImageStore {
         let (name, lock) = (Digest::of(id.as_bytes()), Locks::new(self.dir())?);
         let key = Key::CacheMount(name.hex());
         if exclusively { lock.lock(key) } else { lock.share(key) }?;
-        Ok(CacheMount { path: self.cache_dir(MOUNTS_DIR)?.join(name.hex()), _lock: lock })
+
+        let path = self.cache_dir(MOUNTS_DIR)?.join(name.hex());
+        // Marks it as used, if it exists already.
+        File::open(&path).and_then(|dir| dir.set_modified(SystemTime::now())).ok();
+        Ok(CacheMount { path, _lock: lock })
     }
 
     /// Returns the directory that keeps the context `id` between builds, or `None` if another build has it.
@@ -83,30 +112,61 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Forgets all build steps, whose layers [`Self::collect`] can then remove, and removes the cache directories that
-    /// are not in use. Returns the bytes of those.
-    pub fn prune_build_cache(&self) -> Result<u64> {
-        for entry in list(&self.dir().join(STEPS_DIR))? {
-            host_fs::remove_all(&entry.path())?;
-        }
-        let (locks, mut freed) = (Locks::new(self.dir())?, 0);
+    /// Returns the parts of the build cache, the least recently used first.
+    pub fn cache_records(&self) -> Result<Vec<CacheRecord>> {
+        let mut records = self.step_records()?;
         for entry in list(&self.dir().join(MOUNTS_DIR))? {
-            if locks.try_lock(Key::CacheMount(&entry.file_name().to_string_lossy()))? {
-                freed += host_fs::disk_usage(&entry.path()).0;
-                host_fs::remove_all(&entry.path())?;
-            }
+            let id = entry.file_name().to_string_lossy().into_owned();
+            let kind = if id.starts_with(CONTEXT_PREFIX) { CacheKind::Context } else { CacheKind::Mount };
+            let bytes = Some(host_fs::disk_usage(&entry.path()).0);
+            records.push(CacheRecord { id, kind, bytes, used_at: last_use(&entry), paths: vec![entry.path()] });
         }
-        Ok(freed)
+
+        records.sort_by_key(|record| record.used_at);
+        Ok(records)
+    }
+
+    fn step_records(&self) -> Result<Vec<CacheRecord>> {
+        self.expire_cache()?;
+        let shared: BTreeSet<Digest> = self.list().iter().flat_map(|image| image.layers.iter().cloned()).collect();
+        let size = |id: Digest| self.layer_dirs(&[id]).iter().map(|dir| host_fs::disk_usage(dir).0).sum::<u64>();
+
+        let mut records = BTreeMap::new();
+        for entry in list(&self.dir().join(STEPS_DIR))? {
+            let layer = read_entry(&entry.path()).and_then(|step| step.layer).map(|layer| layer.id);
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let id = layer.as_ref().map_or(name, |id| id.hex().to_owned());
+            let record = records.entry(id.clone()).or_insert_with(|| CacheRecord {
+                id,
+                kind: CacheKind::Step,
+                bytes: layer.filter(|id| !shared.contains(id)).map(size),
+                used_at: SystemTime::UNIX_EPOCH,
+                paths: Vec::new(),
+            });
+            record.used_at = record.used_at.max(last_use(&entry));
+            record.paths.push(entry.path());
+        }
+        Ok(records.into_values().collect())
+    }
+
+    /// Removes a part of the build cache, or returns `false` if a build is using it. [`Self::collect`] frees a step's layer.
+    pub fn remove_cache_record(&self, record: &CacheRecord) -> Result<bool> {
+        let locks = Locks::new(self.dir())?;
+        if record.kind != CacheKind::Step && !locks.try_lock(Key::CacheMount(&record.id))? {
+            return Ok(false);
+        }
+
+        for path in &record.paths {
+            // Moved first, so that no kill leaves half of it. A full disk may not allow that.
+            let aside = self.temporary_path("garbage");
+            host_fs::remove_all(if std::fs::rename(path, &aside).is_ok() { &aside } else { path })?;
+        }
+        Ok(true)
     }
 
     /// Returns the bytes of each cache mount by its directory, and of each cached layer that no image has by its ID.
     pub fn build_cache_usage(&self) -> Result<BTreeMap<String, u64>> {
-        let (images, mounts) = (self.list(), list(&self.dir().join(MOUNTS_DIR))?);
-        let mut layers: Vec<Digest> = self.cached_layers()?.into_iter().map(|layer| layer.id).collect();
-        layers.retain(|id| !images.iter().any(|image| image.layers.contains(id)));
-        let layers = layers.iter().map(|id| id.hex().to_owned()).zip(self.layer_dirs(&layers));
-        let mounts = mounts.iter().map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()));
-        Ok(layers.chain(mounts).map(|(name, dir)| (name, host_fs::disk_usage(&dir).0)).collect())
+        Ok(self.cache_records()?.into_iter().filter_map(|record| Some((record.id, record.bytes?))).collect())
     }
 
     /// Returns an entry and marks it as used. One that is unreadable is a cache miss.
@@ -140,6 +200,10 @@ impl ImageStore {
         created.context(|| format!("create {}", path.display()))?;
         Ok(path)
     }
+}
+
+fn last_use(entry: &DirEntry) -> SystemTime {
+    entry.metadata().and_then(|metadata| metadata.modified()).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
 fn read_entry(path: &Path) -> Option<CacheEntry> {

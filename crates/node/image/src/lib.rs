@@ -63,7 +63,7 @@ mod writer;
 pub use add::extract_archive;
 pub use archive::{Entry, Kind, Metadata};
 pub use blobs::{BlobSource, Chunks, Wanted};
-pub use cache::CacheMount;
+pub use cache::{CacheKind, CacheMount, CacheRecord};
 pub use config::{Config, DEFAULT_HOSTS_DIRS};
 pub use coracle_http_client::Proxies;
 pub use coracle_keyring::Credentials;

@@ -64,6 +64,11 @@ fn buildx_gets_errors_for_bad_input() -> Result<()> {
 }
 
 #[test]
+fn prunes_parts_of_the_build_cache() -> Result<()> {
+    run_with_buildx("buildx", "prune")
+}
+
+#[test]
 fn serves_testcontainers() -> Result<()> {
     run("serve\nTESTCONTAINERS_RYUK_DISABLED=true \"$TOOLS/testcontainers/bin/python\" -B \"$FILES/containers.py\"\n")
 }

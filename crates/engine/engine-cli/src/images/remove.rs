@@ -97,7 +97,7 @@ pub(super) fn prune(options: &PruneOptions) -> Result<()> {
 pub(super) fn prune_cache(options: &PruneCacheOptions) -> Result<()> {
     let images = Store::open(&options.location)?.local();
     if options.force || confirm("all build cache")? {
-        output!("Total reclaimed space: {}\n", human_size(images.prune_build_cache()?));
+        output!("Total reclaimed space: {}\n", human_size(images.prune_build_cache(&[], Default::default())?.1));
     }
     Ok(())
 }
