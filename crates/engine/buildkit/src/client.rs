@@ -26,6 +26,8 @@ pub(crate) struct Inputs {
     sessions: Attributes,
     cache_key: Option<String>,
     origins: Attributes,
+    /// Whether files of earlier builds may be used.
+    uses_cache: bool,
     /// Stages that need the same files wait for one transfer.
     fetched: Mutex<BTreeMap<Selection, Arc<Mutex<Option<Fetched>>>>>,
     agents: Mutex<BTreeMap<String, Agent>>,
@@ -50,6 +52,7 @@ impl Inputs {
             sessions: request.sessions.clone(),
             cache_key: request.cache_key.clone(),
             origins: request.origins.clone(),
+            uses_cache: !request.options.no_cache,
             fetched: Mutex::default(),
             agents: Mutex::default(),
         }
@@ -86,6 +89,10 @@ impl Inputs {
                 (temporary.path().to_owned(), Box::new(temporary))
             }
         };
+
+        if !self.uses_cache {
+            host_fs::remove_all(&dir)?;
+        }
 
         let files = self.build.progress.step(title, |step| {
             let mut transfer = step.transfer(&format!("transferring {}:", selection.dir));

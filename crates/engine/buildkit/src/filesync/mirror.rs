@@ -19,6 +19,10 @@ use crate::messages::session::Stat;
 
 const INDEX_FILE: &str = "index-1";
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
+/// Clients tell only the last name of a context's path, so two contexts may share a copy. If they are small, one command can
+/// write both within a tick of the clock, and then their lists are equal. So such files are always sent.
+pub(super) const SMALL_CONTEXT_ENTRIES_MAX: usize = 256;
+const SMALL_FILE_BYTES_MAX: i64 = 64 << 10;
 
 #[derive(Clone, PartialEq, Message)]
 struct Index {
@@ -46,7 +50,10 @@ impl Mirror {
         }
         fs::remove_file(dir.join(INDEX_FILE))?;
 
-        let new = by_path(wanted);
+        let mut new = by_path(wanted);
+        if wanted.len() <= SMALL_CONTEXT_ENTRIES_MAX {
+            new.retain(|_, stat| stat.kind() != Kind::File || stat.size > SMALL_FILE_BYTES_MAX);
+        }
         for old in
             known.iter().rev().filter(|old| !new.get(old.path.as_slice()).is_some_and(|new| is_current(old, new)))
         {

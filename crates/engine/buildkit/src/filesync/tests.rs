@@ -60,13 +60,14 @@ fn transfer(dir: &Path, before: &[Entry], after: &[Entry]) -> Result<usize> {
 fn only_changes_are_sent() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let link = || entry(Kind::HardLink, "b", "a");
-    for (entries, bytes, content) in [
+    for (mut entries, bytes, content) in [
         (vec![file("a", "one", 1), link(), file("c", "kept", 1)], 7, "one"),
         (vec![file("a", "two", 2), link(), file("c", "kept", 1)], 3, "two"),
         (vec![file("a", "two", 2), link()], 0, "two"),
         (vec![file("b", "old", 0)], 3, "old"),
         (vec![file("b", "new", 0)], 3, "new"),
     ] {
+        entries.extend((0..mirror::SMALL_CONTEXT_ENTRIES_MAX).map(|at| file(&format!("empty-{at}"), "", 1)));
         assert_eq!(transfer(dir.path(), &entries, &entries)?, bytes);
         assert_eq!(fs::read_to_string(dir.path().join("copy/files/b"))?, content);
         assert_eq!(fs::read_dir(dir.path().join("copy/files"))?.count(), entries.len());

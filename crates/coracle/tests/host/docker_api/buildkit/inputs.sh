@@ -70,10 +70,17 @@ prints '' ls "$STORE/cache/mounts"
 git init -q repo
 git -C repo -c user.name=a -c user.email=a@example.com commit -q --allow-empty -m first
 dockerfile 'COPY name /'
-for name in a b; do
-    mkdir -p repo/$name/src
-    echo $name >repo/$name/src/name
-    touch -r app/Dockerfile repo/$name/src/name
-    docker build -t app -f app/Dockerfile repo/$name/src
-done
-prints b within app 'cat /name'
+# twins DIRECTORY BYTES [FLAG]
+twins() {
+    for name in a b; do
+        mkdir -p $1/$name/src
+        echo $name >$1/$name/src/name
+        truncate -s $2 $1/$name/src/name
+        touch -r app/Dockerfile $1/$name/src/name
+        docker build -t app -f app/Dockerfile "${@:3}" $1/$name/src
+    done
+    prints b within app 'head -n 1 /name'
+}
+twins repo 1MB
+twins small 2
+twins large 1MB --no-cache
