@@ -111,12 +111,11 @@ pub(crate) fn measure(client: &Client, volume: &Volume) -> Result<u64> {
 /// Returns the path that the directory `dir` would have on a node. Fails unless its disk has room for `bytes`.
 pub(crate) fn find_room(client: &Client, node: &str, dir: &str, bytes: u64) -> Result<PathBuf> {
     let probe = remote(client, node).probe(&VolumeId::Claim(dir.to_owned())).with_context(|| format!("node {node}"))?;
-    ensure!(
-        bytes <= probe.room_bytes,
-        "node {node} has room for {}, and {} are needed",
-        human_size(probe.room_bytes),
-        human_size(bytes)
-    );
+    if bytes > probe.room_bytes {
+        let [room, needed] = [probe.room_bytes, bytes].map(human_size);
+        let message = format!("node {node} has room for {room}, and {needed} are needed");
+        return Err(io::Error::new(io::ErrorKind::StorageFull, message).into());
+    }
     Ok(probe.parent.join(dir))
 }
 

@@ -1,5 +1,6 @@
 //! Observes one PV, and executes the steps that the planner chooses for it.
 
+use std::io;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -140,12 +141,7 @@ impl Mover {
 
     fn execute(&mut self, action: Action, volume: &Volume, mut record: Record, pods: &[Value]) -> Result<Next> {
         match action {
-            Action::Begin => {
-                let attempt = self.attempt.insert(Attempt::prepare(&self.client, volume, &record.to)?);
-                record.begin(attempt.target.dir.clone());
-                self.save(volume, &record)?;
-                self.progress = Progress::Begun;
-            }
+            Action::Begin => self.begin(volume, record)?,
             Action::Copy(next) => {
                 self.attempt()?.copy_changes()?;
                 self.progress = next;
@@ -181,6 +177,24 @@ impl Mover {
             Action::Nothing => return Ok(Next::Leave(None)),
         }
         Ok(Next::Step)
+    }
+
+    fn begin(&mut self, volume: &Volume, mut record: Record) -> Result<()> {
+        let prepared = Attempt::prepare(&self.client, volume, &record.to);
+        // A node that is down is waited for. A full disk counts, or the pods would be evicted whenever it has room again.
+        if let Err(error) = &prepared
+            && error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == io::ErrorKind::StorageFull)
+            && volume.clone_for.is_none()
+        {
+            record.attempts = record.attempts.saturating_add(1);
+            record.message = error.to_string();
+            self.save(volume, &record)?;
+        }
+
+        record.begin(self.attempt.insert(prepared?).target.dir.clone());
+        self.save(volume, &record)?;
+        self.progress = Progress::Begun;
+        Ok(())
     }
 
     fn attempt(&mut self) -> Result<&mut Attempt> {

@@ -119,8 +119,19 @@ fn a_backup_from_before_a_move_costs_no_newer_data() -> Result<()> {
         ensure!(first.sh(PHASES)?.is_empty());
         first.sh(&format!("mv data/volumes/pvc-* outdated; {MOVE} data --to worker"))?;
         ensure!(worker.sh(&format!("cat {}", first.sh(&format!("echo {ROWS}"))?))? == "new");
-        Ok(())
+
+        a_move_to_a_full_disk_ends(first, worker)
     })
+}
+
+/// The record is that of a move whose target has filled up after the command's checks.
+fn a_move_to_a_full_disk_ends(first: &Host, worker: &Host) -> Result<()> {
+    worker.sh("cd data/volumes/pvc-*; head -c 200k /dev/urandom >large")?;
+    first.sh(r#"mount -t tmpfs -o size=64k tmpfs data/volumes
+        kubectl annotate pv --all coracle.local/volume-move='{"version":1,"to":"first","attempts":4}'"#)?;
+    first.prints(PHASES, "Failed")?;
+    ensure!(first.sh("kubectl get pv -o json")?.contains("node first has room for") && worker.sh(COPIES)? == "1");
+    first.sh("umount data/volumes").map(drop)
 }
 
 fn bad_requests_change_nothing(first: &Host, worker: &Host) -> Result<()> {
