@@ -54,6 +54,10 @@ YAML
   eventually kubectl apply -f edge.yaml
   eventually is_trusted edge.test
 
+  # A name that no Secret can have holds up no other certificate.
+  sed 's/{name: edge}/{name: ".."}/; s/edge/typo/' edge.yaml | kubectl apply -f -
+  eventually says 'invalid resource name' kubectl get events
+
   ask web web.test --annotation nginx.ingress.kubernetes.io/ssl-redirect=true \
     --annotation nginx.ingress.kubernetes.io/allowlist-source-range=203.0.113.0/24
   eventually is_trusted web.test

@@ -131,10 +131,12 @@ impl<'a> Round<'a> {
 
             let target = Target { client: self.client, reference, wanted, server: &config.server };
             let attempt = Attempt::new(&reference.namespace, wanted, now());
-            match target.need().await? {
-                Need::Foreign => self.add(reference, wanted, REFUSED, &Error::Foreign.to_string()),
-                Need::At(time) if time > now() => self.next = self.next.min(time),
-                Need::At(_) => match history.delay(&attempt) {
+            match target.need().await {
+                // One Secret that cannot be read must not hold up the renewal of the others.
+                Err(error) => self.add(reference, wanted, FAILED, &error.to_string()),
+                Ok(Need::Foreign) => self.add(reference, wanted, REFUSED, &Error::Foreign.to_string()),
+                Ok(Need::At(time)) if time > now() => self.next = self.next.min(time),
+                Ok(Need::At(_)) => match history.delay(&attempt) {
                     Some(why) => why.iter().for_each(|why| self.add(reference, wanted, FAILED, why)),
                     None => due.push((target, attempt)),
                 },
