@@ -363,7 +363,8 @@ fn run_shows_output(world: &World, kubectl: &Kubectl) {
         let (out, err) = run(&format!("short-{round}"), "-i", "echo hello");
         assert!(out.contains("hello"), "{out} {err}");
     }
-    let (out, err) = run("failing", "--attach", "sleep 2; echo heard once; exit 5");
+    // The input ends only once kubectl has attached.
+    let (out, err) = run("failing", "-i", "cat; echo heard once; exit 5");
     assert_eq!(out.matches("heard once").count(), 1, "{out}");
     assert!(!err.contains("couldn't attach"), "a non-zero exit code is not an attach error: {err}");
 }
