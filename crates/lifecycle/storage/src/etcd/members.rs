@@ -90,7 +90,7 @@ impl Members {
     /// Makes `own` a learner that has not started, and returns its `--initial-cluster`. A former member at the same
     /// address, or a dead one with the same name, is removed first.
     pub(crate) async fn add_learner(&self, own: &StackedMember) -> Result<String> {
-        let added = self.change(own, |client, members| async move {
+        let added = self.change(own, CHANGE_TIME_MAX, |client, members| async move {
             let mut former = members.iter().find(|member| member.peer_urls.contains(&own.peer_url()));
             if let (None, Some(named)) = (former, members.iter().find(|member| member.name == own.name)) {
                 former = responding(&named.peer_urls).await.is_empty().then_some(named);
@@ -106,7 +106,7 @@ impl Members {
     }
 
     pub(crate) async fn remove(&self, own: &StackedMember) -> Result<()> {
-        let removed = self.change(own, |client, members| async move {
+        let removed = self.change(own, Duration::ZERO, |client, members| async move {
             if let Some(member) = members.iter().find(|member| member.peer_urls.contains(&own.peer_url())) {
                 call(client.remove(member.id), CALL_TIME_MAX).await?;
             }
@@ -119,14 +119,28 @@ impl Members {
         call(self.connect_to_other(own, 0).await?.promote(id), CALL_TIME_MAX).await
     }
 
-    /// Repeats `step`, through another member and with its list of members, until it returns a result.
-    async fn change<T, F>(&self, own: &StackedMember, step: impl Fn(Client, Vec<Member>) -> F) -> Result<T>
+    /// Repeats `step`, through another member and with its list of members, until it returns a result. For
+    /// `connect_wait`, it also waits for a member that responds.
+    async fn change<T, F>(
+        &self,
+        own: &StackedMember,
+        connect_wait: Duration,
+        step: impl Fn(Client, Vec<Member>) -> F,
+    ) -> Result<T>
     where
         F: Future<Output = Result<Option<T>>>,
     {
         let (deadline, mut failures) = (Instant::now() + CHANGE_TIME_MAX, 0);
+        let connect_deadline = Instant::now() + connect_wait;
         loop {
-            let client = self.connect_to_other(own, failures).await?;
+            let client = match self.connect_to_other(own, failures).await {
+                Err(error) if Instant::now() < connect_deadline => {
+                    coracle_tasks::warn_limited!("waiting for etcd: {error:#}");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    continue;
+                }
+                client => client?,
+            };
             let attempt = async { step(client.clone(), call(client.members(), CALL_TIME_MAX).await?).await };
             match attempt.await {
                 Ok(Some(result)) => return Ok(result),
