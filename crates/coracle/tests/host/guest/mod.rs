@@ -48,10 +48,11 @@ impl GuestCluster {
     fn up(guest: Guest, dir: tempfile::TempDir, flags: &str) -> Self {
         let script = format!(
             "grep -q securityfs /proc/mounts || mount -t securityfs securityfs /sys/kernel/security\n\
+             touch /run/up.log; tail -f /run/up.log >/dev/console 2>&1 & console=$!\n\
              coracle up --listen 0.0.0.0:6443 --node-name guest --kubeconfig /root/kubeconfig --log info {flags} >/run/up.log 2>&1 &\n\
              echo $! >/run/up.pid\n\
              until grep -q 'Ready after' /run/up.log; do kill -0 $! || {{ cat /run/up.log; exit 1; }}; sleep 0.1; done\n\
-             coracle image load /busybox"
+             coracle image load /busybox; kill $console"
         );
         guest.ok(&script, TIMEOUT).expect("the cluster starts");
         let text = guest.ok("cat /root/kubeconfig", TIMEOUT).expect("kubeconfig");
