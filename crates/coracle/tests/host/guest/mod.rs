@@ -18,6 +18,8 @@ use coracle_testkit::{Kubectl, busybox_files, wait_for, write_layout};
 
 /// The guest is emulated, and may share its CPUs with a compiler.
 const TIMEOUT: Duration = Duration::from_secs(600);
+/// The emulator takes minutes of CPU time to translate the binary.
+const START_TIMEOUT: Duration = Duration::from_secs(900);
 const PORT: u16 = 6443;
 const IMAGE: &str = "localhost/busybox:1.0";
 
@@ -54,7 +56,7 @@ impl GuestCluster {
              until grep -q 'Ready after' /run/up.log; do kill -0 $! || {{ cat /run/up.log; exit 1; }}; sleep 0.1; done\n\
              coracle image load /busybox; kill $console"
         );
-        guest.ok(&script, TIMEOUT).expect("the cluster starts");
+        guest.ok(&script, START_TIMEOUT).expect("the cluster starts");
         let text = guest.ok("cat /root/kubeconfig", TIMEOUT).expect("kubeconfig");
         let port = guest.port(PORT).expect("forwarded");
         let kubeconfig = dir.path().join("kubeconfig");
