@@ -28,8 +28,10 @@ pub fn find(program: &[u8]) -> Messages {
             add_file(&file, &mut messages);
         }
     }
-    // An uncompressed one begins with field 1, the name of the file, and field 2.
-    for end in positions(program, 0x12).filter(|end| program[..*end].ends_with(b".proto")) {
+    // An uncompressed one begins with field 1, the name of the file, and field 2 or, without a package, field 4.
+    for end in
+        positions(program, 0x12).chain(positions(program, 0x22)).filter(|end| program[..*end].ends_with(b".proto"))
+    {
         let is_name = |length: &u8| {
             program[..end]
                 .rchunks(usize::from(*length))
@@ -41,6 +43,11 @@ pub fn find(program: &[u8]) -> Messages {
         }
     }
     messages
+}
+
+/// `parent` is empty in a file without a package.
+pub fn full_name(parent: &str, name: &str) -> String {
+    if parent.is_empty() { name.to_owned() } else { format!("{parent}.{name}") }
 }
 
 /// Uses the standard library's optimized search, because development builds search hundreds of megabytes too.
@@ -66,7 +73,7 @@ fn add_message(parent: &str, message: &[u8], messages: &mut Messages) {
     let (mut name, mut fields) = (String::new(), Vec::new());
     for (number, _, bytes) in entries(message) {
         match number {
-            1 => name = format!("{parent}.{}", text(bytes)),
+            1 => name = full_name(parent, &text(bytes)),
             2 => fields.extend(field(bytes)),
             3 => add_message(&name, bytes, messages),
             _ => {}

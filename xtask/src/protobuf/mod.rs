@@ -37,7 +37,8 @@ struct Api {
     program: PathBuf,
     /// The packages in which upstream's messages are looked up.
     packages: Vec<String>,
-    /// Upstream's names of messages that are sent on their own, where they differ. One of ours may stand for several.
+    /// Upstream's names of messages that are sent on their own, where they differ. One of ours may stand for several,
+    /// or for none if it is never sent.
     messages: BTreeMap<String, Vec<String>>,
     /// Upstream's names of our `Message.field`s, where they differ.
     fields: BTreeMap<String, Vec<String>>,
@@ -64,7 +65,10 @@ pub fn check(root: &Path) -> Result<()> {
         println!("{name}: {} fields, {} of them too new to check", ours.values().flatten().count(), api.newer.len());
         let roots = roots(api, &ours);
         for file in &api.imports {
-            sources::parse(&std::fs::read_to_string(root.join(file))?, &mut ours)?;
+            let mut imported = Messages::new();
+            sources::parse(&std::fs::read_to_string(root.join(file))?, &mut imported)?;
+            imported.retain(|name, _| !ours.contains_key(name));
+            ours.extend(imported);
         }
         problems.extend(
             compare(api, &roots, &ours, &programs[&api.program]).iter().map(|problem| format!("{name}: {problem}")),
@@ -92,7 +96,7 @@ fn compare(api: &Api, roots: &[String], ours: &Messages, theirs: &Messages) -> B
     let mut comparison = Comparison { api, ours, theirs, problems: BTreeSet::new() };
     for name in roots {
         for upstream in api.messages.get(name).map_or(std::slice::from_ref(name), Vec::as_slice) {
-            let full_names = api.packages.iter().map(|package| format!("{package}.{upstream}"));
+            let full_names = api.packages.iter().map(|package| descriptors::full_name(package, upstream));
             let found: Vec<String> = full_names.filter(|name| theirs.contains_key(name)).collect();
             if found.is_empty() {
                 comparison.problems.insert(format!("{name}: upstream has no message {upstream}"));
@@ -142,7 +146,7 @@ impl Comparison<'_> {
     fn upstream_field(&self, message: &str, number: u64) -> Option<Field> {
         let field = self.theirs.get(message)?.iter().find(|field| field.number == number)?.clone();
         Some(match self.theirs.get(&field.message).map(Vec::as_slice) {
-            Some([key, value]) if field.is_repeated && field.message.ends_with("Entry") => {
+            Some([key, value]) if field.is_repeated && field.message.ends_with("Entry") && key.name == "key" => {
                 let kind = format!("map<{}, {}>", key.kind, value.kind);
                 Field { kind, is_repeated: false, message: value.message.clone(), ..field }
             }

@@ -8,7 +8,7 @@ use super::{Field, Messages};
 pub fn parse(source: &str, messages: &mut Messages) -> Result<()> {
     let (mut name, mut attribute) = ("", None);
     for line in source.lines().map(str::trim).filter(|line| !line.starts_with("//")) {
-        let item = line.strip_prefix("pub ").unwrap_or(line);
+        let item = line.strip_prefix("pub ").or(line.strip_prefix("pub(crate) ")).unwrap_or(line);
         if let Some(rest) = item.strip_prefix("struct ").or(item.strip_prefix("enum ")) {
             name = rest.trim_end_matches([' ', '{']);
         } else if let Some(rest) = line.strip_prefix("#[prost(").filter(|rest| rest.contains("tag")) {
