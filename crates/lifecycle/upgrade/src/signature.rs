@@ -1,6 +1,6 @@
 //! Proves to a node that a request is an administrator's.
 //!
-//! The API server forwards requests for whoever may use `nodes/proxy`, and does not tell the kubelet who that is. So
+//! The API server forwards requests for any user of `nodes/proxy`, and does not tell the kubelet who that is. So
 //! the command signs each request with a certificate of `system:masters`.
 
 use anyhow::{Context as _, Result, anyhow, ensure};

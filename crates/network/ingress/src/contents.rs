@@ -22,7 +22,7 @@ type Slot = Arc<Mutex<Known<Arc<Content>>>>;
 #[derive(Default)]
 pub(crate) struct Contents {
     watches: BTreeMap<Reference, (Slot, DropGuard)>,
-    /// Those whose first result the compiler has not been told of.
+    /// Those whose first result has not been passed to the compiler.
     pub unread: BTreeSet<Reference>,
     /// A node may not watch an object before it exists. It asks again when the control plane changes this.
     pub hint: watch::Sender<String>,

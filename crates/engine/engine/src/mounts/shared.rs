@@ -1,7 +1,7 @@
 //! File systems that several containers use, which are mounted on the host for as long as any of them runs.
 //!
 //! They are mounted in `/run`, so nothing that removes or copies the data directory can reach their files. Each user holds a
-//! shared lock on the directory, and whoever gets the exclusive lock unmounts.
+//! shared lock on the directory, and the process that gets the exclusive lock unmounts.
 
 use std::fs::File;
 use std::path::PathBuf;
