@@ -47,7 +47,9 @@ pub fn endpoints_report_measured_values(kubectl: &Kubectl) {
         // No shell: only the kubelet can expand the variable.
         "readinessProbe": {"exec": {"command": ["test", "-f", "$(FILE)"]}, "periodSeconds": 1, "timeoutSeconds": 30},
     });
-    let script = "dd if=/dev/zero of=/tmp/file bs=1M count=2; httpd -p 8080; while :; do :; done";
+    // The kernel may reclaim the file's pages at any time. Those in /dev/shm count as page cache too, and stay.
+    let script = "for d in /dev/shm /tmp; do dd if=/dev/zero of=$d/file bs=1M count=2; done
+                  httpd -p 8080; while :; do :; done";
     create_pod(kubectl, "busy", json!({"containers": [container("main", script, &fields)]}));
     wait_ready(kubectl, "busy");
     let address = format!("{}:8080", kubectl.value("pod/busy", ".status.podIP")).parse().expect("the pod's address");
