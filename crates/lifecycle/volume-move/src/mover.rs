@@ -87,19 +87,31 @@ impl Mover {
         pods.retain(|pod| claims_of(pod).contains(&volume.local.claim));
         record.had_pods |= pods.iter().any(api::is_active);
 
-        let may_remove = matches!(record.phase, Phase::Undoing | Phase::Switched) && !volume.is_going();
-        let node = &volume.local.node;
         let view = View {
             record: &record,
             progress: self.progress,
             is_clone,
             pods: self.judge_pods(volume, &record, &pods)?,
             peers: self.judge_peers(&record)?,
-            is_lost: may_remove
-                && !remote(&self.client, node).probe(&volume.id()).with_context(|| format!("node {node}"))?.exists,
+            is_lost: matches!(record.phase, Phase::Undoing | Phase::Switched) && self.is_lost(volume)?,
+            is_going: volume.is_going(),
         };
         let action = plan(&view);
         self.execute(action, volume, record, &pods)
+    }
+
+    /// Returns whether data that is still wanted may exist only in the spare.
+    fn is_lost(&self, volume: &Volume) -> Result<bool> {
+        if volume.is_going() && (!volume.is_retained() || volume.clone_for.is_some()) {
+            return Ok(false);
+        }
+
+        let node = &volume.local.node;
+        match remote(&self.client, node).probe(&volume.id()) {
+            // A deletion does not wait for a node that may never come back.
+            Err(_) if volume.is_going() => Ok(true),
+            probed => Ok(!probed.with_context(|| format!("node {node}"))?.exists),
+        }
     }
 
     fn judge_pods(&self, volume: &Volume, record: &Record, pods: &[Value]) -> Result<Pods> {
@@ -166,6 +178,12 @@ impl Mover {
             }
             Action::RemoveSpare => self.remove_spare(volume, &record)?,
             Action::Forget => return self.forget(volume),
+            Action::KeepSpare => {
+                let spare = record.spare.context("no copy is recorded")?;
+                let message = format!("The retained volume is missing, so {} stays on node {}", spare.dir, spare.node);
+                self.report(volume, "Warning", "VolumeCopyKept", &message);
+                return self.forget(volume);
+            }
             Action::Wait(reason) => {
                 let is_lasting = record.phase != Phase::Copied && self.since.elapsed() > 2 * PATIENCE;
                 self.explain(volume, record, reason)?;

@@ -95,6 +95,8 @@ pub(crate) struct View<'a> {
     pub peers: Peers,
     /// The directory that the PV names is missing, as after a restore of objects from the middle of a move.
     pub is_lost: bool,
+    /// The PV is being deleted, and waits only for the move.
+    pub is_going: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,6 +115,8 @@ pub(crate) enum Action {
     RemoveSpare,
     /// Remove the record.
     Forget,
+    /// Remove the record, and leave the spare on its disk.
+    KeepSpare,
     Wait(&'static str),
     Nothing,
 }
@@ -127,6 +131,7 @@ pub(crate) fn plan(view: &View<'_>) -> Action {
 
         (Phase::Undoing, Progress::Removed) => Action::Enter(Phase::Requested),
         (Phase::Switched, Progress::Removed) => Action::Forget,
+        (Phase::Undoing | Phase::Switched, _) if view.is_lost && view.is_going => Action::KeepSpare,
         (Phase::Undoing | Phase::Switched, _) if view.is_lost => {
             Action::Wait("the volume's directory is missing, so its other copy is kept")
         }

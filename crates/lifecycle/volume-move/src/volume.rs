@@ -88,9 +88,13 @@ impl Volume {
 
     /// Returns whether the PV is being deleted, or will be. One that was deleted by mistake serves for as long as its PVC exists.
     pub fn is_going(&self) -> bool {
-        let deletes = self.object["spec"]["persistentVolumeReclaimPolicy"] == "Delete";
         let phase = self.object.str_at(&["status", "phase"]);
-        (api::is_deleting(&self.object) && phase != "Bound") || (deletes && phase == "Released")
+        (api::is_deleting(&self.object) && phase != "Bound") || (!self.is_retained() && phase == "Released")
+    }
+
+    /// Returns whether its data outlasts the PV.
+    pub fn is_retained(&self) -> bool {
+        self.object["spec"]["persistentVolumeReclaimPolicy"] != "Delete"
     }
 
     /// Writes the PV with `record`, and the node affinity and finalizer that follow from that. Returns `false` if the PV has

@@ -17,6 +17,7 @@ struct World {
     progress: Progress,
     /// Whether both nodes still have their ends of the transfer.
     has_sessions: bool,
+    is_going: bool,
 }
 
 const EVENTS: [fn(&mut World); 9] = [
@@ -50,6 +51,7 @@ impl World {
             was_used_on_target: false,
             progress: Progress::Unknown,
             has_sessions: false,
+            is_going: false,
         }
     }
 
@@ -60,7 +62,15 @@ impl World {
             .as_ref()
             .map_or(Pods::Starting, |at| if at.node == "source" { Pods::AtSource } else { Pods::Settled });
         let is_lost = !self.dirs.contains_key(&self.volume);
-        plan(&View { record, progress: self.progress, is_clone: false, pods, peers: Peers::Ready, is_lost })
+        plan(&View {
+            record,
+            progress: self.progress,
+            is_clone: false,
+            pods,
+            peers: Peers::Ready,
+            is_lost,
+            is_going: self.is_going,
+        })
     }
 
     fn step(&mut self) {
@@ -94,7 +104,7 @@ impl World {
                 self.dirs.remove(spare);
                 self.progress = Progress::Removed;
             }
-            Action::Forget => self.record = None,
+            Action::Forget | Action::KeepSpare => self.record = None,
             Action::Wait(_) | Action::Nothing => {}
         }
     }
@@ -168,6 +178,19 @@ fn objects_that_are_restored_from_any_step_do_not_cost_the_only_copy() {
         let restored = World { dirs: dirs.clone(), progress: Progress::Unknown, ..saved.clone() };
         assert_eq!(restored.settled().dirs, dirs, "{saved:#?}");
     }
+}
+
+#[test]
+fn a_retained_volume_that_is_deleted_keeps_its_only_copy() {
+    let mut world = World::new();
+    while world.volume.node == "source" {
+        world.step();
+    }
+    world.dirs.remove(&world.volume);
+    world.is_going = true;
+
+    let end = world.settled();
+    assert_eq!((end.record, end.dirs), (None, World::new().dirs));
 }
 
 #[test]
