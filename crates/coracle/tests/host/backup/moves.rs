@@ -102,8 +102,10 @@ fn a_backup_from_before_a_move_costs_no_newer_data() -> Result<()> {
         let start_from_backup = |first: &mut Host| {
             first.stop()?;
             first.sh("coracle reset --data-dir data --keep-volumes --yes")?;
-            first.start("init --foreground --from saved", STARTED)?;
-            first.prints("for it in first worker; do kubectl get --raw /api/v1/nodes/$it/proxy/healthz; done", "okok")
+            let output = first.start("init --foreground --from saved", STARTED)?;
+            first
+                .prints("for it in first worker; do kubectl get --raw /api/v1/nodes/$it/proxy/healthz; done", "okok")?;
+            anyhow::Ok(output)
         };
         start_from_backup(first)?;
         first.fails(&format!("{RESTORE} --volumes"), "volume move data -n default --to first")?;
@@ -115,7 +117,8 @@ fn a_backup_from_before_a_move_costs_no_newer_data() -> Result<()> {
         first.sh("kubectl delete pv --all --wait=false; coracle node drain --data-dir data first --move-volumes")?;
         ensure!(first.sh(COPIES)? == "0");
 
-        start_from_backup(first)?;
+        let output = start_from_backup(first)?;
+        ensure!(output.contains("PVC default/data gets the backup's data"), "{output}");
         ensure!(first.sh(PHASES)?.is_empty());
         first.sh(&format!("mv data/volumes/pvc-* outdated; {MOVE} data --to worker"))?;
         ensure!(worker.sh(&format!("cat {}", first.sh(&format!("echo {ROWS}"))?))? == "new");

@@ -169,6 +169,12 @@ impl Backup {
                 }
                 (true, false) => {}
                 (false, true) => {
+                    if succession.keeps_others {
+                        report.note(format!(
+                            "PVC {claim} gets the backup's data. If it has moved to another node since, that node has \
+                             newer data: see \"Restoring an earlier backup\" in the manual"
+                        ));
+                    }
                     let moved = LocalVolume { node: node.to_owned(), ..volume.clone() };
                     arrivals.deliveries.push(Delivery::of_claim(&volume.name, &moved));
                 }
