@@ -7,10 +7,10 @@ use coracle_testkit::wait_for;
 
 use crate::no_node::TestDir;
 
-const TIMEOUT: Duration = Duration::from_secs(180);
+pub const TIMEOUT: Duration = Duration::from_secs(180);
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-1");
 
-fn apply(dir: &TestDir, manifest: &str) {
+pub fn apply(dir: &TestDir, manifest: &str) {
     std::fs::write(dir.path("manifest.yaml"), manifest).expect("written");
     wait_for("the objects", TIMEOUT, || dir.coracle("kubectl apply -f manifest.yaml").0.then_some(()));
 }

@@ -11,3 +11,4 @@ mod memory;
 mod no_node;
 mod simulated;
 mod startup_errors;
+mod volume_snapshots;

@@ -1,8 +1,8 @@
 //! Restores a [`Backup`]: as a new cluster, in place of a cluster's objects, as one namespace, or as lost volumes.
 //!
 //! Data that has survived is never replaced by that of the backup, and whatever is not given back is named in a
-//! [`Report`]. The decisions are pure: `succession` and `relocate` for a new data directory; `recreate`, `needs`, `claims`
-//! and `placement` for a running cluster.
+//! [`Report`]. The decisions are pure: `succession` and `relocate` for a new data directory; `recreate`, `needs`, `claims`,
+//! `snapshots` and `placement` for a running cluster.
 
 mod claims;
 mod cluster;
@@ -17,6 +17,7 @@ mod refill;
 mod relocate;
 mod replace;
 mod service;
+mod snapshots;
 mod succession;
 mod transfer;
 

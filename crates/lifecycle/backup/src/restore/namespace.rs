@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_client::{Client, ListParams};
 use coracle_json::{Value, json};
@@ -12,8 +12,11 @@ use super::item::{Item, wait_until};
 use super::needs::{self, BINDINGS, CRDS};
 use super::recreate::{self, QUOTAS};
 use super::refill::{Bindings, Purpose};
+use super::snapshots::{self, CONTENTS, Import, SNAPSHOTS};
 use super::{CLAIMS, PODS, Report, elements, full_name, is_deleting, remove, service};
 use crate::{Backup, wait};
+
+const SOURCE_FIELDS: [&str; 2] = ["dataSource", "dataSourceRef"];
 
 /// What [`Backup::restore_namespace`] restores.
 #[derive(Debug, Clone, Copy)]
@@ -35,6 +38,10 @@ struct Restore<'a> {
     uids: BTreeMap<String, String>,
     /// The names of the CRDs that this restore has created, and whose resources may not be served yet.
     new_crds: BTreeSet<String>,
+    /// For each missing VolumeSnapshot, by its UID in the backup.
+    imports: BTreeMap<String, Import>,
+    /// The names of the PVCs whose data source does not come back. A new volume would wait for it for ever.
+    without_source: BTreeSet<String>,
 }
 
 impl Backup {
@@ -55,19 +62,29 @@ impl Backup {
         let is_terminating = namespace.current(client)?.as_ref().is_some_and(is_deleting);
         ensure!(!is_terminating, "namespace {name} is being deleted: wait until it is gone");
 
-        let mut restore = Restore { client, global: &global, report, uids: BTreeMap::new(), new_crds: BTreeSet::new() };
+        let mut restore = Restore {
+            client,
+            global: &global,
+            report,
+            uids: BTreeMap::new(),
+            new_crds: BTreeSet::new(),
+            imports: BTreeMap::new(),
+            without_source: BTreeSet::new(),
+        };
         let prefix = format!("{name}/");
         let items = objects.iter().filter(|object| object.name.starts_with(&prefix)).map(Item::of);
         let items = restore.select(items.collect::<Result<_>>()?);
         // What appears from here on was made by a controller, in reaction to this restore.
-        let missing = Vec::from_iter(items.iter().filter(|item| restore.is_missing(item)));
+        let mut missing = Vec::from_iter(items.iter().filter(|item| restore.is_missing(item)));
+        restore.plan_imports(&missing).context("list VolumeSnapshotContents")?;
+        missing.retain(|item| !restore.is_lost(item));
 
         if restore.is_missing(namespace) {
             restore.create(namespace).with_context(|| format!("create {}", namespace.label()))?;
         }
         needs::needed(name, &items, &global).into_iter().for_each(|item| restore.add_global(item));
 
-        let claims = items.iter().filter(|item| item.collection == CLAIMS).map(|item| item.value.clone()).collect();
+        let claims = restore.claims(&items);
         let bindings = self.refill(client, &objects, claims, Purpose::Namespace { prefer_backup }, restore.report)?;
         let is_whole = restore.create_all(&missing, &bindings);
 
@@ -142,6 +159,41 @@ impl Restore<'_> {
         false
     }
 
+    fn plan_imports(&mut self, missing: &[&Item]) -> Result<()> {
+        let missing = Vec::from_iter(missing.iter().filter(|item| item.collection == SNAPSHOTS));
+        let Some(first) = missing.first() else { return Ok(()) };
+        let api = Item::new(CONTENTS, json!({"apiVersion": first.value.api_version()})).api(self.client);
+        let contents = match wait(api.list(&ListParams::default())) {
+            Err(error) if error.status().is_some_and(|status| status.code == 404) => Vec::new(),
+            listed => listed?,
+        };
+
+        for item in missing {
+            let import = snapshots::decide(&item.value, self.global, &contents);
+            if let Import::Lost(reason) = &import {
+                self.report.lose(format!("{} is left out: {reason}", item.label()));
+            }
+            self.imports.insert(item.value.uid().to_owned(), import);
+        }
+        Ok(())
+    }
+
+    fn is_lost(&self, item: &Item) -> bool {
+        matches!(self.imports.get(item.value.uid()), Some(Import::Lost(_)))
+    }
+
+    /// Returns the PVCs, each with the data source that a new volume would have.
+    fn claims(&mut self, items: &[Item]) -> Vec<Value> {
+        let items = Vec::from_iter(items.iter().filter(|item| !self.is_lost(item)));
+        let mut claims =
+            Vec::from_iter(items.iter().filter(|item| item.collection == CLAIMS).map(|item| item.value.clone()));
+        for claim in claims.iter_mut().filter(|claim| recreate::has_lost_source(claim, &items)) {
+            remove(claim, "/spec", &SOURCE_FIELDS);
+            self.without_source.insert(claim.name().to_owned());
+        }
+        claims
+    }
+
     fn add_global(&mut self, mut item: Item) {
         if !self.is_missing(&item) {
             return;
@@ -157,8 +209,10 @@ impl Restore<'_> {
 
     /// Keeps a class from displacing the cluster's default.
     fn yield_default(&mut self, class: &mut Item) -> Result<()> {
+        // Each driver has a default VolumeSnapshotClass of its own.
+        let is_rival = |other: &Value| needs::is_default(other) && other["driver"] == class.value["driver"];
         if needs::is_default(&class.value)
-            && wait(class.api(self.client).list(&ListParams::default()))?.iter().any(needs::is_default)
+            && wait(class.api(self.client).list(&ListParams::default()))?.iter().any(is_rival)
         {
             needs::clear_default(&mut class.value);
             self.report.note(format!("{} is no longer the default, because the cluster has another", class.label()));
@@ -177,7 +231,12 @@ impl Restore<'_> {
                 continue;
             }
 
-            match if item.collection == CLAIMS { self.create_claim(item, bindings) } else { self.create(item) } {
+            let outcome = match item.collection.as_str() {
+                CLAIMS => self.create_claim(item, bindings),
+                SNAPSHOTS => self.create_snapshot(item),
+                _ => self.create(item),
+            };
+            match outcome {
                 Ok(()) => created.push(item),
                 Err(error) => {
                     self.report.fail(format!("create {}: {error:#}", item.label()));
@@ -203,7 +262,12 @@ impl Restore<'_> {
         let mut claim = saved.clone();
         match bindings.volume_names.get(&key) {
             Some(Some(name)) => claim.value["spec"]["volumeName"] = json!(name),
-            Some(None) => remove(&mut claim.value, "/spec", &["volumeName"]),
+            Some(None) => {
+                remove(&mut claim.value, "/spec", &["volumeName"]);
+                if self.without_source.contains(saved.value.name()) {
+                    remove(&mut claim.value, "/spec", &SOURCE_FIELDS);
+                }
+            }
             None => {}
         }
 
@@ -218,6 +282,31 @@ impl Restore<'_> {
             self.report.volumes = self.report.volumes.saturating_sub(1);
         }
         created
+    }
+
+    fn create_snapshot(&mut self, saved: &Item) -> Result<()> {
+        let content = match self.imports.remove(saved.value.uid()) {
+            Some(Import::Create(content)) => {
+                ensure!(
+                    content.current(self.client)?.is_none(),
+                    "{} is being deleted, or has other data",
+                    content.label()
+                );
+                self.create(&content).with_context(|| format!("create {}", content.label()))?;
+                content
+            }
+            Some(Import::Rebind(content)) => {
+                content
+                    .patch(self.client, "", snapshots::unbinding(&content.value))?
+                    .context("its content was just deleted")?;
+                content
+            }
+            Some(Import::Lost(_)) | None => bail!("it has no content"),
+        };
+
+        self.create(&snapshots::importing(saved, &content))?;
+        self.report.note(format!("{} gets its retained data through {}", saved.label(), content.label()));
+        Ok(())
     }
 
     /// Creates an object. If a controller was quicker, its object gets the content of the backup.

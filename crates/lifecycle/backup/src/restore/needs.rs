@@ -7,6 +7,7 @@ use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
 
 use super::item::Item;
+use super::snapshots::{CONTENTS, SNAPSHOTS};
 use super::{elements, is_deleting, remove};
 
 pub(super) const CRDS: &str = "apiextensions.k8s.io/customresourcedefinitions";
@@ -14,9 +15,10 @@ pub(super) const BINDINGS: &str = "rbac.authorization.k8s.io/clusterrolebindings
 const ROLES: &str = "rbac.authorization.k8s.io/clusterroles";
 const CSI_DRIVERS: &str = "storage.k8s.io/csidrivers";
 /// The fields that name a cluster-wide object, wherever they are in a `spec`, so also in templates and custom resources.
-const REFERENCES: [(&str, &str); 8] = [
+const REFERENCES: [(&str, &str); 9] = [
     ("storageClassName", "storage.k8s.io/storageclasses"),
     ("volumeAttributesClassName", "storage.k8s.io/volumeattributesclasses"),
+    ("volumeSnapshotClassName", "snapshot.storage.k8s.io/volumesnapshotclasses"),
     ("priorityClassName", "scheduling.k8s.io/priorityclasses"),
     ("runtimeClassName", "node.k8s.io/runtimeclasses"),
     ("ingressClassName", "networking.k8s.io/ingressclasses"),
@@ -24,9 +26,10 @@ const REFERENCES: [(&str, &str); 8] = [
     ("deviceClassName", "resource.k8s.io/deviceclasses"),
     ("driver", CSI_DRIVERS),
 ];
-const DEFAULT_MARKS: [&str; 3] = [
+const DEFAULT_MARKS: [&str; 4] = [
     "storageclass.kubernetes.io/is-default-class",
     "storageclass.beta.kubernetes.io/is-default-class",
+    "snapshot.storage.kubernetes.io/is-default-class",
     "ingressclass.kubernetes.io/is-default-class",
 ];
 
@@ -102,6 +105,7 @@ fn is_subject_of(namespace: &str, subject: &Value) -> bool {
 fn add_references(item: &Item, global: &[Item], names: &mut Names) {
     let value = &item.value;
     names.insert((CRDS, crd_name(&item.collection)));
+    names.extend((item.collection == SNAPSHOTS).then(|| (CRDS, crd_name(CONTENTS))));
     names.extend(value["provisioner"].as_str().map(|name| (CSI_DRIVERS, name.to_owned())));
     if item.collection.starts_with("rbac.authorization.k8s.io/") && value["roleRef"]["kind"] == "ClusterRole" {
         names.insert((ROLES, value.str_at(&["roleRef", "name"]).to_owned()));

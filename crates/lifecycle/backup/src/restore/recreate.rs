@@ -3,6 +3,8 @@
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_json::Value;
 
+use super::item::Item;
+use super::snapshots::{GROUP_SNAPSHOTS, SNAPSHOTS};
 use super::{CLAIMS, DELETION_FIELDS, PODS, elements, has_finished, is_deleting, is_managed, remove};
 
 pub(super) const QUOTAS: &str = "resourcequotas";
@@ -44,6 +46,7 @@ pub(super) fn is_missed(collection: &str, object: &Value) -> bool {
     match collection {
         CLAIMS => true,
         _ if is_deleting(object) => false,
+        GROUP_SNAPSHOTS => true,
         PODS | "batch/jobs" => !is_managed(object),
         "resource.k8s.io/resourceclaims" | "coordination.k8s.io/leases" => false,
         _ => is_for_pod(object),
@@ -79,6 +82,7 @@ pub(super) fn content(collection: &str, object: &Value) -> Value {
     match collection {
         "services" => release_addresses(&mut content),
         CLAIMS => remove(&mut content, "/spec", &["volumeName"]),
+        SNAPSHOTS => remove(&mut content, "/spec", &["source"]),
         _ => {}
     }
     content
@@ -91,6 +95,8 @@ pub(super) fn is_restored(collection: &str, object: &Value) -> bool {
     let is_skipped = match collection {
         "pods" => is_managed(object) || has_finished(object),
         "batch/jobs" => object["status"]["conditions"].as_array().into_iter().flatten().any(has_ended),
+        // It would take new snapshots. Its members come back on their own.
+        GROUP_SNAPSHOTS => true,
         "configmaps" => object.name() == "kube-root-ca.crt",
         "endpoints" => labels.get("endpoints.kubernetes.io/managed-by").is_some(),
         "discovery.k8s.io/endpointslices" => {
@@ -109,6 +115,15 @@ pub(super) fn strip(collection: &str, object: &mut Value) {
     remove(object, "/metadata", &assigned);
     remove(object, "/metadata", &DELETION_FIELDS);
     remove(object, "", &["status"]);
+    // The snapshot controller removes these when an operation ends, and that operation does not come back.
+    if let Some(finalizers) = object.pointer_mut("/metadata/finalizers").and_then(Value::as_array_mut) {
+        finalizers
+            .retain(|name| !name.as_str().is_some_and(|name| name.starts_with("snapshot.storage.kubernetes.io/")));
+        if finalizers.is_empty() {
+            remove(object, "/metadata", &["finalizers"]);
+        }
+    }
+
     match collection {
         "pods" => remove(object, "/spec", &["nodeName", "ephemeralContainers", "priority"]),
         "batch/jobs" if object["spec"]["manualSelector"] != true => {
@@ -133,6 +148,17 @@ pub(super) fn strip(collection: &str, object: &mut Value) {
         }
         _ => {}
     }
+}
+
+/// Returns whether a PVC was filled from another PVC or a VolumeSnapshot of its namespace that is not among `items`.
+pub(super) fn has_lost_source(claim: &Value, items: &[&Item]) -> bool {
+    let source = &claim["spec"]["dataSource"];
+    let collection = match (source.str_at(&["apiGroup"]), source.kind()) {
+        ("", "PersistentVolumeClaim") => CLAIMS,
+        ("snapshot.storage.k8s.io", "VolumeSnapshot") => SNAPSHOTS,
+        _ => return false,
+    };
+    !items.iter().any(|item| item.collection == collection && item.value.name() == source.str_at(&["name"]))
 }
 
 /// Removes the addresses and ports of a Service that the server may have chosen.

@@ -37,7 +37,7 @@ pub(super) enum Purpose {
 /// What the PVCs need to know, by their `NAMESPACE/NAME`.
 #[derive(Default)]
 pub(super) struct Bindings {
-    /// The name of the PV, or `None` for a new and empty one.
+    /// The name of the PV, or `None` for a new one.
     pub volume_names: BTreeMap<String, Option<String>>,
     /// The PVs that this restore has created, and that hold nothing but a copy from the backup.
     pub copies: BTreeMap<String, Item>,
@@ -159,14 +159,7 @@ impl Refill<'_> {
                 bail!("it was created again after the backup: to get the old data, delete it and its workload")
             }
             Action::Empty => {
-                let summary = &self.backup.summary;
-                let is_of_objects = summary.volumes.is_empty() && summary.omitted.is_empty() && summary.is_complete();
-                let text = format!("{label}: its data is not in the backup, so it gets an empty volume");
-                if is_of_objects {
-                    self.report.note(text)
-                } else {
-                    self.report.fail(text)
-                }
+                self.report_new_volume(saved);
                 self.bindings.volume_names.insert(key.to_owned(), None);
                 return Ok(());
             }
@@ -218,6 +211,19 @@ impl Refill<'_> {
                 .note(format!("{label} gets the data that has survived in PersistentVolume {}", volume.name())),
         }
         Ok(())
+    }
+
+    fn report_new_volume(&mut self, saved: &Saved) {
+        let source = &saved.claim["spec"]["dataSourceRef"];
+        let volume = match source["name"].as_str() {
+            Some(name) => format!("a new volume from {} {name}", source.kind()),
+            None => "an empty volume".to_owned(),
+        };
+        let text = format!("{}: its data is not in the backup, so it gets {volume}", self.label(saved));
+
+        let summary = &self.backup.summary;
+        let is_of_objects = summary.volumes.is_empty() && summary.omitted.is_empty() && summary.is_complete();
+        if is_of_objects { self.report.note(text) } else { self.report.fail(text) }
     }
 
     /// The move's other copy may be on a node that is down.
