@@ -79,9 +79,10 @@ impl Workers {
         ensure_storage_class(&self.config, &self.admin).await?;
         apply_all(&self.admin, rbac::workers()).await?;
         // Administrators may edit these.
-        create_if_missing(&self.admin, self.kubeadm_config()).await?;
+        create_if_missing(&self.admin, self.kubeadm_config()?).await?;
         create_if_missing(&self.admin, self.kubelet_config()).await?;
         self.change_domain().await?;
+        self.edit("kubeadm-config", "ClusterConfiguration", json_to_yaml).await?;
         apply(&self.admin, config_map(CONFIG_MAP, json!(self.network.to_config_map()))).await
     }
 
@@ -95,18 +96,24 @@ impl Workers {
             ("kubeadm-config", "ClusterConfiguration", "/networking/dnsDomain"),
             ("kubelet-config", "kubelet", "/clusterDomain"),
         ] {
-            let map = api.get(name).await?;
-            let text = map.data.as_ref().and_then(|data| data.get(key));
-            if let Some(text) = text.and_then(|text| replace_field(text, field, &old.domain, &self.network.domain)) {
-                let patch = json!({"metadata": {"resourceVersion": map.resource_version()}, "data": {(key): text}});
-                api.patch(name, &Patch::Merge(patch), &PatchParams::default()).await?;
-            }
+            self.edit(name, key, |text| replace_field(text, field, &old.domain, &self.network.domain)).await?;
         }
         Ok(())
     }
 
-    /// What `kubeadm join` reads about the cluster.
-    fn kubeadm_config(&self) -> Value {
+    /// Replaces one value of a ConfigMap in `kube-system`, unless `change` returns `None`.
+    async fn edit(&self, name: &str, key: &str, change: impl FnOnce(&str) -> Option<String>) -> Result<()> {
+        let api = Api::<ConfigMap>::namespaced(&self.admin, "kube-system");
+        let map = api.get(name).await?;
+        let Some(text) = map.data.as_ref().and_then(|data| change(data.get(key)?)) else { return Ok(()) };
+
+        let patch = json!({"metadata": {"resourceVersion": map.resource_version()}, "data": {(key): text}});
+        api.patch(name, &Patch::Merge(patch), &PatchParams::default()).await?;
+        Ok(())
+    }
+
+    /// What `kubeadm join` and network plugins read about the cluster.
+    fn kubeadm_config(&self) -> Result<Value> {
         let [pods, services] = [self.network.cluster_cidrs(), self.network.service_cidrs()]
             .map(|cidrs| coracle_instance::names::comma_separated(&cidrs));
         let configuration = json!({
@@ -114,7 +121,8 @@ impl Workers {
             "kubernetesVersion": coracle_instance::KUBERNETES_VERSION,
             "networking": {"dnsDomain": self.network.domain, "podSubnet": pods, "serviceSubnet": services},
         });
-        config_map("kubeadm-config", json!({"ClusterConfiguration": configuration.to_string()}))
+        let text = to_yaml(&configuration)?;
+        Ok(config_map("kubeadm-config", json!({"ClusterConfiguration": text})))
     }
 
     /// The configuration that `kubeadm join` gives its kubelet.
@@ -144,6 +152,34 @@ fn replace_field(document: &str, pointer: &str, old: &str, new: &str) -> Option<
     Some(document.to_string())
 }
 
+/// Calico does not parse the document: it takes its IP pool from the rest of the line that has `podSubnet: `.
+fn to_yaml(document: &Value) -> Result<String> {
+    let mut options = serde_saphyr::SerializerOptions::default();
+    options.prefer_block_scalars = false;
+    Ok(serde_saphyr::to_string_with_options(document, options)?)
+}
+
+/// Converts what 0.3.0 and [`replace_field`] write. Returns `None` for YAML, which so keeps an administrator's comments.
+fn json_to_yaml(document: &str) -> Option<String> {
+    to_yaml(&coracle_json::from_str::<Value>(document).ok().filter(Value::is_object)?).ok()
+}
+
 fn config_map(name: &str, data: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "kube-system"}, "data": data})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pod_subnet_is_a_line_without_quotes() {
+        for subnet in ["10.244.0.0/16", "fd00:10:244::/56", "10.244.0.0/16,fd00::/56", "2001:db8::/56,10.244.0.0/16"] {
+            let document = json!({"networking": {"podSubnet": subnet}});
+            let text = json_to_yaml(&document.to_string()).expect("JSON is converted");
+
+            assert_eq!(text, format!("networking:\n  podSubnet: {subnet}\n"));
+            assert_eq!(json_to_yaml(&text), None);
+        }
+    }
 }

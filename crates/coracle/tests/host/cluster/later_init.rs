@@ -27,10 +27,15 @@ fn scenario([first, neighbor]: &mut [Host; 2]) -> Result<()> {
         "To add a machine",
     )?;
     first.prints("kubectl -n kube-system get configmap coracle-config -o name", "configmap/coracle-config")?;
+    // Calico finds its IP pool in this way.
+    let pool =
+        "kubectl -n kube-system get configmap kubeadm-config -o jsonpath='{.data.*}' | sed -n 's/.*podSubnet: //p'";
+    first.prints(pool, "10.244.0.0/17")?;
     first.stop()?;
     first.fails(&format!("{init} --virtual-ip {taken}"), "is in use by another machine")?;
 
     first.start("init --foreground --cluster-domain new.test", "Ready after")?;
     let maps = "kubectl -n kube-system get configmap kubeadm-config kubelet-config -o jsonpath='{..data}'";
-    first.prints(&format!("{maps} | grep -oE 'cluster.local|new.test' | xargs"), "new.test new.test")
+    first.prints(&format!("{maps} | grep -oE 'cluster.local|new.test' | xargs"), "new.test new.test")?;
+    first.prints(pool, "10.244.0.0/17")
 }
