@@ -6,7 +6,7 @@ use coracle_testkit::Lab;
 
 use crate::networks::apply;
 use crate::networks::dual_stack::{gets, server, service};
-use crate::networks::host::{self, Host};
+use crate::networks::host::{self, Host, IMAGE};
 
 const PLUGINS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/debian/usr/lib/cni");
 
@@ -32,7 +32,8 @@ fn run_plugins(a: &mut Host) -> Result<()> {
         |field| format!("kubectl get node a -o jsonpath='{{.status.conditions[?(@.type==\"Ready\")].{field}}}'");
     a.prints(&(ready("message") + " | grep -c 'no CNI configuration in .*: install a network plugin'"), "1")?;
     // Calico takes the node's address from a link of any other name.
-    a.prints("ip -o -4 address | awk '$2 !~ /^(lo|cni)/ { print $2 }'", "eth0")?;
+    a.sh("coracle network create containers --data-dir data")?;
+    a.prints("ip -o -4 address | awk '$2 !~ /^(lo|cni|br-)/ { print $2 }'", "eth0")?;
     let mut on_host = server("on-host", "a");
     on_host["spec"]["hostNetwork"] = json!(true);
     apply(a, &[on_host])?;
@@ -85,6 +86,25 @@ fn run_plugins(a: &mut Host) -> Result<()> {
     a.sh("coracle reset --data-dir data --yes")?;
     a.prints("ip link show type bridge", "")?;
     a.prints(addresses, "0")
+}
+
+#[test]
+fn calico_skips_the_bridges_of_containers() -> Result<()> {
+    let lab = Lab::new()?;
+    let a = Host::new(&lab, "a")?;
+    let links = "ip -o -4 address | awk '{ print $2 }' | grep -oE '^(cnet|ceng|br-ceng|br-)' | sort | xargs";
+    a.load_image()?;
+    a.sh("coracle network create earlier --data-dir data")?;
+
+    a.sh("mkdir /var/lib/calico")?;
+    a.sh("coracle network create later --data-dir data")?;
+    for network in ["earlier", "later", "bridge", "bridge"] {
+        a.sh(&format!("coracle run --data-dir data --rm --network {network} {IMAGE} ping -c 1 192.0.2.11"))?;
+    }
+    a.prints(links, "br- br-ceng cnet")?;
+
+    a.sh("coracle reset --yes --data-dir data")?;
+    a.prints("ip link show type bridge; nft list tables", "")
 }
 
 /// Runs our plugin for the container whose network namespace is `name`.

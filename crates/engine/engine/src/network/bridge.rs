@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_host::{Context as _, fs as host_fs};
-use coracle_host_net::{BridgeSpec, FirewallFinding, HostAccess, HostNet as _, Kernel};
+use coracle_host_net::{BridgeSpec, DeviceRoute, FirewallFinding, HostAccess, HostNet as _, Kernel};
 use coracle_nft::{Change, Family, Parts};
 use ipnet::IpNet;
 
@@ -16,6 +16,10 @@ use crate::{Error, Result};
 const MTU_DEFAULT: u32 = 1500;
 /// Shared with clusters: the last one to be reset restores the sysctls.
 const STATE_DIR: &str = "/run/coracle-network";
+/// Exists on a host where Calico has run, also before it starts after a reboot.
+const CALICO_DIR: &str = "/var/lib/calico";
+/// The prefix of a node's own link under `--network cni`, which exists before the plugin is installed.
+const CNI_NODE_LINK: &str = "cnidns";
 
 /// Completes the subnets of a new network, saves it, and creates its bridge. The default pool must be locked.
 pub(super) fn create(
@@ -90,7 +94,8 @@ pub(super) async fn ensure(names: &HostNames, host: &Kernel, network: &Network) 
         host_fs::replace(&pool.bridge_claim(), bridge.as_bytes(), false)?;
     }
 
-    let (bridge, mut routes) = (pool.bridge(), host.routes().await?);
+    let mut routes = host.routes().await?;
+    let bridge = choose_name(host, &pool, &routes).await?;
     let exists = routes.iter().any(|route| route.device == bridge);
     routes.retain(|_| !exists);
     let (mut addresses, mut families) = (Vec::new(), Vec::new());
@@ -115,13 +120,37 @@ pub(super) async fn ensure(names: &HostNames, host: &Kernel, network: &Network) 
 
 /// Creates or repairs the default bridge, whose pool is locked, and returns its subnet.
 pub(super) async fn ensure_default(names: &HostNames, host: &Arc<Kernel>, networks: &[Network]) -> Result<Subnet> {
-    let subnet = subnets::choose_default(names, networks, &host.routes().await?)?;
+    let routes = host.routes().await?;
+    let bridge = choose_name(host, &Pool::of_default(names), &routes).await?;
+    let subnet = subnets::choose_default(names, networks, &routes)?;
     if !host.has_table(Family::Ip, &guard_table(names)).await? {
-        replace_table(host, Family::Ip, &guard_table(names), &rules::default_guard(&names.bridge)).await?;
+        replace_table(host, Family::Ip, &guard_table(names), &rules::default_guard(&bridge)).await?;
     }
     let config = coracle_network::Config { pod_cidrs: vec![subnet.net], ..network_config(&Pool::of_default(names)) };
-    coracle_network::Network::start(config, host.clone()).await.map_err(|error| failed(&names.bridge, &error))?;
+    coracle_network::Network::start(config, host.clone()).await.map_err(|error| failed(&bridge, &error))?;
     Ok(subnet)
+}
+
+/// Returns the name of the bridge of a locked pool. Calico takes the node's address from the newest link, unless that is
+/// named like a bridge of Docker. Hosts without a CNI plugin keep the usual name, which their firewalls may refer to.
+async fn choose_name(host: &Kernel, pool: &Pool, routes: &[DeviceRoute]) -> Result<String> {
+    let current = pool.bridge();
+    let has_plugin =
+        Path::new(CALICO_DIR).exists() || routes.iter().any(|route| route.device.starts_with(CNI_NODE_LINK));
+    if !has_plugin || pool.bridge_claim().exists() || host.has_interface(&current).await? {
+        return Ok(current);
+    }
+
+    // The rules of a bridge that was deleted by hand still have its name.
+    for family in [Family::Ip, Family::Ip6] {
+        if host.tables(family).await?.iter().any(|table| pool.owns_table(table)) {
+            return Ok(current);
+        }
+    }
+
+    let name = pool.docker_style_bridge();
+    host_fs::replace(&pool.bridge_claim(), name.as_bytes(), false)?;
+    Ok(name)
 }
 
 /// Returns the subnet that the default bridge has or would get, if there is one.
@@ -144,7 +173,7 @@ pub(super) async fn replace_table(host: &Kernel, family: Family, name: &str, par
     Ok(host.apply(family, name, &changes).await?)
 }
 
-fn guard_table(names: &HostNames) -> String {
+pub(super) fn guard_table(names: &HostNames) -> String {
     format!("{}-guard", names.instance)
 }
 

@@ -77,8 +77,18 @@ impl Pool {
         std::fs::read_to_string(self.bridge_claim()).unwrap_or_else(generated)
     }
 
-    /// Returns the file with the name that the user has chosen for the bridge. It is written only if no interface has that
-    /// name, so that one of another owner is never changed or deleted.
+    /// Returns the name that a new bridge gets beside a CNI plugin.
+    pub fn docker_style_bridge(&self) -> String {
+        format!("br-{}", self.id.as_deref().map_or(self.names.bridge.as_str(), short_id))
+    }
+
+    /// Returns whether the table has the rules of this pool's bridge.
+    pub fn owns_table(&self, table: &str) -> bool {
+        table == self.table() || (self.id.is_none() && table == super::bridge::guard_table(&self.names))
+    }
+
+    /// Returns the file with the bridge's name, if that is not the usual one. A name that the user has chosen is written
+    /// only if no interface has it, so that one of another owner is never changed or deleted.
     pub fn bridge_claim(&self) -> PathBuf {
         self.names.run_dir().join(format!("bridge-{}", self.id.as_deref().unwrap_or_default()))
     }

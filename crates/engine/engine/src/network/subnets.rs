@@ -169,7 +169,8 @@ pub(super) fn complete(network: &mut Network, others: &[Network], routes: &[Devi
 pub(super) fn choose_default(names: &HostNames, networks: &[Network], routes: &[DeviceRoute]) -> Result<Subnet> {
     let mut all: Vec<IpNet> = RANGE.subnets(DEFAULT_PREFIX_LEN).into_iter().flatten().map(IpNet::V4).collect();
     all.rotate_left(names.hash as usize % DEFAULT_STARTS);
-    let own = all.iter().find(|net| routes.iter().any(|route| route.device == names.bridge && route.net == **net));
+    let devices = [names.bridge.clone(), super::lease::Pool::of_default(names).docker_style_bridge()];
+    let own = all.iter().find(|net| routes.iter().any(|route| devices.contains(&route.device) && route.net == **net));
     let found = own.or_else(|| all.iter().find(|net| conflict(**net, networks, routes).is_none()));
     let taken = || Error::Conflict(format!("the host has routes for all of {RANGE}: use --network host or none"));
     found.map(|net| Subnet::new(*net)).ok_or_else(taken)
