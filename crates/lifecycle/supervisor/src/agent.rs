@@ -36,6 +36,7 @@ use coracle_kubelet::{Kubelet, ServingTls};
 use coracle_network::{Network, Proto};
 use coracle_runtime::Runtime;
 use coracle_tasks::warn_limited;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -213,9 +214,12 @@ impl Agent {
             tracing::warn!(%error, "failed to save the registry settings for image commands");
         }
         let (node_name, client) = (&config.settings.node_name, clients.client(Identity::Agent, "coracle-network"));
-        let pod_network = if names.cni_cidrs.is_some() {
+        let pods_outside = watch::Sender::new(false);
+        let pod_network: Arc<dyn coracle_cri::PodNetwork> = if let Some(cluster_cidrs) = &names.cni_cidrs {
             network_policy::hand_over(&names.host).await?;
-            coracle_instance::configs::cni_plugins(&config.options.cni, names.pod_cidrs(), &config.data_dir)
+            let state_dir = coracle_instance::configs::cni_state_dir(&config.data_dir);
+            let plugins = coracle_network::cni::Plugins::new(config.options.cni.clone(), names.pod_cidrs(), &state_dir);
+            Arc::new(plugins.report_pods_outside(cluster_cidrs.clone(), pods_outside.clone()))
         } else if config.settings.runs(Addon::NetworkPolicy) {
             network_policy::start(node_name, &names.host, host.network.clone(), client, scope)?
         } else {
@@ -240,7 +244,7 @@ impl Agent {
         let context = AgentContext { config, names, host, runtime: &runtime.builtin, clients, scope };
         let upgrade = upgrade::Route::new(&context);
         let kubelet = start_kubelet(&context, &runtime, tls, upgrade.clone()).await?;
-        start_components(&context).await?;
+        start_components(&context, pods_outside.subscribe()).await?;
         host_guard::mark_guarded(&names.host);
         Ok(Self { runtime, kubelet, upgrade })
     }
@@ -294,13 +298,13 @@ pub(crate) fn cluster_dns(config: &AgentConfig, names: &Names) -> Vec<IpAddr> {
 }
 
 /// Starts the components that run on every node beside the kubelet.
-async fn start_components(context: &AgentContext<'_>) -> Result<()> {
+async fn start_components(context: &AgentContext<'_>, has_pods_outside: watch::Receiver<bool>) -> Result<()> {
     start_overlay(context)?;
     let AgentContext { config, host, clients, scope, .. } = *context;
     let client = clients.client(Identity::Agent, "coracle-network");
     scope.spawn("service CIDR routes", sync_service_cidrs(host.network.clone(), client, scope.stop.clone()));
     if config.settings.runs(Addon::Proxy) {
-        start_proxy(context).await?;
+        start_proxy(context, has_pods_outside).await?;
     }
     start_provisioner(context);
     crate::ingress::start_proxy(context)?;
@@ -387,7 +391,7 @@ fn start_overlay(context: &AgentContext<'_>) -> Result<()> {
     Ok(())
 }
 
-async fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
+async fn start_proxy(context: &AgentContext<'_>, has_pods_outside: watch::Receiver<bool>) -> Result<()> {
     let AgentContext { config, names, clients, scope, .. } = *context;
     let proxy = coracle_proxy::Config {
         host_sockets: guarded_sockets(config, names),
@@ -396,6 +400,7 @@ async fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
         healthz: Some(config.options.proxy.healthz),
         metrics: Some(config.options.proxy.metrics),
         unreachable_nodes: context.host.network.unreachable_nodes(),
+        has_pods_outside,
         ..host_guard::proxy_config(&config.settings, &config.options, names, &config.etcd_servers)?
     };
     coracle_proxy::preflight(&proxy).await?;

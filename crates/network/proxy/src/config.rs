@@ -24,6 +24,9 @@ pub struct Config {
     pub table: String,
     /// Traffic to a ClusterIP from outside these networks is masqueraded. If empty, none is.
     pub pod_cidrs: Vec<IpNet>,
+    /// Whether this node has a pod outside of `pod_cidrs`, which then count as empty: masquerading would hide that pod's
+    /// address from NetworkPolicies. The sender may be dropped.
+    pub has_pods_outside: watch::Receiver<bool>,
     /// The service CIDRs, one per family served.
     pub service_cidrs: Vec<IpNet>,
     /// The host's own sockets, which no Service may redirect.
@@ -50,6 +53,7 @@ impl Default for Config {
             ipvs_scheduler: IPVS_SCHEDULERS[0].to_owned(),
             table: "coracle-proxy".to_owned(),
             pod_cidrs: Vec::new(),
+            has_pods_outside: watch::channel(false).1,
             service_cidrs: Vec::new(),
             host_sockets: Vec::new(),
             reserved_ports: Vec::new(),

@@ -178,6 +178,10 @@ impl Rules {
         Ok(has_changed)
     }
 
+    pub(crate) fn set_pod_cidrs(&mut self, cidrs: &[IpNet]) {
+        self.set(|settings| settings.node.pod_cidrs = cidrs.to_vec());
+    }
+
     /// Sets the node's zone.
     pub fn set_zone(&mut self, zone: Option<String>) {
         self.set(|settings| settings.node.zone.clone_from(&zone));

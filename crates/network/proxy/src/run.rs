@@ -87,6 +87,7 @@ enum Event {
     Slices(Vec<Change<EndpointSlice>>),
     Nodes,
     Networks,
+    PodCidrs,
     Cluster(Cluster),
     Unreachable(BTreeSet<String>),
     /// Sync again without new input.
@@ -120,6 +121,7 @@ impl Informers {
         let mut nodes = self.nodes.subscribe();
         let mut networks = self.networks.subscribe();
         let mut unreachable = self.config.unreachable_nodes.clone();
+        let mut has_pods_outside = self.config.has_pods_outside.clone();
         let mut servers = Servers::default();
         let mut repair = tokio::time::interval(REPAIR_INTERVAL);
         let mut scans = tokio::time::interval(Listeners::SCAN_INTERVAL);
@@ -128,6 +130,7 @@ impl Informers {
         set_services(&mut rules, services.take());
         set_slices(&mut rules, &slices.take());
         rules.set_zone(self.zone());
+        rules.set_pod_cidrs(self.pod_cidrs());
         rules.set_service_cidrs(&service_cidrs(&self.networks));
         rules.set_unreachable_nodes(&unreachable.borrow_and_update());
         status.set_draining(self.is_draining());
@@ -148,6 +151,7 @@ impl Informers {
                     _ = networks.next() => break Event::Networks,
                     Some(cluster) = next_cluster(&mut self.cluster) => break Event::Cluster(cluster),
                     Ok(()) = unreachable.changed() => break Event::Unreachable(unreachable.borrow().clone()),
+                    Ok(()) = has_pods_outside.changed() => break Event::PodCidrs,
                     event = next(&mut services, &mut slices, &mut nodes, synced.is_err()) => break event,
                     // After a failure, the sync scans again and reports it.
                     _ = scans.tick(), if rules.is_exposed() => if rules.rescan().await.unwrap_or(true) {
@@ -174,6 +178,7 @@ impl Informers {
                 rules.set_zone(self.zone());
             }
             Event::Networks => rules.set_service_cidrs(&service_cidrs(&self.networks)),
+            Event::PodCidrs => rules.set_pod_cidrs(self.pod_cidrs()),
             Event::Cluster(cluster) => rules.set_cluster(cluster),
             Event::Unreachable(names) => rules.set_unreachable_nodes(&names),
             Event::Retry => {}
@@ -207,6 +212,10 @@ impl Informers {
         let Some(node) = self.nodes.get("", &self.config.node_name) else { return false };
         let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
         node.metadata.deletion_timestamp.is_some() || taints.iter().any(|taint| taint.key == TAINT_TO_BE_DELETED)
+    }
+
+    fn pod_cidrs(&self) -> &[IpNet] {
+        if *self.config.has_pods_outside.borrow() { &[] } else { &self.config.pod_cidrs }
     }
 
     fn zone(&self) -> Option<String> {

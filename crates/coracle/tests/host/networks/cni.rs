@@ -88,6 +88,40 @@ fn run_plugins(a: &mut Host) -> Result<()> {
     a.prints(addresses, "0")
 }
 
+/// Weave Net and Calico have default ranges of their own.
+#[test]
+fn pods_outside_of_the_pod_network_keep_their_address_through_a_service() -> Result<()> {
+    let lab = Lab::new()?;
+    let mut hosts = [Host::new(&lab, "a")?];
+    let result = run_with_own_range(&mut hosts[0]);
+    host::with_logs(result, &hosts)
+}
+
+fn run_with_own_range(a: &mut Host) -> Result<()> {
+    let up = format!("up --network cni --cni-conf-dir net.d --cni-bin-dir {PLUGINS}");
+    let ipam = json!({"type": "host-local", "subnet": "198.51.100.0/24", "routes": [{"dst": "0.0.0.0/0"}]});
+    a.sh("mkdir net.d")?;
+    configure(a, &[json!({"type": "ptp", "ipam": ipam})])?;
+    a.start(&up, "Ready after")?;
+    a.load_image()?;
+
+    let mut web = server("web", "a");
+    let script = r##"mkdir /tmp/cgi-bin; cd /tmp; printf "#!/bin/sh\necho; echo \$REMOTE_ADDR" >cgi-bin/index.cgi
+        chmod +x cgi-bin/*; exec httpd -f -p 0.0.0.0:80"##;
+    web["spec"]["containers"][0]["command"] = json!(["sh", "-c", script]);
+    apply(a, &[server("client", "a"), web, service("web")])?;
+    a.prints("kubectl get pod client -o jsonpath={.status.phase}", "Running")?;
+    let client = a.sh("kubectl get pod client -o jsonpath={.status.podIP}")?;
+    gets(a, "client", "web", &client)?;
+    // The node's own source is the same on every node, so it must still be masqueraded.
+    a.prints("curl -sm 5 $(kubectl get service web -o jsonpath={.spec.clusterIP})", "198.51.100.1")?;
+
+    a.stop()?;
+    a.start(&up, "Ready after")?;
+    a.sh("kubectl expose pod web --name later --port 80")?;
+    gets(a, "client", "later", &client)
+}
+
 #[test]
 fn calico_skips_the_bridges_of_containers() -> Result<()> {
     let lab = Lab::new()?;

@@ -10,6 +10,7 @@ use coracle_cri::{DnsConfig, NotReady, PodNetwork, PodNetworkRequest, PodNetwork
 use coracle_host_net::Kernel;
 use coracle_json::{Value, json};
 use ipnet::IpNet;
+use tokio::sync::watch;
 
 use super::attachment::{Attachment, SHORT_TIMEOUT};
 use super::exec::{self, Call};
@@ -55,9 +56,16 @@ impl Default for Config {
 pub struct Plugins {
     config: Config,
     pod_cidrs: Vec<IpNet>,
+    range: Option<Range>,
     store: Store,
     status: tokio::sync::Mutex<Option<(Instant, Result<(), NotReady>)>>,
     orphans: Arc<Orphans>,
+}
+
+/// See [`Plugins::report_pods_outside`].
+struct Range {
+    cluster_cidrs: Vec<IpNet>,
+    found: watch::Sender<bool>,
 }
 
 impl Plugins {
@@ -65,7 +73,30 @@ impl Plugins {
     /// decides which address of a pod is the primary one.
     pub fn new(config: Config, pod_cidrs: Vec<IpNet>, state_dir: &Path) -> Plugins {
         let (status, orphans) = (tokio::sync::Mutex::default(), Orphans::new(Store(state_dir.to_owned())));
-        Plugins { config, pod_cidrs, store: Store(state_dir.to_owned()), status, orphans }
+        Plugins { config, pod_cidrs, range: None, store: Store(state_dir.to_owned()), status, orphans }
+    }
+
+    /// Sets `found` once a pod has an address outside of `cluster_cidrs`, at once if one is attached already.
+    #[must_use]
+    pub fn report_pods_outside(mut self, cluster_cidrs: Vec<IpNet>, found: watch::Sender<bool>) -> Plugins {
+        self.range = Some(Range { cluster_cidrs, found });
+        for result in self.store.all::<Attachment>().into_iter().filter_map(|attachment| attachment.result) {
+            self.check_range(&addresses(&result, None));
+        }
+        self
+    }
+
+    fn check_range(&self, ips: &[IpAddr]) {
+        let Some(Range { cluster_cidrs, found }) = &self.range else { return };
+        let is_outside = |ip: &&IpAddr| cluster_cidrs.iter().any(|cidr| cidr.addr().is_ipv4() == ip.is_ipv4() && !cidr.contains(*ip));
+        if let Some(address) = ips.iter().find(is_outside)
+            && found.send_if_modified(|found| !std::mem::replace(found, true))
+        {
+            tracing::info!(
+                %address,
+                "the CNI plugin uses addresses outside of the pod network; traffic to ClusterIPs keeps its source from now on"
+            );
+        }
     }
 
     async fn check_status(&self) -> Result<(), Error> {
@@ -148,6 +179,7 @@ impl Plugins {
             let name = &attachment.list.name;
             return Err(Error::Cni(format!("CNI network {name:?} gave {POD_INTERFACE} no address: check its `ipam`")));
         }
+        self.check_range(&ips);
         attachment.result = result;
         self.store.put(id, &attachment)?;
         Ok(ips)
