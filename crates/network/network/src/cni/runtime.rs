@@ -1,14 +1,17 @@
 //! A pod network that runs CNI plugins.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use coracle_cri::{DnsConfig, NotReady, PodNetwork, PodNetworkRequest, PodNetworkStatus};
 use coracle_host_net::Kernel;
 use coracle_json::{Value, json};
+use coracle_tasks::locked;
+use futures::StreamExt as _;
 use ipnet::IpNet;
 use tokio::sync::watch;
 
@@ -25,6 +28,8 @@ use crate::network::POD_INTERFACE;
 
 /// How long one plugin may take to attach or detach a pod.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(45);
+/// How many sandboxes that the runtime has forgotten are detached at once.
+const CONCURRENT_DETACHES_MAX: usize = 8;
 /// The kubelet asks ten times a second while the node is not ready.
 const STATUS_LIFETIME: Duration = Duration::from_secs(1);
 /// The burst of a bandwidth limit is the traffic of a tenth of a second, within these bounds.
@@ -60,6 +65,8 @@ pub struct Plugins {
     store: Store,
     status: tokio::sync::Mutex<Option<(Instant, Result<(), NotReady>)>>,
     orphans: Arc<Orphans>,
+    /// The sandboxes whose next teardown fails without a DEL. See [`Plugins::detach_lost`].
+    postponed: Mutex<BTreeSet<String>>,
 }
 
 /// See [`Plugins::report_pods_outside`].
@@ -73,7 +80,15 @@ impl Plugins {
     /// decides which address of a pod is the primary one.
     pub fn new(config: Config, pod_cidrs: Vec<IpNet>, state_dir: &Path) -> Plugins {
         let (status, orphans) = (tokio::sync::Mutex::default(), Orphans::new(Store(state_dir.to_owned())));
-        Plugins { config, pod_cidrs, range: None, store: Store(state_dir.to_owned()), status, orphans }
+        Plugins {
+            config,
+            pod_cidrs,
+            range: None,
+            store: Store(state_dir.to_owned()),
+            status,
+            orphans,
+            postponed: Mutex::default(),
+        }
     }
 
     /// Sets `found` once a pod has an address outside of `cluster_cidrs`, at once if one is attached already.
@@ -88,7 +103,9 @@ impl Plugins {
 
     fn check_range(&self, ips: &[IpAddr]) {
         let Some(Range { cluster_cidrs, found }) = &self.range else { return };
-        let is_outside = |ip: &&IpAddr| cluster_cidrs.iter().any(|cidr| cidr.addr().is_ipv4() == ip.is_ipv4() && !cidr.contains(*ip));
+        let is_outside = |ip: &&IpAddr| {
+            cluster_cidrs.iter().any(|cidr| cidr.addr().is_ipv4() == ip.is_ipv4() && !cidr.contains(*ip))
+        };
         if let Some(address) = ips.iter().find(is_outside)
             && found.send_if_modified(|found| !std::mem::replace(found, true))
         {
@@ -205,6 +222,24 @@ impl Plugins {
         }
     }
 
+    /// Detaches the sandboxes that have lost their namespace, as after a reboot, until one fails. Calico's DEL needs the
+    /// Service rules, which come after the runtime has started, so the start must not wait for it to fail for every pod.
+    async fn detach_lost(&self, lost: &[PodNetworkRequest], live: &BTreeSet<String>) {
+        let mut failure = None;
+        for sandbox in lost {
+            if failure.is_none() {
+                failure = self.detach(&sandbox.sandbox_id).await.err();
+            }
+            let Some(error) = &failure else { continue };
+
+            if live.contains(&sandbox.sandbox_id) {
+                locked(&self.postponed).insert(sandbox.sandbox_id.clone());
+            } else {
+                self.orphans.add(sandbox, error);
+            }
+        }
+    }
+
     /// Runs every plugin, and returns the first error.
     async fn collect_garbage(&self, live: &[PodNetworkRequest]) -> Result<(), Error> {
         let list = NetworkList::load(&self.config.conf_dir).ok();
@@ -256,16 +291,27 @@ impl PodNetwork for Plugins {
     }
 
     async fn teardown(&self, request: &PodNetworkRequest) -> coracle_cri::Result<()> {
+        if locked(&self.postponed).remove(&request.sandbox_id) {
+            return Err(Error::Cni("the CNI plugins cannot detach pods yet; this is retried".to_owned()).into());
+        }
         Ok(self.detach(&request.sandbox_id).await?)
     }
 
     /// Failures are only logged: the plugin may need a pod that can start only after this.
     async fn reconcile(&self, live: &[PodNetworkRequest]) -> coracle_cri::Result<()> {
-        for Attachment { sandbox, .. } in self.store.all() {
-            if live.iter().all(|other| other.sandbox_id != sandbox.sandbox_id) {
-                self.detach_or_retry_later(&sandbox).await;
-            }
-        }
+        let live_ids: BTreeSet<String> = live.iter().map(|sandbox| sandbox.sandbox_id.clone()).collect();
+        let (mut present, lost): (Vec<_>, Vec<_>) = self
+            .store
+            .all::<Attachment>()
+            .into_iter()
+            .map(|attachment| attachment.sandbox)
+            .partition(|sandbox| Path::new(&sandbox.netns_path).exists());
+        self.detach_lost(&lost, &live_ids).await;
+
+        present.retain(|sandbox| !live_ids.contains(&sandbox.sandbox_id));
+        let detach = |sandbox: PodNetworkRequest| async move { self.detach_or_retry_later(&sandbox).await };
+        futures::stream::iter(present).for_each_concurrent(CONCURRENT_DETACHES_MAX, detach).await;
+
         if let Err(error) = self.collect_garbage(live).await {
             tracing::warn!(%error, "failed to collect the garbage of the CNI plugins");
         }
