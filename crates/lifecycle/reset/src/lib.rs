@@ -173,11 +173,14 @@ async fn reset_node(data_dir: &DataDir, settings: &ClusterSettings, names: &Name
     let mut leftovers = remote_runtime::release(data_dir, &names.host).await;
     let host = Arc::new(Kernel::new().context("open netlink")?);
     let shim = std::env::current_exe().context("find this binary")?;
-    if names.cni_cidrs.is_none() {
-        leftovers.extend(recorded_plugins(data_dir).reconcile(&[]).await.err().map(|error| error.to_string()));
-    }
-    let chain = coracle_network::cni::chain::uninstall(&coracle_instance::configs::cni_state_dir(data_dir));
+
+    // While the pods of the plugin itself still run.
+    leftovers.extend(recorded_plugins(data_dir).reconcile(&[]).await.err().map(|error| error.to_string()));
+    let cni_state = coracle_instance::configs::cni_state_dir(data_dir);
+    let chain = coracle_network::cni::chain::uninstall(&cni_state);
     leftovers.extend(chain.err().map(|error| format!("the configuration of --cni-chain: {error}")));
+    // Calico's DEL needs the API server, which may be gone for good. A pod's links go with its namespace all the same.
+    leftovers.extend(host_resources::remove_dir(&cni_state));
 
     let network = match names.cni_cidrs {
         Some(_) => Ok(recorded_plugins(data_dir)),

@@ -88,9 +88,9 @@ fn run_plugins(a: &mut Host) -> Result<()> {
     a.prints(addresses, "0")
 }
 
-/// Weave Net and Calico have default ranges of their own.
+/// Weave Net and Calico have default ranges of their own, and Calico cannot detach a pod without the API server.
 #[test]
-fn pods_outside_of_the_pod_network_keep_their_address_through_a_service() -> Result<()> {
+fn a_plugin_may_have_its_own_range_and_need_the_api() -> Result<()> {
     let lab = Lab::new()?;
     let mut hosts = [Host::new(&lab, "a")?];
     let result = run_with_own_range(&mut hosts[0]);
@@ -98,10 +98,11 @@ fn pods_outside_of_the_pod_network_keep_their_address_through_a_service() -> Res
 }
 
 fn run_with_own_range(a: &mut Host) -> Result<()> {
-    let up = format!("up --network cni --cni-conf-dir net.d --cni-bin-dir {PLUGINS}");
+    let up = format!("up --network cni --cni-conf-dir net.d --cni-bin-dir bin,{PLUGINS}");
     let ipam = json!({"type": "host-local", "subnet": "198.51.100.0/24", "routes": [{"dst": "0.0.0.0/0"}]});
-    a.sh("mkdir net.d")?;
-    configure(a, &[json!({"type": "ptp", "ipam": ipam})])?;
+    let plugin = format!("#!/bin/sh\n[ ! -e {}/no-api ] && exec {PLUGINS}/ptp\n", a.machine.dir().display());
+    a.sh(&format!("mkdir net.d; echo '{plugin}' >bin/needs-api; chmod +x bin/needs-api"))?;
+    configure(a, &[json!({"type": "needs-api", "ipam": ipam})])?;
     a.start(&up, "Ready after")?;
     a.load_image()?;
 
@@ -119,7 +120,11 @@ fn run_with_own_range(a: &mut Host) -> Result<()> {
     a.stop()?;
     a.start(&up, "Ready after")?;
     a.sh("kubectl expose pod web --name later --port 80")?;
-    gets(a, "client", "later", &client)
+    gets(a, "client", "later", &client)?;
+
+    a.stop()?;
+    a.sh("touch no-api; coracle reset --data-dir data --yes")?;
+    a.prints("ip netns list; ip route show root 198.51.100.0/24", "")
 }
 
 #[test]
