@@ -24,6 +24,9 @@ pub async fn choose(names: &Names, host: &Kernel) -> Result<String> {
 pub async fn reset_network(names: &HostNames, host: &Kernel) -> Vec<Leftover> {
     let mut leftovers = remove(names, names.cni_bridge(), host).await;
     leftovers.extend(coracle_network::reset(&names.network_config(), host).await);
+    if let Err(error) = crate::iptables_hint::remove(names).await {
+        leftovers.push(Leftover { what: "the iptables hint".to_owned(), reason: format!("{error:#}") });
+    }
     leftovers
 }
 

@@ -10,6 +10,7 @@ pub mod dns_probe;
 mod endpoint;
 pub mod host_address;
 pub mod host_resources;
+pub mod iptables_hint;
 pub mod names;
 pub mod nodes;
 mod options;

@@ -217,6 +217,9 @@ impl Agent {
         let pods_outside = watch::Sender::new(false);
         let pod_network: Arc<dyn coracle_cri::PodNetwork> = if let Some(cluster_cidrs) = &names.cni_cidrs {
             network_policy::hand_over(&names.host).await?;
+            if let Err(error) = coracle_instance::iptables_hint::create(&names.host).await {
+                tracing::info!("CNI plugins get no hint about which iptables the host uses: {error:#}");
+            }
             let state_dir = coracle_instance::configs::cni_state_dir(&config.data_dir);
             let plugins = coracle_network::cni::Plugins::new(config.options.cni.clone(), names.pod_cidrs(), &state_dir);
             Arc::new(plugins.report_pods_outside(cluster_cidrs.clone(), pods_outside.clone()))

@@ -34,6 +34,9 @@ fn run_plugins(a: &mut Host) -> Result<()> {
     // Calico takes the node's address from a link of any other name.
     a.sh("coracle network create containers --data-dir data")?;
     a.prints("ip -o -4 address | awk '$2 !~ /^(lo|cni|br-)/ { print $2 }'", "eth0")?;
+    // Without this chain, Calico uses the legacy iptables.
+    let hints = "iptables-save -t mangle | grep -c KUBE-IPTABLES-HINT || true";
+    a.prints(hints, "1")?;
     let mut on_host = server("on-host", "a");
     on_host["spec"]["hostNetwork"] = json!(true);
     apply(a, &[on_host])?;
@@ -84,8 +87,7 @@ fn run_plugins(a: &mut Host) -> Result<()> {
     a.prints(&format!("kubectl exec client -- true && {addresses}"), "1")?;
     a.stop()?;
     a.sh("coracle reset --data-dir data --yes")?;
-    a.prints("ip link show type bridge", "")?;
-    a.prints(addresses, "0")
+    a.prints(&format!("ip link show type bridge; {addresses}; {hints}"), "0\n0")
 }
 
 /// Weave Net and Calico have default ranges of their own, and Calico cannot detach a pod without the API server.
