@@ -112,3 +112,32 @@ async fn passes_the_cgroup_and_dns_and_collects_garbage_past_a_failure() {
     fixture.plugins().reconcile(&[request]).await.expect("reconcile");
     assert!(fixture.has("first.GC") && fixture.has("second.GC"));
 }
+
+#[tokio::test]
+async fn a_start_after_a_reboot_waits_for_one_failing_del() {
+    let fixture = Fixture::new();
+    let netns = fixture.dir.path().join("netns");
+    std::os::unix::fs::symlink(fixture.pod.path(), &netns).expect("link");
+    let requests = ["a", "b", "c"]
+        .map(|name| PodNetworkRequest { netns_path: netns.display().to_string(), ..fixture.request(name, name) });
+    for request in &requests {
+        fixture.plugins().setup(request).await.expect("set up");
+    }
+
+    std::fs::remove_file(&netns).expect("remove");
+    fixture.write("first.broken", "");
+    let plugins = fixture.plugins();
+    let holders =
+        |plugin: &str| requests.iter().filter(|it| fixture.has(&format!("{plugin}.holds-{}", it.sandbox_id))).count();
+    plugins.reconcile(&requests).await.expect("reconcile");
+    for request in &requests {
+        plugins.teardown(request).await.expect_err("the runtime's attempt while it starts");
+    }
+    assert_eq!(holders("second"), 2, "DEL, which begins with the last plugin, ran for one sandbox");
+
+    std::fs::remove_file(fixture.dir.path().join("first.broken")).expect("remove");
+    for request in &requests {
+        plugins.teardown(request).await.expect("the kubelet's attempt");
+    }
+    assert_eq!(holders("first") + holders("second"), 0);
+}
