@@ -18,6 +18,10 @@ const GROUPS_MAX: usize = 8;
 const NAMES_MAX: usize = 3;
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 
+/// The remedy for a pod that fits on a node.
+pub const CHECK_SCHEDULER: &str =
+    "wait a moment; if it stays, check that the scheduler runs, and its configuration and extenders";
+
 /// Whether the pod's volumes may be what it waits for.
 pub fn may_wait_for_volumes(explanation: &Explanation) -> bool {
     let mut rejections = explanation.pod_rejection.iter().chain(explanation.nodes.iter().flat_map(|it| &it.rejections));
@@ -47,7 +51,7 @@ pub fn describe(pod: &Value, explanation: &Explanation, objects: &[ApiObject]) -
             counted(fitting, "node")
         ))
         .details(condition(pod, "PodScheduled", "False").map(|it| format!("The scheduler last said: {}", message(it))))
-        .remedy("wait a moment; if it stays, check that the scheduler runs, and its configuration and extenders");
+        .remedy(CHECK_SCHEDULER);
     }
     let mut groups: BTreeMap<Vec<String>, Vec<&NodeReport>> = BTreeMap::new();
     for node in nodes {

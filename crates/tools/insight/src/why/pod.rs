@@ -5,7 +5,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use super::exam::{Exam, Fault, Reach, event_line, unlisted};
 use super::facts::{Answer, Want};
 use super::fields::{condition, containers, controller, has_ended, is_ready, items, message, name, remedy_for};
-use super::{calls, container, environment, policy, probes, references, stale, units};
+use super::{calls, container, environment, pending, policy, probes, references, stale, storage, units};
 
 /// By phrases of the reason or the message of a pod that its node has ended or rejected.
 const FAILURES: &[(&str, &str)] = &[
@@ -88,7 +88,7 @@ fn own_fault(exam: &mut Exam<'_>, needs: &mut [Fault]) -> Option<Fault> {
 fn unscheduled(exam: &mut Exam<'_>) -> Fault {
     let (pod, view) = (exam.object, exam.view);
     let recorded = condition(pod, "PodScheduled", "False").map(message);
-    let (fault, may_wait_for_volumes) = match view.answer(Want::Schedule(view.subject_of(pod))) {
+    let (mut fault, may_wait_for_volumes) = match view.answer(Want::Schedule(view.subject_of(pod))) {
         Ok(Answer::Schedule(fault, volumes)) => ((**fault).clone(), *volumes),
         answer => {
             let reason = answer.err().unwrap_or_default();
@@ -101,7 +101,13 @@ fn unscheduled(exam: &mut Exam<'_>) -> Fault {
     let mut claims = claims.map(|claim| exam.neighbor(claim.resource, claim.name));
     let unbound = claims.find(|it| view.get(it).is_ok_and(|it| it.is_none_or(|it| it["status"]["phase"] != "Bound")));
     match unbound.filter(|_| may_wait_for_volumes) {
-        Some(claim) => fault.because(claim),
+        Some(claim) => {
+            if view.get(&claim).ok().flatten().is_some_and(storage::has_node) {
+                // The scheduler has done its part, and waits for the provisioner.
+                fault.remedies.retain(|remedy| remedy != pending::CHECK_SCHEDULER);
+            }
+            fault.because(claim)
+        }
         None => fault,
     }
 }

@@ -18,6 +18,11 @@ pub fn users<'a>(view: &View<'a>, claim: &Value) -> Vec<&'a Value> {
     pods.filter(|pod| items(&pod["spec"]["volumes"]).iter().any(|volume| mounts(pod, volume))).collect()
 }
 
+/// Returns whether the scheduler has chosen the node of a PVC's volume.
+pub fn has_node(claim: &Value) -> bool {
+    claim["metadata"]["annotations"].get("volume.kubernetes.io/selected-node").is_some()
+}
+
 pub fn claim(exam: &mut Exam<'_>) {
     let (claim, volume) = (exam.object, exam.object.str_at(&["spec", "volumeName"]));
     match claim.str_at(&["status", "phase"]) {
@@ -83,8 +88,7 @@ fn unbound(exam: &mut Exam<'_>) -> Fault {
         let fault = unbound(&format!("the StorageClass {class_name} makes no volumes, and no PV matches"));
         return fault.details(near).remedy("create a PV that matches");
     }
-    let has_node = claim["metadata"]["annotations"].get("volume.kubernetes.io/selected-node").is_some();
-    if class["volumeBindingMode"] == "WaitForFirstConsumer" && !has_node && warnings.is_empty() {
+    if class["volumeBindingMode"] == "WaitForFirstConsumer" && !has_node(claim) && warnings.is_empty() {
         return waits_for_pod(exam);
     }
     let fault = unbound(&format!("the provisioner {provisioner} has not made a volume"));
