@@ -22,6 +22,8 @@ pub fn unit(binary: &Path, subcommand: &str, flags: &[String], data_dir: &Path) 
 Description=Coracle (Kubernetes)
 Wants=network-online.target
 After=network-online.target local-fs.target time-sync.target firewalld.service nftables.service
+# At shutdown these end the iSCSI sessions, which must outlast the pods that write to them.
+After=iscsid.service open-iscsi.service iscsi.service iscsi-shutdown.service
 RequiresMountsFor={data_dir}
 StartLimitIntervalSec=0
 
@@ -124,6 +126,16 @@ ExecStart=/usr/bin/coracle up \
         assert!(text.contains("\nExecStart=-/usr/bin/coracle system restore --data-dir \"/a $$b\"\n"), "{text}");
         let variables = [("HTTPS_PROXY".to_owned(), r#"http://u:p%40$"\@proxy"#.to_owned())];
         assert_eq!(environment(&variables).expect("file"), "HTTPS_PROXY=\"http://u:p%40\\$\\\"\\\\@proxy\"\n");
+    }
+
+    #[test]
+    fn pods_stop_before_their_network_and_their_iscsi_sessions() {
+        let text = unit(Path::new("/usr/bin/coracle"), "up", &[], Path::new("/data")).expect("unit");
+        let after =
+            Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix("After=")).flat_map(str::split_whitespace));
+        for name in ["network-online.target", "iscsid.service", "open-iscsi.service"] {
+            assert!(after.contains(&name), "{name}: {text}");
+        }
     }
 
     #[test]
