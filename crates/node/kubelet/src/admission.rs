@@ -92,9 +92,18 @@ impl Admission {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the Node object from the informer's cache.
+    /// Returns the Node object from the informer's cache, which always has allocatable resources.
     pub(crate) fn node(&self) -> Arc<Node> {
-        self.node.get("", self.initial_node.name()).unwrap_or_else(|| Arc::new(self.initial_node.clone()))
+        let mut node =
+            self.node.get("", self.initial_node.name()).unwrap_or_else(|| Arc::new(self.initial_node.clone()));
+
+        // `coracle join` creates the Node without them, and a pod can arrive before the cache has the first status.
+        let cached = node.status.as_ref().and_then(|status| status.allocatable.as_ref());
+        if !cached.is_some_and(|allocatable| allocatable.contains_key("pods")) {
+            let own = self.initial_node.status.iter().flat_map(|status| status.allocatable.clone().unwrap_or_default());
+            Arc::make_mut(&mut node).status.get_or_insert_default().allocatable.get_or_insert_default().extend(own);
+        }
+        node
     }
 
     /// Returns the Node with the resources of device plugins as they are now, which the cache may not show yet.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_client::{Body, Client, Transport, TransportError};
+use coracle_client::{Body, Client, Transport, TransportError, full_body};
 use coracle_json::{Value, json};
 use http::{Method, Request, Response};
 
@@ -23,6 +23,33 @@ impl Transport for StaleNodes {
         }
         self.0.transport().send(request).await
     }
+}
+
+/// Responds to every list of Nodes with the same body.
+struct FixedNodes(StaleNodes, Value);
+
+#[async_trait::async_trait]
+impl Transport for FixedNodes {
+    async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, TransportError> {
+        let is_read = request.method() == Method::GET && request.uri().path() == "/api/v1/nodes";
+        if is_read && !request.uri().to_string().contains("watch=") {
+            return Ok(Response::new(full_body(self.1.to_string())));
+        }
+        self.0.send(request).await
+    }
+}
+
+#[tokio::test]
+async fn a_pod_is_admitted_before_the_cache_has_the_first_status() {
+    let mut node = TestNode::start().await;
+    node.stop_kubelet().await;
+    let mut list = node.client.get_json("/api/v1/nodes").await.expect("the Nodes");
+    list["items"][0]["status"] = json!({});
+    node.client = Client::new(Arc::new(FixedNodes(StaleNodes(node.client.clone()), list)), "test");
+    node.start_kubelet().await;
+
+    node.create_pod(json!({"containers": [container("app")]})).await;
+    node.wait_for_status(READY, json!(true)).await;
 }
 
 #[tokio::test]
