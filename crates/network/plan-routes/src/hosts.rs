@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::backends;
 use crate::compile::{HTTP_PORT, HTTPS_PORT, Problem, shortened};
 use crate::ingress::ACME_PREFIX;
 use crate::model::{Certificate, ClientCertificates, Host, Match, PathMatch, Rule, Scope, Tls, TlsRule};
@@ -11,6 +10,7 @@ use crate::ownership::{self, ANY_HOST, Claim, SHARE_ANNOTATION};
 use crate::precedence::{self, Nginx, Server};
 use crate::route::{Canary, Route};
 use crate::shared_map::SharedMap;
+use crate::{aliases, backends};
 
 /// One object's rules for one host name.
 #[derive(PartialEq)]
@@ -38,6 +38,8 @@ pub(crate) struct Site {
     pub uses_regexes: bool,
     /// Whether it has a path such as `/a/*`.
     pub has_star: bool,
+    /// The names that `server-alias` gives its host.
+    pub aliases: Vec<String>,
 }
 
 /// What the steps of a merge share.
@@ -70,6 +72,7 @@ impl Site {
             server: None,
             uses_regexes: false,
             has_star: false,
+            aliases: Vec::new(),
         }
     }
 
@@ -103,6 +106,9 @@ pub(crate) fn closed_host() -> Host {
 
 /// Takes the admitted sites, oldest first.
 pub(crate) fn merge_host(merge: &mut Merge<'_>, sites: &[&Site], namespaces: Option<Vec<String>>) -> Host {
+    let sites = &aliases::usable(merge, sites)[..];
+    aliases::report_unprotected(merge, sites);
+
     let (server, rules) = precedence::rules(merge, sites);
     let is_nginx = sites.iter().any(|site| site.nginx.is_some());
     let mut host = Host { server, rules, is_nginx, tls: tls_rules(merge, sites), namespaces };

@@ -8,6 +8,7 @@
 
 pub mod access;
 pub mod acme;
+mod aliases;
 mod backends;
 pub mod class;
 mod compile;

@@ -139,6 +139,9 @@ pub struct Scope {
     /// Names and wildcards that a more specific listener of the same Gateway takes.
     #[serde(skip_serializing_if = "is_default")]
     pub except: Vec<String>,
+    /// The host whose rules take the requests, if this one is its `server-alias` under the semantics of ingress-nginx.
+    #[serde(skip_serializing_if = "is_default")]
+    pub alias_of: Option<String>,
 }
 
 /// Requests and their route.

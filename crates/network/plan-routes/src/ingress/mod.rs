@@ -111,15 +111,25 @@ impl<'a> Ingress<'_, 'a> {
             one_label: true,
             ..Scope::default()
         });
-        let first = paths.iter().find(|(host, _)| !host.is_empty()).map(|(_, paths)| paths.clone()).unwrap_or_default();
-        for alias in &self.options.aliases {
+
+        let main = paths.keys().copied().find(|host| !host.is_empty());
+        let first = main.and_then(|host| paths.get(host)).cloned().unwrap_or_default();
+        let aliases = BTreeSet::from_iter(self.options.aliases.iter().copied().filter(|it| !paths.contains_key(it)));
+        for &alias in &aliases {
             coracle_budget::spend(first.len());
-            paths.entry(alias).or_insert_with(|| first.clone());
+            paths.insert(alias, first.clone());
         }
+        let alias_of = main.filter(|_| self.options.route.is_nginx).map(str::to_owned);
+        let alias_scope = Arc::new(Scope { alias_of, ..Scope::clone(&scope) });
+
         let origin = item.origin();
         let mut sites = BTreeMap::new();
         for (host, paths) in &paths {
-            sites.insert((*host).to_owned(), self.site(Site::new(&origin, host, &scope), paths));
+            let mut site = Site::new(&origin, host, if aliases.contains(host) { &alias_scope } else { &scope });
+            if main == Some(*host) {
+                site.aliases.extend(aliases.iter().copied().map(str::to_owned));
+            }
+            sites.insert((*host).to_owned(), self.site(site, paths));
         }
         for host in
             paths.keys().filter(|host| self.options.www_redirect && host.contains('.') && !host.starts_with('*'))

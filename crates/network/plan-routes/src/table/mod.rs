@@ -79,7 +79,13 @@ impl Table {
     pub fn route_with_id(&self, request: &Request<'_>, request_id: &dyn Fn() -> String) -> Option<Found<'_>> {
         let budget = Budget::default();
         self.find((request.local, request.port).into(), request.host, |index, applies| {
-            let located = index.locate(request, applies, Means { budget: &budget, request_id });
+            let means = Means { budget: &budget, request_id };
+            let own = index.locate(request, applies, means);
+            let (index, located) = match own.as_ref().and_then(|(rule, _)| self.aliased(&rule.scope)) {
+                Some(main) => (main, main.locate(request, applies, means)),
+                None => (index, own),
+            };
+
             let (rule, outcome) = if budget.is_exceeded() { (&*TOO_LONG, None) } else { located? };
             Some(Found { route: &rule.route, outcome, table: self, rule, index })
         })
@@ -99,6 +105,14 @@ impl Table {
         self.find(local, server_name, |index, applies| {
             index.host.tls.iter().find(|rule| applies(&rule.scope)).map(|rule| &rule.tls)
         })
+    }
+
+    /// Returns the host that an alias stands for. A namespace cannot give a name to a host that it may not use.
+    fn aliased(&self, scope: &Scope) -> Option<&Index> {
+        let main: &Index = self.hosts.get(scope.alias_of.as_deref()?.trim_start_matches('*'))?;
+        // A host that admits no namespace is closed, and so are its aliases.
+        let admits = |all: &Vec<String>| all.is_empty() || all.contains(&scope.namespace);
+        main.host.namespaces.as_ref().is_none_or(admits).then_some(main)
     }
 
     /// Tries the name, the wildcards that cover it from the longest, and the rules for any host.

@@ -128,3 +128,28 @@ fn a_class_can_change_its_defaults() {
     let route = cluster.compile().route("a.test/");
     assert_eq!((route.hsts.as_deref(), route.body_bytes_max, route.buffers_request), (None, Some(5), true));
 }
+
+#[test]
+fn an_alias_has_the_guards_of_its_host_or_a_warning() {
+    for (class, expected, reasons) in [("nginx", "403", &[][..]), ("coracle", "ns/web", &["NarrowProtection"][..])] {
+        let mut cluster = cluster();
+        cluster.ingress("ns/web", &["a.test/"], &[(NGINX.0, class), ("server-alias", "b.test")]);
+        cluster.ingress("ns/guard", &["a.test/admin/"], &[(NGINX.0, class), OFFICE]);
+
+        let compiled = cluster.compile();
+        compiled.check(&[("b.test/", "ns/web"), ("b.test/admin/", expected)]);
+        assert_eq!(compiled.reasons("Ingress ns/guard"), reasons);
+    }
+}
+
+#[test]
+fn an_alias_reaches_no_foreign_host_and_skips_no_guard_of_its_name() {
+    let mut cluster = cluster();
+    cluster.ingress("ns/web", &["a.test/"], &[NGINX, ("server-alias", "b.test")]);
+    cluster.ingress("ns/guard", &["b.test/x"], &[NGINX, ("server-snippet", "deny all;")]);
+    cluster.ingress("other/web", &["a.test/"], &[NGINX, ("server-alias", "c.test")]);
+
+    let compiled = cluster.compile();
+    compiled.check(&[("a.test/", "ns/web"), ("b.test/", "403"), ("c.test/", "other/web")]);
+    assert_eq!(compiled.reasons("Ingress ns/web"), ["Conflict"]);
+}

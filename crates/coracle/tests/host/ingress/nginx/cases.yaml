@@ -152,3 +152,15 @@ closed.test:
   - paths: [/second]
   - {paths: [/own], whitelist-source-range: 192.0.2.0/24}
   requests: [/, /second, /own]
+
+# An alias is a name of the whole host.
+main.test:
+  ingresses:
+  - server-alias: alias.test
+  - {paths: [/admin], whitelist-source-range: *office}
+  - {paths: [/api], server-snippet: "location /config { deny all; }"}
+  requests:
+  - {headers: &alias {Host: alias.test}}
+  - {path: /admin, headers: *alias}
+  - {path: /api, headers: *alias}
+  - {path: /config, headers: *alias}

@@ -107,7 +107,8 @@ def certificate(host: str, entries: list[dict]) -> str:
 
 
 def server(host: str, ingresses: list[dict]) -> Iterator[str]:
-    yield f"server {{ listen 8080; listen 8443 ssl; server_name {host};"
+    aliases = " ".join(it.get("server-alias", "") for it in ingresses)
+    yield f"server {{ listen 8080; listen 8443 ssl; server_name {host} {aliases};"
     entries = next((it["tls"] for it in ingresses if "tls" in it), [])
     yield "ssl_certificate {0}.crt; ssl_certificate_key {0}.key;".format(certificate(host, entries))
     yield next((it["server-snippet"] for it in ingresses if "server-snippet" in it), "")
