@@ -91,7 +91,7 @@ fn head(auth: &ExternalAuth, request: &Request<'_>, mut headers: HeaderMap, hops
     let configured = auth.request_headers.iter().map(|(name, template)| (name.as_str(), template.as_str()));
     headers.insert(HOST, request.expand(&auth.host).try_into()?);
     for (name, template) in own.into_iter().chain(configured).filter(|(name, _)| !headers::is_framing(name)) {
-        headers.try_insert(name.parse::<HeaderName>()?, request.expand(template).try_into()?)?;
+        headers.try_insert(name.parse::<HeaderName>()?, request.expand_header(template).try_into()?)?;
     }
     let target = PathAndQuery::try_from(request.expand(&auth.target))?;
     let method = auth.method.as_deref().unwrap_or("GET");

@@ -39,11 +39,13 @@ pub struct Request<'a> {
 impl<'a> Request<'a> {
     /// Returns the value of a cookie.
     pub fn cookie(&self, name: &str) -> Option<&'a str> {
+        self.cookies().find(|(key, _)| *key == name).map(|(_, value)| value)
+    }
+
+    fn cookies(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let headers = self.headers.get_all(http::header::COOKIE).into_iter();
         let pairs = headers.flat_map(|header| header.as_bytes().split(|&byte| byte == b';'));
-        pairs
-            .filter_map(|pair| str::from_utf8(pair).ok())
-            .find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
+        pairs.filter_map(|pair| str::from_utf8(pair).ok()).filter_map(|pair| pair.trim().split_once('='))
     }
 
     /// Replaces nginx's variables, such as `$host` and `${request_uri}`. The result has only visible ASCII and spaces.
@@ -51,14 +53,28 @@ impl<'a> Request<'a> {
         self.expand_with(template, &|_| None)
     }
 
+    /// Like [`Request::expand`] for the value of a header, where the spaces of variables stay as they are.
+    pub fn expand_header(&self, template: &str) -> String {
+        self.substitute(template, &|_| None, b' ')
+    }
+
     /// `group` provides `$1` to `$9`.
     pub(crate) fn expand_with(&self, template: &str, group: &dyn Fn(usize) -> Option<String>) -> String {
+        self.substitute(template, group, b'!')
+    }
+
+    /// Encodes the bytes of variables that are not between `lowest` and `~`.
+    fn substitute(&self, template: &str, group: &dyn Fn(usize) -> Option<String>, lowest: u8) -> String {
         let mut text = String::new();
         for (literal, name) in parts(template) {
             text.push_str(literal);
             let value = name.parse().map_or_else(|_| self.variable(name), group).unwrap_or_default();
             for byte in value.bytes().take(EXPANSION_BYTES_MAX.saturating_sub(text.len())) {
-                if byte.is_ascii_graphic() { text.push(byte.into()) } else { path::push_encoded(&mut text, byte) }
+                if (lowest..=b'~').contains(&byte) {
+                    text.push(byte.into())
+                } else {
+                    path::push_encoded(&mut text, byte)
+                }
             }
         }
         text
@@ -91,10 +107,14 @@ impl<'a> Request<'a> {
             "server_port" => return Some(self.port.to_string()),
             _ => match name.split_once('_')? {
                 ("http", header) => {
-                    let value = self.headers.get(header.replace('_', "-")).map(|value| value.as_bytes());
-                    return Some(String::from_utf8_lossy(value.unwrap_or_default()).into_owned());
+                    // A condition must see all that the backend will, and HTTP/2 clients send each cookie on its own.
+                    let lines = self.headers.get_all(header.replace('_', "-")).into_iter();
+                    let values = Vec::from_iter(lines.map(|value| String::from_utf8_lossy(value.as_bytes())));
+                    return Some(values.join(if header.eq_ignore_ascii_case("cookie") { "; " } else { ", " }));
                 }
-                ("cookie", cookie) => self.cookie(cookie).unwrap_or_default(),
+                ("cookie", cookie) => {
+                    self.cookies().find(|(key, _)| key.eq_ignore_ascii_case(cookie)).unwrap_or_default().1
+                }
                 ("arg", parameter) => {
                     let mut pairs = self.query.unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
                     pairs.find(|(key, _)| key.eq_ignore_ascii_case(parameter)).unwrap_or_default().1

@@ -145,8 +145,15 @@ impl<'a> Evaluation<'a> {
 
     fn meets(&mut self, condition: &Condition) -> bool {
         let value = self.expand(&condition.variable);
-        let decoded = path::decoded(&value).filter(|_| condition.variable == "$uri");
-        let mut forms = [value].into_iter().chain(decoded);
+        let mut decoded = path::decoded(&value).filter(|_| condition.variable == "$uri");
+        // Only the `$` of an expression overlooks a final line break.
+        if value.ends_with("%0A") && !matches!(condition.wanted, Some(TextMatch::Regex(_))) {
+            decoded = None;
+        }
+
+        // nginx sees only the decoded path, so the encoded one must not satisfy a condition that lists what is allowed.
+        let encoded = (!condition.is_negated || decoded.is_none()).then_some(value);
+        let mut forms = encoded.into_iter().chain(decoded);
         forms.any(|value| match &condition.wanted {
             None => !matches!(&*value, "" | "0"),
             Some(TextMatch::Exact(wanted)) => value == self.expand(wanted),

@@ -11,6 +11,9 @@ use crate::{header, path};
 
 /// Those to which `add_header` applies without `always`.
 const SUCCESSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];
+/// Variables that nginx or the template of ingress-nginx acts on, and the proxy does not.
+const SETTINGS: [&str; 5] =
+    ["$limit_rate", "$pass_port", "$pass_server_port", "$proxy_upstream_name", "$proxy_alternative_upstream_name"];
 
 /// All that one annotation holds.
 #[derive(Default)]
@@ -127,7 +130,7 @@ impl Reader<'_> {
                 };
                 Step::Rewrite { regex: self.regex("~", regex)?, target: self.template(target)?, then }
             }
-            ("set", [variable, value]) => {
+            ("set", [variable, value]) if !SETTINGS.contains(variable) => {
                 let name = unknown_variables(variable).next()?.to_owned();
                 // Its value can be made from its earlier one, which is empty at first.
                 let is_new = self.variables.insert(name.clone());
@@ -245,7 +248,10 @@ impl Reader<'_> {
             "~*" => "(?i:",
             _ => return None,
         };
-        self.patterns.check(open, expression, ")").ok()
+
+        // In PCRE these are the characters, and not the ends of a word.
+        let parts = expression.split(r"\\").map(|part| part.replace(r"\<", "<").replace(r"\>", ">"));
+        self.patterns.check(open, &Vec::from_iter(parts).join(r"\\"), ")").ok()
     }
 
     fn template(&self, text: &str) -> Option<String> {

@@ -61,6 +61,7 @@ fn a_directive_is_honoured_or_reported_or_closes_the_route() {
         ("rewrite ^ /again last;", "500", false),
         ("rewrite ^ /a/../b break;", "400", false),
         (&doubling, "414", false),
+        ("set $proxy_upstream_name ns-other-80;", "ns/web", true),
         ("gzip on;", "ns/web", true),
         ("location / { expires 1d; }", "ns/web", true),
         ("if ($geoip_city) { set $a 1; }", "ns/web", true),

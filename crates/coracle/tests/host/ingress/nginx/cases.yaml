@@ -76,6 +76,7 @@ auth.test:
   - {<<: *basic, paths: [/near], satisfy: any, whitelist-source-range: 192.0.2.0/24}
   - {<<: *basic, paths: [/far], satisfy: any, whitelist-source-range: *office}
   - {paths: [/sso], auth-url: "http://s0.default.svc/auth", auth-response-headers: X-User}
+  - {paths: [/copy], auth-url: "http://s0.default.svc/auth", auth-response-headers: X-User, auth-snippet: proxy_set_header Cookie $http_cookie;}
   requests:
   - /
   - /near
@@ -84,6 +85,7 @@ auth.test:
   - {headers: &ann {Authorization: Basic YW5uOnNlc2FtZQ==}}
   - {path: /far, headers: *ann}
   - {path: /sso, headers: {Cookie: session=ann, X-User: root, X_User: root}}
+  - {path: /copy, headers: {Cookie: a=b; session=ann}}
 clients.test:
   ingresses: [{auth-tls-secret: default/ca, auth-tls-pass-certificate-to-upstream: "true"}]
   requests: [{tls: true, headers: {ssl-client-cert: forged}}]
@@ -164,3 +166,12 @@ main.test:
   - {path: /admin, headers: *alias}
   - {path: /api, headers: *alias}
   - {path: /config, headers: *alias}
+
+variables.test:
+  ingresses:
+  - configuration-snippet: if ($cookie_role = guest) { return 403; } if ($http_cookie ~ banned) { return 403; }
+  - {paths: [/only], configuration-snippet: "if ($uri != /only) { return 403; }"}
+  - {paths: [/word], configuration-snippet: 'if ($uri !~ ^\S+$) { return 403; }'}
+  - {paths: [/tag], configuration-snippet: 'if ($args ~ "(\<|%3C).*script.*(\>|%3E)") { return 403; }'}
+  requests: [/, {headers: {Cookie: ROLE=guest}}, {headers: {Cookie: a=b, cookie: banned=1}}, /only, /only%0a, /word, /word%20a,
+    "/tag?description=a", "/tag?%3Cscript%3E"]

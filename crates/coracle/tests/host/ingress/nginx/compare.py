@@ -43,7 +43,7 @@ class Backend(http.server.BaseHTTPRequestHandler):
         seen = [f"{name.lower()}: {value}" for name, value in self.headers.items() if name.lower() not in IGNORED]
         seen += [f"{self.server.server_port} {self.command} {self.path}", hashlib.sha256(self.read_body()).hexdigest()]
         body = "\n".join(f"backend {line}" for line in seen).encode()
-        is_refused = self.path == "/auth" and self.headers["Cookie"] != "session=ann"
+        is_refused = self.path == "/auth" and "session=ann" not in self.headers.get("Cookie", "").split("; ")
         self.send_response(401 if is_refused else 500 if self.path == "/fail" else 200)
         headers = {"X-Powered-By": "PHP", "X-Frame-Options": "own", "X-User": "ann", "Content-Length": len(body)}
         for name, value in headers.items():

@@ -68,13 +68,14 @@ def locations(ingresses: list[dict]) -> list[tuple[str, bool, dict, int | None]]
     return sorted(found, key=lambda it: (len(it[0]), it[0]), reverse=True)
 
 
-def protection(ingress: dict) -> Iterator[str]:
+def protection(ingress: dict, number: int | None) -> Iterator[str]:
     if ranges := ingress.get("whitelist-source-range"):
         yield f"allow {ranges}; deny all;"
     if "auth-type" in ingress:
         yield 'auth_basic "Staff"; auth_basic_user_file users; proxy_set_header Authorization "";'
     if "auth-url" in ingress:
-        yield "auth_request /_auth; auth_request_set $user $upstream_http_x_user; proxy_set_header X-User $user;"
+        yield f"auth_request /_auth{number};"
+        yield "auth_request_set $user $upstream_http_x_user; proxy_set_header X-User $user;"
     if "auth-tls-secret" in ingress:
         yield "proxy_set_header ssl-client-cert $ssl_client_escaped_cert;"
         yield "proxy_set_header ssl-client-verify $ssl_client_verify;"
@@ -84,7 +85,7 @@ def protection(ingress: dict) -> Iterator[str]:
 def location(path: str, ingress: dict, number: int | None, has_tls: bool) -> Iterator[str]:
     yield f"set $namespace default; set $service_name s{number}; set $service_port 80;"
     yield 'more_set_headers "Strict-Transport-Security: $hsts";'
-    yield from protection(ingress)
+    yield from protection(ingress, number)
     yield f"client_max_body_size {ingress.get('proxy-body-size', '1m')};"
     yield f"proxy_request_buffering {ingress.get('proxy-request-buffering', 'on')};"
     for name, value in {**FORWARDED, "Host": ingress.get("upstream-vhost", "$http_host")}.items():
@@ -112,11 +113,12 @@ def server(host: str, ingresses: list[dict]) -> Iterator[str]:
     entries = next((it["tls"] for it in ingresses if "tls" in it), [])
     yield "ssl_certificate {0}.crt; ssl_certificate_key {0}.key;".format(certificate(host, entries))
     yield next((it["server-snippet"] for it in ingresses if "server-snippet" in it), "")
-    for ingress in ingresses:
+    for number, ingress in enumerate(ingresses):
         if root := ingress.get("app-root"):
             yield f"if ($uri = /) {{ return 302 $scheme://$http_host{root}; }}"
         if "auth-url" in ingress:
-            yield "location = /_auth { internal; proxy_pass http://127.0.0.1:9000/auth; }"
+            yield f"location = /_auth{number} {{ internal; proxy_pass http://127.0.0.1:9000/auth;"
+            yield ingress.get("auth-snippet", "") + "}"
         if "auth-tls-secret" in ingress:
             yield "ssl_client_certificate ca.crt; ssl_verify_client on;"
 
