@@ -325,17 +325,27 @@ async fn run_worker(
     }
     crate::commands::service::notify_ready();
     crate::commands::service::restore_containers(data_dir);
-    let elapsed = started_at.elapsed().as_millis();
-    match worker.is_ready() {
-        true => say!("Ready after {elapsed} ms. This machine is a node of the cluster."),
-        false => {
-            say!("Started after {elapsed} ms without the API server. The node becomes Ready when it is reachable.")
-        }
+
+    let elapsed = || started_at.elapsed().as_millis();
+    let say_ready = || say!("Ready after {} ms. This machine is a node of the cluster.", elapsed());
+    if worker.is_ready() {
+        say_ready();
+    } else {
+        say!("Started after {} ms without the API server. The node becomes Ready when it is reachable.", elapsed());
     }
     say!(
         "\nCtrl-C stops Coracle and leaves the pods running; `coracle join` adopts them again; `coracle reset` leaves the cluster."
     );
+
+    // Scripts wait for that line, also when the API server was only slow.
+    let say_ready_later = async {
+        if !worker.is_ready() && worker.wait_ready().await {
+            say_ready();
+        }
+        std::future::pending().await
+    };
     let code = tokio::select! {
+        never = say_ready_later => never,
         _ = signals.received() => Some(ExitCode::SUCCESS),
         reason = worker.failed() => {
             eprintln!("coracle: {reason}");

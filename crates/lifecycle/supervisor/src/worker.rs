@@ -65,7 +65,7 @@ pub struct Worker {
     is_ready: bool,
     outdated: CancellationToken,
     scope: ProcessScope,
-    _agent: Agent,
+    agent: Agent,
 }
 
 impl Worker {
@@ -159,7 +159,7 @@ impl Worker {
         scope.spawn("memory release", crate::memory::release_when_idle());
         let outdated = settings::follow(&client, data_dir.clone(), member.settings, installed, &scope);
         agent.upgrade.set_started();
-        Ok(Self { steps, is_ready: is_online, outdated, scope, _agent: agent })
+        Ok(Self { steps, is_ready: is_online, outdated, scope, agent })
     }
 
     /// Returns the steps of the start, for the summary that is printed.
@@ -172,6 +172,11 @@ impl Worker {
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.is_ready
+    }
+
+    /// Waits until the kubelet has reported the node as Ready. Returns `false` if it stops before that.
+    pub async fn wait_ready(&self) -> bool {
+        self.agent.kubelet.wait_ready().await
     }
 
     /// Waits until the control plane has changed the cluster's domain, or has turned a part of the node on or off.

@@ -1,10 +1,10 @@
 //! A worker that reboots while its control plane is stopped.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use coracle_testkit::Lab;
 
 use super::{restart, shop, start_cluster};
-use crate::cluster::host::{Host, with_logs};
+use crate::cluster::host::{Host, TIMEOUT, with_logs};
 
 /// Appends what it gets from the API to its volume at each start.
 const TILL: &str = "
@@ -67,7 +67,11 @@ fn scenario(hosts: &mut [Host; 2]) -> Result<()> {
     east.prints(TILLS, "1")?;
     let server = east.sh("pgrep --oldest -f '^httpd -f'")?;
 
+    let output = east.process()?.wait_for_log("Started after", TIMEOUT)?;
+    ensure!(!output.contains("Ready after"), "{output}");
+
     main.start("init --foreground", "Ready after")?;
+    east.process()?.wait_for_log("Ready after", TIMEOUT)?;
     east.prints(TILLS, "0")?;
     main.prints("kubectl get pod east -o jsonpath='{.status.containerStatuses[0].restartCount}'", "1")?;
     east.prints("pgrep --oldest -f '^httpd -f'", &server)?;
