@@ -66,8 +66,11 @@ impl<'a> Request<'a> {
     /// Encodes the bytes of variables that are not between `lowest` and `~`.
     fn substitute(&self, template: &str, group: &dyn Fn(usize) -> Option<String>, lowest: u8) -> String {
         let mut text = String::new();
+        let mut is_query = false;
         for (literal, name) in parts(template) {
             text.push_str(literal);
+            is_query |= literal.contains('?');
+            let group = |number: usize| group(number).map(|it| if is_query { self.group_in_query(&it) } else { it });
             let value = name.parse().map_or_else(|_| self.variable(name), group).unwrap_or_default();
             for byte in value.bytes().take(EXPANSION_BYTES_MAX.saturating_sub(text.len())) {
                 if (lowest..=b'~').contains(&byte) {
@@ -78,6 +81,14 @@ impl<'a> Request<'a> {
             }
         }
         text
+    }
+
+    /// Encodes a part of the path for a query, where it must stay one value. nginx leaves a path without `%` and `+` alone.
+    pub(crate) fn group_in_query(&self, group: &str) -> String {
+        if !self.raw_path.contains(['%', '+']) {
+            return group.to_owned();
+        }
+        group.replace('&', "%26").replace('+', "%2B").replace(';', "%3B")
     }
 
     pub(crate) fn scheme(&self) -> &'static str {

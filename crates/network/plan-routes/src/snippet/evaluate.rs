@@ -173,7 +173,7 @@ impl<'a> Evaluation<'a> {
     fn rewrite(&mut self, template: &str, then: Then) -> bool {
         // A final question mark drops the client's query.
         let kept = self.request().query.filter(|_| !template.ends_with('?')).map(str::to_owned);
-        let mut target = path::encoded(&self.expand(template.strip_suffix('?').unwrap_or(template)));
+        let mut target = path::encoded(&self.expand_target(template.strip_suffix('?').unwrap_or(template)));
         if let Some(query) = kept {
             // For a redirect, nginx does not look into the values of variables.
             let has_query =
@@ -192,6 +192,15 @@ impl<'a> Evaluation<'a> {
         self.outcome.is_final = then == Then::Break;
         self.has_new_path = true;
         then == Then::Continue
+    }
+
+    fn expand_target(&mut self, template: &str) -> String {
+        let Some((path, query)) = template.split_once('?') else { return self.expand(template) };
+        let encoded = Vec::from_iter(self.groups.iter().map(|group| self.original.group_in_query(group)));
+        let groups = std::mem::replace(&mut self.groups, encoded);
+        let query = self.expand(query);
+        self.groups = groups;
+        format!("{}?{query}", self.expand(path))
     }
 
     /// Returns whether the expression matches, and then keeps its groups.

@@ -175,3 +175,9 @@ variables.test:
   - {paths: [/tag], configuration-snippet: 'if ($args ~ "(\<|%3C).*script.*(\>|%3E)") { return 403; }'}
   requests: [/, {headers: {Cookie: ROLE=guest}}, {headers: {Cookie: a=b, cookie: banned=1}}, /only, /only%0a, /word, /word%20a,
     "/tag?description=a", "/tag?%3Cscript%3E"]
+
+query.test:
+  ingresses:
+  - configuration-snippet: rewrite ^/find/(.*) /search?q=$1 break;
+  - {paths: [/wiki/(.*)], rewrite-target: "/index.php?title=$1"}
+  requests: [/find/a%26b%2Bc%3Bd, /find/a&b, /wiki/Q%26A, "/wiki/C++?a=b"]
