@@ -101,6 +101,13 @@ impl<'a> Request<'a> {
         pairs.find(|(key, _)| path::decode(key).map(|(_, byte)| byte).eq(name.bytes())).map(|(_, value)| value)
     }
 
+    /// Returns `$http_NAME` for a host that passes on headers with `_`, where either spelling counts.
+    pub(crate) fn header_in_any_spelling(&self, name: &str) -> String {
+        let fold = |byte: u8| if byte == b'-' { b'_' } else { byte.to_ascii_lowercase() };
+        let lines = self.headers.iter().filter(|(key, _)| key.as_str().bytes().map(fold).eq(name.bytes().map(fold)));
+        joined(name, lines.map(|(_, value)| value))
+    }
+
     /// Returns `None` for an unknown variable.
     pub(crate) fn variable(&self, name: &str) -> Option<String> {
         let uri = || self.query.map_or_else(|| self.raw_path.to_owned(), |query| format!("{}?{query}", self.raw_path));
@@ -117,12 +124,7 @@ impl<'a> Request<'a> {
             "remote_addr" | "binary_remote_addr" => return Some(self.client.to_canonical().to_string()),
             "server_port" => return Some(self.port.to_string()),
             _ => match name.split_once('_')? {
-                ("http", header) => {
-                    // A condition must see all that the backend will, and HTTP/2 clients send each cookie on its own.
-                    let lines = self.headers.get_all(header.replace('_', "-")).into_iter();
-                    let values = Vec::from_iter(lines.map(|value| String::from_utf8_lossy(value.as_bytes())));
-                    return Some(values.join(if header.eq_ignore_ascii_case("cookie") { "; " } else { ", " }));
-                }
+                ("http", header) => return Some(joined(header, self.headers.get_all(header.replace('_', "-")))),
                 ("cookie", cookie) => {
                     self.cookies().find(|(key, _)| key.eq_ignore_ascii_case(cookie)).unwrap_or_default().1
                 }
@@ -135,6 +137,12 @@ impl<'a> Request<'a> {
         };
         Some(text.to_owned())
     }
+}
+
+/// Joins the lines of a header. A condition must see all that the backend will, and HTTP/2 clients send each cookie on its own.
+fn joined<'a>(name: &str, lines: impl IntoIterator<Item = &'a http::HeaderValue>) -> String {
+    let values = Vec::from_iter(lines.into_iter().map(|value| String::from_utf8_lossy(value.as_bytes())));
+    values.join(if name.eq_ignore_ascii_case("cookie") { "; " } else { ", " })
 }
 
 /// Returns the variables of a template that [`Request::expand`] does not know.

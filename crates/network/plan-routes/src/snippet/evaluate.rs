@@ -225,12 +225,17 @@ impl<'a> Evaluation<'a> {
 
     fn variable(&self, name: &str) -> String {
         let request = self.request();
+        let keeps_underscores = self.server.into_iter().chain(self.location).any(|level| level.keeps_underscores);
         let value = match name {
             _ if self.variables.contains_key(name) => self.variables.get(name).cloned(),
             "req_id" | "request_id" => Some((self.means.request_id)()),
             "https" => request.https.then(|| "on".to_owned()),
             "proxy_add_x_forwarded_for" => request.variable("remote_addr"),
             "request_uri" | "escaped_request_uri" => self.original.variable(name),
+            _ if keeps_underscores && name.starts_with("http_") && name != "http_host" => {
+                self.means.budget.add(request.headers.len() * name.len());
+                name.strip_prefix("http_").map(|header| request.header_in_any_spelling(header))
+            }
             _ => name.parse().map_or_else(|_| request.variable(name), |group: usize| self.groups.get(group).cloned()),
         };
         value.unwrap_or_default()

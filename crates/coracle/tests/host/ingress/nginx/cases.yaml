@@ -181,3 +181,9 @@ query.test:
   - configuration-snippet: rewrite ^/find/(.*) /search?q=$1 break;
   - {paths: [/wiki/(.*)], rewrite-target: "/index.php?title=$1"}
   requests: [/find/a%26b%2Bc%3Bd, /find/a&b, /wiki/Q%26A, "/wiki/C++?a=b"]
+
+underscores.test:
+  ingresses:
+  - server-snippet: underscores_in_headers on;
+    configuration-snippet: if ($http_x_internal) { return 403; }
+  requests: [/, {headers: {X-Internal: "yes"}}, {headers: {X_Internal: "yes"}}]
