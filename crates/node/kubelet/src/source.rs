@@ -58,6 +58,7 @@ pub(crate) struct PendingUpdates {
     /// Resources were freed, so a deferred resize may fit.
     pub(crate) resources_freed: bool,
     pub(crate) evict: Option<coracle_plan_pods::Ended>,
+    pub(crate) suspend: Option<crate::shutdown::Suspension>,
     /// Once the pod has terminated, its containers and files are to be removed. Dropping the sender reports that.
     pub(crate) free_disk: Option<tokio::sync::oneshot::Sender<()>>,
     /// A ConfigMap or Secret that the pod uses has changed.
@@ -83,11 +84,11 @@ impl Inbox {
         std::mem::take(&mut self.locked().updates.verdicts)
     }
 
-    /// Returns whether a pending update requires the pod to terminate.
+    /// Returns whether a pending update requires the pod to stop.
     pub(crate) fn has_termination_request(&self) -> bool {
         let state = self.locked();
         let deleting = state.updates.pod.as_ref().is_some_and(|pod| pod.is_deleting());
-        state.updates.gone || deleting || state.updates.evict.is_some()
+        state.updates.gone || deleting || state.updates.evict.is_some() || state.updates.suspend.is_some()
     }
 
     pub(crate) async fn woken(&self) {

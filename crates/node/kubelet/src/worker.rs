@@ -29,6 +29,7 @@ use crate::log_dirs::LogLinks;
 use crate::metrics::{POD_START_DURATION, POD_WORKER_DURATION};
 use crate::probes::{ProbeSet, ProbeTarget};
 use crate::reporter::Reporter;
+use crate::shutdown::Suspension;
 use crate::source::{Inbox, PendingUpdates, Verdict};
 use crate::termination;
 use crate::volumes::{self, Volumes};
@@ -87,6 +88,7 @@ pub(crate) struct Worker {
     active_since: Option<Instant>,
     /// The eviction manager waits for the pod's containers and files to be removed.
     disk_request: Option<oneshot::Sender<()>>,
+    suspension: Option<Suspension>,
     /// After a failure, nothing is retried before this time unless something changes.
     retry_at: Option<Instant>,
     /// When the worker got the pod, until the pod leaves the Pending phase.
@@ -128,6 +130,7 @@ impl Worker {
             exits: BTreeMap::new(),
             active_since: None,
             disk_request: None,
+            suspension: None,
             retry_at: None,
             pending_since,
             reported_backoffs: BTreeMap::new(),
@@ -189,6 +192,11 @@ impl Worker {
         let mut operation = "create";
         loop {
             self.drain_inbox();
+            if let Some(suspension) = self.suspension.take() {
+                Box::pin(self.suspend(suspension)).await;
+                // Another sync would start the containers again.
+                return std::future::pending().await;
+            }
             if self.should_terminate() {
                 operation = "kill";
             }
@@ -199,6 +207,7 @@ impl Worker {
             operation = "sync";
             let wake = match next {
                 Ok(Next::Done) => return,
+                Ok(Next::At(_)) if self.suspension.is_some() => continue,
                 Ok(Next::At(wake)) => wake,
                 // The inbox holds the reason to terminate.
                 Err(Interrupted) => continue,
@@ -220,6 +229,7 @@ impl Worker {
             verdicts,
             resources_freed,
             evict,
+            suspend,
             free_disk,
             objects,
         } = self.inbox.take();
@@ -258,6 +268,7 @@ impl Worker {
         add_new(&mut self.known_containers, containers);
         self.take_verdicts(verdicts);
         self.disk_request = free_disk.or(self.disk_request.take());
+        self.suspension = suspend.or(self.suspension.take());
         if let Some(cause) = evict.filter(|cause| self.termination.request(cause)) {
             self.ctx.warning(&self.pod, None, &cause.reason, &cause.message);
         }
@@ -413,8 +424,8 @@ impl Worker {
             }
             self.drain_inbox();
             self.publish();
-            if self.next_step() != Step::Run {
-                // The next sync terminates the pod.
+            if self.next_step() != Step::Run || self.suspension.is_some() {
+                // The next sync stops the pod.
                 return Ok(Some(Instant::now()));
             }
             if !succeeded {

@@ -2,8 +2,8 @@
 
 use crate::scope::ProcessScope;
 
-/// Withdraws the addresses of load balancers. Pods are terminated only if a shutdown grace period is set and the host is
-/// shutting down.
+/// Withdraws the addresses of load balancers. Pods are stopped only if the host is shutting down, and then only those
+/// with CSI volumes unless a shutdown grace period is set.
 pub(crate) async fn terminate_pods(scope: &ProcessScope) {
     scope.leaving.cancel();
     let Some(shutdown) = scope.shutdown.get().filter(|shutdown| !shutdown.duration_max().is_zero()) else {

@@ -42,6 +42,7 @@ pub(super) const PLUGIN: &str = "kubernetes.io/csi";
 /// The first and the longest delay before a failed operation is retried. Source: upstream's `exponentialbackoff`.
 const RETRY: coracle_backoff::Backoff =
     coracle_backoff::Backoff::new(Duration::from_millis(500), Duration::from_secs(122));
+const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The CSI drivers and volumes of the node.
 #[derive(Default)]
@@ -60,11 +61,18 @@ struct State {
     publications: BTreeMap<(String, String), Arc<Publication>>,
     /// By unique name. A volume is here while it has publications or is staged.
     volumes: BTreeMap<String, Arc<Volume>>,
+    /// The host shuts down.
+    is_closed: bool,
 }
 
 impl State {
     fn users<'a>(&'a self, volume: &'a Arc<Volume>) -> impl Iterator<Item = &'a Arc<Publication>> {
         self.publications.values().filter(|publication| Arc::ptr_eq(&publication.volume, volume))
+    }
+
+    /// Returns whether a volume that no pod needs is still published or staged.
+    fn is_unmounting(&self) -> bool {
+        self.volumes.values().any(|volume| self.users(volume).all(|user| user.released.is_cancelled()))
     }
 
     fn volume(&mut self, record: &Record, progress: Progress) -> Arc<Volume> {
@@ -77,6 +85,23 @@ impl Csi {
     /// Returns whether a driver may still have something mounted in the pod's directory.
     pub(crate) fn has_pod(&self, uid: &str) -> bool {
         !self.publications_of(uid).is_empty()
+    }
+
+    /// Returns whether any volume may be published or staged.
+    pub(crate) fn has_volumes(&self) -> bool {
+        !self.locked().volumes.is_empty()
+    }
+
+    /// Refuses volumes to pods that have none yet.
+    pub(crate) fn close(&self) {
+        self.locked().is_closed = true;
+    }
+
+    /// Waits until these pods have no volumes, and the volumes that no pod needs are unstaged.
+    pub(crate) async fn wait_unmounted(&self, uids: &[&str]) {
+        while uids.iter().any(|uid| self.has_pod(uid)) || self.locked().is_unmounting() {
+            tokio::time::sleep(UNMOUNT_POLL_INTERVAL).await;
+        }
     }
 
     /// Unpublishes a pod's volumes. This waits for as long as their drivers fail or are absent.
@@ -110,6 +135,10 @@ impl Csi {
 /// Has the volume published, and fails with [`Error::VolumePending`] until it is. The pod's worker is woken then.
 pub(super) fn set_up(ctx: &Ctx, request: Request, readonly: bool, info: &mut VolumeInfo) -> Result<PreparedVolume> {
     info.plugin = PLUGIN;
+    let is_closed = ctx.csi.locked().is_closed;
+    if is_closed && !ctx.csi.has_pod(request.pod.uid()) {
+        return Err(Error::message("the node is shutting down"));
+    }
     let record = request.record();
     let publication = publication(ctx, request.pod.uid(), &record, Progress::None);
     if publication.record.unique_name() != record.unique_name() {

@@ -9,6 +9,7 @@ use coracle_plan_pods::{KillReason, grace_seconds};
 use tokio::sync::watch;
 
 use super::{Worker, is_down};
+use crate::shutdown::Suspension;
 use crate::{kill, volumes};
 
 impl Worker {
@@ -44,6 +45,20 @@ impl Worker {
         if let Err(error) = volumes::tear_down_volumes(&self.ctx.pod_dir(self.pod.uid())).await {
             tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
         }
+    }
+
+    /// Stops the pod and unpublishes its CSI volumes. Its status and its other volumes stay as they are.
+    pub(super) async fn suspend(&mut self, suspension: Suspension) {
+        self.probe_set.clear();
+        self.refresh_runtime_status().await;
+        let (_sender, deadline) = watch::channel(suspension.kill_at);
+        match self.kill(deadline).await {
+            Err(error) => kill::report_failure(&self.ctx, &self.pod, &error),
+            // The pod may have containers that are not known.
+            Ok(()) if self.runtime_is_down => kill::report_failure(&self.ctx, &self.pod, &"the runtime is down"),
+            Ok(()) => volumes::unpublish(&self.ctx, self.pod.uid()).await,
+        }
+        drop(suspension.done);
     }
 
     /// Removes the containers and files of a pod that has ended. Its status stays as it is. Returns `false` if the runtime
@@ -91,7 +106,8 @@ impl Worker {
     /// Returns the end of the grace period, which can only move closer.
     fn update_kill_time(&mut self) -> tokio::time::Instant {
         let from_now = kill::deadline_in(self.termination.grace_seconds(&self.pod));
-        let earliest = self.kill_at.map_or(from_now, |at| at.min(from_now));
+        let at_shutdown = self.suspension.as_ref().map(|suspension| suspension.kill_at);
+        let earliest = self.kill_at.into_iter().chain(at_shutdown).fold(from_now, Ord::min);
         *self.kill_at.insert(earliest)
     }
 

@@ -6,6 +6,7 @@ mod containers;
 mod node;
 mod pressure;
 mod runtime;
+mod shutdown;
 mod termination;
 mod volumes;
 

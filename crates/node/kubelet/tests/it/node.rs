@@ -118,6 +118,13 @@ impl TestNode {
         kubelet.join().await;
     }
 
+    /// Does what the kubelet does when the host shuts down, short of stopping.
+    pub async fn shut_down(&self) {
+        let shutdown = self.kubelet.as_ref().expect("a running kubelet").0.shutdown();
+        assert!(!shutdown.duration_max().is_zero(), "the supervisor would skip the shutdown");
+        shutdown.run().await;
+    }
+
     pub async fn call(&self, method: Method, path: &str, body: &Value) {
         self.client.call(method, path, "application/json", body.to_string().into_bytes()).await.expect(path);
     }
