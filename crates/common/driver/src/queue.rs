@@ -65,6 +65,8 @@ struct State<K> {
     delays: u64,
     /// The keys that are not to be processed again before a time.
     paced: HashMap<K, Instant>,
+    /// The waiting keys that `paced` does not delay.
+    urgent: HashSet<K>,
     failures: HashMap<K, u32>,
     /// How far the wall clock was ahead of the steady one after its last jump.
     clock_offset: SignedDuration,
@@ -146,6 +148,7 @@ impl<K: Clone + Eq + Hash + 'static> Queue<K> {
             delayed_at: HashMap::new(),
             delays: 0,
             paced: HashMap::new(),
+            urgent: HashSet::new(),
             failures: HashMap::new(),
             counts: Counts::new(),
         };
@@ -213,6 +216,15 @@ impl<K: Clone + Eq + Hash + 'static> Queue<K> {
         state.paced.insert(key, now + interval.min(DELAY_MAX));
     }
 
+    /// Enqueues the key without the delay of [`Self::pace`], even if its worker has yet to call that.
+    pub fn add_urgent(&self, key: K) {
+        let mut state = self.state();
+        state.urgent.insert(key.clone());
+        state.add(key);
+        drop(state);
+        self.shared.wake.notify_one();
+    }
+
     /// Records a failure and requeues the key with exponential backoff.
     pub fn retry(&self, key: K) -> Duration {
         let delay = {
@@ -240,6 +252,7 @@ impl<K: Clone + Eq + Hash + 'static> Queue<K> {
                 state.follow(self.clock());
                 state.promote(now);
                 if let Some(key) = state.take() {
+                    state.urgent.remove(&key);
                     return key;
                 }
                 state.delayed.first_key_value().map(|((due, _), _)| (*due).min(now + JUMP_CHECK_INTERVAL))
@@ -277,7 +290,7 @@ impl<K: Clone + Eq + Hash + 'static> State<K> {
     }
 
     fn paced_until(&self, key: &K) -> Option<Instant> {
-        self.paced.get(key).copied().filter(|until| *until > Instant::now())
+        self.paced.get(key).copied().filter(|until| *until > Instant::now() && !self.urgent.contains(key))
     }
 
     fn add_for(&mut self, namespace: &str, key: K) {
@@ -436,6 +449,26 @@ mod tests {
             assert_eq!((queue.next().await, start.elapsed()), (2, Duration::ZERO));
             queue.done(&2);
             assert_eq!((queue.next().await, start.elapsed()), (1, interval));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_urgent_change_of_a_paced_key_does_not_wait() {
+        let queue = Queue::new();
+        let interval = Duration::from_millis(100);
+        queue.add(1);
+        queue.next().await;
+        for (moment, wait) in [(0, Duration::ZERO), (1, Duration::ZERO), (2, Duration::ZERO), (3, interval)] {
+            let start = Instant::now();
+            let change_at = |now| (now == moment).then(|| queue.add_urgent(1));
+            change_at(0);
+            queue.pace(1, interval);
+            queue.add(1);
+            change_at(1);
+            queue.done(&1);
+            change_at(2);
+
+            assert_eq!((queue.next().await, start.elapsed()), (1, wait));
         }
     }
 }

@@ -14,7 +14,7 @@ use coracle_plan_controllers::lookup::Lookup;
 use coracle_plan_controllers::{disruption, quota};
 use coracle_plan_core::Plan;
 use coracle_plan_core::owner::controller_of;
-use coracle_plan_core::pod::{condition, is_finished};
+use coracle_plan_core::pod::{condition, is_finished, is_ready};
 use coracle_plan_core::select::{compile_opt, matches};
 use coracle_tasks::locked;
 use jiff::Timestamp;
@@ -75,13 +75,30 @@ fn budgets_of(informers: &Informers, change: &Change<Pod>) -> Vec<ObjectKey> {
         .collect()
 }
 
+/// Returns whether a budget may have lost a healthy pod.
+fn may_lower_health(change: &Change<Pod>) -> bool {
+    let is_healthy = |pod: &&Pod| is_ready(pod) && !pod.is_deleting();
+    let Some(old) = change.old.as_deref().filter(is_healthy) else { return false };
+    change.new.as_deref().filter(is_healthy).is_none_or(|new| new.metadata.labels != old.metadata.labels)
+}
+
 fn start_disruption(context: &Context, index: &ResourceIndex) {
     let queue = Queue::new();
     let informers = context.informers.clone();
     enqueue_changes(&context.tasks, &context.stop, &informers.budgets, &queue);
     enqueue_mapped(&context.tasks, &context.stop, &informers.pods, &queue, {
         let informers = informers.clone();
-        move |change| budgets_of(&informers, change)
+        let queue = queue.clone();
+        move |change| {
+            let budgets = budgets_of(&informers, change);
+            if !may_lower_health(change) {
+                return budgets;
+            }
+
+            // Until the status is written, the API server allows evictions that count on this pod.
+            budgets.into_iter().for_each(|key| queue.add_urgent(key));
+            Vec::new()
+        }
     });
     let controller = DisruptionController {
         informers,

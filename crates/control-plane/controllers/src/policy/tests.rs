@@ -1,6 +1,8 @@
 //! What budgets count against, and which changes of pods concern budgets and quotas.
 
-use coracle_json::json;
+use std::collections::BTreeSet;
+
+use coracle_json::{Value, json};
 
 use super::*;
 use crate::fixtures::{change, controller, informers, names, object, owned, typed, with};
@@ -51,6 +53,74 @@ async fn a_relabeled_pod_wakes_the_budgets_that_it_leaves_and_joins() {
     woken.sort();
     woken.dedup();
     assert_eq!(woken, ["a", "b", "empty"]);
+}
+
+/// Returns every set of the labels `a` and `b` with the values `1` and the empty one.
+fn label_sets() -> Vec<Value> {
+    let mut sets = vec![json!({})];
+    for key in ["a", "b"] {
+        for set in sets.clone() {
+            sets.extend(["", "1"].map(|value| with(set.clone(), key, json!(value))));
+        }
+    }
+    sets
+}
+
+#[tokio::test]
+async fn the_index_of_budgets_agrees_with_a_scan_for_every_change_of_labels() {
+    let expressions = [
+        json!([]),
+        json!([{"key": "a", "operator": "In", "values": ["1"]}]),
+        json!([{"key": "a", "operator": "NotIn", "values": ["1"]}]),
+        json!([{"key": "b", "operator": "Exists"}]),
+        json!([{"key": "b", "operator": "DoesNotExist"}]),
+    ];
+    let mut budgets = Vec::new();
+    for labels in label_sets() {
+        for expression in &expressions {
+            let selector = json!({"matchLabels": labels.clone(), "matchExpressions": expression.clone()});
+            let budget = with(object(&format!("budget-{}", budgets.len())), "spec.selector", selector);
+            budgets.push(("/apis/policy/v1/poddisruptionbudgets", budget));
+        }
+    }
+    let cached = informers(&budgets).await;
+    let scan = |pod: &Value| {
+        let labels = typed::<Pod>(pod).metadata.labels;
+        cached.budgets.list_namespace("ns").into_iter().filter_map(move |budget| {
+            let selector = compile_opt(budget.spec.as_ref()?.selector.as_ref());
+            matches(&selector, labels.as_ref()).then(|| budget.name().to_owned())
+        })
+    };
+
+    let pods: Vec<_> = label_sets().into_iter().map(|labels| with(object("p"), "metadata.labels", labels)).collect();
+    for old in &pods {
+        for new in &pods {
+            let expected: BTreeSet<_> = scan(old).chain(scan(new)).collect();
+            let woken = BTreeSet::from_iter(names(budgets_of(&cached, &change(Some(old), Some(new)))));
+            assert!(!expected.is_empty());
+            assert_eq!(woken, expected, "{old} to {new}");
+        }
+    }
+}
+
+#[test]
+fn only_the_loss_of_a_healthy_pod_is_urgent_for_a_budget() {
+    let unready = object("p");
+    let ready = with(object("p"), "status", json!({"conditions": [{"type": "Ready", "status": "True"}]}));
+    let deleting = with(ready.clone(), "metadata.deletionTimestamp", json!("2026-01-01T00:00:00Z"));
+    let relabeled = with(ready.clone(), "metadata.labels", json!({"app": "other"}));
+    for (old, new, expected) in [
+        (Some(&ready), Some(&unready), true),
+        (Some(&ready), Some(&deleting), true),
+        (Some(&ready), Some(&relabeled), true),
+        (Some(&ready), None, true),
+        (Some(&ready), Some(&ready), false),
+        (Some(&unready), Some(&ready), false),
+        (Some(&deleting), None, false),
+        (None, Some(&unready), false),
+    ] {
+        assert_eq!(may_lower_health(&change(old, new)), expected, "{old:?} to {new:?}");
+    }
 }
 
 #[test]
