@@ -23,11 +23,13 @@ answers 201 Id POST /networks/create -d '{"Name": "a", "IPAM": {"Config": [{"Sub
 answers 403 overlap POST /networks/create -d '{"Name": "b", "IPAM": {"Config": [{"Subnet": "10.99.0.128/25"}]}}'
 answers 409 'already exists' POST /networks/create -d '{"Name": "a"}'
 
-# Huge bodies cost no memory.
+# Huge bodies are not held in memory. Only growth counts: most of the total is the binary's pages, which vary with the page cache.
+peak() { awk '$1 == "VmHWM:" { print $2 }' /proc/$service/status; }
+before=$(peak)
 head -c 30000000 /dev/zero | answers 413 larger POST /containers/create -T -
 head -c 200000000 /dev/zero | api POST /build -T - > /dev/null
-peak=$(awk '$1 == "VmHWM:" { print $2 }' /proc/$service/status)
-((peak < 100000)) || fail "the service grew to $peak kB"
+grown=$(($(peak) - before))
+((grown < 50000)) || fail "the service grew by $grown kB"
 
 # Clients that vanish leave no descriptor, process or file.
 descriptors() { find /proc/$service/fd -mindepth 1 \( -lname 'pipe:*' -o -lname '*inotify' -o -lname '*/engine/*' \) | wc -l; }
