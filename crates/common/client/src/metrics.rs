@@ -91,7 +91,7 @@ fn render_dropped_events(out: &mut Text) {
     let name = "coracle_events_dropped_total";
     let dropped = coracle_tasks::locked(&DROPPED_EVENTS);
     if !dropped.is_empty() {
-        out.family(name, "counter", "Events that this process did not write because too many were waiting.");
+        out.family(name, "counter", "Events that were lost because too many were waiting or the write failed.");
         dropped.iter().for_each(|(labels, count)| out.sample(name, labels, count));
     }
 }
