@@ -66,6 +66,9 @@ pub async fn register(config: &Config, admin: &Client) -> Result<()> {
                 let patch = Patch::Merge(node::status_patch(config, old, jiff::Timestamp::now()));
                 api.patch_status(&name, &patch, &PatchParams::default()).await?;
             }
+            if node::is_applied(config, index, old) {
+                return Ok(());
+            }
             let params = PatchParams::apply(FIELD_MANAGER);
             return api.dynamic().patch(&name, "", &Patch::Apply(object), &params).await.map(drop);
         }
@@ -133,6 +136,35 @@ mod tests {
             }
             let items = if request.uri().path() == "/api/v1/nodes" { &self.nodes[..] } else { &[] };
             Ok(Response::new(full_body(json!({"metadata": {"resourceVersion": "1"}, "items": items}).to_string())))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_restart_writes_a_node_only_if_its_labels_change() {
+        let with_labels = |labels: &[(&str, &str)]| {
+            let labels = labels.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
+            Config { count: 1, labels, ..Config::default() }
+        };
+        let mut stored = node::object(&with_labels(&[("disk", "ssd"), ("by-hand", "yes")]), 0);
+        stored["status"] = node::status(&Config::default(), jiff::Timestamp::UNIX_EPOCH);
+        let mut owned = json!({});
+        for key in ["kubernetes.io/hostname", "kubernetes.io/os", SIMULATED_NODE_LABEL, "disk"] {
+            owned[format!("f:{key}").as_str()] = json!({});
+        }
+        stored["metadata"]["managedFields"] =
+            json!([{"manager": FIELD_MANAGER, "operation": "Apply", "fieldsV1": {"f:metadata": {"f:labels": owned}}}]);
+
+        for (labels, writes) in [
+            (vec![("disk", "ssd")], 0),
+            (vec![("disk", "hdd")], 1),
+            (vec![], 1),
+            (vec![("by-hand", "yes")], 1),
+            (vec![("disk", "ssd"), ("gpu", "yes")], 1),
+        ] {
+            let server = Arc::new(Server { nodes: vec![stored.clone()], requests: Mutex::default() });
+            register(&with_labels(&labels), &Client::new(server.clone(), "test")).await.expect("registered");
+            let requests = coracle_tasks::locked(&server.requests);
+            assert_eq!(requests.iter().filter(|(_, method)| method != Method::GET).count(), writes, "{labels:?}");
         }
     }
 

@@ -9,7 +9,7 @@ use coracle_plan_core::time::seconds;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 
-use crate::Config;
+use crate::{Config, FIELD_MANAGER};
 
 const CAPACITY_DEFAULT: [(&str, &str); 4] =
     [("cpu", "32"), ("memory", "256Gi"), ("ephemeral-storage", "1Ti"), ("pods", "110")];
@@ -18,17 +18,32 @@ pub(crate) fn name(index: u32) -> String {
     format!("sim-{:05}", index + 1)
 }
 
+fn labels(config: &Config, index: u32) -> BTreeMap<&str, String> {
+    let mut labels = BTreeMap::from([("kubernetes.io/hostname", name(index)), ("kubernetes.io/os", "linux".into())]);
+    if config.zones > 0 {
+        labels.insert("topology.kubernetes.io/zone", format!("zone-{}", index % config.zones + 1));
+    }
+    labels.extend(config.labels.iter().map(|(key, value)| (key.as_str(), value.clone())));
+    labels.insert(SIMULATED_NODE_LABEL, "true".into());
+    labels
+}
+
 /// Returns the Node's metadata, for server-side apply.
 pub(crate) fn object(config: &Config, index: u32) -> Value {
-    let mut labels = json!({"kubernetes.io/hostname": name(index), "kubernetes.io/os": "linux"});
-    if config.zones > 0 {
-        labels["topology.kubernetes.io/zone"] = format!("zone-{}", index % config.zones + 1).into();
-    }
-    for (key, value) in &config.labels {
-        labels[key.as_str()] = value.as_str().into();
-    }
-    labels[SIMULATED_NODE_LABEL] = "true".into();
-    json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name(index), "labels": labels}})
+    json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name(index), "labels": labels(config, index)}})
+}
+
+/// Returns whether applying [`object`] would change neither the Node's labels nor their owners.
+pub(crate) fn is_applied(config: &Config, index: u32, node: &Node) -> bool {
+    let ours =
+        node.metadata.managed_fields.iter().flatten().find(|entry| {
+            entry.manager.as_deref() == Some(FIELD_MANAGER) && entry.operation.as_deref() == Some("Apply")
+        });
+    let owned = ours.and_then(|entry| entry.fields_v1.as_ref()?.0["f:metadata"]["f:labels"].as_object());
+    let (Some(owned), Some(actual)) = (owned, &node.metadata.labels) else { return false };
+    let wanted = labels(config, index);
+    owned.len() == wanted.len()
+        && wanted.iter().all(|(key, value)| actual.get(*key) == Some(value) && owned.contains_key(&format!("f:{key}")))
 }
 
 fn capacity(config: &Config) -> BTreeMap<&str, &str> {
