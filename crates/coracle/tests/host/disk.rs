@@ -1,6 +1,6 @@
 //! Tests with a full or slow disk under the cluster's data directory.
 
-use coracle_testkit::wait_for;
+use coracle_testkit::{coracle_binary, wait_for};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -85,7 +85,7 @@ impl OnDisk {
     }
 
     fn kubectl(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_coracle"));
+        let mut command = Command::new(coracle_binary());
         command.arg("kubectl").args(arguments).arg("--kubeconfig").arg(self.dir.path("kubeconfig"));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use coracle_host_net::lab::Namespace;
-use coracle_testkit::{Cluster, Kubectl, Options, busybox_files, wait_for, write_layout};
+use coracle_testkit::{Cluster, Kubectl, Options, busybox_files, coracle_binary, wait_for, write_layout};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const IMAGE: &str = "localhost/busybox:1.0";
@@ -180,7 +180,7 @@ fn on_private_host(test: fn(Options)) {
     host.run(move || {
         sh(HOST);
         test(Options {
-            binary: env!("CARGO_BIN_EXE_coracle").into(),
+            binary: coracle_binary().into(),
             pod_cidr: "10.244.0.0/24".to_owned(),
             service_cidr: "10.96.0.0/16".to_owned(),
             ..Options::default()

@@ -1,6 +1,7 @@
 //! The binary under the names of upstream's programs, as envtest and kubeadm's manifests start them.
 
 use anyhow::Result;
+use coracle_testkit::coracle_binary;
 
 const UPSTREAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/conda-forge/bin");
 
@@ -23,7 +24,7 @@ fn run(text: &str) -> Result<()> {
     coracle_testkit::enter_private_host();
     let dir = tempfile::tempdir()?;
     let mut script = std::process::Command::new("bash");
-    script.args(["-euxc", text, env!("CARGO_BIN_EXE_coracle"), UPSTREAM]).current_dir(&dir);
+    script.args(["-euxc", text, coracle_binary(), UPSTREAM]).current_dir(&dir);
     let output = script.output()?;
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(())

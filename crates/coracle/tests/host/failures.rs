@@ -1,12 +1,12 @@
 //! A failed task of a node's components ends the process, and the next start works.
 
-use coracle_testkit::{Cluster, Options, enter_private_host};
+use coracle_testkit::{Cluster, Options, coracle_binary, enter_private_host};
 
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "a release build has no fault injection")]
 fn a_panic_in_any_component_ends_the_process() {
     enter_private_host();
-    let options = Options { binary: env!("CARGO_BIN_EXE_coracle").into(), ..Options::default() };
+    let options = Options { binary: coracle_binary().into(), ..Options::default() };
     let mut cluster = Cluster::new(options).expect("cluster");
     for task in [
         "node lease",

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use coracle_testkit::{Cluster, Kubectl, Options, Registry, busybox_files, wait_for, write_layout};
+use coracle_testkit::{Cluster, Kubectl, Options, Registry, busybox_files, coracle_binary, wait_for, write_layout};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
 fn options(arguments: &[&str], home: &Path) -> Options {
     Options {
-        binary: env!("CARGO_BIN_EXE_coracle").into(),
+        binary: coracle_binary().into(),
         pod_cidr: "10.231.7.0/24".to_owned(),
         service_cidr: "10.131.0.0/16".to_owned(),
         arguments: arguments.iter().map(ToString::to_string).collect(),
@@ -20,7 +20,7 @@ fn options(arguments: &[&str], home: &Path) -> Options {
 
 /// Runs a shell script in `dir`, with `image COMMAND` standing for `coracle image COMMAND` on the cluster.
 fn shell(cluster: &Cluster, dir: &Path, script: &str) -> Result<String, String> {
-    let (binary, data_dir) = (env!("CARGO_BIN_EXE_coracle"), cluster.data_dir());
+    let (binary, data_dir) = (coracle_binary(), cluster.data_dir());
     let script = format!("image() {{ {binary} image \"$@\" --data-dir {}; }}\n{script}", data_dir.display());
     let mut command = Command::new("bash");
     command.args(["-ec", &script]).current_dir(dir).env("DOCKER_CONFIG", dir.join("caller")).stdin(Stdio::null());

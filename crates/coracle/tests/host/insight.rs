@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::process::Stdio;
 use std::time::Duration;
 
-use coracle_testkit::{Cluster, Options, busybox_files, wait_for, write_layout};
+use coracle_testkit::{Cluster, Options, busybox_files, coracle_binary, wait_for, write_layout};
 
 const IMAGE: &str = "example.test/busybox:1.0";
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -89,7 +89,7 @@ impl User<'_> {
 #[test]
 fn explains_a_broken_cluster_and_undoes_changes() {
     let mut cluster = Cluster::start(Options {
-        binary: env!("CARGO_BIN_EXE_coracle").into(),
+        binary: coracle_binary().into(),
         pod_cidr: "10.171.0.0/24".to_owned(),
         service_cidr: "10.41.0.0/16".to_owned(),
         ..Options::default()

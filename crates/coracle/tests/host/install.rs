@@ -7,6 +7,8 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown, sy
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use coracle_testkit::coracle_binary;
+
 const UID: u32 = 4242;
 const UP: &str = "exec coracle up --no-node --listen 127.0.0.1:0 --data-dir data";
 
@@ -31,7 +33,7 @@ impl Host {
             fs::create_dir(host.path(dir)).expect("mkdir");
         }
         chown(host.path("ada"), Some(UID), Some(UID)).expect("chown");
-        symlink(env!("CARGO_BIN_EXE_coracle"), host.path("bin/coracle")).expect("symlink");
+        symlink(coracle_binary(), host.path("bin/coracle")).expect("symlink");
         let passwd = format!("root:x:0:0::/root:/bin/sh\nada:x:{UID}:{UID}::{}:/bin/sh\n", host.path("ada").display());
         fs::write(host.path("passwd"), passwd).expect("write");
         host

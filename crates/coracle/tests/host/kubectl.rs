@@ -4,6 +4,8 @@ use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
+use coracle_testkit::coracle_binary;
+
 use crate::no_node::TestDir;
 
 const OBJECTS: &str = r#"
@@ -111,7 +113,7 @@ impl Clients<'_> {
     }
 
     fn coracle(&self, arguments: &[&str]) -> Output {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_coracle"));
+        let mut command = Command::new(coracle_binary());
         let _ = command.arg("kubectl").args(arguments).arg("--kubeconfig").arg(self.0.path("kubeconfig"));
         command.output().expect("coracle")
     }
@@ -394,7 +396,7 @@ fn writes_match_stock_kubectl() {
         };
         WRITES.trim().lines().map(step).collect::<Vec<String>>()
     };
-    let (stock, coracle) = (transcript(&[STOCK]), transcript(&[env!("CARGO_BIN_EXE_coracle"), "kubectl"]));
+    let (stock, coracle) = (transcript(&[STOCK]), transcript(&[coracle_binary(), "kubectl"]));
     let steps = WRITES.trim().lines().zip(stock.iter().zip(&coracle)).filter(|(_, (stock, coracle))| stock != coracle);
     let report: Vec<String> = steps
         .map(|(line, (stock, coracle))| format!("== {line}\n--- kubectl\n{stock}\n--- coracle\n{coracle}"))
@@ -426,7 +428,7 @@ fn reads_a_manifest_from_a_url() {
 #[test]
 fn other_verbs_point_to_stock_kubectl() {
     for arguments in [&["debug", "a"][..], &["create", "cronjob", "a"]] {
-        let output = Command::new(env!("CARGO_BIN_EXE_coracle")).arg("kubectl").args(arguments).output().expect("run");
+        let output = Command::new(coracle_binary()).arg("kubectl").args(arguments).output().expect("run");
         assert!(
             !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("use stock kubectl"),
             "{output:?}"
@@ -435,7 +437,7 @@ fn other_verbs_point_to_stock_kubectl() {
 }
 
 fn apply(dir: &TestDir) {
-    let mut coracle = Command::new(env!("CARGO_BIN_EXE_coracle"));
+    let mut coracle = Command::new(coracle_binary());
     let _ = coracle.args(["kubectl", "apply", "-f", "-", "--kubeconfig"]).arg(dir.path("kubeconfig"));
     let mut child = coracle.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run");
     child.stdin.take().expect("piped").write_all(OBJECTS.as_bytes()).expect("written");

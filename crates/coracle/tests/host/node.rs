@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use coracle_testkit::{Cluster, Options, busybox_files, enter_private_host, wait_for, write_layout};
+use coracle_testkit::{Cluster, Options, busybox_files, coracle_binary, enter_private_host, wait_for, write_layout};
 
 const WAIT_MAX: Duration = Duration::from_secs(120);
 const IMAGE: &str = "example.test/busybox:1";
@@ -26,7 +26,7 @@ fn move_host_to(address: &str) {
 
 /// Starts a cluster that is given no port and no CIDR unless the test asks for it.
 fn start(arguments: &str) -> Cluster {
-    let options = Options { binary: env!("CARGO_BIN_EXE_coracle").into(), ..Options::default() };
+    let options = Options { binary: coracle_binary().into(), ..Options::default() };
     let mut cluster = Cluster::new(options).expect("a directory");
     up(&mut cluster, arguments);
     cluster

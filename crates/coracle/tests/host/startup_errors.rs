@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use coracle_testkit::coracle_binary;
+
 use crate::no_node::TestDir;
 
 #[test]
@@ -11,7 +13,7 @@ fn rejects_host_without_cgroups() {
     // Reproduces the mounts that `ip netns exec` leaves.
     let hidden = "umount -l /sys && mount -t tmpfs none /sys && exec \"$0\" \"$@\"";
     let mut up = Command::new("unshare");
-    up.args(["--mount", "sh", "-c", hidden, env!("CARGO_BIN_EXE_coracle"), "up", "--listen", "127.0.0.1:0"]);
+    up.args(["--mount", "sh", "-c", hidden, coracle_binary(), "up", "--listen", "127.0.0.1:0"]);
     up.arg("--kubeconfig").arg(dir.path("kubeconfig")).arg("--data-dir").arg(&data);
     let output = up.output().expect("run");
     let text = String::from_utf8_lossy(&output.stderr);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use coracle_testkit::{Cluster, Kubectl, Options, wait_for};
+use coracle_testkit::{Cluster, Kubectl, Options, coracle_binary, wait_for};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 /// Where the fixture was written. Its PersistentVolume names a path below it.
@@ -44,7 +44,7 @@ fn assert_data_is_intact(kubectl: &Kubectl) {
 
 #[test]
 fn format_1_fixture_opens() {
-    let binary = env!("CARGO_BIN_EXE_coracle").into();
+    let binary = coracle_binary().into();
     let mut cluster = Cluster::new(options(binary, "10.231.0.0/24", "10.131.0.0/16")).expect("create a directory");
     let fixture = in_package("tests/format-1/data.tar.gz");
     run(Command::new("tar").args(["--xattrs", "-xzf"]).arg(fixture).arg("-C").arg(cluster.scratch()));
@@ -71,7 +71,7 @@ fn pods_of_the_format_1_release_are_adopted() {
     let before = identity();
 
     cluster.interrupt().expect("stop the old release");
-    cluster.set_binary(env!("CARGO_BIN_EXE_coracle").into());
+    cluster.set_binary(coracle_binary().into());
     cluster.up().expect("start this release");
 
     assert_data_is_intact(&kubectl);

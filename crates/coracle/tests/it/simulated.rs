@@ -3,14 +3,14 @@
 use std::process::Command;
 use std::time::Duration;
 
-use coracle_testkit::wait_for;
+use coracle_testkit::{coracle_binary, wait_for};
 
 use crate::no_node::TestDir;
 
 const WAIT: Duration = Duration::from_secs(120);
 
 fn bench(dir: &TestDir, arguments: &[&str]) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_coracle"));
+    let mut command = Command::new(coracle_binary());
     let output =
         command.arg("bench").args(arguments).arg("--kubeconfig").arg(dir.path("kubeconfig")).output().expect("run");
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));

@@ -3,6 +3,7 @@
 
 #![allow(clippy::disallowed_methods)]
 
+mod binary;
 mod cluster;
 mod etcd;
 mod image;
@@ -12,6 +13,7 @@ mod process;
 mod registry;
 mod wait;
 
+pub use binary::coracle_binary;
 pub use cluster::{Cluster, Options};
 pub use etcd::{EtcdServer, Slowdown, etcd_program};
 pub use image::{BUSYBOX, ImageSpec, busybox_files, write_index, write_layout};

@@ -1,7 +1,7 @@
 //! The volumes of one machine with two nodes stay with their PVCs through a restore, a move and a missing disk.
 
 use anyhow::{Result, ensure};
-use coracle_testkit::Lab;
+use coracle_testkit::{Lab, coracle_binary};
 
 use crate::cluster::host::{self, Host, IMAGE, TIMEOUT};
 
@@ -31,7 +31,7 @@ fn scenario(host: &mut Host) -> Result<()> {
     host.fails("coracle up --from all --data-dir small", "pass --exclude-images")?;
     ensure!(host.sh("find small -name cluster.json -o -name 'pvc-*'")?.is_empty());
 
-    let mut command = host.machine.command(host::CORACLE);
+    let mut command = host.machine.command(coracle_binary());
     let mut process = host
         .machine
         .spawn("old", command.args("up --from all --exclude-images --data-dir old --resolv-conf=".split(' ')))?;

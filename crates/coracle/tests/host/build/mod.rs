@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use coracle_testkit::Lab;
+use coracle_testkit::{Lab, coracle_binary};
 
 const PRELUDE: &str = include_str!("prelude.sh");
 
@@ -15,7 +15,7 @@ fn run(script: &str) {
     let status = machine
         .command("timeout")
         .args(["600", "bash", "-c", "bash test.sh >test.log 2>&1"])
-        .env("CORACLE", env!("CARGO_BIN_EXE_coracle"))
+        .env("CORACLE", coracle_binary())
         .env("FLASK", Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/flask"))
         .status()
         .expect("run the script");

@@ -1,7 +1,7 @@
 //! Clusters that are made from configuration files, Coracle's and kubeadm's.
 
 use anyhow::{Result, ensure};
-use coracle_testkit::{Lab, etcd_program};
+use coracle_testkit::{Lab, coracle_binary, etcd_program};
 
 use crate::cluster::bad_input::FAKE_SYSTEMD;
 use crate::cluster::host::{self, Host, TIMEOUT};
@@ -30,7 +30,7 @@ fn local_nodes_get_the_keys_that_suit_them() -> Result<()> {
     let host = Host::new(&lab, "host")?;
     write(&host, "config.yaml", "nodes: 2\nnode-name: main\nmax-pods: 17\nnode-labels: {first: yes}")?;
     // The added node inherits the variable.
-    let mut command = host.machine.command(env!("CARGO_BIN_EXE_coracle"));
+    let mut command = host.machine.command(coracle_binary());
     command
         .args(["up", "--data-dir=data", "--resolv-conf="])
         .env("CORACLE_CONFIG", host.machine.dir().join("config.yaml"));

@@ -4,11 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use coracle_testkit::{ImageSpec, Lab, Machine, Process, busybox_files, wait_for_output, write_layout};
+use coracle_testkit::{ImageSpec, Lab, Machine, Process, busybox_files, coracle_binary, wait_for_output, write_layout};
 
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 pub const IMAGE: &str = "images.test/busybox:1.0";
-pub const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
 const LOG_LINES: usize = 12;
 
 pub struct Host {
@@ -20,7 +19,7 @@ pub struct Host {
 
 impl Host {
     pub fn new(lab: &Lab, name: &str) -> Result<Self> {
-        Self::with_binary(lab, name, Path::new(CORACLE))
+        Self::with_binary(lab, name, Path::new(coracle_binary()))
     }
 
     pub fn with_binary(lab: &Lab, name: &str, binary: &Path) -> Result<Self> {

@@ -5,9 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use coracle_testkit::{Lab, Machine, Process, busybox_files, try_wait_for, write_layout};
+use coracle_testkit::{Lab, Machine, Process, busybox_files, coracle_binary, try_wait_for, write_layout};
 
-pub const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
 pub const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const IMAGE: &str = "localhost/busybox:1.0";
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -69,14 +68,14 @@ impl Deployment {
         self.wait("a", "curl -fsS http://127.0.0.1:2379/health", "true")?;
         match upstream {
             true => self.spawn("a", "apiserver", programs.join("kube-apiserver"), &flags),
-            false => self.spawn("a", "apiserver", CORACLE, &format!("apiserver {flags} --data-dir DATA")),
+            false => self.spawn("a", "apiserver", coracle_binary(), &format!("apiserver {flags} --data-dir DATA")),
         }
     }
 
     /// Starts a second API server beside that of [`Self::start_api_server_on_etcd`], with the same flags.
     pub fn start_second_api_server(&mut self) -> Result<()> {
         let flags = "--etcd-servers=http://127.0.0.1:2379 --secure-port 6444 --data-dir second";
-        self.spawn("a", "second", CORACLE, &format!("apiserver {API_SERVER_FLAGS} {flags}"))
+        self.spawn("a", "second", coracle_binary(), &format!("apiserver {API_SERVER_FLAGS} {flags}"))
     }
 
     /// Starts one of Coracle's components.
@@ -99,7 +98,7 @@ impl Deployment {
             ("dns", _) => "--kubeconfig FILES/dns.conf --resolv-conf=",
             _ => bail!("no component {component}"),
         };
-        self.spawn(machine, component, CORACLE, &format!("{component} {flags}"))
+        self.spawn(machine, component, coracle_binary(), &format!("{component} {flags}"))
     }
 
     /// Stops a process, which must exit successfully after SIGTERM.
@@ -147,7 +146,7 @@ impl Deployment {
     }
 
     pub fn load_image(&mut self, machine: &str) -> Result<()> {
-        self.wait(machine, &format!("{CORACLE} image load --data-dir DATA FILES/image"), "").map(drop)
+        self.wait(machine, &format!("{} image load --data-dir DATA FILES/image", coracle_binary()), "").map(drop)
     }
 
     /// Applies a Deployment `web-NODE` whose pods respond with the name of their node.

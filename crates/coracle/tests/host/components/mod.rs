@@ -3,8 +3,9 @@
 mod deployment;
 
 use anyhow::{Result, ensure};
+use coracle_testkit::coracle_binary;
 
-use deployment::{CORACLE, Deployment, REPOSITORY};
+use deployment::{Deployment, REPOSITORY};
 
 const LEADERS: [&str; 2] = ["controller-manager", "scheduler"];
 const NODE_COMPONENTS: [&str; 3] = ["kubelet", "network", "proxy"];
@@ -24,7 +25,7 @@ fn separate_components_make_a_cluster() -> Result<()> {
 #[test]
 fn a_separate_scheduler_joins_the_election_of_init() -> Result<()> {
     let mut cluster = Deployment::new()?;
-    cluster.spawn("a", "init", CORACLE, "init --foreground --no-node --data-dir DATA")?;
+    cluster.spawn("a", "init", coracle_binary(), "init --foreground --no-node --data-dir DATA")?;
     let holder = |lease: &str| {
         format!(
             "kubectl --kubeconfig DATA/admin.kubeconfig -n kube-system get lease {lease} -o 'jsonpath=[{{.spec.holderIdentity}}]'"
@@ -32,7 +33,7 @@ fn a_separate_scheduler_joins_the_election_of_init() -> Result<()> {
     };
     cluster.wait("a", &holder("kube-controller-manager"), "[a_coracle-")?;
     cluster.wait("a", &holder("kube-scheduler"), "[a_coracle-")?;
-    cluster.spawn("a", "scheduler", CORACLE, "scheduler --kubeconfig DATA/admin.kubeconfig")?;
+    cluster.spawn("a", "scheduler", coracle_binary(), "scheduler --kubeconfig DATA/admin.kubeconfig")?;
     cluster.wait("a", "cat scheduler.log", "the leader").map(drop)
 }
 
@@ -81,7 +82,7 @@ fn start_and_run_pods(cluster: &mut Deployment) -> Result<()> {
     cluster.wait_for_replicas("b", 1)?;
     cluster.wait_for_replicas("c", 1)?;
     cluster.wait("a", CALL_SERVICE, "from c")?;
-    cluster.wait("b", &format!("{CORACLE} net status --data-dir DATA"), "yes, ")?;
+    cluster.wait("b", &format!("{} net status --data-dir DATA", coracle_binary()), "yes, ")?;
     // The API server verifies the kubelet's certificate, which needs approval.
     let serving = r#"jsonpath={.items[?(@.spec.signerName=="kubernetes.io/kubelet-serving")].metadata.name}"#;
     let approve = format!("kubectl certificate approve $(kubectl get csr -o '{serving}') >/dev/null");
@@ -151,7 +152,7 @@ fn survives_restarts_and_dead_leaders(cluster: &mut Deployment) -> Result<()> {
 
 fn reset_removes_the_node(cluster: &mut Deployment) -> Result<()> {
     NODE_COMPONENTS.iter().try_for_each(|component| cluster.stop(&format!("c/{component}"), "TERM"))?;
-    cluster.sh("c", &format!("{CORACLE} reset --yes --data-dir DATA"))?;
+    cluster.sh("c", &format!("{} reset --yes --data-dir DATA", coracle_binary()))?;
     let leftovers = "ip -o link | grep -v -e ' lo:' -e ' eth0' || true; nft list tables; pgrep -a httpd || true
         if [ -e DATA ]; then find DATA; fi";
     let leftovers = cluster.sh("c", leftovers)?;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_testkit::{Lab, busybox_files, write_layout};
+use coracle_testkit::{Lab, busybox_files, coracle_binary, write_layout};
 
 /// How much of a failed script's output is shown.
 const LOG_LINES_MAX: usize = 60;
@@ -17,7 +17,7 @@ fn run(script: &str) -> Result<()> {
     std::fs::write(machine.dir().join("test.sh"), format!("{preludes}{script}"))?;
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut command = machine.command("timeout");
-    command.args(["1080", "bash", "test.sh"]).env("CORACLE", env!("CARGO_BIN_EXE_coracle"));
+    command.args(["1080", "bash", "test.sh"]).env("CORACLE", coracle_binary());
     command.env("DATA", machine.data_dir()).env("FILES", package.join("tests/host/docker_api"));
     command.env("TOOLS", package.join("../../target").canonicalize().context("target: run scripts/setup")?);
     let mut process = machine.spawn("test", &mut command)?;

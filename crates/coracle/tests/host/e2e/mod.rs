@@ -8,7 +8,7 @@ mod scenarios;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 
-use coracle_testkit::{Cluster, Options, Registry, busybox_files, write_layout};
+use coracle_testkit::{Cluster, Options, Registry, busybox_files, coracle_binary, write_layout};
 use scenarios::World;
 
 /// Each scenario spawns kubectl continually. With many more, containers are starved of CPU and their probes time out.
@@ -17,7 +17,7 @@ const SCENARIOS_PER_CORE: usize = 4;
 #[test]
 fn a_cluster_from_start_to_reset() {
     let options = Options {
-        binary: env!("CARGO_BIN_EXE_coracle").into(),
+        binary: coracle_binary().into(),
         pod_cidr: "10.241.0.0/24".to_owned(),
         service_cidr: "10.113.0.0/16".to_owned(),
         arguments: ["--log", "info,nlink=error", "--pod-max-pids", "256"].map(str::to_owned).to_vec(),
@@ -76,7 +76,7 @@ fn failed_scenarios(world: &World, only: Option<&str>) -> Vec<&'static str> {
 #[test]
 fn survives_sigkill_at_any_point() {
     let cluster = Cluster::new(Options {
-        binary: env!("CARGO_BIN_EXE_coracle").into(),
+        binary: coracle_binary().into(),
         pod_cidr: "10.240.0.0/24".to_owned(),
         service_cidr: "10.112.0.0/16".to_owned(),
         arguments: Vec::new(),
@@ -89,7 +89,7 @@ fn survives_sigkill_at_any_point() {
 #[test]
 fn pulls_images_through_a_proxy() {
     scenarios::proxy::pulls_from_a_registry(Options {
-        binary: env!("CARGO_BIN_EXE_coracle").into(),
+        binary: coracle_binary().into(),
         pod_cidr: "10.243.0.0/24".to_owned(),
         service_cidr: "10.115.0.0/16".to_owned(),
         ..Options::default()
@@ -104,7 +104,7 @@ fn demo_responds() {
 
 fn demo_responds_on(pod_cidr: &str, service_cidr: &str) {
     let cluster = Cluster::start(Options {
-        binary: env!("CARGO_BIN_EXE_coracle").into(),
+        binary: coracle_binary().into(),
         pod_cidr: pod_cidr.to_owned(),
         service_cidr: service_cidr.to_owned(),
         arguments: vec!["--demo".to_owned()],

@@ -1,7 +1,7 @@
 //! The container engine with the real binary. Each script runs on a machine of its own, after `prelude.sh`.
 
 use anyhow::{Result, ensure};
-use coracle_testkit::{Lab, busybox_files, write_layout};
+use coracle_testkit::{Lab, busybox_files, coracle_binary, write_layout};
 
 /// How much of a failed script's output is shown.
 const LOG_LINES_MAX: usize = 40;
@@ -16,10 +16,7 @@ fn run(script: &str) -> Result<()> {
     neighbor.sh(serve)?;
     std::fs::write(machine.dir().join("test.sh"), format!("{}{script}", include_str!("prelude.sh")))?;
     let mut command = machine.command("timeout");
-    command
-        .args(["600", "bash", "test.sh"])
-        .env("CORACLE", env!("CARGO_BIN_EXE_coracle"))
-        .env("DATA", machine.data_dir());
+    command.args(["600", "bash", "test.sh"]).env("CORACLE", coracle_binary()).env("DATA", machine.data_dir());
     command.env("HOST", machine.address().to_string()).env("NEIGHBOR", neighbor.address().to_string());
     let mut process = machine.spawn("test", &mut command)?;
     let status = process.wait(std::time::Duration::from_secs(660))?;

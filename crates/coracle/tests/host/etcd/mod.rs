@@ -6,14 +6,13 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use coracle_testkit::{Cluster, EtcdServer, Kubectl, Options, busybox_files, wait_for, write_layout};
+use coracle_testkit::{Cluster, EtcdServer, Kubectl, Options, busybox_files, coracle_binary, wait_for, write_layout};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
-const BINARY: &str = env!("CARGO_BIN_EXE_coracle");
 
 fn cluster(arguments: &[&str]) -> Cluster {
     let options = Options {
-        binary: BINARY.into(),
+        binary: coracle_binary().into(),
         pod_cidr: "10.189.0.0/24".to_owned(),
         service_cidr: "10.89.0.0/16".to_owned(),
         arguments: arguments.iter().map(|&argument| argument.to_owned()).collect(),

@@ -1,7 +1,7 @@
 //! API servers on one etcd, with upstream's flags and certificates from plain `openssl`.
 
 use anyhow::Result;
-use coracle_testkit::{Lab, etcd_program};
+use coracle_testkit::{Lab, coracle_binary, etcd_program};
 
 use crate::cluster::host::{self, Host};
 
@@ -39,7 +39,7 @@ fn scenario(host: &Host) -> Result<()> {
     let kubectl = |port: u16, arguments: &str| format!("{KUBECTL} --server=https://127.0.0.1:{port} {arguments}");
     for port in [6443, 6444] {
         let arguments = format!("{API_SERVER} --secure-port={port} --data-dir={port}");
-        processes.push(spawn(&port.to_string(), env!("CARGO_BIN_EXE_coracle"), &arguments)?);
+        processes.push(spawn(&port.to_string(), coracle_binary(), &arguments)?);
         host.prints(&kubectl(port, "get --raw /readyz"), "ok")?;
     }
     host.sh(&kubectl(6443, "create secret generic shared --from-literal=key=value"))?;

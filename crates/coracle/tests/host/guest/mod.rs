@@ -14,7 +14,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use coracle_guest::{File, Guest, Options};
-use coracle_testkit::{Kubectl, busybox_files, wait_for, write_layout};
+use coracle_testkit::{Kubectl, busybox_files, coracle_binary, wait_for, write_layout};
 
 /// The guest is emulated, and may share its CPUs with a compiler.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -104,7 +104,7 @@ impl GuestCluster {
 /// Copies the binary without debug information, which halves its size.
 fn stripped_binary(dir: &Path) -> PathBuf {
     let target = dir.join("coracle");
-    let binary = env!("CARGO_BIN_EXE_coracle");
+    let binary = coracle_binary();
     let status = Command::new("strip").arg("-o").arg(&target).arg(binary).status().expect("strip: run scripts/setup");
     assert!(status.success(), "strip {binary}");
     target

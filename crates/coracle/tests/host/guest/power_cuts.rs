@@ -71,8 +71,7 @@ impl Site {
         let (dir, registry) = (tempfile::tempdir()?, Registry::start()?);
         let layout = write_layout(&dir.path().join("busybox"), IMAGE, &busybox_files()?)?;
         // Emulation makes an unoptimized binary slow.
-        let binary =
-            std::env::var_os("CORACLE_POWER_CUTS_BINARY").map_or_else(|| stripped_binary(dir.path()), Into::into);
+        let binary = stripped_binary(dir.path());
         let file = |source, target: &str| File { source, target: target.to_owned() };
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/host/guest/power_cuts.sh");
         let files = vec![file(binary, "/bin/coracle"), file(layout, "/busybox"), file(script, "/steps")];

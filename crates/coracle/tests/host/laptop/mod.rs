@@ -7,11 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_testkit::{Lab, busybox_files, write_layout};
+use coracle_testkit::{Lab, busybox_files, coracle_binary, write_layout};
 
 use crate::rootless::User;
 
-const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
 const PRELUDE: &str = include_str!("prelude.sh");
 const TIMEOUT: Duration = Duration::from_secs(900);
 
@@ -62,6 +61,6 @@ fn an_ordinary_user_pushes_rebuilds_and_reaches_what_runs() -> Result<()> {
 fn the_image_runs_the_demo_in_a_container() -> Result<()> {
     let user = laptop(&Lab::new()?)?;
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-    image::write(Path::new(CORACLE), "test", architecture, user.machine.dir())?;
+    image::write(Path::new(coracle_binary()), "test", architecture, user.machine.dir())?;
     run(&user, "env", include_str!("container.sh"))
 }

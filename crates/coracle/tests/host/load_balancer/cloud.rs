@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use coracle_json::json;
-use coracle_testkit::Lab;
+use coracle_testkit::{Lab, coracle_binary};
 
 use crate::load_balancer::host::{self, Host};
 use crate::load_balancer::{CURL, apply, deploy, expose, has_addresses};
@@ -40,7 +40,7 @@ fn scenario([first, second]: &mut [Host; 2], router: &Host) -> Result<()> {
          token=$(kubectl create token cloud); export KUBECONFIG=cloud.conf
          kubectl config set-credentials cloud --token $token; kubectl config set-context --current --user cloud"
     ))?;
-    let mut command = first.machine.command(env!("CARGO_BIN_EXE_coracle"));
+    let mut command = first.machine.command(coracle_binary());
     command.args(["cloud-controller-manager", "--kubeconfig=cloud.conf", "--load-balancer-range=203.0.113.8/29"]);
     let mut manager = first.machine.spawn("cloud", &mut command)?;
     first.prints(STATE, "coracle://first |cloud://2 |")?;

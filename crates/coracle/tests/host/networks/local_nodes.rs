@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use coracle_guest::{File, Guest, Options};
-use coracle_testkit::{Lab, busybox_files, write_layout};
+use coracle_testkit::{Lab, busybox_files, coracle_binary, write_layout};
 
 use crate::networks::host::Host;
 
@@ -36,7 +36,7 @@ fn mesh_in_a_guest() -> Result<()> {
 fn run_in_guest(flags: &str, addresses: &str) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (binary, image) = (dir.path().join("coracle"), dir.path().join("image"));
-    ensure!(Command::new("strip").arg("-o").arg(&binary).arg(env!("CARGO_BIN_EXE_coracle")).status()?.success());
+    ensure!(Command::new("strip").arg("-o").arg(&binary).arg(coracle_binary()).status()?.success());
     write_layout(&image, "1.0", &busybox_files()?)?;
     let files = [(binary, "/bin/coracle"), (image, "/root/image"), (SCRIPT.into(), "/root/scenario.sh")];
     let files = files.map(|(source, target)| File { source, target: target.to_owned() }).into();

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use coracle_json::{Value, json};
-use coracle_testkit::{Machine, Process, wait_for_output};
+use coracle_testkit::{Machine, Process, coracle_binary, wait_for_output};
 
-pub const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
 pub const IMAGE: &str = "images.test/busybox:1.0";
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -22,7 +21,7 @@ pub struct Cluster<'a> {
 
 impl<'a> Cluster<'a> {
     pub fn new(machine: &'a Machine, name: &'static str) -> Self {
-        Self { machine, name, binary: CORACLE.into(), process: None }
+        Self { machine, name, binary: coracle_binary().into(), process: None }
     }
 
     pub fn up(&mut self, flags: &str) -> Result<()> {

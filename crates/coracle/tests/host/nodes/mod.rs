@@ -4,9 +4,9 @@ pub mod cluster;
 mod workloads;
 
 use anyhow::{Result, anyhow, ensure};
-use cluster::{CORACLE, Cluster, IMAGE};
+use cluster::{Cluster, IMAGE};
 use coracle_json::json;
-use coracle_testkit::{Lab, Machine, busybox_files, write_layout};
+use coracle_testkit::{Lab, Machine, busybox_files, coracle_binary, write_layout};
 
 const NODES: [&str; 3] = ["first", "node-2", "node-3"];
 const ALL_READY: &str = "first=True node-2=True node-3=True";
@@ -29,7 +29,8 @@ while True:
 fn machine(lab: &Lab) -> Result<Machine> {
     let machine = lab.machine("first")?;
     write_layout(&machine.dir().join("image"), "1.0", &busybox_files()?)?;
-    machine.sh(&format!("mkdir bin; ln -s '{CORACLE}' bin/coracle; echo nameserver 127.0.0.77 >resolv.conf"))?;
+    machine
+        .sh(&format!("mkdir bin; ln -s '{}' bin/coracle; echo nameserver 127.0.0.77 >resolv.conf", coracle_binary()))?;
     Ok(machine)
 }
 
@@ -124,7 +125,7 @@ fn side_by_side(one: &mut Cluster<'_>, two: &mut Cluster<'_>) -> Result<()> {
     // An upgrade unlinks the running binary, before a node is added.
     let old_release = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
     two.binary = old_release.path().join("coracle");
-    std::fs::hard_link(CORACLE, &two.binary)?;
+    std::fs::copy(coracle_binary(), &two.binary)?;
     two.up("--nodes 2 --network host-gw")?;
     drop(old_release);
     load_image(one)?;

@@ -10,7 +10,7 @@ mod volumes;
 use std::time::Duration;
 
 use coracle_json::{Value, json};
-use coracle_testkit::{Cluster, Kubectl, Options, busybox_files, write_layout};
+use coracle_testkit::{Cluster, Kubectl, Options, busybox_files, coracle_binary, write_layout};
 
 const IMAGE: &str = "example.test/busybox:1.0";
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -33,7 +33,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
 #[test]
 fn kubelet_runs_pods_as_upstream_does() {
     let mut cluster = Cluster::start(Options {
-        binary: env!("CARGO_BIN_EXE_coracle").into(),
+        binary: coracle_binary().into(),
         pod_cidr: "10.217.0.0/24".to_owned(),
         service_cidr: "10.87.0.0/16".to_owned(),
         ..Options::default()

@@ -4,7 +4,9 @@ use std::path::Path;
 use std::process::Command;
 
 use coracle_json::json;
-use coracle_testkit::{Cluster, Kubectl, Options, busybox_files, enter_private_host, wait_for, write_layout};
+use coracle_testkit::{
+    Cluster, Kubectl, Options, busybox_files, coracle_binary, enter_private_host, wait_for, write_layout,
+};
 
 use crate::pods::{IMAGE, TIMEOUT, container, create_pod, wait_ready};
 
@@ -36,7 +38,7 @@ impl SmallDisk<'_> {
 #[test]
 fn a_pod_that_exhausts_the_node_gets_only_itself_evicted() {
     enter_private_host();
-    let options = Options { binary: env!("CARGO_BIN_EXE_coracle").into(), ..Options::default() };
+    let options = Options { binary: coracle_binary().into(), ..Options::default() };
     let mut cluster = Cluster::new(options).expect("a cluster");
     let (data, kubectl) = (cluster.data_dir(), cluster.kubectl("default"));
     // The mount ends with the private host. It covers the whole directory, so that `reset` can remove the data.

@@ -5,9 +5,8 @@ mod inside;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use coracle_testkit::{BUSYBOX, Lab, Machine, Process, try_wait_for, wait_for_output};
+use coracle_testkit::{BUSYBOX, Lab, Machine, Process, coracle_binary, try_wait_for, wait_for_output};
 
-const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// What the user's commands must not change.
 const HOST_STATE: &str =
@@ -29,7 +28,8 @@ impl User {
     pub fn new(lab: &Lab, subordinate: &str, path: &str) -> Result<Self> {
         let machine = lab.machine("laptop")?;
         machine.sh(&format!(
-            "coracle='{CORACLE}' subordinate='{subordinate}' path='{path}'\n{}",
+            "coracle='{}' subordinate='{subordinate}' path='{path}'\n{}",
+            coracle_binary(),
             include_str!("user.sh")
         ))?;
         Ok(Self { host_state: machine.sh(HOST_STATE)?, machine })

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use coracle_testkit::Lab;
+use coracle_testkit::{Lab, coracle_binary};
 
 use super::shop::{self, Traffic};
 use super::{machines, restart, start_cluster};
-use crate::cluster::host::{CORACLE, Host, with_logs};
+use crate::cluster::host::{Host, with_logs};
 
 #[test]
 #[ignore = "slow: scripts/test-slow runs it"]
@@ -17,7 +17,7 @@ fn no_request_fails_on_the_way_up_from_the_latest_release_and_back() -> Result<(
     let dir = tempfile::tempdir()?;
     let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
     std::fs::copy(&release, &old).with_context(|| format!("copy {}: run scripts/test-slow", release.display()))?;
-    std::fs::copy(CORACLE, &new)?;
+    std::fs::copy(coracle_binary(), &new)?;
 
     let lab = Lab::new()?;
     let mut hosts = machines(&lab, dir.path(), &old)?;

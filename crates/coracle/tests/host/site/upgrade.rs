@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use coracle_testkit::Lab;
+use coracle_testkit::{Lab, coracle_binary};
 
 use super::shop::{self, Traffic};
 use super::{BROKEN_SOURCE, machines, restart, start_cluster};
-use crate::cluster::host::{CORACLE, Host, TIMEOUT, join_arguments, with_logs};
+use crate::cluster::host::{Host, TIMEOUT, join_arguments, with_logs};
 
 #[test]
 fn the_site_serves_through_failed_upgrades_a_good_one_and_its_rollback() -> Result<()> {
@@ -24,7 +24,10 @@ fn the_site_serves_through_failed_upgrades_a_good_one_and_its_rollback() -> Resu
 fn a_cluster_in_the_background_comes_back_and_encrypts_its_backup() -> Result<()> {
     let lab = Lab::new()?;
     let host = Host::new(&lab, "laptop")?;
-    host.sh(&format!("cc {BROKEN_SOURCE} -DREAL='\"{CORACLE}\"' -o broken; echo a-long-enough-passphrase >key"))?;
+    host.sh(&format!(
+        "cc {BROKEN_SOURCE} -DREAL='\"{}\"' -o broken; echo a-long-enough-passphrase >key",
+        coracle_binary()
+    ))?;
     host.sh("coracle up --name site-$RANDOM --detach --resolv-conf= --backup-key-file key")?;
 
     host.fails("coracle upgrade broken", "this build is broken")?;
@@ -60,14 +63,14 @@ fn three_control_planes_with_stacked_etcd_are_upgraded() -> Result<()> {
 /// Returns a smaller copy of this build.
 fn stripped(dir: &Path) -> Result<PathBuf> {
     let path = dir.join("old");
-    ensure!(Command::new("strip").args([CORACLE, "-o"]).arg(&path).status()?.success(), "strip has failed");
+    ensure!(Command::new("strip").args([coracle_binary(), "-o"]).arg(&path).status()?.success(), "strip has failed");
     Ok(path)
 }
 
 fn scenario(hosts: &mut [Host; 3], old: &Path) -> Result<()> {
     start_cluster(hosts, "")?;
     shop::deploy(hosts)?;
-    let compile = format!("cc {BROKEN_SOURCE} -DREAL='\"{CORACLE}\"'");
+    let compile = format!("cc {BROKEN_SOURCE} -DREAL='\"{}\"'", coracle_binary());
     hosts[0].sh(&format!("{compile} -o broken; {compile} -DHANGS -o hangs; cp {} new; echo >>new", old.display()))?;
     let new = &hosts[0].machine.dir().join("new");
     let traffic = Traffic::start(hosts, 2.0)?;
@@ -123,7 +126,7 @@ fn a_binary_that_does_not_start_is_taken_back([main, east, west]: &mut [Host; 3]
     // A node that is killed during its trial starts the old binary.
     let mut command = main.machine.spawn(
         "upgrade",
-        main.machine.command(CORACLE).args(["upgrade", "hangs", "--exclude-nodes=main", "--timeout=20m"]),
+        main.machine.command(coracle_binary()).args(["upgrade", "hangs", "--exclude-nodes=main", "--timeout=20m"]),
     )?;
     let candidates = "pgrep -cf '^[^ ]*/node/upgrade/coracle join' || true";
     east.prints(candidates, "1")?;
@@ -142,8 +145,9 @@ fn an_interrupted_upgrade_is_resumed(main: &Host, east: &Host) -> Result<()> {
     main.prints("kubectl get ingress canary -o jsonpath='{.status}' | grep -c 192.0.2", "1")?;
 
     // The command is killed during the worker's trial, which the canary keeps from being confirmed.
-    let mut command =
-        main.machine.spawn("upgrade", main.machine.command(CORACLE).args(["upgrade", "new", "--timeout=10m"]))?;
+    let mut command = main
+        .machine
+        .spawn("upgrade", main.machine.command(coracle_binary()).args(["upgrade", "new", "--timeout=10m"]))?;
     command.wait_for_log("Ingress default/canary: HTTP/1.1 500", 3 * TIMEOUT)?;
     drop(command);
     east.sh("test ! -e data/node/upgrade/previous; touch healed")?;

@@ -3,14 +3,13 @@
 
 mod usage;
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use coracle_testkit::{Lab, Machine, try_wait_for};
 use usage::Usage;
 
-use crate::cluster::host::{self, CORACLE, Host, IMAGE};
+use crate::cluster::host::{self, Host, IMAGE};
 
 const MINUTES_DEFAULT: u64 = 3;
 /// The rounds after which the third machine leaves the cluster, and joins it again under another name.
@@ -33,11 +32,10 @@ struct Site<'a> {
 #[ignore = "runs for minutes"]
 fn what_comes_and_goes_leaves_nothing_behind() -> Result<()> {
     let minutes = std::env::var("CORACLE_SOAK_MINUTES").map_or(Ok(MINUTES_DEFAULT), |text| text.parse())?;
-    let binary = PathBuf::from(std::env::var_os("CORACLE_SOAK_BINARY").unwrap_or_else(|| CORACLE.into()));
     let lab = Lab::new()?;
     let registry = lab.machine("registry")?;
     let _server = serve_images(&registry)?;
-    let host = |name| Host::with_binary(&lab, name, &binary);
+    let host = |name| Host::new(&lab, name);
     let mut hosts = [host("first")?, host("second")?, host("third")?];
     let result = Site { hosts: &mut hosts, rounds: 0 }.soak(Duration::from_secs(minutes * 60));
     host::with_logs(result, &hosts)

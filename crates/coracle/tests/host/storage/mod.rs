@@ -8,8 +8,8 @@ mod objects;
 mod volumes;
 
 use anyhow::{Result, anyhow};
-use cluster::{CORACLE, Cluster, IMAGE};
-use coracle_testkit::{Lab, busybox_files, write_layout};
+use cluster::{Cluster, IMAGE};
+use coracle_testkit::{Lab, busybox_files, coracle_binary, write_layout};
 
 const FLAGS: &str = "--nodes 2";
 /// Prints what the kubelets have of CSI volumes, in the file system and in the API.
@@ -62,7 +62,10 @@ fn with_cluster(scenarios: impl FnOnce(&mut Cluster<'_>) -> Result<()>) -> Resul
     let lab = Lab::new()?;
     let machine = lab.machine("first")?;
     write_layout(&machine.dir().join("image"), "1.0", &busybox_files()?)?;
-    machine.sh(&format!("mkdir -p bin csi/faults; ln -s '{CORACLE}' bin/coracle; touch resolv.conf csi/calls"))?;
+    machine.sh(&format!(
+        "mkdir -p bin csi/faults; ln -s '{}' bin/coracle; touch resolv.conf csi/calls",
+        coracle_binary()
+    ))?;
     let _attacher = machine.spawn("attacher", machine.command("bash").args(["-c", objects::ATTACHER]))?;
     let mut cluster = Cluster::new(&machine, "one");
     let run = |cluster: &mut Cluster<'_>| {

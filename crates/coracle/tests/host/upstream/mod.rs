@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use coracle_testkit::{ImageSpec, busybox_files, write_layout};
+use coracle_testkit::{ImageSpec, busybox_files, coracle_binary, write_layout};
 
 #[test]
 fn upstream_components_make_a_cluster() {
@@ -33,7 +33,7 @@ fn run(script: &str) {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let output = Command::new(here.join("tests/host/upstream/isolated.sh"))
         .arg(here.join("tests/host/upstream").join(script))
-        .env("CORACLE", env!("CARGO_BIN_EXE_coracle"))
+        .env("CORACLE", coracle_binary())
         .env("PROGRAMS", here.join("../../target"))
         .current_dir(dir.path())
         .output()

@@ -13,7 +13,9 @@ use coracle_insight::{State, Verdict, explain, graph, survey};
 use coracle_json::{Value, json};
 use coracle_kubectl::{Connection, Discovery, Flags};
 use coracle_pki::{Authority, LeafParams};
-use coracle_testkit::{BUSYBOX, Cluster, ImageSpec, Options, Registry, busybox_files, try_wait_for, write_layout};
+use coracle_testkit::{
+    BUSYBOX, Cluster, ImageSpec, Options, Registry, busybox_files, coracle_binary, try_wait_for, write_layout,
+};
 use jiff::{SignedDuration, Timestamp};
 
 const CASES: &str = include_str!("cases.txt");
@@ -32,7 +34,7 @@ struct Asker {
 #[test]
 fn names_the_cause_of_each_mistake_and_passes_its_twin() -> Result<()> {
     coracle_testkit::enter_private_host();
-    let cluster = Cluster::start(Options { binary: env!("CARGO_BIN_EXE_coracle").into(), ..Options::default() })?;
+    let cluster = Cluster::start(Options { binary: coracle_binary().into(), ..Options::default() })?;
     let distroless =
         ImageSpec { files: vec![("httpd".to_owned(), std::fs::read(BUSYBOX)?, 0o755)], ..ImageSpec::default() };
     for (name, files) in [(IMAGE, busybox_files()?), (DISTROLESS, distroless)] {
@@ -167,7 +169,7 @@ impl Asker {
 /// Runs the binary, and checks its exit code and output.
 fn expect(cluster: &Cluster, line: &str, code: i32, parts: &[&str]) -> Result<String> {
     let arguments: Vec<&str> = line.split(' ').collect();
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_coracle"));
+    let mut command = std::process::Command::new(coracle_binary());
     let output =
         command.args(arguments).env("KUBECONFIG", cluster.kubeconfig()).current_dir(cluster.scratch()).output()?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

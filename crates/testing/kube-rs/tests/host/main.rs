@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use coracle_testkit::{Cluster, Options, busybox_files, write_layout};
+use coracle_testkit::{Cluster, Options, busybox_files, coracle_binary, write_layout};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use k8s_openapi::serde_json::{from_value, json};
@@ -45,8 +45,7 @@ spec:
 
 #[test]
 fn operator_and_streams() {
-    // Cargo tells only a package's own tests where its binary is.
-    let binary = std::env::current_exe().expect("this program").with_file_name("../coracle");
+    let binary = coracle_binary().into();
     let (pod_cidr, service_cidr) = ("10.239.0.0/24".to_owned(), "10.111.0.0/16".to_owned());
     let cluster = Cluster::start(Options { binary, pod_cidr, service_cidr, ..Options::default() }).expect("a cluster");
     let layout = write_layout(&cluster.scratch().join("image"), IMAGE, &busybox_files().expect("busybox"));

@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use coracle_json::Value;
-use coracle_testkit::{Cluster, ImageSpec, Kubectl, Registry, busybox_files, wait_for, write_layout};
+use coracle_testkit::{Cluster, ImageSpec, Kubectl, Registry, busybox_files, coracle_binary, wait_for, write_layout};
 
 use super::SOON;
 
@@ -333,7 +333,7 @@ spec:
         self.kubectl.wait("pod/last-too", ".status.phase", "Running", SOON);
         self.cluster.kill().expect("killed");
         // `reset --all` prompts, because the host may have other clusters. The prompt lists what it would remove.
-        let mut listed = std::process::Command::new(env!("CARGO_BIN_EXE_coracle"));
+        let mut listed = std::process::Command::new(coracle_binary());
         let listed = listed.args(["reset", "--all"]).stdin(Stdio::null()).output().expect("run");
         let listed = String::from_utf8_lossy(&listed.stderr).into_owned();
         let dir = self.cluster.data_dir().display().to_string();
