@@ -50,7 +50,7 @@ pub(crate) async fn ask(
     progress.limit_to(ANSWER_TIME_MAX);
     let destination = Destination { shared, pool, route, backend: &auth.backend };
     let sent =
-        destination.send(destination.balancer(), Preference::None, head, Body::empty(&progress), &progress).await;
+        destination.send(destination.balancer(), Preference::None, &head, Body::empty(&progress), &progress).await;
     let (response, _) = sent.map_err(|_| FAILED)?.0.into_parts();
     let mut pass_on = |name: HeaderName| {
         for value in response.headers.get_all(&name) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_plan_routes::{Backend, Route};
 use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::request::Parts;
-use http::{Request, Response, StatusCode, Version};
+use http::{Response, StatusCode, Version};
 use http_body::Body as _;
 
 use crate::balance::{Balancer, Preference};
@@ -43,7 +43,7 @@ impl Destination<'_> {
         self,
         balancer: Option<Arc<Balancer>>,
         preference: Preference,
-        head: Parts,
+        head: &Parts,
         body: Body,
         progress: &Arc<Progress>,
     ) -> Result<(Response<Body>, SocketAddr), StatusCode> {
@@ -94,7 +94,7 @@ impl Destination<'_> {
         self,
         mut balancer: Option<Arc<Balancer>>,
         preference: Preference,
-        head: Parts,
+        head: &Parts,
         mut body: Body,
         progress: &Arc<Progress>,
     ) -> Result<(Response<Body>, SocketAddr), StatusCode> {
@@ -102,8 +102,8 @@ impl Destination<'_> {
         loop {
             let is_http2 = head.version == Version::HTTP_2;
             let (target, has_further) = self.target(balancer.as_ref(), preference, &failed, is_http2).await?;
-            let (endpoint, request) = (target.address, Request::from_parts(head.clone(), body));
-            let failure = match self.pool.send(&target, request, progress).await {
+            let endpoint = target.address;
+            let failure = match self.pool.send(&target, head, body, progress).await {
                 Ok(response) => return Ok((response, endpoint)),
                 Err(failure) => *failure,
             };
@@ -112,7 +112,7 @@ impl Destination<'_> {
                 self.shared.avoided.add(endpoint);
             }
             body = match failure.unsent {
-                Some(request) => request.into_body(),
+                Some(body) => body,
                 None if is_repeatable => Body::empty(progress),
                 None => return Err(status_of(&failure.error)),
             };

@@ -1,5 +1,6 @@
 //! Answers a request: with what `steps` has decided, or with the response of a backend.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -7,7 +8,7 @@ use coracle_plan_routes::{BODY_BYTES_DEFAULT, Backend, Effect, HeaderChanges, Ti
 use coracle_tasks::Task;
 use http::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, SET_COOKIE, UPGRADE, VARY};
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
@@ -21,17 +22,20 @@ use crate::server::Connection;
 use crate::steps::{self, Additions, Plan};
 use crate::{ACCESS_LOG, balance, headers, mirror, relay};
 
+/// The steps borrow the head, because each future that owned it would add two copies to this one's size.
 pub(crate) async fn handle(
-    request: Request<Incoming>,
-    connection: &Arc<Connection>,
+    mut head: Parts,
+    body: Incoming,
+    connection: Arc<Connection>,
     progress: Arc<Progress>,
-) -> Response<Body> {
-    let (started, is_http1) = (Instant::now(), request.version() != Version::HTTP_2);
+) -> Result<Response<Body>, Infallible> {
+    let started = Instant::now();
+    let is_http1 = head.version != Version::HTTP_2;
     let logged = tracing::enabled!(target: ACCESS_LOG, tracing::Level::INFO)
-        .then(|| Box::new((request.method().clone(), request.uri().clone(), request.headers().get(HOST).cloned())));
+        .then(|| Box::new((head.method.clone(), head.uri.clone(), head.headers.get(HOST).cloned())));
     let mut added = Additions::default();
-    let has_body = !request.body().is_end_stream();
-    let (mut response, is_own) = match respond(request, connection, &progress, &mut added).await {
+    let has_body = !body.is_end_stream();
+    let (mut response, is_own) = match respond(&mut head, body, &connection, &progress, &mut added).await {
         Ok(response) => (response, false),
         Err(status) => (own_response(status, added.headers, added.body, &progress), true),
     };
@@ -56,25 +60,26 @@ pub(crate) async fn handle(
             path = uri.path(), status = status.as_u16(), ?duration,
         );
     }
-    response
+    Ok(response)
 }
 
 /// An error is the status of the proxy's own response.
 async fn respond(
-    request: Request<Incoming>,
+    head: &mut Parts,
+    body: Incoming,
     connection: &Arc<Connection>,
     progress: &Arc<Progress>,
     added: &mut Additions,
 ) -> Result<Response<Body>, StatusCode> {
-    let ((mut head, body), context) = (request.into_parts(), &connection.context);
-    let mut plan = steps::decide(&head, connection, progress, added).await?;
+    let context = &connection.context;
+    let mut plan = steps::decide(head, connection, progress, added).await?;
     let bytes_max = plan.route.body_bytes_max.unwrap_or(BODY_BYTES_DEFAULT);
     if body.size_hint().lower() > bytes_max {
         return Err(StatusCode::PAYLOAD_TOO_LARGE);
     }
     let mut body = Body::of_request(body, head.version, bytes_max, progress);
     let upgrade = head.extensions.remove::<OnUpgrade>().and_then(|on| Some((on, headers::upgrade(&head.headers)?)));
-    let hops = rewrite(&mut head, &mut plan, added.edits.as_deref(), connection)?;
+    let hops = rewrite(head, &mut plan, added.edits.as_deref(), connection)?;
 
     // The streams of gRPC go both ways at once.
     if plan.route.buffers_request && !body.is_end_stream() && !plan.backend()?.http2 && !headers::is_grpc(&head.headers)
@@ -89,10 +94,10 @@ async fn respond(
     if let Some((_, protocols)) = &upgrade {
         headers::set_upgrade(&mut head.headers, protocols.clone());
     } else if !route.mirrors.is_empty() {
-        mirror::start(context, route, &head, hops, &mut body);
+        mirror::start(context, route, head, hops, &mut body);
     }
     let hops = if backend.request_headers == HeaderChanges::default() { hops } else { hops.counted() };
-    headers::finish(&mut head, backend, hops, !body.is_end_stream()).map_err(|_| StatusCode::BAD_REQUEST)?;
+    headers::finish(head, backend, hops, !body.is_end_stream()).map_err(|_| StatusCode::BAD_REQUEST)?;
     if let Some(time) = deadline::duration(route.timeouts.attempt_ms) {
         progress.limit_to(time);
     }

@@ -132,10 +132,20 @@ pub(crate) fn prepare(
     if accepts_trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
-    let host = HeaderValue::from_str(authority.as_str()).map_err(|_| StatusCode::BAD_REQUEST)?;
-    headers.insert(HOST, host.clone());
+    let host = set_host(headers, authority)?;
     let was_forwarded = peer.set_headers(client, host, headers).map_err(|_| StatusCode::BAD_REQUEST)?;
     Ok(Hops(earlier.map_or(was_forwarded.into(), |count| count + 1)))
+}
+
+/// Returns the `Host` for `authority`. Most requests have it already.
+fn set_host(headers: &mut HeaderMap, authority: &Authority) -> Result<HeaderValue, StatusCode> {
+    if let Some(host) = headers.get(HOST).filter(|host| *host == authority.as_str()) {
+        return Ok(host.clone());
+    }
+
+    let host = HeaderValue::from_str(authority.as_str()).map_err(|_| StatusCode::BAD_REQUEST)?;
+    headers.insert(HOST, host.clone());
+    Ok(host)
 }
 
 /// Completes a prepared head for one backend, with the HTTP version in which it is sent.

@@ -38,6 +38,7 @@ mod shares;
 mod state;
 mod steps;
 mod tls;
+mod when_woken;
 mod worker;
 
 pub use coracle_plan_routes::Model;

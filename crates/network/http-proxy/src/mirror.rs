@@ -111,7 +111,8 @@ async fn send(destination: Destination<'_>, head: Parts, mut recorded: watch::Re
     progress.limit_to(TIME_MAX);
     let body = Body::whole(recorded.borrow().clone(), &progress);
     drop(recorded);
-    if let Ok((response, _)) = destination.send(destination.balancer(), Preference::None, head, body, &progress).await {
+    if let Ok((response, _)) = destination.send(destination.balancer(), Preference::None, &head, body, &progress).await
+    {
         // Read to its end, so that the connection can be used again.
         let mut body = response.into_body();
         while let Some(Ok(_)) = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {}

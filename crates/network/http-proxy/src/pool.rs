@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use coracle_tasks::{Task, locked};
 use foldhash::HashMap;
+use http::request::Parts;
 use http::{Request, Response};
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -41,8 +42,8 @@ pub(crate) struct Target {
 
 pub(crate) struct Failure {
     pub error: BoxError,
-    /// The request, if none of it was sent.
-    pub unsent: Option<Request<Body>>,
+    /// The body, if nothing of the request was sent.
+    pub unsent: Option<Body>,
     /// Whether the endpoint accepted no TCP connection.
     pub is_unreachable: bool,
 }
@@ -75,11 +76,12 @@ impl Failure {
     }
 
     fn of_send(mut error: TrySendError<Request<Body>>) -> Box<Self> {
-        Box::new(Self { unsent: error.take_message(), error: error.into_error().into(), is_unreachable: false })
+        let unsent = error.take_message().map(Request::into_body);
+        Box::new(Self { unsent, error: error.into_error().into(), is_unreachable: false })
     }
 
-    fn before(mut self: Box<Self>, request: Request<Body>) -> Box<Self> {
-        self.unsent = Some(request);
+    fn before(mut self: Box<Self>, body: Body) -> Box<Self> {
+        self.unsent = Some(body);
         self
     }
 }
@@ -89,22 +91,29 @@ impl Pool {
     pub async fn send(
         self: &Arc<Self>,
         target: &Target,
-        request: Request<Body>,
+        head: &Parts,
+        body: Body,
         progress: &Arc<Progress>,
     ) -> Result<Response<Body>, Box<Failure>> {
         // Boxed, like other rare paths, because a request's future is moved several times.
-        if request.version() == http::Version::HTTP_2 {
-            return Box::pin(self.send_http2(target, request, progress)).await;
+        if head.version == http::Version::HTTP_2 {
+            return Box::pin(self.send_http2(target, head, body, progress)).await;
         }
         let mut sender = match self.idle_http1(target.key()) {
             Some(sender) => sender,
             None => match Box::pin(self.connect_http1(target)).await {
                 Ok(sender) => sender,
-                Err(failure) => return Err(failure.before(request)),
+                Err(failure) => return Err(failure.before(body)),
             },
         };
-        let result = sender.try_send_request(request).await;
-        Task::request("Ingress backend", self.clone().release(target.key(), sender)).spawn();
+        let result = sender.try_send_request(Request::from_parts(head.clone(), body)).await;
+        // A small response has arrived whole, and no task needs to wait for its end.
+        if sender.is_ready() {
+            self.keep(target.key(), sender);
+        } else {
+            Task::request("Ingress backend", self.clone().release(target.key(), sender)).spawn();
+        }
+
         let response = result.map_err(|error| {
             // The endpoint's other connections are likely to be closed too.
             locked(&self.http1).remove(&target.key());
@@ -163,28 +172,33 @@ impl Pool {
     /// Returns a connection to the pool once its response has been read.
     async fn release(self: Arc<Self>, key: Key, mut sender: http1::SendRequest<Body>) {
         if sender.ready().await.is_ok() {
-            let mut pool = locked(&self.http1);
-            let idle = pool.entry(key).or_default();
-            if idle.len() < KEPT_PER_ENDPOINT_MAX {
-                idle.push((Instant::now(), sender));
-            }
+            self.keep(key, sender);
+        }
+    }
+
+    fn keep(&self, key: Key, sender: http1::SendRequest<Body>) {
+        let mut pool = locked(&self.http1);
+        let idle = pool.entry(key).or_default();
+        if idle.len() < KEPT_PER_ENDPOINT_MAX {
+            idle.push((Instant::now(), sender));
         }
     }
 
     async fn send_http2(
         &self,
         target: &Target,
-        request: Request<Body>,
+        head: &Parts,
+        body: Body,
         progress: &Arc<Progress>,
     ) -> Result<Response<Body>, Box<Failure>> {
         let Multiplexed { mut sender, lease, .. } = match self.open_http2(target.key()) {
             Some(connection) => connection,
             None => match self.connect_http2(target).await {
                 Ok(connection) => connection,
-                Err(failure) => return Err(failure.before(request)),
+                Err(failure) => return Err(failure.before(body)),
             },
         };
-        let response = sender.try_send_request(request).await.map_err(|error| {
+        let response = sender.try_send_request(Request::from_parts(head.clone(), body)).await.map_err(|error| {
             if let Some(open) = locked(&self.http2).get_mut(&target.key()) {
                 open.retain(|(_, other)| !Arc::ptr_eq(&other.lease, &lease));
             }

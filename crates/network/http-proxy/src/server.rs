@@ -1,6 +1,5 @@
 //! Accepts clients' connections, and serves them until they end or drain.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,6 +23,7 @@ use crate::pool::Pool;
 use crate::shares::Place;
 use crate::state::Shared;
 use crate::tls::{self, Accepted, Session};
+use crate::when_woken::when_woken;
 use crate::worker::Worker;
 use crate::{handler, proxy_protocol, relay};
 
@@ -114,13 +114,13 @@ async fn serve_in_time(stream: std::net::TcpStream, remote: SocketAddr, context:
     let revoked = context.place.revoked.clone();
     tokio::select! {
         biased;
-        () = revoked.cancelled() => {}
+        () = when_woken(revoked.cancelled()) => {}
         result = serve(stream, remote, context, stop) => {
             if let Err(error) = result {
                 tracing::debug!(%error, client = %remote, "client connection failed");
             }
         }
-        () = deadline.expired() => {}
+        () = when_woken(deadline.expired()) => {}
     }
 }
 
@@ -161,8 +161,9 @@ async fn serve_http(stream: Box<dyn Stream>, connection: Arc<Connection>, stop: 
     let (stream, own) = (TokioIo::new(ClientStream::new(stream, connection.clone())), connection.clone());
     let service = hyper::service::service_fn(move |request| {
         // Not in the future, because hyper reads on before it polls that.
-        let (progress, connection) = (Progress::of_request(&own, &request), own.clone());
-        async move { Ok::<_, Infallible>(handler::handle(request, &connection, progress).await) }
+        let progress = Progress::of_request(&own, &request);
+        let (head, body) = request.into_parts();
+        handler::handle(head, body, own.clone(), progress)
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().max_buf_size(HEAD_BYTES_MAX as usize).max_headers(HEADERS_MAX).writev(false);
@@ -175,7 +176,7 @@ async fn serve_http(stream: Box<dyn Stream>, connection: Arc<Connection>, stop: 
     };
     let result = tokio::select! {
         biased;
-        () = drained => {
+        () = when_woken(drained) => {
             serving.as_mut().graceful_shutdown();
             serving.await
         }
