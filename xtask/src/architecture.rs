@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 
 /// External crates for IO, tasks and randomness, which pure crates must not use.
-const IMPURE: [&str; 8] = ["tokio", "hyper", "rand", "nlink", "rustix", "nix", "libc", "coracle-tasks"];
+const IMPURE: [&str; 8] = ["tokio", "hyper", "rand", "netlink-sys", "rustix", "nix", "libc", "coracle-tasks"];
 
 /// Crates that depend on no other of ours, and that every crate may use without declaring it.
 const UNDECLARED: [&str; 5] = ["json", "backoff", "budget", "tasks", "well-known"];

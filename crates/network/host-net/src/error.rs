@@ -2,19 +2,21 @@
 
 use std::io;
 
+use crate::netlink;
+
 /// The result of an operation on the host's network.
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// Why an operation on the host's network failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The kernel or the netlink library rejected a request.
+    /// The kernel rejected a request.
     #[error("{what}")]
     Netlink {
         /// The operation that was attempted.
         what: String,
         /// The netlink error, which has the kernel's errno if there is one.
-        source: nlink::Error,
+        source: netlink::Failure,
     },
     /// A file, a socket or another program failed.
     #[error("{what}")]
@@ -62,7 +64,7 @@ pub(crate) trait Context<T> {
     fn context(self, what: impl FnOnce() -> String) -> Result<T>;
 }
 
-impl<T> Context<T> for nlink::Result<T> {
+impl<T> Context<T> for netlink::Result<T> {
     fn context(self, what: impl FnOnce() -> String) -> Result<T> {
         self.map_err(|source| Error::Netlink { what: what(), source })
     }

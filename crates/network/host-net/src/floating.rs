@@ -5,13 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use nlink::netlink::addr::INFINITY_LIFE_TIME;
-use nlink::netlink::messages::{AddressMessage, LinkMessage};
-use nlink::netlink::neigh::Neighbor;
-use nlink::netlink::{Connection, Route};
-use nlink::{Ipv4Address, Ipv6Address};
 
 use crate::error::Context;
+use crate::netlink::route::{Address, Link, Route};
 use crate::{Error, Result};
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
@@ -19,7 +15,7 @@ const ICMPV6: u8 = 58;
 
 /// Adds and removes addresses in the network namespace of the thread that created it.
 pub struct FloatingAddresses {
-    route: Connection<Route>,
+    route: Route,
 }
 
 /// An interface that can hold addresses.
@@ -33,57 +29,46 @@ pub struct Interface {
 }
 
 impl FloatingAddresses {
-    /// Opens a netlink socket. Must be called inside a tokio runtime.
+    /// Opens a netlink socket.
     pub fn new() -> Result<Self> {
-        Ok(Self { route: Connection::<Route>::new().context(|| "open a route netlink socket".to_owned())? })
+        Ok(Self { route: Route::open().context(|| "open a route netlink socket".to_owned())? })
     }
 
     /// Returns the interface with the most specific subnet in which a host can have `ip`, if there is one.
     pub async fn interface_for(&self, ip: IpAddr) -> Result<Option<Interface>> {
-        let is_on_link = |own: &&AddressMessage| {
-            let subnet = own.primary_address().and_then(|address| IpNet::new(*address, own.prefix_len()).ok());
-            let is_edge = |subnet: IpNet| {
-                ip.is_ipv4() && subnet.prefix_len() < 31 && [subnet.network(), subnet.broadcast()].contains(&ip)
-            };
-            subnet.is_some_and(|subnet| {
-                subnet.prefix_len() < subnet.max_prefix_len() && subnet.contains(&ip) && !is_edge(subnet)
-            })
+        let is_on_link = |own: &&Address| {
+            let subnet = own.net;
+            let is_edge =
+                ip.is_ipv4() && subnet.prefix_len() < 31 && [subnet.network(), subnet.broadcast()].contains(&ip);
+            subnet.prefix_len() < subnet.max_prefix_len() && subnet.contains(&ip) && !is_edge
         };
         let addresses = self.addresses().await?;
-        let Some(own) = addresses.iter().filter(is_on_link).max_by_key(|own| own.prefix_len()) else { return Ok(None) };
-        let link = self.route.get_link_by_index(own.ifindex()).await.context(|| format!("find the link of {ip}"))?;
+        let Some(own) = addresses.iter().filter(is_on_link).max_by_key(|own| own.net.prefix_len()) else {
+            return Ok(None);
+        };
+        let link = self.route.link_at(own.link).await.context(|| format!("find the link of {ip}"))?;
         Ok(link.as_ref().map(Interface::of))
     }
 
     /// Returns the interface with this name, if there is one.
     pub async fn interface_named(&self, name: &str) -> Result<Option<Interface>> {
-        let links = self.route.get_links().await.context(|| "list links".to_owned())?;
-        Ok(links.iter().find(|link| link.name() == Some(name)).map(Interface::of))
+        let links = self.route.links().await.context(|| "list links".to_owned())?;
+        Ok(links.iter().find(|link| link.name == name).map(Interface::of))
     }
 
     /// Adds `ip` as a /32 or /128, which the host does not choose as a source address, or renews it. With a `lifetime`,
     /// the kernel removes it that long after the last call, even if this process has died.
     pub async fn hold(&self, interface: &Interface, ip: IpAddr, lifetime: Option<Duration>) -> Result<()> {
-        let seconds = lifetime.and_then(|time| u32::try_from(time.as_secs().max(1)).ok()).unwrap_or(INFINITY_LIFE_TIME);
-        let added = match ip {
-            IpAddr::V4(ip) => {
-                let address = Ipv4Address::with_index(interface.index, ip, 32);
-                self.route.replace_address(address.valid_lifetime(seconds).preferred_lifetime(seconds)).await
-            }
-            IpAddr::V6(ip) => {
-                let address = Ipv6Address::with_index(interface.index, ip, 128).nodad().noprefixroute();
-                self.route.replace_address(address.valid_lifetime(seconds).preferred_lifetime(0)).await
-            }
-        };
+        let seconds = lifetime.and_then(|time| u32::try_from(time.as_secs().max(1)).ok()).unwrap_or(u32::MAX);
+        let added = self.route.lease_address(interface.index, ip, seconds).await;
         added.context(|| format!("add address {ip} to {}", interface.name))
     }
 
     /// Removes the /32 or /128 of `ip` from whichever interface has it.
     pub async fn release(&self, ip: IpAddr) -> Result<()> {
-        let prefix = IpNet::from(ip).prefix_len();
         for own in self.addresses().await? {
-            if own.primary_address() == Some(&ip) && own.prefix_len() == prefix {
-                let removed = self.route.del_address_by_index(own.ifindex(), ip, prefix).await;
+            if own.net == IpNet::from(ip) {
+                let removed = self.route.delete_address(own.link, own.net).await;
                 removed.context(|| format!("remove address {ip}"))?;
             }
         }
@@ -93,7 +78,7 @@ impl FloatingAddresses {
     /// Returns whether `ip` is an ordinary address of this host: one that has a subnet.
     pub async fn is_own(&self, ip: IpAddr) -> Result<bool> {
         let prefix = IpNet::from(ip).prefix_len();
-        Ok(self.addresses().await?.iter().any(|own| own.primary_address() == Some(&ip) && own.prefix_len() < prefix))
+        Ok(self.addresses().await?.iter().any(|own| own.net.addr() == ip && own.net.prefix_len() < prefix))
     }
 
     /// Returns whether another host on the interface's link answers ARP or NDP for `ip`.
@@ -102,24 +87,23 @@ impl FloatingAddresses {
         const REPLY_TIME: Duration = Duration::from_millis(200);
         let what = || format!("look for a host with the address {ip}");
         // An entry may be from a host that has given the address up.
-        self.route.del_neighbor_if_exists(Neighbor::with_index(interface.index, ip)).await.context(what)?;
+        self.route.delete_neighbor(interface.index, ip).await.context(what)?;
         let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         // A firewall may refuse to send, which leaves the question open.
         let _ = std::net::UdpSocket::bind((any, 0)).and_then(|socket| socket.send_to(&[], (ip, DISCARD_PORT)));
         tokio::time::sleep(REPLY_TIME).await;
-        let neighbors = self.route.get_neighbors_by_index(interface.index).await.context(what)?;
-        Ok(neighbors.iter().any(|neighbor| neighbor.destination() == Some(&ip) && neighbor.is_reachable()))
+        let neighbors = self.route.neighbors(interface.index).await.context(what)?;
+        Ok(neighbors.iter().any(|neighbor| neighbor.ip == ip && neighbor.is_reachable))
     }
 
-    async fn addresses(&self) -> Result<Vec<AddressMessage>> {
-        self.route.get_addresses().await.context(|| "list addresses".to_owned())
+    async fn addresses(&self) -> Result<Vec<Address>> {
+        self.route.addresses().await.context(|| "list addresses".to_owned())
     }
 }
 
 impl Interface {
-    fn of(link: &LinkMessage) -> Self {
-        let mac = link.address().and_then(|address| address.try_into().ok());
-        Self { name: link.name().unwrap_or_default().to_owned(), index: link.ifindex(), mac }
+    fn of(link: &Link) -> Self {
+        Self { name: link.name.clone(), index: link.index, mac: link.mac }
     }
 
     /// Sends one gratuitous ARP request or unsolicited neighbor advertisement for `ip`, from this thread's network

@@ -1,18 +1,17 @@
 //! IPVS over generic netlink. Source: `linux/ip_vs.h`.
 
 mod routing;
-mod socket;
 
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use coracle_nft::{Family, Proto};
 use nix::sys::socket::SockProtocol;
 pub use routing::LocalDelivery;
-use socket::{NLM_F_ACK, NLM_F_DUMP, Socket};
 
 use crate::error::Context;
-use crate::kernel::wire::{self, Attrs};
+use crate::netlink::flags::{ACK, DUMP};
+use crate::netlink::wire::{self, Attrs};
+use crate::netlink::{self, Message, Socket};
 use crate::{Error, Result, program};
 
 const GENERIC_HEADER_BYTES: usize = 4;
@@ -89,18 +88,18 @@ impl Ipvs {
     pub async fn open() -> Result<Option<Ipvs>> {
         let what = || "look up IPVS in the kernel".to_owned();
         let mut socket = Socket::open(SockProtocol::NetlinkGeneric).context(what)?;
-        if family_id(&mut socket).context(what)?.is_none()
+        if socket.generic_family("IPVS").context(what)?.is_none()
             && let Ok(modprobe) = program::find("modprobe")
             && let Err(error) = program::run(&modprobe, &["ip_vs"]).await
         {
             tracing::debug!(error = error.chain(), "failed to load IPVS");
         }
-        Ok(family_id(&mut socket).context(what)?.map(|family_id| Ipvs { socket, family_id }))
+        Ok(socket.generic_family("IPVS").context(what)?.map(|family_id| Ipvs { socket, family_id }))
     }
 
     /// All virtual servers that have an address, including those of other programs.
     pub fn virtual_servers(&mut self) -> Result<Vec<(Frontend, Options)>> {
-        let listed = self.request(GET_SERVICE, NLM_F_DUMP, Attrs::new());
+        let listed = self.request(GET_SERVICE, DUMP, Attrs::new());
         let listed = listed.context(|| "list IPVS virtual servers".to_owned())?;
         Ok(listed.iter().filter_map(|message| parse_service(nested(message, ATTR_SERVICE)?)).collect())
     }
@@ -117,8 +116,8 @@ impl Ipvs {
             .bytes(service::TIMEOUT, &options.persistence_seconds.unwrap_or(0).to_ne_bytes())
             .bytes(service::NETMASK, &whole_address.to_ne_bytes());
         let command = if exists { SET_SERVICE } else { NEW_SERVICE };
-        match self.request(command, NLM_F_ACK, Attrs::new().nest(ATTR_SERVICE, attrs)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+        match self.request(command, ACK, Attrs::new().nest(ATTR_SERVICE, attrs)) {
+            Err(error) if error.is(nix::libc::ENOENT) => {
                 let name = &options.scheduler;
                 Err(Error::Invalid(format!("the kernel lacks the IPVS scheduler {name} (module ip_vs_{name})")))
             }
@@ -128,13 +127,13 @@ impl Ipvs {
 
     /// Removes a virtual server with all of its real servers.
     pub fn delete_virtual_server(&mut self, frontend: Frontend) -> Result<()> {
-        let result = self.request(DEL_SERVICE, NLM_F_ACK, Attrs::new().nest(ATTR_SERVICE, identify(frontend)));
+        let result = self.request(DEL_SERVICE, ACK, Attrs::new().nest(ATTR_SERVICE, identify(frontend)));
         result.map(drop).context(|| format!("delete IPVS virtual server {}", frontend.1))
     }
 
     /// Lists the real servers of a virtual server, as the kernel has them.
     pub fn real_servers(&mut self, frontend: Frontend) -> Result<Vec<RealServer>> {
-        let listed = self.request(GET_DEST, NLM_F_DUMP, Attrs::new().nest(ATTR_SERVICE, identify(frontend)));
+        let listed = self.request(GET_DEST, DUMP, Attrs::new().nest(ATTR_SERVICE, identify(frontend)));
         let listed = listed.context(|| format!("list the real servers of {}", frontend.1))?;
         let family = Family::of(frontend.1.ip());
         Ok(listed.iter().filter_map(|message| parse_dest(nested(message, ATTR_DEST)?, family)).collect())
@@ -173,13 +172,11 @@ impl Ipvs {
         let attrs = Attrs::new().bytes(dest::ADDRESS, &padded(to.ip())).bytes(dest::PORT, &to.port().to_be_bytes());
         let attrs = numbers.iter().fold(attrs, |attrs, (kind, value)| attrs.bytes(*kind, &value.to_ne_bytes()));
         let attrs = Attrs::new().nest(ATTR_SERVICE, identify(frontend)).nest(ATTR_DEST, attrs);
-        self.request(command, NLM_F_ACK, attrs)
-            .map(drop)
-            .context(|| format!("change real server {to} of {}", frontend.1))
+        self.request(command, ACK, attrs).map(drop).context(|| format!("change real server {to} of {}", frontend.1))
     }
 
-    fn request(&mut self, command: u8, flags: u16, attrs: Attrs) -> io::Result<Vec<Vec<u8>>> {
-        self.socket.request(self.family_id, flags, &generic(command, attrs))
+    fn request(&mut self, command: u8, flags: u16, attrs: Attrs) -> netlink::Result<Vec<Vec<u8>>> {
+        self.socket.request(Message { kind: self.family_id, flags, payload: generic(command, attrs) })
     }
 }
 
@@ -192,23 +189,8 @@ fn nested(message: &[u8], kind: u16) -> Option<&[u8]> {
     wire::attribute(message.get(GENERIC_HEADER_BYTES..)?, kind)
 }
 
-/// Source: `linux/genetlink.h`.
-fn family_id(socket: &mut Socket) -> io::Result<Option<u16>> {
-    const CONTROLLER: u16 = 0x10;
-    const GET_FAMILY: u8 = 3;
-    const FAMILY_ID: u16 = 1;
-    const FAMILY_NAME: u16 = 2;
-    match socket.request(CONTROLLER, NLM_F_ACK, &generic(GET_FAMILY, Attrs::new().text(FAMILY_NAME, "IPVS"))) {
-        Ok(found) => {
-            Ok(found.iter().find_map(|message| Some(u16::from_ne_bytes(*nested(message, FAMILY_ID)?.first_chunk()?))))
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
 fn address_family(family: Family) -> u16 {
-    (if family == Family::Ip { nix::libc::AF_INET } else { nix::libc::AF_INET6 }) as u16
+    wire::family(family).into()
 }
 
 fn padded(address: IpAddr) -> Vec<u8> {

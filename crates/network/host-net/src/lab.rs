@@ -142,6 +142,28 @@ impl Namespace {
     }
 }
 
+/// Runs `ip` in the network namespace of this thread. Panics if it fails.
+pub fn ip(arguments: &str) -> String {
+    let output = std::process::Command::new("ip").args(arguments.split(' ')).output().expect("ip is installed");
+    assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Like [`ip`], in another namespace.
+pub fn ip_in(netns: &Path, arguments: &str) -> String {
+    coracle_host::netns::run_in(netns, || ip(arguments)).expect("ip succeeds")
+}
+
+/// Connects this thread's namespace to another by a veth named `uplink`, whose ends get these addresses in a /24.
+pub fn add_uplink(outside: &Path, mtu: u32, near: &str, far: &str) {
+    ip(&format!("link add uplink mtu {mtu} type veth peer name uplink mtu {mtu} netns {}", outside.display()));
+    for (side, address) in [(Path::new("/proc/thread-self/ns/net"), near), (outside, far)] {
+        ip_in(side, "link set lo up");
+        ip_in(side, &format!("address add {address}/24 dev uplink"));
+        ip_in(side, "link set uplink up");
+    }
+}
+
 impl Drop for Namespace {
     fn drop(&mut self) {
         drop(self.jobs.take());

@@ -5,8 +5,7 @@
 //!
 //! Coracle's own rules are never read back. The planners keep the desired tables as `coracle_nft` values, and a
 //! transaction moves a table atomically from one value to the next. Programs are run only for the firewalls that
-//! netlink cannot change: firewalld and legacy iptables, and for the proxy's iptables mode. The netlink library, `nlink`, often breaks its interface and
-//! is not exposed.
+//! netlink cannot change: firewalld and legacy iptables, and for the proxy's iptables mode.
 //!
 //! This crate never decides what the network should look like and knows nothing of Kubernetes.
 
@@ -20,6 +19,7 @@ mod kernel;
 #[cfg(feature = "lab")]
 pub mod lab;
 mod listeners;
+mod netlink;
 mod peers;
 mod program;
 mod recorder;
@@ -36,6 +36,7 @@ pub use host::{
 };
 pub use kernel::Kernel;
 pub use listeners::{Listener, Listeners, listening_sockets};
+pub use netlink::Failure as NetlinkFailure;
 pub use peers::{
     Mac, Opening, PublicKey, RouteEntry, RouteTable, TunnelKind, TunnelSpec, VxlanPeers, WireguardPeer, WireguardState,
 };

@@ -1,21 +1,15 @@
 //! The routing rule that delivers marked packets locally. Source: `linux/rtnetlink.h`, `linux/fib_rules.h`.
 
-use std::io::{self, ErrorKind};
-
 use coracle_nft::Family;
+use nix::libc::{EEXIST, RTM_DELROUTE, RTM_DELRULE, RTM_NEWROUTE, RTM_NEWRULE};
 use nix::sys::socket::SockProtocol;
 
 use super::address_family;
-use super::socket::{NLM_F_ACK, Socket};
 use crate::Result;
 use crate::error::Context;
-use crate::kernel::wire::Attrs;
+use crate::netlink::wire::Attrs;
+use crate::netlink::{self, Message, Socket, flags};
 
-const RTM_NEWROUTE: u16 = 24;
-const RTM_DELROUTE: u16 = 25;
-const RTM_NEWRULE: u16 = 32;
-const RTM_DELRULE: u16 = 33;
-const NLM_F_CREATE_EXCLUSIVE: u16 = 0x600;
 /// Before the rules of most other programs, and long before the main table.
 const RULE_PRIORITY: u32 = 90;
 const LOOPBACK_INDEX: u32 = 1;
@@ -34,7 +28,7 @@ pub struct LocalDelivery {
 impl LocalDelivery {
     /// Installs the route, and then the rule.
     pub fn add(self) -> Result<()> {
-        let result = self.send([RTM_NEWROUTE, RTM_NEWRULE], NLM_F_CREATE_EXCLUSIVE);
+        let result = self.send([RTM_NEWROUTE, RTM_NEWRULE], flags::CREATE | flags::EXCLUSIVE);
         result.context(|| format!("add routing table {} and its rule", self.table))
     }
 
@@ -44,7 +38,7 @@ impl LocalDelivery {
         result.context(|| format!("remove routing table {} and its rule", self.table))
     }
 
-    fn send(self, [route_kind, rule_kind]: [u16; 2], flags: u16) -> io::Result<()> {
+    fn send(self, [route_kind, rule_kind]: [u16; 2], flags: u16) -> netlink::Result<()> {
         const RTPROT_STATIC: u8 = 4;
         const RT_SCOPE_HOST: u8 = 254;
         const RTN_LOCAL: u8 = 2;
@@ -64,9 +58,8 @@ impl LocalDelivery {
         let selector = [(TABLE, self.table), (PRIORITY, RULE_PRIORITY), (FWMARK, self.mark), (FWMASK, self.mark)];
         let mut socket = Socket::open(SockProtocol::NetlinkRoute)?;
         for (kind, payload) in [(route_kind, route), (rule_kind, message([0, 0, FR_ACT_TO_TBL], &selector))] {
-            match socket.request(kind, flags | NLM_F_ACK, &payload) {
-                Err(error) if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::NotFound) => {}
-                Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {}
+            match socket.request(Message { kind, flags, payload }) {
+                Err(error) if error.is(EEXIST) || error.is_not_found() => {}
                 result => drop(result?),
             }
         }

@@ -14,17 +14,16 @@ mod nftables;
 mod openings;
 mod plan;
 
-use nlink::netlink::{Connection, Nftables};
-
 use self::nftables::Table;
 use crate::host::{Admitted, FirewallFinding};
+use crate::netlink::Nftables;
 use crate::{Error, HostAccess, Opening, Result};
 
 const ADDS_RULES: &str = "Coracle inserts rules that accept the traffic of its bridge";
 const RULES_BY_HAND: &str = "accept traffic from and to the bridge in its input, forward and output chains";
 
 /// Allows the traffic of the interface. A firewall that cannot be changed is a finding, not an error.
-pub(super) async fn admit(connection: &Connection<Nftables>, interface: &str, access: HostAccess) -> Result<Admitted> {
+pub(super) async fn admit(connection: &Nftables, interface: &str, access: HostAccess) -> Result<Admitted> {
     let mut admitted = Admitted::default();
     for table in nftables::foreign_tables(connection, Some(interface)).await? {
         let remedy = if table.is_firewalld() { firewalld::remedy(interface) } else { rules_by_hand(interface) };
@@ -40,12 +39,7 @@ pub(super) async fn admit(connection: &Connection<Nftables>, interface: &str, ac
     Ok(admitted)
 }
 
-async fn admit_in_table(
-    connection: &Connection<Nftables>,
-    table: &Table,
-    interface: &str,
-    access: HostAccess,
-) -> Result<usize> {
+async fn admit_in_table(connection: &Nftables, table: &Table, interface: &str, access: HostAccess) -> Result<usize> {
     let edits = plan::admit(&table.chains, interface, access);
     if edits.is_empty() || (table.is_firewalld() && table.names_interface) {
         return Ok(0);
@@ -65,7 +59,7 @@ async fn admit_in_table(
 }
 
 /// Undoes [`admit`] and returns the number of rules removed. A failure does not stop the remaining steps.
-pub(super) async fn withdraw(connection: &Connection<Nftables>, interface: &str) -> Result<usize> {
+pub(super) async fn withdraw(connection: &Nftables, interface: &str) -> Result<usize> {
     let mut results = Vec::new();
     for table in nftables::foreign_tables(connection, Some(interface)).await? {
         if !table.owned {
@@ -85,7 +79,7 @@ pub(super) async fn withdraw(connection: &Connection<Nftables>, interface: &str)
 
 /// Allows exactly this traffic for the owner. A firewall that cannot be changed is a finding, not an error.
 pub(super) async fn set_openings(
-    connection: &Connection<Nftables>,
+    connection: &Nftables,
     owner: &str,
     desired: &[Opening],
     previous: &[Opening],
@@ -112,7 +106,7 @@ pub(super) async fn set_openings(
 }
 
 /// Reports every firewall that drops by default, without changing anything.
-pub(super) async fn findings(connection: &Connection<Nftables>) -> Result<Vec<FirewallFinding>> {
+pub(super) async fn findings(connection: &Nftables) -> Result<Vec<FirewallFinding>> {
     let finding = |found: String, handled, remedy: &str| FirewallFinding { found, handled, remedy: remedy.to_owned() };
     let drops = |what: String| format!("{what} drops packets by default");
     let mut findings = Vec::new();

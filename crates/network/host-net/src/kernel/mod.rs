@@ -13,7 +13,6 @@ mod shaping;
 mod stale;
 mod tables;
 mod tunnels;
-pub(crate) mod wire;
 mod wireguard;
 
 use std::net::{IpAddr, SocketAddr};
@@ -25,13 +24,13 @@ use async_trait::async_trait;
 use coracle_nft::{Change, Family, Proto};
 use coracle_tasks::Task;
 use ipnet::IpNet;
-use nix::sys::socket::{setsockopt, sockopt};
-use nlink::netlink::{Connection, Netfilter, Nftables, Route};
+use nix::sys::socket::{SockProtocol, setsockopt, sockopt};
 
 use crate::error::Context;
 use crate::host::{
     Admitted, BridgeSpec, DeviceRoute, FirewallFinding, HostNet, PodAttachment, PodInterface, Port, UdpFlow, VethSpec,
 };
+use crate::netlink::{Connection, Nftables, Route, Socket};
 use crate::{Error, HostAccess, Opening, Result, RouteEntry, RouteTable, RulesetEvents};
 
 /// A transaction is sent as one datagram, so the send buffer must hold all of it.
@@ -39,9 +38,9 @@ const TRANSACTION_BYTES_MAX: usize = 256 << 20;
 
 /// The network namespace of the thread that called [`Kernel::new`].
 pub struct Kernel {
-    route: Connection<Route>,
-    nftables: Connection<Nftables>,
-    conntrack: Connection<Netfilter>,
+    route: Route,
+    nftables: Nftables,
+    conntrack: Connection,
     /// The port ID of `nftables`, which identifies our own transactions in notifications.
     port_id: u32,
     /// Taken by the first subscriber.
@@ -49,29 +48,36 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// Opens the netlink sockets. Must be called inside a tokio runtime.
+    /// Opens the netlink sockets.
     pub fn new() -> Result<Kernel> {
-        let route = Connection::<Route>::new().context(|| "open a route netlink socket".to_owned())?;
-        let nftables = Connection::<Nftables>::new().context(|| "open an nftables netlink socket".to_owned())?;
-        let conntrack = Connection::<Netfilter>::new().context(|| "open a conntrack netlink socket".to_owned())?;
+        let route = Route::open().context(|| "open a route netlink socket".to_owned())?;
+        let netfilter = || Socket::open(SockProtocol::NetlinkNetFilter);
+        let nftables = netfilter().context(|| "open an nftables netlink socket".to_owned())?;
+        let conntrack = netfilter().context(|| "open a conntrack netlink socket".to_owned())?;
         let enlarged = if coracle_host::rootless::is_active() {
             // The kernel caps this at `net.core.wmem_max`.
-            setsockopt(nftables.socket(), sockopt::SndBuf, &TRANSACTION_BYTES_MAX)
+            setsockopt(&nftables, sockopt::SndBuf, &TRANSACTION_BYTES_MAX)
         } else {
-            setsockopt(nftables.socket(), sockopt::SndBufForce, &TRANSACTION_BYTES_MAX)
+            setsockopt(&nftables, sockopt::SndBufForce, &TRANSACTION_BYTES_MAX)
         };
         enlarged.map_err(|errno| Error::Io {
             what: "enlarge the nftables send buffer, which takes CAP_NET_ADMIN on the host: run as its root".to_owned(),
             source: errno.into(),
         })?;
-        let port_id = monitor::port_id_of(nftables.socket())?;
+        let port_id = nftables.port_id;
         let notifications = Mutex::new(Some(monitor::open()?));
-        Ok(Kernel { route, nftables, conntrack, port_id, notifications })
+        Ok(Kernel {
+            route,
+            nftables: Nftables::new(nftables),
+            conntrack: Connection::new(conntrack),
+            port_id,
+            notifications,
+        })
     }
 
     /// Brings `lo` up inside a namespace.
     pub async fn enable_loopback(netns: &Path) -> Result<()> {
-        pod::open(netns)?.set_link_up("lo").await.context(|| format!("bring lo up in {}", netns.display()))
+        pod::enable_loopback(&pod::open(netns)?, netns).await
     }
 
     /// Reports the firewalls that would block pods, and whether Coracle handles each. Changes nothing.
@@ -87,7 +93,7 @@ impl HostNet for Kernel {
     }
 
     async fn delete_link(&self, name: &str) -> Result<bool> {
-        self.route.del_link_if_exists(name).await.context(|| format!("delete link {name}"))
+        self.route.delete_link(name).await.context(|| format!("delete link {name}"))
     }
 
     async fn add_veth(&self, spec: &VethSpec) -> Result<()> {
@@ -95,7 +101,7 @@ impl HostNet for Kernel {
     }
 
     async fn attach(&self, name: &str, bridge: &str) -> Result<bool> {
-        if links::link(&self.route, name).await?.is_none_or(|link| link.master().is_some()) {
+        if links::link(&self.route, name).await?.is_none_or(|link| link.master.is_some()) {
             return Ok(false);
         }
         links::attach(&self.route, name, bridge).await.map(|()| true)

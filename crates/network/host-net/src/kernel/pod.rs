@@ -1,33 +1,36 @@
 //! Configures a pod's network namespace.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::io;
+use std::net::IpAddr;
 use std::path::Path;
-
-use nlink::netlink::neigh::Neighbor;
-use nlink::netlink::types::route::RouteScope;
-use nlink::netlink::{Connection, Route, namespace, sysctl};
-use nlink::{Ipv4Address, Ipv4Route, Ipv6Address, Ipv6Route};
 
 use super::links;
 use crate::Result;
 use crate::error::Context;
 use crate::host::PodInterface;
+use crate::netlink;
+use crate::netlink::route::{IpRoute, Route, Setting};
 
-pub(super) fn open(netns: &Path) -> Result<Connection<Route>> {
-    Connection::<Route>::new_in(netns).context(|| format!("open namespace {}", netns.display()))
+pub(super) fn open(netns: &Path) -> Result<Route> {
+    run_in(netns, Route::open).context(|| format!("open namespace {}", netns.display()))
+}
+
+pub(super) async fn enable_loopback(route: &Route, netns: &Path) -> Result<()> {
+    let index = links::index(route, "lo").await?;
+    route.set_link(index, Setting::Up).await.context(|| format!("bring lo up in {}", netns.display()))
 }
 
 /// All gateways have the MAC address `gateway_mac`.
 pub(super) async fn configure(netns: &Path, interface: &PodInterface, gateway_mac: Option<[u8; 6]>) -> Result<()> {
     let route = open(netns)?;
     let what = |step: &str| format!("{step} {} in {}", interface.name, netns.display());
-    route.set_link_up("lo").await.context(|| format!("bring lo up in {}", netns.display()))?;
+    enable_loopback(&route, netns).await?;
     let index = links::index(&route, &interface.name).await?;
     ignore_routers(netns, &interface.name)?;
     for address in &interface.addresses {
-        add_address(&route, index, *address).await.context(|| what(&format!("set {address} on")))?;
+        route.replace_address(index, (*address).into()).await.context(|| what(&format!("set {address} on")))?;
     }
-    route.set_link_up_by_index(index).await.context(|| what("bring up"))?;
+    route.set_link(index, Setting::Up).await.context(|| what("bring up"))?;
     for gateway in &interface.gateways {
         add_routes(&route, index, *gateway).await.context(|| what(&format!("add routes via {gateway} on")))?;
     }
@@ -43,18 +46,15 @@ pub(super) async fn pin_gateways(netns: &Path, interface: &PodInterface, gateway
 
 /// Static entries, because any other pod could answer ARP and NDP requests.
 async fn add_gateway_neighbors(
-    route: &Connection<Route>,
+    route: &Route,
     index: u32,
     interface: &PodInterface,
     gateway_mac: Option<[u8; 6]>,
 ) -> Result<()> {
     let Some(mac) = gateway_mac else { return Ok(()) };
     for gateway in &interface.gateways {
-        let neighbor = Neighbor::with_index(index, *gateway).lladdr(mac).permanent();
-        route
-            .replace_neighbor(neighbor)
-            .await
-            .context(|| format!("add the neighbor entry of {gateway} on {}", interface.name))?;
+        let added = route.replace_neighbor(index, *gateway, mac).await;
+        added.context(|| format!("add the neighbor entry of {gateway} on {}", interface.name))?;
     }
     Ok(())
 }
@@ -63,47 +63,33 @@ async fn add_gateway_neighbors(
 fn ignore_routers(netns: &Path, interface: &str) -> Result<()> {
     let keys = [
         "net/ipv4/conf/all/accept_redirects".to_owned(),
-        sysctl::ipv4_conf_key(interface, "accept_redirects"),
-        sysctl::ipv6_conf_key(interface, "accept_ra"),
-        sysctl::ipv6_conf_key(interface, "accept_redirects"),
+        format!("net/ipv4/conf/{interface}/accept_redirects"),
+        format!("net/ipv6/conf/{interface}/accept_ra"),
+        format!("net/ipv6/conf/{interface}/accept_redirects"),
     ];
-    match namespace::set_sysctls_path(netns, &keys.each_ref().map(|key| (key.as_str(), "0"))) {
+    match run_in(netns, || keys.iter().try_for_each(|key| std::fs::write(format!("/proc/sys/{key}"), "0"))) {
         // Without IPv6 there is no such setting.
-        Err(error) if error.is_not_found() => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         done => done
             .context(|| format!("disable router advertisements and redirects on {interface} in {}", netns.display())),
     }
 }
 
-async fn add_address(route: &Connection<Route>, index: u32, address: IpAddr) -> nlink::Result<()> {
-    match address {
-        IpAddr::V4(v4) => route.replace_address(Ipv4Address::with_index(index, v4, 32)).await,
-        // Skips duplicate address detection: the address is unique, and waiting would delay the pod.
-        IpAddr::V6(v6) => route.replace_address(Ipv6Address::with_index(index, v6, 128).nodad()).await,
-    }
+fn run_in<T: Send>(netns: &Path, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    coracle_host::netns::run_in(netns, work).map_err(io::Error::other)?
 }
 
-async fn add_routes(route: &Connection<Route>, index: u32, gateway: IpAddr) -> nlink::Result<()> {
-    match gateway {
-        IpAddr::V4(v4) => {
-            let on_link = Ipv4Route::new(v4, 32).dev_index(index).scope(RouteScope::Link);
-            route.replace_route(on_link).await?;
-            route.replace_route(Ipv4Route::new(Ipv4Addr::UNSPECIFIED, 0).gateway(v4).dev_index(index)).await
-        }
-        IpAddr::V6(v6) => {
-            route.replace_route(Ipv6Route::new(v6, 128).dev_index(index)).await?;
-            route.replace_route(Ipv6Route::new(Ipv6Addr::UNSPECIFIED, 0).gateway(v6).dev_index(index)).await
-        }
-    }
+async fn add_routes(route: &Route, index: u32, gateway: IpAddr) -> netlink::Result<()> {
+    route.replace_route(IpRoute::new(gateway.into(), index)).await?;
+    route.replace_route(IpRoute::default_via(gateway, index)).await
 }
 
 pub(super) async fn addresses(netns: &Path, interface: &str) -> Result<Option<Vec<IpAddr>>> {
     let route = open(netns)?;
     let Some(link) = links::link(&route, interface).await? else { return Ok(None) };
-    let messages = route
-        .get_addresses_by_index(link.ifindex())
+    let nets = route
+        .addresses_of(link.index)
         .await
         .context(|| format!("list addresses of {interface} in {}", netns.display()))?;
-    let addresses = messages.iter().filter_map(|message| message.primary_address().copied());
-    Ok(Some(addresses.filter(|address| !matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local())).collect()))
+    Ok(Some(nets.iter().map(|net| net.addr()).filter(|address| !links::is_link_local(*address)).collect()))
 }

@@ -21,15 +21,15 @@ impl Kernel {
         if !tables::names(&self.nftables, family).await?.iter().any(|name| name == table) {
             return Ok(0);
         }
-        let (what, of) = (|| format!("list nftables table {family} {table}"), tables::nl_family(family));
+        let what = || format!("list nftables table {family} {table}");
         let (mut changes, mut count) = (Vec::new(), 0);
-        for set in self.nftables.list_sets_in(table, of).await.context(what)? {
-            if !sets.contains(&set.name.as_str()) {
+        for set in self.nftables.set_names(family.into(), table).await.context(what)? {
+            if !sets.contains(&set.as_str()) {
                 continue;
             }
             let mut keys = Vec::new();
-            for element in self.nftables.list_set_elements(table, &set.name, of).await.context(what)? {
-                if let Some((address, protocol, port)) = parse_key(element.key())
+            for key in self.nftables.set_keys(family.into(), table, &set).await.context(what)? {
+                if let Some((address, protocol, port)) = parse_key(&key)
                     && is_stale(address, protocol, port)
                 {
                     let rest = [Value::Proto(protocol), Value::Port(port)];
@@ -37,7 +37,7 @@ impl Kernel {
                 }
             }
             count += keys.len();
-            changes.extend((!keys.is_empty()).then_some(Change::DeleteElements { set: set.name, keys }));
+            changes.extend((!keys.is_empty()).then_some(Change::DeleteElements { set, keys }));
         }
         tables::apply(&self.nftables, family, table, &changes).await.map(|()| count)
     }

@@ -196,3 +196,31 @@ fn concurrent_transactions_do_not_interleave() {
     });
     assert_eq!(list(&namespace).matches("table ip coracle-").count(), 16);
 }
+
+/// The kernel reports each rejected message, and drops the reports that the socket cannot hold.
+#[test]
+fn reports_the_first_of_many_errors_and_goes_on() {
+    Namespace::new().block_on(async || {
+        let kernel = Kernel::new().expect("netlink");
+        let missing: Vec<Change> = (0..5000).map(|i| Change::DeleteChain(format!("c{i}"))).collect();
+        let error = kernel.apply(Family::Ip, NAME, &missing).await.expect_err("no such chains").chain();
+        assert!(error.ends_with("No such file or directory (os error 2): chain c0"), "{error}");
+
+        kernel.apply(Family::Ip, NAME, &[Change::ReplaceTable]).await.expect("applied");
+        assert_eq!(kernel.tables(Family::Ip).await.expect("listed"), [NAME]);
+    });
+}
+
+#[test]
+fn ranges_may_touch_and_reach_the_highest_key() {
+    let namespace = Namespace::new();
+    let mut parts = Parts::default();
+    parts.set("ports", Set::plain(vec![Type::Port]).of_ranges());
+    for (first, last) in [(1, 255), (256, 256), (60_000, u16::MAX)] {
+        parts.element("ports", vec![Value::PortRange(first, last)], None);
+    }
+
+    apply(&namespace, Family::Ip, [vec![Change::ReplaceTable], parts.changes_from_empty()].concat()).expect("applied");
+    let text = list(&namespace);
+    assert!(text.contains("elements = { 1-255, 256, 60000-65535 }"), "{text}");
+}

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_cri::{PodNetwork, PodNetworkRequest, PortMapping, Protocol};
-use coracle_host_net::lab::Namespace;
+use coracle_host_net::lab::{self, Namespace};
 use coracle_host_net::{HostNet, Kernel};
 use coracle_network::{Config, Network, Proto, reset};
 use coracle_testkit::wait_for_async;
@@ -30,7 +30,7 @@ impl Fixture {
                 std::fs::write(format!("/proc/sys/net/ipv4/{key}"), value).expect("a sysctl");
             }
         });
-        host.block_on(async move || uplink(&path).await);
+        host.block_on(async move || uplink(&path));
         Fixture { host, outside, dir: TempDir::new().expect("temp dir") }
     }
 
@@ -55,21 +55,9 @@ impl Fixture {
 }
 
 /// A veth stands in for the host's Ethernet interface.
-async fn uplink(outside: &std::path::Path) {
-    use nlink::netlink::{Connection, Route};
-    let host = Connection::<Route>::new().expect("netlink");
-    let veth = nlink::netlink::link::VethLink::new("uplink", "uplink").mtu(1400);
-    let peer_netns = std::fs::File::open(outside).expect("a namespace");
-    host.add_link(veth.peer_netns_fd(&peer_netns)).await.expect("a veth");
-    let far = Connection::<Route>::new_in(outside).expect("netlink");
-    for (side, address) in [(&host, HOST), (&far, OUTSIDE)] {
-        let address: Ipv4Addr = address.parse().expect("an address");
-        side.set_link_up("lo").await.expect("lo up");
-        side.add_address(nlink::Ipv4Address::new("uplink", address, 24)).await.expect("an address");
-        side.set_link_up("uplink").await.expect("uplink up");
-    }
-    let default = nlink::Ipv4Route::new(Ipv4Addr::UNSPECIFIED, 0).gateway(OUTSIDE.parse().expect("an address"));
-    host.add_route(default).await.expect("a default route");
+fn uplink(outside: &std::path::Path) {
+    lab::add_uplink(outside, 1400, HOST, OUTSIDE);
+    lab::ip(&format!("route add default via {OUTSIDE}"));
 }
 
 fn request(name: &str, netns: &Namespace, port_mappings: Vec<PortMapping>) -> PodNetworkRequest {
@@ -199,15 +187,9 @@ fn pods_do_not_reach_the_loopback_of_the_host() {
         let listener = std::net::TcpListener::bind("127.0.0.1:99").expect("the port is free");
         std::thread::spawn(move || listener.incoming().for_each(drop));
     });
-    let path = a.path().to_owned();
-    a.block_on(async move || {
-        // As a pod with CAP_NET_ADMIN could: route 127.0.0.1 to the gateway.
-        use nlink::netlink::{Connection, Route};
-        let route = Connection::<Route>::new_in(path.as_path()).expect("netlink");
-        route.del_address_v4("lo", Ipv4Addr::LOCALHOST, 8).await.expect("no address on lo");
-        let through_host = nlink::Ipv4Route::new(Ipv4Addr::new(127, 0, 0, 1), 32).gateway(Ipv4Addr::new(10, 244, 0, 1));
-        route.replace_route(through_host).await.expect("a route");
-    });
+    // As a pod with CAP_NET_ADMIN could: route 127.0.0.1 to the gateway.
+    lab::ip_in(a.path(), "address del 127.0.0.1/8 dev lo");
+    lab::ip_in(a.path(), "route replace 127.0.0.1/32 via 10.244.0.1");
     a.run(|| std::fs::write("/proc/sys/net/ipv4/conf/eth0/route_localnet", "1").expect("a sysctl"));
     assert_eq!(a.call_tcp("127.0.0.1:99"), "TimedOut");
 }

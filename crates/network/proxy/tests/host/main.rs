@@ -11,7 +11,7 @@ use coracle_api_types::k8s_openapi::api::core::v1::Service;
 use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_cri::{PodNetwork, PodNetworkRequest};
 use coracle_host_net::Kernel;
-use coracle_host_net::lab::Namespace;
+use coracle_host_net::lab::{self, Namespace};
 use coracle_json::{Value, json};
 use coracle_network::Network;
 use coracle_proxy::{Config, Mode, Rules};
@@ -34,7 +34,7 @@ impl Fixture {
         let requests: Vec<PodNetworkRequest> = pods.iter().enumerate().map(|(i, pod)| request(i, pod)).collect();
         let path = outside.path().to_owned();
         host.block_on(async move || {
-            uplink(&path).await;
+            uplink(&path);
             let config = coracle_network::Config {
                 pod_cidrs: cidrs(&["10.244.0.0/24", "fd00:10:244::/64"]),
                 service_cidrs: cidrs(&["10.96.0.0/12", "fd00:10:96::/112"]),
@@ -140,24 +140,11 @@ fn request(i: usize, pod: &Namespace) -> PodNetworkRequest {
     }
 }
 
-async fn uplink(outside: &Path) {
-    use nlink::netlink::{Connection, Route};
-    let host = Connection::<Route>::new().expect("netlink");
-    let peer_netns = std::fs::File::open(outside).expect("a namespace");
-    let veth = nlink::netlink::link::VethLink::new("uplink", "uplink").peer_netns_fd(&peer_netns);
-    host.add_link(veth).await.expect("a veth");
-    let far = Connection::<Route>::new_in(outside).expect("netlink");
-    for (side, address) in [(&host, HOST), (&far, OUTSIDE)] {
-        let address: Ipv4Addr = address.parse().expect("an address");
-        side.set_link_up("lo").await.expect("lo up");
-        side.add_address(nlink::Ipv4Address::new("uplink", address, 24)).await.expect("an address");
-        side.set_link_up("uplink").await.expect("uplink up");
-    }
+fn uplink(outside: &Path) {
+    lab::add_uplink(outside, 1500, HOST, OUTSIDE);
+    lab::ip_in(outside, &format!("route add 203.0.113.0/24 via {HOST}"));
     // The host needs a route too: iptables filters only packets that it can route.
-    for (side, gateway) in [(&far, HOST), (&host, OUTSIDE)] {
-        let to_external_ip = nlink::Ipv4Route::new(Ipv4Addr::new(203, 0, 113, 0), 24);
-        side.add_route(to_external_ip.gateway(gateway.parse().expect("an address"))).await.expect("a route");
-    }
+    lab::ip(&format!("route add 203.0.113.0/24 via {OUTSIDE}"));
 }
 
 fn strings(items: &[&str]) -> BTreeSet<String> {

@@ -3,7 +3,7 @@
 //! Source: `linux/netfilter/nf_tables.h`, `nf_tables_compat.h`, `xt_conntrack.h`.
 
 use super::plan::Action;
-use crate::kernel::wire::{attribute, attributes};
+use crate::netlink::wire::{attribute, attributes, number, text, value_in};
 
 const PROTOCOLS: [u8; 2] = [6, 17];
 /// The bit of `new` in `ct state`, and in the state mask of the `conntrack` match.
@@ -39,11 +39,11 @@ pub(super) fn classify(expressions: &[u8], interface: Option<&str>) -> Classifie
             "counter" | "log" => {}
             name @ ("meta" | "payload" | "ct") => loaded = load(name, data),
             "bitwise" => {
-                let keeps_new = value(data, 4).first_chunk().is_some_and(|mask| has_new(u32::from_ne_bytes(*mask)));
+                let keeps_new = value_in(data, 4).first_chunk().is_some_and(|mask| has_new(u32::from_ne_bytes(*mask)));
                 loaded = if let Loaded::State(_) = loaded { Loaded::State(keeps_new) } else { Loaded::Other };
             }
             "cmp" => {
-                let (equal, operand) = (number(data, 2) == Some(0), value(data, 3));
+                let (equal, operand) = (number(data, 2) == Some(0), value_in(data, 3));
                 let is_ours = interface.is_some_and(|interface| matches_name(operand, interface));
                 rule.names_interface |= matches!(loaded, Loaded::InterfaceName) && equal && is_ours;
                 catch_all &= match loaded {
@@ -120,18 +120,4 @@ fn matches_name(operand: &[u8], interface: &str) -> bool {
         Some(end) => operand[..end] == *interface.as_bytes(),
         None => interface.as_bytes().starts_with(operand),
     }
-}
-
-fn number(data: &[u8], kind: u16) -> Option<u32> {
-    attribute(data, kind)?.first_chunk().copied().map(u32::from_be_bytes)
-}
-
-fn text(data: &[u8], kind: u16) -> String {
-    let bytes = attribute(data, kind).unwrap_or_default();
-    String::from_utf8_lossy(bytes.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
-}
-
-/// The `NFTA_DATA_VALUE` in a nested attribute.
-fn value(data: &[u8], kind: u16) -> &[u8] {
-    attribute(data, kind).and_then(|nested| attribute(nested, 1)).unwrap_or_default()
 }

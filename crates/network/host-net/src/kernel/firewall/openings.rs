@@ -1,15 +1,14 @@
 //! Accepts traffic between nodes, which no interface of ours identifies, in chains that drop by default.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
-use coracle_nft::{Family, MARK_SERVED};
+use coracle_nft::{Family, Field, MARK_SERVED, Proto};
+use nix::libc::{NFT_META_L4PROTO, NFT_META_MARK, NFT_META_NFPROTO};
 
 use super::plan::{Chains, Hook, Side, first_drop};
 use crate::Opening;
-use crate::kernel::wire::Attrs;
-
-const REGISTER: u32 = 1;
+use crate::kernel::expr;
+use crate::netlink::{Exprs, wire};
 
 /// One rule: an opening, for received or for sent packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,33 +88,25 @@ impl Accept {
         }
     }
 
-    /// The matches as nftables expressions. Source: `linux/netfilter/nf_tables.h`.
-    pub(super) fn nft_matches(self, family: Option<Family>) -> Vec<(&'static str, Attrs)> {
-        const NFPROTO: u32 = 15;
-        const L4PROTO: u32 = 16;
-        const NETWORK_HEADER: u32 = 1;
-        const TRANSPORT_HEADER: u32 = 2;
-        let port = |protocol: u8, port: u16| {
-            vec![meta(L4PROTO), equal(&[protocol]), payload(TRANSPORT_HEADER, 2, 2), equal(&port.to_be_bytes())]
-        };
+    /// The matches as nftables expressions.
+    pub(super) fn nft_matches(self, family: Option<Family>) -> Exprs {
+        let protocol = |number: u8| Exprs::new().meta(NFT_META_L4PROTO).equals(&[number]);
+        let port = |of: Proto, port: u16| protocol(of.number()).destination_port().equals(&port.to_be_bytes());
         let net = match self.opening {
-            Opening::Udp(number) => return port(17, number),
-            Opening::Tcp(number) => return port(6, number),
-            Opening::Protocol(number) => return vec![meta(L4PROTO), equal(&[number])],
+            Opening::Udp(number) => return port(Proto::Udp, number),
+            Opening::Tcp(number) => return port(Proto::Tcp, number),
+            Opening::Protocol(number) => return protocol(number),
             Opening::Network(net) | Opening::Pods(net) => net,
         };
-        let (nfproto, source, length) = if net.addr().is_ipv4() { (2, 12, 4) } else { (10, 8, 16) };
-        let mut matches = if family.is_none() { vec![meta(NFPROTO), equal(&[nfproto])] } else { Vec::new() };
-        let offset = if self.side == Side::In { source } else { source + length };
-        matches.extend([
-            payload(NETWORK_HEADER, offset, length),
-            mask(&octets(net.netmask())),
-            equal(&octets(net.network())),
-        ]);
-        if self.needs_mark() {
-            matches.extend(nft_mark());
+
+        let mut matches = Exprs::new();
+        if family.is_none() {
+            matches = matches.meta(NFT_META_NFPROTO).equals(&[wire::family_of(net.addr())]);
         }
-        matches
+        let field = if self.side == Side::In { Field::Source } else { Field::Destination };
+        matches = expr::load(matches, Family::of(net.addr()), &[field]);
+        matches = matches.mask(&wire::octets(net.netmask())).equals(&wire::octets(net.network()));
+        if self.needs_mark() { nft_mark(matches) } else { matches }
     }
 }
 
@@ -124,36 +115,7 @@ pub(super) fn iptables_mark() -> String {
     format!("-m mark --mark {MARK_SERVED:#x}/{MARK_SERVED:#x}")
 }
 
-/// The same as nftables expressions.
-pub(super) fn nft_mark() -> [(&'static str, Attrs); 3] {
-    const MARK: u32 = 3;
-    [meta(MARK), mask(&MARK_SERVED.to_ne_bytes()), equal(&MARK_SERVED.to_ne_bytes())]
-}
-
-fn mask(bits: &[u8]) -> (&'static str, Attrs) {
-    let registers = Attrs::new().number(1, REGISTER).number(2, REGISTER).number(3, bits.len() as u32);
-    ("bitwise", registers.nest(4, value(bits)).nest(5, value(&vec![0; bits.len()])))
-}
-
-fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().to_vec(),
-        IpAddr::V6(address) => address.octets().to_vec(),
-    }
-}
-
-fn meta(key: u32) -> (&'static str, Attrs) {
-    ("meta", Attrs::new().number(1, REGISTER).number(2, key))
-}
-
-fn payload(base: u32, offset: u32, length: u32) -> (&'static str, Attrs) {
-    ("payload", Attrs::new().number(1, REGISTER).number(2, base).number(3, offset).number(4, length))
-}
-
-fn equal(bytes: &[u8]) -> (&'static str, Attrs) {
-    ("cmp", Attrs::new().number(1, REGISTER).number(2, 0).nest(3, value(bytes)))
-}
-
-fn value(bytes: &[u8]) -> Attrs {
-    Attrs::new().bytes(1, bytes)
+/// Appends the same as nftables expressions.
+pub(super) fn nft_mark(matches: Exprs) -> Exprs {
+    matches.meta(NFT_META_MARK).mask(&MARK_SERVED.to_ne_bytes()).equals(&MARK_SERVED.to_ne_bytes())
 }

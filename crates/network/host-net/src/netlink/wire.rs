@@ -1,12 +1,12 @@
-//! Encodes and decodes netlink attributes for the few messages that the library does not support. Source:
-//! `linux/nf_tables.h`.
+//! Encodes and decodes netlink attributes. Numbers are big-endian, as nftables has them.
 
 use std::net::{IpAddr, SocketAddr};
 
-use coracle_nft::Verdict;
+use coracle_nft::{Family, Verdict};
+use netlink_bindings::utils::{IterableChunks, NLA_F_NESTED};
+use nix::libc;
 
-/// `NLA_F_NESTED`.
-const NESTED: u16 = 0x8000;
+const NFTA_DATA_VALUE: u16 = 1;
 
 /// Attributes of one message or nest, encoded.
 #[derive(Default)]
@@ -18,7 +18,7 @@ impl Attrs {
     }
 
     pub(crate) fn bytes(mut self, kind: u16, payload: &[u8]) -> Attrs {
-        // The length has 16 bits. Callers split long lists of elements first (see `tables`).
+        // The length has 16 bits. The socket refuses a message that is too long for it.
         let length = u16::try_from(payload.len() + 4).unwrap_or(u16::MAX);
         self.0.extend_from_slice(&length.to_ne_bytes());
         self.0.extend_from_slice(&kind.to_ne_bytes());
@@ -38,7 +38,7 @@ impl Attrs {
     }
 
     pub(crate) fn nest(self, kind: u16, inner: Attrs) -> Attrs {
-        self.bytes(kind | NESTED, &inner.0)
+        self.bytes(kind | NLA_F_NESTED, &inner.0)
     }
 
     pub(crate) fn finish(self) -> Vec<u8> {
@@ -47,19 +47,45 @@ impl Attrs {
 }
 
 /// Iterates over the types and payloads of encoded attributes, up to the first malformed one.
-pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    std::iter::from_fn(move || {
-        let [a, b, c, d] = *bytes.first_chunk()?;
-        let length = usize::from(u16::from_ne_bytes([a, b]));
-        let payload = bytes.get(4..length)?;
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((u16::from_ne_bytes([c, d]) & !NESTED, payload))
-    })
+pub(crate) fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    IterableChunks::new(bytes).map(|(header, payload)| (header.r#type, payload))
 }
 
 /// Returns the payload of the first attribute of the type.
 pub(crate) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(other, _)| *other == kind).map(|(_, payload)| payload)
+}
+
+pub(crate) fn number(bytes: &[u8], kind: u16) -> Option<u32> {
+    attribute(bytes, kind)?.first_chunk().copied().map(u32::from_be_bytes)
+}
+
+/// Returns the text of an attribute, which is empty if it is missing.
+pub(crate) fn text(bytes: &[u8], kind: u16) -> String {
+    until_nul(attribute(bytes, kind).unwrap_or_default())
+}
+
+pub(super) fn until_nul(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
+}
+
+/// Encodes a constant of nftables.
+pub(crate) fn value(bytes: &[u8]) -> Attrs {
+    Attrs::new().bytes(NFTA_DATA_VALUE, bytes)
+}
+
+/// Returns the constant in a nested attribute.
+pub(crate) fn value_in(bytes: &[u8], kind: u16) -> &[u8] {
+    attribute(bytes, kind).and_then(|nested| attribute(nested, NFTA_DATA_VALUE)).unwrap_or_default()
+}
+
+/// Returns the `AF_*`, which is also the `NFPROTO_*`.
+pub(crate) fn family(family: Family) -> u8 {
+    (if family == Family::Ip { libc::AF_INET } else { libc::AF_INET6 }) as u8
+}
+
+pub(crate) fn family_of(address: IpAddr) -> u8 {
+    family(Family::of(address))
 }
 
 pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
@@ -74,7 +100,7 @@ pub(crate) fn socket(socket: SocketAddr) -> Attrs {
     let mut bytes = octets(socket.ip());
     bytes.extend(socket.port().to_be_bytes());
     bytes.extend([0, 0]);
-    Attrs::new().bytes(1, &bytes)
+    value(&bytes)
 }
 
 /// `NFTA_DATA_VERDICT` with its code and chain.
