@@ -29,8 +29,10 @@ pub fn check(data_dir: &DataDir, keep: Keep) -> Result<()> {
         let is_a_copy = load_settings(data_dir).is_ok_and(|settings| is_copy(data_dir, &settings));
         return if is_a_copy { Ok(()) } else { host_resources::check_volumes_unused(data_dir, &instance) };
     }
+
+    // The directory stays after `node rm` of the last node.
     anyhow::ensure!(
-        !data_dir.local_nodes().exists(),
+        !plan::has_entries(&data_dir.local_nodes()),
         "nothing was removed: the nodes of `up --nodes` have volumes of their own, which only --keep-data keeps"
     );
     Ok(())

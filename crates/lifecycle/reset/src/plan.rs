@@ -193,7 +193,7 @@ fn cluster_of(location: &str) -> Option<&str> {
     location.strip_suffix(".backup")?.rsplit('.').nth(2)?.rsplit('-').next()
 }
 
-fn has_entries(dir: &Path) -> bool {
+pub(crate) fn has_entries(dir: &Path) -> bool {
     dir.read_dir().is_ok_and(|mut entries| entries.next().is_some())
 }
 

@@ -113,3 +113,13 @@ fn the_disks_of_kept_volumes_are_remembered() -> Result<()> {
     assert!(!dir.0.path().exists());
     Ok(())
 }
+
+#[test]
+fn volumes_can_be_kept_once_the_last_local_node_is_removed() -> Result<()> {
+    let dir = Dir(tempfile::tempdir()?);
+    dir.write(&["local-nodes/a/local-node.json"])?;
+    assert!(crate::check(&dir.data_dir(), Keep::Volumes).is_err());
+
+    remove_all(&dir.0.path().join("local-nodes/a"))?;
+    crate::check(&dir.data_dir(), Keep::Volumes)
+}
