@@ -1,52 +1,18 @@
-//! The commands of a sequence. Each tells the model which files it marks, and which may go.
+//! The commands of a sequence. Each tells the model which files it marks and which may go, and checks its own effect.
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use coracle_testkit::try_wait_for;
 
-use super::world::{Cluster, Holder, World};
+use super::world::{Attempt, Cluster, Holder, World};
 
 const WAIT_MAX: Duration = Duration::from_secs(180);
 /// How long a backup or a restore runs before it is killed.
 const TRANSFER_MILLIS_MAX: usize = 800;
 const UPGRADE_MILLIS_MAX: usize = 8000;
 
-pub struct Command {
-    pub name: &'static str,
-    pub weight: usize,
-    pub is_possible: fn(&Cluster) -> bool,
-    pub run: fn(&mut World, usize) -> Result<()>,
-}
-
-macro_rules! commands {
-    ($($run:ident: $weight:literal if $is_possible:expr;)*) => {
-        &[$(Command { name: stringify!($run), weight: $weight, is_possible: $is_possible, run: $run }),*]
-    };
-}
-
-pub const ALL: &[Command] = commands! {
-    up: 5 if |it| it.process.is_none();
-    kill: 1 if |it| it.process.is_some();
-    write_file: 3 if |_| true;
-    create_pod: 6 if |it| it.process.is_some() && it.namespaces.is_empty();
-    backup: 6 if |it| it.process.is_some() && !it.namespaces.is_empty() && it.saved.is_empty();
-    move_clone: 3 if |it| it.process.is_some() && !it.namespaces.is_empty() && !it.has_moved;
-    delete_pod: 3 if |it| it.process.is_some() && !it.namespaces.is_empty();
-    restore: 20 if |it| it.process.is_some() && it.namespaces.is_empty() && !it.saved.is_empty();
-    run: 3 if |_| true;
-    run_and_remove: 3 if |it| !volume_names(it).is_empty();
-    copy: 2 if |it| !it.containers.is_empty();
-    remove: 3 if |it| !it.containers.is_empty();
-    prune: 2 if |it| it.has_image;
-    upgrade: 2 if |it| it.process.is_some();
-    dry_run: 1 if |it| it.has_image;
-    reset: 1 if |it| it.has_image;
-    reset_keeping_volumes: 1 if |it| it.has_image;
-    reset_twice_by_context: 1 if |it| it.is_current;
-};
-
-fn up(world: &mut World, index: usize) -> Result<()> {
+pub fn up(world: &mut World, index: usize) -> Result<()> {
     load_image(world, index)?;
     let arguments = format!(
         "up --data-dir data-{index} --listen 127.0.0.1:744{index} --nodes 1 --pod-cidr 10.10{index}.0.0/24 \
@@ -65,11 +31,11 @@ fn up(world: &mut World, index: usize) -> Result<()> {
     Ok(())
 }
 
-fn kill(world: &mut World, index: usize) -> Result<()> {
+pub fn kill(world: &mut World, index: usize) -> Result<()> {
     world.clusters[index].process.take().map_or(Ok(()), |mut process| process.stop("KILL").map(drop))
 }
 
-fn write_file(world: &mut World, index: usize) -> Result<()> {
+pub fn write_file(world: &mut World, index: usize) -> Result<()> {
     let dirs = [
         "audit",
         "backups",
@@ -86,7 +52,7 @@ fn write_file(world: &mut World, index: usize) -> Result<()> {
     world.write_users_file(index, &format!("data-{index}/{dir}"))
 }
 
-fn create_pod(world: &mut World, index: usize) -> Result<()> {
+pub fn create_pod(world: &mut World, index: usize) -> Result<()> {
     let id = world.next_id();
     world.sh(index, &format!("$K create namespace n{id}"))?;
     try_wait_for("the service account", WAIT_MAX, || world.sh(index, &format!("$K -n n{id} get sa default")))?;
@@ -113,8 +79,7 @@ fn mark_pod(world: &mut World, index: usize, id: usize) -> Result<()> {
 }
 
 /// Clones the PVC, moves the clone to a new node, and drains that. Each command is killed, and perhaps one of the nodes.
-fn move_clone(world: &mut World, index: usize) -> Result<()> {
-    world.clusters[index].has_moved = true;
+pub fn move_clone(world: &mut World, index: usize) -> Result<()> {
     let id = world.clusters[index].namespaces[0];
     world.sh(index, &format!("$K -n n{id} create --validate=false -f - <<END\n{}END", include_str!("clone.yaml")))?;
     world.sh(index, &format!("$K -n n{id} wait pvc/clone --for=jsonpath='{{.status.phase}}'=Bound --timeout=180s"))?;
@@ -146,7 +111,7 @@ fn move_clone(world: &mut World, index: usize) -> Result<()> {
     try_wait_for("the PV's deletion", WAIT_MAX, || world.sh(index, "test $($K get pv -o name | wc -l) = 1")).map(drop)
 }
 
-fn delete_pod(world: &mut World, index: usize) -> Result<()> {
+pub fn delete_pod(world: &mut World, index: usize) -> Result<()> {
     let id = world.clusters[index].namespaces.remove(0);
     for (object, holder) in [("pod/db", Holder::EmptyDir(id)), ("pvc/data", Holder::Claim(id))] {
         let marks = world.release(index, |other| other == holder);
@@ -158,7 +123,7 @@ fn delete_pod(world: &mut World, index: usize) -> Result<()> {
 }
 
 /// A backup that the user asks for is the user's, even beside the automatic ones.
-fn backup(world: &mut World, index: usize) -> Result<()> {
+pub fn backup(world: &mut World, index: usize) -> Result<()> {
     let file = format!("data-{index}/backups/manual-{}.backup", world.next_id());
     let id = world.clusters[index].namespaces[0];
     world.sh(index, &format!("$K -n n{id} wait --for=condition=Ready pod/db --timeout=180s"))?;
@@ -171,7 +136,7 @@ fn backup(world: &mut World, index: usize) -> Result<()> {
     world.mark(index, Holder::User, &file)
 }
 
-fn restore(world: &mut World, index: usize) -> Result<()> {
+pub fn restore(world: &mut World, index: usize) -> Result<()> {
     let (id, file) = world.clusters[index].saved.remove(0);
     let command = format!("$C restore $D {file} --namespace n{id}");
     world.interrupt(index, &command, TRANSFER_MILLIS_MAX)?;
@@ -181,7 +146,7 @@ fn restore(world: &mut World, index: usize) -> Result<()> {
     mark_pod(world, index, id)
 }
 
-fn run(world: &mut World, index: usize) -> Result<()> {
+pub fn run(world: &mut World, index: usize) -> Result<()> {
     load_image(world, index)?;
     let id = world.next_id();
     let mounts = format!("-v /anonymous -v v{id}:/named -v $HOME/home:/host");
@@ -196,34 +161,72 @@ fn run(world: &mut World, index: usize) -> Result<()> {
     world.mark(index, Holder::User, &format!("home/host-{id}"))
 }
 
-fn run_and_remove(world: &mut World, index: usize) -> Result<()> {
+pub fn run_and_remove(world: &mut World, index: usize) -> Result<()> {
     load_image(world, index)?;
-    let mounts: Vec<_> = volume_names(&world.clusters[index]).iter().map(|name| format!("-v {name}:/{name}")).collect();
-    world
-        .sh(index, &format!("$C run $D --rm --network none {} -v $HOME/home:/host busybox:1 true", mounts.join(" ")))
-        .map(drop)
+    let names = volume_names(&world.clusters[index]);
+    let mounts = Vec::from_iter(names.iter().map(|name| format!("-v {name}:/volumes/{name}"))).join(" ");
+    let command = format!("$C run $D --rm --network none {mounts} -v $HOME/home:/host busybox:1");
+
+    let files = world.sh(index, &format!("{command} sh -c 'ls /volumes/*/*'"))?;
+    ensure!(files.lines().count() == names.len(), "the volumes {names:?} hold:\n{files}");
+    Ok(())
 }
 
 /// Copies a directory's contents to a new one, beside a file of the same name as theirs.
-fn copy(world: &mut World, index: usize) -> Result<()> {
+pub fn copy(world: &mut World, index: usize) -> Result<()> {
     let id = world.pick(&world.clusters[index].containers.clone());
     let dir = format!("home/copy-{}", world.next_id());
     world.sh(index, &format!("mkdir {dir}; echo mine >{dir}/named-{id}"))?;
     world.mark(index, Holder::User, &format!("{dir}/named-{id}"))?;
-    world.destroy(index, &format!("$C cp $D c{id}:/named/. {dir}/new"), |_| false)?;
+
+    let command = format!("$C cp $D c{id}:/named/. {dir}/new");
+    world.maybe_interrupt(index, &command)?;
+    world.sh(index, &format!("{command}; grep -x named {dir}/new/named-{id}"))?;
     world.mark(index, Holder::User, &format!("{dir}/new/named-{id}"))
 }
 
-fn remove(world: &mut World, index: usize) -> Result<()> {
-    let position = world.random(world.clusters[index].containers.len());
-    let id = world.clusters[index].containers.remove(position);
-    let flag = world.pick(&["", "-v"]);
-    let goes = |holder| holder == Holder::WritableLayer(id) || (flag == "-v" && holder == Holder::AnonymousVolume(id));
-    world.destroy(index, &format!("$C rm $D {flag} c{id}"), goes).map(drop)
+pub fn remove(world: &mut World, index: usize) -> Result<()> {
+    remove_with(world, index, "", Attempt::Whole)
 }
 
-fn prune(world: &mut World, index: usize) -> Result<()> {
+pub fn remove_with_volumes(world: &mut World, index: usize) -> Result<()> {
+    remove_with(world, index, "-v", Attempt::Whole)
+}
+
+pub fn interrupt_remove(world: &mut World, index: usize) -> Result<()> {
+    let flag = world.pick(&["", "-v"]);
+    remove_with(world, index, flag, Attempt::Killed)
+}
+
+fn remove_with(world: &mut World, index: usize, flag: &str, attempt: Attempt) -> Result<()> {
+    let position = world.random(world.clusters[index].containers.len());
+    let id = world.clusters[index].containers.remove(position);
+    let goes = |holder| holder == Holder::WritableLayer(id) || (flag == "-v" && holder == Holder::AnonymousVolume(id));
+    world.destroy(index, &format!("$C rm $D {flag} c{id}"), attempt, goes).map(drop)
+}
+
+pub fn prune_containers(world: &mut World, index: usize) -> Result<()> {
+    prune_with(world, index, "container prune", Attempt::Whole)
+}
+
+pub fn prune_system(world: &mut World, index: usize) -> Result<()> {
+    prune_with(world, index, "system prune", Attempt::Whole)
+}
+
+pub fn prune_volumes(world: &mut World, index: usize) -> Result<()> {
+    prune_with(world, index, "volume prune", Attempt::Whole)
+}
+
+pub fn prune_all_volumes(world: &mut World, index: usize) -> Result<()> {
+    prune_with(world, index, "volume prune -a", Attempt::Whole)
+}
+
+pub fn interrupt_prune(world: &mut World, index: usize) -> Result<()> {
     let command = world.pick(&["container prune", "system prune", "volume prune", "volume prune -a"]);
+    prune_with(world, index, command, Attempt::Killed)
+}
+
+fn prune_with(world: &mut World, index: usize, command: &str, attempt: Attempt) -> Result<()> {
     let of_volumes = command.starts_with("volume");
     let in_use = world.clusters[index].containers.clone();
     world.clusters[index].containers.retain(|_| of_volumes);
@@ -234,13 +237,25 @@ fn prune(world: &mut World, index: usize) -> Result<()> {
         Holder::NamedVolume(id) => command.ends_with("-a") && !in_use.contains(&id),
         _ => false,
     };
-    world.destroy(index, &format!("$C {command} -f $D"), goes).map(drop)
+    world.destroy(index, &format!("$C {command} -f $D"), attempt, goes).map(drop)
 }
 
-/// Upgrades to a broken binary or a good one, or rolls that back. The command or the node may be killed on the way.
-fn upgrade(world: &mut World, index: usize) -> Result<()> {
-    let is_upgraded = world.sh(index, &format!("test -e data-{index}/node/upgrade/previous")).is_ok();
-    let target = world.pick(&["broken", if is_upgraded { "--rollback" } else { "new" }]);
+pub fn upgrade(world: &mut World, index: usize) -> Result<()> {
+    world.clusters[index].is_upgraded = true;
+    upgrade_with(world, index, "new")
+}
+
+pub fn upgrade_to_broken(world: &mut World, index: usize) -> Result<()> {
+    upgrade_with(world, index, "broken")
+}
+
+pub fn roll_back(world: &mut World, index: usize) -> Result<()> {
+    world.clusters[index].is_upgraded = false;
+    upgrade_with(world, index, "--rollback")
+}
+
+/// The command is killed on the way, and perhaps the node.
+fn upgrade_with(world: &mut World, index: usize, target: &str) -> Result<()> {
     let command = format!("$C upgrade $D {target}");
 
     let millis = 1 + world.random(UPGRADE_MILLIS_MAX);
@@ -265,8 +280,12 @@ fn upgrade(world: &mut World, index: usize) -> Result<()> {
     Ok(())
 }
 
-fn dry_run(world: &mut World, index: usize) -> Result<()> {
-    world.sh(index, "$C reset $D --yes --dry-run").map(drop)
+pub fn dry_run(world: &mut World, index: usize) -> Result<()> {
+    let listed = world.sh(index, "$C reset $D --yes --dry-run")?;
+    for name in volume_names(&world.clusters[index]) {
+        ensure!(listed.contains(&format!("volumes/{name}")), "the volume {name} is not listed:\n{listed}");
+    }
+    Ok(())
 }
 
 pub fn reset(world: &mut World, index: usize) -> Result<()> {
@@ -274,13 +293,13 @@ pub fn reset(world: &mut World, index: usize) -> Result<()> {
     reset_with(world, index, "$D", |_| true)
 }
 
-fn reset_keeping_volumes(world: &mut World, index: usize) -> Result<()> {
+pub fn reset_keeping_volumes(world: &mut World, index: usize) -> Result<()> {
     reset_with(world, index, "$D --keep-volumes", |holder| {
         matches!(holder, Holder::EmptyDir(_) | Holder::WritableLayer(_))
     })
 }
 
-fn reset_twice_by_context(world: &mut World, index: usize) -> Result<()> {
+pub fn reset_twice_by_context(world: &mut World, index: usize) -> Result<()> {
     // A running cluster would refuse anyway.
     kill(world, 1 - index)?;
     let context = format!("--context {}", world.sh(index, "$C kubectl config current-context")?.trim());
@@ -294,11 +313,16 @@ fn reset_twice_by_context(world: &mut World, index: usize) -> Result<()> {
 
 fn reset_with(world: &mut World, index: usize, flags: &str, goes: fn(Holder) -> bool) -> Result<()> {
     kill(world, index)?;
-    for mark in world.destroy(index, &format!("$C reset --yes {flags}"), goes)? {
-        world.sh(index, &format!("test ! -e {}", mark.path))?;
-    }
+    let attempt = world.pick(&[Attempt::Whole, Attempt::Killed]);
+    let released = world.destroy(index, &format!("$C reset --yes {flags}"), attempt, goes)?;
+
+    // Unlike `rm`, a second reset finishes the work of a killed one.
+    world.check_gone(&released)?;
+
+    // The next cluster has an upgrade ahead of it again.
+    world.sh(index, &format!("ln -f old bin-{index}/coracle"))?;
     let marks = std::mem::take(&mut world.clusters[index].marks);
-    world.clusters[index] = Cluster { marks, has_moved: world.clusters[index].has_moved, ..Cluster::default() };
+    world.clusters[index] = Cluster { marks, ..Cluster::default() };
     Ok(())
 }
 

@@ -1,50 +1,83 @@
-//! Runs random sequences of commands, some of them killed, on two clusters of one machine. After each command, every marked
+//! Runs commands in a random order, some of them killed, on two clusters of one machine. After each command, every marked
 //! file must be intact unless the [model](world) allows its loss.
 //!
-//! `CORACLE_SEEDS=17..18` replays a sequence, and a wider range searches for more. To cover another command, add it to
-//! [`commands::ALL`]. `CORACLE_COMMANDS=up,upgrade,upgrade` runs those commands on one cluster instead.
+//! Whatever the seed, a test runs each command of its group in [`table`], and fails if one has no effect.
+//!
+//! | Variable | Meaning |
+//! | --- | --- |
+//! | `CORACLE_SEEDS=17..18` | Replays a sequence. A wider range searches for more |
+//! | `CORACLE_SEEDS=fresh` | Draws a seed, and prints it |
+//! | `CORACLE_COMMANDS=upgrade,reset` | Gives the ignored test only these commands, in this order |
 
 mod commands;
+mod sequence;
+mod table;
 mod world;
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::ops::Range;
 
 use anyhow::{Context as _, Result};
 use coracle_testkit::Lab;
 
+use self::table::Command;
 use self::world::World;
 
-const STEPS: usize = 60;
+/// Fixed, so that a run in CI depends only on the commit.
+const SEEDS: &str = "0..1";
 
 #[test]
-fn no_sequence_of_commands_loses_a_file() -> Result<()> {
-    let range = std::env::var("CORACLE_SEEDS").unwrap_or_else(|_| "0..2".to_owned());
-    let (first, end) = range.split_once("..").context("CORACLE_SEEDS is FIRST..END")?;
-    for seed in first.parse::<u64>()?..end.parse()? {
-        run(seed).with_context(|| format!("replay it with CORACLE_SEEDS={seed}..{}", seed + 1))?;
+fn container_commands_lose_no_file() -> Result<()> {
+    run(SEEDS, |world| world.shuffled(table::CONTAINERS))
+}
+
+#[test]
+fn backups_and_moves_lose_no_file() -> Result<()> {
+    run(SEEDS, |world| world.shuffled(table::PODS))
+}
+
+#[test]
+fn upgrades_lose_no_file() -> Result<()> {
+    run(SEEDS, |world| world.shuffled(table::UPGRADES))
+}
+
+#[test]
+fn resets_lose_no_file() -> Result<()> {
+    run(SEEDS, |world| world.shuffled(table::RESETS))
+}
+
+#[test]
+#[ignore = "it takes long, and tries a new sequence each time"]
+fn all_commands_together_lose_no_file() -> Result<()> {
+    let Ok(names) = std::env::var("CORACLE_COMMANDS") else {
+        return run("fresh", |world| world.shuffled(table::all()));
+    };
+
+    let goals = names.split(',').map(table::find).collect::<Result<Vec<_>>>()?;
+    run(SEEDS, |_| goals.clone())
+}
+
+fn run(default_seeds: &str, goals: impl Fn(&mut World) -> Vec<&'static Command>) -> Result<()> {
+    let text = std::env::var("CORACLE_SEEDS").unwrap_or_else(|_| default_seeds.to_owned());
+    for seed in seeds(&text).context("CORACLE_SEEDS is `fresh`, or FIRST..END with at least one seed")? {
+        // Printed first, because a test that times out returns no error.
+        let replay = format!("replay it with CORACLE_SEEDS={seed}..{}", seed + 1);
+        println!("{replay}");
+
+        let lab = Lab::new()?;
+        let mut world = World::new(lab.machine("host")?, seed)?;
+        let goals = goals(&mut world);
+        sequence::run(&mut world, goals).context(replay)?;
     }
     Ok(())
 }
 
-fn run(seed: u64) -> Result<()> {
-    let lab = Lab::new()?;
-    let mut world = World::new(lab.machine("host")?, seed)?;
-    let script = std::env::var("CORACLE_COMMANDS").ok();
-    for name in script.iter().flat_map(|names| names.split(',')) {
-        let command = commands::ALL.iter().find(|command| command.name == name).context("no such command")?;
-        (command.run)(&mut world, 0)?;
-        world.check()?;
+fn seeds(text: &str) -> Option<Range<u64>> {
+    if text == "fresh" {
+        let seed = RandomState::new().hash_one(()) >> 32;
+        return Some(seed..seed + 1);
     }
 
-    for step in 0..script.map_or(STEPS, |_| 0) {
-        let index = world.random(2);
-        let possible = commands::ALL.iter().filter(|command| (command.is_possible)(&world.clusters[index]));
-        let weighted: Vec<_> = possible.flat_map(|command| std::iter::repeat_n(command, command.weight)).collect();
-        let command = weighted[world.random(weighted.len())];
-
-        println!("seed {seed}, step {step}, cluster {index}: {}", command.name);
-        (command.run)(&mut world, index)?;
-        world.check()?;
-    }
-
-    (0..2).try_for_each(|index| commands::reset(&mut world, index))?;
-    world.check_only_the_users_files_are_left()
+    let (first, end) = text.split_once("..")?;
+    Some(first.parse().ok()?..end.parse().ok()?).filter(|range| !range.is_empty())
 }

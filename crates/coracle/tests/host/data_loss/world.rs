@@ -1,9 +1,7 @@
 //! The machine, and the model: each marked file has one holder, and may go only with it.
 
 use anyhow::{Result, ensure};
-use coracle_testkit::{Machine, Process, busybox_files, write_layout};
-
-pub const CORACLE: &str = env!("CARGO_BIN_EXE_coracle");
+use coracle_testkit::{Machine, Process, busybox_files, coracle_binary, write_layout};
 
 /// What a marked file lives in. Numbers are of [`World::next_id`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,6 +13,13 @@ pub enum Holder {
     WritableLayer(usize),
     AnonymousVolume(usize),
     NamedVolume(usize),
+}
+
+/// How the first attempt of a command ends.
+#[derive(Clone, Copy)]
+pub enum Attempt {
+    Whole,
+    Killed,
 }
 
 #[derive(Debug)]
@@ -29,8 +34,8 @@ pub struct Mark {
 pub struct Cluster {
     pub process: Option<Process>,
     pub has_image: bool,
-    /// A move needs another node, which is too costly to add again and again.
-    pub has_moved: bool,
+    /// Whether it runs the binary `new`, and can roll that back.
+    pub is_upgraded: bool,
     /// Whether it has the kubeconfig's current context since its start.
     pub is_current: bool,
     pub containers: Vec<usize>,
@@ -39,6 +44,15 @@ pub struct Cluster {
     /// Namespaces, with a backup file that holds them.
     pub saved: Vec<(usize, String)>,
     pub marks: Vec<Mark>,
+}
+
+impl Cluster {
+    /// Returns whether `volume prune` has something to remove.
+    pub fn has_unused_anonymous_volume(&self) -> bool {
+        self.marks
+            .iter()
+            .any(|mark| matches!(mark.holder, Holder::AnonymousVolume(id) if !self.containers.contains(&id)))
+    }
 }
 
 pub struct World {
@@ -56,8 +70,9 @@ impl World {
         machine.sh("mkdir -p data-1/engine/volumes; mount -t tmpfs disk data-1/engine/volumes")?;
 
         // An upgrade replaces the binary of its cluster.
-        machine.sh(&format!("strip {CORACLE} -o old; cp old new; echo >>new"))?;
-        machine.sh(&format!("cc {} -DREAL='\"{CORACLE}\"' -o broken", crate::site::BROKEN_SOURCE))?;
+        let coracle = coracle_binary();
+        machine.sh(&format!("strip {coracle} -o old; cp old new; echo >>new"))?;
+        machine.sh(&format!("cc {} -DREAL='\"{coracle}\"' -o broken", crate::site::BROKEN_SOURCE))?;
         machine.sh("for dir in bin-0 bin-1; do mkdir $dir; ln old $dir/coracle; done")?;
 
         let mut world = Self { clusters: Default::default(), machine, random: seed, last_id: 0 };
@@ -79,6 +94,15 @@ impl World {
         items[self.random(items.len())].clone()
     }
 
+    /// Returns the items in a random order.
+    pub fn shuffled<T>(&mut self, items: impl IntoIterator<Item = T>) -> Vec<T> {
+        let mut shuffled = Vec::new();
+        for item in items {
+            shuffled.insert(self.random(shuffled.len() + 1), item);
+        }
+        shuffled
+    }
+
     pub fn next_id(&mut self) -> usize {
         self.last_id += 1;
         self.last_id
@@ -86,18 +110,15 @@ impl World {
 
     /// Runs a script, in which `$C` is the binary, `$D` selects the cluster, and `$K` is its kubectl.
     pub fn sh(&self, index: usize, script: &str) -> Result<String> {
+        let coracle = coracle_binary();
         self.machine.sh(&format!(
-            "C={CORACLE} D=--data-dir=data-{index} K='kubectl --kubeconfig data-{index}/admin.kubeconfig'\n{script}"
+            "C={coracle} D=--data-dir=data-{index} K='kubectl --kubeconfig data-{index}/admin.kubeconfig'\n{script}"
         ))
     }
 
-    /// Half of the time, runs a command and kills it early. Returns whether it did, since the command may have finished.
-    pub fn maybe_interrupt(&mut self, index: usize, command: &str) -> Result<bool> {
-        if self.random(2) == 0 {
-            return Ok(false);
-        }
-        let millis_max = self.pick(&[30, 300]);
-        self.interrupt(index, command, millis_max).map(|()| true)
+    /// Half of the time, runs a command and kills it early.
+    pub fn maybe_interrupt(&mut self, index: usize, command: &str) -> Result<()> {
+        if self.random(2) == 0 { Ok(()) } else { self.interrupt_early(index, command) }
     }
 
     /// Runs a command, and kills it at a random time up to `millis_max`, which is less than a second.
@@ -107,13 +128,28 @@ impl World {
         self.check()
     }
 
-    /// Runs a command that may remove what `goes` selects, perhaps after an attempt that is killed. Returns those marks.
-    pub fn destroy(&mut self, index: usize, command: &str, goes: impl Fn(Holder) -> bool) -> Result<Vec<Mark>> {
+    /// Runs a command that removes what `goes` selects, and returns those marks. A killed attempt is repeated, and may leave files.
+    pub fn destroy(
+        &mut self,
+        index: usize,
+        command: &str,
+        attempt: Attempt,
+        goes: impl Fn(Holder) -> bool,
+    ) -> Result<Vec<Mark>> {
         let released = self.release(index, goes);
-        let may_be_done = self.maybe_interrupt(index, command)?;
-        match self.sh(index, command) {
-            Err(error) if may_be_done => println!("after a killed attempt: {error:#}"),
-            result => drop(result?),
+        match attempt {
+            Attempt::Whole => {
+                self.sh(index, command)?;
+                self.check_gone(&released)?;
+            }
+            Attempt::Killed => {
+                self.interrupt_early(index, command)?;
+
+                // It may find nothing left to remove.
+                if let Err(error) = self.sh(index, command) {
+                    println!("after a killed attempt: {error:#}");
+                }
+            }
         }
         Ok(released)
     }
@@ -147,12 +183,25 @@ impl World {
         Ok(())
     }
 
+    /// Fails if the file of one of `marks` exists.
+    pub fn check_gone(&self, marks: &[Mark]) -> Result<()> {
+        let tests = Vec::from_iter(marks.iter().map(|mark| format!("test ! -e {0} || echo {0}", mark.path)));
+        let left = self.machine.sh(&tests.join("\n"))?;
+        ensure!(left.is_empty(), "not removed:\n{left}");
+        Ok(())
+    }
+
     /// This also finds a file of Coracle that the layout of data directories lacks.
     pub fn check_only_the_users_files_are_left(&self) -> Result<()> {
         let found = self.machine.sh("find data-0 data-1 ! -type d ! -name '*ownership.json*'")?;
         let left: Vec<_> = found.lines().filter(|path| self.marks().all(|mark| mark.path != *path)).collect();
         ensure!(left.is_empty(), "a reset has left: {left:#?}");
         self.check()
+    }
+
+    fn interrupt_early(&mut self, index: usize, command: &str) -> Result<()> {
+        let millis_max = self.pick(&[30, 300]);
+        self.interrupt(index, command, millis_max)
     }
 
     fn marks(&self) -> impl Iterator<Item = &Mark> {
