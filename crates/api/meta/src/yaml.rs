@@ -4,15 +4,19 @@
 
 mod documents;
 mod repair;
+mod typed;
+mod write;
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::str::{FromStr, Utf8Error};
 
 use base64::Engine;
-use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, Span, StrInput, Tag};
+use granit_parser::{ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError, Span, StrInput, Tag};
 
 pub use self::documents::{documents, without_empty_documents};
+pub use self::typed::{DecodeError, from_str};
+pub use self::write::{to_yaml, to_yaml_unfolded};
 use crate::{Map, Value, go_quote};
 
 /// Why a text is not YAML, in the words of Go's parser.
@@ -129,14 +133,36 @@ enum Content {
 
 struct Node {
     content: Content,
-    /// One-based.
+    position: Position,
+}
+
+impl Node {
+    fn is_merge_key(&self) -> bool {
+        matches!(&self.content, Content::Scalar { text, plain: true, .. } if text == "<<")
+    }
+}
+
+/// One-based.
+#[derive(Debug, Clone, Copy)]
+struct Position {
     line: usize,
+    column: usize,
+}
+
+impl Position {
+    fn of(marker: &Marker) -> Self {
+        Self { line: marker.line(), column: marker.col() + 1 }
+    }
 }
 
 struct Reader<'t> {
     text: &'t str,
     values_max: usize,
     is_verbatim: bool,
+    /// Takes anchors' names and block scalars as YAML 1.2 does, where Go's parser differs.
+    is_lenient: bool,
+    /// Where the last event or error was.
+    position: Position,
     events: Parser<'t, StrInput<'t>>,
 }
 
@@ -151,16 +177,27 @@ impl<'t> Reader<'t> {
         if text.trim_start_matches('\u{feff}').contains(is_control) {
             return Err(Error::syntax("control characters are not allowed"));
         }
-        Ok(Self { text, values_max, is_verbatim: false, events: parser(text) })
+        Ok(Self { is_lenient: false, ..Self::lenient(text, values_max) })
+    }
+
+    fn lenient(text: &'t str, values_max: usize) -> Self {
+        let position = Position { line: 1, column: 1 };
+        Self { text, values_max, is_verbatim: false, is_lenient: true, position, events: parser(text) }
     }
 
     fn document(&mut self) -> Result<Option<Document>, Error> {
+        let nodes = self.nodes()?;
+        (!nodes.is_empty()).then(|| self.decode(&nodes, 0)).transpose()
+    }
+
+    /// Returns the nodes of the next document, the root first.
+    fn nodes(&mut self) -> Result<Vec<Node>, Error> {
         let mut nodes: Vec<Node> = Vec::new();
         let mut anchors = HashMap::new();
         // Unclosed sequences and mappings, with their children so far.
         let mut open: Vec<(usize, Vec<usize>)> = Vec::new();
-        let mut root = None;
         for next in self.events.by_ref() {
+            self.position = Position::of(next.as_ref().map_or_else(|error| error.marker(), |(_, span)| &span.start));
             let (event, span) = next.map_err(|error| Error::syntax(libyaml_message(&error, self.text)))?;
             let mut line = span.start.line();
             let (content, anchor) = match event {
@@ -176,7 +213,7 @@ impl<'t> Reader<'t> {
                     let plain = style == ScalarStyle::Plain;
                     let tag = tag.as_deref().map(short_tag).unwrap_or_default();
                     let mut text = text.into_owned();
-                    if matches!(style, ScalarStyle::Literal | ScalarStyle::Folded) {
+                    if matches!(style, ScalarStyle::Literal | ScalarStyle::Folded) && !self.is_lenient {
                         line = line.saturating_sub(breaks_before(self.text, &span));
                         trim_implied_newline(&mut text, self.text, &span);
                     }
@@ -197,7 +234,7 @@ impl<'t> Reader<'t> {
                     )
                 }
                 Event::UnresolvedAlias(name) => return Err(Error::syntax(unknown_anchor(&name, line))),
-                Event::Anchor(_, name) if !is_anchor_name(&name) => {
+                Event::Anchor(_, name) if !self.is_lenient && !is_anchor_name(&name) => {
                     return Err(Error::syntax(invalid_anchor_name(line)));
                 }
                 _ => continue,
@@ -209,20 +246,19 @@ impl<'t> Reader<'t> {
             if anchor != 0 {
                 anchors.insert(anchor, index);
             }
-            match open.last_mut() {
-                Some((_, children)) => children.push(index),
-                None => root = Some(index),
+            if let Some((_, children)) = open.last_mut() {
+                children.push(index);
             }
             if matches!(content, Content::List(_) | Content::Map(_)) {
                 open.push((index, Vec::new()));
             }
-            nodes.push(Node { content, line });
+            nodes.push(Node { content, position: Position { line, ..self.position } });
         }
-        root.map(|root| self.decode(&nodes, root)).transpose()
+        Ok(nodes)
     }
 
-    fn decode(&self, nodes: &[Node], root: usize) -> Result<Document, Error> {
-        let mut decoder = Decoder {
+    fn decoder<'n>(&self, nodes: &'n [Node]) -> Decoder<'n> {
+        Decoder {
             nodes,
             values_max: self.values_max,
             is_verbatim: self.is_verbatim,
@@ -232,13 +268,17 @@ impl<'t> Reader<'t> {
             aliased_values: 0,
             aliased_bytes: 0,
             duplicates: vec![],
-        };
+        }
+    }
+
+    fn decode(&self, nodes: &[Node], root: usize) -> Result<Document, Error> {
+        let mut decoder = self.decoder(nodes);
         let value = decoder.value(root)?;
         let mut key_lines = Vec::new();
         if let (Content::Map(pairs), true) = (&nodes[root].content, self.is_verbatim) {
             for key in pairs.iter().step_by(2).map(|index| &nodes[*index]) {
                 if let Content::Scalar { text, .. } = &key.content {
-                    key_lines.push((text.clone(), key.line));
+                    key_lines.push((text.clone(), key.position.line));
                 }
             }
         }
@@ -338,12 +378,16 @@ impl Decoder<'_> {
     }
 
     /// Calls `read` on the node, or on its target if it is an alias.
-    fn follow<T>(&mut self, index: usize, read: impl FnOnce(&mut Self, usize) -> Result<T, Error>) -> Result<T, Error> {
+    fn follow<T, E: From<Error>>(
+        &mut self,
+        index: usize,
+        read: impl FnOnce(&mut Self, usize) -> Result<T, E>,
+    ) -> Result<T, E> {
         self.count()?;
         let nodes = self.nodes;
         let Content::Alias { target, name } = &nodes[index].content else { return read(self, index) };
         if self.active_aliases.contains(target) {
-            return Err(Error::syntax(format!("anchor '{name}' value contains itself")));
+            return Err(Error::syntax(format!("anchor '{name}' value contains itself")).into());
         }
         self.active_aliases.push(*target);
         self.count()?;
@@ -397,7 +441,7 @@ impl Decoder<'_> {
         let Content::Map(pairs) = &nodes[index].content else { return Err(Error::syntax(INVALID_MERGE)) };
         for pair in pairs.chunks_exact(2) {
             let (key, target) = (pair[0], pair[1]);
-            if matches!(&nodes[key].content, Content::Scalar { text, plain: true, .. } if text == "<<") {
+            if nodes[key].is_merge_key() {
                 self.merge(target, fields)?;
                 continue;
             }
@@ -420,7 +464,7 @@ impl Decoder<'_> {
             if !fields.seen.insert(key.go_syntax()) && self.duplicates.len() < DUPLICATES_MAX {
                 self.duplicates.push(format!(
                     "line {}: key {} already set in map",
-                    nodes[target].line,
+                    nodes[target].position.line,
                     key.go_syntax()
                 ));
             }

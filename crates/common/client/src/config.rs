@@ -162,17 +162,14 @@ impl Kubeconfig {
         let invalid = |error: &dyn std::fmt::Display| Error::Config(format!("kubeconfig {name}: {error}"));
         let text = coracle_api_meta::text::decode(bytes).map_err(|_| invalid(&"not UTF-8 text"))?;
         let Some(text) = yaml::documents(&text).next() else { return Ok(Self::default()) };
-        let config = serde_saphyr::from_str::<Self>(&text).or_else(|error| {
+        let config = yaml::from_str::<Self>(&text).or_else(|error| {
             let lenient = yaml::first(&text).ok().and_then(|document| {
                 let mut fields = document.value.as_object()?.clone();
                 fields.retain(|_, value| !value.is_null());
                 coracle_json::from_value(coracle_json::Value::Object(fields)).ok()
             });
             // The parser's own message quotes the text, which holds credentials.
-            let place = error.location().map(|at| format!("line {} column {}: ", at.line(), at.column()));
-            let cause =
-                if yaml::first(&text).is_ok() { "a field is missing or has the wrong type" } else { "not valid YAML" };
-            lenient.ok_or_else(|| invalid(&format!("{}{cause}", place.unwrap_or_default())))
+            lenient.ok_or_else(|| invalid(&error.redacted()))
         })?;
         let is_other_field = |key: &String| !matches!(key.as_str(), "preferences" | "extensions");
         let has_entries = [&config.clusters, &config.contexts, &config.users].iter().any(|list| !list.is_empty());
@@ -252,10 +249,8 @@ impl Kubeconfig {
 
     /// Serializes the file, unknown fields included.
     pub fn to_yaml(&self) -> Result<String> {
-        let mut options = serde_saphyr::SerializerOptions::default();
-        options.prefer_block_scalars = false;
-        serde_saphyr::to_string_with_options(self, options)
-            .map_err(|error| Error::Config(format!("kubeconfig: {error}")))
+        let value = coracle_json::to_value(self).map_err(|error| Error::Config(format!("kubeconfig: {error}")))?;
+        Ok(yaml::to_yaml_unfolded(&value))
     }
 
     /// Returns the configuration of a context, or of the current one for `None`. Relative paths are resolved against
@@ -410,15 +405,15 @@ mod tests {
     fn writes_long_values_on_one_line() {
         let token = format!("token: {}", "t".repeat(200));
         let text = format!("users:\n- name: u\n  user:\n    {token}\n");
-        let config: Kubeconfig = serde_saphyr::from_str(&text).expect("kubeconfig");
+        let config: Kubeconfig = yaml::from_str(&text).expect("kubeconfig");
         assert!(config.to_yaml().expect("yaml").contains(&token));
     }
 
     #[test]
     fn preserves_unknown_fields() {
         let text = "apiVersion: v1\nkind: Config\ncurrent-context: a\nclusters:\n- name: c\n  cluster:\n    server: https://h:1\n    proxy-url: x\ncontexts:\n- name: a\n  context:\n    cluster: c\n    user: u\n    namespace: ns\nusers:\n- name: u\n  user:\n    token: t\npreferences: {}\n";
-        let config: Kubeconfig = serde_saphyr::from_str(text).expect("kubeconfig");
-        let again: Kubeconfig = serde_saphyr::from_str(&config.to_yaml().expect("yaml")).expect("kubeconfig");
+        let config: Kubeconfig = yaml::from_str(text).expect("kubeconfig");
+        let again: Kubeconfig = yaml::from_str(&config.to_yaml().expect("yaml")).expect("kubeconfig");
         assert_eq!(config, again);
         let client = again.client_config(None, Path::new("/")).expect("context");
         assert_eq!(
@@ -427,7 +422,7 @@ mod tests {
         );
         assert!(again.client_config(Some("nope"), Path::new("/")).is_err());
         let bare = text.replace("  user:\n    token: t\n", "");
-        let bare: Kubeconfig = serde_saphyr::from_str(&bare).expect("kubeconfig");
+        let bare: Kubeconfig = yaml::from_str(&bare).expect("kubeconfig");
         assert_eq!(bare.client_config(None, Path::new("/")).expect("a user without credentials").token, None);
     }
 }

@@ -122,8 +122,9 @@ pub(crate) fn parse(text: &str) -> Result<EncryptionConfiguration, ConfigError> 
     if text.trim().is_empty() {
         return Err(ConfigError::new("the encryption configuration is empty"));
     }
-    let text = coracle_api_meta::yaml::without_empty_documents(text);
-    let config: EncryptionConfiguration = serde_saphyr::from_str(&text).map_err(|error| parse_error(&error))?;
+    let config: EncryptionConfiguration = coracle_api_meta::yaml::from_str(text).map_err(|error| {
+        ConfigError::new(format!("failed to parse the encryption configuration: {}", error.redacted()))
+    })?;
     if config.api_version != API_VERSION || config.kind != KIND {
         return Err(ConfigError::new(format!(
             "the encryption configuration must have apiVersion {API_VERSION:?} and kind {KIND:?}, not {:?} and {:?}",
@@ -135,18 +136,6 @@ pub(crate) fn parse(text: &str) -> Result<EncryptionConfiguration, ConfigError> 
     }
     validate_all_kms(&config)?;
     Ok(config)
-}
-
-/// Converts a parse error without quoting the file. After a typing mistake, even the name of a field can be a key.
-fn parse_error(error: &serde_saphyr::Error) -> ConfigError {
-    use serde_saphyr::Error::{SerdeMissingField, SerdeUnknownField};
-    let cause = match error.without_snippet() {
-        SerdeUnknownField { expected, .. } => format!("unknown field, expected one of {}", expected.join(", ")),
-        SerdeMissingField { field, .. } => format!("missing field `{field}`"),
-        _ => "not valid YAML, a repeated field, or a value of the wrong type".to_owned(),
-    };
-    let place = error.location().map(|at| format!("line {} column {}: ", at.line(), at.column())).unwrap_or_default();
-    ConfigError::new(format!("failed to parse the encryption configuration: {place}{cause}"))
 }
 
 /// Returns the first validation error.

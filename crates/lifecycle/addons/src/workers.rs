@@ -79,7 +79,7 @@ impl Workers {
         ensure_storage_class(&self.config, &self.admin).await?;
         apply_all(&self.admin, rbac::workers()).await?;
         // Administrators may edit these.
-        create_if_missing(&self.admin, self.kubeadm_config()?).await?;
+        create_if_missing(&self.admin, self.kubeadm_config()).await?;
         create_if_missing(&self.admin, self.kubelet_config()).await?;
         self.change_domain().await?;
         self.edit("kubeadm-config", "ClusterConfiguration", json_to_yaml).await?;
@@ -113,7 +113,7 @@ impl Workers {
     }
 
     /// What `kubeadm join` and network plugins read about the cluster.
-    fn kubeadm_config(&self) -> Result<Value> {
+    fn kubeadm_config(&self) -> Value {
         let [pods, services] = [self.network.cluster_cidrs(), self.network.service_cidrs()]
             .map(|cidrs| coracle_instance::names::comma_separated(&cidrs));
         let configuration = json!({
@@ -121,8 +121,9 @@ impl Workers {
             "kubernetesVersion": coracle_instance::KUBERNETES_VERSION,
             "networking": {"dnsDomain": self.network.domain, "podSubnet": pods, "serviceSubnet": services},
         });
-        let text = to_yaml(&configuration)?;
-        Ok(config_map("kubeadm-config", json!({"ClusterConfiguration": text})))
+        // Calico does not parse the document: it takes its IP pool from the rest of the line that has `podSubnet: `.
+        let text = yaml::to_yaml_unfolded(&configuration);
+        config_map("kubeadm-config", json!({"ClusterConfiguration": text}))
     }
 
     /// The configuration that `kubeadm join` gives its kubelet.
@@ -152,16 +153,9 @@ fn replace_field(document: &str, pointer: &str, old: &str, new: &str) -> Option<
     Some(document.to_string())
 }
 
-/// Calico does not parse the document: it takes its IP pool from the rest of the line that has `podSubnet: `.
-fn to_yaml(document: &Value) -> Result<String> {
-    let mut options = serde_saphyr::SerializerOptions::default();
-    options.prefer_block_scalars = false;
-    Ok(serde_saphyr::to_string_with_options(document, options)?)
-}
-
 /// Converts what 0.3.0 and [`replace_field`] write. Returns `None` for YAML, which so keeps an administrator's comments.
 fn json_to_yaml(document: &str) -> Option<String> {
-    to_yaml(&coracle_json::from_str::<Value>(document).ok().filter(Value::is_object)?).ok()
+    Some(yaml::to_yaml_unfolded(&coracle_json::from_str::<Value>(document).ok().filter(Value::is_object)?))
 }
 
 fn config_map(name: &str, data: Value) -> Value {

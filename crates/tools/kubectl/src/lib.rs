@@ -40,13 +40,13 @@ mod top;
 mod wait;
 mod warnings;
 mod write;
-mod yaml;
 
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 
 pub use connection::{Connection, Flags};
+pub use coracle_api_meta::yaml::to_yaml;
 pub use discovery::{Discovery, Resource};
 pub use drain::{Losses, Remaining, drain_round};
 pub use exec::{start_command, upgrade};
@@ -56,7 +56,6 @@ pub use selection::{Selected, select};
 pub use server_error::{ServerError, kubectl_error};
 pub use warnings::with_warnings;
 pub use write::items;
-pub use yaml::to_yaml;
 
 /// kubectl's verbs.
 #[derive(Debug, Args)]

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use coracle_api_meta::{Value, object::ObjectExt as _};
 
 use super::jsonpath::Template;
-use super::yaml::to_yaml;
+use super::to_yaml;
 
 /// The value of `-o`.
 #[derive(Debug)]

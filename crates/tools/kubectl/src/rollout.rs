@@ -13,9 +13,9 @@ use coracle_json::json;
 use super::connection::Connection;
 use super::discovery::Discovery;
 use super::output::columns_of;
+use super::to_yaml;
 use super::wait::{POLL_INTERVAL, duration};
 use super::write::{Target, TargetFlags, WriteFlags, items};
-use super::yaml::to_yaml;
 use crate::kubectl_error;
 
 const MANAGER: &str = "kubectl-rollout";

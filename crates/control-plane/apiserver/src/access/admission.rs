@@ -519,7 +519,7 @@ mod tests {
                 other => Err(format!("no file {other:?}")),
             }
             },
-            kubeconfig: &|_| Ok(serde_saphyr::from_str(KUBECONFIG).expect("a kubeconfig")),
+            kubeconfig: &|_| Ok(coracle_api_meta::yaml::from_str(KUBECONFIG).expect("a kubeconfig")),
         };
         let enable = enable.iter().map(|name| (*name).to_owned()).collect();
         let flags = AdmissionFlags { enable, ..AdmissionFlags::default() };

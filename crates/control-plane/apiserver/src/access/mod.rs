@@ -63,12 +63,7 @@ fn read_untyped<T: DeserializeOwned>(text: &str, what: &str) -> Result<T, Access
     if text.trim().is_empty() {
         return Err(AccessError::new(format!("read {what}: the file is empty")));
     }
-    serde_saphyr::from_str(&coracle_api_meta::yaml::without_empty_documents(text)).map_err(|error| {
-        // The remaining lines quote the file.
-        let text = error.to_string();
-        let first = text.lines().next().unwrap_or_default();
-        AccessError::new(format!("read {what}: {}", first.trim_start_matches("error: ")))
-    })
+    coracle_api_meta::yaml::from_str(text).map_err(|error| AccessError::new(format!("read {what}: {error}")))
 }
 
 /// Parses YAML or JSON of the given kind. Unknown and duplicate fields are errors.

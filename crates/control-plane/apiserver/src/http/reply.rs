@@ -85,13 +85,10 @@ pub(crate) fn encoded(code: StatusCode, accept: &Accept, json_bytes: Bytes) -> R
     }
 }
 
-/// Serializes to YAML with sorted keys, as upstream does. Long strings are not folded, which would lose trailing
-/// spaces.
+/// Serializes to YAML with sorted keys, as upstream does.
 pub(crate) fn yaml<T: serde::Serialize>(value: &T) -> Result<String, Status> {
     let value = &sorted(coracle_json::to_value(value).map_err(Status::internal)?);
-    let mut options = serde_saphyr::SerializerOptions::default();
-    options.prefer_block_scalars = false;
-    serde_saphyr::to_string_with_options(value, options).map_err(Status::internal)
+    Ok(coracle_api_meta::yaml::to_yaml_unfolded(value))
 }
 
 /// Sorts the keys of all objects recursively, as Go does for maps.

@@ -438,7 +438,8 @@ mod tests {
     #[test]
     fn a_cached_failure_has_only_the_error_of_the_call() {
         let config = "{apiVersion: v2, name: gone, endpoint: 'unix:///nonexistent/kms.sock', timeout: 1m}";
-        let kms = Kms::start(&serde_saphyr::from_str(config).expect("a provider"), &Arc::default()).expect("started");
+        let kms = Kms::start(&coracle_api_meta::yaml::from_str(config).expect("a provider"), &Arc::default())
+            .expect("started");
 
         assert!(kms.check(true).is_err_and(|error| error.starts_with("failed to perform status section")));
         assert!(kms.check(false).is_err_and(|error| error.starts_with("rpc error: code = Unavailable")));

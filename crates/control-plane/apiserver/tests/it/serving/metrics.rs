@@ -149,7 +149,7 @@ async fn pretty_printed_lists_are_streamed() {
         let response = response.expect("sent");
         assert_eq!(response.headers()["content-type"], "application/yaml");
         let (_, yaml) = crate::serving::text(response).await;
-        let read: Value = serde_saphyr::from_str(&yaml).expect("YAML");
+        let read: Value = coracle_api_meta::yaml::from_str(&yaml).expect("YAML");
         assert_eq!(read, plain, "{yaml}");
         for name in ["a", "b"] {
             let data = json!({"k": "x\ny: z\n\n  - w\n", "number": "007", "long": "x ".repeat(40_000)});

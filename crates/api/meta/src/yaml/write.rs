@@ -2,19 +2,39 @@
 
 use std::cmp::Ordering;
 
-use coracle_api_meta::Value;
+use super::{Scalar, typed};
+use crate::Value;
 
 /// Source: `best_width`.
 const BEST_WIDTH: usize = 80;
+/// Parsers look no further for the colon, so a longer key needs a `?`.
+const SIMPLE_KEY_BYTES_MAX: usize = 1000;
 
-/// Renders a YAML document with sorted keys.
+/// Renders a YAML document as kubectl does: with sorted keys, and with long strings on several lines.
+#[must_use]
 pub fn to_yaml(value: &Value) -> String {
+    document(value, Style::Kubectl)
+}
+
+/// Renders a YAML document with the keys in their order and each scalar on one line, for programs that read it by line.
+#[must_use]
+pub fn to_yaml_unfolded(value: &Value) -> String {
+    document(value, Style::Unfolded)
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Style {
+    Kubectl,
+    Unfolded,
+}
+
+fn document(value: &Value, style: Style) -> String {
     let mut out = String::new();
     match value {
-        Value::Object(fields) if !fields.is_empty() => mapping(&mut out, value, 0, false),
-        Value::Array(items) if !items.is_empty() => sequence(&mut out, items, 0, false),
+        Value::Object(fields) if !fields.is_empty() => mapping(&mut out, style, value, 0, false),
+        Value::Array(items) if !items.is_empty() => sequence(&mut out, style, items, 0, false),
         other => {
-            scalar(&mut out, other, 0);
+            scalar(&mut out, style, other, 0);
             out.push('\n');
         }
     }
@@ -22,44 +42,52 @@ pub fn to_yaml(value: &Value) -> String {
 }
 
 /// Writes a mapping. With `inline`, the first entry continues the line of a sequence dash.
-fn mapping(out: &mut String, value: &Value, indent: usize, inline: bool) {
+fn mapping(out: &mut String, style: Style, value: &Value, indent: usize, inline: bool) {
     let mut pairs: Vec<(&String, &Value)> = value.as_object().into_iter().flatten().collect();
-    pairs.sort_by(|a, b| natural(a.0, b.0));
+    if style == Style::Kubectl {
+        pairs.sort_by(|a, b| natural(a.0, b.0));
+    }
     for (index, (key, value)) in pairs.into_iter().enumerate() {
         if index > 0 || !inline {
             spaces(out, indent);
         }
-        text(out, key, indent, true);
+        let start = out.len();
+        text(out, style, key, indent, true);
+        if out.len() - start > SIMPLE_KEY_BYTES_MAX {
+            out.insert_str(start, "? ");
+            out.push('\n');
+            spaces(out, indent);
+        }
         out.push(':');
         match value {
             Value::Object(fields) if !fields.is_empty() => {
                 out.push('\n');
-                mapping(out, value, indent + 2, false);
+                mapping(out, style, value, indent + 2, false);
             }
             Value::Array(items) if !items.is_empty() => {
                 out.push('\n');
-                sequence(out, items, indent, false);
+                sequence(out, style, items, indent, false);
             }
             other => {
                 out.push(' ');
-                scalar(out, other, indent + 2);
+                scalar(out, style, other, indent + 2);
                 out.push('\n');
             }
         }
     }
 }
 
-fn sequence(out: &mut String, items: &[Value], indent: usize, inline: bool) {
+fn sequence(out: &mut String, style: Style, items: &[Value], indent: usize, inline: bool) {
     for (index, item) in items.iter().enumerate() {
         if index > 0 || !inline {
             spaces(out, indent);
         }
         out.push_str("- ");
         match item {
-            Value::Object(fields) if !fields.is_empty() => mapping(out, item, indent + 2, true),
-            Value::Array(inner) if !inner.is_empty() => sequence(out, inner, indent + 2, true),
+            Value::Object(fields) if !fields.is_empty() => mapping(out, style, item, indent + 2, true),
+            Value::Array(inner) if !inner.is_empty() => sequence(out, style, inner, indent + 2, true),
             other => {
-                scalar(out, other, indent + 2);
+                scalar(out, style, other, indent + 2);
                 out.push('\n');
             }
         }
@@ -70,9 +98,9 @@ fn spaces(out: &mut String, count: usize) {
     out.extend(std::iter::repeat_n(' ', count));
 }
 
-fn scalar(out: &mut String, value: &Value, indent: usize) {
+fn scalar(out: &mut String, style: Style, value: &Value, indent: usize) {
     match value {
-        Value::String(item) => text(out, item, indent, false),
+        Value::String(item) => text(out, style, item, indent, false),
         Value::Object(_) => out.push_str("{}"),
         Value::Array(_) => out.push_str("[]"),
         other => out.push_str(&other.to_string()),
@@ -108,8 +136,13 @@ fn natural(a: &str, b: &str) -> Ordering {
     a.len().cmp(&b.len())
 }
 
-fn text(out: &mut String, text: &str, indent: usize, key: bool) {
+fn text(out: &mut String, style: Style, text: &str, indent: usize, key: bool) {
     let allowed = Allowed::of(text);
+    if style == Style::Unfolded {
+        // Python's parser has a type for `=`.
+        let is_text = !is_ambiguous(text) && text != "=" && matches!(typed::infer(text), Scalar::Text(_));
+        return if allowed.plain && is_text { out.push_str(text) } else { double(out, text) };
+    }
     if text.contains('\n') && !key && allowed.block {
         return literal(out, text, indent);
     }
@@ -194,8 +227,9 @@ fn double(out: &mut String, text: &str) {
     out.push('"');
 }
 
+/// NEL and the line and paragraph separators are left out, because YAML 1.1 reads them as line breaks.
 fn is_printable(c: char) -> bool {
-    matches!(u32::from(c), 0x0a | 0x20..=0x7e | 0x85 | 0xa0..=0xd7ff | 0xe000..=0xfefe | 0xff00..=0xfffd | 0x1_0000..)
+    matches!(u32::from(c), 0x0a | 0x20..=0x7e | 0xa0..=0x2027 | 0x202a..=0xd7ff | 0xe000..=0xfefe | 0xff00..=0xfffd | 0x1_0000..)
 }
 
 /// The scalar styles allowed for a string. Source: `yaml_emitter_analyze_scalar`.
@@ -255,7 +289,7 @@ fn is_ambiguous(text: &str) -> bool {
     if !text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-' | '.')) {
         return false;
     }
-    is_number(text) || is_time(text) || is_base60(text)
+    text == ".NaN" || is_number(text) || is_time(text) || is_base60(text)
 }
 
 fn is_number(text: &str) -> bool {
@@ -313,6 +347,16 @@ fn is_base60(text: &str) -> bool {
 mod tests {
     use super::*;
     use coracle_json::json;
+
+    proptest::proptest! {
+        #[test]
+        fn unfolded_text_reads_back(text in "[-+.:#?'\"~<_ \t\r\n\u{85}\u{2028}01aenNoxy]{0,5}|k{1100}") {
+            let value = json!([{text.clone(): [text]}, {text.clone(): {"b": text, "a": 1}}]);
+            let written = to_yaml_unfolded(&value);
+            assert_eq!(crate::yaml::first(&written).expect(&written).value, value);
+            assert_eq!(crate::yaml::from_str::<Value>(&written).expect(&written), value);
+        }
+    }
 
     #[test]
     fn matches_kubectl_output() {
