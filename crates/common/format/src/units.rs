@@ -34,18 +34,18 @@ fn scaled(bytes: u64, base: f64, units: [&str; 6], digits: usize) -> String {
 pub fn parse_size(text: &str) -> Result<u64> {
     let invalid = || Error::Size(text.to_owned());
     let lower = text.to_ascii_lowercase();
-    let (number, unit) = lower.split_at(lower.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(lower.len()));
-    let power = match unit.trim_start() {
+    let (number, unit) = lower.split_at(lower.trim_end_matches(char::is_alphabetic).len());
+    let power = match unit {
         "" | "b" => 0,
-        "k" | "kb" | "kib" => 1,
-        "m" | "mb" | "mib" => 2,
-        "g" | "gb" | "gib" => 3,
-        "t" | "tb" | "tib" => 4,
-        "p" | "pb" | "pib" => 5,
+        "k" | "kb" | "ki" | "kib" => 1,
+        "m" | "mb" | "mi" | "mib" => 2,
+        "g" | "gb" | "gi" | "gib" => 3,
+        "t" | "tb" | "ti" | "tib" => 4,
+        "p" | "pb" | "pi" | "pib" => 5,
         _ => return Err(invalid()),
     };
-    let bytes = number.parse::<f64>().map_err(|_| invalid())? * 1024_f64.powi(power);
-    if bytes < i64::MAX as f64 { Ok(bytes as u64) } else { Err(invalid()) }
+    let bytes = number.trim_end().parse::<f64>().map_err(|_| invalid())? * 1024_f64.powi(power);
+    if (0.0..i64::MAX as f64).contains(&bytes) { Ok(bytes as u64) } else { Err(invalid()) }
 }
 
 /// Formats a duration approximately: `About a minute`, `4 hours`.
@@ -84,6 +84,7 @@ mod tests {
     #[test]
     fn parses_sizes() {
         assert_eq!(["12", "1k", "1.5GB", "2 MiB"].map(parse_size), [Ok(12), Ok(1024), Ok(3 << 29), Ok(2 << 20)]);
+        assert_eq!(["64Mi", "1e3"].map(parse_size), [Ok(64 << 20), Ok(1000)]);
         for text in ["", "m", "-1", "1x", "1.2.3", "99999999p"] {
             assert!(parse_size(text).is_err(), "{text}");
         }

@@ -134,7 +134,10 @@ pub(super) fn plan(text: &str, index: usize, input: &Input<'_>) -> Result<MountS
             (MountKind::Ssh { id, is_required, permissions: options.permissions(0o600)? }, false)
         }
         "tmpfs" => {
-            let size = options.text("size").as_deref().map(parse_size).transpose()?;
+            let parse = |text: &str| {
+                coracle_format::parse_size(text).map_err(|_| invalid!("{text:?} is not a size such as 64m"))
+            };
+            let size = options.text("size").as_deref().map(parse).transpose()?;
             (MountKind::Tmpfs { size }, options.flag("readonly", false)?)
         }
         other => return Err(invalid!("unknown type {other}: use bind, cache, secret, ssh or tmpfs")),
@@ -173,14 +176,4 @@ fn secret(options: &mut Options, target: &mut Option<PathBuf>) -> Result<MountKi
     }
     let is_required = options.flag("required", false)?;
     Ok(MountKind::Secret { id, variable, is_required, permissions: options.permissions(0o400)? })
-}
-
-fn parse_size(text: &str) -> Result<u64> {
-    let lower = text.to_ascii_lowercase();
-    let digits = lower.trim_end_matches(char::is_alphabetic);
-    let unit = lower[digits.len()..].trim_end_matches('b').trim_end_matches('i');
-    let factor = ["", "k", "m", "g", "t"].iter().zip(0..).find(|(known, _)| **known == unit).map(|(_, power)| power);
-    let size = factor.and_then(|power| Some(digits.parse::<f64>().ok()? * 1024_f64.powi(power)));
-    let size = size.filter(|size| (0.0..i64::MAX as f64).contains(size));
-    size.map(|size| size as u64).ok_or_else(|| invalid!("{text:?} is not a size such as 64m"))
 }
