@@ -39,7 +39,7 @@ const TCP_PROBES_MAX: u32 = 3;
 /// Time for requests to finish on a connection that was replaced. Watches are then interrupted and resume on a new one.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(30);
 
-type H1 = hyper::client::conn::http1::SendRequest<Full<Bytes>>;
+type H1 = coracle_http::Sender;
 type H2 = hyper::client::conn::http2::SendRequest<Full<Bytes>>;
 
 /// HTTP/2 over TLS, using as few connections as needed and reconnecting on failure. Upgrades and plain HTTP use
@@ -292,7 +292,8 @@ impl Transport for HttpTransport {
             let Shared { mut sender, server, running, .. } = match self.acquire().await? {
                 Connection::H2(shared) => shared,
                 Connection::H1(mut sender, server) => {
-                    let response = sender.send_request(self.prepare(request, &server, false)?).await;
+                    let response =
+                        sender.send_request(self.prepare(request, &server, false)?.map(coracle_http::body)).await;
                     return response.map(boxed).map_err(|error| request_failed(&server, error));
                 }
             };
@@ -320,7 +321,10 @@ impl Transport for HttpTransport {
         let (io, server) = self.connect(&[b"http/1.1"]).await?;
         let mut sender = handshake_h1(io).await?;
         let request = self.prepare(request, &server, false)?;
-        let mut response = sender.send_request(request).await.map_err(|error| request_failed(&server, error))?;
+        let mut response = sender
+            .send_request(request.map(coracle_http::body))
+            .await
+            .map_err(|error| request_failed(&server, error))?;
         let upgrade = hyper::upgrade::on(&mut response);
         let mut response = boxed(response);
         response.extensions_mut().insert(upgrade);
@@ -350,20 +354,13 @@ async fn dial(server: &Server, time_max: Duration) -> Result<Box<dyn ByteStream>
 
 async fn handshake_h1(io: Io) -> Result<H1, TransportError> {
     let failed = |error| TransportError::new("HTTP/1.1 handshake", error);
-    match io {
-        Io::Plain(stream) => {
-            let (sender, connection) =
-                hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
-            Task::request("API client connection", connection.with_upgrades()).spawn();
-            Ok(sender)
-        }
-        Io::Tls(stream) => {
-            let (sender, connection) =
-                hyper::client::conn::http1::handshake(TokioIo::new(*stream)).await.map_err(failed)?;
-            Task::request("API client connection", connection.with_upgrades()).spawn();
-            Ok(sender)
-        }
-    }
+    let stream: Box<dyn coracle_http::Stream> = match io {
+        Io::Plain(stream) => Box::new(stream),
+        Io::Tls(stream) => stream,
+    };
+    let (sender, connection) = coracle_http::connect(stream).await.map_err(failed)?;
+    Task::request("API client connection", connection).spawn();
+    Ok(sender)
 }
 
 fn boxed(response: Response<hyper::body::Incoming>) -> Response<Body> {

@@ -4,21 +4,22 @@ use std::error::Error;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use coracle_tasks::Task;
-use futures::Stream;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
 use http::uri::{PathAndQuery, Uri};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::body::Body;
 use tonic::client::Grpc;
-use tonic::{Request, Status, Streaming};
-use tonic_prost::ProstCodec;
+use tonic::{Request, Status};
 
-/// The usual default of gRPC libraries.
-const RESPONSE_BYTES_MAX: usize = 4 << 20;
+use crate::codec::{RawCodec, decode};
+use crate::{MESSAGE_BYTES_MAX, Streaming};
 
 /// A connection that never reconnects: once it breaks, every call fails. Clones share it, and it closes with the last.
 #[derive(Clone)]
@@ -31,15 +32,18 @@ pub struct Connection {
 impl Connection {
     /// Starts HTTP/2 on `io`. `origin` holds the scheme and authority of the requests. The connection runs on the
     /// current runtime.
-    pub async fn handshake(
-        io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-        origin: Uri,
-    ) -> Result<Self, Status> {
-        let handshake = Builder::new(TokioExecutor::new()).handshake(TokioIo::new(io)).await;
-        let (sender, connection) = handshake.map_err(|error| Status::from_error(error.into()))?;
-        Task::request("gRPC connection", connection).spawn();
-        let transport = Transport { sender, metadata: HeaderMap::new() };
-        Ok(Self { transport, origin, response_bytes_max: RESPONSE_BYTES_MAX })
+    pub fn handshake(io: impl coracle_http::Stream + 'static, origin: Uri) -> BoxFuture<'static, Result<Self, Status>> {
+        Self::start(Box::new(io), origin)
+    }
+
+    fn start(io: Box<dyn coracle_http::Stream>, origin: Uri) -> BoxFuture<'static, Result<Self, Status>> {
+        Box::pin(async move {
+            let handshake = Builder::new(TokioExecutor::new()).handshake(TokioIo::new(io)).await;
+            let (sender, connection) = handshake.map_err(|error| Status::from_error(error.into()))?;
+            Task::request("gRPC connection", connection).spawn();
+            let transport = Transport { sender, metadata: HeaderMap::new() };
+            Ok(Self { transport, origin, response_bytes_max: MESSAGE_BYTES_MAX })
+        })
     }
 
     /// Adds metadata to every call.
@@ -85,8 +89,7 @@ impl Connection {
         Q: Message + 'static,
         R: Message + Default + 'static,
     {
-        let path = PathAndQuery::from_static(path);
-        Ok(self.client().unary(Request::new(request), path, ProstCodec::default()).await?.into_inner())
+        decode(self.unary_encoded(path, request.encode_to_vec()).await?)
     }
 
     /// Calls a method that streams in both directions. The call lasts until `requests` has ended and the responses are
@@ -100,8 +103,22 @@ impl Connection {
         Q: Message + 'static,
         R: Message + Default + 'static,
     {
+        let requests = requests.map(|request| request.encode_to_vec()).boxed();
+        self.streaming_encoded(path, requests).await.map(Streaming::new)
+    }
+
+    fn unary_encoded(&self, path: &'static str, request: Vec<u8>) -> BoxFuture<'_, Result<Bytes, Status>> {
         let path = PathAndQuery::from_static(path);
-        Ok(self.client().streaming(Request::new(requests), path, ProstCodec::default()).await?.into_inner())
+        Box::pin(async move { Ok(self.client().unary(Request::new(request), path, RawCodec).await?.into_inner()) })
+    }
+
+    fn streaming_encoded(
+        &self,
+        path: &'static str,
+        requests: BoxStream<'static, Vec<u8>>,
+    ) -> BoxFuture<'_, Result<tonic::Streaming<Bytes>, Status>> {
+        let path = PathAndQuery::from_static(path);
+        Box::pin(async move { Ok(self.client().streaming(Request::new(requests), path, RawCodec).await?.into_inner()) })
     }
 
     fn client(&self) -> Grpc<Transport> {

@@ -5,15 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_http::{BoxError, Stream};
 use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use http::{HeaderMap, Method, Request, Response, Uri};
 use http_body_util::BodyExt as _;
-use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::{Body, Incoming};
-use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
@@ -25,8 +23,6 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
 /// Sends requests with one set of TLS options and proxies. It reads certificates when it first needs them.
 pub struct Client {
     tls: TlsOptions,
@@ -36,10 +32,6 @@ pub struct Client {
     verified: OnceCell<Arc<ClientConfig>>,
     unverified: OnceCell<Arc<ClientConfig>>,
 }
-
-/// A connection, with or without TLS.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Client {
     /// Returns a client that has opened no connection yet.
@@ -80,7 +72,7 @@ impl Client {
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<BoxError>,
     {
-        let result = self.exchange(method, uri, headers, boxed(body)).await;
+        let result = self.exchange(method, uri, headers, coracle_http::body(body)).await;
         result.map_err(|error| {
             let (initial, rest) = method.as_str().split_at(1);
             let rest = rest.to_ascii_lowercase();
@@ -93,7 +85,7 @@ impl Client {
         method: &Method,
         uri: &Uri,
         mut headers: HeaderMap,
-        body: UnsyncBoxBody<Bytes, std::io::Error>,
+        body: coracle_http::Body,
     ) -> Result<Response<Incoming>> {
         let origin = Origin::of(uri);
         let proxy = self.proxies.select(&origin)?;
@@ -102,8 +94,7 @@ impl Client {
             let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
             Error::new(Stage::Protocol, format!("{error}{cause}"))
         };
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
+        let (mut sender, connection) = coracle_http::connect(stream).await.map_err(broken)?;
         // The task ends when the response is dropped.
         coracle_tasks::Task::request("HTTP connection", async move {
             if let Err(error) = connection.await {
@@ -191,13 +182,4 @@ impl Client {
             Err(_) => Err(Error::new(Stage::Timeout, "net/http: TLS handshake timeout")),
         }
     }
-}
-
-/// Erases the type of a body, so that hyper's connection is compiled once.
-fn boxed<B>(body: B) -> UnsyncBoxBody<Bytes, std::io::Error>
-where
-    B: Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<BoxError>,
-{
-    body.map_err(std::io::Error::other).boxed_unsync()
 }

@@ -14,7 +14,8 @@ mod proxy;
 mod tls;
 pub mod url;
 
-pub use client::{Client, Stream};
+pub use client::Client;
+pub use coracle_http::Stream;
 pub use dial::dial;
 pub use error::{Error, Result, Stage, TlsFault};
 pub use get::{REDIRECTS_MAX, STALL_TIMEOUT, fetch, next_chunk, redirect_target};

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use coracle_tasks::{Task, warn_limited};
 use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
@@ -67,9 +65,14 @@ impl Response {
         coracle_tasks::stuck_loops().map_or_else(|| Self::text(healthy), |stuck| Self::new(500, PLAIN_TEXT, &stuck))
     }
 
-    fn into_http(self) -> hyper::http::Result<hyper::Response<String>> {
+    fn into_http(self) -> hyper::Response<String> {
         let head = hyper::Response::builder().status(self.status);
-        self.headers.into_iter().fold(head, |head, (name, value)| head.header(name, value)).body(self.body)
+        let head = self.headers.into_iter().fold(head, |head, (name, value)| head.header(name, value));
+        head.body(self.body).unwrap_or_else(|error| {
+            let mut response = hyper::Response::new(error.to_string());
+            *response.status_mut() = hyper::StatusCode::INTERNAL_SERVER_ERROR;
+            response
+        })
     }
 }
 
@@ -100,12 +103,10 @@ async fn accept(listener: TcpListener, handler: Arc<Handler>) {
 }
 
 async fn serve_connection(connection: TcpStream, handler: Arc<Handler>) -> hyper::Result<()> {
-    let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-        std::future::ready(handler(request.uri().path()).into_http())
-    });
     let mut builder = http1::Builder::new();
     builder.keep_alive(false).half_close(true).title_case_headers(true).max_buf_size(REQUEST_BYTES_MAX);
-    builder.serve_connection(TokioIo::new(connection), service).await
+    let respond = move |request: hyper::Request<_>| std::future::ready(handler(request.uri().path()).into_http());
+    coracle_http::serve(&builder, connection, respond).await
 }
 
 #[cfg(test)]

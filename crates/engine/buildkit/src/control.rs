@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use coracle_builder::Outcome;
+use coracle_grpc::Status;
 use coracle_image::Digest;
 use coracle_tasks::locked;
 use futures::StreamExt as _;
 use prost::Message as _;
 use tokio::sync::{mpsc, watch};
-use tonic::Status;
 
 use crate::build::Build;
 use crate::messages::Attributes;

@@ -1,21 +1,15 @@
 //! Serves one HTTP/2 connection, and finds the handler of each call.
 
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use coracle_grpc::server::{self, Answer, Call, Limits, responses};
+use coracle_grpc::{Status, Streaming};
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-use hyper::body::Incoming;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::{ReaderStream, StreamReader};
-use tonic::body::Body;
-use tonic::{Status, Streaming};
-use tonic_prost::ProstCodec;
 
 use crate::control::{self, Builds};
 use crate::{Host, Sessions, worker};
@@ -38,15 +32,15 @@ pub(crate) struct Caller {
 /// Answers calls until the client disconnects, which cancels its builds.
 pub async fn serve(host: Host, io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
     let builds = Arc::new(Builds::default());
-    let service = hyper::service::service_fn(move |request: http::Request<Incoming>| {
-        let build_id = request.headers().get("buildkit-controlapi-buildid").and_then(|id| id.to_str().ok());
+    let handler = move |request: Call| {
+        let build_id = request.metadata.get("buildkit-controlapi-buildid").and_then(|id| id.to_str().ok());
         let build_id = build_id.unwrap_or_default().to_owned();
-        route(Caller { host: host.clone(), builds: builds.clone(), build_id }, request).map(Ok::<_, Infallible>)
-    });
+        route(Caller { host: host.clone(), builds: builds.clone(), build_id }, request)
+    };
 
-    let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+    let limits = Limits { calls_max: CALLS_MAX, ..Limits::default() };
     // Clients end by closing the connection, at any point.
-    builder.max_concurrent_streams(CALLS_MAX).serve_connection(TokioIo::new(io), service).await.ok();
+    server::serve(Box::new(io), limits, Arc::new(handler)).await.ok();
 }
 
 pub(crate) fn reply<R: Send + 'static>(message: R) -> Reply<R> {
@@ -61,8 +55,8 @@ pub(crate) async fn on_thread<T: Send + 'static>(
     result.map_err(|error| Status::unknown(format!("{error:#}")))
 }
 
-fn route(caller: Caller, request: http::Request<Incoming>) -> BoxFuture<'static, http::Response<Body>> {
-    let path = request.uri().path().to_owned();
+fn route(caller: Caller, request: Call) -> Answer {
+    let path = request.path.clone();
     match path.trim_start_matches("/moby.buildkit.v1.") {
         "Control/Info" => call(worker::info, caller, request),
         "Control/ListWorkers" => call(worker::list, caller, request),
@@ -77,39 +71,28 @@ fn route(caller: Caller, request: http::Request<Incoming>) -> BoxFuture<'static,
         "frontend.LLBBridge/Return" => call(control::take_result, caller, request),
         method => {
             let status = Status::unimplemented(format!("BuildKit's {method} is not supported by Coracle"));
-            std::future::ready(status.into_http()).boxed()
+            std::future::ready(Err(status)).boxed()
         }
     }
 }
 
-fn call<Q, R, F>(
-    handler: fn(Caller, Q) -> F,
-    caller: Caller,
-    request: http::Request<Incoming>,
-) -> BoxFuture<'static, http::Response<Body>>
+fn call<Q, R, F>(handler: fn(Caller, Q) -> F, caller: Caller, request: Call) -> Answer
 where
     Q: Message + Default + 'static,
     R: Message + 'static,
     F: Future<Output = Reply<R>> + Send + 'static,
 {
-    let method = Method(Box::new(move |message| handler(caller.clone(), message).boxed()));
-    Box::pin(
-        async move { tonic::server::Grpc::new(ProstCodec::<R, Q>::default()).server_streaming(method, request).await },
-    )
+    Box::pin(async move { handler(caller, request.message().await?).await.map(responses) })
 }
 
 /// Serves a session whose connection runs within a call. bake opens one for a context that its targets share.
-fn tunnel(sessions: Sessions, request: http::Request<Incoming>) -> BoxFuture<'static, http::Response<Body>> {
+fn tunnel(sessions: Sessions, request: Call) -> Answer {
     let header = |name: &str| {
-        String::from_utf8_lossy(request.headers().get(name).map_or(&[][..], |it| it.as_bytes())).into_owned()
+        String::from_utf8_lossy(request.metadata.get(name).map_or(&[][..], |it| it.as_bytes())).into_owned()
     };
     let id = header("x-docker-expose-session-uuid");
     let shared_key = header("x-docker-expose-session-sharedkey");
-    let method: Method<Streaming<Bytes>, Bytes> =
-        Method(Box::new(move |input| open_session(sessions.clone(), id.clone(), shared_key.clone(), input).boxed()));
-    Box::pin(
-        async move { tonic::server::Grpc::new(ProstCodec::<Bytes, Bytes>::default()).streaming(method, request).await },
-    )
+    Box::pin(async move { open_session(sessions, id, shared_key, request.messages()).await.map(responses) })
 }
 
 async fn open_session(sessions: Sessions, id: String, shared_key: String, input: Streaming<Bytes>) -> Reply<Bytes> {
@@ -123,21 +106,4 @@ async fn open_session(sessions: Sessions, id: String, shared_key: String, input:
         Status::from(error)
     });
     Ok(output.boxed())
-}
-
-/// A handler in the form that tonic calls.
-struct Method<Q, R>(Box<dyn Fn(Q) -> BoxFuture<'static, Reply<R>> + Send>);
-
-impl<Q, R: 'static> tower_service::Service<tonic::Request<Q>> for Method<Q, R> {
-    type Response = tonic::Response<BoxStream<'static, Result<R, Status>>>;
-    type Error = Status;
-    type Future = BoxFuture<'static, Result<Self::Response, Status>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: tonic::Request<Q>) -> Self::Future {
-        (self.0)(request.into_inner()).map(|reply| reply.map(tonic::Response::new)).boxed()
-    }
 }

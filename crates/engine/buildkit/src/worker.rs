@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use coracle_engine::images::{CacheFilter, CacheLimits};
-use tonic::Status;
+use coracle_grpc::Status;
 
 use crate::messages::control::{
     Info, Platform, PruneRequest, Usage, UsageRecord, UsageRequest, Version, Worker, Workers,

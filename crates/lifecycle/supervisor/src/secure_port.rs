@@ -3,7 +3,6 @@
 
 mod health;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +15,6 @@ use coracle_monitor::Endpoints;
 use coracle_pki::{CertificateInfo, Issued};
 use coracle_tasks::{Task, warn_limited};
 use http::{Method, Request, Response, StatusCode, header};
-use hyper_util::rt::TokioIo;
 use rustls::server::WebPkiClientVerifier;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
@@ -150,13 +148,12 @@ async fn serve_connection(stream: TcpStream, acceptor: TlsAcceptor, handler: Arc
     let stream = acceptor.accept(stream).await?;
     let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let peer = leaf.map(|der| CertificateInfo::from_der(der)).transpose()?;
-    let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
+    let respond = move |request: Request<hyper::body::Incoming>| {
         let (handler, peer, request) = (handler.clone(), peer.clone(), request.map(drop));
-        async move { Ok::<_, Infallible>(handler.respond(&request, peer).await) }
-    });
+        async move { handler.respond(&request, peer).await }
+    };
     let mut builder = hyper::server::conn::http1::Builder::new();
-    let connection = builder.keep_alive(false).serve_connection(TokioIo::new(stream), service);
-    Ok(connection.await?)
+    Ok(coracle_http::serve(builder.keep_alive(false), stream, respond).await?)
 }
 
 impl Handler {

@@ -7,7 +7,7 @@ pub mod state;
 pub mod stats;
 
 use coracle_cri::{Error, Result};
-use tonic::{Code, Status};
+use coracle_grpc::{Code, Status};
 
 pub fn error_to_status(error: Error) -> Status {
     let code = match error {
@@ -147,7 +147,7 @@ mod tests {
     /// The kubelet tears nothing down after `Unavailable`, so no other failure may look like it, nor the reverse.
     #[test]
     fn errors_keep_their_kind_across_the_wire() {
-        use tonic::{Code, Status};
+        use coracle_grpc::{Code, Status};
 
         use super::{error_to_status, status_to_error};
 

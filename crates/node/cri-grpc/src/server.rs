@@ -1,4 +1,4 @@
-//! The gRPC server: connections, framing and dispatch.
+//! The gRPC server: connections and dispatch.
 
 mod containers;
 mod images;
@@ -7,22 +7,17 @@ mod stats;
 mod streaming;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use coracle_cri::{Error, ImageService, Result, RuntimeService};
+use coracle_grpc::server::{Answer, Call, Limits, Responses};
 use coracle_tasks::{Task, locked};
-use futures::future::BoxFuture;
-use futures::stream::{BoxStream, StreamExt as _};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use futures::StreamExt as _;
 use prost::Message;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
-use tonic::Status;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use crate::convert::{error_to_status, state};
 use crate::messages::{self as m, Labels, MESSAGE_BYTES_MAX};
@@ -63,38 +58,15 @@ struct Server {
 }
 
 async fn serve_connection(server: Arc<Server>, stream: UnixStream) {
-    let service = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
-        let call = Call { server: server.clone(), path: request.uri().path().to_owned() };
-        let mut grpc = tonic::server::Grpc::new(RawCodec).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        // On the wire, a unary response is a stream of one message.
-        async move { Ok::<_, Infallible>(grpc.server_streaming(call, request).await) }
-    });
-    let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-    if let Err(error) = builder.max_concurrent_streams(CALLS_MAX).serve_connection(TokioIo::new(stream), service).await
-    {
+    let handler = move |call: Call| -> Answer {
+        let server = server.clone();
+        Box::pin(async move {
+            server.respond(call.path.clone(), call.encoded_message().await?).await.map_err(error_to_status)
+        })
+    };
+    let limits = Limits { calls_max: CALLS_MAX, request_bytes_max: MESSAGE_BYTES_MAX };
+    if let Err(error) = coracle_grpc::server::serve(Box::new(stream), limits, Arc::new(handler)).await {
         tracing::debug!(%error, "failed to serve a CRI client");
-    }
-}
-
-struct Call {
-    server: Arc<Server>,
-    path: String,
-}
-
-type Responses = BoxStream<'static, std::result::Result<Vec<u8>, Status>>;
-
-impl tonic::codegen::Service<tonic::Request<Bytes>> for Call {
-    type Response = tonic::Response<Responses>;
-    type Error = Status;
-    type Future = BoxFuture<'static, std::result::Result<Self::Response, Status>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::result::Result<(), Status>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: tonic::Request<Bytes>) -> Self::Future {
-        let respond = self.server.clone().respond(self.path.clone(), request.into_inner());
-        Box::pin(async move { respond.await.map(tonic::Response::new).map_err(error_to_status) })
     }
 }
 
@@ -219,44 +191,6 @@ fn expand(prefix: String, ids: impl Iterator<Item = String>) -> Result<String> {
 
 fn has_labels(labels: &Labels, selector: &Labels) -> bool {
     selector.iter().all(|(key, value)| labels.get(key) == Some(value))
-}
-
-/// Leaves messages encoded, so that one instance of tonic's server handles every method.
-#[derive(Clone, Copy)]
-struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Vec<u8>;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn encode(&mut self, item: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> std::result::Result<(), Status> {
-        buffer.put_slice(&item);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> std::result::Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
 }
 
 #[cfg(test)]

@@ -20,8 +20,7 @@ use coracle_fair_share::{Activity, Pool};
 use coracle_pki::CertificateInfo;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -149,15 +148,13 @@ fn peer_of(certificate: Option<&CertificateDer<'_>>) -> Peer {
 
 /// Serves one connection until it closes.
 pub(crate) async fn serve(ctx: Ctx, io: impl BoxIo, peer: Peer) {
-    let service = service_fn(move |request: Request<Incoming>| {
+    let respond = move |request: Request<Incoming>| {
         let (ctx, peer) = (ctx.clone(), peer.clone());
-        async move { Ok::<_, std::convert::Infallible>(handle(&ctx, request, &peer).await) }
-    });
-    let connection = hyper::server::conn::http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(IDLE_TIME_MAX)
-        .serve_connection(TokioIo::new(io), service);
-    if let Err(error) = connection.with_upgrades().await {
+        async move { handle(&ctx, request, &peer).await }
+    };
+    let mut builder = hyper::server::conn::http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIME_MAX);
+    if let Err(error) = coracle_http::serve(&builder, io, respond).await {
         tracing::debug!(%error, "kubelet API connection failed");
     }
 }

@@ -1,25 +1,17 @@
 //! Serves gRPC methods on a Unix socket.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
+use coracle_grpc::Status;
+use coracle_grpc::server::{self, Answer, Call, Handler, Limits};
 use coracle_tasks::{Task, warn_limited};
-use futures::future::BoxFuture;
-use futures::{FutureExt, Stream, TryFutureExt};
-use hyper::body::Incoming;
-use hyper::server::conn::http2::Builder;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use futures::{FutureExt, Stream};
 use prost::Message;
 use tokio::io::BufReader;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
-use tonic::body::Body;
-use tonic::server::Grpc;
-use tonic::{Request, Response, Status};
-use tonic_prost::ProstCodec;
 
 use crate::authority;
 
@@ -29,12 +21,10 @@ const PIPE_BYTES: usize = 32 << 10;
 /// The pause after a failed `accept`, which usually means that descriptors ran out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-type Method = Arc<dyn Fn(http::Request<Incoming>) -> BoxFuture<'static, http::Response<Body>> + Send + Sync>;
-
 /// A set of gRPC methods by path. Other paths are answered with `Unimplemented`.
 #[derive(Clone, Default)]
 pub struct Service {
-    methods: HashMap<&'static str, Method>,
+    methods: HashMap<&'static str, Arc<Handler>>,
 }
 
 impl Service {
@@ -46,10 +36,13 @@ impl Service {
         R: Message + 'static,
         F: Future<Output = Result<R, Status>> + Send + 'static,
     {
-        let call = Call::new(move |request| handler(request).boxed());
-        let method = move |request| {
-            let call = call.clone();
-            async move { Grpc::new(ProstCodec::<R, Q>::default()).unary(call, request).await }.boxed()
+        let handler = Arc::new(handler);
+        let method = move |call: Call| -> Answer {
+            let handler = handler.clone();
+            Box::pin(async move {
+                let response = handler(call.message().await?).await?;
+                Ok(server::responses(futures::stream::iter([Ok(response)])))
+            })
         };
         self.methods.insert(path, Arc::new(method));
         self
@@ -63,10 +56,10 @@ impl Service {
         R: Message + 'static,
         S: Stream<Item = Result<R, Status>> + Send + 'static,
     {
-        let call = Call::new(move |request| futures::future::ok(handler(request)).boxed());
-        let method = move |request| {
-            let call = call.clone();
-            async move { Grpc::new(ProstCodec::<R, Q>::default()).server_streaming(call, request).await }.boxed()
+        let handler = Arc::new(handler);
+        let method = move |call: Call| -> Answer {
+            let handler = handler.clone();
+            Box::pin(async move { Ok(server::responses(handler(call.message().await?))) })
         };
         self.methods.insert(path, Arc::new(method));
         self
@@ -92,50 +85,15 @@ impl Service {
     async fn serve_connection(self: Arc<Self>, stream: UnixStream) {
         let (from_client, to_client) = stream.into_split();
         let (reader, writer) = tokio::io::simplex(PIPE_BYTES);
-        let route = hyper::service::service_fn(move |request: http::Request<Incoming>| {
-            let response = match self.methods.get(request.uri().path()) {
-                Some(method) => method(request),
-                None => {
-                    let status = Status::unimplemented(format!("unknown method {}", request.uri().path()));
-                    std::future::ready(status.into_http()).boxed()
-                }
-            };
-            response.map(Ok::<_, Infallible>)
-        });
-        let io = TokioIo::new(tokio::io::join(reader, to_client));
+        let route = move |call: Call| match self.methods.get(call.path.as_str()) {
+            Some(method) => method(call),
+            None => futures::future::err(Status::unimplemented(format!("unknown method {}", call.path))).boxed(),
+        };
+        let io = Box::new(tokio::io::join(reader, to_client));
         tokio::select! {
             _ = authority::copy(BufReader::new(from_client), writer) => {}
-            _ = Builder::new(TokioExecutor::new()).serve_connection(io, route) => {}
+            _ = server::serve(io, Limits::default(), Arc::new(route)) => {}
         }
-    }
-}
-
-/// A handler in the shape that tonic calls.
-struct Call<Q, R>(Arc<dyn Fn(Q) -> BoxFuture<'static, Result<R, Status>> + Send + Sync>);
-
-impl<Q, R> Call<Q, R> {
-    fn new(handler: impl Fn(Q) -> BoxFuture<'static, Result<R, Status>> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(handler))
-    }
-}
-
-impl<Q, R> Clone for Call<Q, R> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<Q, R: 'static> tower_service::Service<Request<Q>> for Call<Q, R> {
-    type Response = Response<R>;
-    type Error = Status;
-    type Future = BoxFuture<'static, Result<Response<R>, Status>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Q>) -> Self::Future {
-        (self.0)(request.into_inner()).map_ok(Response::new).boxed()
     }
 }
 

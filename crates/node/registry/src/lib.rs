@@ -19,8 +19,7 @@ use coracle_image::ImageStore;
 use coracle_tasks::{Task, blocking};
 use http::StatusCode;
 use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
@@ -66,7 +65,7 @@ pub async fn serve(listener: &Listener, images: ImageStore) -> std::io::Result<I
 
 /// A client that is refused has no `content`.
 async fn respond(stream: TcpStream, content: Option<Arc<Content>>) {
-    let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
+    let handler = move |request: http::Request<hyper::body::Incoming>| {
         let content = content.clone().filter(|_| access::is_from_a_program(request.headers()));
         async move {
             let result = match content {
@@ -77,9 +76,9 @@ async fn respond(stream: TcpStream, content: Option<Arc<Content>>) {
                     "only the cluster's owner and root may use this registry",
                 )),
             };
-            Ok::<_, Infallible>(result.unwrap_or_else(Refusal::into_response))
+            result.unwrap_or_else(Refusal::into_response)
         }
-    });
+    };
     // An error means that the client went away. The timer closes connections that send no request.
-    let _ = http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service).await;
+    let _ = coracle_http::serve(http1::Builder::new().timer(TokioTimer::new()), stream, handler).await;
 }

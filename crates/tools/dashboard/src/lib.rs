@@ -12,7 +12,6 @@ mod screen;
 mod terminal;
 mod watch;
 
-use std::convert::Infallible;
 use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
@@ -23,8 +22,7 @@ use anyhow::{Context as _, Result};
 use coracle_kubectl::{Connection, Discovery, Flags};
 use coracle_tasks::Task;
 use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
@@ -70,13 +68,12 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         };
         let dashboard = dashboard.clone();
         Task::request("dashboard connection", async move {
-            let service = service_fn(|request| {
+            let handler = move |request| {
                 let dashboard = dashboard.clone();
-                async move { Ok::<_, Infallible>(dashboard.handle(request).await) }
-            });
+                async move { dashboard.handle(request).await }
+            };
             // An error means that the browser went away. The timer closes connections that send no request.
-            let _ =
-                http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service).await;
+            let _ = coracle_http::serve(http1::Builder::new().timer(TokioTimer::new()), stream, handler).await;
             drop(permit);
         })
         .spawn();

@@ -107,13 +107,13 @@ pub(crate) async fn forward(
     let translated = translation.map(|translation| translation.rewrite(request.headers_mut())).transpose();
     let translated: Option<Reply> = translated.map_err(|error| Status::bad_request(error.to_string()))?;
     let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(&error))?;
-    Task::request("API tunnel", connection.with_upgrades()).spawn();
+        coracle_http::connect(Box::new(stream)).await.map_err(|error| unreachable(&error))?;
+    Task::request("API tunnel", connection).spawn();
     let (parts, body) = request.into_parts();
     let mut headers = parts.headers;
     strip_hop_headers(&mut headers, upgrade);
     headers.insert(header::HOST, HeaderValue::from_str(host).map_err(Status::internal)?);
-    let mut outgoing = Request::new(SyncBody::new(body));
+    let mut outgoing = Request::new(coracle_http::Body::new(body));
     *outgoing.method_mut() = parts.method;
     *outgoing.uri_mut() = path.parse().map_err(|error| Status::bad_request(format!("path {path:?}: {error}")))?;
     *outgoing.headers_mut() = headers;
@@ -235,9 +235,6 @@ fn remaining_length(head: &[u8]) -> Option<u64> {
     };
     Some(if second & 0x80 == 0 { length } else { length.saturating_add(4) })
 }
-
-/// A boxed body that is `Send` but not `Sync`, which is all that hyper needs.
-type SyncBody = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, BoxError>;
 
 #[cfg(test)]
 mod tests {

@@ -61,7 +61,7 @@ async fn send(
                 Some(proxy) => proxy.connect(host, port).await?,
                 None => Box::new(coracle_http_client::dial(host, port, EXPORT_TIME_MAX).await?),
             };
-            futures::FutureExt::boxed(Connection::handshake(stream, origin)).await?
+            Connection::handshake(stream, origin).await?
         }
     };
     connection.unary::<_, ()>(otlp::EXPORT, request).await?;

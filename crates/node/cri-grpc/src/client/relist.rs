@@ -66,10 +66,10 @@ impl RemoteRuntime {
                     while events.message().await?.is_some() {
                         self.changed.notify_one();
                     }
-                    Ok::<_, tonic::Status>(())
+                    Ok::<_, coracle_grpc::Status>(())
                 };
                 // containerd logs an error for each attempt.
-                if followed.await.is_err_and(|status| status.code() == tonic::Code::Unimplemented) {
+                if followed.await.is_err_and(|status| status.code() == coracle_grpc::Code::Unimplemented) {
                     return;
                 }
             }

@@ -74,15 +74,15 @@ async fn connect(url: &str, protocol: &'static str) -> Result<Session> {
         let authority = authority.ok_or_else(|| failed("its URL does not start with http://"))?;
         let stream = TcpStream::connect(authority.as_str()).await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
-        let _connection = AbortOnDropHandle::new(Task::request("CRI stream", connection.with_upgrades()).spawn());
+        let (mut sender, connection) = coracle_http::connect(Box::new(stream)).await.map_err(failed)?;
+        let _connection = AbortOnDropHandle::new(Task::request("CRI stream", connection).spawn());
         let request = Request::post(uri.path_and_query().map_or("/", |path| path.as_str()))
             .header(HOST, authority.as_str())
             .header(CONNECTION, "Upgrade")
             .header(UPGRADE, "SPDY/3.1")
             .header("x-stream-protocol-version", protocol);
-        let response = sender.send_request(request.body(String::new()).map_err(failed)?).await.map_err(failed)?;
+        let request = request.body(coracle_http::Body::default()).map_err(failed)?;
+        let response = sender.send_request(request).await.map_err(failed)?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(failed(response.status()));
         }

@@ -4,7 +4,6 @@
 //! token that works once.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -17,7 +16,7 @@ use coracle_streams::remote::{self, RemoteOptions, RemoteStreams, RemoteUpgrade}
 use coracle_tasks::{Task, locked};
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
@@ -122,12 +121,10 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
             continue;
         }
         let shared = shared.clone();
-        let service =
-            hyper::service::service_fn(move |request| std::future::ready(Ok::<_, Infallible>(shared.respond(request))));
+        let respond = move |request| std::future::ready(shared.respond(request));
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(HEADER_WAIT_MAX);
-        Task::request("CRI stream", builder.serve_connection(TokioIo::new(stream), service).with_upgrades())
-            .spawn_in(&mut connections);
+        Task::request("CRI stream", coracle_http::serve(&builder, stream, respond)).spawn_in(&mut connections);
     }
 }
 

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use coracle_http_client::url::{self, Origin};
 use coracle_http_client::{Client, Error, Proxies, REDIRECTS_MAX, Stage, TlsOptions};
 use http_body_util::{BodyExt, Empty};
-use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction};
 
 use super::port_number;
@@ -92,12 +91,12 @@ pub(crate) async fn get(target: &Target, limit: Duration) -> Result<ProbeRespons
 
 async fn get_once(target: &Target) -> Result<ProbeResponse, Error> {
     let origin = Origin { tls: target.secure, host: target.host.clone(), port: target.port };
-    let io = TokioIo::new(CLIENT.connect_directly(&origin).await?);
+    let io = CLIENT.connect_directly(&origin).await?;
     let failed = |error: hyper::Error| Error::new(Stage::Protocol, error);
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.map_err(failed)?;
+    let (mut sender, connection) = coracle_http::connect(io).await.map_err(failed)?;
     let _connection =
         AbortOnDrop(coracle_tasks::Task::request("probe connection", async move { drop(connection.await) }).spawn());
-    let mut response = sender.send_request(request(target)?).await.map_err(failed)?;
+    let mut response = sender.send_request(request(target)?.map(coracle_http::body)).await.map_err(failed)?;
     let location = response.headers().get(http::header::LOCATION);
     let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);
     let mut body = Vec::new();
@@ -215,7 +214,7 @@ mod tests {
                     let Ok(tls) = acceptor.accept(tcp).await else { return };
                     let service = hyper::service::service_fn(respond);
                     let server = hyper::server::conn::http1::Builder::new();
-                    let _ = server.serve_connection(TokioIo::new(tls), service).await;
+                    let _ = server.serve_connection(hyper_util::rt::TokioIo::new(tls), service).await;
                 });
             }
         });
