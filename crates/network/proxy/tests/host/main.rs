@@ -3,7 +3,6 @@
 mod modes;
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 
