@@ -52,7 +52,7 @@ jobs:
           init-shell: none
       - name: Allow user namespaces, which the Ubuntu host restricts
         run: echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
-      - run: ./scripts/test
+      - run: .ci/run
       - uses: actions/upload-artifact@v4
         with:
           name: manual
