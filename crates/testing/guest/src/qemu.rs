@@ -10,6 +10,8 @@ use crate::kernel::Kernel;
 use crate::{HOST_ADDRESS, Options, System};
 
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Turns off the kernel's hardening and self-tests, which are slow to emulate.
+const LESS_WORK: &str = "mitigations=off norandmaps init_on_alloc=0 cryptomgr.notests";
 
 /// A TCP port of the host's loopback interface that is forwarded to the guest.
 #[derive(Debug, Clone, Copy)]
@@ -82,7 +84,7 @@ fn kernel_command_line(options: &Options) -> String {
         System::Debian12 => "console=ttyS0 systemd.getty_auto=no systemd.default_timeout_start_sec=600",
     };
     format!(
-        "quiet loglevel=4 panic=-1 mitigations=off random.trust_cpu=on no_timer_check {system} guest_address={} {}",
+        "quiet loglevel=4 panic=-1 {LESS_WORK} random.trust_cpu=on no_timer_check {system} guest_address={} {}",
         options.address, options.kernel_arguments
     )
 }
