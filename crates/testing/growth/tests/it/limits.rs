@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api_meta::Value;
+use coracle_growth::generate::seeds;
+use coracle_growth::planners::{controller, created, node, now, service_planner, typed};
 use coracle_json::json;
 use coracle_plan_controllers::replicaset;
 use coracle_plan_network::ServiceName;
@@ -11,9 +13,6 @@ use coracle_plan_pods::admission::{NodeState, admit};
 use coracle_plan_scheduler::{Config, Placement, Simulation};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-
-use crate::generate::seeds;
-use crate::planners::{controller, created, node, now, service_planner, typed};
 
 pub fn grown(kind: &str, names: &[&str], size: usize) -> Value {
     let seed = seeds().into_iter().find(|seed| seed.gvk.kind == kind).expect("a seed");

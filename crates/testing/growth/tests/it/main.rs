@@ -5,22 +5,21 @@
 //!
 //! | Variable | Meaning |
 //! | --- | --- |
-//! | `GROWTH_SEED`, `GROWTH_PAIRS` | The seed of the sample, and its pairs for each kind |
+//! | `GROWTH_SEED`, `GROWTH_PAIRS` | The seed of the sample, and its valid pairs for each kind |
 //! | `GROWTH_KIND` | Only this kind |
 //! | `GROWTH_SIZE` | The items of a list in the small object |
 //! | `GROWTH_WRITTEN=true` | Of all pairs, only those of parts that `seeds.yaml` has |
 
-mod admission;
-mod generate;
 mod limits;
-mod measure;
-mod planners;
 mod products;
 
+use coracle_growth::generate::{self, Part, Seed};
+use coracle_growth::measure::{Costs, SCALE};
+use coracle_growth::{planners, process};
 use coracle_plan_core::rng::Rng;
 
-use crate::generate::{Part, Seed};
-use crate::measure::{Costs, SCALE};
+/// How many pairs the sample may draw for each valid one that it needs.
+const DRAWS_PER_PAIR_MAX: usize = 40;
 
 /// Pairs whose product was once unbounded.
 const KNOWN_PAIRS: [(&str, &str, &str); 15] = [
@@ -50,15 +49,6 @@ fn chosen_seeds() -> Vec<Seed> {
     generate::seeds().into_iter().filter(|seed| kind.is_empty() || seed.gvk.kind == kind).collect()
 }
 
-fn measure(seed: &Seed, parts: &[&Part], size: usize) -> Costs {
-    let mut costs = Costs::default();
-    match admission::admit(&seed.gvk, seed.build(parts, size), &mut costs) {
-        Ok(object) => planners::plan(&object, &mut costs),
-        Err(why) => costs.rejection = Some(why),
-    }
-    costs
-}
-
 /// Collects the problems of a run.
 #[derive(Default)]
 struct Judge {
@@ -71,12 +61,12 @@ impl Judge {
     /// Grows the parts together. Returns whether the large object is valid and has no problem.
     fn check(&mut self, seed: &Seed, parts: &[&Part]) -> bool {
         let size = setting("GROWTH_SIZE", 25);
-        let small = measure(seed, parts, size);
-        let large = measure(seed, parts, size * SCALE as usize);
+        let small = process(seed, parts, size);
+        let large = process(seed, parts, size * SCALE as usize);
         let mut problems = small.problems(&large, self.compares_time);
         if self.compares_time && !problems.is_empty() {
             // Other processes can disturb one measurement.
-            problems = small.problems(&measure(seed, parts, size * SCALE as usize), true);
+            problems = small.problems(&process(seed, parts, size * SCALE as usize), true);
         }
 
         self.tried += 1;
@@ -95,12 +85,18 @@ impl Judge {
     }
 }
 
-/// A seed that is rejected would reach no planner.
 #[test]
-fn written_seeds_are_valid() {
-    let written = generate::seeds().into_iter().filter(|seed| seed.is_written);
-    let rejected = Vec::from_iter(written.filter_map(|seed| Some((measure(&seed, &[], 1).rejection?, seed.gvk.kind))));
+fn the_seeds_are_valid_and_reach_every_planner() {
+    let mut rejected = Vec::new();
+    let mut reached = Vec::new();
+    for seed in generate::seeds() {
+        let costs = process(&seed, &[], 1);
+        rejected.extend(costs.rejection.map(|why| (seed.gvk.kind, why)));
+        reached.extend(costs.reached);
+    }
+
     assert_eq!(rejected, []);
+    planners::assert_all_reached(&reached);
 }
 
 #[test]
@@ -122,9 +118,13 @@ fn a_sample_of_pairs_is_linear_or_charged() {
         let parts = seed.parts();
         // Most parts are names, which validation keeps short. So one of each pair is a list.
         let lists = Vec::from_iter(parts.iter().filter(|part| part.has_items && (part.is_written || !seed.is_written)));
-        for _ in 0..setting("GROWTH_PAIRS", 8) {
-            judge.check(&seed, &[lists[rng.below(lists.len())], &parts[rng.below(parts.len())]]);
-        }
+
+        // A rejected object is judged too, but reaches no planner and so does not count.
+        let wanted = setting("GROWTH_PAIRS", 2);
+        let pairs = std::iter::repeat_with(|| [lists[rng.below(lists.len())], &parts[rng.below(parts.len())]]);
+        let passed =
+            pairs.take(wanted * DRAWS_PER_PAIR_MAX).filter(|pair| judge.check(&seed, pair)).take(wanted).count();
+        assert_eq!(passed, wanted, "the other pairs of {} are invalid or grow too fast", seed.gvk.kind);
     }
     judge.finish();
 }
@@ -148,4 +148,25 @@ fn all_pairs_are_linear_or_charged() {
         println!("done: {}, {} parts, {} tried so far", seed.gvk.kind, parts.len(), judge.tried);
     }
     judge.finish();
+}
+
+#[test]
+fn a_product_is_a_problem_unless_the_budget_pays_for_it() {
+    let problems = |work: fn(usize) -> Vec<u8>| {
+        let [small, large] = [100, 1000].map(|size| {
+            let mut costs = Costs::default();
+            costs.stage("it", || work(size));
+            costs
+        });
+        small.problems(&large, false)
+    };
+    assert!(problems(|size| vec![0; size * 1000]).is_empty());
+    assert_eq!(problems(|size| vec![0; size * size]), ["it takes 10000, then 1000000 bytes"]);
+    assert!(
+        problems(|size| {
+            coracle_budget::produce(size * size);
+            vec![0; size * size]
+        })
+        .is_empty()
+    );
 }

@@ -7,13 +7,13 @@ use coracle_api_merge::strategic_merge_patch;
 use coracle_api_meta::{Gvk, UserInfo, Value};
 use coracle_api_schema::{VALUES_MAX, builtin};
 use coracle_budget::Cost;
+use coracle_growth::admission::{self, Namespace};
+use coracle_growth::measure::{Costs, SCALE};
+use coracle_growth::planners::{allocate, autoscale, bind, count_usage, other_pod, typed};
 use coracle_json::json;
 use coracle_plan_controllers::resource_claim;
 
-use crate::admission::{Namespace, admit_in};
 use crate::limits::grown;
-use crate::measure::{Costs, SCALE};
-use crate::planners::{allocate, autoscale, bind, count_usage, other_pod, typed};
 
 /// Asserts that the charges of a stage grow much faster than the size, and pay for its memory.
 #[track_caller]
@@ -40,7 +40,7 @@ fn pod(containers: usize) -> Value {
 }
 
 fn admit(namespace: &Namespace, pod: Value, costs: &mut Costs) {
-    costs.rejection = admit_in(namespace, &Gvk::new("", "v1", "Pod"), pod, costs).err();
+    admission::admit(namespace, &Gvk::new("", "v1", "Pod"), pod, costs);
 }
 
 #[test]

@@ -11,13 +11,23 @@ const TEXT_BYTES_PER_ITEM: usize = 32;
 const SERVER_FIELDS: [&str; 3] = ["status", "managedFields", "ephemeralContainers"];
 /// Pods and Jobs are grown in full as kinds of their own, so templates get only the fields of their seeds.
 const TEMPLATES: [&str; 3] = ["template", "jobTemplate", "volumeClaimTemplates"];
+/// Validation allows these only a few items.
+const SHORT_LISTS: [&str; 6] = [
+    "spec.clusterIPs",
+    "spec.ipFamilies",
+    "spec.podFailurePolicy.rules",
+    "spec.successPolicy.rules",
+    "spec.devices.requests",
+    "spec.spec.devices.requests",
+];
 /// Stands in a path for the first item of a list.
 const FIRST: &str = "0";
 
 /// The template of an object.
 pub struct Seed {
+    /// The kind of its objects.
     pub gvk: Gvk,
-    /// Whether it comes from `seeds.yaml`, and so is valid.
+    /// Whether it comes from `seeds.yaml`.
     pub is_written: bool,
     template: Value,
 }
@@ -54,16 +64,26 @@ pub fn seeds() -> Vec<Seed> {
 }
 
 impl Part {
+    /// Returns its path, such as `spec.containers.0.env`.
     pub fn name(&self) -> String {
         self.path.join(".")
     }
 }
 
 impl Seed {
+    /// Returns all that can grow in the template, and in the fields that the schema adds to it.
     pub fn parts(&self) -> Vec<Part> {
         let mut parts = Vec::new();
         find_parts(&self.template, builtin().kind(&self.gvk), &[], &mut parts);
         parts.retain(|part| !["apiVersion", "kind"].contains(&part.name().as_str()));
+        parts
+    }
+
+    /// Returns the lists and maps of the template, except those that validation keeps short.
+    pub fn long_lists(&self) -> Vec<Part> {
+        let mut parts = Vec::new();
+        find_parts(&self.template, None, &[], &mut parts);
+        parts.retain(|part| part.has_items && !SHORT_LISTS.contains(&part.name().as_str()));
         parts
     }
 
@@ -97,7 +117,8 @@ fn find_parts(template: &Value, ty: Option<TypeId>, path: &[String], parts: &mut
     let is_written = !template.is_null();
     let value = if is_written { template.clone() } else { ty.map(sample).unwrap_or_default() };
     let mut keys = Vec::from_iter(value.as_object().into_iter().flat_map(|fields| fields.keys().cloned()));
-    let has_items = value.is_array() || keys.iter().any(|key| key.contains("{n}"));
+    let is_text_list = value.as_str().is_some_and(|text| text.ends_with(','));
+    let has_items = value.is_array() || is_text_list || keys.iter().any(|key| key.contains("{n}"));
     if has_items || value.is_string() || value.is_number() {
         parts.push(Part { path: path.to_vec(), is_written, has_items });
     }

@@ -21,13 +21,12 @@ const OPTIONAL_PLUGINS: [&str; 5] = [
     "PodTolerationRestriction",
 ];
 
-/// Returns the object as it would be stored, or why it is rejected. Custom resources pass unchanged.
-pub fn admit(gvk: &Gvk, sent: Value, costs: &mut Costs) -> Result<Value, String> {
-    admit_in(&Namespace::default(), gvk, sent, costs)
+/// Returns the object as it would be stored, or sets [`Costs::rejection`]. Custom resources pass unchanged.
+pub fn admit(namespace: &Namespace, gvk: &Gvk, sent: Value, costs: &mut Costs) -> Option<Value> {
+    run_stages(namespace, gvk, sent, costs).map_err(|why| costs.rejection = Some(why)).ok()
 }
 
-/// Like [`admit`], with other policies.
-pub fn admit_in(namespace: &Namespace, gvk: &Gvk, sent: Value, costs: &mut Costs) -> Result<Value, String> {
+fn run_stages(namespace: &Namespace, gvk: &Gvk, sent: Value, costs: &mut Costs) -> Result<Value, String> {
     const ENDED: &str = "a stage ended early";
     let Some(ty) = builtin().kind(gvk) else { return Ok(sent) };
     let rules = coracle_api_rules::strategy(gvk);
@@ -82,7 +81,9 @@ pub fn admit_in(namespace: &Namespace, gvk: &Gvk, sent: Value, costs: &mut Costs
 
 /// A namespace that has any service account, and warns at the strictest level of Pod Security.
 pub struct Namespace {
+    /// Its only LimitRange.
     pub limit_range: Arc<Value>,
+    /// Its ResourceQuotas.
     pub quotas: Vec<Value>,
 }
 

@@ -30,6 +30,41 @@ spec:
       requiredDuringSchedulingIgnoredDuringExecution:
       - {topologyKey: "k{n}", labelSelector: {matchExpressions: [{key: "e{n}", operator: NotIn, values: ["x{n}"]}]}, matchLabelKeys: ["l{n}"]}
 ---
+# Fits the node at any size, and its variables stay small.
+apiVersion: v1
+kind: Pod
+metadata:
+  finalizers: ["a.test/f{n}"]
+  ownerReferences: [{apiVersion: v1, kind: ConfigMap, name: "o{n}", uid: "o{n}"}]
+spec:
+  containers: [{name: "c{n}", image: i, args: ["$(V{n})"], env: [{name: "V{n}", value: x}]}]
+---
+apiVersion: v1
+kind: Pod
+spec:
+  containers: [{name: "c{n}", image: i}]
+  resourceClaims: [{name: "r{n}", resourceClaimTemplateName: t}]
+  volumes:
+  - name: "v{n}"
+    ephemeral: {volumeClaimTemplate: {spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}}
+---
+apiVersion: v1
+kind: PodTemplate
+template: {spec: {containers: [{name: "c{n}", image: i}]}}
+---
+apiVersion: v1
+kind: ReplicationController
+spec:
+  replicas: 1
+  template:
+    metadata: {labels: {"l{n}": a}}
+    spec: {containers: [{name: "c{n}", image: i}]}
+---
+apiVersion: apps/v1
+kind: ControllerRevision
+revision: 1
+data: {"k{n}": a}
+---
 apiVersion: apps/v1
 kind: Deployment
 spec:
@@ -108,6 +143,27 @@ spec:
   maxReplicas: 10000
   metrics: [{type: Resource, resource: {name: cpu, target: {type: Utilization, averageUtilization: 1}}}]
 ---
+apiVersion: autoscaling/v1
+kind: HorizontalPodAutoscaler
+metadata: {labels: {"l{n}": a}}
+spec: {scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: d}, maxReplicas: 10000}
+---
+apiVersion: v1
+kind: Event
+metadata: {labels: {"l{n}": a}}
+involvedObject: {namespace: "n"}
+---
+apiVersion: events.k8s.io/v1
+kind: Event
+metadata: {labels: {"l{n}": a}}
+regarding: {namespace: "n"}
+eventTime: "2026-01-01T00:00:00.000000Z"
+type: Normal
+action: a
+reason: r
+reportingController: a.test/c
+reportingInstance: i
+---
 apiVersion: v1
 kind: Service
 metadata: {labels: {"l{n}": a}}
@@ -167,6 +223,7 @@ subjects: [{kind: User, name: "u{n}"}]
 ---
 apiVersion: resource.k8s.io/v1
 kind: ResourceClaim
+metadata: {labels: {"l{n}": a}}
 spec: {devices: {requests: [{name: "r{n}", exactly: {deviceClassName: c}}]}}
 ---
 apiVersion: networking.k8s.io/v1

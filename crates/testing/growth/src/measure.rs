@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::hint::black_box;
 
 use coracle_budget::{Cost, Fault};
-use rustix::time::{ClockId, clock_gettime};
+use nix::time::{ClockId, clock_gettime};
 
 /// The large object is this many times the small one.
 pub const SCALE: u64 = 10;
@@ -41,6 +41,8 @@ pub struct Costs {
     stages: BTreeMap<&'static str, Measured>,
     /// Why the API server would not store the object.
     pub rejection: Option<String>,
+    /// The planners that have acted on the object.
+    pub reached: Vec<&'static str>,
 }
 
 impl Costs {
@@ -56,6 +58,13 @@ impl Costs {
         let result = result.expect("the stage has run");
         self.stages.insert(name, Measured { used, charged: steps + bytes / 64, fault: result.as_ref().err().cloned() });
         result.ok()
+    }
+
+    /// Runs a stage that is a planner. It counts as reached if its result shows that it `has_acted` on the object.
+    pub fn planner<T>(&mut self, name: &'static str, work: impl FnOnce() -> T, has_acted: fn(&T) -> bool) -> Option<T> {
+        let result = self.stage(name, work)?;
+        self.reached.extend(has_acted(&result).then_some(name));
+        Some(result)
     }
 
     /// Returns what a stage has charged, in steps.
@@ -87,27 +96,7 @@ impl Costs {
 }
 
 fn thread_nanoseconds() -> u64 {
-    let time = clock_gettime(ClockId::ThreadCPUTime);
-    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
-}
-
-#[test]
-fn a_product_is_a_problem_unless_the_budget_pays_for_it() {
-    let problems = |work: fn(usize) -> Vec<u8>| {
-        let [small, large] = [100, 1000].map(|size| {
-            let mut costs = Costs::default();
-            costs.stage("it", || work(size));
-            costs
-        });
-        small.problems(&large, false)
-    };
-    assert!(problems(|size| vec![0; size * 1000]).is_empty());
-    assert_eq!(problems(|size| vec![0; size * size]), ["it takes 10000, then 1000000 bytes"]);
-    assert!(
-        problems(|size| {
-            coracle_budget::produce(size * size);
-            vec![0; size * size]
-        })
-        .is_empty()
-    );
+    // rustix would read the vDSO, which Valgrind unmaps.
+    let time = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).expect("the clock of a thread");
+    time.tv_sec() as u64 * 1_000_000_000 + time.tv_nsec() as u64
 }

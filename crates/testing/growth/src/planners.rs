@@ -27,35 +27,95 @@ use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 
 use crate::measure::Costs;
 
+/// The kinds that [`controller`] plans. Each is also the name of its stage.
+const CONTROLLERS: [&str; 12] = [
+    "CronJob",
+    "DaemonSet",
+    "Deployment",
+    "Endpoints",
+    "HorizontalPodAutoscaler",
+    "Job",
+    "PersistentVolumeClaim",
+    "PodDisruptionBudget",
+    "ReplicaSet",
+    "ReplicationController",
+    "ResourceQuota",
+    "StatefulSet",
+];
+/// The kinds that the compiler of routes reads, likewise.
+const ROUTES: [&str; 3] = ["Gateway", "HTTPRoute", "Ingress"];
+/// The stages of all other planners.
+const OTHERS: [&str; 14] = [
+    "EndpointSlice rules",
+    "Service Endpoints",
+    "Service EndpointSlices",
+    "Service rules",
+    "claims",
+    "devices",
+    "ephemeral volumes",
+    "kubelet admission",
+    "pod plan",
+    "pod status",
+    "policy rules",
+    "quota usage",
+    "scheduler",
+    "variables",
+];
+
+/// Panics unless `reached` has every planner.
+#[track_caller]
+pub fn assert_all_reached(reached: &[&str]) {
+    let all = CONTROLLERS.iter().chain(&ROUTES).chain(&OTHERS);
+    let missing = Vec::from_iter(all.filter(|name| !reached.contains(name)));
+    assert!(missing.is_empty(), "these planners have acted on no object: {missing:?}");
+}
+
+/// Runs the planners that read the object's kind, if there are any.
 pub fn plan(object: &Value, costs: &mut Costs) {
-    match object["kind"].as_str().unwrap_or_default() {
+    // The controller reads autoscaling/v2, which has a seed of its own.
+    if object["apiVersion"].as_str() == Some("autoscaling/v1") {
+        return;
+    }
+
+    let kind = object["kind"].as_str().unwrap_or_default();
+    if let Some(name) = CONTROLLERS.into_iter().find(|name| *name == kind) {
+        costs.planner(name, || controller(object), writes);
+    }
+    if let Some(name) = ROUTES.into_iter().find(|name| *name == kind) {
+        routes(name, object, costs);
+    }
+
+    match kind {
         "Pod" => pod(&typed(object), costs),
         "Service" => service(&typed(object), costs),
         "EndpointSlice" => {
             let service =
                 typed(&json!({"metadata": {}, "spec": {"clusterIP": "10.96.0.9", "ports": object["ports"].clone()}}));
-            service_rules(&service, &[typed(object)], costs);
+            service_rules("EndpointSlice rules", &service, &[typed(object)], costs);
         }
-        "ResourceClaim" => drop(costs.stage("devices", || allocate(object, 1))),
+        "ResourceClaim" => drop(costs.planner("devices", || allocate(object, 1), is_bound)),
         "NetworkPolicy" => policy(object, costs),
-        "Ingress" | "Gateway" | "HTTPRoute" => routes(object, costs),
-        _ => drop(costs.stage("controller", || controller(object))),
+        _ => {}
     }
 }
 
+/// Decodes an object, or panics.
 pub fn typed<K: Object>(object: &Value) -> Arc<K> {
     Arc::new(K::from_value(object).expect("a stored object decodes"))
 }
 
+/// Returns the time of all plans, ten minutes after the objects were created.
 pub fn now() -> Timestamp {
     "2026-01-01T00:10:00Z".parse().expect("a time")
 }
 
+/// Returns the only node.
 pub fn node() -> Arc<Node> {
     typed(&json!({"metadata": {"name": "node", "labels": {"k0": "a"}},
         "status": {"allocatable": {"cpu": "10", "memory": "1Ti", "pods": "110"}}}))
 }
 
+/// Returns a ready pod on that node.
 pub fn other_pod() -> Arc<Pod> {
     typed(&json!({"metadata": {"name": "other", "namespace": "n", "uid": "o", "labels": {"l0": "a"}},
         "spec": {"nodeName": "node", "containers": [{"name": "c"}]},
@@ -80,6 +140,11 @@ pub fn controller(object: &Value) -> Plan {
     let failed_wait = &|_: &str, _: &str| None;
     match object["kind"].as_str().unwrap_or_default() {
         "ReplicaSet" => replicaset::plan(&replicaset::View::of(&typed(object), &[], None), now()),
+        "ReplicationController" => {
+            let controller = typed(object);
+            let set = replicaset::from_controller(&controller);
+            replicaset::plan_controller(&controller, &replicaset::View::of(&set, &[], None), now())
+        }
         "Deployment" => twice(|sets| {
             deployment::plan(&deployment::View { deployment: &typed(object), sets, pods: &[], failure: None }, now())
         }),
@@ -113,10 +178,11 @@ pub fn controller(object: &Value) -> Plan {
         "HorizontalPodAutoscaler" => autoscale(object, &[other_pod()]),
         "ResourceQuota" => count_usage(object, &other_pod()),
         "PersistentVolumeClaim" => bind(object, 1),
-        _ => Plan::nothing(),
+        kind => panic!("{kind} has no controller"),
     }
 }
 
+/// Plans an HPA whose target has these pods.
 pub fn autoscale(scaler: &Value, pods: &[Arc<Pod>]) -> Plan {
     let target = Target { gvr: Gvr::new("apps", "v1", "deployments"), key: ObjectKey::new("n", "d") };
     let usage = |pod: &Arc<Pod>| autoscaling::PodUsage {
@@ -139,6 +205,7 @@ pub fn autoscale(scaler: &Value, pods: &[Arc<Pod>]) -> Plan {
     autoscaling::plan(&view, now()).0
 }
 
+/// Plans a ResourceQuota in a namespace with one pod.
 pub fn count_usage(quota: &Value, pod: &Pod) -> Plan {
     let objects = &|_: &str, resource: &str| Vec::from_iter((resource == "pods").then(|| pod.to_value()));
     quota::plan(&quota::View { quota: &typed(quota), objects, count: &|_| Lookup::known(1) }, now())
@@ -174,16 +241,30 @@ pub fn allocate(claim: &Value, devices: usize) -> Placement {
     Simulation::new(&Config::default(), objects, 0).schedule(&pod)
 }
 
+/// An Event alone is how a planner refuses an object.
+fn writes(plan: &Plan) -> bool {
+    plan.actions.iter().any(|action| !matches!(action, Action::Event(_)))
+}
+
+fn is_bound(placement: &Placement) -> bool {
+    matches!(placement, Placement::Bound { .. })
+}
+
 fn pod(pod: &Arc<Pod>, costs: &mut Costs) {
     let mut simulation = Simulation::new(&Config::default(), [node().into(), other_pod().into()], 0);
-    costs.stage("scheduler", || simulation.schedule(pod));
-    costs.stage("quota usage", || count_usage(&json!({"metadata": {}, "spec": {"hard": {"cpu": "1"}}}), pod));
-    costs.stage("ephemeral volumes", || volumes::plan_ephemeral(pod, |_| None));
-    costs.stage("claims", || resource_claim::plan_pod(&resource_claim::PodView { pod, claims: &[], templates: &[] }));
+    costs.planner("scheduler", || simulation.schedule(pod), is_bound);
+    costs.planner("quota usage", || count_usage(&json!({"metadata": {}, "spec": {"hard": {"cpu": "1"}}}), pod), writes);
+    costs.planner("ephemeral volumes", || volumes::plan_ephemeral(pod, |_| None), writes);
+    let templates = &[typed(&json!({"metadata": {"name": "t"}, "spec": {"spec": {}}}))];
+    costs.planner(
+        "claims",
+        || resource_claim::plan_pod(&resource_claim::PodView { pod, claims: &[], templates }),
+        writes,
+    );
 
     let state =
         NodeState { node: &node(), others: &[], pressure: &[], host_sockets: &[], apparmor: true, unsafe_sysctls: &[] };
-    costs.stage("kubelet admission", || coracle_plan_pods::admission::admit(pod, &state));
+    costs.planner("kubelet admission", || coracle_plan_pods::admission::admit(pod, &state), Result::is_ok);
 
     let view = coracle_plan_pods::View {
         pod,
@@ -197,10 +278,14 @@ fn pod(pod: &Arc<Pod>, costs: &mut Costs) {
         instant: Instant::now(),
         exits: &BTreeMap::new(),
     };
-    costs.stage("pod plan", || coracle_plan_pods::plan(&view));
-    costs.stage("pod status", || coracle_plan_pods::pod_status(&view, &Default::default(), false, None));
+    costs.planner("pod plan", || coracle_plan_pods::plan(&view), |plan| plan.create_sandbox.is_some());
+    costs.planner(
+        "pod status",
+        || coracle_plan_pods::pod_status(&view, &Default::default(), false, None),
+        |status| status.container_statuses.is_some(),
+    );
 
-    costs.stage("variables", || {
+    let expand = || {
         let container = pod.spec.as_ref()?.containers.first()?;
         let mut allowance = expansion::allowance(pod);
         let mut scope = Environment::new();
@@ -209,20 +294,22 @@ fn pod(pod: &Arc<Pod>, costs: &mut Costs) {
             scope.insert(variable.name.clone(), value);
         }
         expansion::expand_all(container.args.as_ref()?, &scope, &mut allowance).ok()
-    });
+    };
+    costs.planner("variables", expand, Option::is_some);
 }
 
 fn service(service: &Arc<Service>, costs: &mut Costs) {
     let pods = &[other_pod()];
-    costs.stage("Endpoints", || {
-        endpoints::plan(&endpoints::View { service: Some(service), had_service: true, endpoints: None, pods })
-    });
+    let plan =
+        || endpoints::plan(&endpoints::View { service: Some(service), had_service: true, endpoints: None, pods });
+    costs.planner("Service Endpoints", plan, writes);
     let view =
         endpointslice::View { service, slices: &[], pods, node: &|_| Some(node()), shares: None, endpoints_max: 100 };
-    let slices = costs.stage("EndpointSlices", || endpointslice::plan(&view)).unwrap_or_default();
-    service_rules(service, &created(&slices), costs);
+    let slices = costs.planner("Service EndpointSlices", || endpointslice::plan(&view), writes).unwrap_or_default();
+    service_rules("Service rules", service, &created(&slices), costs);
 }
 
+/// Returns a planner of the service proxy that has no Services yet.
 pub fn service_planner() -> coracle_plan_network::Planner {
     coracle_plan_network::Planner::new(coracle_plan_network::Settings {
         mode: Default::default(),
@@ -233,9 +320,13 @@ pub fn service_planner() -> coracle_plan_network::Planner {
     })
 }
 
-fn service_rules(service: &Arc<Service>, slices: &[Arc<EndpointSlice>], costs: &mut Costs) {
+fn service_rules(name: &'static str, service: &Arc<Service>, slices: &[Arc<EndpointSlice>], costs: &mut Costs) {
     let slices = Vec::from_iter(slices.iter().map(Arc::as_ref));
-    costs.stage("Service rules", || service_planner().set(&ServiceName::new("n", "a"), Some(service), &slices));
+    costs.planner(
+        name,
+        || service_planner().set(&ServiceName::new("n", "a"), Some(service), &slices),
+        |changes| !changes.is_empty(),
+    );
 }
 
 fn policy(object: &Value, costs: &mut Costs) {
@@ -245,14 +336,19 @@ fn policy(object: &Value, costs: &mut Costs) {
     });
     let pod = LocalPod { namespace: "n".to_owned(), workload: Some(Arc::new(Workload::of(&other_pod()))) };
     planner.set_local_pods(&[([10, 244, 0, 2].into(), pod)].into());
+
+    // The changes of the next plan are then those of the policy.
+    planner.plan();
+
     let policy = typed(object);
-    costs.stage("policy rules", || {
+    let plan = || {
         planner.set_policy(&ObjectKey::new("n", "a"), Some(&policy));
         planner.plan()
-    });
+    };
+    costs.planner("policy rules", plan, |changes| !changes.is_empty());
 }
 
-fn routes(object: &Value, costs: &mut Costs) {
+fn routes(name: &'static str, object: &Value, costs: &mut Costs) {
     let others = [
         json!({"kind": "IngressClass", "metadata": {"name": class::NAME}, "spec": {"controller": class::CONTROLLER}}),
         json!({"kind": "GatewayClass", "metadata": {"name": class::NAME},
@@ -262,13 +358,16 @@ fn routes(object: &Value, costs: &mut Costs) {
     ];
     let items = Vec::from_iter(others.iter().chain([object]).filter_map(Item::of));
     let cluster = AnyService(typed(&json!({"metadata": {}, "spec": {"ports": [{"port": 80}]}})));
-    costs.stage("routes", || {
+    let compile = || {
         let plan = Compiler::default().compile(&items, None, &cluster);
         let mut problems = plan.reports.values().flat_map(|report| &report.problems);
         assert_eq!(problems.find(|(_, message)| message.contains("causes a panic")), None);
         // What the model shares is copied when it is sent to the proxy.
         (coracle_json::to_vec(&plan.model).expect("a model is JSON"), Table::new(&plan.model.hosts, &Table::default()))
-    });
+    };
+
+    // The first host name of each seed.
+    costs.planner(name, compile, |(model, _)| String::from_utf8_lossy(model).contains("h0.test"));
 }
 
 /// A cluster that has this Service under every name.
