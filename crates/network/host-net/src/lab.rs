@@ -15,6 +15,8 @@ use std::time::Duration;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
+use crate::netlink::route::{NewLink, Route, Setting};
+
 type Job = Box<dyn FnOnce() + Send>;
 
 /// Timeout of a test's connection.
@@ -155,8 +157,13 @@ pub fn ip_in(netns: &Path, arguments: &str) -> String {
 }
 
 /// Connects this thread's namespace to another by a veth named `uplink`, whose ends get these addresses in a /24.
-pub fn add_uplink(outside: &Path, mtu: u32, near: &str, far: &str) {
-    ip(&format!("link add uplink mtu {mtu} type veth peer name uplink mtu {mtu} netns {}", outside.display()));
+pub async fn add_uplink(outside: &Path, mtu: u32, near: &str, far: &str) {
+    // Guests have busybox, whose `ip` cannot configure the peer.
+    let netns = std::fs::File::open(outside).expect("a namespace");
+    let name = Setting::Name("uplink");
+    let veth = NewLink::veth(&[name, Setting::Mtu(mtu), Setting::Namespace(&netns)]);
+    Route::open().expect("netlink").add_link(veth, &[name, Setting::Mtu(mtu)]).await.expect("a veth");
+
     for (side, address) in [(Path::new("/proc/thread-self/ns/net"), near), (outside, far)] {
         ip_in(side, "link set lo up");
         ip_in(side, &format!("address add {address}/24 dev uplink"));

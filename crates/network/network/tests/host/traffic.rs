@@ -30,7 +30,7 @@ impl Fixture {
                 std::fs::write(format!("/proc/sys/net/ipv4/{key}"), value).expect("a sysctl");
             }
         });
-        host.block_on(async move || uplink(&path));
+        host.block_on(async move || uplink(&path).await);
         Fixture { host, outside, dir: TempDir::new().expect("temp dir") }
     }
 
@@ -55,8 +55,8 @@ impl Fixture {
 }
 
 /// A veth stands in for the host's Ethernet interface.
-fn uplink(outside: &std::path::Path) {
-    lab::add_uplink(outside, 1400, HOST, OUTSIDE);
+async fn uplink(outside: &std::path::Path) {
+    lab::add_uplink(outside, 1400, HOST, OUTSIDE).await;
     lab::ip(&format!("route add default via {OUTSIDE}"));
 }
 

@@ -33,7 +33,7 @@ impl Fixture {
         let requests: Vec<PodNetworkRequest> = pods.iter().enumerate().map(|(i, pod)| request(i, pod)).collect();
         let path = outside.path().to_owned();
         host.block_on(async move || {
-            uplink(&path);
+            uplink(&path).await;
             let config = coracle_network::Config {
                 pod_cidrs: cidrs(&["10.244.0.0/24", "fd00:10:244::/64"]),
                 service_cidrs: cidrs(&["10.96.0.0/12", "fd00:10:96::/112"]),
@@ -139,8 +139,8 @@ fn request(i: usize, pod: &Namespace) -> PodNetworkRequest {
     }
 }
 
-fn uplink(outside: &Path) {
-    lab::add_uplink(outside, 1500, HOST, OUTSIDE);
+async fn uplink(outside: &Path) {
+    lab::add_uplink(outside, 1500, HOST, OUTSIDE).await;
     lab::ip_in(outside, &format!("route add 203.0.113.0/24 via {HOST}"));
     // The host needs a route too: iptables filters only packets that it can route.
     lab::ip(&format!("route add 203.0.113.0/24 via {OUTSIDE}"));
