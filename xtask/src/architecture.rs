@@ -88,7 +88,7 @@ fn compare(architecture: &Architecture, found: &BTreeMap<String, Found>) -> Resu
     Ok(())
 }
 
-/// Finds `crates/<group>/<crate>`, and `crates/coracle` as a group of its own.
+/// Finds `crates/<group>/<crate>`, and `crates/<crate>` as a group of its own.
 fn find_crates(root: &Path) -> Result<BTreeMap<String, Found>> {
     let mut found = BTreeMap::new();
     for group_dir in list(&root.join("crates"))? {

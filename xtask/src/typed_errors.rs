@@ -9,8 +9,8 @@ pub fn check(root: &Path) -> Result<()> {
     let mut found = Vec::new();
     for file in crate::rust_files(&root.join("crates"))? {
         let name = file.strip_prefix(root)?;
-        // No crate calls the binary, and the testkit only describes why a test fails.
-        let is_exempt = name.starts_with("crates/coracle") || name.starts_with("crates/testing/testkit");
+        // `cli` exports only `main`, and the testkit only describes why a test fails.
+        let is_exempt = name.starts_with("crates/cli") || name.starts_with("crates/testing/testkit");
         if !is_exempt && name.iter().any(|part| part == "src") {
             let source = std::fs::read_to_string(&file)?;
             found.extend(violations(&source).map(|item| format!("{}: {item}", name.display())));

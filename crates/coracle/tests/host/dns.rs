@@ -73,7 +73,7 @@ fn wait_resolves(entry: (&str, [u8; 4])) {
 }
 
 fn dns_cgroup(cluster: &Cluster) -> String {
-    format!("/{}/dns", coracle_supervisor::instance_name(&cluster.data_dir()))
+    format!("/{}/dns", coracle_instance::instance_name(&cluster.data_dir()))
 }
 
 fn dns_pids(cluster: &Cluster) -> Vec<i32> {

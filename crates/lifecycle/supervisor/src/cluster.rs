@@ -38,7 +38,7 @@ pub struct Config {
     /// The further nodes of `up --nodes`, in namespaces on this machine.
     pub local_nodes: coracle_local_nodes::Options,
     /// Nodes that run no containers, if any are wanted.
-    pub simulated_nodes: Option<crate::SimulatedNodes>,
+    pub simulated_nodes: Option<coracle_simulated::Config>,
     /// Which components run beside the API server.
     pub parts: Components,
     /// The scheduler's profiles and extenders.
@@ -117,11 +117,11 @@ pub struct Components {
     /// Whether nodes serve the IngressClass `coracle`.
     pub ingress: bool,
     /// Where Ingresses and Gateways get certificates.
-    pub acme: Option<crate::Acme>,
+    pub acme: Option<coracle_ingress::acme::Config>,
     /// What serves Services of type LoadBalancer.
     pub load_balancer: crate::LoadBalancer,
     /// Which controllers run, and how.
-    pub controller_settings: crate::ControllerSettings,
+    pub controller_settings: coracle_controllers::Settings,
     /// Where the scheduler and the controller manager serve health checks and metrics.
     pub secure_ports: crate::SecurePorts,
 }
@@ -323,7 +323,7 @@ impl Cluster {
         let external = self.control_plane.external;
         let init = self.config.settings.init.clone().unwrap_or_default();
         let host = init.control_plane_endpoint.unwrap_or_else(|| init.virtual_ip.unwrap_or(external.ip()).to_string());
-        let server = crate::Endpoint::parse(&host)?.url(external.port());
+        let server = coracle_instance::Endpoint::parse(&host)?.url(external.port());
         self.merge_context(target, &self.admin_context(&server)).map(drop)
     }
 

@@ -151,7 +151,7 @@ fn relayed_ports() -> Option<[u16; 2]> {
 /// Runs in the background, because an admission webhook may reject its writes until pods are running.
 pub(crate) fn start_controller(
     enabled: bool,
-    acme: Option<crate::Acme>,
+    acme: Option<coracle_ingress::acme::Config>,
     admin: &Client,
     nodes: &Informer<Node>,
     scope: &Scope,

@@ -11,8 +11,8 @@ const CPUS: &str = "grep Cpus_allowed_list /proc/1/status | cut -f 2";
 #[test]
 fn pins_guaranteed_pods_and_terminates_pods_at_shutdown() -> Result<()> {
     let online = std::fs::read_to_string("/sys/devices/system/cpu/online")?.trim().to_owned();
-    let all: coracle_supervisor::CpuSet = online.parse().map_err(anyhow::Error::msg)?;
-    let others = coracle_supervisor::CpuSet(all.0.iter().copied().filter(|cpu| *cpu != 1).collect()).to_string();
+    let all: coracle_kubelet::CpuSet = online.parse().map_err(anyhow::Error::msg)?;
+    let others = coracle_kubelet::CpuSet(all.0.iter().copied().filter(|cpu| *cpu != 1).collect()).to_string();
     let up = format!("up --cpu-manager-policy static --reserved-cpus {others}");
     with_cluster(&up, |host| {
         let guaranteed = |name: &str| pod(name, &json!({"limits": {"cpu": "1", "memory": "64Mi"}}));

@@ -24,7 +24,7 @@ pub struct AgentOptions {
     /// How registries are reached.
     pub registries: Registries,
     /// The plugins of `--network cni`.
-    pub cni: crate::CniOptions,
+    pub cni: coracle_network::cni::Config,
     /// Where the service proxy serves its health checks and metrics.
     pub proxy: ProxyAddresses,
     /// How the service proxy programs the kernel.
@@ -71,7 +71,7 @@ pub struct ProxyBackend {
     /// The algorithm that picks an endpoint in IPVS mode, such as `rr`.
     pub ipvs_scheduler: String,
     /// The size and the timeouts of connection tracking.
-    pub conntrack: crate::ConntrackSettings,
+    pub conntrack: coracle_network::conntrack::Settings,
 }
 
 impl ProxyBackend {

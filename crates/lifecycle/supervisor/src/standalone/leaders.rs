@@ -52,7 +52,7 @@ pub struct ControllerManagerConfig {
     /// How Nodes get their pod CIDRs.
     pub node_ipam: NodeIpam,
     /// Which controllers run, and how.
-    pub settings: crate::ControllerSettings,
+    pub settings: coracle_controllers::Settings,
 }
 
 /// The CA of one signer of CSRs.

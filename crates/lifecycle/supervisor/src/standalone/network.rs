@@ -41,7 +41,7 @@ pub struct NetworkConfig {
     /// The node's name, and how pod traffic reaches other nodes.
     pub overlay: overlay::Config,
     /// Where the plugins are, if the network is made by CNI plugins.
-    pub cni: crate::CniOptions,
+    pub cni: coracle_network::cni::Config,
     /// The address on which metrics are served.
     pub metrics: SocketAddr,
     /// What pods may take of the host.

@@ -8,7 +8,7 @@ use coracle_instance::HostNames;
 use coracle_instance::remote_runtime::Record;
 use coracle_json::json;
 
-use crate::CniOptions;
+use coracle_network::cni::Config as CniOptions;
 
 /// Runtimes use the first configuration of the directory.
 const CONFIG_FILE: &str = "00-coracle.conflist";

@@ -1,0 +1,119 @@
+//! `coracle backup`: copies a running or stopped cluster to a file, or to a directory that `up --data-dir` starts from.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::{ArgGroup, Args};
+use coracle_backup::{Container, Created, Location, Selection, Summary};
+use coracle_bootstrap::DataDir;
+
+/// The exit code for a file that is usable, but lacks something that could not be copied.
+const INCOMPLETE: u8 = 3;
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("of_nodes").args(["volumes", "images"]).multiple(true)))]
+pub struct Options {
+    #[command(flatten)]
+    location: coracle_location::ClusterLocation,
+    /// New file, or s3://BUCKET/NAME. Without any of the flags for a file, a new directory. It will hold the cluster's
+    /// private keys.
+    #[arg(value_name = "TARGET")]
+    target: PathBuf,
+    /// Writes one file, also if it holds only the objects, settings and keys.
+    #[arg(long)]
+    file: bool,
+    /// Includes the local-path volumes and the containers' volumes of all nodes. Their users are frozen only for what
+    /// changed during the copy. If one cannot be copied, the others are, and the exit code is 3.
+    #[arg(long)]
+    volumes: bool,
+    /// Includes the images that were built or loaded on any node.
+    #[arg(long)]
+    images: bool,
+    /// Leaves out the volumes and images of these nodes, such as one that is down.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "of_nodes")]
+    exclude_nodes: Vec<String>,
+    /// Leaves out the data of these PersistentVolumes or containers' volumes.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "volumes")]
+    exclude_volumes: Vec<String>,
+    /// Writes nothing, but checks that the backup TARGET is whole and shows what it holds.
+    #[arg(long, conflicts_with_all = ["file", "of_nodes", "data_dir", "kubeconfig", "context"])]
+    verify: bool,
+    #[command(flatten)]
+    access: crate::flags::backup::AccessFlags,
+}
+
+pub async fn run(options: Options) -> Result<ExitCode> {
+    if options.verify {
+        let backup = coracle_tasks::blocking(|| options.access.open(&options.target))?;
+        let verdict = if backup.summary().is_complete() { "a whole backup" } else { "undamaged, but incomplete" };
+        say!("{} is {verdict}.\n{}", backup.location(), backup.summary());
+        return Ok(exit_code(backup.summary()));
+    }
+    let data_dir = options.location.data_dir(coracle_instance::is_root())?;
+    let has_content_flag = options.file || options.volumes || options.images;
+    match has_content_flag || !options.access.is_empty() || Location::is_s3(&options.target) {
+        true => coracle_tasks::blocking(|| write_file(options, &data_dir)),
+        false => write_directory(&data_dir, &options.target).await.map(|()| ExitCode::SUCCESS),
+    }
+}
+
+/// Lists the containers of a data directory for its node, which freezes them for a backup.
+pub fn containers(data_dir: &Path) -> Result<Vec<Container>> {
+    let engine = coracle_engine::Engine::open(data_dir)?;
+    // Without its record, nothing tells which volumes a container has. `coracle ps` reports it.
+    let (containers, _unreadable) = engine.containers()?;
+    let describe = |container: &coracle_engine::Container| Container {
+        name: container.config().name.clone(),
+        started_at: container.status.started_at,
+        cgroup: engine.cgroup_of(container),
+        volumes: container.config().volume_names().map(str::to_owned).collect(),
+    };
+    Ok(containers.iter().map(describe).collect())
+}
+
+fn exit_code(summary: &Summary) -> ExitCode {
+    if summary.is_complete() {
+        return ExitCode::SUCCESS;
+    }
+    eprintln!("error: the backup is incomplete: it restores all but what is listed as failed");
+    ExitCode::from(INCOMPLETE)
+}
+
+fn write_file(options: Options, data_dir: &DataDir) -> Result<ExitCode> {
+    let (target, key) = (options.access.location(&options.target)?, options.access.key()?);
+    let Options { volumes, images, exclude_nodes: excluded_nodes, exclude_volumes: excluded_volumes, .. } = options;
+    let selection = Selection { volumes, images, excluded_nodes, excluded_volumes };
+    let client = (volumes || images).then(|| crate::commands::token::admin_client(data_dir)).transpose()?;
+    let nodes = client.as_ref().map(|client| (client, &selection));
+    let Created { summary, bytes, longest_freeze } = coracle_backup::create(data_dir, &target, key.as_ref(), nodes)?;
+    let protection = if key.is_some() { "encrypted" } else { "not encrypted, with the cluster's private keys" };
+    say!("Wrote and verified {target}: {}, {protection}.\n{summary}", coracle_format::human_size(bytes));
+    if !longest_freeze.is_zero() {
+        say!("  Frozen:   {} ms at most", longest_freeze.as_millis());
+    }
+    say!("`coracle up --from` brings the cluster back from it, and `coracle restore --namespace` one namespace.");
+    Ok(exit_code(&summary))
+}
+
+async fn write_directory(data_dir: &DataDir, target: &Path) -> Result<()> {
+    let target = crate::flags::values::absolute(target)?;
+    ensure!(
+        target.is_dir() || target.symlink_metadata().is_err(),
+        "{} exists, and a backup overwrites nothing: choose a new name",
+        target.display()
+    );
+
+    let draft = coracle_backup::NewDirectory::begin(&target)?;
+    let copy = coracle_bootstrap::copy_settings(data_dir, draft.path())?;
+    coracle_storage::copy_store(data_dir, &copy).await.context("copy the store")?;
+    draft.finish()?;
+
+    println!("Copied the cluster in {} to {}.", data_dir.root().display(), target.display());
+    println!("`coracle up --data-dir` can start from this directory. It contains no images, logs or volumes.");
+    println!("On this host, stop the original first and free its networks with `coracle reset --keep-data`.");
+    if coracle_bootstrap::EtcdLocation::load(data_dir)?.is_some() {
+        println!("`coracle restore` writes it back to etcd.");
+    }
+    Ok(())
+}

@@ -1,0 +1,204 @@
+//! `coracle reset`: removes a cluster and its changes to the host.
+
+mod target;
+
+use std::io::{BufRead as _, IsTerminal as _, Write as _};
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
+use coracle_bootstrap::DataDir;
+use coracle_instance::{HostCluster, is_root};
+use coracle_reset::{Keep, Plan};
+
+use self::target::{Target, find_on_host};
+
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    location: coracle_location::ClusterLocation,
+    /// Removes every stopped cluster on this host, including those whose data directory was deleted.
+    #[arg(long, conflicts_with_all = ["data_dir", "kubeconfig", "context"])]
+    pub all: bool,
+    /// Stops the pods and frees the cluster's networks, ports and paths for a copy of it. Keeps the data directory.
+    #[arg(long, conflicts_with = "all")]
+    keep_data: bool,
+    /// Keeps the volumes of PVCs and of containers. Pods find theirs again if the machine joins the same cluster under the same name.
+    #[arg(long, conflicts_with_all = ["all", "keep_data"])]
+    keep_volumes: bool,
+    /// Lists the volumes and backups that would be deleted and the files that would stay, and changes nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Skips the confirmation prompt.
+    #[arg(long, short)]
+    yes: bool,
+}
+
+pub async fn run(options: Options) -> Result<ExitCode> {
+    if options.all {
+        return reset_all(&options).await;
+    }
+    let data_dir = options.location.data_dir(is_root())?;
+    if options.keep_data {
+        return release(&data_dir, &options).await;
+    }
+    // The prompt names the cluster, so only `--yes` can reach one unawares.
+    if options.yes && options.location.data_dir.is_none() && data_dir.has_reset_guard() {
+        let root = data_dir.root().display();
+        bail!(
+            "nothing was removed: the cluster in {root} is selected only because another was reset; to remove it too, pass --data-dir {root}"
+        );
+    }
+
+    let keep = if options.keep_volumes { Keep::Volumes } else { Keep::Nothing };
+    let target = Target::of_dir(data_dir.clone()).await?;
+    if options.dry_run {
+        return preview(&target, keep).map(|()| ExitCode::SUCCESS);
+    }
+    let _lock = target.lock()?;
+    if !options.yes {
+        preview(&target, keep)?;
+        if !confirm(&target.describe())? {
+            println!("Nothing was changed.");
+            return Ok(ExitCode::FAILURE);
+        }
+    }
+
+    let guarded = guard_others(&options, &data_dir)?;
+    let removed = remove(&target, keep).await;
+    let next = options.location.data_dir(is_root()).ok();
+    guarded.iter().filter(|other| Some(*other) != next.as_ref()).for_each(DataDir::remove_reset_guard);
+
+    let code = removed?;
+    let volumes = [data_dir.volumes(), data_dir.root().join("engine/volumes")];
+    if options.keep_volumes && volumes.iter().any(|dir| dir.exists()) {
+        for dir in volumes.iter().filter(|dir| dir.exists()) {
+            println!("The volumes were kept in {}.", dir.display());
+        }
+    } else if code == ExitCode::SUCCESS && data_dir.root().exists() {
+        println!("The directory was kept because it contains other files.");
+    }
+    Ok(code)
+}
+
+/// Marks the clusters that the same command line might select next, and returns those that had no mark. This comes first,
+/// because the reset may be killed as soon as it has removed its context.
+fn guard_others(options: &Options, data_dir: &DataDir) -> Result<Vec<DataDir>> {
+    let mut guarded = Vec::new();
+    for other in options.location.candidates(is_root()) {
+        if other != *data_dir
+            && other.add_reset_guard().context("nothing was removed: name the cluster with --data-dir")?
+        {
+            guarded.push(other);
+        }
+    }
+    Ok(guarded)
+}
+
+async fn release(data_dir: &DataDir, options: &Options) -> Result<ExitCode> {
+    ensure!(is_root(), "stopping pods needs root");
+    // Read before locking, which would create a missing directory.
+    let settings = coracle_bootstrap::load_settings(data_dir)?;
+    let description = format!("the pods and networks of the cluster in {}", data_dir.root().display());
+    if options.dry_run {
+        println!("Would remove {description}.");
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let _lock = data_dir.lock()?;
+    Ok(report(&description, &coracle_reset::release(data_dir, settings).await?))
+}
+
+async fn reset_all(options: &Options) -> Result<ExitCode> {
+    ensure!(is_root(), "finding every cluster of this host needs root");
+    let (running, traces): (Vec<_>, Vec<_>) = find_on_host().await?.into_iter().partition(HostCluster::is_running);
+    for trace in &running {
+        println!("Skipped {}, which is running.", trace.instance);
+    }
+    if traces.is_empty() {
+        println!("There is nothing to remove.");
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let targets: Vec<_> = traces.into_iter().map(Target::of_trace).collect();
+    for target in targets.iter().filter(|_| options.dry_run || !options.yes) {
+        if let Err(error) = preview(target, Keep::Nothing) {
+            println!("Cannot remove {} now: {error:#}", target.describe());
+        }
+    }
+    if options.dry_run {
+        return Ok(ExitCode::SUCCESS);
+    }
+    if !options.yes && !confirm(&targets.iter().map(Target::describe).collect::<Vec<_>>().join(", "))? {
+        println!("Nothing was changed.");
+        return Ok(ExitCode::FAILURE);
+    }
+
+    let mut all_removed = true;
+    for target in &targets {
+        let removed = match target.lock() {
+            Ok(_lock) => remove(target, Keep::Nothing).await,
+            Err(error) => Err(error),
+        };
+        // Continue with the other clusters.
+        let removed = removed.inspect_err(|error| println!("Kept {}: {error:#}", target.describe()));
+        all_removed &= removed.is_ok_and(|code| code == ExitCode::SUCCESS);
+    }
+    Ok(if all_removed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn preview(target: &Target, keep: Keep) -> Result<()> {
+    let plan = target.plan(keep)?;
+    println!("Would remove {}.", target.describe());
+
+    let Some(plan) = plan else { return Ok(()) };
+    print_list("Would delete these volumes and backups:", plan.losses()?.iter().map(with_size).collect());
+    print_list("Would keep:", plan.kept().iter().map(|path| path.display().to_string()).collect());
+    Ok(())
+}
+
+async fn remove(target: &Target, keep: Keep) -> Result<ExitCode> {
+    let description = target.describe();
+    let losses = target.plan(keep)?.as_ref().map(Plan::losses).transpose()?;
+
+    let code = report(&description, &target.remove(keep).await?);
+    let deleted = losses.iter().flatten().filter(|(path, _)| !path.exists());
+    print_list("Deleted these volumes and backups:", deleted.map(with_size).collect());
+    Ok(code)
+}
+
+fn with_size((path, bytes): &(std::path::PathBuf, u64)) -> String {
+    format!("{:>9}  {}", coracle_format::human_size(*bytes), path.display())
+}
+
+fn print_list(heading: &str, lines: Vec<String>) {
+    if !lines.is_empty() {
+        println!("{heading}");
+    }
+    for line in lines {
+        println!("  {line}");
+    }
+}
+
+fn report(description: &str, leftovers: &[String]) -> ExitCode {
+    if leftovers.is_empty() {
+        println!("Removed {description}.");
+        return ExitCode::SUCCESS;
+    }
+    println!("Removed {description}, except:");
+    for description in leftovers {
+        println!("  {description}");
+    }
+    ExitCode::FAILURE
+}
+
+fn confirm(description: &str) -> Result<bool> {
+    if !std::io::stdin().is_terminal() {
+        bail!("reset stops every pod and container and deletes {description}: pass --yes to confirm");
+    }
+    print!("Stop every pod and container and delete {description}? [y/N] ");
+    std::io::stdout().flush()?;
+    let mut input = String::new();
+    std::io::stdin().lock().read_line(&mut input)?;
+    Ok(matches!(input.trim(), "y" | "Y" | "yes"))
+}

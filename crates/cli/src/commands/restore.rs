@@ -1,0 +1,203 @@
+//! `coracle restore`, and the restore of `up --from`.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
+use coracle_backup::{Backup, NamespaceOptions, Report, Target};
+use coracle_bootstrap::{DataDir, EtcdLocation, RequestedSettings};
+use coracle_supervisor::ApiOptions;
+use coracle_tasks::blocking;
+
+use crate::commands::etcd::ImportOptions;
+use crate::flags::backup::{AccessFlags, BackupFlags, OtherNodes};
+use crate::flags::values::absolute;
+
+/// The exit code of a restore that has done all it can, but has left something out or changed it.
+const INCOMPLETE: u8 = 3;
+
+const VOLUMES_AFTER_REPLACE: &str = "A PVC that was deleted since the backup is back without its data, which `coracle \
+    restore --volumes` adds. One that was created since is gone, but its data stays in `volumes` of its node's data directory.";
+
+#[derive(Debug, Args)]
+#[group(id = "restore")]
+pub struct Options {
+    /// File or directory that `coracle backup` wrote, s3://BUCKET/NAME, or a directory of automatic backups, of which
+    /// the newest is taken. It is not changed.
+    #[arg(value_name = "BACKUP")]
+    backup: PathBuf,
+    /// Restores only this namespace, into the running cluster. Objects and PVCs that exist stay as they are.
+    #[arg(long, short, value_name = "NAME", conflicts_with_all = ["replace", "etcd_servers"])]
+    namespace: Option<String>,
+    /// With --namespace, gives a missing PVC the backup's data even if its volume was retained. That volume stays.
+    #[arg(long, requires = "namespace")]
+    prefer_backup: bool,
+    /// Sends the volumes that nodes of the running cluster have lost back to them, and those of deleted Nodes to others.
+    /// A volume that exists stays as it is.
+    #[arg(long, conflicts_with_all = ["namespace", "replace", "etcd_servers"])]
+    volumes: bool,
+    /// Loads the backup's images on this machine. A name that exists keeps its image.
+    #[arg(long, conflicts_with_all = ["replace", "etcd_servers"])]
+    images: bool,
+    #[command(flatten)]
+    import: ImportOptions,
+    #[command(flatten)]
+    access: AccessFlags,
+}
+
+pub async fn run(options: Options) -> Result<ExitCode> {
+    let (data_dir, storage, encryption) = options.import.resolve()?;
+    let (replace, stored) = (options.import.replace, EtcdLocation::load(&data_dir)?);
+    let uses_etcd = stored.is_some() || !storage.servers.is_empty();
+    let encryption = encryption.or(stored.and_then(|location| location.encryption_provider_config));
+    if options.namespace.is_some() || options.volumes || options.images {
+        return blocking(|| restore_parts(&options, &data_dir, encryption.as_deref()));
+    }
+
+    let mut report = Report::default();
+    let replaced = (replace && storage.servers.is_empty()).then_some(&data_dir);
+    let mut source = DataDir::new(&absolute(&options.backup)?);
+    let scratch = tempfile::Builder::new()
+        .prefix("coracle-restore-")
+        .permissions(std::fs::Permissions::from_mode(0o700))
+        .tempdir()?;
+    if source.exists() && options.access.is_empty() && replaced.is_none() {
+        coracle_bootstrap::load_settings(&source)?;
+    } else {
+        let backup = blocking(|| options.access.open(&options.backup))?;
+        if !uses_etcd {
+            return blocking(|| replace_store(backup, &data_dir, encryption.as_deref(), replace));
+        }
+        if storage.servers.is_empty() {
+            backup.check_origin(&data_dir)?;
+        }
+        source = DataDir::new(scratch.path());
+        blocking(|| backup.write_directory(&source, replaced, encryption.as_deref(), &mut report))?;
+    }
+    let count = coracle_storage::restore_to_etcd(&source, &data_dir, &storage, encryption, replace).await?;
+    say!("Restored {count} keys to etcd. Running API servers reload them, and their clients list again.");
+    say!("{VOLUMES_AFTER_REPLACE}");
+    conclude(&report)
+}
+
+fn replace_store(backup: Backup, data_dir: &DataDir, encryption: Option<&Path>, replace: bool) -> Result<ExitCode> {
+    let root = data_dir.root().display();
+    ensure!(data_dir.exists(), "there is no cluster in {root}: `coracle up --from` creates one from a backup");
+    ensure!(replace, "this would replace all objects of the cluster in {root}: pass --replace, or --namespace");
+    let _lock = data_dir.lock().context("the cluster must be stopped for the restore; its pods keep running")?;
+    let location = backup.location().clone();
+    let mut report = Report::default();
+    let kept = backup.replace_store(data_dir, encryption, &mut report)?;
+    say!("Restored the objects of {location}. Volumes and images are unchanged. Start the cluster as before.");
+    say!("{VOLUMES_AFTER_REPLACE}");
+    if let Some(kept) = kept {
+        say!("The previous store is kept in {}, which you can delete.", kept.display());
+    }
+    conclude(&report)
+}
+
+/// Restores what `--images`, `--volumes` and `--namespace` select.
+fn restore_parts(options: &Options, data_dir: &DataDir, encryption_config: Option<&Path>) -> Result<ExitCode> {
+    let mut backup = options.access.open(&options.backup)?;
+    coracle_bootstrap::load_settings(data_dir)?;
+    coracle_host::process::set_umask(0o022);
+    let client = || crate::commands::token::admin_client(data_dir);
+
+    let mut report = Report::default();
+    let mut restore = || {
+        if options.images {
+            backup.restore_images(data_dir, &mut report)?;
+        }
+        if options.volumes {
+            backup.restore_volumes(&client()?, encryption_config, &mut report)?;
+            say!("Restored {} volumes.", report.volumes);
+        }
+        if let Some(name) = &options.namespace {
+            let options = NamespaceOptions { name, prefer_backup: options.prefer_backup, encryption_config };
+            backup.restore_namespace(&client()?, options, &mut report)?;
+            let Report { created, volumes, existing, .. } = report;
+            say!(
+                "Namespace {name}: created {created} objects and restored {volumes} volumes; {existing} objects existed."
+            );
+        }
+        anyhow::Ok(())
+    };
+    let restored = restore();
+    restored.and(conclude(&report))
+}
+
+fn conclude(report: &Report) -> Result<ExitCode> {
+    report.notes.iter().for_each(|note| say!("  {note}"));
+    if !report.losses.is_empty() {
+        eprintln!("error: these are not as in the backup:\n  {}", report.losses.join("\n  "));
+    }
+
+    ensure!(
+        report.failures.is_empty(),
+        "these were not restored; remove the cause and run this again:\n  {}",
+        report.failures.join("\n  ")
+    );
+    Ok(if report.losses.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(INCOMPLETE) })
+}
+
+/// What the command with `--from` is about to run.
+#[derive(Debug, Clone, Copy)]
+pub struct Role {
+    pub is_init: bool,
+    pub has_node: bool,
+}
+
+/// Creates the cluster in `data_dir` from the backup of `--from`, if there is one.
+pub async fn create_cluster(
+    flags: &BackupFlags,
+    data_dir: &DataDir,
+    requested: &RequestedSettings<'_>,
+    api: &ApiOptions,
+    role: Role,
+) -> Result<()> {
+    let Some(from) = &flags.from else { return Ok(()) };
+    ensure!(
+        !data_dir.exists(),
+        "{} has a cluster, and a restore overwrites nothing: omit --from to start it, or choose another {}",
+        data_dir.root().display(),
+        coracle_bootstrap::named::name_of(data_dir.root()).map_or("--data-dir", |_| "--name")
+    );
+    let backup = blocking(|| flags.open(from))?;
+    let stored = backup.settings();
+    for (flag, requested, stored) in [
+        ("--pod-cidr", requested.pod_cidr, &stored.pod_cidr),
+        ("--service-cidr", requested.service_cidr, &stored.service_cidr),
+    ] {
+        ensure!(requested.is_none_or(|cidr| cidr == stored), "the backup's cluster has {flag} {stored}: omit the flag");
+    }
+    say!("Restoring {}\n{}", backup.location(), backup.summary());
+    let encryption = api.encryption_provider_config.clone();
+    let lock = data_dir.lock()?;
+    let target = Target {
+        data_dir,
+        node_name: requested.node_name,
+        host_name: &coracle_instance::default_node_name(),
+        has_node: role.has_node,
+        is_init: role.is_init,
+        keep_nodes: flags.other_nodes.map(|choice| choice == OtherNodes::Keep),
+        excluded_volumes: &flags.exclude_volumes,
+        exclude_images: flags.exclude_images,
+        skip_refused_xattrs: flags.skip_refused_xattrs,
+        encryption_config: encryption.as_deref(),
+    };
+    match blocking(|| backup.restore_cluster(target)) {
+        Ok(notes) => notes.iter().for_each(|note| say!("  {note}")),
+        Err(error) => {
+            lock.undo_first_start()?;
+            return Err(error.context("nothing was restored"));
+        }
+    }
+    say!("Restored. Later starts omit --from.");
+    if !api.storage.servers.is_empty() {
+        let moved = coracle_storage::move_to_etcd(data_dir, &api.storage, encryption, false).await;
+        moved.context("move the restored cluster to etcd; `coracle move-to-etcd` tries again")?;
+    }
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! `coracle status`: the health of a cluster on one page.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Args;
+use coracle_client::Kubeconfig;
+use coracle_ha::status::Status;
+use coracle_location::ClusterLocation;
+
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    location: ClusterLocation,
+    /// Output format [default: tables].
+    #[arg(long, short, value_name = "FORMAT", value_parser = ["json"])]
+    output: Option<String>,
+}
+
+pub async fn run(options: Options) -> Result<ExitCode> {
+    let status = read(&options.location).await?;
+    say!("{}", if options.output.is_some() { status.to_json()? } else { render(&status) }.trim_end());
+    Ok(if status.healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Reads the data directory where it can, and otherwise only what the kubeconfig reaches.
+async fn read(location: &ClusterLocation) -> Result<Status> {
+    let data_dir = location.data_dir(coracle_instance::is_root());
+    let is_readable = data_dir.as_ref().is_ok_and(|data_dir| data_dir.exists() && data_dir.pki("").read_dir().is_ok());
+    if !is_readable && location.data_dir.is_none() {
+        let paths = location.kubeconfig.clone().map_or_else(Kubeconfig::default_paths, |path| vec![path]);
+        let dir = paths.first().and_then(|path| path.parent()).unwrap_or(Path::new("."));
+        let config = Kubeconfig::load_all(&paths).and_then(|all| all.client_config(location.context.as_deref(), dir));
+        if let Ok(config) = config {
+            return Ok(Status::read_through_api(config).await);
+        }
+    }
+    let data_dir = data_dir?;
+    let mut status = Status::read(&data_dir).await?;
+    let applied = coracle_apply::Status::load(&data_dir);
+    status.problems.extend(applied.map_or_else(|error| vec![format!("{error:#}")], |applied| applied.problems()));
+    status.healthy = status.problems.is_empty();
+    Ok(status)
+}
+
+fn render(status: &Status) -> String {
+    let ready = |ready: bool| if ready { "Ready" } else { "NotReady" }.to_owned();
+    let nodes = status.nodes.iter().map(|node| {
+        let (role, version) = (or_none(node.control_plane.then_some("control-plane")), node.coracle_version.as_ref());
+        [node.name.clone(), ready(node.ready), role, or_none(node.address), or_none(version)]
+    });
+    let servers = status.api_servers.iter().map(|server| [server.url.clone(), ready(server.ready)]);
+    let leaders = status.leaders.iter().map(|leader| {
+        let renewed = leader.renewed.map(|time| format!("{time:.0}"));
+        [leader.lease.clone(), or_none(Some(&leader.holder).filter(|name| !name.is_empty())), or_none(renewed)]
+    });
+    let members = status.etcd_members.iter().map(|member| {
+        let (version, size) = (member.version.as_ref(), member.size_bytes.map(|bytes| format!("{} MiB", bytes >> 20)));
+        [member.name.as_str(), &member.id, &member.url, member.role, &or_none(version), &or_none(size)]
+            .map(str::to_owned)
+    });
+    let certificates = status.certificates.iter().map(|certificate| {
+        let expires = certificate.expires;
+        [certificate.name.clone(), or_none(expires), or_none(expires.map(crate::commands::certs::time_left))]
+    });
+    let backups = status.last_backup.iter().map(|backup| {
+        [backup.location.clone(), format!("{:.0}", backup.created), coracle_format::human_size(backup.bytes)]
+    });
+    let tables = [
+        table(["NODE", "STATUS", "ROLES", "ADDRESS", "CORACLE"], nodes),
+        table(["API SERVER", "STATUS"], servers),
+        table(["LEASE", "LEADER", "RENEWED"], leaders),
+        table(["ETCD MEMBER", "ID", "URL", "ROLE", "VERSION", "SIZE"], members),
+        table(["CERTIFICATE", "EXPIRES", "RESIDUAL TIME"], certificates),
+        table(["LAST BACKUP", "TAKEN", "SIZE"], backups),
+        table(["WARNINGS"], status.warnings.iter().map(|warning| [warning.clone()])),
+        table(["PROBLEMS"], status.problems.iter().map(|problem| [problem.clone()])),
+    ];
+    tables.concat() + if status.healthy { "The cluster is healthy." } else { "" }
+}
+
+fn or_none(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "<none>".to_owned(), |value| value.to_string())
+}
+
+/// Returns aligned columns and an empty line, or nothing if there are no rows.
+fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    // Nodes choose their own annotations.
+    let printable = |row: [String; N]| row.map(|cell| cell.replace(char::is_control, " "));
+    let rows: Vec<[String; N]> = std::iter::once(header.map(str::to_owned)).chain(rows.map(printable)).collect();
+    let widths: [usize; N] = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+    let line = |row: &[String; N]| {
+        let cells = row.iter().zip(widths).map(|(cell, width)| cell.clone() + &" ".repeat(width - cell.len()));
+        cells.collect::<Vec<_>>().join("   ").trim_end().to_owned() + "\n"
+    };
+    if rows.len() > 1 { rows.iter().map(line).collect::<String>() + "\n" } else { String::new() }
+}

@@ -1,0 +1,276 @@
+//! Validates the flags of `coracle up`, and turns them into the configuration of a cluster.
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::ArgMatches;
+use coracle_bootstrap::{Addon, ClusterSettings, DataDir, FORMAT_VERSION, RequestedSettings};
+use coracle_instance::reservations::Defaults;
+use coracle_supervisor::{ApiOptions, Components, Config, SecurePorts};
+
+use super::Options;
+use crate::commands::components::scheduler_config;
+use crate::commands::init::InitFlags;
+use crate::commands::rootless;
+use crate::flags::ip_families::{self, IpFamily, primary};
+use crate::flags::values::{absolute, address, check_node_name};
+
+impl Options {
+    /// Returns whether the cluster is to run pods.
+    pub fn has_node(&self) -> bool {
+        !self.no_node
+    }
+
+    /// Returns the data directory, with an absolute path.
+    pub fn data_dir(&self) -> Result<DataDir> {
+        let default = || coracle_location::default_data_dir(coracle_instance::is_root());
+        Ok(DataDir::new(&absolute(&self.data_dir.clone().unwrap_or_else(default))?))
+    }
+
+    /// Adds the fields of `--kubelet-config` to the flags, which were parsed from `matches`, and warns about flags that
+    /// have no effect.
+    pub fn read_kubelet_config(&mut self, matches: &ArgMatches) -> Result<()> {
+        let shared = ["cluster_domain", "cloud_provider"];
+        if self.no_node {
+            for flag in crate::commands::service::flags_of::<crate::flags::agent::AgentFlags>(matches, &shared)? {
+                eprintln!(
+                    "coracle: warning: --{} has no effect with --no-node",
+                    crate::flags::agent_kubelet::name_of(&flag)
+                );
+            }
+        }
+        self.agent.read_kubelet_config(matches)
+    }
+
+    /// Checks that the host can run pods, if it is to.
+    pub fn preflight(&self, data_dir: &DataDir) -> Result<()> {
+        crate::config::check_is_not_for_join(data_dir)?;
+        if self.no_node {
+            Ok(())
+        } else {
+            crate::commands::doctor::preflight(data_dir.root(), &self.ignore_preflight_errors)
+        }
+    }
+
+    /// Returns what identifies this machine to a cluster that it joins: its name, its node and its API server.
+    pub fn identity(&self, data_dir: &DataDir) -> Result<(String, coracle_instance::NodeOptions, ApiOptions)> {
+        let name = self.node_name.clone().unwrap_or_else(coracle_instance::default_node_name);
+        check_node_name(&name)?;
+        Ok((name, self.agent.options(data_dir, None)?.node, self.api.options()?))
+    }
+
+    /// Returns whether the flags or the data directory name an etcd.
+    pub fn uses_etcd(&self) -> Result<bool> {
+        let stored = coracle_bootstrap::EtcdLocation::load(&self.data_dir()?)?;
+        Ok(stored.is_some() || !self.api.options()?.storage.servers.is_empty())
+    }
+
+    /// Checks the flags as far as that is possible without starting.
+    pub fn validate(&self) -> Result<()> {
+        tracing_subscriber::EnvFilter::try_new(&self.log).context("--log")?;
+        check_settings(self)?;
+        self.backups.schedule()?;
+        self.acme.config(!self.disable.has_ingress())?;
+        scheduler_config::load("--scheduler-config", self.scheduler_config.as_deref())?;
+        self.load_balancer(&self.agent.options(&self.data_dir()?, primary(&self.pod_cidr))?)?;
+        self.api.options().map(drop)
+    }
+
+    /// Makes the checks that come before a start, and prints the settings.
+    pub async fn dry_run(&self, init: Option<&InitFlags>) -> Result<ExitCode> {
+        let data_dir = self.data_dir()?;
+        self.validate()?;
+        self.kubeconfigs.targets()?;
+        self.preflight(&data_dir)?;
+        let defaults = find_defaults(self, init, &data_dir).await?;
+        let settings = resolve_settings(self, init, &data_dir, &defaults).await?;
+        self.agent.options(&data_dir, Some(&settings.pod_cidr))?;
+        crate::config::finish_dry_run(&data_dir)
+    }
+
+    pub(super) fn requested(&self) -> RequestedSettings<'_> {
+        RequestedSettings {
+            node_name: self.node_name.as_deref(),
+            pod_cidr: primary(&self.pod_cidr),
+            service_cidr: primary(&self.service_cidr),
+            listen: self.listen.as_deref(),
+        }
+    }
+
+    fn load_balancer(&self, agent: &coracle_supervisor::AgentOptions) -> Result<coracle_supervisor::LoadBalancer> {
+        use coracle_supervisor::LoadBalancer;
+        let is_disabled = self.disable.has_load_balancer();
+        match (is_disabled, agent.node.cloud.is_external, self.load_balancer_range.as_slice()) {
+            (false, false, ranges) => Ok(LoadBalancer::BuiltIn(ranges.to_vec())),
+            (true, _, []) => Ok(LoadBalancer::Disabled),
+            (false, true, []) => Ok(LoadBalancer::External),
+            (true, _, _) => bail!("--load-balancer-range and --disable load-balancer exclude each other"),
+            (false, true, _) => {
+                bail!(
+                    "with --cloud-provider=external, give --load-balancer-range to `coracle cloud-controller-manager`"
+                )
+            }
+        }
+    }
+}
+
+/// Returns all that the components are started with.
+pub(super) fn cluster_config(
+    options: &Options,
+    init: Option<&InitFlags>,
+    data_dir: &DataDir,
+    settings: ClusterSettings,
+    listen: SocketAddr,
+) -> Result<Config> {
+    let agent = options.agent.options(data_dir, Some(&settings.pod_cidr))?;
+    let load_balancer = options.load_balancer(&agent)?;
+    let mut config = Config {
+        listen,
+        data_dir: data_dir.clone(),
+        agent,
+        settings,
+        node: !options.no_node,
+        local_nodes: options.local_nodes.options(),
+        simulated_nodes: options.simulated.options(),
+        parts: Components {
+            scheduler: !options.no_scheduler,
+            controllers: !options.no_controllers,
+            ingress: !options.disable.has_ingress(),
+            acme: options.acme.config(!options.disable.has_ingress())?,
+            load_balancer,
+            controller_settings: options.controllers.settings(options.node_monitor_grace_period),
+            secure_ports: SecurePorts {
+                scheduler: options.scheduler_secure_port,
+                controller_manager: options.controller_manager_secure_port,
+            },
+        },
+        api: ApiOptions { backups: options.backups.schedule()?, ..options.api.options()? },
+        scheduler: scheduler_config::load_embedded(options.scheduler_config.as_deref())?,
+        accept_data_loss: options.accept_data_loss,
+    };
+    config.api.accounts.use_domain(&config.settings.cluster_domain);
+    if let Some(init) = init {
+        init.configure_storage(&mut config.api.storage);
+    }
+    Ok(config)
+}
+
+/// Chooses a free port and free networks for a new cluster.
+pub(super) async fn find_defaults(options: &Options, init: Option<&InitFlags>, data_dir: &DataDir) -> Result<Defaults> {
+    let lacks_cidr = !options.no_node && (options.pod_cidr.is_none() || options.service_cidr.is_none());
+    let is_new = !data_dir.store().exists() || is_restored_under_a_name(options, data_dir);
+    let mut defaults = match is_new && (options.listen.is_none() || lacks_cidr) {
+        true => Defaults::find(data_dir, !options.no_node, |address| rootless::forward_api(address).is_ok()).await?,
+        false => Defaults::default(),
+    };
+    if options.ip_families.first() == Some(&IpFamily::Ipv6) {
+        [defaults.pod_cidr, defaults.service_cidr] = Defaults::cidrs(data_dir, !options.no_node, false).await?;
+    }
+    if let Some(cidr) = init.map(InitFlags::first_pod_cidr).transpose()?.flatten() {
+        defaults.pod_cidr = cidr;
+    }
+    Ok(defaults)
+}
+
+/// Such a cluster is one of several on its host, where the port in its backup may be taken.
+fn is_restored_under_a_name(options: &Options, data_dir: &DataDir) -> bool {
+    options.backups.from.is_some() && coracle_bootstrap::named::name_of(data_dir.root()).is_some()
+}
+
+fn check_settings(options: &Options) -> Result<()> {
+    requested_families(options, None)?;
+    // A service must start even if the directory has gone, which `status` then shows.
+    if let Some(dir) = options.apply.as_ref().filter(|_| !crate::commands::service::is_supervised()) {
+        coracle_apply::check(dir)?;
+    }
+    let lacks_services = options.disable.has(Addon::Dns) || options.disable.has(Addon::Proxy);
+    ensure!(!options.demo || !lacks_services, "--demo needs the built-in dns and proxy, which --disable turns off");
+    options.node_name.as_deref().map_or(Ok(()), check_node_name)?;
+    if let Some(listen) = &options.listen {
+        address(listen)?;
+    }
+    Ok(())
+}
+
+fn requested_families(options: &Options, init: Option<&InitFlags>) -> Result<ip_families::Requested> {
+    let requested = ip_families::Requested {
+        families: options.ip_families.clone(),
+        pod_cidr: ip_families::secondary("--pod-cidr", options.pod_cidr.as_deref())?,
+        service_cidr: ip_families::secondary("--service-cidr", options.service_cidr.as_deref())?,
+        cluster_cidr: init.map(InitFlags::secondary_cluster_cidr).transpose()?.flatten(),
+    };
+    requested.validate()?;
+    Ok(requested)
+}
+
+/// Combines the flags with what the cluster keeps. Writes nothing.
+pub(super) async fn resolve_settings(
+    options: &Options,
+    init: Option<&InitFlags>,
+    data_dir: &DataDir,
+    defaults: &Defaults,
+) -> Result<ClusterSettings> {
+    check_settings(options)?;
+    options.agent.kubelet.settings.settings(None)?;
+    let text = |value: &Option<String>, fallback: &str| value.clone().unwrap_or_else(|| fallback.to_owned());
+    let fresh = ClusterSettings {
+        format_version: FORMAT_VERSION,
+        node_name: text(&options.node_name, &coracle_instance::default_node_name()),
+        pod_cidr: primary(&options.pod_cidr).map_or_else(|| defaults.pod_cidr.to_string(), str::to_owned),
+        service_cidr: primary(&options.service_cidr).map_or_else(|| defaults.service_cidr.to_string(), str::to_owned),
+        cluster_domain: options.agent.cluster_domain().unwrap_or("cluster.local").to_owned(),
+        listen: text(&options.listen, &defaults.listen.to_string()),
+        instance: coracle_instance::instance_name(data_dir.root()),
+        ..ClusterSettings::default()
+    };
+    let requested = options.requested();
+    let mut settings = coracle_bootstrap::plan_settings(data_dir, &requested, fresh)?;
+    let needs_port = options.listen.is_none() && is_restored_under_a_name(options, data_dir);
+    if needs_port && address(&settings.listen)?.ip() == defaults.listen.ip() {
+        settings.listen = defaults.listen.to_string();
+    }
+    options.overlay.apply(&mut settings.network);
+    options.disable.apply(&mut settings)?;
+    change_domain(options.agent.cluster_domain(), &mut settings)?;
+    let families = requested_families(options, init)?;
+    let second = match families.is_dual_stack() {
+        true => Some(Defaults::cidrs(data_dir, !options.no_node, settings.pod_cidr.contains(':')).await?),
+        false => None,
+    };
+    families.apply(&mut settings, second)?;
+    if let Some(init) = init {
+        let listen = address(&settings.listen)?;
+        init.apply(&mut settings, listen, options.listen.is_some())?;
+    }
+    options.local_nodes.options().check(data_dir, &settings)?;
+    coracle_instance::cluster_network::validate_network(&settings)?;
+    check_disjoint(&settings.pod_cidr, &settings.service_cidr)?;
+    Ok(settings)
+}
+
+fn change_domain(requested: Option<&str>, settings: &mut ClusterSettings) -> Result<()> {
+    let Some(domain) = requested.filter(|domain| *domain != settings.cluster_domain) else { return Ok(()) };
+    let previous = std::mem::replace(&mut settings.cluster_domain, domain.to_owned());
+    ensure!(!settings.is_joining(), "--cluster-domain {domain}: the cluster's domain is {previous}");
+    tracing::warn!(
+        "the cluster's domain changes to {domain}: recreate the running pods, which still search {previous}"
+    );
+    Ok(())
+}
+
+/// Checks that the pod and service CIDRs are of one family and do not overlap.
+fn check_disjoint(pods: &str, services: &str) -> Result<()> {
+    let (Ok(pod_net), Ok(service_net)) = (pods.parse::<ipnet::IpNet>(), services.parse::<ipnet::IpNet>()) else {
+        return Ok(());
+    };
+    if pod_net.addr().is_ipv4() != service_net.addr().is_ipv4() {
+        bail!(
+            "--pod-cidr {pods} and --service-cidr {services} are not of the same family: set both, or choose the defaults with --ip-families"
+        );
+    }
+    if pod_net.contains(&service_net) || service_net.contains(&pod_net) {
+        bail!("--pod-cidr {pods} and --service-cidr {services} overlap: choose a different range for one of them");
+    }
+    Ok(())
+}

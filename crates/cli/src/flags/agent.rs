@@ -1,0 +1,71 @@
+//! Flags of the components that run on every node.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context as _, Result};
+use clap::{ArgMatches, Args};
+use coracle_bootstrap::DataDir;
+use coracle_supervisor::{AgentOptions, ProxyAddresses};
+
+#[derive(Debug, Args)]
+pub struct AgentFlags {
+    #[command(flatten)]
+    proxy_mode: crate::flags::proxy::ProxyModeFlags,
+    #[command(flatten)]
+    host_guard: crate::flags::host_guard::HostGuardFlags,
+    #[command(flatten)]
+    cni: crate::flags::overlay::CniFlags,
+    /// Writes a configuration to --cni-conf-dir, and runs the plugins that are appended to it after the built-in network.
+    #[arg(long)]
+    cni_chain: bool,
+    /// Address of the service proxy's health check, as in kube-proxy.
+    #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().healthz)]
+    healthz_bind_address: SocketAddr,
+    /// Address of the service proxy's metrics, as in kube-proxy.
+    #[arg(long, value_name = "ADDRESS:PORT", default_value_t = ProxyAddresses::default().metrics)]
+    metrics_bind_address: SocketAddr,
+    /// Address that 1:1 NAT translates to this node's, or one of each IP family. The Node lists it as ExternalIP, its
+    /// certificates name it, and tunnels end there. A control plane also advertises it.
+    #[arg(long, value_name = "IP[,IP]", help_heading = "Node")]
+    node_external_ip: Option<String>,
+    /// Takes no binary from `coracle upgrade`, which names this node and leaves it to you.
+    #[arg(long, help_heading = "Node")]
+    manual_upgrades: bool,
+    #[command(flatten)]
+    pub kubelet: super::agent_kubelet::AgentKubeletFlags,
+}
+
+impl AgentFlags {
+    /// Adds the fields of `--kubelet-config` to the flags, which were parsed from `matches`.
+    pub fn read_kubelet_config(&mut self, matches: &ArgMatches) -> Result<()> {
+        self.kubelet.read_file(matches)?.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
+        Ok(())
+    }
+
+    /// Returns `--cluster-domain`, if it was given.
+    pub fn cluster_domain(&self) -> Option<&str> {
+        self.kubelet.settings.cluster_domain.as_deref()
+    }
+
+    /// Parses and validates the flags. The node's `pod_cidr` is `None` if it is not known yet.
+    pub fn options(&self, data_dir: &DataDir, pod_cidr: Option<&str>) -> Result<AgentOptions> {
+        let kubelet = &self.kubelet.settings;
+        let mut node = kubelet.node.options(pod_cidr)?;
+        let external = self.node_external_ip.as_deref().unwrap_or_default();
+        node.external_ips = super::node::external_ips(external, &node.cloud).context("--node-external-ip")?;
+        Ok(AgentOptions {
+            node,
+            kubelet: kubelet.settings(pod_cidr)?,
+            kubelet_addresses: self.kubelet.addresses(),
+            runtime: kubelet.runtime.options()?,
+            shim: std::env::current_exe().context("find this binary")?,
+            containers: Some(crate::commands::backup::containers),
+            proxy: ProxyAddresses { healthz: self.healthz_bind_address, metrics: self.metrics_bind_address },
+            host_guard: self.host_guard.options(),
+            manual_upgrades: self.manual_upgrades,
+            cni: coracle_network::cni::Config { is_chained: self.cni_chain, ..self.cni.options()? },
+            proxy_backend: self.proxy_mode.backend()?,
+            registries: kubelet.registries.resolve(data_dir.root(), |name| std::env::var(name).ok())?,
+        })
+    }
+}

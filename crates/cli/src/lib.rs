@@ -1,0 +1,100 @@
+//! The command line of `coracle`: flags, configuration files, settings and subcommands.
+//!
+//! The runtime executes the same binary as a pod's shim and as a container's first process. Those modes are dispatched first,
+//! so that they skip the initialization that only the server needs.
+
+/// Like `println!`, but ignores a closed standard output instead of panicking.
+macro_rules! say {
+    ($($text:tt)*) => {{
+        use std::io::Write as _;
+        let _ = writeln!(std::io::stdout(), $($text)*);
+    }};
+}
+
+mod arguments;
+mod commands;
+mod config;
+mod dispatch;
+mod first_process;
+mod flags;
+mod help;
+#[cfg(test)]
+mod reference;
+mod settings;
+mod short_help;
+mod signals;
+
+use std::process::ExitCode;
+
+use crate::arguments::{Arguments, Command, HELP_WIDTH_MAX, parse, prepare_flags, report_usage_error};
+use crate::commands::{components, detached, node, service};
+
+/// Does what the process's name and arguments ask for, and returns its exit code. Call it before any thread is started.
+pub fn main() -> ExitCode {
+    coracle_tasks::supervise();
+    let mut arguments: Vec<String> =
+        std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
+    if let Some(code) = coracle_runtime::run_internal_command(&arguments) {
+        return ExitCode::from(u8::try_from(code & 0xff).unwrap_or(1));
+    }
+    if arguments.len() == 1 && std::env::var_os("CNI_COMMAND").is_some() {
+        return coracle_supervisor::cni_plugin_main();
+    }
+    if arguments.get(1).is_some_and(|command| command == coracle_backup::THAW_COMMAND) {
+        return coracle_backup::thaw_main(arguments.get(2));
+    }
+    if let Some(code) =
+        coracle_rootless::run_internal_command(&arguments).or_else(|| coracle_upgrade::guard::main(&arguments))
+    {
+        return code;
+    }
+    if let Some(code) = first_process::main(&arguments) {
+        return code;
+    }
+    coracle_http_client::set_host_dialer(coracle_rootless::dial_from_host);
+    if let Some(code) = coracle_engine_cli::main(&arguments) {
+        return code;
+    }
+    if let Some(code) = detached::main(&arguments).or_else(|| coracle_kubelet::StandIn::main(&arguments)) {
+        return code;
+    }
+    if let Some(command) = arguments.first().and_then(|program| components::command_of_program(program)) {
+        // Installers read this line.
+        if arguments[1..] == ["--version"] {
+            say!("Kubernetes {}", coracle_instance::KUBERNETES_VERSION);
+            return ExitCode::SUCCESS;
+        }
+        arguments.splice(..1, ["coracle", command].map(str::to_owned));
+    }
+    let arguments = match node::enter_if_local_node(arguments).and_then(prepare_flags) {
+        Ok(arguments) => arguments,
+        Err(error) => {
+            eprintln!("coracle: {error}");
+            return ExitCode::from(2);
+        }
+    };
+    let (arguments, matches) = match parse(&arguments) {
+        Ok(parsed) => parsed,
+        Err(error) => return report_usage_error(&arguments, &error),
+    };
+    if let Command::Images(_)
+    | Command::Kubectl(_)
+    | Command::Insight(_)
+    | Command::History(_)
+    | Command::Bench(_)
+    | Command::About(_) = arguments.command
+    {
+        // Exit quietly when the output is piped into a program such as `head`.
+        coracle_host::process::restore_sigpipe();
+    }
+    // These take kubectl's arguments and give its messages, which have no program name.
+    let speaks_as_kubectl = matches!(arguments.command, Command::Kubectl(_) | Command::Insight(_));
+    match dispatch::run(arguments, &matches).map_err(service::explain_lock_error) {
+        Ok(code) => code,
+        Err(error) => {
+            let is_kubectl_error = speaks_as_kubectl || error.is::<coracle_kubectl::ServerError>();
+            eprintln!("{}{error:#}", if is_kubectl_error { "" } else { "coracle: " });
+            ExitCode::FAILURE
+        }
+    }
+}
