@@ -2,6 +2,7 @@
 
 mod architecture;
 mod bench;
+mod code_size;
 mod dist;
 mod gen_schema;
 mod manual;
@@ -27,6 +28,8 @@ enum Task {
     CheckArchitecture,
     /// Compares our protobuf messages with those in the programs that `scripts/setup` unpacks.
     CheckProtobuf,
+    /// Prints the bytes of machine code that each crate emits in a release build. Needs binutils.
+    CodeSize,
     /// Builds a tarball, a Debian package and a container image of the static binary.
     Dist(dist::Options),
     /// Writes the table of the built-in kinds (`crates/api/schema/data/builtin.txt`).
@@ -47,6 +50,7 @@ fn main() -> anyhow::Result<()> {
         Task::Bench(options) => bench::run(&options),
         Task::CheckArchitecture => architecture::check(Path::new(".")),
         Task::CheckProtobuf => protobuf::check(Path::new(".")),
+        Task::CodeSize => code_size::run(),
         Task::Dist(options) => dist::run(&options),
         Task::GenSchema { inputs, out } => gen_schema::run(&inputs, &out),
         Task::Manual => manual::build(&dist::workspace()),

@@ -112,18 +112,23 @@ fn cargo() -> Command {
 
 /// Builds the binary and returns its path.
 pub fn build(profile: &str, architecture: Option<Architecture>) -> Result<PathBuf> {
+    let messages = build_messages(profile, architecture)?;
+    let executable = |line: &str| {
+        let message: coracle_json::Value = coracle_json::from_str(line).ok()?;
+        message["executable"].as_str().map(PathBuf::from)
+    };
+    messages.lines().rev().find_map(executable).context("cargo built no executable")
+}
+
+/// Builds the binary and returns cargo's messages, one JSON object per line.
+pub fn build_messages(profile: &str, architecture: Option<Architecture>) -> Result<String> {
     let mut cargo = cargo();
     cargo.args(["build", "--locked", "--package=coracle", "--message-format=json-render-diagnostics"]);
     cargo.arg(format!("--profile={profile}"));
     if let Some(architecture) = architecture {
         architecture.select(&mut cargo)?;
     }
-    let messages = output(&mut cargo)?;
-    let executable = |line: &str| {
-        let message: coracle_json::Value = coracle_json::from_str(line).ok()?;
-        message["executable"].as_str().map(PathBuf::from)
-    };
-    messages.lines().rev().find_map(executable).context("cargo built no executable")
+    output(&mut cargo)
 }
 
 impl Release {
@@ -221,7 +226,8 @@ fn install(root: &Path, path: &str, contents: &[u8], mode: u32) -> Result<()> {
     Ok(())
 }
 
-fn output(command: &mut Command) -> Result<String> {
+/// Runs a command and returns its standard output. Fails if the command does.
+pub fn output(command: &mut Command) -> Result<String> {
     let output = command.stderr(Stdio::inherit()).output().with_context(|| format!("run {command:?}"))?;
     ensure!(output.status.success(), "{command:?}: {}", output.status);
     Ok(String::from_utf8(output.stdout)?)
