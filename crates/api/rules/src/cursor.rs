@@ -4,6 +4,7 @@
 use std::rc::Rc;
 
 use coracle_api_meta::{FieldError, FieldPath, Value};
+use coracle_order::Order as _;
 
 pub use crate::errors::Errors;
 
@@ -220,7 +221,7 @@ impl<'v> Cursor<'v> {
     #[must_use]
     pub fn sorted_entries(&self) -> Vec<(&'v str, Self)> {
         let mut entries = self.entries();
-        entries.sort_by_key(|(key, _)| *key);
+        entries.order_by_key(|(key, _)| *key);
         entries
     }
 

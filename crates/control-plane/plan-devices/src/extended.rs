@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object;
+use coracle_order::{CollectOrdered as _, Order as _};
 use coracle_plan_core::devices::pod_owner;
 use coracle_plan_core::hash::short_hash;
 use k8s_openapi::api::core::v1::{
@@ -31,7 +32,7 @@ pub(crate) fn classes(pod: &Pod, inventory: &Inventory) -> BTreeMap<String, Stri
     let each = requests.filter(|(_, count)| *count > 0).filter_map(|(resource, _)| {
         Some((resource.to_owned(), inventory.class_for_resource(resource)?.name().to_owned()))
     });
-    each.collect()
+    each.collect_ordered()
 }
 
 /// Builds the claim for the resources that no device plugin of the node provides, if there are any.
@@ -51,7 +52,7 @@ pub(crate) fn claim_on(
     if requests.is_empty() {
         return None;
     }
-    requests.sort_by(|a, b| a.name.cmp(&b.name));
+    requests.order_by(|a, b| a.name.cmp(&b.name));
     let (key, mut claim) = (claim_key(pod), ResourceClaim::default());
     claim.metadata.namespace = Some(pod.namespace().to_owned());
     claim.metadata.name = Some(key.name.clone());

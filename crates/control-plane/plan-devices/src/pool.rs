@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{ObjectKey, Quantity};
 use coracle_api_types::Object;
+use coracle_order::Order as _;
 use coracle_plan_core::node::selector_matches;
 use k8s_openapi::api::core::v1::{Node, NodeSelector};
 use k8s_openapi::api::resource::v1::{Device, DeviceRequestAllocationResult, ResourceSliceSpec};
@@ -45,7 +46,7 @@ impl<'a> NodeDevices<'a> {
             found.add_pool(&current, usage, node);
         }
         // Devices that are ready at once are preferred.
-        found.devices.sort_by_key(|candidate| candidate.device.binding_conditions.iter().flatten().next().is_some());
+        found.devices.order_by_key(|candidate| candidate.device.binding_conditions.iter().flatten().next().is_some());
         found
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coracle_api_types::Object;
 use coracle_client::{Client, ClientConfig};
 use coracle_json::{Value, json};
+use coracle_order::CollectOrdered as _;
 use coracle_plan_scheduler::{ExtenderVerdict, Rejection, Shortlist, config};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -57,7 +58,7 @@ pub(crate) async fn judge(extenders: &[Extender], shortlist: &Shortlist) -> Resu
             result => result?,
         }
     }
-    verdict.scores = nodes.iter().map(|node| (node.name().to_owned(), 0)).collect();
+    verdict.scores = nodes.iter().map(|node| (node.name().to_owned(), 0)).collect_ordered();
     for extender in &interested {
         if !extender.config.prioritize_verb.is_empty()
             && nodes.len() > 1

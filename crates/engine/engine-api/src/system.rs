@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_host::fs::disk_usage;
 use coracle_host::info;
 use coracle_json::json;
+use coracle_order::CollectOrdered as _;
 
 use crate::error::Result;
 use crate::http::{JSON, Request, Response};
@@ -103,7 +104,7 @@ pub(crate) fn disk_usage_report(service: &Service, request: &mut Request, _: &st
             .list()
             .into_iter()
             .flat_map(|image| images.store.layer_sizes(&image).into_iter().zip(image.layers));
-        let layers: std::collections::BTreeSet<_> = layers.collect();
+        let layers: std::collections::BTreeSet<_> = layers.collect_ordered();
         usage["LayersSize"] = json!(layers.iter().map(|(size, _)| size).sum::<u64>());
         usage["Images"] = json!(images::summaries(&images, &[], request.version, true)?);
     }

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail};
 use clap::{ArgAction, Args};
 use coracle_engine::{Config, Device, Dns, HostAddress, LogConfig, Mount, RestartPolicy, Security, Ulimit, parse};
+use coracle_order::CollectOrdered as _;
 
 use self::health::HealthFlags;
 use self::limits::{FixedLimitFlags, LimitFlags};
@@ -215,7 +216,7 @@ impl ContainerFlags {
             groups: self.group_add,
             working_dir: self.workdir.unwrap_or_default(),
             hostname: network.hostname.unwrap_or_default(),
-            labels: self.label.into_iter().collect(),
+            labels: self.label.into_iter().collect_ordered(),
             tty: self.tty,
             open_stdin: self.interactive,
             stdin_once: false,
@@ -235,14 +236,17 @@ impl ContainerFlags {
             publish_all: network.publish_all,
             dns: Dns { servers: network.dns, searches: network.dns_search, options: network.dns_option },
             extra_hosts: network.add_host,
-            sysctls: self.security.sysctl.iter().cloned().collect(),
+            sysctls: self.security.sysctl.iter().cloned().collect_ordered(),
             shm_size: storage.shm_size,
             resources: self.fixed_limits.add_to(self.limits.into_resources()),
             security: self.security.into_security()?,
             healthcheck: self.health.into_check()?,
             init: self.init,
             ulimits: self.ulimit,
-            log: LogConfig { driver: self.log_driver.unwrap_or_default(), options: self.log_opt.into_iter().collect() },
+            log: LogConfig {
+                driver: self.log_driver.unwrap_or_default(),
+                options: self.log_opt.into_iter().collect_ordered(),
+            },
             lxcfs: self.lxcfs,
             ..Config::default()
         })

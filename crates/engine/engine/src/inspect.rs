@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coracle_host::info;
 use coracle_json::{Value, json};
+use coracle_order::CollectOrdered as _;
 
 use self::network::port_map;
 use crate::{
@@ -172,9 +173,10 @@ fn state(status: &Status) -> Value {
 }
 
 fn process_config(config: &Config) -> Value {
-    let exposed: BTreeMap<_, _> = config.exposed_ports.iter().map(|port| (port, json!({}))).collect();
+    let exposed: BTreeMap<_, _> = config.exposed_ports.iter().map(|port| (port, json!({}))).collect_ordered();
     let volumes = config.mounts.iter().filter(|mount| matches!(mount.source, MountSource::Volume { .. }));
-    let volumes: BTreeMap<_, _> = volumes.map(|mount| (mount.target.display().to_string(), json!({}))).collect();
+    let volumes: BTreeMap<_, _> =
+        volumes.map(|mount| (mount.target.display().to_string(), json!({}))).collect_ordered();
     let mut process = json!({
         "Hostname": config.hostname,
         "Domainname": config.domainname,

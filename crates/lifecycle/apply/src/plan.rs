@@ -1,5 +1,7 @@
 //! Decides which files are read, in which order objects are applied, and what is retried.
 
+use coracle_order::CollectOrdered as _;
+
 use crate::files::Stamps;
 
 pub(crate) const CRD: &str = "CustomResourceDefinition";
@@ -36,7 +38,7 @@ pub(crate) fn rank(kind: &str) -> u8 {
 pub(crate) fn settled_changes(read: &Stamps, seen: Option<&Stamps>, now: &Stamps) -> Stamps {
     let changed = now.iter().filter(|(file, stamp)| read.get(*file) != Some(*stamp));
     let settled = changed.filter(|(file, stamp)| seen.is_none_or(|seen| seen.get(*file) == Some(*stamp)));
-    settled.map(|(file, stamp)| (file.clone(), *stamp)).collect()
+    settled.map(|(file, stamp)| (file.clone(), *stamp)).collect_ordered()
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use coracle_ingress::{agent, control_plane};
 use coracle_instance::Scope;
 use coracle_instance::cluster_network::ClusterNetwork;
 use coracle_instance::nodes::{AGENT_ANNOTATION, DNS_MONITOR_PORT, DNS_PORT, is_ready};
+use coracle_order::CollectOrdered as _;
 use coracle_rootless::{Forward, Protocol, Publisher};
 use coracle_well_known::names::DEPARTED_NODE;
 use coracle_well_known::ports;
@@ -89,7 +90,7 @@ async fn join_failures(
             Ok(()) = unforwarded.changed() => {}
             else => std::future::pending().await,
         }
-        all.send_replace(unbound.borrow().clone().into_iter().chain(unforwarded.borrow().clone()).collect());
+        all.send_replace(unbound.borrow().clone().into_iter().chain(unforwarded.borrow().clone()).collect_ordered());
     }
 }
 
@@ -100,7 +101,8 @@ async fn forward_from_localhost(mut publisher: Publisher, mut models: watch::Rec
         (forward, format!("Port {port} of the Ingress proxy"))
     };
     loop {
-        let forwards = models.borrow_and_update().as_ref().map(|model| model.listeners.keys().map(forward).collect());
+        let forwards =
+            models.borrow_and_update().as_ref().map(|model| model.listeners.keys().map(forward).collect_ordered());
         let keep = async {
             match forwards {
                 Some(forwards) => publisher.keep(forwards).await,

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use coracle_format::human_size;
+use coracle_order::Order as _;
 
 use crate::Offer;
 use crate::binary::precedence;
@@ -66,7 +67,7 @@ pub enum Action {
 impl Plan {
     /// Control planes come first, because no worker may be newer than they are.
     pub(crate) fn upgrade(mut nodes: Vec<Node>, offers: &[Offer]) -> Self {
-        nodes.sort_by_key(|node| (!node.is_control_plane, node.name.clone()));
+        nodes.order_by_key(|node| (!node.is_control_plane, node.name.clone()));
         let latest = latest_generation(&nodes);
         let is_upgraded = |report: &&Report| offers.iter().any(|offer| offer.binary == report.running);
         let upgraded: Vec<&Report> = nodes.iter().filter_map(Node::report).filter(is_upgraded).collect();
@@ -81,7 +82,7 @@ impl Plan {
 
     /// Workers come first, for the same reason.
     pub(crate) fn rollback(mut nodes: Vec<Node>) -> Self {
-        nodes.sort_by_key(|node| (node.is_control_plane, node.name.clone()));
+        nodes.order_by_key(|node| (node.is_control_plane, node.name.clone()));
         let generation = latest_generation(&nodes);
         let previous = |node: &Node| node.report().filter(|it| it.generation == generation)?.previous.clone();
         let control_planes = nodes.iter().filter(|node| node.is_control_plane).filter_map(previous);

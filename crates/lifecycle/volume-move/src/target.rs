@@ -7,6 +7,7 @@ use coracle_api_meta::ObjectExt as _;
 use coracle_backup::placement::{Problem, place};
 use coracle_client::Client;
 use coracle_json::{Value, from_value, json};
+use coracle_order::CollectOrdered as _;
 use coracle_well_known::volume_dirs::disk_of;
 
 use crate::volume::Volume;
@@ -32,7 +33,7 @@ pub(crate) fn choose(
     }
     let nodes =
         cluster.iter().filter(|it| it.kind() == "Node" && wanted.map_or(it.name() != source, |name| it.name() == name));
-    let nodes: BTreeMap<&str, &Value> = nodes.map(|node| (node.name(), node)).collect();
+    let nodes: BTreeMap<&str, &Value> = nodes.map(|node| (node.name(), node)).collect_ordered();
     ensure!(!nodes.is_empty(), "there is no {}", wanted.map_or("other node".to_owned(), |name| format!("node {name}")));
 
     let sizes =

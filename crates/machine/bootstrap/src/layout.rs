@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use coracle_order::Order as _;
+
 use crate::Result;
 use crate::files::{failed, temporary_file_target};
 
@@ -139,7 +141,7 @@ impl Contents {
         if root.is_dir() {
             contents.add(root, Path::new(""))?;
         }
-        contents.own.sort();
+        contents.own.order();
         Ok(contents)
     }
 

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use coracle_host::{Context, fs as host_fs};
+use coracle_order::Order as _;
 use rustix::fs::{Dir, FileType, Mode, OFlags, Stat};
 
 use crate::inode::{Node, file_type, is_whiteout};
@@ -148,7 +149,7 @@ impl TreeNode {
         let target = if kind == Kind::Symlink { self.node().read_link()? } else { PathBuf::new() };
         let mut metadata = self.node().metadata(&self.stat)?;
         metadata.xattrs.retain(|(name, _)| name != SELINUX_XATTR);
-        metadata.xattrs.sort();
+        metadata.xattrs.order();
         Ok(Entry {
             kind,
             path: path.as_os_str().as_bytes().to_vec(),

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_client::{Body, full_body};
 use coracle_fair_share::{Activity, Pool};
+use coracle_order::CollectOrdered as _;
 use coracle_pki::CertificateInfo;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -244,10 +245,10 @@ fn configz(ctx: &Ctx) -> Response<Body> {
     let dns: Vec<String> = config.cluster_dns.iter().map(ToString::to_string).collect();
     let (eviction, duration) = (&config.eviction, coracle_api_meta::duration::format);
     let amounts = |all: &BTreeMap<Signal, Amount>| -> BTreeMap<String, String> {
-        all.iter().map(|(signal, amount)| (signal.to_string(), amount.to_string())).collect()
+        all.iter().map(|(signal, amount)| (signal.to_string(), amount.to_string())).collect_ordered()
     };
     let grace: BTreeMap<String, String> =
-        eviction.soft_grace.iter().map(|(signal, grace)| (signal.to_string(), duration(*grace))).collect();
+        eviction.soft_grace.iter().map(|(signal, grace)| (signal.to_string(), duration(*grace))).collect_ordered();
     let enforced = [if config.enforce_node_allocatable { "pods" } else { "none" }];
     json(&coracle_json::json!({"kubeletconfig": {
         "clusterDNS": dns,

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api_types::Object;
+use coracle_order::CollectOrdered as _;
 use coracle_plan_pods::RuntimePod;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::{Notify, watch};
@@ -189,7 +190,7 @@ impl Workers {
 
     /// Returns the snapshots of all pods by UID.
     pub(crate) fn snapshots(&self) -> BTreeMap<String, Snapshot> {
-        self.locked().iter().map(|(uid, inbox)| (uid.clone(), inbox.snapshot())).collect()
+        self.locked().iter().map(|(uid, inbox)| (uid.clone(), inbox.snapshot())).collect_ordered()
     }
 
     /// Finds a pod by name and, unless `uid` is empty, by UID.

@@ -11,6 +11,7 @@ use coracle_host::cgroup::Cgroups;
 use coracle_host::mount::{self, Attributes};
 use coracle_host::{Context, info};
 use coracle_image::{Digest, ImageStore};
+use coracle_order::CollectOrdered as _;
 use tokio::sync::{broadcast, watch};
 
 use crate::client::ShimClient;
@@ -178,7 +179,7 @@ impl Runtime {
     /// Returns the layers that existing containers use.
     pub(crate) fn layers_in_use(&self) -> BTreeSet<Digest> {
         let state = self.state();
-        state.containers.values().flat_map(|container| container.record.layers.iter().cloned()).collect()
+        state.containers.values().flat_map(|container| container.record.layers.iter().cloned()).collect_ordered()
     }
 
     pub(crate) fn emit(&self, event: RuntimeEvent) {

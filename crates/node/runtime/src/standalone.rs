@@ -15,6 +15,7 @@ use coracle_cri::{ContainerConfig, Error, NamespaceMode, Result};
 use coracle_host::cgroup::{Cgroups, DeviceRule};
 use coracle_host::{Context as _, caps};
 use coracle_image::ImageConfig;
+use coracle_order::Order as _;
 
 pub use self::client::{Exec, Exit, Shim, Streams};
 pub use self::root::{Mount, MountSource, Root, enter_running};
@@ -131,7 +132,7 @@ fn container_spec(container: &Container, cgroups: &Cgroups) -> std::result::Resu
     for group in &container.groups {
         user.groups.push(tables.group(group).map_err(Error::InvalidArgument)?);
     }
-    user.groups.sort_unstable();
+    user.groups.order();
     user.groups.dedup();
     let own_caps = caps::effective().map_err(internal)?;
     let host = ProcessHost { hostname: &container.hostname, own_caps, instance: &container.instance };

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_cri::ContainerSecurityContext;
 use coracle_host::{fs as host_fs, mount, rootless};
+use coracle_order::Order as _;
 
 /// Maximum bytes read from `/etc/passwd` or `/etc/group`.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -72,7 +73,7 @@ impl Tables {
         }
         // The primary group is also a supplementary group.
         user.groups.push(user.gid);
-        user.groups.sort_unstable();
+        user.groups.order();
         user.groups.dedup();
         user.groups.truncate(GROUPS_MAX);
         Ok(user)

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use coracle_api_meta::Quantity;
 use coracle_json::{Value, json};
+use coracle_order::CollectOrdered as _;
 use coracle_plan_core::SIMULATED_NODE_LABEL;
 use coracle_plan_core::time::seconds;
 use jiff::Timestamp;
@@ -48,7 +49,7 @@ pub(crate) fn is_applied(config: &Config, index: u32, node: &Node) -> bool {
 
 fn capacity(config: &Config) -> BTreeMap<&str, &str> {
     let given = config.capacity.iter().map(|(name, quantity)| (name.as_str(), quantity.as_str()));
-    CAPACITY_DEFAULT.into_iter().chain(given).collect()
+    CAPACITY_DEFAULT.into_iter().chain(given).collect_ordered()
 }
 
 pub(crate) fn status(config: &Config, now: Timestamp) -> Value {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use coracle_order::Order as _;
 use coracle_well_known::volume_dirs;
 use serde::{Deserialize, Serialize};
 
@@ -65,7 +66,7 @@ impl Volumes {
         let containers = names_in(&self.containers_dir)?.into_iter().map(VolumeId::Container);
 
         let mut all: Vec<VolumeId> = claims.chain(containers).filter(|id| self.exists(id)).collect();
-        all.sort();
+        all.order();
         all.dedup();
         Ok(all)
     }

@@ -15,6 +15,7 @@ use anyhow::Result;
 use clap::Args;
 use coracle_api_meta::{Gvr, LabelSelector, Value, object::ObjectExt as _};
 use coracle_client::{DynamicApi, ListParams};
+use coracle_order::Order as _;
 use jiff::Timestamp;
 
 use super::connection::Connection;
@@ -226,7 +227,7 @@ async fn events(connection: &Connection, resource: &Resource, object: &Value) ->
     if events.is_empty() {
         return Ok(String::new());
     }
-    events.sort_by(|a, b| last_seen(a).cmp(last_seen(b)));
+    events.order_by(|a, b| last_seen(a).cmp(last_seen(b)));
     text.raw(0, "Events:");
     text.raw(0, "  Type\tReason\tAge\tFrom\tMessage");
     text.raw(1, "----\t------\t----\t----\t-------");

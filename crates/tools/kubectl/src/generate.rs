@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
 use coracle_api_meta::Value;
 use coracle_json::json;
+use coracle_order::Order as _;
 
 use super::connection::Connection;
 use super::discovery::Discovery;
@@ -239,7 +240,7 @@ impl Data {
                 entries.push((key.to_owned(), value.or_else(|| std::env::var(key).ok()).unwrap_or_default().into()));
             }
         }
-        entries.sort();
+        entries.order();
         if let Some([(key, _), _]) = entries.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             bail!("error: cannot add key {key:?}, another key by that name already exists");
         }

@@ -10,6 +10,7 @@ use coracle_api_meta::reason;
 use coracle_api_meta::{Quantity, Value, object::ObjectExt as _};
 use coracle_client::{ListParams, WatchEvent};
 use coracle_json::json;
+use coracle_order::Order as _;
 use http::{Request, header};
 
 use super::connection::Connection;
@@ -185,7 +186,7 @@ impl Getter<'_> {
         let rows = if self.format.is_table() { "rows" } else { "items" };
         let key = |item: &Value| order.evaluate(item.get("object").unwrap_or(item));
         if let Some(items) = response.get_mut(rows).and_then(Value::as_array_mut) {
-            items.sort_by(|a, b| compare(&key(a), &key(b)));
+            items.order_by(|a, b| compare(&key(a), &key(b)));
         }
     }
 

@@ -7,6 +7,7 @@ use clap::Args;
 use coracle_api_meta::{Gvr, ObjectExt as _};
 use coracle_client::{DynamicApi, ListParams};
 use coracle_json::json;
+use coracle_order::Order as _;
 
 use super::connection::{Connection, Flags};
 use super::discovery::{Discovery, Resource};
@@ -84,7 +85,7 @@ pub async fn api_versions(connection: &Connection) -> Result<ExitCode> {
     let groups = connection.client.get_json("/apis").await.map_err(kubectl_error)?;
     let versions = items(&groups["groups"]).iter().flat_map(|group| items(&group["versions"]));
     let mut versions: Vec<&str> = versions.map(|version| version.str_at(&["groupVersion"])).chain(["v1"]).collect();
-    versions.sort_unstable();
+    versions.order();
     println!("{}", versions.join("\n"));
     Ok(ExitCode::SUCCESS)
 }
@@ -97,7 +98,7 @@ pub async fn api_resources(connection: &Connection, options: &ResourcesOptions) 
             && options.namespaced.is_none_or(|namespaced| namespaced == resource.namespaced)
             && options.verbs.iter().all(|verb| resource.verbs.contains(verb))
     });
-    resources.sort_by_key(|resource| (&resource.gvr.group, &resource.gvr.resource));
+    resources.order_by_key(|resource| (&resource.gvr.group, &resource.gvr.resource));
     if options.output.as_deref() == Some("name") {
         resources.iter().for_each(|resource| println!("{}", resource.gvr.group_resource()));
         return Ok(ExitCode::SUCCESS);

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::{Gvk, Value, object::ObjectExt as _, yaml};
 use coracle_http_client::Proxies;
+use coracle_order::Order as _;
 
 use super::connection::Connection;
 use super::discovery::{Discovery, Resource};
@@ -78,7 +79,7 @@ fn files(source: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
             found.push(path);
         }
     }
-    found.sort();
+    found.order();
     Ok(found)
 }
 

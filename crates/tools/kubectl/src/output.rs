@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use anyhow::{Result, bail};
 use coracle_api_meta::{Value, object::ObjectExt as _};
+use coracle_order::Order as _;
 
 use super::jsonpath::Template;
 use super::to_yaml;
@@ -147,7 +148,7 @@ pub fn sorted(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {
             let mut pairs: Vec<_> = fields.iter().collect();
-            pairs.sort_by(|a, b| a.0.cmp(b.0));
+            pairs.order_by(|a, b| a.0.cmp(b.0));
             Value::Object(pairs.into_iter().map(|(key, value)| (key.clone(), sorted(value))).collect())
         }
         Value::Array(items) => Value::Array(items.iter().map(sorted).collect()),

@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use coracle_api_meta::{Gvr, ObjectExt as _, Value};
 use coracle_client::{DynamicApi, ListParams, Patch};
 use coracle_json::json;
+use coracle_order::CollectOrdered as _;
 
 use super::connection::Connection;
 use super::discovery::Discovery;
@@ -152,7 +153,14 @@ async fn revisions(connection: &Connection, target: &Target<'_>) -> Result<BTree
             .map(|labels| labels.remove("pod-template-hash"));
         Some((number, Revision { template, cause: annotations[CHANGE_CAUSE].as_str().map(Into::into) }))
     };
-    Ok(api.list(&selector).await.map_err(kubectl_error)?.into_iter().filter(is_owned).filter_map(revision).collect())
+    Ok(api
+        .list(&selector)
+        .await
+        .map_err(kubectl_error)?
+        .into_iter()
+        .filter(is_owned)
+        .filter_map(revision)
+        .collect_ordered())
 }
 
 fn history(target: &Target<'_>, revisions: &BTreeMap<i64, Revision>, number: Option<i64>) -> Result<()> {

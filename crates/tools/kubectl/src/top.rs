@@ -7,6 +7,7 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 use coracle_api_meta::{Gvr, ObjectExt as _, Quantity, Value};
 use coracle_client::{DynamicApi, ListParams};
+use coracle_order::Order as _;
 
 use super::connection::Connection;
 use super::output::padded;
@@ -78,9 +79,9 @@ pub async fn run(connection: &Connection, command: &Command) -> Result<ExitCode>
         eprintln!("No resources found");
         return Ok(ExitCode::SUCCESS);
     }
-    rows.sort();
+    rows.order();
     if let Some(resource) = &options.sort_by {
-        rows.sort_by_key(|(_, used)| Reverse(used[usize::from(resource == "memory")]));
+        rows.order_by_key(|(_, used)| Reverse(used[usize::from(resource == "memory")]));
     }
     let headers = (!options.no_headers).then(|| headers.split(' ').map(String::from).collect());
     print!("{}", padded(&headers.into_iter().chain(rows.into_iter().map(|(cells, _)| cells)).collect::<Vec<_>>()));

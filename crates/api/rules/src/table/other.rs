@@ -1,6 +1,7 @@
 //! Printers for the core group and the smaller groups.
 
 use coracle_api_meta::{ObjectExt, Value};
+use coracle_order::Order as _;
 use jiff::Timestamp;
 
 use super::duration::{age, human, since};
@@ -94,7 +95,7 @@ fn load_balancer_addresses(object: &Value) -> String {
     let ingress = list(object, &["status", "loadBalancer", "ingress"]).iter();
     let mut names: Vec<&str> = ingress.map(|item| text_or(item, &["ip"], item.str_at(&["hostname"]))).collect();
     names.retain(|name| !name.is_empty());
-    names.sort_unstable();
+    names.order();
     names.dedup();
     names.join(",")
 }
@@ -241,7 +242,7 @@ fn roles(node: &Value) -> String {
         })
         .filter(|role| !role.is_empty())
         .collect();
-    roles.sort_unstable();
+    roles.order();
     roles.dedup();
     if roles.is_empty() { "<none>".to_owned() } else { roles.join(",") }
 }
@@ -328,7 +329,7 @@ fn quota(object: &Value, now: Timestamp) -> Vec<Value> {
     let (mut requests, mut limits) = (Vec::new(), Vec::new());
     let hard = object.at(&["status", "hard"]).and_then(Value::as_object).into_iter().flatten();
     let mut hard: Vec<(&String, &Value)> = hard.collect();
-    hard.sort_by_key(|(name, _)| *name);
+    hard.order_by_key(|(name, _)| *name);
     for (name, limit) in hard {
         let used = format_scalar(object.at(&["status", "used", name])).unwrap_or_else(|| "0".to_owned());
         let cell = format!("{name}: {used}/{}", format_scalar(Some(limit)).unwrap_or_default());

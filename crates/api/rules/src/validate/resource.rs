@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api_meta::{FieldError, Quantity, Value, names};
+use coracle_order::CollectOrdered as _;
 
 use super::pod::requirements::{is_extended, is_native};
 use super::pod::scheduling::node_selector;
@@ -121,7 +122,7 @@ fn requests_of<'v>(devices: &Cursor<'v>) -> Requests<'v> {
     requests
         .iter()
         .map(|request| (name(request), request.get("firstAvailable").items().iter().map(name).collect()))
-        .collect()
+        .collect_ordered()
 }
 
 fn claim_spec(spec: &Cursor<'_>, errors: &mut Errors) {

@@ -16,6 +16,7 @@ use coracle_api_policy::{
 };
 use coracle_api_schema::{Limits, builtin, decode_value};
 use coracle_json::json;
+use coracle_order::Order as _;
 use coracle_store::{Entry, Store};
 use sha2::{Digest, Sha256};
 
@@ -193,7 +194,7 @@ impl<P: Send + Sync + 'static> PolicySet<P> {
         let bound = Derived::new(&[policies, bindings], move |store| {
             let mut cache = cache.lock().unwrap_or_else(PoisonError::into_inner);
             let mut policies = stored(store, policies);
-            policies.sort_by(|a, b| a.name().cmp(b.name()));
+            policies.order_by(|a, b| a.name().cmp(b.name()));
             let bindings = stored(store, bindings);
             let bound: Vec<Bound<P>> = policies
                 .into_iter()

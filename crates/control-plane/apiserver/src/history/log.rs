@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use coracle_files::{Durability, Replace};
 use coracle_json::{Value, json};
+use coracle_order::Order as _;
 use coracle_store::Key;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -140,7 +141,7 @@ impl Log {
             entries => entries?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
         };
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
-        paths.sort();
+        paths.order();
         Ok(paths)
     }
 
@@ -215,7 +216,7 @@ impl Log {
                 }
             }
         }
-        found.make_contiguous().sort_by_key(|(header, _)| (header.time, header.revision));
+        found.make_contiguous().order_by_key(|(header, _)| (header.time, header.revision));
         Ok(found.iter().map(|(header, objects)| self.change(header, objects)).collect())
     }
 

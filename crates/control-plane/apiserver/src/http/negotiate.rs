@@ -1,6 +1,7 @@
 //! Content negotiation. Source: `k8s.io/apiserver/pkg/endpoints/handlers/negotiation`.
 
 use coracle_api_meta::Status;
+use coracle_order::Order as _;
 use http::{HeaderMap, header};
 
 pub(crate) const JSON: &str = "application/json";
@@ -66,7 +67,7 @@ pub(crate) fn media_types(text: &str) -> Vec<MediaType<'_>> {
             Some(MediaType { name, parameters: parameters.collect() })
         })
         .collect();
-    types.sort_by(|a, b| b.quality().total_cmp(&a.quality()));
+    types.order_by(|a, b| b.quality().total_cmp(&a.quality()));
     types
 }
 

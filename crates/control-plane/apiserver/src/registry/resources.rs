@@ -7,6 +7,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Gvk, Gvr, Value};
 use coracle_api_schema::crd::CompiledSchema;
 use coracle_api_types::catalogue::{self, CATALOGUE};
+use coracle_order::Order as _;
 use coracle_store::Store;
 
 use super::crd::Crd;
@@ -130,7 +131,7 @@ pub(crate) fn is_built_in(group: &str, plural: &str) -> bool {
 impl Resources {
     fn new(resources: Vec<Arc<Resource>>) -> Self {
         let mut index: Vec<usize> = (0..resources.len()).collect();
-        index.sort_by(|a, b| resources[*a].path().cmp(&resources[*b].path()));
+        index.order_by(|a, b| resources[*a].path().cmp(&resources[*b].path()));
         Self { rows: resources, index }
     }
 
@@ -199,7 +200,7 @@ impl Resources {
             }
         }
         for (_, versions) in &mut groups {
-            versions.sort_by_key(|version| std::cmp::Reverse(version_rank(version)));
+            versions.order_by_key(|version| std::cmp::Reverse(version_rank(version)));
         }
         groups
     }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use coracle_api_types::Object;
+use coracle_order::Order as _;
 use coracle_plan_core::{Action, EventKind, Plan};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 
@@ -29,7 +30,7 @@ impl Rollout<'_> {
 
     fn last_revision(&self) -> i64 {
         let mut revisions: Vec<i64> = self.all().map(|set| revision(set)).collect();
-        revisions.sort_unstable();
+        revisions.order();
         revisions.iter().rev().nth(1).copied().unwrap_or_default()
     }
 

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use coracle_image::Kind;
+use coracle_order::CollectOrdered as _;
 use prost::Message as _;
 
 use super::{CONTEXT_BYTES_MAX, ENTRIES_MAX, Peer, STAT};
@@ -67,7 +68,7 @@ pub(super) fn read(peer: &mut dyn Peer) -> Result<Vec<Stat>> {
 }
 
 pub(super) fn by_path(entries: &[Stat]) -> BTreeMap<&[u8], &Stat> {
-    entries.iter().map(|stat| (stat.path.as_slice(), stat)).collect()
+    entries.iter().map(|stat| (stat.path.as_slice(), stat)).collect_ordered()
 }
 
 /// Each entry must be new and directly in an earlier directory, so no symlink is ever part of a path.

@@ -8,6 +8,7 @@ use coracle_engine::{
     Ulimit, parse,
 };
 use coracle_image::Healthcheck;
+use coracle_order::{CollectOrdered as _, Order as _};
 
 use crate::error::{Error, Result};
 use crate::networks::endpoints;
@@ -31,7 +32,7 @@ pub(crate) fn config(body: ContainerCreateBody, host: HostConfig, mac: &str) -> 
         working_dir: body.working_dir.unwrap_or_default(),
         hostname: body.hostname.unwrap_or_default(),
         domainname: body.domainname.unwrap_or_default(),
-        labels: body.labels.into_iter().flatten().collect(),
+        labels: body.labels.into_iter().flatten().collect_ordered(),
         tty: body.tty == Some(true),
         open_stdin: body.open_stdin == Some(true),
         stdin_once: body.stdin_once == Some(true),
@@ -82,9 +83,12 @@ fn host_config(host: HostConfig) -> Result<Config> {
             options: host.dns_options.unwrap_or_default(),
         },
         extra_hosts: extra_hosts.collect::<Result<_>>()?,
-        sysctls: host.sysctls.into_iter().flatten().collect(),
+        sysctls: host.sysctls.into_iter().flatten().collect_ordered(),
         shm_size: convert_number("ShmSize", host.shm_size)?,
-        log: LogConfig { driver: log.typ.unwrap_or_default(), options: log.config.into_iter().flatten().collect() },
+        log: LogConfig {
+            driver: log.typ.unwrap_or_default(),
+            options: log.config.into_iter().flatten().collect_ordered(),
+        },
         ..Config::default()
     })
 }
@@ -190,7 +194,7 @@ fn ports(map: PortMap) -> Result<Vec<PortBinding>> {
             ports.push(PortBinding { host_port, host_port_last, ..PortBinding::new(port, protocol, host_ip) });
         }
     }
-    ports.sort();
+    ports.order();
     Ok(ports)
 }
 

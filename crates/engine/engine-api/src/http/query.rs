@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use coracle_json::Value;
+use coracle_order::CollectOrdered as _;
 use jiff::Timestamp;
 
 use crate::error::{Error, Result};
@@ -62,7 +63,7 @@ impl Query {
     /// Reads a JSON object of strings, without the fields that are `null`.
     pub fn map(&self, name: &str) -> Result<BTreeMap<String, String>> {
         let map: BTreeMap<String, Option<String>> = super::decode(&self.json(name)?)?;
-        Ok(map.into_iter().filter_map(|(key, value)| Some((key, value?))).collect())
+        Ok(map.into_iter().filter_map(|(key, value)| Some((key, value?))).collect_ordered())
     }
 
     /// Reads `filters`, in which each key has a list or a set of values.

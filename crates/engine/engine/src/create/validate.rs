@@ -6,6 +6,7 @@ use std::path::{Component, Path};
 use coracle_host::caps::Caps;
 use coracle_host::fs as host_fs;
 use coracle_host::info::Machine;
+use coracle_order::CollectOrdered as _;
 
 use crate::{
     Config, Dns, Error, IpcMode, MountSource, NetworkMode, Propagation, Resources, RestartPolicy, Result, Ulimit,
@@ -93,7 +94,7 @@ fn changeable(config: &Config, machine: &Machine) -> Result<()> {
 }
 
 pub(crate) fn networks(config: &Config) -> Result<()> {
-    let names: BTreeSet<_> = config.networks.iter().map(|endpoint| &endpoint.network).collect();
+    let names: BTreeSet<_> = config.networks.iter().map(|endpoint| &endpoint.network).collect_ordered();
     reject(&[
         (
             config.network != NetworkMode::Bridge && !names.is_empty(),

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use coracle_json::{Value, json};
+use coracle_order::Order as _;
 use serde::{Deserialize, Serialize};
 
 use super::VERSIONS;
@@ -93,7 +94,7 @@ fn files(dir: &Path, extensions: &[&str]) -> Vec<PathBuf> {
     paths.retain(|path| {
         path.is_file() && extensions.iter().any(|known| path.extension().is_some_and(|own| own == *known))
     });
-    paths.sort();
+    paths.order();
     paths
 }
 

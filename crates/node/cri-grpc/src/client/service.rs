@@ -9,6 +9,7 @@ use coracle_cri::{
     PodSandboxStats, PodSandboxStatus, Result, RuntimeService, RuntimeStatus, RuntimeVersion,
 };
 use coracle_json::Value;
+use coracle_order::CollectOrdered as _;
 use coracle_streams::remote::RemoteOptions;
 use coracle_tasks::locked;
 
@@ -223,7 +224,7 @@ impl RemoteRuntime {
                 known.remove(&item.id).unwrap_or_else(|| super::Known { sandbox_id, ..Default::default() }),
             )
         });
-        *known = listed.collect();
+        *known = listed.collect_ordered();
         Ok(items)
     }
 

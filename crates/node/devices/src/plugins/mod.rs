@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use coracle_api_types::Object;
 use coracle_cri::ContainerConfig;
+use coracle_order::CollectOrdered as _;
 use coracle_plugins::device::{ContainerEdits, Device, HEALTHY, Options};
 use coracle_plugins::pod_resources::Devices;
 use coracle_tasks::locked;
@@ -89,8 +90,10 @@ impl PluginManager {
     }
 
     pub fn counts(&self) -> BTreeMap<String, ResourceCount> {
-        let known: BTreeMap<String, usize> =
-            self.0.checkpoint.read(|state| state.devices.iter().map(|(name, ids)| (name.clone(), ids.len())).collect());
+        let known: BTreeMap<String, usize> = self
+            .0
+            .checkpoint
+            .read(|state| state.devices.iter().map(|(name, ids)| (name.clone(), ids.len())).collect_ordered());
         let resources = locked(&self.0.resources);
         let each = resources.iter().map(|(name, resource)| {
             let count = match &resource.devices {
@@ -105,7 +108,7 @@ impl PluginManager {
             };
             (name.clone(), count)
         });
-        each.collect()
+        each.collect_ordered()
     }
 
     pub fn holders(&self) -> Vec<String> {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_host::Context;
 use coracle_image::{CacheMount, Digest, Draft, History, Temporary};
+use coracle_order::{CollectOrdered as _, Order as _};
 use rustix::fs::{CWD, RenameFlags};
 
 use super::destination::Destination;
@@ -117,7 +118,7 @@ impl Builder<'_> {
             let mount = |(source, target)| Mount { source, target, read_only: spec.read_only };
             mounts.extend(source.zip(spec.target.clone()).map(mount));
         }
-        mounts.sort_by_key(|mount| mount.target.components().count());
+        mounts.order_by_key(|mount| mount.target.components().count());
         let mut mount_points = self.backend.mount_points();
         mount_points.extend(mounts.iter().map(|mount| mount.target.clone()));
         let upper = resources.scratch.path().join("upper");
@@ -168,7 +169,7 @@ impl Builder<'_> {
         }
         self.check_canceled()?;
         let mut environment: Variables =
-            self.args.proxies().map(|(name, value)| (name.clone(), value.clone())).collect();
+            self.args.proxies().map(|(name, value)| (name.clone(), value.clone())).collect_ordered();
         environment.extend(step.environment.clone());
         let scratch = self.store.temporary("run");
         scratch.create_dir()?;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, Informer, ListParams};
 use coracle_cri::RuntimeEvent;
+use coracle_order::{CollectOrdered as _, Order as _};
 use coracle_plan_pods::admission::{is_static, matches_labels};
 use coracle_tasks::{Task, Watchdog, warn_limited};
 use futures::FutureExt;
@@ -122,7 +123,7 @@ struct PodManager {
 impl PodManager {
     /// Replaces the set of static pods.
     fn set_static_pods(&mut self, list: Vec<Pod>) {
-        let updated = list.into_iter().map(|pod| (pod.uid().to_owned(), Arc::new(pod))).collect();
+        let updated = list.into_iter().map(|pod| (pod.uid().to_owned(), Arc::new(pod))).collect_ordered();
         for (uid, pod) in std::mem::replace(&mut self.manifests, updated) {
             if self.manifests.contains_key(&uid) {
                 continue;
@@ -160,7 +161,7 @@ impl PodManager {
             pods.list().into_iter().filter(|pod| !is_mirror(pod)).map(mark_api_source).collect();
         // Admit running pods first, then the rest from oldest to newest.
         let runs = |pod: &Arc<Pod>| self.found.contains_key(pod.uid());
-        all.sort_by_key(|pod| (!runs(pod), pod.metadata.creation_timestamp.as_ref().map(|time| time.0)));
+        all.order_by_key(|pod| (!runs(pod), pod.metadata.creation_timestamp.as_ref().map(|time| time.0)));
         let node = self.fetch_node_for(&all).await;
         for pod in all {
             self.open(pod, node.as_ref());

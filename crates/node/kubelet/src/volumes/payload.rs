@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use coracle_budget::Allowance;
+use coracle_order::CollectOrdered as _;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{
     ConfigMap, Container, DownwardAPIVolumeFile, KeyToPath, Pod, ProjectedVolumeSource, Secret,
@@ -183,7 +184,7 @@ async fn config_map(
     let binary = map.binary_data.iter().flatten().map(|(key, value)| (key.as_str(), value.0.as_slice()));
     let text = map.data.iter().flatten().map(|(key, value)| (key.as_str(), value.as_bytes()));
     let missing = |key: &str| format!("configmap references non-existent config key: {key}");
-    select_items(binary.chain(text).collect(), items, optional, mode, round, missing)
+    select_items(binary.chain(text).collect_ordered(), items, optional, mode, round, missing)
 }
 
 async fn secret(
@@ -201,7 +202,7 @@ async fn secret(
     };
     let secret: &Secret = &secret;
     let data = secret.data.iter().flatten().map(|(key, ByteString(value))| (key.as_str(), value.as_slice()));
-    select_items(data.collect(), items, optional, mode, round, |key| {
+    select_items(data.collect_ordered(), items, optional, mode, round, |key| {
         format!("references non-existent secret key: {key}")
     })
 }
@@ -225,7 +226,7 @@ fn select_items(
         let all = data
             .into_iter()
             .map(|(key, bytes)| (key.to_owned(), File { bytes: bytes.to_vec(), mode: bits(mode), user: None }));
-        return Ok(all.collect());
+        return Ok(all.collect_ordered());
     };
     let mut files = Files::new();
     for item in items {

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use coracle_order::Order as _;
+
 use super::{Amount, EvictionPolicy, Signal};
 
 /// The measured value of a signal, in bytes, inodes or PIDs.
@@ -67,7 +69,7 @@ impl Monitor {
             threshold(*signal, *amount, policy.soft_grace.get(signal).copied().unwrap_or_default())
         });
         let mut thresholds: Vec<_> = hard.chain(allocatable).chain(soft).filter(|each| !each.amount.is_off()).collect();
-        thresholds.sort_by_key(|threshold| (!threshold.grace.is_zero(), threshold.signal));
+        thresholds.order_by_key(|threshold| (!threshold.grace.is_zero(), threshold.signal));
         Self {
             thresholds,
             pod_grace_seconds_max: policy.pod_grace_seconds_max,

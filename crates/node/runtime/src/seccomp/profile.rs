@@ -1,5 +1,6 @@
 //! Parses `Localhost` profiles. Source: OCI runtime specification, config-linux "Seccomp".
 
+use coracle_order::Order as _;
 use serde::Deserialize;
 
 use super::numbers::Abi;
@@ -62,7 +63,7 @@ fn resolve(file: &File, abi: Abi) -> Result<Profile, String> {
         }
     }
     // Unconditional rules go last, or they would shadow the conditional ones.
-    rules.sort_by_key(|rule| rule.conditions.is_empty());
+    rules.order_by_key(|rule| rule.conditions.is_empty());
     Ok(Profile { abi, default, rules })
 }
 

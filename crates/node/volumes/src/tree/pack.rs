@@ -11,6 +11,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
+use coracle_order::Order as _;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
@@ -162,7 +163,7 @@ pub(super) fn for_each_child(
     if names.len() > NAMES_MAX {
         return Err(invalid(format!("a directory has more than {NAMES_MAX} entries")));
     }
-    names.sort_unstable();
+    names.order();
     names.dedup();
     for name in names {
         match rustix::fs::openat2(dir, &name, FLAGS, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_XDEV) {
@@ -195,6 +196,6 @@ fn xattrs_of(path: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     for name in names {
         xattrs.extend(xattr::get_deref(path, &name)?.map(|value| (name.as_bytes().to_vec(), value)));
     }
-    xattrs.sort();
+    xattrs.order();
     Ok(xattrs)
 }

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::fmt;
 
 use coracle_kubectl::Resource;
+use coracle_order::Order as _;
 use serde::Serialize;
 
 use super::chains::Chain;
@@ -152,7 +153,7 @@ impl Report {
 
 /// Puts the essential gaps first.
 pub(super) fn gap_lines(mut gaps: Vec<&Gap>) -> Vec<String> {
-    gaps.sort_by_key(|gap| !gap.is_essential);
+    gaps.order_by_key(|gap| !gap.is_essential);
     lines(gaps.into_iter().map(|gap| &gap.text))
 }
 

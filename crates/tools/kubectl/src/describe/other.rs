@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_api_meta::{LabelSelector, Value, object::ObjectExt as _};
+use coracle_order::{CollectOrdered as _, Order as _};
 
 use super::Related;
 use super::core::limit_rows;
@@ -50,7 +51,7 @@ pub fn priority_class(text: &mut Text, object: &Value) {
 /// Formats annotations on one line, as kubectl does for a few kinds.
 fn annotations(object: &Value) -> String {
     let pairs: BTreeMap<&String, String> =
-        object.annotations().into_iter().flatten().map(|(key, value)| (key, plain(Some(value)))).collect();
+        object.annotations().into_iter().flatten().map(|(key, value)| (key, plain(Some(value)))).collect_ordered();
     let all: Vec<String> = pairs.iter().map(|(key, value)| format!("{key}={value}")).collect();
     or(&all.join(","), "<none>").to_owned()
 }
@@ -205,7 +206,7 @@ pub fn role(text: &mut Text, object: &Value) {
             (order, format!("{}\t[{url}]\t[{name}]\t[{verbs}]", qualified_resource(&resource, &group)))
         })
         .collect();
-    rows.sort();
+    rows.order();
     rows.iter().for_each(|(_, row)| text.raw(1, row));
 }
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use coracle_order::Order as _;
 use coracle_tasks::spawn_thread;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -220,7 +221,7 @@ impl Log {
             Some((Offset::UTC.to_timestamp(time).ok()?, file.path()))
         });
         let mut dated: Vec<_> = dated.collect();
-        dated.sort_by(|one, other| other.cmp(one));
+        dated.order_by(|one, other| other.cmp(one));
         dated
     }
 

@@ -3,6 +3,7 @@
 use coracle_api_merge as merge;
 use coracle_api_meta::{FieldError, FieldPath, Gvk, Status, Value};
 use coracle_api_schema::{self as schema, Decoded, builtin};
+use coracle_order::Order as _;
 
 use super::limits::{LIMITS, within_budget};
 use super::{compiled, type_of};
@@ -75,7 +76,7 @@ pub(crate) fn apply_patch(
 /// Formats a patched document as Go does, with only the top-level keys sorted.
 pub(super) fn go_json(value: &Value) -> String {
     let mut entries: Vec<_> = value.as_object().into_iter().flatten().collect();
-    entries.sort_by_key(|(key, _)| key.as_str());
+    entries.order_by_key(|(key, _)| key.as_str());
     let entries: coracle_api_meta::Map = entries.into_iter().map(|(key, value)| (key.clone(), value.clone())).collect();
     Value::Object(entries).to_string()
 }
@@ -85,7 +86,7 @@ fn go_map(value: &Value) -> String {
     match value {
         Value::Object(fields) => {
             let mut entries: Vec<_> = fields.iter().collect();
-            entries.sort_by_key(|(key, _)| key.as_str());
+            entries.order_by_key(|(key, _)| key.as_str());
             let entries: Vec<String> =
                 entries.into_iter().map(|(key, value)| format!("{key}:{}", go_map(value))).collect();
             format!("map[{}]", entries.join(" "))

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use coracle_bgp::{Action, Config, ConnectionId, Speaker};
+use coracle_order::CollectOrdered as _;
 use coracle_tasks::Task;
 use ipnet::IpNet;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -206,7 +207,7 @@ impl Worker {
             let (prefix, reason) = peer.malformed?;
             Some(format!("The BGP route to {prefix} from {address} is treated as withdrawn: {reason}"))
         });
-        let sessions = self.speaker.peers().map(|(address, peer)| (address, peer.established)).collect();
+        let sessions = self.speaker.peers().map(|(address, peer)| (address, peer.established)).collect_ordered();
         Status {
             routes: self.speaker.routes(),
             sessions,
