@@ -18,10 +18,11 @@ pub fn value_of<T: Serialize + ?Sized>(value: &T) -> Value {
     to_value(value).expect("value is serializable as JSON")
 }
 
-/// Converts an object key in `json!`.
+/// Adds a field in `json!`. Not inlined, because there are thousands of them.
 #[doc(hidden)]
-pub fn key_of(name: impl Into<String>) -> String {
-    name.into()
+#[inline(never)]
+pub fn add_field(object: &mut Map, name: impl Into<String>, value: Value) {
+    object.insert(name.into(), value);
 }
 
 struct ValueSerializer;

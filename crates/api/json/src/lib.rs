@@ -19,10 +19,10 @@ mod tree;
 pub use access::Index;
 pub use build::to_value;
 pub use map::{Entry, Map};
-pub use read::from_value;
+pub use read::{from_str, from_value};
 pub use serde_json::{
-    Deserializer, Error, Number, Result, Serializer, StreamDeserializer, de, from_reader, from_slice, from_str, ser,
-    to_string, to_string_pretty, to_vec, to_vec_pretty, to_writer, to_writer_pretty,
+    Deserializer, Error, Number, Result, Serializer, StreamDeserializer, de, from_reader, from_slice, ser, to_string,
+    to_string_pretty, to_vec, to_vec_pretty, to_writer, to_writer_pretty,
 };
 pub use text::{plain_len, write_str};
 pub use tree::Value;
@@ -34,4 +34,4 @@ pub mod value {
 }
 
 #[doc(hidden)]
-pub use build::{key_of, value_of};
+pub use build::{add_field, value_of};

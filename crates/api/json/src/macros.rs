@@ -40,19 +40,19 @@ macro_rules! json_items {
 macro_rules! json_fields {
     ($into:ident []) => {};
     ($into:ident [$($name:tt)+] : null $(, $($rest:tt)*)?) => {
-        $into.insert($crate::key_of($($name)+), $crate::Value::Null);
+        $crate::add_field(&mut $into, $($name)+, $crate::Value::Null);
         $crate::json_fields!($into [] $($($rest)*)?)
     };
     ($into:ident [$($name:tt)+] : [$($items:tt)*] $(, $($rest:tt)*)?) => {
-        $into.insert($crate::key_of($($name)+), $crate::json!([$($items)*]));
+        $crate::add_field(&mut $into, $($name)+, $crate::json!([$($items)*]));
         $crate::json_fields!($into [] $($($rest)*)?)
     };
     ($into:ident [$($name:tt)+] : {$($fields:tt)*} $(, $($rest:tt)*)?) => {
-        $into.insert($crate::key_of($($name)+), $crate::json!({$($fields)*}));
+        $crate::add_field(&mut $into, $($name)+, $crate::json!({$($fields)*}));
         $crate::json_fields!($into [] $($($rest)*)?)
     };
     ($into:ident [$($name:tt)+] : $value:expr $(, $($rest:tt)*)?) => {
-        $into.insert($crate::key_of($($name)+), $crate::value_of(&$value));
+        $crate::add_field(&mut $into, $($name)+, $crate::value_of(&$value));
         $crate::json_fields!($into [] $($($rest)*)?)
     };
     ($into:ident [$($name:tt)*] $next:tt $($rest:tt)*) => { $crate::json_fields!($into [$($name)* $next] $($rest)*) };

@@ -18,6 +18,14 @@ pub fn from_value<T: DeserializeOwned>(value: impl Borrow<Value>) -> Result<T> {
     crate::from_slice(&text_of(value.borrow())).map_err(without_position)
 }
 
+/// Parses text with the decoder that [`crate::from_slice`] uses, so that `T` needs no second one.
+///
+/// # Errors
+/// If the text is not JSON, or does not have the shape of `T`.
+pub fn from_str<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
+    crate::from_slice(text.as_bytes())
+}
+
 fn text_of(value: &Value) -> Vec<u8> {
     let mut text = Vec::new();
     value.write(&mut text);
