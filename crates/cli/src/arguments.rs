@@ -103,6 +103,10 @@ pub enum Command {
 
 /// Parses a command line. A request for help is an error too, which [`report_usage_error`] prints.
 pub fn parse(arguments: &[String]) -> Result<(Arguments, ArgMatches), clap::Error> {
+    if let Some(matches) = kubectl_matches(arguments) {
+        return Ok((Arguments::from_arg_matches(&matches)?, matches));
+    }
+
     let matches = Arguments::command().try_get_matches_from(arguments).or_else(|error| match arguments.get(1) {
         Some(name) if coracle_engine_cli::images::Command::has_subcommand(name) => {
             coracle_engine_cli::retry_with_boolean_values(Arguments::command(), arguments, error)
@@ -110,6 +114,16 @@ pub fn parse(arguments: &[String]) -> Result<(Arguments, ArgMatches), clap::Erro
         _ => Err(error),
     })?;
     Ok((Arguments::from_arg_matches(&matches)?, matches))
+}
+
+/// Parses a valid `coracle kubectl` line alone. Scripts run many, and defining all other commands costs as much as a request.
+fn kubectl_matches(arguments: &[String]) -> Option<ArgMatches> {
+    arguments.get(1).filter(|name| *name == "kubectl")?;
+    clap::Command::new("coracle").subcommand(kubectl_command()).try_get_matches_from(arguments).ok()
+}
+
+fn kubectl_command() -> clap::Command {
+    <coracle_kubectl::Arguments as clap::Args>::augment_args(clap::Command::new("kubectl"))
 }
 
 /// Adds the keys of a command's configuration file to its flags, and removes the upstream flags that it has no use for.
@@ -161,7 +175,7 @@ pub fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode
     let flag = error.get(clap::error::ContextKind::InvalidArg).map(ToString::to_string);
     match flag {
         Some(flag) if kubectl && error.kind() == clap::error::ErrorKind::UnknownArgument && flag.starts_with('-') => {
-            let verbs = <coracle_kubectl::Arguments as clap::Args>::augment_args(clap::Command::new("kubectl"));
+            let verbs = kubectl_command();
             let verb = arguments.iter().skip(2).find(|argument| verbs.find_subcommand(argument).is_some());
             let verb = verb.map(|verb| format!("{verb} ")).unwrap_or_default();
             let message = match flag.strip_prefix('-').filter(|rest| !rest.starts_with('-')) {
@@ -188,5 +202,26 @@ pub fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode
             Err(grouped) => grouped.exit(),
             Ok(_) => error.exit(),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kubectl_is_parsed_alone_as_among_all_commands() {
+        for (line, is_valid) in [
+            ("-n a get pods -o wide", true),
+            ("exec -it a -- sh --version", true),
+            ("get --unknown", false),
+            ("get --help", false),
+            ("--version", false),
+        ] {
+            let arguments: Vec<String> = format!("coracle kubectl {line}").split(' ').map(str::to_owned).collect();
+            let alone = kubectl_matches(&arguments).and_then(|matches| Arguments::from_arg_matches(&matches).ok());
+            assert_eq!(alone.is_some(), is_valid, "{line}");
+            assert_eq!(format!("{alone:?}"), format!("{:?}", Arguments::try_parse_from(&arguments).ok()));
+        }
     }
 }
