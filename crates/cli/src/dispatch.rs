@@ -31,7 +31,7 @@ pub fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCod
         coracle_tasks::Task::finite("huge pages", allow_huge_pages_once_large()).spawn();
         match arguments.command {
             Command::Up(command) => command.run(matches).await,
-            Command::Cluster(command) => Box::pin(coracle_clusters::run(command)).await,
+            Command::Cluster(command) => coracle_clusters::run(command).await,
             Command::Init(options) => init::run(*options, matches).await,
             Command::Join(options) => join::run(*options, matches).await,
             Command::JoinControlPlane(options) => join_control_plane::run(*options, matches).await,

@@ -85,6 +85,7 @@ impl DynamicApi {
         }
     }
 
+    #[coracle_tasks::boxed]
     async fn call(
         &self,
         method: Method,
@@ -112,6 +113,7 @@ impl DynamicApi {
     }
 
     /// Lists all objects page by page and fills in their `kind`.
+    #[coracle_tasks::boxed]
     pub async fn list(&self, params: &ListParams) -> Result<Vec<Value>> {
         let mut params = ListParams { limit: CHUNK_OBJECTS, ..params.clone() };
         let mut items = Vec::new();

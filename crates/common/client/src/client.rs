@@ -70,6 +70,7 @@ impl Client {
 
     /// Sends a raw request and returns the streaming response. Status codes of 400 and above become errors.
     /// A request that is rejected with `Retry-After` is retried up to ten times.
+    #[coracle_tasks::boxed]
     pub async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Body>> {
         request.headers_mut().entry(header::USER_AGENT).or_insert_with(|| self.user_agent.clone());
         request.headers_mut().entry(header::ACCEPT).or_insert(HeaderValue::from_static("application/json"));
@@ -103,6 +104,7 @@ impl Client {
     }
 
     /// Sends a request and reads the whole response body.
+    #[coracle_tasks::boxed]
     pub async fn request(&self, request: Request<Bytes>) -> Result<Bytes> {
         let response = self.send(request).await?;
         read_body(response).await
@@ -124,6 +126,7 @@ impl Client {
     }
 
     /// Asks a node's kubelet which loops and helper processes hang there. Needs the right to get `nodes/proxy`.
+    #[coracle_tasks::boxed]
     pub async fn stuck_on_node(&self, node: &str) -> Result<Option<String>> {
         let path = format!("/api/v1/nodes/{node}/proxy/healthz/syncloop");
         let mut request = build(Method::GET, &path, "", Vec::new())?;

@@ -53,6 +53,7 @@ impl Default for Config {
 }
 
 /// Runs the controllers until the future is dropped. Failures are reported as events and retried.
+#[coracle_tasks::boxed]
 pub async fn run(config: Config, provider: Provider, client: Client) {
     let stop = CancellationToken::new();
     let _stop_informers = stop.clone().drop_guard();

@@ -126,6 +126,7 @@ impl LeaderElection {
     }
 
     /// Waits until this candidate is the leader. Returns `None` if `stop` is cancelled first.
+    #[coracle_tasks::boxed]
     pub async fn acquire(&self, client: &Client, stop: &CancellationToken) -> Option<Leadership> {
         let api = Api::namespaced(client, &self.namespace);
         let term_end = watch::Sender::new(Instant::now());

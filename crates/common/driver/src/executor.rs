@@ -102,6 +102,7 @@ impl PlanExecutor {
     }
 
     /// Executes a plan up to its first failure, then waits for the caches to reflect its writes.
+    #[coracle_tasks::boxed]
     pub async fn execute(&self, plan: &Plan) -> Result<(), Failure> {
         let mut latest: Vec<(Gvr, u64)> = Vec::new();
         let mut result = Ok(());

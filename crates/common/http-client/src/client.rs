@@ -80,6 +80,7 @@ impl Client {
         })
     }
 
+    #[coracle_tasks::boxed]
     async fn exchange(
         &self,
         method: &Method,
@@ -171,7 +172,7 @@ impl Client {
         let verify = self.tls.verifies(host);
         let load = || async {
             let options = self.tls.clone();
-            tokio::task::spawn_blocking(move || options.client_config(verify)).await.map_err(Error::fatal)?
+            coracle_tasks::spawn_blocking(move || options.client_config(verify)).await.map_err(Error::fatal)?
         };
         let config = if verify { &self.verified } else { &self.unverified }.get_or_try_init(load).await;
         let config = config?.clone();

@@ -12,6 +12,7 @@ use crate::{Error, Result, Stage};
 const ADDRESS_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// Connects to the first address of `host` that accepts. The lookup may take `limit`, and the addresses share as much again.
+#[coracle_tasks::boxed]
 pub async fn dial(host: &str, port: u16, limit: Duration) -> Result<TcpStream> {
     let addresses = match timeout(limit, coracle_resolve::lookup(host)).await {
         Ok(result) => result.map_err(|error| Error::new(Stage::Dial, format!("dial tcp: {error}")))?,

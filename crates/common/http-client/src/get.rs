@@ -21,6 +21,7 @@ impl Client {
     /// Requests a URL and follows its redirects. Returns the body, and the last URL as messages may show it.
     ///
     /// `authorization` goes to the URL's own server only. A status other than 2xx is an error.
+    #[coracle_tasks::boxed]
     pub async fn get(&self, location: &str, authorization: Option<&str>) -> Result<(Incoming, String)> {
         let mut uri = url::parse(location)?;
         let first = Origin::of(&uri);
@@ -49,6 +50,7 @@ impl Client {
 }
 
 /// Returns the content of a URL, which may have `bytes_max` bytes, and the URL as messages may show it.
+#[coracle_tasks::boxed]
 pub async fn fetch(location: &str, proxies: Proxies, bytes_max: usize) -> Result<(Vec<u8>, String)> {
     let name = url::redacted(&url::parse(location)?);
     let (mut body, _) = Client::new(TlsOptions::default(), proxies).get(location, None).await?;

@@ -35,6 +35,7 @@ pub struct LookupError {
 }
 
 /// Returns the addresses of a host, IPv4 first. An IP address resolves to itself.
+#[coracle_tasks::boxed]
 pub async fn lookup(host: &str) -> Result<Vec<IpAddr>, LookupError> {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     if let Ok(address) = bare.parse() {

@@ -76,6 +76,7 @@ pub fn accept<B: Default>(request: &mut Request<Incoming>, ports: &[u16]) -> Res
 
 impl PortForwardUpgrade {
     /// Forwards until the client disconnects.
+    #[coracle_tasks::boxed]
     pub async fn serve(self, dial: Dial) -> Result<()> {
         let io = TokioIo::new(self.upgrade.await?);
         match (self.kind, self.protocol) {

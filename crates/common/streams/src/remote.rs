@@ -173,6 +173,7 @@ pub fn accept<B: Default>(
 
 impl RemoteUpgrade {
     /// Waits for the upgrade and for the client's streams.
+    #[coracle_tasks::boxed]
     pub async fn streams(self) -> Result<RemoteStreams> {
         let io = TokioIo::new(self.upgrade.await?);
         match self.kind {

@@ -12,6 +12,7 @@
 
 #![allow(clippy::disallowed_methods)]
 
+mod blocking;
 mod clock;
 mod failure;
 mod inject;
@@ -20,10 +21,17 @@ mod thread;
 mod warning;
 mod watchdog;
 
+/// Makes an `async fn` return a boxed future, so that its body is compiled once, in its own crate. Otherwise each crate
+/// that awaits it compiles it again, with all that it awaits.
+///
+/// The body becomes an `async move` block, which keeps only the arguments and fields that it names. So a guard that is
+/// passed by value must be named.
+pub use async_recursion::async_recursion as boxed;
+pub use blocking::{blocking, spawn_blocking};
 pub use clock::Clock;
 pub use failure::{FAILURE_EXIT_CODE, stop_supervising, supervise};
 pub use task::Task;
-pub use thread::{blocking, spawn_request_thread, spawn_thread};
+pub use thread::{spawn_request_thread, spawn_thread};
 #[doc(hidden)]
 pub use tracing;
 pub use warning::Warning;

@@ -82,6 +82,7 @@ pub struct Server {
 
 impl Server {
     /// Validates the configuration, creates any missing bootstrap objects and starts the background controllers.
+    #[coracle_tasks::boxed]
     pub async fn new(mut config: Config, store: Arc<dyn Store>) -> Result<Arc<Self>, StartError> {
         crate::Egress::apply_to(&mut config);
         let tls = tls::Tls::new(&config)?;

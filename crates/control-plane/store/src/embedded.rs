@@ -149,6 +149,7 @@ impl Embedded {
 
     /// Writes `export` to a new store in `dir`. Like a backup, that store starts at a far higher revision. Blocks
     /// briefly.
+    #[coracle_tasks::boxed]
     pub async fn import(dir: &Path, options: Options, export: Export) -> Result<(), StoreError> {
         let staging = dir.with_extension("importing");
         let written = async {

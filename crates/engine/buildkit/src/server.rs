@@ -51,7 +51,7 @@ pub(crate) fn reply<R: Send + 'static>(message: R) -> Reply<R> {
 pub(crate) async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
-    let result = tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?;
+    let result = coracle_tasks::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?;
     result.map_err(|error| Status::unknown(format!("{error:#}")))
 }
 

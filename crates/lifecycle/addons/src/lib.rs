@@ -41,6 +41,7 @@ pub struct Config {
 
 /// Creates what the local agent needs, removes the objects of the parts that are turned off, and keeps the endpoints of
 /// cluster DNS current. Returns the informer of the Nodes.
+#[coracle_tasks::boxed]
 pub async fn start(config: &Config, admin: &Client, scope: &Scope) -> Result<Informer<Node>> {
     let names = &config.names;
     let dns = config.settings.runs(Addon::Dns).then(|| dns::Endpoints {
@@ -73,6 +74,7 @@ pub async fn start(config: &Config, admin: &Client, scope: &Scope) -> Result<Inf
 }
 
 /// Publishes the address of the API server on `port`, and adds what workers need as soon as there may be one.
+#[coracle_tasks::boxed]
 pub async fn start_for_workers(
     config: Config,
     admin: Client,

@@ -76,6 +76,7 @@ pub enum Command {
 }
 
 /// Runs one subcommand.
+#[coracle_tasks::boxed(?Send)]
 pub async fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Ls { quiet } => list(quiet),

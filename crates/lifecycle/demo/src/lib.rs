@@ -37,7 +37,7 @@ pub async fn deploy(client: &Client, images: ImageStore, dns: IpAddr, domain: &s
     let mut timings = Vec::new();
     let mut lap = Lap(Instant::now());
 
-    tokio::task::spawn_blocking(move || image::import(&images, names::DEMO_IMAGE)).await??;
+    coracle_tasks::spawn_blocking(move || image::import(&images, names::DEMO_IMAGE)).await??;
     timings.push(("image made from this binary", lap.millis()));
 
     apply(client).await?;

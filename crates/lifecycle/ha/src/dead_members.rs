@@ -27,6 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs on every control plane until it is dropped. It does nothing without a stacked etcd.
+#[coracle_tasks::boxed]
 pub async fn remove_dead_members(admin: Client, data_dir: DataDir, stop: CancellationToken) {
     if !data_dir.etcd().exists() {
         return std::future::pending().await;

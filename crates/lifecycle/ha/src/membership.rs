@@ -45,6 +45,7 @@ pub struct Joining {
 
 /// Gives the data directory the cluster's keys and settings, and registers the Node. Its start does the
 /// rest. The caller must hold the data directory's lock.
+#[coracle_tasks::boxed]
 pub async fn enroll(data_dir: &DataDir, joining: &Joining) -> Result<()> {
     let Joining { discovery, node_name, node, .. } = joining;
     coracle_instance::host_address::validate_node_ips(&node.ips)?;

@@ -119,6 +119,7 @@ pub struct Certificate {
 
 impl Status {
     /// Fails only if the data directory holds no node or control plane.
+    #[coracle_tasks::boxed]
     pub async fn read(data_dir: &DataDir) -> Result<Self> {
         let settings = coracle_bootstrap::load_settings(data_dir)?;
         let is_worker = settings.server.is_some();

@@ -21,6 +21,7 @@ pub async fn choose(names: &Names, host: &Kernel) -> Result<String> {
 }
 
 /// Removes the pod network, whichever name its bridge has. Returns what could not be removed.
+#[coracle_tasks::boxed]
 pub async fn reset_network(names: &HostNames, host: &Kernel) -> Vec<Leftover> {
     let mut leftovers = remove(names, names.cni_bridge(), host).await;
     leftovers.extend(coracle_network::reset(&names.network_config(), host).await);

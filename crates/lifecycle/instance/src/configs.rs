@@ -56,7 +56,7 @@ pub async fn open_images(data_dir: &DataDir, registries: Registries) -> Result<I
         node_credentials: registries.node_credentials,
     };
     let open = move || ImageStore::open(config);
-    Ok(tokio::task::spawn_blocking(open).await??)
+    Ok(coracle_tasks::spawn_blocking(open).await??)
 }
 
 /// Returns the pod network of `--network cni`.

@@ -7,6 +7,7 @@ use anyhow::{Result, bail};
 use tokio::net::UdpSocket;
 
 /// Resolves `name` to its first address of the DNS server's own family (RFC 1035, RFC 3596), with retries.
+#[coracle_tasks::boxed]
 pub async fn resolve(server: SocketAddr, name: &str) -> Result<IpAddr> {
     const TRIES: usize = 100;
     let (local, record_type) = if server.is_ipv6() { ("[::]:0", AAAA) } else { ("0.0.0.0:0", A) };

@@ -23,6 +23,7 @@ const IPV6_SUBNET_PREFIX: u8 = 64;
 /// Returns the addresses of `--node-ip`, or else detects one in the family of each of the cluster's `cidrs`. Only the first
 /// is required. Those in `current` are kept where they are as good a choice as any other. In its family, the route to
 /// `route_target` decides instead of the default route, which often leads through a NAT that other nodes cannot pass.
+#[coracle_tasks::boxed]
 pub async fn node_addresses(
     flag: &[IpAddr],
     cidrs: &[IpNet],

@@ -166,6 +166,7 @@ fn instance_of(name: &str) -> Option<String> {
 }
 
 /// Removes a stopped cluster's pods, mounts and network. Returns what could not be removed.
+#[coracle_tasks::boxed]
 pub async fn remove_node_resources(cluster: &HostCluster) -> Result<Vec<String>> {
     let names = HostNames::of(&cluster.instance);
     // `remove_run_dir` tries again, and reports a failure.
@@ -209,6 +210,7 @@ pub fn unmount_volumes(data_dir: &DataDir) -> Vec<String> {
 }
 
 /// Removes the rules of NetworkPolicies. Returns what could not be removed.
+#[coracle_tasks::boxed]
 pub async fn remove_policy_rules(names: &HostNames, host: &Kernel) -> Option<String> {
     let removed = coracle_network_policy::reset(&names.policy_table, host).await;
     removed.err().map(|error| format!("network policy rules: {}", error.chain()))

@@ -58,6 +58,7 @@ fn path(data_dir: &DataDir) -> PathBuf {
 
 /// Removes the node's pods from the runtime that it last used, if that was not the built-in one. Returns what could not be
 /// removed.
+#[coracle_tasks::boxed]
 pub async fn release(data_dir: &DataDir, names: &HostNames) -> Vec<String> {
     let Some(record) = Record::load(data_dir, names) else { return Vec::new() };
     let trees = crate::pod_cgroups::trees(names);

@@ -92,6 +92,7 @@ impl Membership {
 }
 
 /// Has the control plane delete the Node that the worker in `data_dir` registered.
+#[coracle_tasks::boxed]
 pub async fn leave(data_dir: &DataDir) -> Result<()> {
     let Ok(settings) = coracle_bootstrap::load_settings(data_dir) else { return Ok(()) };
 

@@ -66,6 +66,7 @@ pub fn check_external_ips(node: &Node, options: &NodeOptions) -> Result<()> {
 }
 
 /// Creates the Node, or updates the addresses of the existing one.
+#[coracle_tasks::boxed]
 pub async fn register(
     client: &Client,
     settings: &ClusterSettings,
@@ -109,6 +110,7 @@ pub async fn register(
 }
 
 /// Returns the node's pod CIDR of the primary IP family, and that of the second if the cluster has one.
+#[coracle_tasks::boxed]
 pub async fn wait_for_pod_cidrs(
     client: &Client,
     mut node: Node,

@@ -45,6 +45,7 @@ pub fn generate() -> Result<BootstrapToken> {
 
 /// Stores a token that is valid for `ttl`, or forever if that is zero, and waits until machines can join with it. Fails
 /// if another token has its ID.
+#[coracle_tasks::boxed]
 pub async fn create(admin: &Client, token: &BootstrapToken, ttl: Duration, description: &str) -> Result<()> {
     let mut data = BTreeMap::from([
         ("token-id", token.id.clone()),

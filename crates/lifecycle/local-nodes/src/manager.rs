@@ -32,6 +32,7 @@ pub struct LocalNodes {
 
 impl LocalNodes {
     /// Starts the existing nodes and those that `--nodes` adds, waits until they are Ready, and serves `coracle node`.
+    #[coracle_tasks::boxed]
     pub async fn start(
         config: &Config,
         switch: Switch,
@@ -211,7 +212,7 @@ impl LocalNodes {
             Err(error) if !error.is_not_found() => return Err(error).context("delete the Node"),
             _ => {}
         }
-        tokio::task::spawn_blocking(move || node.remove().map(|()| node)).await?
+        coracle_tasks::spawn_blocking(move || node.remove().map(|()| node)).await?
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) async fn power_off(instance: &str, data_dir: Option<&DataDir>, netns:
         kill_agent(data_dir).await?;
     }
     let cluster = HostCluster { instance: instance.to_owned(), data_dir: data_dir.map(|dir| dir.root().to_owned()) };
-    tokio::task::spawn_blocking(move || remove_resources(&cluster, &netns)).await?
+    coracle_tasks::spawn_blocking(move || remove_resources(&cluster, &netns)).await?
 }
 
 /// Kills the process that holds the node's data directory, and waits until it is gone.

@@ -40,6 +40,7 @@ pub fn check(data_dir: &DataDir, keep: Keep) -> Result<()> {
 
 /// Kills the pods of a stopped cluster and removes everything that it created, except `keep`. The caller must hold the
 /// data directory's lock, unless the settings are gone. Returns what could not be removed.
+#[coracle_tasks::boxed]
 pub async fn reset(data_dir: &DataDir, keep: Keep) -> Result<Vec<String>> {
     check(data_dir, keep)?;
     coracle_storage::etcd::stop_orphan(data_dir).await?;

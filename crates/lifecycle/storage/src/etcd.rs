@@ -163,6 +163,7 @@ impl Offline {
 }
 
 /// Removes this machine's member from the others, and stops it. The caller must hold the data directory's lock.
+#[coracle_tasks::boxed]
 pub async fn leave(data_dir: &DataDir) -> Result<()> {
     let Some(member) = clean_up(data_dir).await?.filter(|member| !member.others.is_empty()) else { return Ok(()) };
     // The member at this machine's former address is then its replacement.

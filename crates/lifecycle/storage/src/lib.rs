@@ -191,6 +191,7 @@ fn default_bytes_max() -> u64 {
 }
 
 /// Copies a cluster's data, from either kind of store, to an embedded store in `to`. The cluster may be running. Blocks.
+#[coracle_tasks::boxed]
 pub async fn copy_store(from: &DataDir, to: &DataDir) -> Result<()> {
     let Some(location) = EtcdLocation::load(from)? else { return Ok(Embedded::copy(&from.store(), &to.store())?) };
     let options =
@@ -218,6 +219,7 @@ pub async fn move_to_etcd(
 
 /// Writes a backup to the etcd that `storage` names, or else to that of the cluster in `data_dir`. Returns the number of
 /// entries. Blocks.
+#[coracle_tasks::boxed]
 pub async fn restore_to_etcd(
     backup: &DataDir,
     data_dir: &DataDir,
@@ -250,6 +252,7 @@ async fn with_local_member<T>(data_dir: &DataDir, work: impl Future<Output = Res
 }
 
 /// Reads all entries from etcd, whether or not the cluster runs. A stopped control plane needs no quorum for that.
+#[coracle_tasks::boxed]
 async fn export_etcd(data_dir: &DataDir, mut options: EtcdOptions) -> Result<coracle_store::Export> {
     let offline = etcd::start_offline(data_dir, true).await?;
     if let Some(offline) = &offline {

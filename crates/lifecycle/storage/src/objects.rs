@@ -77,6 +77,7 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Reads the store of a data directory, embedded or on etcd. The cluster may be running. Blocks.
+    #[coracle_tasks::boxed]
     pub async fn read(data_dir: &DataDir) -> Result<Self> {
         let Some(location) = EtcdLocation::load(data_dir)? else {
             // Opening a store changes it. The copy is not in the data directory, whose disk may be full.

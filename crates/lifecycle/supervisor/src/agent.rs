@@ -282,7 +282,7 @@ impl Agent {
 async fn remove_disabled(config: &AgentConfig, names: &Names) -> Result<()> {
     if !config.settings.runs(Addon::Dns) {
         let host = names.host.clone();
-        tokio::task::spawn_blocking(move || dns::remove(&host)).await?.context("stop the DNS server")?;
+        coracle_tasks::spawn_blocking(move || dns::remove(&host)).await?.context("stop the DNS server")?;
     }
     if !config.settings.runs(Addon::Proxy) {
         if config.options.proxy_backend.mode != coracle_proxy::Mode::default() {

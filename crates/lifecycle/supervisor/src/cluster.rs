@@ -174,6 +174,7 @@ impl Cluster {
         started
     }
 
+    #[coracle_tasks::boxed(?Send)]
     async fn start_components(mut config: Config, mut names: Names, scope: ProcessScope) -> Result<Self> {
         crate::agent::host_guard::remove_stale_redirects(&config.settings, &config.agent, &config.etcd_servers()).await;
         let switch = config.start_switch().await?;

@@ -35,7 +35,7 @@ pub(crate) async fn release_when_idle() {
                 release_free_pages();
                 drop_executable_pages()
             };
-            match tokio::task::spawn_blocking(release).await {
+            match coracle_tasks::spawn_blocking(release).await {
                 Ok(Ok(bytes)) => tracing::debug!(bytes, "released memory"),
                 Ok(Err(error)) => tracing::debug!(%error, "failed to release memory"),
                 Err(error) => tracing::debug!(%error, "failed to release memory"),

@@ -100,6 +100,7 @@ impl Worker {
         started
     }
 
+    #[coracle_tasks::boxed(?Send)]
     async fn start_components(config: &WorkerConfig, mut member: Membership, scope: ProcessScope) -> Result<Self> {
         let WorkerConfig { data_dir, agent: options, .. } = config;
         crate::agent::host_guard::remove_stale_redirects(&member.settings, options, &[]).await;

@@ -93,6 +93,7 @@ impl Cluster {
 
     /// Has a node try and install a binary: that in `file`, or without one its previous binary. Continues a trial
     /// that is under way.
+    #[coracle_tasks::boxed(?Send)]
     pub async fn replace(&self, name: &str, binary: &Binary, file: Option<&Path>, generation: u64) -> Result<()> {
         let remote = self.remote(name);
         let before = steady_report(&remote).await?.context("it is gone, or runs an earlier release")?;

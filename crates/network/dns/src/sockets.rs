@@ -57,6 +57,7 @@ impl Sockets {
     }
 
     /// Serves until `stop`, then finishes the queries that were accepted.
+    #[coracle_tasks::boxed]
     pub async fn serve(&self, server: &Arc<Server>, stop: &CancellationToken) -> io::Result<()> {
         self.udp.set_nonblocking(true)?;
         let udp = tokio::net::UdpSocket::from_std(self.udp.try_clone()?)?;

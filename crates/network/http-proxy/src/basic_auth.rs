@@ -67,7 +67,7 @@ impl Passwords {
             let _computing = computing;
             password::matches(&password, &hash)
         };
-        let is_right = tokio::task::spawn_blocking(compute).await.unwrap_or(false);
+        let is_right = coracle_tasks::spawn_blocking(compute).await.unwrap_or(false);
         if is_right {
             let mut verified = locked(&self.verified);
             if verified.len() >= VERIFIED_MAX {

@@ -45,6 +45,7 @@ struct Agent {
 
 /// Sends each new model to `models`, until the future is dropped. The first is sent once all that it needs has been read.
 /// `unbound` has the ports on which the proxy cannot listen, each with the cause; they are reported as Events, and on the Node.
+#[coracle_tasks::boxed]
 pub async fn run(
     config: Config,
     client: Client,

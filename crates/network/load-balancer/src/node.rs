@@ -68,6 +68,7 @@ pub enum Error {
 
 /// Runs until [`Config::leaving`] is cancelled, and then withdraws the node's announcements. Failures are logged and
 /// retried.
+#[coracle_tasks::boxed]
 pub async fn run(config: Config, client: Client) {
     let shared = watch::Sender::new(BTreeSet::new());
     config.leaving.run_until_cancelled(follow(&config, client, &shared)).await;

@@ -55,6 +55,7 @@ struct Active {
 
 impl Enforcer {
     /// Runs until it is dropped. The rules stay in place afterwards.
+    #[coracle_tasks::boxed]
     pub async fn run(mut self) {
         let mut ruleset_events = self.host.ruleset_events();
         self.policies.wait_synced().await;

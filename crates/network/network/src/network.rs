@@ -102,6 +102,7 @@ impl State {
 impl Network {
     /// Prepares the host: forwarding, the bridge, the firewall and the routes to Services. An existing table is kept,
     /// so that the host ports of running pods keep working until `reconcile` lists them.
+    #[coracle_tasks::boxed]
     pub async fn start(config: Config, host: Arc<dyn HostNet>) -> Result<Arc<Network>, Error> {
         let pools = pools(&config.pod_cidrs)?;
         let mtu = match config.mtu {

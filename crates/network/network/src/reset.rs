@@ -19,6 +19,7 @@ pub struct Leftover {
 /// Removes the pods' links, the tunnels, the bridge, the routes, the tables and the firewall rules, and restores the
 /// sysctls. A failure is reported and does not stop the remaining steps. Only the names and the state directory of the
 /// config are used.
+#[coracle_tasks::boxed]
 pub async fn reset(config: &Config, host: &dyn HostNet) -> Vec<Leftover> {
     let mut leftovers = remove_links(config, host).await;
     for family in [Family::Ip, Family::Ip6] {
@@ -35,6 +36,7 @@ pub async fn reset(config: &Config, host: &dyn HostNet) -> Vec<Leftover> {
 }
 
 /// Like [`reset`], but leaves the node's own tables and the sysctls.
+#[coracle_tasks::boxed]
 pub async fn remove_links(config: &Config, host: &dyn HostNet) -> Vec<Leftover> {
     overlay::bgp::withdrawal::withdraw(&overlay::names::Names::of(config)).await;
     let mut leftovers = Vec::new();

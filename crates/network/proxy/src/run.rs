@@ -32,6 +32,7 @@ const TAINT_TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 
 /// Syncs the rules of the current network namespace until `stop`. The rules stay in place afterwards.
+#[coracle_tasks::boxed]
 pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Result<(), Error> {
     run_on(config, client, Arc::new(Kernel::new()?), stop).await
 }
@@ -59,6 +60,7 @@ pub async fn run_on(
 }
 
 /// Removes what any mode has added to the host.
+#[coracle_tasks::boxed]
 pub async fn reset(config: &Config, host: &dyn HostNet) -> Result<(), Error> {
     crate::modes::remove_all_except(None, &config.table, host).await
 }

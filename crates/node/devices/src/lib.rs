@@ -190,6 +190,7 @@ impl Devices {
     ///
     /// # Errors
     /// If something is unavailable, or a plugin fails. What was assigned before stays assigned.
+    #[coracle_tasks::boxed]
     pub async fn prepare(&self, pod: &Pod) -> Result<(), Failure> {
         let failed = |reason| move |message| Failure { reason, message };
         self.cpus.allocate(pod).map_err(failed("FailedAllocateCPUs"))?;

@@ -41,6 +41,7 @@ impl ImageStore {
     /// Downloads a URL into `file`, through the store's proxies. Fails if the content does not match `checksum`.
     ///
     /// `authorization` is the value of that header for the URL's own server, and does not follow a redirect to another.
+    #[coracle_tasks::boxed]
     pub async fn download(
         &self,
         location: &str,

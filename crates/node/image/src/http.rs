@@ -35,6 +35,7 @@ impl Client {
         })
     }
 
+    #[coracle_tasks::boxed]
     pub async fn send(
         &self,
         method: &Method,

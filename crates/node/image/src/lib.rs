@@ -94,6 +94,6 @@ pub mod internals {
 
 /// Runs blocking work outside the async executor.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    let result = tokio::task::spawn_blocking(work).await;
+    let result = coracle_tasks::spawn_blocking(work).await;
     result.unwrap_or_else(|error| Err(Error::Corrupt(format!("image task failed: {error}"))))
 }

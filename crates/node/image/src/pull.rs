@@ -50,6 +50,7 @@ impl ImageStore {
     }
 
     /// Like [`Self::pull_with`], for any platform. An image for another machine gets no name, so that no pod finds it.
+    #[coracle_tasks::boxed]
     pub async fn pull_for(
         &self,
         platform: &Platform,

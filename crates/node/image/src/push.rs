@@ -36,6 +36,7 @@ enum Attempt {
 
 impl ImageStore {
     /// Pushes the image that has the tag `name`. The manifest goes last, so a failed push leaves the tag as it was.
+    #[coracle_tasks::boxed]
     pub async fn push(&self, name: &str, credentials: &Credentials, progress: &Progress) -> Result<Pushed> {
         let reference = Reference::parse_tag(name)?;
         let action = format!("failed to push image \"{reference}\"");
@@ -149,6 +150,7 @@ impl ImageStore {
 
 impl Config {
     /// Checks that `registry` accepts the credentials.
+    #[coracle_tasks::boxed]
     pub async fn login(&self, registry: &str, credentials: &Credentials) -> Result<()> {
         let reference = Reference::parse(&format!("{registry}/login"));
         let reference = reference.ok().filter(|reference| reference.registry == registry).ok_or_else(|| {

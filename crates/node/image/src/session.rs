@@ -101,6 +101,7 @@ impl<'a> Session<'a> {
 
     /// Like [`Self::request_uri`], with a body that is sent again at each attempt. A blob is sent again only after a
     /// challenge or a redirect: a failed attempt leaves its upload in an unknown state.
+    #[coracle_tasks::boxed]
     pub async fn request_with_body(
         &self,
         method: &Method,

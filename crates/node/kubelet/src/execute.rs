@@ -140,7 +140,7 @@ impl Worker {
         work: impl FnOnce(&str) -> coracle_host::Result<T> + Send + 'static,
     ) -> Result<T, String> {
         let path = sandbox::cgroup_parent(&self.ctx, &self.pod);
-        match tokio::task::spawn_blocking(move || work(&path)).await {
+        match coracle_tasks::spawn_blocking(move || work(&path)).await {
             Ok(result) => result.map_err(|error| format!("failed to resize the pod's cgroup: {error}")),
             Err(error) => Err(error.to_string()),
         }

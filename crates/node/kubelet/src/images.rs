@@ -112,14 +112,14 @@ impl ImagePuller {
         let task = Task::finite("image pull", async move {
             let permit = permits.acquire_owned().await;
             let (pending_records, image) = (records.clone(), key.0.clone());
-            let _ = tokio::task::spawn_blocking(move || pending_records.begin(&image)).await;
+            let _ = coracle_tasks::spawn_blocking(move || pending_records.begin(&image)).await;
             let started = Instant::now();
             let result = service.pull_image(&key.0, credential.as_ref().map(|credential| &credential.auth)).await;
             let took = started.elapsed();
             drop(permit);
             let (image, id) = (key.0.clone(), result.as_ref().ok().cloned());
             let source = credential.and_then(|credential| credential.source);
-            let _ = tokio::task::spawn_blocking(move || records.end(&image, id.as_deref(), source)).await;
+            let _ = coracle_tasks::spawn_blocking(move || records.end(&image, id.as_deref(), source)).await;
             running.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
             result.map(|id| Pulled { id, took })
         });

@@ -33,7 +33,7 @@ pub(crate) async fn run(ctx: Ctx) {
         if applied != Some(desired) {
             let tree = CgroupTree::of(&ctx.config);
             let started = Instant::now();
-            let result = tokio::task::spawn_blocking(move || set(&tree, desired)).await;
+            let result = coracle_tasks::spawn_blocking(move || set(&tree, desired)).await;
             ctx.metrics.observe(CGROUP_MANAGER_DURATION, &[("operation_type", "update")], started.elapsed());
             match result {
                 Ok(Ok(())) => applied = Some(desired),
@@ -50,7 +50,7 @@ async fn enforce_allocatable(ctx: &Context) -> Result<(), Box<dyn std::error::Er
     let tree = CgroupTree::of(&ctx.config);
     let reserved = if ctx.config.enforce_node_allocatable { ctx.config.reserved } else { crate::Reserved::default() };
     let limits = Capacity::of(ctx).await.pod_cgroup_limits(&reserved);
-    Ok(tokio::task::spawn_blocking(move || tree.apply(&tree.class_path(QosClass::Guaranteed), &limits)).await??)
+    Ok(coracle_tasks::spawn_blocking(move || tree.apply(&tree.class_path(QosClass::Guaranteed), &limits)).await??)
 }
 
 fn set(tree: &CgroupTree, burstable: u64) -> coracle_host::Result<()> {

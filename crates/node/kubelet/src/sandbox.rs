@@ -96,7 +96,7 @@ pub(crate) async fn create_cgroup(ctx: &Context, config: &PodSandboxConfig) -> s
     };
     let (tree, path, limits) = (CgroupTree::of(&ctx.config), config.linux.cgroup_parent.clone(), pod_limits(resources));
     let result =
-        tokio::task::spawn_blocking(move || tree.apply(&path, &limits)).await.map_err(|error| error.to_string())?;
+        coracle_tasks::spawn_blocking(move || tree.apply(&path, &limits)).await.map_err(|error| error.to_string())?;
     result.map_err(|error| format!("failed to create the pod's cgroup: {error}"))
 }
 
@@ -106,7 +106,7 @@ pub(crate) async fn remove_cgroup(ctx: &Context, uid: &str) {
         return;
     }
     let (tree, owned_uid) = (CgroupTree::of(&ctx.config), uid.to_owned());
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || tree.remove_pod(&owned_uid)).await {
+    if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || tree.remove_pod(&owned_uid)).await {
         tracing::warn!(%error, uid, "failed to remove the cgroup of a pod");
     }
 }

@@ -33,7 +33,7 @@ async fn read_message(status: &ContainerStatus) -> String {
         return written;
     }
     let log = status.log_path.clone();
-    tokio::task::spawn_blocking(move || logs::tail_text(std::path::Path::new(&log), LOG_LINES_MAX, LOG_BYTES_MAX))
+    coracle_tasks::spawn_blocking(move || logs::tail_text(std::path::Path::new(&log), LOG_LINES_MAX, LOG_BYTES_MAX))
         .await
         .unwrap_or_default()
 }
@@ -53,7 +53,7 @@ async fn read_end(path: String) -> String {
         file.take(MESSAGE_BYTES_MAX as u64).read_to_end(&mut bytes)?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     };
-    tokio::task::spawn_blocking(read).await.ok().and_then(Result::ok).unwrap_or_default()
+    coracle_tasks::spawn_blocking(read).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -295,7 +295,7 @@ async fn set_up_one(
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    match tokio::task::spawn_blocking(work).await {
+    match coracle_tasks::spawn_blocking(work).await {
         Ok(result) => result,
         Err(error) => Err(Error::message(format!("volume operation was interrupted: {error}"))),
     }

@@ -87,6 +87,7 @@ impl Watcher {
     }
 
     /// Runs until the future is dropped, which deregisters nothing.
+    #[coracle_tasks::boxed]
     pub async fn run(self) {
         let watcher = Arc::new(self);
         let notifications = coracle_files::Watcher::new(&[]).ok();

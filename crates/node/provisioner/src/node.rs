@@ -34,7 +34,7 @@ pub struct Config {
 /// Creates, resizes and removes the directories that the control plane asks for, until `stop` is cancelled.
 pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Result<(), Infallible> {
     let volumes_dir = config.volumes_dir.clone();
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || coracle_volumes::check_disk(&volumes_dir)).await {
+    if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || coracle_volumes::check_disk(&volumes_dir)).await {
         tracing::error!("PVCs of local-path cannot be used on this node: {error}");
     }
 
@@ -77,7 +77,7 @@ impl Reconcile for Directories {
         let Some(operation) = requests_of(&node).remove(&request.key) else { return Ok(None) };
         let volumes_dir = self.config.volumes_dir.clone();
         let name = request.key.clone();
-        let error = tokio::task::spawn_blocking(move || {
+        let error = coracle_tasks::spawn_blocking(move || {
             let path = coracle_well_known::volume_dirs::path(&volumes_dir, &name);
             // Also for a removal, which would seem to succeed.
             let checked = coracle_volumes::check_disk_of(&volumes_dir, &name);

@@ -37,6 +37,7 @@ const VOLUMES_BY_NODE: Index<PersistentVolume> =
     Index { name: "local-path node", values: |volume| volume::node_names(volume).map(str::to_owned).collect() };
 
 /// Provisions, expands and reclaims the volumes of all nodes until `stop` is cancelled. Several may run at once.
+#[coracle_tasks::boxed]
 pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Result<(), Infallible> {
     let all = ListParams::default();
     let shared = Shared {
@@ -350,7 +351,7 @@ impl Reconcile for ManualVolumes {
                         .map(|error| format!("remove {}: {error}", path.display()))
                 };
                 if let Some(error) =
-                    tokio::task::spawn_blocking(remove).await.unwrap_or_else(|error| Some(error.to_string()))
+                    coracle_tasks::spawn_blocking(remove).await.unwrap_or_else(|error| Some(error.to_string()))
                 {
                     self.0.recorder.warning(&reference_to(&*volume), "VolumeFailedDelete", &error);
                     return Err(failed("delete", "directory", error));

@@ -35,6 +35,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Serves until the future is dropped. Fails only at its start.
+#[coracle_tasks::boxed]
 pub async fn serve(listener: &Listener, images: ImageStore) -> std::io::Result<Infallible> {
     let socket = TcpListener::from_std(listener.socket.try_clone()?)?;
     let content = Arc::new(Content::new(images, listener.port()));

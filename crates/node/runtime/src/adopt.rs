@@ -194,7 +194,7 @@ impl Runtime {
             }
         }
         let runtime = self.clone();
-        let rest = tokio::task::spawn_blocking(move || runtime.remove_cgroups_and_dirs(parents)).await;
+        let rest = coracle_tasks::spawn_blocking(move || runtime.remove_cgroups_and_dirs(parents)).await;
         leftovers.extend(rest.unwrap_or_else(|error| vec![error.to_string()]));
         leftovers
     }

@@ -110,6 +110,7 @@ impl Container {
 
 impl Runtime {
     /// Starts the runtime: adopts running pods and removes partially created ones.
+    #[coracle_tasks::boxed]
     pub async fn start(config: Config, images: ImageStore, network: Arc<dyn PodNetwork>) -> Result<Arc<Self>> {
         let dirs = Directories { data: config.data_dir.clone(), run: config.run_dir.clone() };
         dirs.prepare().map_err(internal)?;
@@ -207,7 +208,7 @@ pub(crate) fn internal(error: impl std::fmt::Display) -> Error {
 
 /// Runs `work` on a blocking thread.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(internal)?
+    coracle_tasks::spawn_blocking(work).await.map_err(internal)?
 }
 
 /// Generates a random ID of 64 hex digits.

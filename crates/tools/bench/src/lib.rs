@@ -64,6 +64,7 @@ impl Target {
 }
 
 /// Runs a benchmark and prints its results. Cleans up its objects however the run ends.
+#[coracle_tasks::boxed(?Send)]
 pub async fn run(bench: Bench) -> Result<()> {
     let target = match &bench {
         Bench::Api(options) => &options.target,

@@ -44,6 +44,7 @@ pub struct Options {
 }
 
 /// Serves the dashboard until the process is interrupted.
+#[coracle_tasks::boxed]
 pub async fn run(options: Options) -> Result<ExitCode> {
     let mut connection = Connection::open(&options.connection)?;
     connection.client = connection.client.with_user_agent(USER_AGENT);

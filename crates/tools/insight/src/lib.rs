@@ -135,6 +135,7 @@ impl Object {
 }
 
 /// Runs one command.
+#[coracle_tasks::boxed(?Send)]
 pub async fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Why(options) => return options.run().await,

@@ -45,6 +45,7 @@ enum Attempt {
 }
 
 /// Checks `address`, which is one of the pod's. `protocol` is `TCP`, `UDP` or `SCTP`.
+#[coracle_tasks::boxed]
 pub async fn find_listener(client: &Client, pod: &Value, address: SocketAddr, protocol: &str) -> Listener {
     let tables = match protocol {
         "TCP" | "UDP" => read_tables(client, pod, &protocol.to_lowercase()).await,

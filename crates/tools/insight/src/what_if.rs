@@ -77,6 +77,7 @@ pub(super) async fn run(options: &Options) -> Result<()> {
 }
 
 /// Schedules the pods that applying `documents` and draining some nodes would make. Changes nothing.
+#[coracle_tasks::boxed]
 pub async fn what_if(connection: &Connection, mut documents: Vec<Document>, drain: &[String]) -> Result<Forecast> {
     let discovery = Discovery::load(&connection.client).await?;
     let objects = snapshot::load(&connection.client).await.map_err(kubectl_error)?;

@@ -92,7 +92,7 @@ impl Container {
         let RemoteClient { stdin, stderr, status, stdout: _stdout, resize: _resize } =
             self.start(&command, true).await?;
         let (mut archive, blocking_end) = socket_pair()?;
-        let packing = tokio::task::spawn_blocking(move || pack(&local, &name, blocking_end));
+        let packing = coracle_tasks::spawn_blocking(move || pack(&local, &name, blocking_end));
         // If this fails, `tar` has ended and says why.
         let send = async move { tokio::io::copy(&mut archive, &mut stdin?).await.ok() };
         let (sent, finished) = tokio::join!(send, finish(stderr, status));
@@ -106,7 +106,7 @@ impl Container {
         let RemoteClient { mut stdout, stderr, status, resize: _resize, .. } = self.start(&command, false).await?;
         let (mut archive, blocking_end) = socket_pair()?;
         let name = PathBuf::from(name);
-        let unpacking = tokio::task::spawn_blocking(move || unpack(blocking_end, &name, &local));
+        let unpacking = coracle_tasks::spawn_blocking(move || unpack(blocking_end, &name, &local));
         // If this fails, unpacking has ended and says why.
         let receive = async move { tokio::io::copy(&mut stdout, &mut archive).await.or(Ok::<u64, anyhow::Error>(0)) };
         let unpacked = async { unpacking.await? };

@@ -70,6 +70,7 @@ pub struct Discovery {
 
 impl Discovery {
     /// Fetches the server's resources through aggregated discovery.
+    #[coracle_tasks::boxed]
     pub async fn load(client: &Client) -> Result<Self> {
         let mut resources = Vec::new();
         for path in ["/api", "/apis"] {

@@ -145,6 +145,7 @@ enum Verb {
 }
 
 /// Runs one verb.
+#[coracle_tasks::boxed(?Send)]
 pub async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let flags = &arguments.connection;
     let open = || {

@@ -85,6 +85,10 @@ pub struct Stream {
 impl Session {
     /// Takes over an upgraded connection, and spawns the tasks that read and write its frames.
     pub fn start(io: impl Io, role: Role) -> Result<Self> {
+        Self::start_boxed(Box::new(io), role)
+    }
+
+    fn start_boxed(io: crate::BoxIo, role: Role) -> Result<Self> {
         let (frames, queue) = mpsc::channel(WRITE_QUEUE_MAX);
         let (opened, incoming) = mpsc::channel(STREAMS_MAX);
         let first = if role == Role::Client { 1 } else { 2 };

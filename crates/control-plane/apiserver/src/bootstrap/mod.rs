@@ -82,6 +82,7 @@ async fn create_all(ctx: &Ctx, roles: &[Value], omitted: &[Value], join_objects:
 }
 
 /// Updates the objects that hold the server's address.
+#[coracle_tasks::boxed]
 pub(crate) async fn publish_addresses(server: &Arc<Server>) -> Result<(), StartError> {
     let ctx = Ctx::internal(Arc::clone(server));
     // First, because it waits for an etcd member that moves to the new address too.
@@ -111,6 +112,7 @@ async fn until_confirmed<F: Future<Output = Result<(), Status>>>(
 }
 
 /// Updates the objects that hold the cluster's CAs.
+#[coracle_tasks::boxed]
 pub(crate) async fn publish_authorities(server: &Arc<Server>) -> Result<(), StartError> {
     let ctx = Ctx::internal(Arc::clone(server));
     if let Err(error) = node_join::update_cluster_info(&ctx).await.and(node_join::update_foreign_ca(&ctx).await) {

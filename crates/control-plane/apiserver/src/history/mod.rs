@@ -131,7 +131,7 @@ impl History {
             log.append(&changes, Timestamp::now());
             work(&log)
         };
-        tokio::task::spawn_blocking(work).await.ok()
+        coracle_tasks::spawn_blocking(work).await.ok()
     }
 }
 

@@ -69,7 +69,7 @@ fn failure(server: &Server, endpoint: &str, check: &str) -> Option<String> {
 /// Runs the KMS health check and returns its error, if any.
 async fn encryption_failure(server: &Server) -> Option<String> {
     let encryption = server.config.encryption.clone()?;
-    let checked = tokio::task::spawn_blocking(move || encryption.check()).await;
+    let checked = coracle_tasks::spawn_blocking(move || encryption.check()).await;
     checked.map_or_else(|error| Some(error.to_string()), |result| Some(result.err()?.0))
 }
 

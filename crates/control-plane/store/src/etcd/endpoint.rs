@@ -76,6 +76,7 @@ impl Endpoint {
         self.dial(options).await.map(Client::new)
     }
 
+    #[coracle_tasks::boxed]
     async fn dial(&self, options: &EtcdOptions) -> Result<Connection, String> {
         let host = self.origin.host().unwrap_or_default().trim_matches(['[', ']']);
         let port = self.origin.port_u16().unwrap_or(ports::ETCD_CLIENT);

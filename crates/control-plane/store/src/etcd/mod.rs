@@ -148,6 +148,7 @@ impl Etcd {
     pub const SERVER_FEATURES: &str = "deflate";
 
     /// Connects and loads all data, creating the store if the prefix is empty.
+    #[coracle_tasks::boxed]
     pub async fn open(options: EtcdOptions) -> Result<Self, StoreError> {
         let failed = |error: std::io::Error| fatal(format!("failed to start the etcd client: {error}"));
         let (handle, reads) = Handle::new(options)?;
@@ -171,12 +172,14 @@ impl Etcd {
 
     /// Writes `export` to the prefix, at revisions above those of its source. The prefix must be unused unless `replace`
     /// is set, which discards its data. An interrupted import leaves a prefix that cannot be opened, and can be repeated.
+    #[coracle_tasks::boxed]
     pub async fn import(options: EtcdOptions, export: Export, replace: bool) -> Result<(), StoreError> {
         import::run(&options, &export, replace).await
     }
 
     /// Moves all revisions far above the present ones, after etcd may have lost writes that clients saw. They then list
     /// again. A prefix without a store is left alone.
+    #[coracle_tasks::boxed]
     pub async fn raise_revisions(options: EtcdOptions) -> Result<(), StoreError> {
         import::raise_revisions(&options).await
     }

@@ -145,7 +145,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
     // A closed connection or pipe must cause an error, not end this process.
     let (_handler, cancel) = (signal(SignalKind::pipe())?, Cancel::new()?);
     let guard = cancel.on_drop();
-    let mut work = tokio::task::spawn_blocking(move || build(options, &cancel));
+    let mut work = std::pin::pin!(coracle_tasks::spawn_blocking(move || build(options, &cancel)));
     let kind = tokio::select! {
         result = &mut work => return result?,
         _ = interrupt.recv() => SignalKind::interrupt(),

@@ -105,6 +105,7 @@ impl Command {
 }
 
 /// Runs one command.
+#[coracle_tasks::boxed(?Send)]
 pub async fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Image(command) => return image::run(command).await,

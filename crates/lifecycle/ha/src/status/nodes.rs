@@ -44,7 +44,7 @@ pub(super) async fn ask(client: &Client, names: Vec<String>, status: &mut Status
 
 /// Does the same for the node of this machine, through its control socket.
 pub(super) async fn ask_local(socket: PathBuf, status: &mut Status) {
-    let response = tokio::task::spawn_blocking(move || coracle_bootstrap::control::stuck(&socket)).await;
+    let response = coracle_tasks::spawn_blocking(move || coracle_bootstrap::control::stuck(&socket)).await;
     match response.unwrap_or_else(|error| Err(error.into())) {
         Ok(stuck) => status.problems.extend(stuck.map(|stuck| format!("on this node, {stuck}"))),
         Err(error) => status.warnings.push(format!("DNS and the Ingress proxy of this node were not checked: {error}")),

@@ -209,7 +209,7 @@ async fn kill_and_wait(pidfd: OwnedFd) -> Result<()> {
     process::pidfd_kill(&pidfd, Signal::KILL.as_raw())?;
     let timeout = Timespec { tv_sec: EXIT_TIMEOUT.as_secs().cast_signed(), tv_nsec: 0 };
     let wait = move || poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&timeout));
-    anyhow::ensure!(tokio::task::spawn_blocking(wait).await?? > 0, "it has not exited");
+    anyhow::ensure!(coracle_tasks::spawn_blocking(wait).await?? > 0, "it has not exited");
     Ok(())
 }
 

@@ -9,7 +9,7 @@ pub(crate) async fn terminate_pods(scope: &ProcessScope) {
     let Some(shutdown) = scope.shutdown.get().filter(|shutdown| !shutdown.duration_max().is_zero()) else {
         return;
     };
-    if tokio::task::spawn_blocking(coracle_runtime::is_host_shutting_down).await.unwrap_or(false) {
+    if coracle_tasks::spawn_blocking(coracle_runtime::is_host_shutting_down).await.unwrap_or(false) {
         let needed = shutdown.duration_max().saturating_add(2 * coracle_instance::STOP_TIMEOUT);
         notify_service_manager(&format!("EXTEND_TIMEOUT_USEC={}", needed.as_micros()));
         shutdown.run().await;

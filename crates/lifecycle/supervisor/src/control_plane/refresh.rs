@@ -156,7 +156,7 @@ impl Refresher {
         let config = Config { accept_data_loss: false, ..self.config.clone() };
         let (names, addresses) = (self.names.clone(), self.addresses.clone());
         let credentials =
-            tokio::task::spawn_blocking(move || prepare_credentials(&config, &names, &addresses, now)).await??;
+            coracle_tasks::spawn_blocking(move || prepare_credentials(&config, &names, &addresses, now)).await??;
         ensure!(
             (is_rotation || credentials.ca_cert_pem == self.credentials.ca_cert_pem)
                 && credentials.front_proxy_ca_cert_pem == self.credentials.front_proxy_ca_cert_pem,
@@ -174,7 +174,7 @@ impl Refresher {
             kubelet.set_tls(&kubelet_tls(&credentials))?;
         }
         let data_dir = self.config.data_dir.clone();
-        self.admin = tokio::task::spawn_blocking(move || coracle_bootstrap::renew_admin(&data_dir, now)).await??;
+        self.admin = coracle_tasks::spawn_blocking(move || coracle_bootstrap::renew_admin(&data_dir, now)).await??;
         self.credentials = credentials;
         tracing::info!("renewed certificates");
         Ok(())

@@ -119,6 +119,7 @@ pub async fn run(component: Component, shutdown: impl Future<Output = ()>) -> Re
     result
 }
 
+#[coracle_tasks::boxed(?Send)]
 async fn start(component: Component, scope: &ProcessScope) -> Result<Running> {
     match component {
         Component::ApiServer(config) => return Ok(Running::ApiServer(apiserver::start(*config, scope).await?.into())),

@@ -69,6 +69,7 @@ impl From<coracle_cri::Error> for Failure {
 }
 
 /// Runs one operation. Returns what to print, if anything; an `Err` also calls for a failing exit status.
+#[coracle_tasks::boxed]
 pub async fn run(environment: &Environment, input: &[u8], connect: Connect) -> Result<Option<Value>, Value> {
     let input = coracle_json::from_slice::<Value>(input);
     let version = input.as_ref().ok().and_then(|input| input["cniVersion"].as_str()).unwrap_or("1.1.0").to_owned();

@@ -30,7 +30,7 @@ impl Store {
             let file = File::create(dir.join("lock"))?;
             file.lock().map(|()| file)
         };
-        let locked = tokio::task::spawn_blocking(lock).await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let locked = coracle_tasks::spawn_blocking(lock).await.unwrap_or_else(|error| Err(io::Error::other(error)));
         locked.map_err(|error| failed("lock", &self.0, &error))
     }
 

@@ -147,6 +147,7 @@ impl Config {
 }
 
 /// Fails if this host cannot run the backend.
+#[coracle_tasks::boxed]
 pub async fn preflight(backend: Backend) -> Result<(), Error> {
     let (checked, module) = match backend {
         Backend::Vxlan | Backend::HostGw | Backend::Bgp | Backend::Cni => return Ok(()),

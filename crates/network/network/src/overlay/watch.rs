@@ -38,6 +38,7 @@ const REASON: &str = "PodNetworkProblem";
 /// The client must be allowed to list and watch Nodes, to patch the status of its own, to create Events and,
 /// for BGP, to list and watch the ConfigMap `kube-system/coracle-bgp`. Fails only if the configuration is
 /// invalid; other errors are retried and reported as Events.
+#[coracle_tasks::boxed]
 pub async fn run(config: Config, network: Arc<Network>, client: Client, stop: CancellationToken) -> Result<(), Error> {
     config.validate()?;
     if config.backend == super::Backend::Cni {

@@ -27,6 +27,7 @@ struct Listing {
 impl RemoteRuntime {
     /// Lists the runtime every second, and whenever it reports a change, and sends the differences as events. After a
     /// failure it sends [`RuntimeEvent::Lagged`] once the runtime is back.
+    #[coracle_tasks::boxed]
     pub async fn relist(&self) {
         tokio::join!(self.compare_lists(), self.follow_event_stream());
     }

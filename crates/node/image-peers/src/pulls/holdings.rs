@@ -174,7 +174,8 @@ impl Holding {
                 }
                 let count = CHUNK_BYTES.min(end - offset);
                 let mut chunk = vec![0; count as usize];
-                let read = tokio::task::spawn_blocking(move || file.read_exact_at(&mut chunk, offset).map(|()| chunk));
+                let read =
+                    coracle_tasks::spawn_blocking(move || file.read_exact_at(&mut chunk, offset).map(|()| chunk));
                 Ok(Some((Frame::data(Bytes::from(read.await??)), offset + count)))
             }
         };

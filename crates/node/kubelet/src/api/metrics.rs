@@ -15,14 +15,14 @@ const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 pub(super) async fn serve(ctx: &Ctx, path: &[&str]) -> Response<Body> {
     let ctx = ctx.clone();
     let rendered = match path {
-        [] => tokio::task::spawn_blocking(move || kubelet::render(&ctx)).await,
+        [] => coracle_tasks::spawn_blocking(move || kubelet::render(&ctx)).await,
         ["cadvisor"] => {
             let workloads = Workloads::list(&*ctx.runtime).await;
-            tokio::task::spawn_blocking(move || cadvisor::render(&ctx, &workloads)).await
+            coracle_tasks::spawn_blocking(move || cadvisor::render(&ctx, &workloads)).await
         }
         ["resource"] => {
             let workloads = Workloads::list(&*ctx.runtime).await;
-            tokio::task::spawn_blocking(move || resource::render(&workloads)).await
+            coracle_tasks::spawn_blocking(move || resource::render(&workloads)).await
         }
         ["probes"] => Ok(ctx.metrics.render_probes()),
         ["slis"] => Ok(metrics::render_slis()),

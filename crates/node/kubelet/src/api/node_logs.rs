@@ -31,7 +31,7 @@ pub(super) async fn serve(uri: &Uri, headers: &HeaderMap) -> Response<Body> {
     }
     let path = uri.path().to_owned();
     let range = headers.get(header::RANGE).and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let response = tokio::task::spawn_blocking(move || respond(Path::new(LOG_DIR), &path, range.as_deref())).await;
+    let response = coracle_tasks::spawn_blocking(move || respond(Path::new(LOG_DIR), &path, range.as_deref())).await;
     response.unwrap_or_else(|error| text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 

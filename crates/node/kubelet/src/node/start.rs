@@ -39,6 +39,7 @@ pub struct Kubelet {
 
 impl Kubelet {
     /// Starts registering the node and running its pods. Returns as soon as the kubelet's API is listening.
+    #[coracle_tasks::boxed]
     pub async fn start(config: Config, deps: Deps, stop: CancellationToken) -> Result<Self> {
         let mut config = blocking(move || prepare(&config).map(|()| config)).await?;
         let serving = config.listener.take().zip(config.tls.as_ref());

@@ -57,7 +57,7 @@ pub(super) async fn watch(dir: PathBuf, node_name: String, sender: mpsc::Sender<
     loop {
         let read_versions = versions(&dir).await.ok();
         let (manifest_dir, node) = (dir.clone(), node_name.clone());
-        let read = tokio::task::spawn_blocking(move || read_manifests(&manifest_dir, &node)).await;
+        let read = coracle_tasks::spawn_blocking(move || read_manifests(&manifest_dir, &node)).await;
         let (list, rejected) = read.unwrap_or_default();
         // Log each error once, however often the directory is read.
         for (path, error) in rejected.iter().filter(|(path, error)| reported.get(*path) != Some(*error)) {
