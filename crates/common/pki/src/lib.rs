@@ -28,3 +28,12 @@ pub use request::{RequestInfo, check_request, new_request, request_info};
 pub use signing::SigningOptions;
 pub use succession::{is_issued_by, key_hashes, split_bundle, vouched_for};
 pub use token::{Claims, KubernetesClaims, LEGACY_ISSUER, ObjectRef, TokenKey, TokenKeys, TokenRef};
+
+#[cfg(test)]
+mod tests {
+    /// `.cargo/config.toml` selects this. CPU jitter would cost each process that uses TLS tens of milliseconds.
+    #[test]
+    fn randomness_is_seeded_by_the_kernel() {
+        assert!(aws_lc_rs::try_fips_cpu_jitter_entropy().is_err());
+    }
+}
