@@ -72,7 +72,7 @@ pub struct Options {
     #[arg(long, value_name = "CHECKS", value_delimiter = ',')]
     ignore_preflight_errors: Vec<coracle_doctor::Ignored>,
     /// Log level on standard error: `warn`, `info`, `debug`, or a filter such as `coracle_kubelet=debug`.
-    #[arg(long, value_name = "FILTER", default_value = "warn,nlink=error,boringtun=off")]
+    #[arg(long, value_name = "FILTER", default_value = "warn,boringtun=off")]
     log: String,
     #[command(flatten)]
     agent: crate::flags::agent::AgentFlags,

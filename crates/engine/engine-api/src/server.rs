@@ -51,7 +51,7 @@ pub(crate) fn set_up(data_dir: &Path) -> Result<Engine, ServeError> {
     coracle_host::process::raise_open_files();
     coracle_host::process::set_umask(0o022);
     // This fails only if the caller has set up logging.
-    let log = tracing_subscriber::fmt().with_env_filter("warn,nlink=error").with_writer(std::io::stderr);
+    let log = tracing_subscriber::fmt().with_env_filter("warn").with_writer(std::io::stderr);
     log.with_ansi(false).log_internal_errors(false).try_init().ok();
     Ok(Engine::open(data_dir)?)
 }

@@ -28,9 +28,9 @@ impl LogFlags {
     pub fn filter(&self) -> &str {
         let is_verbose = self.verbosity.is_some_and(|level| level >= 4);
         self.log.as_deref().unwrap_or(if is_verbose {
-            "info,coracle=debug,nlink=error,boringtun=off"
+            "info,coracle=debug,boringtun=off"
         } else {
-            "info,nlink=error,boringtun=off"
+            "info,boringtun=off"
         })
     }
 }

@@ -20,7 +20,7 @@ fn a_cluster_from_start_to_reset() {
         binary: coracle_binary().into(),
         pod_cidr: "10.241.0.0/24".to_owned(),
         service_cidr: "10.113.0.0/16".to_owned(),
-        arguments: ["--log", "info,nlink=error", "--pod-max-pids", "256"].map(str::to_owned).to_vec(),
+        arguments: ["--log", "info", "--pod-max-pids", "256"].map(str::to_owned).to_vec(),
         ..Options::default()
     };
     let cluster = Cluster::start(options.clone()).expect("the cluster starts");
