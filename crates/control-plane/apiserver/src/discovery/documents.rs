@@ -313,7 +313,8 @@ fn compress(plain: &[u8]) -> Bytes {
 }
 
 fn decompress(compressed: &Bytes) -> Value {
-    coracle_json::from_reader(flate2::read::GzDecoder::new(&compressed[..])).unwrap_or_default()
+    let plain = std::io::read_to_string(flate2::read::GzDecoder::new(&compressed[..]));
+    plain.ok().and_then(|plain| coracle_json::from_str(&plain).ok()).unwrap_or_default()
 }
 
 /// Responds with a compressed document, decompressing it if the client does not accept gzip.
