@@ -1,5 +1,5 @@
 //! Finds quadratic loops, even those that allocate nothing. It grows all lists of `seeds.yaml`, and compares the
-//! instructions of each function at two sizes.
+//! instructions of each function at several sizes.
 //!
 //! In an unoptimized build, the linear work around a loop is done by other functions. So small objects are enough. Only
 //! Coracle's functions and closures are judged, which leaves out a loop wholly inside a library, such as `contains`.
@@ -15,8 +15,8 @@ use coracle_growth::{generate, planners, process};
 const SIZE_VARIABLE: &str = "GROWTH_SIZE";
 const SMALL: usize = 3;
 const LARGE: usize = 24;
-/// Linear work grows 8 times, and quadratic work 64 times.
-const RATIO_MAX: u64 = 20;
+/// Beyond the cost of one item, linear work grows 11.5 times, and quadratic work at least 70 times.
+const RATIO_MAX: u64 = 30;
 /// Less than the smallest loop over all pairs of a large list takes.
 const NOISE_INSTRUCTIONS: u64 = 2000;
 /// The plans of these are products of their lists, which `tests/it` judges. So their lists grow one at a time.
@@ -27,12 +27,16 @@ const PRODUCT_KINDS: [&str; 7] =
 #[ignore = "Valgrind takes long to translate this much code"]
 fn no_function_is_quadratic_unless_it_is_charged_or_limited() -> Result<()> {
     let count = |size: usize| cachegrind::count("subprocess_all_seeds", SIZE_VARIABLE, &size.to_string());
+    let fixed = count(1)?;
     let small = count(SMALL)?;
     let large = count(LARGE)?;
 
     let mut found = Vec::new();
     for (symbol, large) in large {
-        let small = small.get(&symbol).copied().unwrap_or(0);
+        // What a function does once for each object would hide a short loop in it.
+        let fixed = fixed.get(&symbol).copied().unwrap_or(0);
+        let small = small.get(&symbol).map_or(0, |small| small.saturating_sub(fixed));
+        let large = large.saturating_sub(fixed);
         if large > RATIO_MAX * small + NOISE_INSTRUCTIONS {
             found.push((format!("{:#}", rustc_demangle::demangle(&symbol)), [small, large]));
         }

@@ -1,13 +1,17 @@
 //! Decides by its name whether a function may grow faster than its input.
 
 /// Each entry is a crate, and a module, type or function in it.
-const BOUNDED: [(&str, &str); 16] = [
+const BOUNDED: &[(&str, &str)] = &[
     // These loops charge the budget, or their callers do.
     ("coracle_api_access", "extended_resources"),
-    ("coracle_api_access", "includes"),
+    ("coracle_api_access", "admission::tolerations"),
+    ("coracle_json", "str_at"),
     ("coracle_plan_network", "port_numbers"),
+    ("coracle_plan_policy", "peer_rules"),
+    ("coracle_plan_policy", "ranges::merge"),
     ("coracle_plan_routes", "compare"),
     ("coracle_plan_routes", "covers"),
+    ("coracle_plan_routes", "listener::mode"),
     // Each term of a pod can repeat the others, for which `Counters::get` charges.
     ("coracle_plan_core", "select::size"),
     ("coracle_plan_scheduler", "PodIndex"),
@@ -20,6 +24,7 @@ const BOUNDED: [(&str, &str); 16] = [
     // The Gateway API's CRDs limit the headers and parameters of a match.
     ("coracle_plan_routes", "Reader::values"),
     // They compare keys. Sorting and B-trees are quadratic for a few items.
+    ("coracle_api_merge", "descend"),
     ("coracle_api_merge", "values::compare"),
     ("coracle_api_meta", "is_everything"),
     ("coracle_plan_policy", "sort_key"),
