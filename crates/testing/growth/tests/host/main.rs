@@ -24,7 +24,6 @@ const PRODUCT_KINDS: [&str; 7] =
     ["EndpointSlice", "Endpoints", "Gateway", "HTTPRoute", "Ingress", "NetworkPolicy", "Service"];
 
 #[test]
-#[ignore = "Valgrind takes long to translate this much code"]
 fn no_function_is_quadratic_unless_it_is_charged_or_limited() -> Result<()> {
     let count = |size: usize| cachegrind::count("subprocess_all_seeds", SIZE_VARIABLE, &size.to_string());
     let fixed = count(1)?;
