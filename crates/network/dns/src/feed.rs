@@ -19,8 +19,8 @@ use crate::overrides::Entries;
 
 /// The name of the ConfigMap in `kube-system` that has stub domains, upstream servers and hosts entries.
 pub const CONFIG_MAP: &str = "kube-dns";
-/// How long the initial state waits for the ConfigMap, which the client may not be allowed to read.
-const CONFIG_MAP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the initial state waits for the ConfigMap and the pods, which the client may not be allowed to read.
+const OPTIONAL_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many invalid entries an event names.
 const ERRORS_NAMED_MAX: usize = 10;
 
@@ -65,7 +65,9 @@ impl Feed {
         self.services.wait_synced().await;
         self.slices.wait_synced().await;
         self.namespaces.wait_synced().await;
-        let _ = tokio::time::timeout(CONFIG_MAP_TIMEOUT, self.config_map.wait_synced()).await;
+        let optional = async { tokio::join!(self.config_map.wait_synced(), self.pods.wait_synced()) };
+        let _ = tokio::time::timeout(OPTIONAL_SYNC_TIMEOUT, optional).await;
+
         let (mut config_map, mut events) = (self.config_map.subscribe(), None);
         let (mut services, mut slices) = (self.services.subscribe(), self.slices.subscribe());
         let (mut namespaces, mut pods) = (self.namespaces.subscribe(), self.pods.subscribe());
@@ -73,6 +75,9 @@ impl Feed {
         let mut initial = messages(&namespaces.take(), namespace);
         initial.extend(messages(&services.take(), service));
         initial.extend(messages(&slices.take(), slice));
+        // The previous process knows the pods' search paths and reads the same socket. If this one did not, a pod could get
+        // NXDOMAIN for A and an alias without an address for AAAA, at which glibc ends its search.
+        initial.extend(messages(&pods.take(), pod));
         initial.extend(self.overrides(&config_map.take(), &mut events));
         initial.push(Message::Synced);
         write(&mut writer, initial).await?;

@@ -16,11 +16,15 @@ const SERVICES: &str = "/api/v1/services";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/endpointslices";
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Queries until the result is `expected`: an address or a response code.
-async fn wait_for_result(server: SocketAddr, name: &str, expected: &str) {
+fn address_query(name: &str) -> Vec<u8> {
     let mut query = Message::new(1, MessageType::Query, OpCode::Query);
     query.add_query(Query::query(Name::from_ascii(name).expect("a name"), RecordType::A));
-    let query = query.to_vec().expect("a query");
+    query.to_vec().expect("a query")
+}
+
+/// Queries until the result is `expected`: an address or a response code.
+async fn wait_for_result(server: SocketAddr, name: &str, expected: &str) {
+    let query = address_query(name);
     let probe = async || {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         socket.connect(server).await?;
@@ -77,6 +81,30 @@ async fn names_follow_their_objects() {
     wait_for_result(address, name, "10.96.0.2").await;
     stop.cancel();
     running.await.expect("no panic").expect("no error");
+}
+
+#[tokio::test]
+async fn a_new_server_knows_the_search_paths_of_pods_before_it_serves() {
+    let api = FakeApi::default();
+    let client = Ipv4Addr::new(10, 244, 0, 5);
+    let metadata = json!({"name": "web", "namespace": "default"});
+    api.put(SERVICES, json!({"metadata": metadata, "spec": {"clusterIP": "10.96.0.1", "clusterIPs": ["10.96.0.1"]}}));
+    api.put(
+        "/api/v1/pods",
+        json!({"metadata": metadata, "spec": {"nodeName": "node-1", "containers": []},
+            "status": {"podIPs": [{"ip": client}]}}),
+    );
+
+    let server = Server::new(&Config { upstreams: Upstreams::Fixed(Vec::new()), ..Config::default() }).expect("server");
+    let (reader, writer) = tokio::io::duplex(64);
+    let feed = Feed::start(&api.client(), "node-1", &CancellationToken::new());
+    tokio::spawn(async move { feed.write_to(writer).await });
+    FeedReader::new(reader).load(&server).await.expect("initial state");
+
+    let query = address_query("web.default.svc.cluster.local.default.svc.cluster.local.");
+    let response = server.answer_locally(&query, client.into()).expect("a local response");
+    let answers = Message::from_vec(&response).expect("a response").answers;
+    assert_eq!(answers.last().map(|record| record.data.to_string()).as_deref(), Some("10.96.0.1"));
 }
 
 /// Starts a server that follows the API and has no upstream servers of its own.
