@@ -1,5 +1,6 @@
 //! `exec`, over the WebSocket protocol `v5.channel.k8s.io` (KEP-4006).
 
+use std::io::{ErrorKind, Read as _};
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -16,8 +17,9 @@ use http::{Request, header};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use rustix::termios::{self, OptionalActions, Termios};
-use tokio::io::{AsyncReadExt as _, ReadHalf, WriteHalf};
+use tokio::io::{ReadHalf, WriteHalf};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
 
 use super::connection::Connection;
 use super::pod;
@@ -178,20 +180,39 @@ async fn send(mut write: Writer, stdin: bool, tty: bool) -> Result<()> {
     if tty {
         send_size(&mut write).await?;
     }
-    let mut input = tokio::io::stdin();
-    let mut buffer = vec![0; CHUNK_BYTES];
+    let (chunks, mut input) = mpsc::channel(1);
+    if stdin {
+        // A read cannot be cancelled, and the runtime would wait for one of its own threads before the process exits.
+        coracle_tasks::spawn_thread("standard input", move || read_input(&chunks))?;
+    }
+
     let mut open = stdin;
     loop {
         tokio::select! {
-            count = input.read(&mut buffer), if open => match count? {
-                0 => {
+            chunk = input.recv(), if open => match chunk {
+                Some(chunk) => message(&mut write, STDIN, &chunk?).await?,
+                None => {
                     open = false;
                     message(&mut write, CLOSE, &[STDIN]).await?;
                 }
-                count => message(&mut write, STDIN, buffer.get(..count).unwrap_or_default()).await?,
             },
             _ = resized.recv(), if tty => send_size(&mut write).await?,
             else => std::future::pending().await,
+        }
+    }
+}
+
+/// Passes on standard input until it ends, or until nothing receives it.
+fn read_input(chunks: &mpsc::Sender<std::io::Result<Vec<u8>>>) {
+    let mut buffer = vec![0; CHUNK_BYTES];
+    loop {
+        let chunk = match std::io::stdin().read(&mut buffer) {
+            Ok(0) => return,
+            Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+            read => read.map(|count| buffer[..count].to_vec()),
+        };
+        if chunks.blocking_send(chunk).is_err() {
+            return;
         }
     }
 }

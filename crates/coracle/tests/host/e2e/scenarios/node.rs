@@ -346,6 +346,17 @@ spec:
     }
     assert_eq!(kubectl.value("pod/shell", ".status.containerStatuses[0].restartCount"), "0");
     run_shows_output(world, kubectl);
+    own_exec_ends_while_its_input_is_open(kubectl);
+}
+
+fn own_exec_ends_while_its_input_is_open(kubectl: &Kubectl) {
+    let stock = kubectl.command(&["exec", "-i", "shell", "--", "sh", "-c", "read code; exit $code"]);
+    let mut command = std::process::Command::new(coracle_testkit::coracle_binary());
+    let mut child = command.arg("kubectl").args(stock.get_args()).stdin(Stdio::piped()).spawn().expect("coracle");
+
+    let mut input = child.stdin.take().expect("piped");
+    input.write_all(b"7\n").expect("written");
+    assert_eq!(wait_for("exec to end", SOON, || child.try_wait().expect("coracle")).code(), Some(7));
 }
 
 /// `kubectl run` attaches to the container, and shows its output even if it has already exited.
