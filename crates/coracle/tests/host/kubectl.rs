@@ -247,7 +247,7 @@ fn output_matches_stock_kubectl() {
 
 const OBJECTS_TO_CHANGE: &str = r#"
 ---
-{apiVersion: batch/v1, kind: CronJob, metadata: {name: nightly}, spec: {suspend: true, schedule: "@daily", jobTemplate: {spec: {template: {spec: {restartPolicy: Never, containers: [{name: a, image: a}]}}}}}}
+{apiVersion: batch/v1, kind: CronJob, metadata: {name: nightly, labels: {tier: batch}}, spec: {suspend: true, schedule: "@daily", jobTemplate: {spec: {template: {spec: {restartPolicy: Never, containers: [{name: a, image: a}]}}}}}}
 ---
 {apiVersion: certificates.k8s.io/v1, kind: CertificateSigningRequest, metadata: {name: one}, spec: {request: REQUEST, signerName: example.com/a, usages: [client auth]}}
 ---
@@ -291,6 +291,11 @@ certificate approve one
 certificate deny one
 certificate deny two
 get csr -o jsonpath={.items[*].status.conditions[*].reason}
+delete -f DIR/objects -l tier=none
+label -f DIR/objects -l tier=batch seen=yes
+get -f DIR/objects -l tier=batch -o name
+delete -f DIR/objects -l tier=batch
+get csr -o name
 auth can-i create deploy
 auth can-i get /healthz
 auth can-i delete pods --as=nobody

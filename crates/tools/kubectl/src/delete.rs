@@ -136,7 +136,7 @@ fn delete_params(options: &Options) -> Result<DeleteParams> {
 async fn targets<'a>(connection: &Connection, options: &Options, discovery: &'a Discovery) -> Result<Vec<Target<'a>>> {
     let mut found = Vec::new();
     if !options.files.is_empty() {
-        for document in manifest::read(&options.files, false).await? {
+        for document in manifest::read_matching(&options.files, &options.selector).await? {
             let (resource, namespace) = document.resolve(discovery, connection)?;
             let api = resource.api(&connection.client, &namespace);
             found.push(Target { resource, namespace, api, name: document.name()?.to_owned() });

@@ -100,7 +100,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         }
         getter.get(&selected).await?;
     } else {
-        for document in manifest::read(&options.files, false).await? {
+        for document in manifest::read_matching(&options.files, &options.selector).await? {
             let (resource, namespace) = document.resolve(&discovery, connection)?;
             let names = vec![document.name()?.to_owned()];
             getter.get_resource(&Selected { resource, names }, &namespace, false).await?;

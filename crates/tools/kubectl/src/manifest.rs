@@ -4,6 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use coracle_api_meta::selector::LabelSelector;
 use coracle_api_meta::{Gvk, Value, object::ObjectExt as _, yaml};
 use coracle_http_client::Proxies;
 use coracle_order::Order as _;
@@ -51,6 +52,17 @@ pub async fn read(sources: &[PathBuf], recursive: bool) -> Result<Vec<Document>>
     if documents.is_empty() {
         bail!("error: no objects passed");
     }
+    Ok(documents)
+}
+
+/// Like [`read`], but keeps only the documents whose own labels match `selector`. Source: `FilterByLabelSelector` of
+/// cli-runtime.
+pub(crate) async fn read_matching(sources: &[PathBuf], selector: &str) -> Result<Vec<Document>> {
+    let selector = LabelSelector::parse(selector)
+        .map_err(|error| anyhow::anyhow!("error: the provided selector {selector:?} is not valid: {error}"))?;
+
+    let mut documents = read(sources, false).await?;
+    documents.retain(|document| selector.matches(document.object.labels()));
     Ok(documents)
 }
 

@@ -127,7 +127,7 @@ impl TargetFlags {
                     "error: when paths, URLs, or stdin is provided as input, you may not specify resource arguments as well"
                 );
             }
-            for document in manifest::read(&self.files, false).await? {
+            for document in manifest::read_matching(&self.files, &self.selector).await? {
                 let (resource, namespace) = document.resolve(discovery, connection)?;
                 targets
                     .push(Target::get(resource, resource.api(&connection.client, &namespace), document.name()?).await?);
