@@ -77,15 +77,14 @@ pub fn main() -> ExitCode {
         Ok(parsed) => parsed,
         Err(error) => return report_usage_error(&arguments, &error),
     };
-    if let Command::Images(_)
-    | Command::Kubectl(_)
-    | Command::Insight(_)
-    | Command::History(_)
-    | Command::Bench(_)
-    | Command::About(_) = arguments.command
-    {
-        // Exit quietly when the output is piped into a program such as `head`.
-        coracle_host::process::restore_sigpipe();
+    // Exit quietly when the output is piped into a program such as `head`.
+    match arguments.command {
+        // Those of them that have connections or must clean up catch the signal themselves.
+        Command::Images(_) => coracle_host::process::restore_sigpipe(),
+        Command::Kubectl(_) | Command::Insight(_) | Command::History(_) | Command::Bench(_) | Command::About(_) => {
+            coracle_host::sigpipe::exit_when_output_is_closed();
+        }
+        _ => {}
     }
     // These take kubectl's arguments and give its messages, which have no program name.
     let speaks_as_kubectl = matches!(arguments.command, Command::Kubectl(_) | Command::Insight(_));

@@ -39,6 +39,7 @@ pub mod pty;
 pub mod quota;
 pub mod rootless;
 pub mod seccomp;
+pub mod sigpipe;
 pub mod socket_table;
 pub mod tun;
 pub mod unix;
