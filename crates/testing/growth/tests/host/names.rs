@@ -5,6 +5,7 @@ const BOUNDED: &[(&str, &str)] = &[
     // These loops charge the budget, or their callers do.
     ("coracle_api_access", "extended_resources"),
     ("coracle_api_access", "admission::tolerations"),
+    ("coracle_api_meta", "str_at"),
     ("coracle_json", "str_at"),
     ("coracle_plan_network", "port_numbers"),
     ("coracle_plan_policy", "peer_rules"),
@@ -19,6 +20,8 @@ const BOUNDED: &[(&str, &str)] = &[
     ("coracle_plan_scheduler", "counters"),
     ("coracle_plan_scheduler", "hash_of"),
     ("coracle_plan_scheduler", "query"),
+    // Limited by `SMALL_MAX`.
+    ("coracle_json", "Map::find"),
     // Limited by `COMPARED_MAX`.
     ("coracle_api_rules", "overlaps"),
     // The Gateway API's CRDs limit the headers and parameters of a match.
