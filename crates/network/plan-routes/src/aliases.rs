@@ -23,7 +23,8 @@ pub(crate) fn usable<'a>(merge: &mut Merge<'_>, sites: &[&'a Site]) -> Vec<&'a S
 pub(crate) fn report_unprotected(merge: &mut Merge<'_>, sites: &[&Site]) {
     let all = BTreeSet::from_iter(sites.iter().filter(|site| site.nginx.is_none()).flat_map(|site| &site.aliases));
     for site in sites {
-        if let Some(alias) = all.iter().copied().find(|&alias| !site.aliases.contains(alias))
+        let own = BTreeSet::from_iter(&site.aliases);
+        if let Some(alias) = all.difference(&own).next()
             && (covers_host(site) || site.ranked(true).any(|(_, _, route)| route.is_protected()))
         {
             let message =
