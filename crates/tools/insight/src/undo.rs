@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, bail};
 use coracle_api_meta::{ObjectExt as _, Value};
-use coracle_client::WriteParams;
+use coracle_client::{DynamicApi, WriteParams};
 
 use super::history::{Change, changes, content, diff};
 use super::{Connection, Resource};
@@ -10,6 +10,8 @@ use coracle_kubectl::kubectl_error;
 
 /// The labels by which a Job selects the pods of one UID.
 const JOB_UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+/// How often an object is read again because it changed before the undo was written.
+const CONFLICTS_MAX: usize = 10;
 
 /// Reverts a change to an object, by default the last. Returns what was done, as text.
 pub async fn run(
@@ -59,14 +61,36 @@ pub async fn run(
             .any(|it| change.user.starts_with(it))
     };
     let change = choose(&changes, revision, is_by_user)?;
-    let reverted = reverted(&current, change, &changes).with_context(|| format!("{described} was not changed"))?;
-    api.update(name, "", reverted.to_string().into_bytes(), &params).await.map_err(kubectl_error)?;
+    let edit =
+        |current: &Value| reverted(current, change, &changes).with_context(|| format!("{described} was not changed"));
+    let (current, reverted) = update(&api, current, &params, edit).await?;
     Ok(format!(
         "{}{described} reverted{suffix}: undid the {} by {}\n",
         diff(Some(&current), Some(&reverted)),
         change.verb,
         change.origin()
     ))
+}
+
+/// Writes an edit of the newest version, and returns both. Controllers keep writing the status during a rollout, which is
+/// when an undo is wanted.
+async fn update(
+    api: &DynamicApi,
+    mut current: Value,
+    params: &WriteParams,
+    edit: impl Fn(&Value) -> Result<Value>,
+) -> Result<(Value, Value)> {
+    let mut conflicts = 0;
+    loop {
+        let edited = edit(&current)?;
+        match api.update(current.name(), "", edited.to_string().into_bytes(), params).await {
+            Ok(_) => return Ok((current, edited)),
+            Err(error) if error.is_conflict() && conflicts < CONFLICTS_MAX => conflicts += 1,
+            Err(error) => return Err(kubectl_error(error)),
+        }
+
+        current = coracle_json::from_slice(&api.get(current.name()).await.map_err(kubectl_error)?)?;
+    }
 }
 
 fn choose(changes: &[Change], revision: Option<u64>, is_candidate: impl Fn(&Change) -> bool) -> Result<&Change> {
@@ -208,5 +232,29 @@ mod tests {
         assert_eq!(undo(json!({"a": "2", "new": "y", "later": "z"})), Ok(json!({"a": "1", "later": "z", "gone": "x"})));
         let conflict = undo(json!({"a": "3", "new": "y"})).expect_err("a conflict");
         assert!(conflict.contains("data.a was changed again by bob") && conflict.contains("revision 2"), "{conflict}");
+    }
+
+    #[tokio::test]
+    async fn a_status_that_is_written_meanwhile_does_not_fail_the_undo() {
+        const PATH: &str = "/apis/apps/v1/deployments";
+        let fake = coracle_fake_api::FakeApi::default();
+        let store = |ready: u32| {
+            let metadata = json!({"name": "web", "namespace": "default"});
+            fake.put(PATH, json!({"metadata": metadata, "spec": {"replicas": 2}, "status": {"readyReplicas": ready}}));
+            fake.get(PATH, "default", "web").expect("stored")
+        };
+        let outdated = store(1);
+        let newest = store(2);
+
+        let gvr = coracle_api_meta::Gvr::new("apps", "v1", "deployments");
+        let api = DynamicApi::namespaced(&fake.client(), &gvr, "default");
+        let edit = |current: &Value| {
+            let mut edited = current.clone();
+            edited["spec"]["replicas"] = 1.into();
+            Ok(edited)
+        };
+        let (read, _) = update(&api, outdated, &WriteParams::default(), edit).await.expect("written");
+        assert_eq!(read, newest);
+        assert_eq!(fake.get(PATH, "default", "web").expect("stored")["spec"]["replicas"], 1);
     }
 }
