@@ -236,25 +236,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_status_that_is_written_meanwhile_does_not_fail_the_undo() {
-        const PATH: &str = "/apis/apps/v1/deployments";
-        let fake = coracle_fake_api::FakeApi::default();
-        let store = |ready: u32| {
-            let metadata = json!({"name": "web", "namespace": "default"});
-            fake.put(PATH, json!({"metadata": metadata, "spec": {"replicas": 2}, "status": {"readyReplicas": ready}}));
-            fake.get(PATH, "default", "web").expect("stored")
-        };
-        let outdated = store(1);
-        let newest = store(2);
+        const GET: &str = "GET /apis/apps/v1/namespaces/a/deployments/web";
+        const PUT: &str = "PUT /apis/apps/v1/namespaces/a/deployments/web";
+        let object = |spec: &str, status: &str| json!({"metadata": {"name": "web"}, "spec": spec, "status": status});
+        let script = coracle_fake_api::Script::default();
+        script.fail(PUT, 409, "Conflict").respond(GET, object("changed", "new")).respond(PUT, json!({}));
 
         let gvr = coracle_api_meta::Gvr::new("apps", "v1", "deployments");
-        let api = DynamicApi::namespaced(&fake.client(), &gvr, "default");
-        let edit = |current: &Value| {
-            let mut edited = current.clone();
-            edited["spec"]["replicas"] = 1.into();
-            Ok(edited)
-        };
-        let (read, _) = update(&api, outdated, &WriteParams::default(), edit).await.expect("written");
-        assert_eq!(read, newest);
-        assert_eq!(fake.get(PATH, "default", "web").expect("stored")["spec"]["replicas"], 1);
+        let api = DynamicApi::namespaced(&script.client(), &gvr, "a");
+        let edit = |current: &Value| Ok(object("undone", current.str_at(&["status"])));
+        update(&api, object("changed", "old"), &WriteParams::default(), edit).await.expect("written");
+        assert_eq!(script.bodies(PUT), [object("undone", "old"), object("undone", "new")]);
     }
 }
