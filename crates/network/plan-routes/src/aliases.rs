@@ -23,8 +23,7 @@ pub(crate) fn usable<'a>(merge: &mut Merge<'_>, sites: &[&'a Site]) -> Vec<&'a S
 pub(crate) fn report_unprotected(merge: &mut Merge<'_>, sites: &[&Site]) {
     let all = BTreeSet::from_iter(sites.iter().filter(|site| site.nginx.is_none()).flat_map(|site| &site.aliases));
     for site in sites {
-        let own = BTreeSet::from_iter(&site.aliases);
-        if let Some(alias) = all.difference(&own).next()
+        if let Some(alias) = all.iter().copied().find(|&alias| !site.aliases.contains(alias))
             && (covers_host(site) || site.ranked(true).any(|(_, _, route)| route.is_protected()))
         {
             let message =

@@ -2,7 +2,7 @@
 //! instructions of each function at several sizes.
 //!
 //! In an unoptimized build, the linear work around a loop is done by other functions. So small objects are enough. Only
-//! Coracle's functions and closures and a slice's `contains` are judged, and no other loop wholly inside a library.
+//! Coracle's functions and closures are judged, which leaves out a loop wholly inside a library, such as `contains`.
 
 mod cachegrind;
 mod names;

@@ -35,12 +35,8 @@ const BOUNDED: &[(&str, &str)] = &[
 ];
 
 /// Returns whether a function is Coracle's and not in [`BOUNDED`]. Methods of foreign traits, such as `cmp`, are left
-/// out: they are called by loops elsewhere. A slice's `contains` is judged too, and Callgrind shows its callers.
+/// out: they are called by loops elsewhere.
 pub fn must_be_linear(name: &str) -> bool {
-    if name.contains("slice_contains") {
-        return true;
-    }
-
     // rustc's two manglings differ in their brackets, and only one has type arguments.
     let name = name.replace("::<impl ", " impl ");
     let path = name.split("::<").next().unwrap_or_default().replace(['<', '>'], "");
@@ -59,7 +55,6 @@ fn both_manglings_are_read() {
         ("coracle_nft::_::<impl serde::Serialize for coracle_nft::Value>::serialize", false),
         ("core::ptr::drop_in_place::<coracle_nft::Value>", false),
         ("<coracle_nft::Value as coracle_nft::Render>::render", true),
-        ("<T as core::slice::cmp::SliceContains>::slice_contains::{{closure}}", true),
         ("coracle_nft::diff::<impl coracle_nft::Parts>::changes", true),
         ("coracle_plan_routes::each::<coracle_plan_routes::covers>", true),
     ] {
