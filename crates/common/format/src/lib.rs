@@ -1,4 +1,4 @@
-//! Docker's output formats: the Go templates of `--format`, tables, sizes and durations.
+//! The output formats of Docker and kubectl: Go templates, JSONPath, tables, sizes and durations.
 //!
 //! ```
 //! let rows = [coracle_json::json!({"ID": "4f1c", "Names": "web"})];
@@ -7,12 +7,15 @@
 //! # Ok::<(), coracle_format::Error>(())
 //! ```
 
+mod escapes;
+mod jsonpath;
 mod output;
 mod template;
 mod units;
 
+pub use jsonpath::{JsonPath, JsonPathError};
 pub use output::{align, inspect, list};
-pub use template::Template;
+pub use template::{Template, go_text};
 pub use units::{binary_size, human_duration, human_size, parse_size};
 
 /// The result of parsing or rendering.

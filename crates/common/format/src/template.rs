@@ -1,4 +1,4 @@
-//! Go's `text/template` over JSON values, with Docker's functions. Named templates are not supported.
+//! Go's `text/template` over JSON values, with the functions of Docker and kubectl.
 
 mod functions;
 mod parse;
@@ -15,15 +15,37 @@ const OUTPUT_BYTES_MAX: usize = 64 << 20;
 const WORK_BYTES_MAX: usize = 256 << 20;
 /// What each value counts for at least. A turn of a loop counts for several.
 const STEP_BYTES: usize = 64;
+/// How many times the size of its input a template may compute in addition.
+const PASSES_MAX: usize = 16;
+/// Maximum nesting of blocks and of calls to named templates.
+const DEPTH_MAX: usize = 200;
 
 /// A parsed template.
 #[derive(Debug)]
 pub struct Template(Vec<Node>);
 
+/// Which names are an error if an object lacks them.
+#[derive(Clone, Copy)]
+enum Required {
+    None,
+    /// Those that would be fields of Docker's structs.
+    Capitalized,
+    All,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Jump {
+    Break,
+    Continue,
+}
+
 #[derive(Debug)]
 enum Node {
     Text(String),
     Action(Pipeline),
+    Jump(Jump),
+    Define(String, Vec<Node>),
+    Call(String, Pipeline),
     Block { kind: BlockKind, pipeline: Pipeline, body: Vec<Node>, otherwise: Vec<Node> },
 }
 
@@ -65,30 +87,57 @@ impl Template {
 
     /// Renders the template with `value` as dot. Fails on unknown fields and arguments of the wrong type.
     pub fn render(&self, value: &Value) -> Result<String> {
-        self.execute(value, false)
+        self.execute(value, false, Required::Capitalized)
+    }
+
+    /// Renders the template for a Kubernetes object. A missing key is an error unless `allow_missing` is set.
+    pub fn render_object(&self, object: &Value, allow_missing: bool) -> Result<String> {
+        self.execute(object, false, if allow_missing { Required::None } else { Required::All })
     }
 
     /// Renders column titles, which functions leave unchanged.
     pub(crate) fn render_header(&self, titles: &Value) -> Result<String> {
-        self.execute(titles, true)
+        self.execute(titles, true, Required::Capitalized)
     }
 
-    fn execute(&self, value: &Value, is_header: bool) -> Result<String> {
+    fn execute(&self, value: &Value, is_header: bool, required: Required) -> Result<String> {
         let variables = vec![("$".to_owned(), value.clone())];
-        let mut renderer = Renderer { variables, output: String::new(), is_header, work_left: WORK_BYTES_MAX };
+        let work_left = WORK_BYTES_MAX + PASSES_MAX * size(value);
+        let mut renderer = Renderer {
+            top: &self.0,
+            variables,
+            output: String::new(),
+            is_header,
+            required,
+            jump: None,
+            depth: 0,
+            work_left,
+        };
         renderer.nodes(&self.0, value)?;
         Ok(renderer.output)
     }
 }
 
-struct Renderer {
+/// Formats a value like Go's `%v`.
+#[must_use]
+pub fn go_text(value: &Value) -> String {
+    print(value)
+}
+
+struct Renderer<'a> {
+    /// The nodes among which templates are defined.
+    top: &'a [Node],
+    required: Required,
+    /// Ends the current turn of the innermost loop.
+    jump: Option<Jump>,
+    depth: usize,
     variables: Vec<(String, Value)>,
     output: String,
     is_header: bool,
     work_left: usize,
 }
 
-impl Renderer {
+impl Renderer<'_> {
     fn spend(&mut self, bytes: usize) -> Result<()> {
         let left = self.work_left.checked_sub(bytes);
         self.work_left = left.ok_or_else(|| Error::Execution("the template computes too much".to_owned()))?;
@@ -98,8 +147,17 @@ impl Renderer {
     fn nodes(&mut self, nodes: &[Node], dot: &Value) -> Result<()> {
         let scope = self.variables.len();
         self.spend(4 * STEP_BYTES)?;
+        self.depth += 1;
+        if self.depth > DEPTH_MAX {
+            return Err(Error::Execution(format!("nested more than {DEPTH_MAX} levels deep")));
+        }
+
         for node in nodes {
             match node {
+                _ if self.jump.is_some() => break,
+                Node::Jump(jump) => self.jump = Some(*jump),
+                Node::Define(..) => {}
+                Node::Call(name, pipeline) => self.call(name, pipeline, dot)?,
                 Node::Text(text) => self.output.push_str(text),
                 Node::Action(pipeline) => {
                     let value = self.pipeline(pipeline, dot)?;
@@ -116,6 +174,22 @@ impl Renderer {
             }
         }
         self.variables.truncate(scope);
+        self.depth -= 1;
+        Ok(())
+    }
+
+    fn call(&mut self, name: &str, pipeline: &Pipeline, dot: &Value) -> Result<()> {
+        self.spend(self.top.len())?;
+        let Some(Node::Define(_, body)) =
+            self.top.iter().find(|node| matches!(node, Node::Define(it, _) if it == name))
+        else {
+            return Err(Error::Execution(format!("no such template {name:?}")));
+        };
+
+        let value = self.pipeline(pipeline, dot)?;
+        let outer = std::mem::replace(&mut self.variables, vec![("$".to_owned(), value.clone())]);
+        self.nodes(body, &value)?;
+        self.variables = outer;
         Ok(())
     }
 
@@ -135,6 +209,9 @@ impl Renderer {
                     }
                     self.nodes(body, element)?;
                     self.variables.truncate(scope);
+                    if self.jump.take() == Some(Jump::Break) {
+                        break;
+                    }
                 }
             }
         }
@@ -192,12 +269,15 @@ impl Renderer {
     }
 
     fn operand(&mut self, operand: &Operand, dot: &Value) -> Result<Value> {
+        let required = self.required;
         let value = match operand {
             Operand::Literal(value) => value.clone(),
             Operand::Function(name) => functions::call(name, &[])?,
-            Operand::Path(Base::Dot, fields) => select(dot, fields)?,
-            Operand::Path(Base::Variable(name), fields) => select(self.variable(name)?, fields)?,
-            Operand::Path(Base::Pipeline(pipeline), fields) => select(&self.pipeline(pipeline, dot)?, fields)?,
+            Operand::Path(Base::Dot, fields) => select(dot, fields, required)?,
+            Operand::Path(Base::Variable(name), fields) => select(self.variable(name)?, fields, required)?,
+            Operand::Path(Base::Pipeline(pipeline), fields) => {
+                select(&self.pipeline(pipeline, dot)?, fields, required)?
+            }
         };
         self.spend(size(&value))?;
         Ok(value)
@@ -245,16 +325,21 @@ fn elements(value: &Value) -> Result<Vec<(Value, &Value)>> {
     }
 }
 
-/// A missing capitalized name is a misspelled field and an error; any other is an absent map key.
-fn select(mut value: &Value, fields: &[String]) -> Result<Value> {
+fn select(mut value: &Value, fields: &[String], required: Required) -> Result<Value> {
     for field in fields {
+        let is_required = match required {
+            Required::None if value.is_null() => break,
+            Required::None => false,
+            Required::Capitalized => field.starts_with(char::is_uppercase),
+            Required::All => true,
+        };
         let Value::Object(map) = value else {
             return Err(Error::Execution(format!("can't evaluate field {field} in {}", print(value))));
         };
         // Docker's structs name the field `ID`, and their JSON `Id`.
         match map.get(field).or_else(|| map.get("Id").filter(|_| field == "ID")) {
             Some(found) => value = found,
-            None if field.starts_with(char::is_uppercase) => {
+            None if is_required => {
                 return Err(Error::Execution(format!("map has no entry for key {field:?}")));
             }
             None => return Ok(Value::Null),
@@ -282,6 +367,8 @@ mod tests {
         let cases = [
             ("{{ .State.Pid }} {{.ID}}", "42 abcdef"),
             ("{{.Env}} {{.Labels}} {{.Labels.other}}", "[A=1 B=2] map[tier:web] <no value>"),
+            (r#"{{define "a"}}<{{.}}>{{end}}{{range .Env}}{{template "a" .}}{{break}}x{{end}}"#, "<A=1>"),
+            (r#"{{base64decode "YQ=="}} {{exists . "Env" 1}} {{exists . "X" "Y"}} {{"\x41\101"}}"#, "a true false AA"),
             ("{{json .State}}", r#"{"Pid":42,"Running":true}"#),
             (r#"{{(index (index .Ports "80/tcp") 0).HostPort}}"#, "8080"),
             ("{{range $p, $c := .Ports}}{{$p}}={{len $c}} {{end}}", "53/udp=0 80/tcp=1 "),

@@ -1,14 +1,39 @@
-//! The functions of templates: Go's built-in ones and Docker's.
+//! The functions of templates: Go's built-in ones, Docker's and kubectl's.
 
 use std::cmp::Ordering;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use coracle_json::Value;
+use coracle_order::Order as _;
 
 use crate::{Error, Result};
 
-pub(super) const NAMES: [&str; 23] = [
-    "and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "index", "slice", "print", "println", "printf",
-    "json", "join", "split", "lower", "upper", "title", "pad", "truncate",
+pub(super) const NAMES: [&str; 25] = [
+    "and",
+    "or",
+    "not",
+    "eq",
+    "ne",
+    "lt",
+    "le",
+    "gt",
+    "ge",
+    "len",
+    "index",
+    "slice",
+    "print",
+    "println",
+    "printf",
+    "json",
+    "join",
+    "split",
+    "lower",
+    "upper",
+    "title",
+    "pad",
+    "truncate",
+    "exists",
+    "base64decode",
 ];
 /// Maximum width of padding.
 const WIDTH_MAX: usize = 4096;
@@ -29,6 +54,7 @@ fn logic(name: &str, arguments: &[Value]) -> Option<Value> {
         ("and" | "or", [.., last]) => return Some(last.clone()),
         ("not", [value]) => !is_true(value),
         ("eq", [first, others @ ..]) if !others.is_empty() => others.contains(first),
+        ("exists", _) => collection("index", arguments).is_some_and(|found| !found.is_null()),
         ("ne", [a, b]) => a != b,
         ("lt", [a, b]) => compare(a, b)?.is_lt(),
         ("le", [a, b]) => compare(a, b)?.is_le(),
@@ -81,6 +107,9 @@ fn text(name: &str, arguments: &[Value]) -> Option<Value> {
         ("json", [value]) => coracle_json::to_string(value).ok()?,
         ("join", [Value::Array(items), Value::String(separator)]) => join(items, separator),
         ("join", [Value::Null, _]) => String::new(),
+        ("base64decode", [Value::String(text)]) => {
+            String::from_utf8_lossy(&BASE64_STANDARD.decode(text).ok()?).into_owned()
+        }
         ("lower", [Value::String(text)]) => text.to_lowercase(),
         ("upper", [Value::String(text)]) => text.to_uppercase(),
         ("title", [Value::String(text)]) => text.split_inclusive(' ').map(capitalize).collect(),
@@ -169,8 +198,9 @@ pub(super) fn print(value: &Value) -> String {
         Value::String(text) => text.clone(),
         Value::Array(items) => format!("[{}]", join(items, " ")),
         Value::Object(map) => {
-            let mut entries = map.iter().map(|(key, value)| format!("{key}:{}", print(value))).collect::<Vec<_>>();
-            entries.sort();
+            let mut entries: Vec<_> = map.iter().collect();
+            entries.order_by_key(|(key, _)| *key);
+            let entries: Vec<_> = entries.into_iter().map(|(key, value)| format!("{key}:{}", print(value))).collect();
             format!("map[{}]", entries.join(" "))
         }
     }

@@ -2,7 +2,7 @@
 
 use coracle_json::Value;
 
-use super::{Base, BlockKind, Node, Operand, Pipeline, functions};
+use super::{Base, BlockKind, Jump, Node, Operand, Pipeline, functions};
 use crate::{Error, Result};
 
 /// Maximum nesting of blocks and parentheses.
@@ -44,6 +44,9 @@ impl<'a> Parser<'a> {
                 return Ok((nodes, Terminator::Else));
             } else if self.keyword("end") {
                 return Ok((nodes, Terminator::End));
+            } else if let Some(node) = self.statement(depth)? {
+                nodes.push(node);
+                self.close()?;
             } else if let Some(kind) = self.block_kind() {
                 nodes.push(self.block(kind, depth + 1)?);
             } else {
@@ -53,6 +56,27 @@ impl<'a> Parser<'a> {
         }
         nodes.push(Node::Text(std::mem::take(&mut self.rest).to_owned()));
         Ok((nodes, Terminator::Eof))
+    }
+
+    /// Consumes `break`, `continue`, `template` or `define`, up to its last closing braces.
+    fn statement(&mut self, depth: usize) -> Result<Option<Node>> {
+        let name = |parser: &mut Self| if parser.eat("\"") { parser.quoted() } else { Err(parser.unexpected()) };
+        Ok(Some(if depth > 0 && self.keyword("break") {
+            Node::Jump(Jump::Break)
+        } else if depth > 0 && self.keyword("continue") {
+            Node::Jump(Jump::Continue)
+        } else if self.keyword("template") {
+            let name = name(self)?;
+            let is_bare = self.rest.trim_start().trim_start_matches('-').starts_with("}}");
+            Node::Call(name, if is_bare { Pipeline::default() } else { self.pipeline(depth)? })
+        } else if depth == 0 && self.keyword("define") {
+            let name = name(self)?;
+            self.close()?;
+            let (body, Terminator::End) = self.nodes(1)? else { return Err(syntax("missing {{end}}")) };
+            Node::Define(name, body)
+        } else {
+            return Ok(None);
+        }))
     }
 
     fn block_kind(&mut self) -> Option<BlockKind> {
@@ -163,22 +187,15 @@ impl<'a> Parser<'a> {
     }
 
     fn quoted(&mut self) -> Result<String> {
-        let (mut text, mut characters) = (String::new(), self.rest.chars());
-        loop {
-            match characters.next().ok_or_else(|| syntax("unterminated quoted string"))? {
-                '"' => break,
-                '\\' => text.push(match characters.next() {
-                    Some('n') => '\n',
-                    Some('t') => '\t',
-                    Some('r') => '\r',
-                    Some(escaped @ ('"' | '\\')) => escaped,
-                    _ => return Err(syntax("unsupported escape in a quoted string")),
-                }),
-                other => text.push(other),
-            }
-        }
-        self.rest = characters.as_str();
-        Ok(text)
+        let mut is_escaped = false;
+        let is_end = |character: char| {
+            let is_end = character == '"' && !is_escaped;
+            is_escaped = character == '\\' && !is_escaped;
+            is_end
+        };
+        let (text, rest) = self.rest.split_once(is_end).ok_or_else(|| syntax("unterminated quoted string"))?;
+        self.rest = rest;
+        crate::escapes::unescape(text).ok_or_else(|| syntax("unsupported escape in a quoted string"))
     }
 
     fn unexpected(&self) -> Error {

@@ -1,20 +1,16 @@
 //! Tables of custom resources, from the CRD's `additionalPrinterColumns`.
 //! Source: `pkg/registry/customresource/tableconvertor`.
 
-use std::cmp::Ordering;
-
 use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Value, go_json};
 use coracle_api_rules::table::duration;
+use coracle_format::JsonPath;
 use coracle_json::json;
 
 use super::objects::TableRows;
 use super::resources::Resource;
 use crate::http::reply;
 use crate::time;
-
-/// Limit on the values that one path step yields. A cell shows only the first.
-const VALUES_MAX: usize = 10_000;
 
 pub(crate) fn table(resource: &Resource, objects: &[Value]) -> TableRows {
     let declared = resource.custom.as_ref().map(|custom| custom.columns.clone()).unwrap_or_default();
@@ -47,8 +43,8 @@ pub(crate) fn table(resource: &Resource, objects: &[Value]) -> TableRows {
 }
 
 fn cell(object: &Value, column: &Value) -> Value {
-    let found = find(object, column.str_at(&["jsonPath"]));
-    let Some(value) = found.first().copied() else { return Value::Null };
+    let Ok(path) = JsonPath::parse_path(column.str_at(&["jsonPath"])) else { return Value::Null };
+    let Some(value) = path.first(object) else { return Value::Null };
     match column.str_at(&["type"]) {
         "date" => value.as_str().map(age).into(),
         "integer" if value.is_f64() => value.as_f64().map(|fraction| fraction as i64).into(),
@@ -71,143 +67,6 @@ fn age(stamp: &str) -> String {
     }
 }
 
-/// Evaluates a subset of JSONPath: `.a.b[0]`, `.a[-1:]`, `.a[?(@.type=="X")].b`, `.a["b"]`, `.a[0,2]`, `.a\.b`, `.a.*`
-/// and `..a`.
-/// Source: `k8s.io/client-go/util/jsonpath`.
-fn find<'a>(object: &'a Value, path: &str) -> Vec<&'a Value> {
-    let mut found = vec![object];
-    let mut rest = path.trim_start_matches('$');
-    while !rest.is_empty() {
-        if let Some(after) = rest.strip_prefix('[') {
-            let Some(end) = closing(after) else { return Vec::new() };
-            let inside = &after[..end];
-            rest = &after[end + 1..];
-            found = found.into_iter().flat_map(|value| select(value, inside)).take(VALUES_MAX).collect();
-            continue;
-        }
-        if let Some(after) = rest.strip_prefix("..") {
-            let mut all = Vec::new();
-            found.into_iter().for_each(|value| descend(value, &mut all));
-            (found, rest) = (all, after);
-            continue;
-        }
-        let after = rest.strip_prefix('.').unwrap_or(rest);
-        let mut name = String::new();
-        let mut chars = after.char_indices();
-        let mut end = after.len();
-        while let Some((index, c)) = chars.next() {
-            match c {
-                '\\' => name.extend(chars.next().map(|(_, next)| next)),
-                '.' | '[' => {
-                    end = index;
-                    break;
-                }
-                _ => name.push(c),
-            }
-        }
-        rest = &after[end..];
-        if &after[..end] == "*" {
-            found = found.into_iter().flat_map(children).take(VALUES_MAX).collect();
-        } else if !name.is_empty() {
-            found = found.into_iter().filter_map(|value| value.get(&name)).collect();
-        } else if rest == after {
-            return Vec::new();
-        }
-    }
-    found
-}
-
-fn closing(text: &str) -> Option<usize> {
-    let mut quoted = None;
-    for (index, c) in text.char_indices() {
-        match (quoted, c) {
-            (None, '"' | '\'') => quoted = Some(c),
-            (Some(open), c) if c == open => quoted = None,
-            (None, ']') => return Some(index),
-            _ => {}
-        }
-    }
-    None
-}
-
-fn children(value: &Value) -> Vec<&Value> {
-    match value {
-        Value::Array(items) => items.iter().collect(),
-        Value::Object(fields) => fields.iter().map(|(_, value)| value).collect(),
-        _ => Vec::new(),
-    }
-}
-
-/// Collects a value and its descendants, skipping those without children.
-fn descend<'a>(value: &'a Value, found: &mut Vec<&'a Value>) {
-    let below = children(value);
-    if !below.is_empty() && found.len() < VALUES_MAX {
-        found.push(value);
-        below.into_iter().for_each(|value| descend(value, found));
-    }
-}
-
-fn unquote(text: &str) -> &str {
-    text.trim().trim_matches(['"', '\''])
-}
-
-/// Evaluates a filter on an item: a comparison such as `.type=="X"`, or an existence test such as `.type`.
-fn matches_filter(item: &Value, filter: &str) -> bool {
-    const OPERATORS: [char; 4] = ['!', '<', '>', '='];
-    let (path, rest) = filter.split_at(filter.find(OPERATORS).unwrap_or(filter.len()));
-    let Some(found) = find(item, path.trim()).first().copied() else { return false };
-    let requested = rest.trim_start_matches(OPERATORS);
-    let operator = &rest[..rest.len() - requested.len()];
-    let requested = unquote(requested);
-    let order = match found {
-        Value::String(text) => Some(text.as_str().cmp(requested)),
-        Value::Number(_) => {
-            found.as_f64().zip(requested.parse::<f64>().ok()).and_then(|(left, other)| left.partial_cmp(&other))
-        }
-        other => {
-            let text = other.to_string();
-            (text == requested).then_some(Ordering::Equal)
-        }
-    };
-    match operator {
-        "" => true,
-        "==" => order == Some(Ordering::Equal),
-        "!=" => order != Some(Ordering::Equal),
-        "<" => order == Some(Ordering::Less),
-        "<=" => order.is_some_and(Ordering::is_le),
-        ">" => order == Some(Ordering::Greater),
-        ">=" => order.is_some_and(Ordering::is_ge),
-        _ => false,
-    }
-}
-
-fn select<'a>(value: &'a Value, inside: &str) -> Vec<&'a Value> {
-    if inside == "*" {
-        return value.as_array().into_iter().flatten().collect();
-    }
-    if let Some(filter) = inside.strip_prefix("?(@").and_then(|text| text.strip_suffix(')')) {
-        return value.as_array().into_iter().flatten().filter(|item| matches_filter(item, filter)).collect();
-    }
-    if inside.contains(',') {
-        return inside.split(',').flat_map(|part| select(value, part.trim())).collect();
-    }
-    if let Ok(index) = inside.parse::<i64>() {
-        let list = value.as_array();
-        let at = if index < 0 { list.map_or(0, Vec::len).wrapping_add_signed(index as isize) } else { index as usize };
-        return list.and_then(|list| list.get(at)).into_iter().collect();
-    }
-    if let Some((start, end)) = inside.split_once(':').filter(|_| !inside.starts_with(['"', '\''])) {
-        let items = value.as_array().map(Vec::as_slice).unwrap_or_default();
-        let bound = |text: &str, otherwise: usize| match text.trim().parse::<i64>() {
-            Ok(at) if at < 0 => items.len().saturating_sub(usize::try_from(at.unsigned_abs()).unwrap_or(usize::MAX)),
-            Ok(at) => usize::try_from(at).map_or(items.len(), |at| at.min(items.len())),
-            Err(_) => otherwise,
-        };
-        return items.get(bound(start, 0)..bound(end, items.len())).into_iter().flatten().collect();
-    }
-    value.get(unquote(inside)).into_iter().collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -228,30 +87,5 @@ mod tests {
         assert_eq!(cell_at(".map", "string"), json!(r#"{"a":[1],"b":"\u003c"}"#));
         assert_eq!([cell_at(".most", "integer"), cell_at(".most", "number")], [json!(1), json!(1.9)]);
         assert_eq!([cell_at(".most", "string"), cell_at(".whole", "string")], [json!("1.9"), json!("2")]);
-    }
-
-    #[test]
-    fn evaluates_json_paths() {
-        let object = json!({"spec": {"a.b": 1, "list": [{"type": "X", "v": "x"}, {"type": "Y", "v": "y"}]}});
-        let check = |path: &str, expected: Value| assert_eq!(json!(find(&object, path)), expected, "{path}");
-        check(".spec.list[0].v", json!(["x"]));
-        check(".spec.list[?(@.type==\"Y\")].v", json!(["y"]));
-        check(".spec.list[*].v", json!(["x", "y"]));
-        check(".spec.list.*.v", json!(["x", "y"]));
-        check(".spec.list[0].*", json!(["X", "x"]));
-        check(".spec.list[?(@.type != \"Y\")].v", json!(["x"]));
-        check(".spec.list[?(@.v > 'x')].v", json!(["y"]));
-        check(".spec.list[?(@.none)].v", json!([]));
-        check(".spec.list[-1:].v", json!(["y"]));
-        check(".spec.list[:1].v", json!(["x"]));
-        check(".spec.list[5:].v", json!([]));
-        check(".spec.list[1,0].v", json!(["y", "x"]));
-        check(".spec.list[0]['v','type']", json!(["x", "X"]));
-        check("..v", json!(["x", "y"]));
-        check(".spec..type", json!(["X", "Y"]));
-        check(".spec.a\\.b", json!([1]));
-        check(".spec['a.b']", json!([1]));
-        check(".none.at.all", json!([]));
-        check("[", json!([]));
     }
 }
