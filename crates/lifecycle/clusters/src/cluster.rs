@@ -69,6 +69,11 @@ impl Cluster {
         State::of(self.data_dir.lock_holder().is_some(), self.data_dir.exists())
     }
 
+    /// The link to this binary that the command of `run` finds on its PATH.
+    pub(crate) fn kubectl(&self) -> PathBuf {
+        self.kubeconfig().with_file_name("kubectl")
+    }
+
     pub(crate) fn record(&self) -> PathBuf {
         crate::record::path(&self.data_dir)
     }
@@ -125,7 +130,11 @@ impl Locked<'_> {
             report => report?,
         };
 
-        let mut own = crate::log::files(data_dir).into_iter().chain([self.cluster.kubeconfig(), self.cluster.record()]);
+        let mut own = crate::log::files(data_dir).into_iter().chain([
+            self.cluster.kubeconfig(),
+            self.cluster.kubectl(),
+            self.cluster.record(),
+        ]);
         own.try_for_each(remove_file)?;
         // These stay if they hold anything else.
         let _ = std::fs::remove_dir(dir.join(KUBECONFIG_DIR));

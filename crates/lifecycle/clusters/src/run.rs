@@ -79,6 +79,7 @@ pub(crate) async fn hold(cluster: &Cluster, flags: Vec<String>) -> Result<()> {
     let mut parent = UnixStream::from_std(parent).context("this command is internal")?;
     // A signal to all processes of a job reaches `run` too, which decides when the cluster ends.
     let _signals = Signals::new()?;
+    let group = descendants::parents_group();
 
     let locked = cluster.lock()?;
     ensure!(!cluster.data_dir.root().exists(), "the cluster {} exists already", cluster.name);
@@ -90,6 +91,12 @@ pub(crate) async fn hold(cluster: &Cluster, flags: Vec<String>) -> Result<()> {
         let _ = parent.read_u8().await;
         if let Err(error) = descendants::end(descendants::with_root(pid, start_time), GRACE_PERIOD).await {
             complain(&format!("failed to end the command: {error:#}"));
+        }
+    }
+    // A process may start another while it ends.
+    for grace in [GRACE_PERIOD, Duration::ZERO] {
+        if let Err(error) = descendants::end(descendants::marked(&cluster.name.to_string(), group), grace).await {
+            complain(&format!("failed to end what the command started: {error:#}"));
         }
     }
     locked.remove().await.map(drop).with_context(|| format!("failed to remove the cluster {}", cluster.name))
@@ -143,8 +150,9 @@ async fn execute(
     }
 
     let (program, arguments) = options.command.split_first().context("there is no command")?;
-    let spawned = tokio::process::Command::new(program).args(arguments).env("KUBECONFIG", cluster.kubeconfig()).spawn();
-    let mut child = match spawned {
+    let mut command = tokio::process::Command::new(program);
+    command.args(arguments).env("KUBECONFIG", cluster.kubeconfig()).env("PATH", path_with_kubectl(cluster)?);
+    let mut child = match command.env(descendants::MARKER, cluster.name.to_string()).spawn() {
         Ok(child) => child,
         Err(error) => {
             complain(&format!("run {}: {error}", program.display()));
@@ -167,6 +175,15 @@ async fn execute(
             return Ok(Outcome::Interrupted(signal.as_raw()));
         }
     }
+}
+
+/// Returns the PATH with our kubectl at its end, where any other comes first.
+fn path_with_kubectl(cluster: &Cluster) -> Result<OsString> {
+    let link = cluster.kubectl();
+    std::os::unix::fs::symlink(std::env::current_exe()?, &link)
+        .with_context(|| format!("create {}", link.display()))?;
+    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
+    Ok(std::env::join_paths(std::env::split_paths(&path).chain(link.parent().map(PathBuf::from)))?)
 }
 
 async fn report_command(holder: &mut UnixStream, command: &tokio::process::Child) -> Result<()> {
