@@ -103,10 +103,6 @@ pub enum Command {
 
 /// Parses a command line. A request for help is an error too, which [`report_usage_error`] prints.
 pub fn parse(arguments: &[String]) -> Result<(Arguments, ArgMatches), clap::Error> {
-    if let Some(matches) = kubectl_matches(arguments) {
-        return Ok((Arguments::from_arg_matches(&matches)?, matches));
-    }
-
     let matches = Arguments::command().try_get_matches_from(arguments).or_else(|error| match arguments.get(1) {
         Some(name) if coracle_engine_cli::images::Command::has_subcommand(name) => {
             coracle_engine_cli::retry_with_boolean_values(Arguments::command(), arguments, error)
@@ -114,16 +110,6 @@ pub fn parse(arguments: &[String]) -> Result<(Arguments, ArgMatches), clap::Erro
         _ => Err(error),
     })?;
     Ok((Arguments::from_arg_matches(&matches)?, matches))
-}
-
-/// Parses a valid `coracle kubectl` line alone. Scripts run many, and defining all other commands costs as much as a request.
-fn kubectl_matches(arguments: &[String]) -> Option<ArgMatches> {
-    arguments.get(1).filter(|name| *name == "kubectl")?;
-    clap::Command::new("coracle").subcommand(kubectl_command()).try_get_matches_from(arguments).ok()
-}
-
-fn kubectl_command() -> clap::Command {
-    <coracle_kubectl::Arguments as clap::Args>::augment_args(clap::Command::new("kubectl"))
 }
 
 /// Adds the keys of a command's configuration file to its flags, and removes the upstream flags that it has no use for.
@@ -162,7 +148,7 @@ pub fn prepare_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> 
     Ok(arguments)
 }
 
-/// Prints help or a parse error. For an unknown flag of `coracle kubectl`, the message and exit code are kubectl's.
+/// Prints help or a parse error.
 pub fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode {
     if let Some(message) = coracle_engine_cli::unsupported_flag_message(arguments, error) {
         eprintln!("coracle: {message}");
@@ -171,57 +157,9 @@ pub fn report_usage_error(arguments: &[String], error: &clap::Error) -> ExitCode
     for file in config::files() {
         eprintln!("coracle: the flags include the settings of {}", file.display());
     }
-    let kubectl = arguments.get(1).is_some_and(|command| command == "kubectl");
-    let flag = error.get(clap::error::ContextKind::InvalidArg).map(ToString::to_string);
-    match flag {
-        Some(flag) if kubectl && error.kind() == clap::error::ErrorKind::UnknownArgument && flag.starts_with('-') => {
-            let verbs = kubectl_command();
-            let verb = arguments.iter().skip(2).find(|argument| verbs.find_subcommand(argument).is_some());
-            let verb = verb.map(|verb| format!("{verb} ")).unwrap_or_default();
-            let message = match flag.strip_prefix('-').filter(|rest| !rest.starts_with('-')) {
-                Some(short) => {
-                    format!("unknown shorthand flag: '{}' in {flag}", short.chars().next().unwrap_or_default())
-                }
-                None => format!("unknown flag: {flag}"),
-            };
-            eprintln!("Error: {message}\nSee 'kubectl {verb}--help' for usage.");
-            ExitCode::FAILURE
-        }
-        _ if kubectl && error.kind() == clap::error::ErrorKind::InvalidSubcommand => {
-            let command =
-                error.get(clap::error::ContextKind::InvalidSubcommand).map(ToString::to_string).unwrap_or_default();
-            eprintln!(
-                "error: `coracle kubectl` has no subcommand {command:?} here: use stock kubectl, which works with this cluster"
-            );
-            ExitCode::FAILURE
-        }
-        // Grouping is left until help is wanted, so that other commands do not pay for it.
-        _ => match help::group_by_task(short_help::apply(Arguments::command(), arguments))
-            .try_get_matches_from(arguments)
-        {
-            Err(grouped) => grouped.exit(),
-            Ok(_) => error.exit(),
-        },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn kubectl_is_parsed_alone_as_among_all_commands() {
-        for (line, is_valid) in [
-            ("-n a get pods -o wide", true),
-            ("exec -it a -- sh --version", true),
-            ("get --unknown", false),
-            ("get --help", false),
-            ("--version", false),
-        ] {
-            let arguments: Vec<String> = format!("coracle kubectl {line}").split(' ').map(str::to_owned).collect();
-            let alone = kubectl_matches(&arguments).and_then(|matches| Arguments::from_arg_matches(&matches).ok());
-            assert_eq!(alone.is_some(), is_valid, "{line}");
-            assert_eq!(format!("{alone:?}"), format!("{:?}", Arguments::try_parse_from(&arguments).ok()));
-        }
+    // Grouping is left until help is wanted, so that other commands do not pay for it.
+    match help::group_by_task(short_help::apply(Arguments::command(), arguments)).try_get_matches_from(arguments) {
+        Err(grouped) => grouped.exit(),
+        Ok(_) => error.exit(),
     }
 }

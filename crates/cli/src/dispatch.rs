@@ -60,7 +60,7 @@ pub fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCod
                 None => Ok(coracle_engine_cli::run(command)),
             },
             Command::Images(command) => coracle_engine_cli::images::run(command).await,
-            Command::Kubectl(arguments) => coracle_kubectl::run(arguments).await,
+            Command::Kubectl(arguments) => Ok(coracle_kubectl::run(arguments).await),
             Command::Insight(command) => coracle_insight::run(command).await,
             Command::History(options) => history::run(options).await.map(|()| ExitCode::SUCCESS),
             Command::DemoWeb(options) => demo::serve(options).await.map(|()| ExitCode::SUCCESS),

@@ -34,6 +34,10 @@ pub fn main() -> ExitCode {
     coracle_tasks::supervise();
     let mut arguments: Vec<String> =
         std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
+    if let Some(words) = kubectl_words(&arguments) {
+        coracle_host::sigpipe::exit_when_output_is_closed();
+        return coracle_kubectl::main(words);
+    }
     if let Some(code) = coracle_runtime::run_internal_command(&arguments) {
         return ExitCode::from(u8::try_from(code & 0xff).unwrap_or(1));
     }
@@ -81,13 +85,13 @@ pub fn main() -> ExitCode {
     match arguments.command {
         // Those of them that have connections or must clean up catch the signal themselves.
         Command::Images(_) => coracle_host::process::restore_sigpipe(),
-        Command::Kubectl(_) | Command::Insight(_) | Command::History(_) | Command::Bench(_) | Command::About(_) => {
+        Command::Insight(_) | Command::History(_) | Command::Bench(_) | Command::About(_) => {
             coracle_host::sigpipe::exit_when_output_is_closed();
         }
         _ => {}
     }
     // These take kubectl's arguments and give its messages, which have no program name.
-    let speaks_as_kubectl = matches!(arguments.command, Command::Kubectl(_) | Command::Insight(_));
+    let speaks_as_kubectl = matches!(arguments.command, Command::Insight(_));
     match dispatch::run(arguments, &matches).map_err(service::explain_lock_error) {
         Ok(code) => code,
         Err(error) => {
@@ -95,5 +99,14 @@ pub fn main() -> ExitCode {
             eprintln!("{}{error:#}", if is_kubectl_error { "" } else { "coracle: " });
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Returns the words after `coracle kubectl`, or after the program's name if that is `kubectl`.
+fn kubectl_words(arguments: &[String]) -> Option<&[String]> {
+    match arguments {
+        [program, words @ ..] if program.rsplit('/').next() == Some("kubectl") => Some(words),
+        [_, command, words @ ..] if command == "kubectl" => Some(words),
+        _ => None,
     }
 }

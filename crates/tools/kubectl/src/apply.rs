@@ -1,256 +1,257 @@
-//! `kubectl apply`: client-side three-way merge, or server-side apply.
+//! `apply`: client-side three-way merge, or server-side apply.
 
-use std::path::PathBuf;
-use std::process::ExitCode;
+pub mod last_applied;
+mod prune;
+mod server_side;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use coracle_api_meta::{Value, object::ObjectExt as _, reason};
-use coracle_api_schema::builtin;
-use coracle_client::{Error, Patch, PatchParams, WriteParams};
+use coracle_api_meta::{ObjectExt as _, Value, reason};
+use coracle_json::json;
 
-use super::connection::Connection;
-use super::create::write_params;
-use super::discovery::{Discovery, Resource};
-use super::manifest::{self, Document};
-use super::output::sorted;
-use super::write::{DryRun, WriteFlags};
-use crate::kubectl_error;
-use crate::server_error::with_file_name;
+use self::last_applied::ANNOTATION;
+use crate::ServerError;
+use crate::delete::{self, Deletion};
+use crate::errors::{status, with_origin};
+use crate::fields::unless_zero;
+use crate::listing::find;
+use crate::manifest::Files;
+use crate::output;
+use crate::selection::{Found, Selection, Source};
+use crate::session::Session;
+use crate::target::{Target, body};
+use crate::write::{DryRun, RecordFlag, ValidateFlag, WriteFlags, Writer};
 
-/// The annotation in which client-side apply stores the last applied configuration.
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// Advice printed after a list of field conflicts.
-const CONFLICT_ADVICE: &str = "\
-Please review the fields above--they currently have other managers. Here
-are the ways you can resolve this warning:
-* If you intend to manage all of these fields, please re-run the apply
-  command with the `--force-conflicts` flag.
-* If you do not intend to manage all of the fields, please edit your
-  manifest to remove references to the fields that should keep their
-  current managers.
-* You may co-own fields by updating your manifest to match the existing
-  value; in this case, you'll become the manager if the other manager(s)
-  stop managing the field (remove it from their configuration).
-See https://kubernetes.io/docs/reference/using-api/server-side-apply/#conflicts";
+/// Source: `maxPatchRetry` of kubectl.
+const CONFLICTS_MAX: usize = 5;
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Manifest file, directory or URL, or `-` for standard input.
-    #[arg(long = "filename", short = 'f', value_name = "FILE", required = true)]
-    files: Vec<PathBuf>,
-    /// Reads directories recursively.
-    #[arg(long, short = 'R')]
-    recursive: bool,
+    #[command(subcommand)]
+    command: Option<last_applied::Command>,
+    #[command(flatten)]
+    method: Method,
+    /// With --prune, considers objects whatever their labels.
+    #[arg(long)]
+    all: bool,
+    /// With `=false`, fails instead of undoing what others changed.
+    #[arg(long, default_value_t = true)]
+    overwrite: bool,
+    /// Deletes an object that cannot be patched, and creates it again.
+    #[arg(long)]
+    force: bool,
+    /// Waits until pruned objects are gone.
+    #[arg(long)]
+    wait: bool,
+    /// Applies to a subresource, such as `status`; use with --server-side.
+    #[arg(long, value_name = "NAME")]
+    subresource: Option<String>,
+    #[command(flatten)]
+    deletion: Deletion,
+    #[command(flatten)]
+    validate: ValidateFlag,
+    #[command(flatten)]
+    record: RecordFlag,
+    #[command(flatten)]
+    write: WriteFlags,
+}
+
+/// The flags that `diff` has too.
+#[derive(Debug, Args)]
+pub struct Method {
+    #[command(flatten)]
+    files: Files,
+    /// Label selector, for the manifests and for --prune.
+    #[arg(long, short = 'l', default_value = "", hide_default_value = true)]
+    selector: String,
     /// Uses server-side apply, which tracks field ownership.
     #[arg(long)]
     server_side: bool,
     /// Takes ownership of conflicting fields; use with --server-side.
     #[arg(long)]
     force_conflicts: bool,
-    /// Name of the field manager; use with --server-side.
-    #[arg(long, default_value = "kubectl")]
-    field_manager: String,
-    /// How to handle unknown fields: `strict`, `warn` or `ignore`.
-    #[arg(long, value_name = "HOW", default_value = "strict")]
-    validate: String,
-    #[command(flatten)]
-    write: WriteFlags,
+    /// Also deletes the objects that were applied before and are not in the manifests.
+    #[arg(long)]
+    prune: bool,
+    /// A kind to prune, instead of the usual ones.
+    #[arg(long, value_name = "GROUP/VERSION/KIND")]
+    prune_allowlist: Vec<String>,
 }
 
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let discovery = Discovery::load(&connection.client).await?;
-    let mut code = ExitCode::SUCCESS;
-    for document in manifest::read(&options.files, options.recursive).await? {
-        let (resource, namespace) = document.resolve(&discovery, connection)?;
-        let applied = if options.write.dry_run == DryRun::Client {
-            match resource.api(&connection.client, &namespace).get(document.name()?).await {
-                Err(error) if error.is_not_found() => Ok("created"),
-                found => found.map(|_| "configured").map_err(kubectl_error),
-            }
-        } else if options.server_side {
-            server_side(connection, options, &document, resource, &namespace).await
-        } else {
-            client_side(connection, options, &document, resource, &namespace).await
+impl Method {
+    pub fn manager(&self) -> &'static str {
+        if self.server_side { "kubectl" } else { "kubectl-client-side-apply" }
+    }
+
+    pub async fn load(&self, session: &Session) -> Result<Found> {
+        self.files.require()?;
+        ensure!(self.server_side || !self.force_conflicts, "--force-conflicts only works with --server-side");
+        Selection::of(&self.files, &self.selector).load(session, &[], Source::Manifest.into()).await
+    }
+
+    /// Applies the manifest in `target`, which then holds the result. Returns what happened.
+    pub async fn apply(
+        &self,
+        target: &mut Target,
+        live: Option<&Value>,
+        writer: &Writer,
+        overwrite: bool,
+    ) -> Result<&'static str> {
+        if self.server_side {
+            return server_side::apply(target, &writer.params, self.force_conflicts)
+                .await
+                .map(|()| "serverside-applied");
+        }
+        let Some(live) = live else {
+            remove_nulls(&mut target.object);
+            return writer
+                .create(target)
+                .await
+                .map(|()| "created")
+                .map_err(|error| with_origin(error, "creating", &target.origin));
         };
-        match applied {
-            Ok(what) if options.write.output.is_none() || options.write.dry_run != DryRun::None => {
-                options.write.report(resource, &document.object, what)?;
+
+        let desired = std::mem::replace(&mut target.object, live.clone());
+        let mut conflicts = 0;
+        loop {
+            let patch = last_applied::three_way(&desired, &target.object, overwrite)?;
+            if *body(&patch) == json!({}) {
+                return Ok("unchanged");
             }
-            Ok(what) => {
-                let stored = resource.api(&connection.client, &namespace).get(document.object.name()).await;
-                options.write.report(resource, &coracle_json::from_slice(&stored.map_err(kubectl_error)?)?, what)?;
+            match writer.patch(target, &patch).await {
+                Err(error) if ServerError::has_reason(&error, reason::CONFLICT) && conflicts < CONFLICTS_MAX => {
+                    conflicts += 1
+                }
+                result => {
+                    return result
+                        .map(|()| "configured")
+                        .map_err(|error| with_origin(error, "patching", &target.origin));
+                }
             }
-            Err(error) => {
-                eprintln!("{:#}", with_file_name(error, "applying", &document.origin));
-                code = ExitCode::FAILURE;
-            }
+            target.refresh().await?;
         }
     }
-    Ok(code)
 }
 
-async fn server_side(
-    connection: &Connection,
-    options: &Options,
-    document: &Document,
-    resource: &Resource,
-    namespace: &str,
-) -> Result<&'static str> {
-    let write = write_params(options.write.dry_run, &options.validate, &options.field_manager)?;
-    let params = PatchParams { write, force: options.force_conflicts };
-    let api = resource.api(&connection.client, namespace);
-    let patch = Patch::Apply(document.object.clone());
-    let after = api.patch(document.object.name(), "", &patch, &params).await.map_err(apply_error)?;
-    warn(deletion_warning(&coracle_json::from_slice(&after)?));
-    Ok("serverside-applied")
-}
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
+    if let Some(command) = &options.command {
+        return last_applied::run(session, command).await;
+    }
+    let writer =
+        options.write.writer(options.method.manager())?.validating(&options.validate).recording(&options.record);
+    options.validate(writer.dry_run)?;
+    if writer.is_offline {
+        session.discover_or_assume().await;
+    }
 
-fn apply_error(error: Error) -> anyhow::Error {
-    match error {
-        Error::Api(status) if status.is(reason::CONFLICT) => {
-            anyhow::anyhow!("error: {}\n{CONFLICT_ADVICE}", status.message)
+    let mut applied = Vec::new();
+    let apply = async |mut target: Target| {
+        let outcome = options.apply(session, &mut target, &writer).await?;
+        if !target.object.meta_str("deletionTimestamp").is_empty() {
+            eprintln!("Warning: Detected changes to resource {} which is currently being deleted.", target.name());
         }
-        other => kubectl_error(other),
-    }
-}
-
-fn warn(text: Option<String>) {
-    if let Some(text) = text {
-        eprintln!("Warning: {text}");
-    }
-}
-
-fn deletion_warning(object: &Value) -> Option<String> {
-    let text = || format!("Detected changes to resource {} which is currently being deleted.", object.name());
-    (!object.meta_str("deletionTimestamp").is_empty()).then(text)
-}
-
-/// Returns the warning for an object without the last-applied annotation. `resource` is a plural such as `configmaps`.
-fn missing_annotation_warning(live: &Value, resource: &str) -> Option<String> {
-    let text = || {
-        format!(
-            "resource {resource}/{} is missing the {LAST_APPLIED} annotation which is required by kubectl apply. kubectl apply should only be used on resources created declaratively by either kubectl create --save-config or kubectl apply. The missing annotation will be patched automatically.",
-            live.name()
-        )
-    };
-    let applied = live.annotations().is_some_and(|annotations| annotations.contains_key(LAST_APPLIED));
-    (!applied).then(text)
-}
-
-async fn client_side(
-    connection: &Connection,
-    options: &Options,
-    document: &Document,
-    resource: &Resource,
-    namespace: &str,
-) -> Result<&'static str> {
-    let write: WriteParams = write_params(options.write.dry_run, &options.validate, "kubectl-client-side-apply")?;
-    let api = resource.api(&connection.client, namespace);
-    let mut desired = document.object.clone();
-    if resource.namespaced {
-        desired.set_meta("namespace", namespace);
-    }
-    annotate(&mut desired)?;
-    let name = desired.name().to_owned();
-    let live: Value = match api.get(&name).await {
-        Ok(bytes) => coracle_json::from_slice(&bytes)?,
-        Err(error) if error.is_not_found() => {
-            let created = api.create(desired.to_string().into_bytes(), &write).await.map_err(kubectl_error);
-            created.map_err(|error| with_file_name(error, "creating", &document.origin))?;
-            return Ok("created");
+        if !writer.printer.shows_contents() {
+            writer.report(&target.object, outcome)?;
         }
-        Err(error) => return Err(kubectl_error(error)),
+        applied.push(target.object);
+        Ok(())
     };
-    warn(missing_annotation_warning(&live, &resource.gvr.resource));
-    let patch = three_way(&desired, &live)?;
-    if patch_value(&patch).as_object().is_none_or(coracle_json::Map::is_empty) {
-        warn(deletion_warning(&live));
-        return Ok("unchanged");
+    // After a failure nothing is pruned: the object that failed would be.
+    options.method.load(session).await?.require("apply")?.each(apply).await?;
+
+    match applied.as_slice() {
+        _ if !writer.printer.shows_contents() => {}
+        [one] => writer.printer.print(one)?,
+        all => writer.printer.print(&output::list(all.to_vec(), json!({})))?,
     }
-    let before = live.resource_version().to_owned();
-    let params = PatchParams { write, force: false };
-    let after: Value = coracle_json::from_slice(&api.patch(&name, "", &patch, &params).await.map_err(kubectl_error)?)?;
-    warn(deletion_warning(&after));
-    Ok(if after.resource_version() == before && !params.write.dry_run { "unchanged" } else { "configured" })
-}
-
-fn patch_value(patch: &Patch) -> &Value {
-    let (Patch::Json(value) | Patch::Merge(value) | Patch::Strategic(value) | Patch::Apply(value)) = patch;
-    value
-}
-
-/// Stores the object's JSON, excluding the last-applied annotation, in that annotation.
-fn annotate(object: &mut Value) -> Result<()> {
-    let mut stripped = object.clone();
-    let annotations = |object: &mut Value| -> Option<coracle_json::Map<String, Value>> {
-        object.get("metadata")?.get("annotations")?.as_object().cloned()
-    };
-    let mut entries = annotations(&mut stripped).unwrap_or_default();
-    entries.shift_remove(LAST_APPLIED);
-    stripped.set_meta("annotations", entries.clone());
-    let text = format!("{}\n", escape_like_go(&coracle_json::to_string(&sorted(&stripped))?));
-    entries.insert(LAST_APPLIED.to_owned(), text.into());
-    object.set_meta("annotations", entries);
+    for target in options.method.prunable(session, &applied).await? {
+        if !writer.is_offline {
+            let uid = delete::request(&target, &options.deletion.params(writer.dry_run)).await?;
+            if options.wait && writer.dry_run == DryRun::None {
+                delete::wait(&target, &uid, unless_zero(options.deletion.timeout)).await?;
+            }
+        }
+        writer.report(&target.object, "pruned")?;
+    }
     Ok(())
 }
 
-/// Escapes JSON like Go, so that upstream kubectl sees no difference. Source: `encoding/json.HTMLEscape`.
-fn escape_like_go(json: &str) -> String {
-    let mut text = String::with_capacity(json.len());
-    for c in json.chars() {
-        match c {
-            // These characters can only occur inside strings.
-            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => text.push_str(&format!("\\u{:04x}", u32::from(c))),
-            other => text.push(other),
+impl Options {
+    fn validate(&self, dry_run: DryRun) -> Result<()> {
+        let Method { server_side, prune, ref selector, .. } = self.method;
+        ensure!(
+            !server_side || dry_run != DryRun::Client,
+            "--dry-run=client doesn't work with --server-side (did you mean --dry-run=server instead?)"
+        );
+        ensure!(!server_side || !self.force, "--force cannot be used with --server-side");
+        ensure!(dry_run != DryRun::Server || !self.force, "--dry-run=server cannot be used with --force");
+        ensure!(!self.all || selector.is_empty(), "cannot set --all and --selector at the same time");
+        ensure!(!prune || !self.force, "--force cannot be used with --prune");
+        ensure!(
+            !prune || self.all || !selector.is_empty(),
+            "all resources selected for prune without explicitly passing --all. To prune all resources, pass the --all flag. If you did not mean to prune all resources, specify a label selector"
+        );
+        ensure!(
+            !prune || !server_side,
+            "--prune is in alpha and doesn't currently work on objects created by server-side apply"
+        );
+        ensure!(server_side || self.subresource.is_none(), "--subresource can only be specified for --server-side");
+        Ok(())
+    }
+
+    async fn apply(&self, session: &Session, target: &mut Target, writer: &Writer) -> Result<&'static str> {
+        let prefix = target.object.meta_str("generateName");
+        ensure!(prefix.is_empty() || !target.name().is_empty(), "from {prefix}: cannot use generate name with apply");
+        writer.annotate(&mut target.object)?;
+        if self.method.server_side {
+            target.subresource = self.subresource.clone().unwrap_or_default();
+            return self.method.apply(target, None, writer, true).await;
+        }
+
+        last_applied::store(&mut target.object);
+        let live = if session.discovery().await?.is_assumed { None } else { find(&target.api, target.name()).await? };
+        if live.as_ref().is_some_and(|live| last_applied::text(live).is_none()) {
+            eprintln!(
+                "Warning: resource {} is missing the {ANNOTATION} annotation which is required by kubectl apply. kubectl apply should only be used on resources created declaratively by either kubectl create --save-config or kubectl apply. The missing annotation will be patched automatically.",
+                target.plural_name()
+            );
+        }
+
+        let desired = target.object.clone();
+        match self.method.apply(target, live.as_ref(), writer, self.overwrite).await {
+            Err(error)
+                if self.force && live.is_some() && status(&error).is_some_and(|it| matches!(it.code, 409 | 422)) =>
+            {
+                self.recreate(target, desired, writer).await.map(|()| "configured")
+            }
+            result => result,
         }
     }
-    text
+
+    /// If the new object is rejected, the old one is created again.
+    async fn recreate(&self, target: &mut Target, desired: Value, writer: &Writer) -> Result<()> {
+        let uid = delete::request(target, &self.deletion.params(DryRun::None)).await?;
+        delete::wait(target, &uid, unless_zero(self.deletion.timeout)).await?;
+
+        let old = std::mem::replace(&mut target.object, desired);
+        let Err(error) = target.create(&writer.params).await else { return Ok(()) };
+        target.object = old;
+        target
+            .create(&writer.params)
+            .await
+            .ok()
+            .with_context(|| format!("{error}, and the original object could not be restored"))?;
+        Err(error)
+    }
 }
 
-/// Computes a strategic merge patch for built-in kinds, or a merge patch for custom resources.
-fn three_way(desired: &Value, live: &Value) -> Result<Patch> {
-    let last = live.annotations().and_then(|annotations| annotations.get(LAST_APPLIED)).and_then(Value::as_str);
-    let last: Value = match last {
-        Some(text) => coracle_json::from_str(text).context("read the last applied configuration")?,
-        None => Value::Null,
-    };
-    let schemas = builtin();
-    match desired.gvk().and_then(|gvk| schemas.kind(&gvk)) {
-        Some(ty) => {
-            let mode = coracle_api_merge::ThreeWay::Overwrite;
-            let patch = coracle_api_merge::create_three_way_merge_patch(schemas, ty, &last, desired, live, mode)
-                .map_err(|error| anyhow::anyhow!("create the patch: {error}"))?;
-            Ok(Patch::Strategic(patch))
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, value| !value.is_null());
+            fields.values_mut().for_each(remove_nulls);
         }
-        None => Ok(Patch::Merge(coracle_api_merge::create_three_way_json_merge_patch(&last, desired, live))),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use coracle_api_meta::Status;
-    use coracle_json::json;
-
-    use super::*;
-
-    #[test]
-    fn warns_about_missing_annotation_and_pending_deletion() {
-        let live = json!({"metadata": {"name": "a"}});
-        let text = missing_annotation_warning(&live, "configmaps").expect("a warning");
-        assert!(text.starts_with("resource configmaps/a is missing the kubectl.kubernetes.io/last-applied-"), "{text}");
-        assert_eq!(deletion_warning(&live), None);
-        let terminating = json!({"metadata": {"name": "a", "deletionTimestamp": "2026-01-01T00:00:00Z",
-            "annotations": {LAST_APPLIED: "{}"}}});
-        assert_eq!(missing_annotation_warning(&terminating, "configmaps"), None);
-        let text = deletion_warning(&terminating).expect("a warning");
-        assert_eq!(text, "Detected changes to resource a which is currently being deleted.");
-    }
-
-    #[test]
-    fn conflict_errors_include_advice() {
-        let status = Status { reason: reason::CONFLICT.into(), message: "Apply failed".into(), ..Status::default() };
-        let text = apply_error(Error::Api(Box::new(status))).to_string();
-        assert!(text.starts_with("error: Apply failed\nPlease review the fields above--"), "{text}");
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
     }
 }

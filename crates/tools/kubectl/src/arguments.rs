@@ -29,9 +29,9 @@ pub fn select<'a>(discovery: &'a Discovery, args: &[String], by_selector: bool) 
     if names.iter().any(String::is_empty) {
         bail!("error: resource name may not be empty");
     }
-    if let Some(arg) = names.iter().find(|name| name.contains('/')) {
+    if names.iter().any(|name| name.contains('/')) {
         bail!(
-            "error: there is no need to specify a resource type as a separate argument when passing arguments in resource/name form: {arg:?}"
+            "error: there is no need to specify a resource type as a separate argument when passing arguments in resource/name form (e.g. 'kubectl get resource/<resource_name>' instead of 'kubectl get resource resource/<resource_name>'"
         );
     }
     if by_selector && !names.is_empty() {
@@ -39,10 +39,9 @@ pub fn select<'a>(discovery: &'a Discovery, args: &[String], by_selector: bool) 
     }
     let mut found = Vec::new();
     for arg in first.split(',').filter(|arg| !arg.is_empty()) {
-        if arg == "all" {
-            found.extend(discovery.category("all"));
-        } else {
-            found.push(discovery.find(arg)?);
+        let category = discovery.category(arg);
+        for resource in if category.is_empty() { vec![discovery.find(arg)?] } else { category } {
+            found.extend((!found.contains(&resource)).then_some(resource));
         }
     }
     Ok(found.into_iter().map(|resource| Selected { resource, names: names.to_vec() }).collect())
@@ -53,6 +52,6 @@ fn pair<'a>(discovery: &'a Discovery, arg: &str) -> Result<Selected<'a>> {
         Some((kind, name)) if !kind.is_empty() && !name.is_empty() => {
             Ok(Selected { resource: discovery.find(kind)?, names: vec![name.to_owned()] })
         }
-        _ => bail!("error: arguments in resource/name form must have a single resource and name, not {arg:?}"),
+        _ => bail!("error: arguments in resource/name form must have a single resource and name"),
     }
 }

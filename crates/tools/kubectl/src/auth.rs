@@ -1,23 +1,22 @@
-//! `auth can-i`. Source: `kubectl/pkg/cmd/auth/cani.go`.
-
-use std::process::ExitCode;
+//! `auth can-i` and `auth whoami`. Source: `kubectl/pkg/cmd/auth`.
 
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
-use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_api_meta::{Gvr, ObjectExt as _, Value};
+use coracle_format::go_text;
 use coracle_json::json;
-use http::{Request, header};
 
-use super::connection::Connection;
-use super::discovery::Discovery;
-use super::output::{escape_control, padded};
-use super::write::items;
-use crate::kubectl_error;
+use crate::errors::Exit;
+use crate::fields::{items, set_some};
+use crate::output::{PrintFlags, escape_control, padded};
+use crate::session::Session;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Prints whether an action is allowed, and fails if it is not.
     CanI(Options),
+    /// Prints who the server takes you for.
+    Whoami(PrintFlags),
 }
 
 #[derive(Debug, Args)]
@@ -39,81 +38,95 @@ pub struct Options {
     /// Prints everything that is allowed in the namespace instead.
     #[arg(long, conflicts_with_all = ["verb", "subresource", "all_namespaces", "quiet"])]
     list: bool,
-    /// Asks as this user, such as `system:serviceaccount:NAMESPACE:NAME`.
-    #[arg(long = "as", value_name = "USER")]
-    user: Option<String>,
-    /// A group of that user.
-    #[arg(long = "as-group", value_name = "GROUP", requires = "user")]
-    groups: Vec<String>,
+    /// Omits the headers of --list.
+    #[arg(long)]
+    no_headers: bool,
 }
 
-pub async fn run(connection: &Connection, Command::CanI(options): &Command) -> Result<ExitCode> {
+pub async fn run(session: &Session, command: &Command) -> Result<()> {
+    match command {
+        Command::CanI(options) => can_i(session, options).await,
+        Command::Whoami(print) => whoami(session, print).await,
+    }
+}
+
+async fn can_i(session: &Session, options: &Options) -> Result<()> {
     let (Some(verb), Some(resource)) = (&options.verb, &options.resource) else {
-        return list(connection, options).await;
+        return list(session, options).await;
     };
     let spec = if resource.starts_with('/') {
-        ensure!(options.subresource.is_empty(), "error: --subresource can not be used with NonResourceURL");
+        ensure!(options.subresource.is_empty(), "--subresource can not be used with NonResourceURL");
         json!({"nonResourceAttributes": {"verb": verb, "path": resource}})
     } else {
         let (kind, name) = resource.split_once('/').unwrap_or((resource, ""));
-        let discovery = Discovery::load(&connection.client).await?;
+        let discovery = session.discovery().await?;
         let (plural, group) = match discovery.find(kind) {
-            Ok(found) => (found.gvr.resource.as_str(), found.gvr.group.as_str()),
+            Ok(found) => {
+                let Gvr { resource, group, .. } = &found.gvr;
+                if !found.namespaced && !options.all_namespaces {
+                    let in_group = if group.is_empty() { String::new() } else { format!(" in group '{group}'") };
+                    eprintln!("Warning: resource '{resource}' is not namespace scoped{in_group}\n");
+                }
+                (resource.as_str(), group.as_str())
+            }
             Err(_) => {
                 if !options.quiet && !["*", "users", "groups"].contains(&kind) {
-                    eprintln!("Warning: the server doesn't have a resource type '{kind}'");
+                    eprintln!("Warning: the server doesn't have a resource type '{kind}'\n");
                 }
                 kind.split_once('.').unwrap_or((kind, ""))
             }
         };
-        let namespace = if options.all_namespaces { "" } else { connection.namespace.as_str() };
+        let namespace = if options.all_namespaces { "" } else { session.namespace.as_str() };
         json!({"resourceAttributes": {"namespace": namespace, "verb": verb, "group": group, "resource": plural,
             "subresource": &options.subresource, "name": name}})
     };
-    let status = review(connection, options, "SelfSubjectAccessReview", spec).await?;
+    let status = &review(session, "authorization", "SelfSubjectAccessReview", spec).await?["status"];
     let is_allowed = status["allowed"] == true;
     if !options.quiet {
         let said = ["no", status.str_at(&["reason"]), status.str_at(&["evaluationError"])];
         let said: Vec<&str> = said.into_iter().filter(|part| !part.is_empty()).collect();
         println!("{}", if is_allowed { "yes".to_owned() } else { escape_control(&said.join(" - ")) });
     }
-    Ok(if is_allowed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    if is_allowed { Ok(()) } else { Err(Exit(1).into()) }
 }
 
-async fn list(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let spec = json!({"namespace": &connection.namespace});
-    let status = review(connection, options, "SelfSubjectRulesReview", spec).await?;
+async fn list(session: &Session, options: &Options) -> Result<()> {
+    let spec = json!({"namespace": &session.namespace});
+    let status = &review(session, "authorization", "SelfSubjectRulesReview", spec).await?["status"];
     if status["incomplete"] == true {
         eprintln!("Warning: the list may be incomplete: {}", escape_control(status.str_at(&["evaluationError"])));
     }
-    let words = |list: &Value| items(list).iter().filter_map(Value::as_str).map(escape_control).collect::<Vec<_>>();
-    let mut rows = vec![["Resources", "Non-Resource URLs", "Resource Names", "Verbs"].map(str::to_owned).to_vec()];
-    for rule in items(&status["resourceRules"]).iter().chain(items(&status["nonResourceRules"])) {
-        let cells = ["nonResourceURLs", "resourceNames", "verbs"].map(|it| format!("[{}]", words(&rule[it]).join(" ")));
-        let mut resources = Vec::from_iter(rule.get("nonResourceURLs").map(|_| String::new()));
-        for group in words(&rule["apiGroups"]) {
-            for resource in words(&rule["resources"]) {
-                let (name, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
-                resources.push(format!("{name}{}{group}{subresource}", if group.is_empty() { "" } else { "." }));
-            }
-        }
-        rows.extend(resources.into_iter().map(|resource| std::iter::once(resource).chain(cells.clone()).collect()));
-    }
-    print!("{}", padded(&rows));
-    Ok(ExitCode::SUCCESS)
+
+    let heading = (!options.no_headers).then(|| "Resources\tNon-Resource URLs\tResource Names\tVerbs".to_owned());
+    let rules = [items(&status["resourceRules"]), items(&status["nonResourceRules"])].concat();
+    let lines = heading.into_iter().chain(crate::describe::rule_lines(&rules));
+    print!("{}", padded(&lines.map(|line| line.split('\t').map(escape_control).collect()).collect::<Vec<_>>()));
+    Ok(())
 }
 
-/// Submits a review and returns its status.
-async fn review(connection: &Connection, options: &Options, kind: &str, spec: Value) -> Result<Value> {
-    let path = format!("/apis/authorization.k8s.io/v1/{}s", kind.to_lowercase());
-    let mut request = Request::post(path).header(header::CONTENT_TYPE, "application/json");
-    if let Some(user) = &options.user {
-        request = request.header("Impersonate-User", user);
+async fn whoami(session: &Session, print: &PrintFlags) -> Result<()> {
+    let printer = print.printer()?;
+    let response = review(session, "authentication", "SelfSubjectReview", Value::Null).await?;
+    if !printer.is_default() {
+        return printer.print(&response);
     }
-    for group in &options.groups {
-        request = request.header("Impersonate-Group", group);
-    }
-    let body = json!({"apiVersion": "authorization.k8s.io/v1", "kind": kind, "spec": spec}).to_string();
-    let response = connection.client.request(request.body(body.into())?).await.map_err(kubectl_error)?;
-    Ok(coracle_json::from_slice::<Value>(&response)?["status"].clone())
+
+    let user = &response["status"]["userInfo"];
+    let known = ["Username", "UID", "Groups"]
+        .into_iter()
+        .filter_map(|title| Some((title.to_owned(), user.get(title.to_lowercase())?)));
+    let extra = user["extra"].as_object().into_iter().flatten().map(|(key, values)| (format!("Extra: {key}"), values));
+    let mut rows = vec![vec!["ATTRIBUTE".to_owned(), "VALUE".to_owned()]];
+    rows.extend(known.chain(extra).map(|(title, value)| vec![title, escape_control(&go_text(value))]));
+    print!("{}", padded(&rows));
+    Ok(())
+}
+
+async fn review(session: &Session, group: &str, kind: &str, spec: Value) -> Result<Value> {
+    let mut review = json!({"apiVersion": format!("{group}.k8s.io/v1"), "kind": kind});
+    set_some(&mut review, "spec", spec);
+    let path = format!("/apis/{}/{}s", review.api_version(), kind.to_lowercase());
+    let response =
+        session.client.call(http::Method::POST, &path, "application/json", review.to_string().into()).await?;
+    Ok(coracle_json::from_slice(&response)?)
 }

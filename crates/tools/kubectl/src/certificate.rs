@@ -1,17 +1,15 @@
 //! `certificate approve` and `deny`. Source: `kubectl/pkg/cmd/certificates`.
 
-use std::process::ExitCode;
-
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use coracle_api_meta::ObjectExt as _;
 use coracle_client::WriteParams;
 use coracle_json::json;
 
-use super::connection::Connection;
-use super::discovery::Discovery;
-use super::write::{TargetFlags, items};
-use crate::kubectl_error;
+use crate::fields::items;
+use crate::output::PrintFlags;
+use crate::selection::{Selection, Source, with_type};
+use crate::session::Session;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -24,32 +22,38 @@ pub enum Command {
 #[derive(Debug, Args)]
 pub struct Requests {
     /// Names of CertificateSigningRequests.
-    #[arg(required = true, value_name = "NAME")]
+    #[arg(value_name = "NAME")]
     names: Vec<String>,
+    #[command(flatten)]
+    selection: Selection,
+    #[command(flatten)]
+    print: PrintFlags,
 }
 
-pub async fn run(connection: &Connection, command: &Command) -> Result<ExitCode> {
-    let (Requests { names }, condition, opposite, reason, verb) = match command {
+pub async fn run(session: &Session, command: &Command) -> Result<()> {
+    let (Requests { names, selection, print }, condition, opposite, reason, verb) = match command {
         Command::Approve(requests) => (requests, "Approved", "Denied", "KubectlApprove", "approve"),
         Command::Deny(requests) => (requests, "Denied", "Approved", "KubectlDeny", "deny"),
     };
-    let (discovery, outcome) = (Discovery::load(&connection.client).await?, condition.to_lowercase());
-    let qualified = |name: &String| if name.contains('/') { name.clone() } else { format!("csr/{name}") };
-    let names: Vec<String> = names.iter().map(qualified).collect();
-    for mut target in TargetFlags::default().load(connection, &discovery, &names).await? {
+    let outcome = condition.to_lowercase();
+    let printer = print.printer()?;
+    for mut target in
+        selection.load(session, &with_type("csr", names, selection), Source::Server.into()).await?.all()?
+    {
+        let original = target.object.clone();
         let (name, shown) = (target.object.name().to_owned(), target.qualified_name());
-        ensure!(target.resource.kind == "CertificateSigningRequest", "error: {shown} is not a certificate request");
+        ensure!(target.resource.kind == "CertificateSigningRequest", "{shown} is not a certificate request");
         let mut conditions = items(&target.object["status"]["conditions"]).to_vec();
         let has = |kind: &str| conditions.iter().any(|it| it["type"] == kind);
-        ensure!(!has(opposite), "error: certificate signing request {name:?} is already {opposite}");
+        ensure!(!has(opposite), "certificate signing request {name:?} is already {opposite}");
         if !has(condition) {
             let message = format!("This CSR was {outcome} by kubectl certificate {verb}.");
             conditions.push(json!({"type": condition, "status": "True", "reason": reason, "message": message}));
             target.object["status"]["conditions"] = conditions.into();
-            let (body, params) = (target.object.to_string().into_bytes(), WriteParams::default());
-            target.api.update(&name, "approval", body, &params).await.map_err(kubectl_error)?;
+            target.subresource = "approval".to_owned();
+            target.update(&WriteParams::default()).await?;
         }
-        println!("{shown} {outcome}");
+        printer.report(&original, &outcome)?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

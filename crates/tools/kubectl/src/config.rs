@@ -1,18 +1,20 @@
 //! `config`: reads and edits kubeconfig files.
 
-use std::path::PathBuf;
-use std::process::ExitCode;
+mod property;
+mod user;
 
-use anyhow::{Context as _, Result, bail};
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, bail, ensure};
 use base64::Engine as _;
-use clap::{ArgAction, Args, Subcommand};
+use clap::{Args, Subcommand};
 use coracle_api_meta::Value;
 use coracle_client::{Kubeconfig, Named};
 use coracle_json::json;
 use coracle_order::Order as _;
 
 use super::connection::Flags;
-use super::output::{self, Format, padded};
+use super::output::{Format, PrintFlags, padded};
 
 /// The fields of a file's path and of its embedded contents.
 const FILE_FIELDS: [(&str, &str); 3] = [
@@ -29,6 +31,11 @@ pub enum Command {
     CurrentContext,
     /// Lists the contexts.
     GetContexts {
+        /// Only these.
+        names: Vec<String>,
+        /// Omits the headers.
+        #[arg(long)]
+        no_headers: bool,
         /// Prints only the names.
         #[arg(long, short, value_name = "FORMAT", value_parser = ["name"])]
         output: Option<String>,
@@ -68,6 +75,9 @@ pub enum Command {
         /// Name to verify the server's certificate against.
         #[arg(long, value_name = "NAME")]
         tls_server_name: Option<String>,
+        /// HTTP proxy for the requests.
+        #[arg(long, value_name = "URL")]
+        proxy_url: Option<String>,
         /// Does not verify the server's certificate.
         #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         insecure_skip_tls_verify: Option<bool>,
@@ -76,15 +86,31 @@ pub enum Command {
     SetCredentials {
         #[command(flatten)]
         entry: Embeddable,
-        /// Client certificate.
-        #[arg(long, value_name = "FILE")]
-        client_certificate: Option<PathBuf>,
-        /// Key of the client certificate.
-        #[arg(long, value_name = "FILE")]
-        client_key: Option<PathBuf>,
-        /// Bearer token.
+        #[command(flatten)]
+        credentials: Box<user::Credentials>,
+    },
+    /// Sets one field, such as `clusters.NAME.server`.
+    Set {
+        /// Path of the field.
+        property: String,
+        /// Its value, in base64 if the field's name ends with `-data`.
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        value: String,
+        /// Encodes the value of such a field.
         #[arg(long)]
-        token: Option<String>,
+        set_raw_bytes: bool,
+    },
+    /// Removes a field or an entry, such as `users.NAME`.
+    Unset {
+        /// Its path.
+        property: String,
+    },
+    /// Renames a context.
+    RenameContext {
+        /// Its name.
+        old: String,
+        /// Its new name.
+        new: String,
     },
     /// Deletes a context.
     DeleteContext(Name),
@@ -105,7 +131,7 @@ pub struct Embeddable {
     /// Name of the entry.
     name: String,
     /// Stores the contents of certificate files instead of their paths.
-    #[arg(long, value_name = "BOOL", action = ArgAction::Set, default_value_t = false, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(long)]
     embed_certs: bool,
 }
 
@@ -120,30 +146,27 @@ pub struct View {
     /// Like --raw, with the contents of the files that it names.
     #[arg(long)]
     flatten: bool,
-    /// `yaml`, `json` or `jsonpath=TEMPLATE`.
-    #[arg(long, short, value_name = "FORMAT", default_value = "yaml")]
-    output: String,
+    #[command(flatten)]
+    print: PrintFlags,
 }
 
-pub fn run(flags: &Flags, command: &Command) -> Result<ExitCode> {
+pub fn run(flags: &Flags, command: &Command) -> Result<()> {
     let paths = flags.kubeconfig_paths();
     let merged =
         if paths.iter().any(|path| path.exists()) { Kubeconfig::load_all(&paths)? } else { Kubeconfig::default() };
-    let current = || {
-        Some(merged.current_context.clone())
-            .filter(|name| !name.is_empty())
-            .context("error: current-context is not set")
-    };
+    let current =
+        || Some(merged.current_context.clone()).filter(|name| !name.is_empty()).context("current-context is not set");
     match command {
         Command::View(view) => print!("{}", view.render(merged, flags.context.as_deref())?),
         Command::CurrentContext => println!("{}", current()?),
-        Command::GetContexts { output: None } => print!("{}", contexts_table(&merged)),
-        Command::GetContexts { output: Some(_) } => print!("{}", names(&merged.contexts)),
+        Command::GetContexts { names, no_headers, output } => {
+            list_contexts(merged, names, *no_headers, output.is_some())?
+        }
         Command::GetClusters => print!("NAME\n{}", names(&merged.clusters)),
         Command::GetUsers => print!("NAME\n{}", names(&merged.users)),
         Command::UseContext(Name { name }) => {
             if !merged.contexts.iter().any(|context| context.name == *name) {
-                bail!("error: no context exists with the name: {name:?}");
+                bail!("no context exists with the name: {name:?}");
             }
             edit(&paths, |_| true, |config| name.clone_into(&mut config.current_context))?;
             println!("Switched to context {name:?}.");
@@ -160,25 +183,43 @@ pub fn run(flags: &Flags, command: &Command) -> Result<ExitCode> {
             let existed = merged.contexts.iter().any(|context| context.name == name);
             println!("Context {name:?} {}.", if existed { "modified" } else { "created" });
         }
-        Command::SetCluster { entry, server, certificate_authority, tls_server_name, insecure_skip_tls_verify } => {
-            let fields = json!({"server": server, "certificate-authority": certificate_authority,
+        Command::SetCluster {
+            entry,
+            server,
+            certificate_authority,
+            tls_server_name,
+            proxy_url,
+            insecure_skip_tls_verify,
+        } => {
+            let fields = json!({"server": server, "proxy-url": proxy_url, "certificate-authority": certificate_authority,
                 "tls-server-name": tls_server_name, "insecure-skip-tls-verify": insecure_skip_tls_verify});
             set(&paths, "cluster", &entry.name, fields, entry.embed_certs)?;
             println!("Cluster {:?} set.", entry.name);
         }
-        Command::SetCredentials { entry, client_certificate, client_key, token } => {
-            let fields = json!({"client-certificate": client_certificate, "client-key": client_key, "token": token});
+        Command::SetCredentials { entry, credentials } => {
+            let old = merged.users.iter().find(|user| user.name == entry.name).and_then(|user| user.body.get("user"));
+            let fields = credentials.fields(old.unwrap_or(&Value::Null))?;
             set(&paths, "user", &entry.name, fields, entry.embed_certs)?;
             println!("User {:?} set.", entry.name);
         }
+        Command::Set { property, value, set_raw_bytes } => {
+            property::change(&paths, merged, property, value, *set_raw_bytes)?;
+            println!("Property {property:?} set.");
+        }
+        Command::Unset { property } => {
+            property::change(&paths, merged, property, "", false)?;
+            println!("Property {property:?} unset.");
+        }
+        Command::RenameContext { old, new } => rename_context(&paths, &merged, old, new)?,
         Command::DeleteContext(Name { name }) => delete(&paths, merged, "context", name)?,
         Command::DeleteCluster(Name { name }) => delete(&paths, merged, "cluster", name)?,
         Command::DeleteUser(Name { name }) => delete(&paths, merged, "user", name)?,
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-fn entries<'a>(config: &'a mut Kubeconfig, kind: &str) -> &'a mut Vec<Named> {
+/// Returns the entries of a kind: `cluster`, `context` or `user`.
+pub fn entries<'a>(config: &'a mut Kubeconfig, kind: &str) -> &'a mut Vec<Named> {
     match kind {
         "cluster" => &mut config.clusters,
         "context" => &mut config.contexts,
@@ -196,7 +237,33 @@ fn context_field(context: &Named, field: &str) -> String {
     context.body.get("context").and_then(|body| body[field].as_str()).unwrap_or_default().to_owned()
 }
 
-fn contexts_table(config: &Kubeconfig) -> String {
+fn rename_context(paths: &[PathBuf], merged: &Kubeconfig, old: &str, new: &str) -> Result<()> {
+    let has = |config: &Kubeconfig, name: &str| config.contexts.iter().any(|context| context.name == name);
+    let file = paths.first().map(|path| path.display().to_string()).unwrap_or_default();
+    ensure!(has(merged, old), "cannot rename the context {old:?}, it's not in {file}");
+    ensure!(!has(merged, new), "cannot rename the context {old:?}, the context {new:?} already exists in {file}");
+
+    let rename = |config: &mut Kubeconfig| {
+        config.contexts.iter_mut().filter(|it| it.name == old).for_each(|it| new.clone_into(&mut it.name))
+    };
+    edit(paths, |config| has(config, old), rename)?;
+    if merged.current_context == old {
+        edit(paths, |config| config.current_context == old, |config| new.clone_into(&mut config.current_context))?;
+    }
+    println!("Context {old:?} renamed to {new:?}.");
+    Ok(())
+}
+
+fn list_contexts(mut config: Kubeconfig, wanted: &[String], no_headers: bool, only_names: bool) -> Result<()> {
+    config.contexts.retain(|context| wanted.is_empty() || wanted.contains(&context.name));
+    print!("{}", if only_names { names(&config.contexts) } else { contexts_table(&config, no_headers) });
+    match wanted.iter().find(|name| config.contexts.iter().all(|context| context.name != **name)) {
+        Some(name) => bail!("context {name} not found"),
+        None => Ok(()),
+    }
+}
+
+fn contexts_table(config: &Kubeconfig, no_headers: bool) -> String {
     let row = |context: &Named| {
         let marker = if context.name == config.current_context { "*" } else { "" };
         let fields = ["cluster", "user", "namespace"].map(|field| context_field(context, field));
@@ -205,7 +272,7 @@ fn contexts_table(config: &Kubeconfig) -> String {
     let mut rows: Vec<_> = config.contexts.iter().map(row).collect();
     rows.order_by(|a, b| a[1].cmp(&b[1]));
     rows.insert(0, ["CURRENT", "NAME", "CLUSTER", "AUTHINFO", "NAMESPACE"].map(String::from).into());
-    padded(&rows)
+    padded(&rows[usize::from(no_headers)..])
 }
 
 /// Changes the first file that `owns` accepts, or else the first that exists, and returns its path.
@@ -218,7 +285,7 @@ fn edit(
     let mut files = existing.map(|path| Ok((path.clone(), Kubeconfig::load(path)?))).collect::<Result<Vec<_>>>()?;
     let index = files.iter_mut().position(|(_, config)| owns(config)).unwrap_or_default();
     let new = || paths.last().map(|path| (path.clone(), Kubeconfig::default()));
-    let (path, mut config) = files.into_iter().nth(index).or_else(new).context("error: there is no kubeconfig path")?;
+    let (path, mut config) = files.into_iter().nth(index).or_else(new).context("there is no kubeconfig path")?;
     (config.api_version, config.kind) = ("v1".to_owned(), "Config".to_owned());
     change(&mut config);
     // A symbolic link stays one.
@@ -227,7 +294,7 @@ fn edit(
     Ok(path)
 }
 
-/// Sets the fields that are not null. An empty value, or `false`, removes a field.
+/// Like [`set_fields`], but a file replaces its embedded form, or the reverse.
 fn set(paths: &[PathBuf], kind: &str, name: &str, mut fields: Value, embed: bool) -> Result<()> {
     for (path_field, data_field) in FILE_FIELDS {
         let Some(path) = fields[path_field].as_str().map(std::path::absolute).transpose()? else { continue };
@@ -237,6 +304,11 @@ fn set(paths: &[PathBuf], kind: &str, name: &str, mut fields: Value, embed: bool
     if fields["insecure-skip-tls-verify"] == true {
         (fields[FILE_FIELDS[0].0], fields[FILE_FIELDS[0].1]) = (json!(""), json!(""));
     }
+    set_fields(paths, kind, name, &fields)
+}
+
+/// Sets the fields that are not null. An empty value, or `false`, removes a field.
+fn set_fields(paths: &[PathBuf], kind: &str, name: &str, fields: &Value) -> Result<()> {
     let change = |config: &mut Kubeconfig| {
         let list = entries(config, kind);
         let index = list.iter().position(|entry| entry.name == name).unwrap_or_else(|| {
@@ -257,18 +329,23 @@ fn set(paths: &[PathBuf], kind: &str, name: &str, mut fields: Value, embed: bool
 }
 
 fn embedded(path: &std::path::Path) -> Result<String> {
-    Ok(base64::engine::general_purpose::STANDARD.encode(super::generate::read_pem(path)?))
+    Ok(base64::engine::general_purpose::STANDARD.encode(crate::create::read_pem(path)?))
 }
 
 fn delete(paths: &[PathBuf], mut merged: Kubeconfig, kind: &str, name: &str) -> Result<()> {
     let has = |config: &mut Kubeconfig| entries(config, kind).iter().any(|entry| entry.name == name);
     if !has(&mut merged) {
         bail!(
-            "error: cannot delete {kind} {name}, not in {}",
+            "cannot delete {kind} {name}, not in {}",
             paths.first().map(|path| path.display().to_string()).unwrap_or_default()
         );
     }
     let path = edit(paths, has, |config| entries(config, kind).retain(|entry| entry.name != name))?;
+    if kind == "context" && merged.current_context == name {
+        eprintln!(
+            "warning: this removed your active context, use \"kubectl config use-context\" to select a different one"
+        );
+    }
     println!("deleted {kind} {name} from {}", path.display());
     Ok(())
 }
@@ -279,8 +356,7 @@ impl View {
         if self.minify {
             let name = context.map_or(config.current_context.clone(), str::to_owned);
             config.contexts.retain(|context| context.name == name);
-            let context =
-                config.contexts.first().cloned().with_context(|| format!("error: cannot locate context {name}"))?;
+            let context = config.contexts.first().cloned().with_context(|| format!("cannot locate context {name}"))?;
             config.clusters.retain(|cluster| cluster.name == context_field(&context, "cluster"));
             config.users.retain(|user| user.name == context_field(&context, "user"));
             config.current_context = name;
@@ -306,6 +382,11 @@ impl View {
         }
         let mut value = json!(&config);
         value["current-context"] = config.current_context.into();
-        output::print(&Format::parse(Some(&self.output))?, &value, |_| String::new())
+        for list in ["clusters", "contexts", "users"] {
+            if value[list] == json!([]) {
+                value[list] = Value::Null;
+            }
+        }
+        self.print.printer_or(Format::Yaml)?.render(&value)
     }
 }

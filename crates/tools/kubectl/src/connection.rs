@@ -1,11 +1,22 @@
 //! Selection of the cluster, namespace and credentials.
 
-use std::path::{Path, PathBuf};
+mod credentials;
+mod overrides;
+mod transport;
 
-use anyhow::{Context as _, Result};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::Result;
 use clap::Args;
 use coracle_bootstrap::DataDir;
 use coracle_client::{Client, ClientConfig, Kubeconfig};
+
+pub use self::overrides::Overrides;
+pub use self::transport::Unconfigured;
+
+/// Up to the slash, it is the field manager of requests that name none.
+pub const USER_AGENT: &str = concat!("kubectl/coracle-", env!("CARGO_PKG_VERSION"));
 
 /// The flags that select a cluster and a namespace.
 #[derive(Debug, Clone, Args)]
@@ -20,7 +31,7 @@ pub struct Flags {
     #[arg(long, global = true, value_name = "DIR", conflicts_with = "kubeconfig")]
     pub data_dir: Option<PathBuf>,
     /// Namespace [default: the context's, or `default`].
-    #[arg(long, short, global = true, value_name = "NAME")]
+    #[arg(long, short, global = true, value_name = "NAME", value_parser = namespace)]
     pub namespace: Option<String>,
 }
 
@@ -50,14 +61,29 @@ impl Flags {
 impl Connection {
     /// Loads the kubeconfig and prepares a client. It sends no request.
     pub fn open(flags: &Flags) -> Result<Self> {
-        let kubeconfig = Kubeconfig::load_all(&flags.kubeconfig_paths())?;
-        let config = kubeconfig.client_config(flags.context.as_deref(), Path::new("/"))?;
-        let namespace = flags.namespace.clone().or_else(|| config.namespace.clone());
-        Ok(Self {
-            client: Client::connect(config.clone(), "coracle-kubectl").context("connect")?,
-            config,
-            namespace: namespace.unwrap_or_else(|| "default".to_owned()),
-            explicit_namespace: flags.namespace.is_some(),
-        })
+        Self::open_with(flags, &Overrides::default())
     }
+
+    pub(crate) fn open_with(flags: &Flags, overrides: &Overrides) -> Result<Self> {
+        let settings = overrides.settings(flags)?;
+        let config = settings.config.clone();
+        Ok(Self::new(flags, Client::new(Arc::new(transport::Configured::new(settings)?), USER_AGENT), config))
+    }
+
+    pub(crate) fn new(flags: &Flags, client: Client, config: ClientConfig) -> Self {
+        // An empty shell variable must not select all namespaces.
+        let explicit = flags.namespace.as_deref().filter(|namespace| !namespace.is_empty());
+        let namespace = explicit.or(config.namespace.as_deref()).unwrap_or("default").to_owned();
+        Self { client, config, namespace, explicit_namespace: explicit.is_some() }
+    }
+}
+
+/// Rejects what would change the meaning of a request's path.
+fn namespace(text: &str) -> Result<String> {
+    anyhow::ensure!(is_path_segment(text), "this cannot be the name of a namespace");
+    Ok(text.to_owned())
+}
+
+pub fn is_path_segment(text: &str) -> bool {
+    !text.contains(['/', '%', '?', '#']) && !matches!(text, "." | "..")
 }

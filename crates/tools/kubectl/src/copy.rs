@@ -5,18 +5,17 @@ use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
-use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_api_meta::Value;
 use coracle_streams::RemoteClient;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use super::connection::Connection;
-use super::exec::start_command;
 use super::output::escape_control;
 use super::pod;
+use super::session::Session;
+use super::stream::{outcome, start_command};
 
 const ERROR_BYTES_MAX: u64 = 4096;
 
@@ -35,29 +34,32 @@ pub struct Options {
 }
 
 struct Container {
-    connection: Connection,
+    client: coracle_client::Client,
     pod: Value,
     name: String,
 }
 
-pub async fn run(mut connection: Connection, options: &Options) -> Result<ExitCode> {
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
     let ((pod, remote), local, is_upload) = match (in_pod(&options.source), in_pod(&options.destination)) {
         (None, Some(remote)) => (remote, &options.source, true),
         (Some(remote), None) => (remote, &options.destination, false),
-        (Some(_), Some(_)) => bail!("error: one of src or dest must be a local file specification"),
-        (None, None) => bail!("error: one of src or dest must be a remote file specification"),
+        (Some(_), Some(_)) => bail!("one of src or dest must be a local file specification"),
+        (None, None) => bail!("one of src or dest must be a remote file specification"),
     };
-    ensure!(!local.is_empty() && !remote.is_empty(), "error: filepath can not be empty");
-    let (namespace, pod) = pod.split_once('/').unwrap_or((&connection.namespace, pod));
-    let pod = pod.to_owned();
-    connection.namespace = namespace.to_owned();
-    let pod = pod::pick(&connection, &pod, "copy with").await?.pod;
-    let container = Container { name: pod::container(options.container.as_deref(), &pod)?, connection, pod };
+    ensure!(!local.is_empty() && !remote.is_empty(), "filepath can not be empty");
+    let (namespace, pod) = pod.split_once('/').unwrap_or((&session.namespace, pod));
+    let pod = crate::listing::get(&session.core("pods", namespace), pod).await?;
+    pod::require_active(&pod, "exec into")?;
+    let container = Container {
+        name: pod::container(options.container.as_deref(), &pod, false)?,
+        client: session.client.clone(),
+        pod,
+    };
     match is_upload {
         true => container.upload(local.into(), remote, options.no_preserve).await?,
         false => container.download(remote, local.into()).await?,
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Splits `POD:PATH`. A local path with a colon can be written with a leading `./`.
@@ -76,16 +78,16 @@ fn split(path: &str) -> (&str, &str) {
 
 impl Container {
     async fn start(&self, command: &[&str], stdin: bool) -> Result<RemoteClient> {
-        start_command(&self.connection.client, &self.pod, &self.name, command, stdin).await
+        start_command(&self.client, &self.pod, &self.name, command, stdin).await
     }
 
     async fn upload(&self, local: PathBuf, remote: &str, no_preserve: bool) -> Result<()> {
-        ensure!(local.exists(), "error: {} doesn't exist in local filesystem", local.display());
+        ensure!(local.exists(), "{} doesn't exist in local filesystem", local.display());
         let test = self.start(&["test", "-d", remote], false).await?;
-        let (directory, name) = match finish(test.stderr, test.status).await {
-            Ok(()) => (remote, local.file_name().map_or(Path::new("."), Path::new).to_owned()),
-            Err(_) if remote.ends_with('/') => bail!("error: the container has no directory {remote}"),
-            Err(_) => (split(remote).0, PathBuf::from(split(remote).1)),
+        let (directory, name) = match test.status.await.is_ok_and(|status| status["status"] == "Success") {
+            true => (remote, local.file_name().map_or(Path::new("."), Path::new).to_owned()),
+            false if remote.ends_with('/') => bail!("the container has no directory {remote}"),
+            false => (split(remote).0, PathBuf::from(split(remote).1)),
         };
         let mut command = vec!["tar", "-xmf", "-", "-C", directory];
         command.extend(["--no-same-permissions", "--no-same-owner"].iter().filter(|_| no_preserve));
@@ -121,15 +123,13 @@ fn socket_pair() -> Result<(tokio::net::UnixStream, UnixStream)> {
     Ok((tokio::net::UnixStream::from_std(ours)?, theirs))
 }
 
-/// Waits for the end of a command, and fails with its error output unless it succeeded.
+/// Waits for the end of a command, and prints its error output.
 async fn finish(mut stderr: impl AsyncRead + Unpin, status: tokio::sync::oneshot::Receiver<Value>) -> Result<()> {
     let mut said = Vec::new();
     (&mut stderr).take(ERROR_BYTES_MAX).read_to_end(&mut said).await?;
     tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await?;
-    let status = status.await.ok().context("error: the connection was closed before the copy ended")?;
-    let said: String = String::from_utf8_lossy(&said).lines().map(|line| escape_control(line) + "\n").collect();
-    ensure!(status["status"] == "Success", "{said}error: tar in the container: {}", status.str_at(&["message"]));
-    Ok(())
+    String::from_utf8_lossy(&said).lines().for_each(|line| eprintln!("{}", escape_control(line)));
+    outcome(status.await.ok())
 }
 
 fn pack(local: &Path, name: &Path, to: impl Write) -> Result<()> {
@@ -139,7 +139,7 @@ fn pack(local: &Path, name: &Path, to: impl Write) -> Result<()> {
     archive.follow_symlinks(!local.is_dir());
     let packed =
         if local.is_dir() { archive.append_dir_all(name, local) } else { archive.append_path_with_name(local, name) };
-    packed.and_then(|()| archive.finish()).with_context(|| format!("error: read {}", local.display()))
+    packed.and_then(|()| archive.finish()).with_context(|| format!("read {}", local.display()))
 }
 
 /// Writes what the archive has under `name` to `local`. The container is not trusted, so symbolic links are left
@@ -149,17 +149,17 @@ fn unpack(from: impl Read, name: &Path, local: &Path) -> Result<()> {
     let (name, mut archive) = (plain(name), tar::Archive::new(from));
     let mut written = HashMap::new();
     for entry in archive.entries()? {
-        let mut entry = entry.context("error: read the container's archive")?;
+        let mut entry = entry.context("read the container's archive")?;
         let (path, kind) = (plain(&entry.path()?), entry.header().entry_type());
         let is_inside = |rest: &&Path| rest.components().all(|part| matches!(part, Component::Normal(_)));
         let rest = path.strip_prefix(&name).ok().filter(is_inside);
-        let rest = rest.with_context(|| format!("error: the container sent {path:?}, which was not requested"))?;
+        let rest = rest.with_context(|| format!("the container sent {path:?}, which was not requested"))?;
         let target = match rest.as_os_str().is_empty() {
             true if kind.is_file() && local.is_dir() => local.join(&name),
             true => local.to_owned(),
             false => local.join(rest),
         };
-        let context = || format!("error: write {target:?}");
+        let context = || format!("write {target:?}");
         if kind.is_dir() {
             std::fs::create_dir_all(&target).with_context(context)?;
         } else if kind.is_file() {
@@ -173,7 +173,7 @@ fn unpack(from: impl Read, name: &Path, local: &Path) -> Result<()> {
                 None => eprintln!("warning: skipping {path:?}, which is a link to a file that was not copied"),
             }
         } else {
-            ensure!(path != name, "error: {path:?} is a link or a special file: name the file that it points to");
+            ensure!(path != name, "{path:?} is a link or a special file: name the file that it points to");
             eprintln!("warning: skipping {path:?}, which is a link or a special file");
         }
     }

@@ -1,37 +1,45 @@
 //! `create`, from a manifest or from flags.
 
-use std::path::PathBuf;
-use std::process::ExitCode;
+mod data;
+mod generate;
+mod job;
+mod network;
+mod policy;
+mod rbac;
+mod token;
 
-use anyhow::{Context as _, Result};
-use clap::{Args, Subcommand};
-use coracle_api_meta::{ObjectExt as _, Value};
-use coracle_client::{Error, WriteParams};
+use anyhow::{Result, bail, ensure};
+use clap::{Arg, Args, Subcommand};
 
-use super::connection::Connection;
-use super::discovery::Discovery;
-use super::generate::Generator;
-use super::write::{DryRun, WriteFlags};
-use super::{manifest, token};
-use crate::kubectl_error;
-use crate::server_error::with_file_name;
-
-const MANAGER: &str = "kubectl-create";
+pub use self::data::read_pem;
+use self::generate::Generator;
+pub use self::rbac::Subjects;
+use crate::errors::{reworded, with_origin};
+use crate::manifest::Files;
+use crate::selection::{Selection, Source};
+use crate::session::Session;
+use crate::target::Target;
+use crate::write::{DryRun, RecordFlag, SaveFlag, ValidateFlag, Validation, WriteFlags};
 
 #[derive(Debug, Args)]
-#[command(subcommand_negates_reqs = true)]
+#[command(mut_args = share)]
 pub struct Options {
     #[command(subcommand)]
-    generator: Option<Subject>,
-    /// Manifest file, directory or URL, or `-` for standard input.
-    #[arg(long = "filename", short = 'f', value_name = "FILE", required = true)]
-    files: Vec<PathBuf>,
-    /// Reads directories recursively.
-    #[arg(long, short = 'R')]
-    recursive: bool,
-    /// How to handle unknown fields: `strict`, `warn` or `ignore`.
-    #[arg(long, value_name = "HOW", default_value = "strict")]
-    validate: String,
+    subject: Option<Subject>,
+    #[command(flatten)]
+    files: Files,
+    /// Label selector for the manifests.
+    #[arg(long, short = 'l', default_value = "", hide_default_value = true)]
+    selector: String,
+    /// Raw URI to send the file to.
+    #[arg(long, value_name = "URI")]
+    raw: Option<String>,
+    #[command(flatten)]
+    record: RecordFlag,
+    #[command(flatten)]
+    validate: ValidateFlag,
+    #[command(flatten)]
+    save: SaveFlag,
     #[command(flatten)]
     write: WriteFlags,
 }
@@ -44,54 +52,51 @@ enum Subject {
     Token(token::Options),
 }
 
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let (discovery, write) = (Discovery::load(&connection.client).await?, &options.write);
-    if let Some(generator) = &options.generator {
-        anyhow::ensure!(options.files.is_empty(), "error: -f cannot be combined with a subcommand");
-        let object = match generator {
-            Subject::Object(generator) => generator.object(connection, &discovery).await?,
-            Subject::Token(options) => return token::run(connection, options, write).await,
-        };
-        let resource =
-            object.gvk().and_then(|gvk| discovery.find_kind(&gvk)).context("error: the server lacks this kind")?;
-        let fail = |error| match error {
-            Error::Api(status) => anyhow::anyhow!("error: failed to create the object: {}", status.message),
-            other => kubectl_error(other),
-        };
-        write.report(resource, &write.create(connection, resource, object, (MANAGER, fail)).await?, "created")?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    let params = write_params(write.dry_run, &options.validate, MANAGER)?;
-    let mut code = ExitCode::SUCCESS;
-    for mut document in manifest::read(&options.files, options.recursive).await? {
-        let (resource, namespace) = document.resolve(&discovery, connection)?;
-        if write.dry_run == DryRun::Client {
-            if resource.namespaced {
-                document.object.set_meta("namespace", namespace);
-            }
-            write.report(resource, &document.object, "created")?;
-            continue;
-        }
-        let api = resource.api(&connection.client, &namespace);
-        match api.create(document.object.to_string().into_bytes(), &params).await {
-            Ok(response) => write.report(resource, &coracle_json::from_slice::<Value>(&response)?, "created")?,
-            Err(error) => {
-                eprintln!("{}", with_file_name(kubectl_error(error), "creating", &document.origin));
-                code = ExitCode::FAILURE;
-            }
-        }
-    }
-    Ok(code)
+/// Gives the subcommands the flags that are not about files.
+fn share(arg: Arg) -> Arg {
+    let is_own =
+        matches!(arg.get_id().as_str(), "filename" | "recursive" | "kustomize" | "selector" | "raw" | "record");
+    arg.global(!is_own)
 }
 
-/// Builds write parameters from the flags that several verbs share.
-pub fn write_params(dry_run: DryRun, validate: &str, manager: &str) -> Result<WriteParams> {
-    let field_validation = match validate.to_lowercase().as_str() {
-        "strict" | "true" => "Strict",
-        "warn" => "Warn",
-        "ignore" | "false" => "Ignore",
-        other => anyhow::bail!("error: invalid validation directive {other:?}: strict, warn or ignore"),
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
+    let writer = options.write.writer("kubectl-create")?.validating(&options.validate).saving(&options.save);
+    match &options.subject {
+        Some(Subject::Object(generator)) => {
+            let object = generator.object(session, writer.is_offline).await?;
+            let prefix = generate::failure_prefix(&object);
+            let created = writer.create_generated(session, object).await.map_err(|error| reworded(error, &prefix))?;
+            return writer.report(&created.object, "created");
+        }
+        Some(Subject::Token(token)) => {
+            let is_stored = options.save.save_config
+                || options.write.field_manager.is_some()
+                || options.validate.validate != Validation::Strict;
+            if is_stored || writer.dry_run != DryRun::None {
+                bail!(
+                    "a token is not stored, so --dry-run, --field-manager, --save-config and --validate do not apply"
+                );
+            }
+            return token::run(session, token, &writer.printer).await;
+        }
+        None => options.files.require()?,
+    }
+
+    let selection = Selection::of(&options.files, &options.selector);
+    if let Some(uri) = &options.raw {
+        ensure!(writer.printer.is_default(), "--raw and --output are mutually exclusive");
+        return crate::raw::request(session, http::Method::POST, uri, &selection, writer.dry_run != DryRun::None).await;
+    }
+    if writer.is_offline {
+        session.discover_or_assume().await;
+    }
+
+    let writer = writer.recording(&options.record);
+    let create = async |mut target: Target| {
+        crate::apply::last_applied::refresh(&mut target.object);
+        writer.annotate(&mut target.object)?;
+        writer.create(&mut target).await.map_err(|error| with_origin(error, "creating", &target.origin))?;
+        writer.report(&target.object, "created")
     };
-    let dry_run = dry_run != DryRun::None;
-    Ok(WriteParams { dry_run, field_manager: manager.to_owned(), field_validation: field_validation.to_owned() })
+    selection.load(session, &[], Source::Manifest.into()).await?.require("create")?.each(create).await
 }

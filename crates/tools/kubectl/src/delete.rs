@@ -1,236 +1,196 @@
 //! `delete`.
 
-use std::path::PathBuf;
-use std::process::ExitCode;
-use std::time::Duration;
+use std::io::Write as _;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
-use clap::Args;
-use coracle_api_meta::{Value, object::ObjectExt as _};
-use coracle_client::{DeleteParams, DynamicApi, ListParams, WatchEvent};
+use anyhow::{Result, bail, ensure};
+use clap::{Args, ValueEnum};
+use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_client::DeleteParams;
 
-use super::connection::Connection;
-use super::discovery::{Discovery, Resource};
-use super::manifest;
-use super::selection::select;
-use super::write::DryRun;
-use crate::kubectl_error;
+use crate::errors::with_origin;
+use crate::fields::{duration, unless_zero};
+use crate::listing::wait_for;
+use crate::selection::{Found, Selection, Source};
+use crate::session::Session;
+use crate::target::Target;
+use crate::write::{DryRun, DryRunFlag};
 
 #[derive(Debug, Args)]
 pub struct Options {
     /// Objects to delete, such as `pod NAME` or `deploy/web svc/web`.
     what: Vec<String>,
-    /// Manifests of the objects to delete.
-    #[arg(long = "filename", short = 'f', value_name = "FILE")]
-    files: Vec<PathBuf>,
-    /// Label selector.
-    #[arg(long, short = 'l', default_value = "")]
-    selector: String,
-    /// Deletes all objects of the resource type in the namespace.
-    #[arg(long)]
-    all: bool,
-    /// Seconds that the object is given to terminate gracefully.
-    #[arg(long, allow_negative_numbers = true)]
-    grace_period: Option<i64>,
-    /// Skips graceful termination; use with --grace-period=0.
+    #[command(flatten)]
+    selection: Selection,
+    #[command(flatten)]
+    deletion: Deletion,
+    /// Skips graceful termination.
     #[arg(long)]
     force: bool,
-    /// Cascading strategy: `background`, `foreground` or `orphan`.
-    #[arg(long, default_value = "background")]
-    cascade: String,
+    /// The same as --grace-period=1.
+    #[arg(long)]
+    now: bool,
+    /// Does not treat a missing object as an error.
     #[arg(long)]
     ignore_not_found: bool,
-    /// Waits until the objects are deleted.
-    #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
+    /// With `=false`, does not wait until the objects are gone.
+    #[arg(long, default_value_t = true)]
     wait: bool,
-    /// With `client`, only prints what would happen. With `server`, submits the request without persisting anything.
-    #[arg(long, value_name = "HOW", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
-    dry_run: DryRun,
+    /// Lists the objects, and asks first.
+    #[arg(long, short)]
+    interactive: bool,
+    /// Prints only the names.
+    #[arg(long, short, value_name = "FORMAT", value_parser = ["name"])]
+    output: Option<String>,
+    /// Raw URI to send the request to.
+    #[arg(long, value_name = "URI")]
+    raw: Option<String>,
+    #[command(flatten)]
+    dry_run: DryRunFlag,
 }
 
-struct Target<'a> {
-    resource: &'a Resource,
-    namespace: String,
-    api: DynamicApi,
-    name: String,
+/// The flags of all verbs that delete objects.
+#[derive(Debug, Args)]
+pub struct Deletion {
+    /// Seconds that an object is given to terminate; negative for its own setting.
+    #[arg(long, value_name = "SECONDS", default_value_t = -1)]
+    pub grace_period: i64,
+    /// What becomes of the dependents of a deleted object.
+    #[arg(long, value_name = "HOW", default_value = "background", num_args = 0..=1, require_equals = true, default_missing_value = "background")]
+    cascade: Cascade,
+    /// How long to wait for a deletion; 0 for no limit.
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    pub timeout: Duration,
 }
 
-impl Target<'_> {
-    /// Returns a message such as `pod "web" force deleted from default namespace`.
-    fn deleted(&self, forced: bool) -> String {
-        let kind = self.resource.qualified_name("").trim_end_matches('/').to_owned();
-        let forced = if forced { " force" } else { "" };
-        let from = if self.resource.namespaced { format!(" from {} namespace", self.namespace) } else { String::new() };
-        format!("{kind} {:?}{forced} deleted{from}", self.name)
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Cascade {
+    #[value(alias = "true")]
+    Background,
+    Foreground,
+    #[value(alias = "false")]
+    Orphan,
+}
+
+impl Deletion {
+    pub fn params(&self, dry_run: DryRun) -> DeleteParams {
+        let mut params = DeleteParams::default().propagation(&format!("{:?}", self.cascade));
+        params.grace_period_seconds = Some(self.grace_period).filter(|seconds| *seconds >= 0);
+        params.dry_run.extend((dry_run == DryRun::Server).then(|| "All".to_owned()));
+        params
     }
 }
 
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let discovery = Discovery::load(&connection.client).await?;
-    let targets = targets(connection, options, &discovery).await?;
-    let params = delete_params(options)?;
-    if targets.is_empty() {
-        println!("No resources found");
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
+    let dry_run = options.dry_run.mode;
+    if let Some(uri) = &options.raw {
+        let has_others =
+            !options.what.is_empty() || dry_run != DryRun::None || options.interactive || options.output.is_some();
+        return crate::raw::request(session, http::Method::DELETE, uri, &options.selection, has_others).await;
     }
-    let ignore_missing = options.ignore_not_found || by_selector(options);
-    let mut code = ExitCode::SUCCESS;
-    let mut gone = Vec::new();
-    for target in targets {
-        let result = match options.dry_run {
-            DryRun::Client => target.api.get(&target.name).await,
-            DryRun::None | DryRun::Server => target.api.delete(&target.name, &params).await,
+
+    let mut params = options.deletion.params(dry_run);
+    params.grace_period_seconds = grace_period(params.grace_period_seconds, options.now, options.force)?;
+    let found = options.selection.load(session, &options.what, Source::Name.into()).await?;
+    if options.force {
+        eprintln!(
+            "Warning: Immediate deletion does not wait for confirmation that the running resource has been terminated. The resource may continue to run on the cluster indefinitely."
+        );
+    }
+    if found.is_empty() || options.interactive && !confirm(&found.targets)? {
+        println!("{}", if found.is_empty() { "No resources found" } else { "deletion is cancelled" });
+        return Ok(());
+    }
+
+    let Found { targets, mut failures } = found;
+    if session.explicit_namespace && targets.iter().any(|target| !target.resource.namespaced) {
+        eprintln!("Warning: deleting cluster-scoped resources, not scoped to the provided namespace");
+    }
+    let mut requested = Vec::new();
+    for mut target in targets {
+        let result = if dry_run == DryRun::Client {
+            target.refresh().await.map(|()| String::new())
+        } else {
+            request(&target, &params).await
         };
-        match result {
-            Ok(response) => {
-                println!("{}{}", target.deleted(options.force), options.dry_run.suffix());
-                let response: Value = coracle_json::from_slice(&response)?;
-                gone.push((target, response));
-            }
-            Err(error) if error.is_not_found() && ignore_missing => {}
-            Err(error) => {
-                eprintln!("{}", kubectl_error(error));
-                code = ExitCode::FAILURE;
-            }
+        let Some(uid) = failures.note(result) else { continue };
+        match options.output {
+            Some(_) => println!("{}", target.qualified_name()),
+            None => println!("{}{}", deleted(&target, &params), dry_run.suffix()),
         }
+        requested.push((target, uid));
     }
-    if options.wait && !options.force && options.dry_run == DryRun::None {
-        for (target, response) in gone {
-            wait_deleted(&target, &response).await?;
-        }
+    if options.ignore_not_found || options.selection.is_bulk() {
+        failures.ignore_not_found();
     }
-    Ok(code)
-}
 
-fn by_selector(options: &Options) -> bool {
-    options.all || !options.selector.is_empty()
-}
-
-fn delete_params(options: &Options) -> Result<DeleteParams> {
-    let policy = match options.cascade.as_str() {
-        "background" | "true" => "Background",
-        "foreground" => "Foreground",
-        "orphan" | "false" => "Orphan",
-        other => bail!("error: invalid cascade value ({other}). Must be \"background\", \"foreground\", or \"orphan\""),
-    };
-    let mut params = DeleteParams::default().propagation(policy);
-    params.dry_run.extend((options.dry_run == DryRun::Server).then(|| "All".to_owned()));
-    // A negative value selects the object's own grace period.
-    let grace = options.grace_period.filter(|seconds| *seconds >= 0);
-    params.grace_period_seconds = match grace {
-        Some(1..) if options.force => {
-            bail!("error: --force and --grace-period greater than 0 cannot be specified together")
-        }
-        _ if options.force => {
-            eprintln!(
-                "Warning: Immediate deletion does not wait for confirmation that the running resource has been terminated. The resource may continue to run on the cluster indefinitely."
+    if failures.is_empty() && options.wait && dry_run == DryRun::None {
+        let started = Instant::now();
+        for (target, uid) in requested {
+            failures.note(
+                wait(&target, &uid, unless_zero(options.deletion.timeout).saturating_sub(started.elapsed())).await,
             );
-            Some(0)
         }
+    }
+    failures.finish()
+}
+
+/// Asks for the deletion, and returns the object's UID.
+pub async fn request(target: &Target, params: &DeleteParams) -> Result<String> {
+    let response = target.api.delete(target.name(), params).await;
+    let response: Value =
+        coracle_json::from_slice(&response.map_err(|error| with_origin(error.into(), "deleting", &target.origin))?)?;
+    Ok(if response.kind() == "Status" { response.str_at(&["details", "uid"]) } else { response.uid() }.to_owned())
+}
+
+/// Waits until the object with this UID is gone, unless the user may not read it.
+pub async fn wait(target: &Target, uid: &str, limit: Duration) -> Result<()> {
+    match wait_for(&target.api, target.name(), limit, &mut |object| Ok(object.is_none_or(|it| it.uid() != uid))).await {
+        Ok(false) => bail!("timed out waiting for the condition on {}", target.plural_name()),
+        Err(error) if crate::errors::status(&error).is_none_or(|status| status.code != 403) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Returns a message such as `pod "web" force deleted from default namespace`.
+pub fn deleted(target: &Target, params: &DeleteParams) -> String {
+    let kind = target.resource.qualified_name("").replace('/', "");
+    let forced = if params.grace_period_seconds == Some(0) { " force" } else { "" };
+    let from = if target.resource.namespaced {
+        format!(" from {} namespace", target.object.namespace())
+    } else {
+        String::new()
+    };
+    format!("{kind} {:?}{forced} deleted{from}", target.name())
+}
+
+fn grace_period(requested: Option<i64>, now: bool, force: bool) -> Result<Option<i64>> {
+    ensure!(!now || requested.is_none(), "--now and --grace-period cannot be specified together");
+    Ok(match requested.or(now.then_some(1)) {
+        Some(1..) if force => bail!("--force and --grace-period greater than 0 cannot be specified together"),
+        _ if force => Some(0),
         // Immediate deletion can leave two pods running under one name, so it requires --force.
         Some(0) => Some(1),
-        grace => grace,
-    };
-    Ok(params)
+        other => other,
+    })
 }
 
-async fn targets<'a>(connection: &Connection, options: &Options, discovery: &'a Discovery) -> Result<Vec<Target<'a>>> {
-    let mut found = Vec::new();
-    if !options.files.is_empty() {
-        for document in manifest::read_matching(&options.files, &options.selector).await? {
-            let (resource, namespace) = document.resolve(discovery, connection)?;
-            let api = resource.api(&connection.client, &namespace);
-            found.push(Target { resource, namespace, api, name: document.name()?.to_owned() });
-        }
-        return Ok(found);
-    }
-    if options.all && !options.selector.is_empty() {
-        bail!("error: setting 'all' parameter but found a non empty selector. ");
-    }
-    for selection in select(discovery, &options.what, by_selector(options))? {
-        let resource = selection.resource;
-        let api = resource.api(&connection.client, &connection.namespace);
-        let mut names = selection.names;
-        if names.is_empty() {
-            if !by_selector(options) {
-                bail!("error: resource(s) were provided, but no name was specified");
-            }
-            let params = ListParams::default().labels(&options.selector);
-            let objects = api.list(&params).await.map_err(kubectl_error)?;
-            names = objects.iter().map(|object| object.name().to_owned()).collect();
-        }
-        let target = |name| Target { resource, namespace: connection.namespace.clone(), api: api.clone(), name };
-        found.extend(names.into_iter().map(target));
-    }
-    Ok(found)
-}
-
-/// Waits until the object with this UID is deleted.
-async fn wait_deleted(target: &Target<'_>, response: &Value) -> Result<()> {
-    /// Maximum number of times to restart a watch that the server closed.
-    const WATCHES_MAX: usize = 1000;
-    let uid = if response.kind() == "Status" { response.str_at(&["details", "uid"]) } else { response.uid() };
-    for _ in 0..WATCHES_MAX {
-        match target.api.get(&target.name).await {
-            Ok(bytes) => {
-                let live: Value = coracle_json::from_slice(&bytes)?;
-                if live.uid() != uid {
-                    return Ok(());
-                }
-                let mut params = ListParams::default().fields(&format!("metadata.name={}", target.name));
-                live.resource_version().clone_into(&mut params.resource_version);
-                let mut stream = target.api.watch(&params).await.map_err(kubectl_error)?;
-                while let Some(event) = stream.next().await.map_err(kubectl_error)? {
-                    if matches!(event, WatchEvent::Deleted(_)) {
-                        return Ok(());
-                    }
-                }
-            }
-            Err(error) if error.is_not_found() => return Ok(()),
-            Err(error) => return Err(kubectl_error(error)),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    bail!("error: timed out waiting for {} to be deleted", target.name)
+fn confirm(targets: &[Target]) -> Result<bool> {
+    println!("You are about to delete the following {} resource(s):", targets.len());
+    targets.iter().for_each(|target| println!("{}", target.qualified_name()));
+    print!("Do you want to continue? (y/N): ");
+    std::io::stdout().flush()?;
+    Ok(std::io::stdin().lines().next().transpose()?.is_some_and(|answer| answer.trim().eq_ignore_ascii_case("y")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[derive(clap::Parser)]
-    struct Line {
-        #[command(flatten)]
-        options: Options,
-    }
-
-    #[test]
-    fn accepts_negative_grace_period() {
-        let line = <Line as clap::Parser>::try_parse_from(["delete", "pods", "a", "--grace-period", "-1"]);
-        assert_eq!(line.expect("options").options.grace_period, Some(-1));
-    }
-
     #[test]
     fn immediate_deletion_requires_force() {
-        let grace = |grace_period, force| {
-            let options = Options {
-                dry_run: DryRun::None,
-                what: Vec::new(),
-                files: Vec::new(),
-                selector: String::new(),
-                all: false,
-                grace_period,
-                force,
-                cascade: "background".to_owned(),
-                ignore_not_found: false,
-                wait: true,
-            };
-            delete_params(&options).ok().map(|params| params.grace_period_seconds)
-        };
-        assert_eq!([grace(None, false), grace(Some(-1), false)], [Some(None), Some(None)]);
-        assert_eq!([grace(Some(0), false), grace(Some(7), false)], [Some(Some(1)), Some(Some(7))]);
-        assert_eq!(
-            [grace(None, true), grace(Some(0), true), grace(Some(7), true)],
-            [Some(Some(0)), Some(Some(0)), None]
-        );
+        let periods = |force| [None, Some(0), Some(7)].map(|requested| grace_period(requested, false, force).ok());
+        assert_eq!(periods(false), [Some(None), Some(Some(1)), Some(Some(7))]);
+        assert_eq!(periods(true), [Some(Some(0)), Some(Some(0)), None]);
     }
 }

@@ -9,8 +9,6 @@ mod tabs;
 mod text;
 mod workloads;
 
-use std::process::ExitCode;
-
 use anyhow::Result;
 use clap::Args;
 use coracle_api_meta::{Gvr, LabelSelector, Value, object::ObjectExt as _};
@@ -18,50 +16,70 @@ use coracle_client::{DynamicApi, ListParams};
 use coracle_order::Order as _;
 use jiff::Timestamp;
 
-use super::connection::Connection;
-use super::discovery::{Discovery, Resource};
-use super::selection::select;
-use crate::kubectl_error;
-use text::Text;
+pub use self::other::rule_lines;
+use self::text::Text;
+pub use self::text::formatted_labels;
+use crate::discovery::Resource;
+use crate::errors::is_not_found;
+use crate::events::last_seen;
+use crate::listing::{CHUNK_OBJECTS, Listing};
+use crate::selection::{Needs, Selection, Source};
+use crate::session::Session;
+use crate::target::Target;
 
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Objects to describe, such as `pod NAME` or `deploy/web`.
+    /// Objects to describe, such as `pod NAME` or `deploy/web`. The beginning of a name is enough.
     what: Vec<String>,
-    /// Label selector.
-    #[arg(long, short = 'l', default_value = "")]
-    selector: String,
-    /// All namespaces.
-    #[arg(long, short = 'A')]
-    all_namespaces: bool,
+    #[command(flatten)]
+    selection: Selection,
+    /// Shows the Events [default: for a single object].
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    show_events: Option<bool>,
+    /// Objects in each request for a list; 0 for all.
+    #[arg(long, value_name = "COUNT", default_value_t = CHUNK_OBJECTS)]
+    chunk_size: u32,
 }
 
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let discovery = Discovery::load(&connection.client).await?;
-    let mut first = true;
-    for selection in select(&discovery, &options.what, !options.selector.is_empty())? {
-        let namespace = if options.all_namespaces { "" } else { connection.namespace.as_str() };
-        let api = selection.resource.api(&connection.client, namespace);
-        let objects = if selection.names.is_empty() {
-            api.list(&ListParams::default().labels(&options.selector)).await.map_err(kubectl_error)?
-        } else {
-            let mut objects = Vec::new();
-            for name in &selection.names {
-                objects.push(coracle_json::from_slice(&api.get(name).await.map_err(kubectl_error)?)?);
-            }
-            objects
-        };
-        for object in objects {
-            if !std::mem::take(&mut first) {
-                println!("\n");
-            }
-            print!("{}", describe(connection, selection.resource, &object).await?);
-        }
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
+    let needs = Needs { source: Source::Server, implies_all: true, chunk: options.chunk_size };
+    let mut found = options.selection.load(session, &options.what, needs).await?;
+    let with_events = options.show_events.unwrap_or(found.targets.len() == 1 && found.failures.is_empty());
+    if let [kind, prefix] = options.what.as_slice()
+        && !kind.contains(['/', ','])
+        && found.failures.0.iter().any(is_not_found)
+    {
+        let mut others = options.selection.load(session, &options.what[..1], needs).await?;
+        others.targets.retain(|target| target.name().starts_with(prefix));
+        found = if others.targets.is_empty() { found } else { others };
     }
-    if first {
-        eprintln!("No resources found in {} namespace.", connection.namespace);
+    if found.is_empty() {
+        session.report_no_resources(!options.selection.all_namespaces);
     }
-    Ok(ExitCode::SUCCESS)
+
+    let reader = Reader { session, chunk: options.chunk_size };
+    let mut separator = "";
+    let print = async |target: Target| {
+        print!(
+            "{}{}",
+            std::mem::replace(&mut separator, "\n\n"),
+            describe(&reader, &target.resource, &target.object, with_events).await
+        );
+        Ok(())
+    };
+    found.each(print).await
+}
+
+/// Describes the pod template of a revision.
+pub fn pod_template(template: &Value) -> String {
+    let mut text = Text::new(Timestamp::now());
+    pod::template(&mut text, template);
+    text.unaligned()
+}
+
+struct Reader<'a> {
+    session: &'a Session,
+    chunk: u32,
 }
 
 /// Related objects that are shown with the described one.
@@ -80,16 +98,17 @@ struct Related {
     lease: Option<Value>,
 }
 
-async fn objects(connection: &Connection, gvr: (&str, &str, &str), namespace: &str, params: ListParams) -> Vec<Value> {
-    let api = DynamicApi::namespaced(&connection.client, &Gvr::new(gvr.0, gvr.1, gvr.2), namespace);
+async fn objects(reader: &Reader<'_>, gvr: (&str, &str, &str), namespace: &str, params: ListParams) -> Vec<Value> {
+    let api = DynamicApi::namespaced(&reader.session.client, &Gvr::new(gvr.0, gvr.1, gvr.2), namespace);
     // Omit objects that the user is not allowed to list.
-    api.list(&params).await.unwrap_or_default()
+    let listing = Listing { chunk: reader.chunk, ..Listing::new(&params.label_selector, &params.field_selector) };
+    listing.objects(&api).await.unwrap_or_default()
 }
 
 const PODS: (&str, &str, &str) = ("", "v1", "pods");
 
 impl Related {
-    async fn of(connection: &Connection, resource: &Resource, object: &Value) -> Self {
+    async fn of(reader: &Reader<'_>, resource: &Resource, object: &Value) -> Self {
         let namespace = object.namespace();
         let mut related = Self::default();
         let selector = LabelSelector::from_value(object.at(&["spec", "selector"]).unwrap_or(&Value::Null));
@@ -97,47 +116,47 @@ impl Related {
         let selected = ListParams::default().labels(&selector);
         match resource.kind.as_str() {
             "ReplicaSet" | "StatefulSet" | "DaemonSet" => {
-                related.pods = objects(connection, PODS, namespace, selected).await;
+                related.pods = objects(reader, PODS, namespace, selected).await;
                 related.pods.retain(|pod| is_controlled(pod, object));
             }
             "ReplicationController" => {
-                related.pods = objects(connection, PODS, namespace, ListParams::default()).await;
+                related.pods = objects(reader, PODS, namespace, ListParams::default()).await;
                 related.pods.retain(|pod| is_controlled(pod, object));
             }
             "Deployment" => {
-                related.sets = objects(connection, ("apps", "v1", "replicasets"), namespace, selected).await;
+                related.sets = objects(reader, ("apps", "v1", "replicasets"), namespace, selected).await;
                 related.sets.retain(|set| is_controlled(set, object));
             }
             "Service" => {
                 let of = ListParams::default().labels(&format!("kubernetes.io/service-name={}", object.name()));
                 let slices = ("discovery.k8s.io", "v1", "endpointslices");
-                related.slices = objects(connection, slices, namespace, of).await;
+                related.slices = objects(reader, slices, namespace, of).await;
             }
             "Ingress" => {
                 let slices = ("discovery.k8s.io", "v1", "endpointslices");
-                related.slices = objects(connection, slices, namespace, ListParams::default()).await;
-                related.services = objects(connection, ("", "v1", "services"), namespace, ListParams::default()).await;
+                related.slices = objects(reader, slices, namespace, ListParams::default()).await;
+                related.services = objects(reader, ("", "v1", "services"), namespace, ListParams::default()).await;
             }
             "Namespace" => {
                 let all = ListParams::default;
-                related.quotas = objects(connection, ("", "v1", "resourcequotas"), object.name(), all()).await;
-                related.limits = objects(connection, ("", "v1", "limitranges"), object.name(), all()).await;
+                related.quotas = objects(reader, ("", "v1", "resourcequotas"), object.name(), all()).await;
+                related.limits = objects(reader, ("", "v1", "limitranges"), object.name(), all()).await;
             }
             "PersistentVolumeClaim" => {
-                related.pods = objects(connection, PODS, namespace, ListParams::default()).await;
+                related.pods = objects(reader, PODS, namespace, ListParams::default()).await;
             }
             "ServiceAccount" => {
                 let of = ListParams::default().fields("type=kubernetes.io/service-account-token");
-                related.tokens = objects(connection, ("", "v1", "secrets"), namespace, of).await;
+                related.tokens = objects(reader, ("", "v1", "secrets"), namespace, of).await;
                 let account = ["metadata", "annotations", "kubernetes.io/service-account.name"];
                 related.tokens.retain(|secret| secret.str_at(&account) == object.name());
             }
             "Node" => {
                 let of = ListParams::default().fields(&format!("spec.nodeName={}", object.name()));
-                related.pods = objects(connection, PODS, "", of).await;
+                related.pods = objects(reader, PODS, "", of).await;
                 let of = ListParams::default().fields(&format!("metadata.name={}", object.name()));
                 let leases = ("coordination.k8s.io", "v1", "leases");
-                related.lease = objects(connection, leases, "kube-node-lease", of).await.into_iter().next();
+                related.lease = objects(reader, leases, "kube-node-lease", of).await.into_iter().next();
             }
             _ => {}
         }
@@ -152,10 +171,9 @@ fn is_controlled(object: &Value, owner: &Value) -> bool {
     owners.into_iter().flatten().any(controls)
 }
 
-async fn describe(connection: &Connection, resource: &Resource, object: &Value) -> Result<String> {
+async fn describe(reader: &Reader<'_>, resource: &Resource, object: &Value, mut with_events: bool) -> String {
     let mut text = Text::new(Timestamp::now());
-    let related = Related::of(connection, resource, object).await;
-    let mut with_events = true;
+    let related = Related::of(reader, resource, object).await;
     match (resource.gvr.group.as_str(), resource.kind.as_str()) {
         ("", "Pod") => pod::describe(&mut text, object),
         ("apps", "Deployment") => workloads::deployment(&mut text, object, &related),
@@ -203,31 +221,29 @@ async fn describe(connection: &Connection, resource: &Resource, object: &Value) 
         }
         _ => generic::describe(&mut text, object),
     }
-    let events = if with_events { events(connection, resource, object).await? } else { String::new() };
+    let events = if with_events { events(reader, resource, object).await } else { String::new() };
     if with_events && events.is_empty() {
         text.field(0, "Events", "<none>");
     }
-    Ok(format!("{}{events}", text.finish()))
+    format!("{}{events}", text.finish())
 }
 
 /// Formats the events of an object; returns an empty string if there are none.
-async fn events(connection: &Connection, resource: &Resource, object: &Value) -> Result<String> {
-    let namespace = if object.namespace().is_empty() { "default" } else { object.namespace() };
-    let api = DynamicApi::namespaced(&connection.client, &Gvr::new("", "v1", "events"), namespace);
+async fn events(reader: &Reader<'_>, resource: &Resource, object: &Value) -> String {
     let params = ListParams::default().fields(&format!(
         "involvedObject.name={},involvedObject.kind={}",
         object.name(),
         resource.kind
     ));
-    let mut events = api.list(&params).await.map_err(kubectl_error)?;
+    let mut events = objects(reader, ("", "v1", "events"), object.namespace(), params).await;
     events.retain(
         |event| matches!(event.str_at(&["involvedObject", "uid"]), uid if uid.is_empty() || uid == object.uid() || resource.kind == "Node"),
     );
     let mut text = Text::new(Timestamp::now());
     if events.is_empty() {
-        return Ok(String::new());
+        return String::new();
     }
-    events.order_by(|a, b| last_seen(a).cmp(last_seen(b)));
+    events.order_by_key(last_seen);
     text.raw(0, "Events:");
     text.raw(0, "  Type\tReason\tAge\tFrom\tMessage");
     text.raw(1, "----\t------\t----\t----\t-------");
@@ -239,18 +255,11 @@ async fn events(connection: &Connection, resource: &Resource, object: &Value) ->
         let (kind, reason, message) = (event.str_at(&["type"]), event.str_at(&["reason"]), event.str_at(&["message"]));
         text.raw(1, &format!("{kind}\t{reason}\t{}\t{from}\t{}", event_age(event, text.now), message.trim()));
     }
-    Ok(text.finish())
-}
-
-fn last_seen(event: &Value) -> &str {
-    match event.str_at(&["lastTimestamp"]) {
-        "" => event.str_at(&["eventTime"]),
-        time => time,
-    }
+    text.finish()
 }
 
 /// Formats the age of an event: `4m13s` or `13s (x4 over 4m13s)`. Source: `DescribeEvents` of kubectl.
-fn event_age(event: &Value, now: Timestamp) -> String {
+pub fn event_age(event: &Value, now: Timestamp) -> String {
     let first = match event.str_at(&["eventTime"]) {
         "" => age(event.str_at(&["firstTimestamp"]), now),
         time => age(time, now),
@@ -274,6 +283,8 @@ pub fn age(time: &str, now: Timestamp) -> String {
         120..10_800 => format!("{}m", seconds / 60),
         10_800..28_800 if seconds % 3600 >= 60 => format!("{}h{}m", seconds / 3600, seconds % 3600 / 60),
         10_800..172_800 => format!("{}h", seconds / 3600),
+        172_800..691_200 if seconds % 86_400 >= 3600 => format!("{}d{}h", seconds / 86_400, seconds % 86_400 / 3600),
+        63_072_000.. => format!("{}y{}d", seconds / 31_536_000, seconds % 31_536_000 / 86_400).replace("y0d", "y"),
         _ => format!("{}d", seconds / 86_400),
     }
 }

@@ -3,6 +3,7 @@
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use coracle_api_meta::{Gvk, Gvr, Value};
+use coracle_api_types::catalogue;
 use coracle_client::{Client, DynamicApi};
 use http::{Request, header};
 
@@ -32,6 +33,23 @@ pub struct Resource {
 }
 
 impl Resource {
+    /// Returns the resource of a built-in kind. Of any other, only the kind is reliable.
+    pub(crate) fn assume(gvk: &Gvk) -> Self {
+        let row = catalogue::find_kind(&gvk.group, &gvk.version, &gvk.kind);
+        let owned = |names: Option<&[&str]>| names.unwrap_or_default().iter().map(|name| (*name).to_owned()).collect();
+        let singular = gvk.kind.to_lowercase();
+        Self {
+            gvr: Gvr::new(&gvk.group, &gvk.version, row.map_or(singular.as_str(), |row| row.plural)),
+            kind: gvk.kind.clone(),
+            singular,
+            short_names: owned(row.map(|row| row.short_names)),
+            categories: owned(row.map(|row| row.categories)),
+            namespaced: row.is_none_or(|row| row.namespaced),
+            subresources: row.iter().flat_map(|row| row.subresources).map(|it| it.name.to_owned()).collect(),
+            verbs: owned(row.map(|row| row.verbs)),
+        }
+    }
+
     /// Returns the API of the resource. `namespace` is ignored if it is cluster-scoped.
     pub fn api(&self, client: &Client, namespace: &str) -> DynamicApi {
         if self.namespaced {
@@ -49,23 +67,22 @@ impl Resource {
     /// Returns the qualified name of an object, such as `deployment.apps/web`.
     pub fn qualified_name(&self, name: &str) -> String {
         if self.gvr.group.is_empty() {
-            format!("{}/{name}", self.singular)
+            format!("{}/{name}", self.kind.to_lowercase())
         } else {
-            format!("{}.{}/{name}", self.singular, self.gvr.group)
+            format!("{}.{}/{name}", self.kind.to_lowercase(), self.gvr.group)
         }
     }
 
     fn matches_name(&self, arg: &str) -> bool {
-        arg == self.gvr.resource
-            || arg == self.singular
-            || self.short_names.iter().any(|short| short == arg)
-            || arg.eq_ignore_ascii_case(&self.kind)
+        arg == self.gvr.resource || arg == self.singular || arg.eq_ignore_ascii_case(&self.kind)
     }
 }
 
 /// All API resources, in the server's group order, with each group's preferred version first.
 pub struct Discovery {
     resources: Vec<Resource>,
+    /// Whether no server could be asked.
+    pub(crate) is_assumed: bool,
 }
 
 impl Discovery {
@@ -87,7 +104,12 @@ impl Discovery {
         if resources.is_empty() {
             bail!("the server does not offer aggregated discovery (Kubernetes 1.30 or newer does)");
         }
-        Ok(Self { resources })
+        Ok(Self { resources, is_assumed: false })
+    }
+
+    pub(crate) fn builtin() -> Self {
+        let served = catalogue::CATALOGUE.iter().filter(|row| row.served_by_default);
+        Self { resources: served.map(|row| Resource::assume(&row.gvk())).collect(), is_assumed: true }
     }
 
     /// Resolves a resource name such as `deploy`, `deployments.apps`, `deployments.v1.apps` or `Deployment`.
@@ -98,7 +120,12 @@ impl Discovery {
             let gvr = &resource.gvr;
             rest.is_empty() || rest == gvr.group || rest == format!("{}.{}", gvr.version, gvr.group)
         };
-        let found = self.resources.iter().find(|resource| resource.matches_name(name) && fits(resource));
+        let named = self.resources.iter().filter(|resource| resource.matches_name(name));
+        let abbreviated =
+            self.resources.iter().filter(|resource| resource.short_names.iter().any(|short| short == name));
+        let mut candidates = named.chain(abbreviated);
+        let found =
+            candidates.clone().find(fits).or_else(|| candidates.find(|resource| resource.gvr.group.starts_with(rest)));
         found.ok_or_else(|| anyhow::anyhow!("error: the server doesn't have a resource type {name:?}"))
     }
 

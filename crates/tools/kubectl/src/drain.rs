@@ -1,19 +1,22 @@
 //! `cordon`, `uncordon` and `drain`.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use coracle_api_meta::{Gvr, ObjectExt as _, Value};
 use coracle_client::{DeleteParams, DynamicApi, Error, ListParams, Patch, PatchParams};
 use coracle_json::json;
 
-use super::connection::Connection;
-use super::discovery::Discovery;
-use super::wait::{POLL_INTERVAL, duration};
-use super::write::{DryRun, Target, TargetFlags, WriteFlags, items};
+use crate::connection::Connection;
+use crate::errors::{Failures, usage};
+use crate::fields::{duration, items, unless_zero};
 use crate::kubectl_error;
+use crate::listing::{CHUNK_OBJECTS, Listing};
+use crate::selection::{Needs, Selection, Source, with_type};
+use crate::session::Session;
+use crate::target::Target;
+use crate::write::{DryRun, WriteFlags, Writer};
 
 /// Source: `EvictErrorRetryDelay` of kubectl.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -23,7 +26,7 @@ pub struct CordonOptions {
     /// Names of nodes.
     nodes: Vec<String>,
     #[command(flatten)]
-    targets: TargetFlags,
+    selection: Selection,
     #[command(flatten)]
     write: WriteFlags,
 }
@@ -53,62 +56,109 @@ pub struct Options {
     /// How long to wait for each node; 0 for no limit.
     #[arg(long, default_value = "0s", value_parser = duration)]
     timeout: Duration,
+    /// Leaves the pods that should have ended more than this many seconds ago.
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    skip_wait_for_delete_timeout: i64,
+    /// Objects in each request for a list; 0 for all.
+    #[arg(long, value_name = "COUNT", default_value_t = CHUNK_OBJECTS)]
+    chunk_size: u32,
 }
 
-pub async fn cordon(connection: &Connection, options: &CordonOptions, unschedulable: bool) -> Result<ExitCode> {
-    let discovery = Discovery::load(&connection.client).await?;
-    set_unschedulable(connection, &discovery, options, unschedulable).await.map(|_| ExitCode::SUCCESS)
-}
-
-async fn set_unschedulable<'a>(
-    connection: &Connection,
-    discovery: &'a Discovery,
-    options: &CordonOptions,
-    unschedulable: bool,
-) -> Result<Vec<Target<'a>>> {
-    let names = options.nodes.iter().map(|name| name.rsplit('/').next().unwrap_or_default().to_owned());
-    let what: Vec<String> = std::iter::once("nodes".to_owned()).chain(names).collect();
-    let mut nodes = options.targets.load(connection, discovery, &what).await?;
-    let outcome = if unschedulable { "cordoned" } else { "uncordoned" };
-    for node in &mut nodes {
-        if (node.object["spec"]["unschedulable"] == true) == unschedulable {
-            options.write.report(node.resource, &node.object, &format!("already {outcome}"))?;
-            continue;
-        }
-        node.object["spec"]["unschedulable"] = unschedulable.into();
-        let patch = Patch::Merge(json!({"spec": {"unschedulable": unschedulable.then_some(true)}}));
-        node.save(patch, &options.write, "kubectl", outcome).await?;
+pub async fn cordon(session: &Session, options: &CordonOptions, unschedulable: bool) -> Result<()> {
+    let writer = options.write.writer("kubectl")?;
+    for mut node in options.load(session, if unschedulable { "cordon" } else { "uncordon" }, CHUNK_OBJECTS).await? {
+        set_unschedulable(&mut node, unschedulable, &writer).await?;
     }
-    Ok(nodes)
+    Ok(())
 }
 
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let discovery = Discovery::load(&connection.client).await?;
-    let write = &options.cordon.write;
-    for node in set_unschedulable(connection, &discovery, &options.cordon, true).await? {
-        let name = node.object.name();
-        let on_node = ListParams::default().labels(&options.pod_selector).fields(&format!("spec.nodeName={name}"));
-        let pods = pods_api(connection, "").list(&on_node).await.map_err(kubectl_error)?;
-        let losses = Losses {
-            ignore_daemonsets: options.ignore_daemonsets,
-            delete_emptydir_data: options.delete_emptydir_data,
-            force: options.force,
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
+    let writer = options.cordon.write.writer("kubectl")?;
+    let is_valid = coracle_api_meta::LabelSelector::parse(&options.pod_selector).is_ok();
+    ensure!(is_valid, "--pod-selector=<pod_selector> must be a valid label selector");
+    let mut nodes = options.cordon.load(session, "drain", options.chunk_size).await?;
+    for node in &mut nodes {
+        set_unschedulable(node, true, &writer).await?;
+    }
+
+    let mut failures = Failures::default();
+    let mut pending = String::new();
+    for node in &nodes {
+        let Err(error) = options.drain(session, node.name()).await else {
+            writer.report(&node.object, "drained")?;
+            continue;
         };
-        let (pods, warnings) =
-            evictable(losses, &pods).with_context(|| format!("error: unable to drain node {name:?}"))?;
+        eprintln!("error: unable to drain node {:?} due to error: {error:#}, continuing command...", node.name());
+        pending += &format!("\n {}", node.name());
+        failures.0.push(error);
+    }
+    if failures.is_empty() {
+        return Ok(());
+    }
+    eprintln!("There are pending nodes to be drained:{pending}");
+    Err(failures.into())
+}
+
+impl CordonOptions {
+    async fn load(&self, session: &Session, verb: &str, chunk: u32) -> Result<Vec<Target>> {
+        let Self { nodes, selection, .. } = self;
+        ensure!(
+            !nodes.is_empty() || selection.is_bulk() || !selection.files.is_empty(),
+            usage(verb, &format!("USAGE: {verb} NODE [flags]"))
+        );
+        ensure!(
+            nodes.is_empty() || selection.selector.is_empty(),
+            usage(verb, "cannot specify both a node name and a --selector option")
+        );
+
+        let found = selection
+            .load(session, &with_type("nodes", nodes, selection), Needs { chunk, ..Source::Server.into() })
+            .await?
+            .all()?;
+        match found.iter().find(|target| target.resource.kind != "Node") {
+            Some(other) => bail!("expected resource of type node, got {:?}", other.resource.gvr.resource),
+            None => Ok(found),
+        }
+    }
+}
+
+async fn set_unschedulable(node: &mut Target, unschedulable: bool, writer: &Writer) -> Result<()> {
+    let outcome = if unschedulable { "cordoned" } else { "uncordoned" };
+    if (node.object["spec"]["unschedulable"] == true) == unschedulable {
+        return writer.report(&node.object, &format!("already {outcome}"));
+    }
+    writer.patch(node, &Patch::Merge(json!({"spec": {"unschedulable": unschedulable.then_some(true)}}))).await?;
+    writer.report(&node.object, outcome)
+}
+
+impl Options {
+    async fn drain(&self, session: &Session, node: &str) -> Result<()> {
+        let listing =
+            Listing { chunk: self.chunk_size, ..Listing::new(&self.pod_selector, &format!("spec.nodeName={node}")) };
+        let mut pods = listing.objects(&pods_api(session, "")).await?;
+        pods.retain(|pod| !self.is_overdue(pod));
+
+        let Self { ignore_daemonsets, delete_emptydir_data, force, .. } = *self;
+        let (pods, warnings) = evictable(Losses { ignore_daemonsets, delete_emptydir_data, force }, &pods)?;
         if !warnings.is_empty() {
             eprintln!("Warning: {}", warnings.join("; "));
         }
-        let evictions = futures::future::try_join_all(pods.iter().map(|pod| evict(connection, options, pod)));
-        if options.timeout.is_zero() {
-            evictions.await?;
-        } else {
-            let late = || format!("error: unable to drain node {name:?}: global timeout reached");
-            tokio::time::timeout(options.timeout, evictions).await.ok().with_context(late)??;
-        }
-        write.report(node.resource, &node.object, "drained")?;
+        let evictions = futures::future::try_join_all(pods.iter().map(|pod| evict(session, self, pod)));
+        tokio::time::timeout(unless_zero(self.timeout), evictions)
+            .await
+            .ok()
+            .context("global timeout reached")?
+            .map(drop)
     }
-    Ok(ExitCode::SUCCESS)
+
+    fn is_overdue(&self, pod: &Value) -> bool {
+        let limit = self.skip_wait_for_delete_timeout;
+        limit > 0
+            && pod
+                .meta_str("deletionTimestamp")
+                .parse()
+                .is_ok_and(|due| jiff::Timestamp::now().duration_since(due).as_secs() > limit)
+    }
 }
 
 fn pods_api(connection: &Connection, namespace: &str) -> DynamicApi {
@@ -219,7 +269,7 @@ fn evictable<'a>(options: Losses, pods: &'a [Value]) -> Result<(Vec<&'a Value>, 
 
 /// Evicts a pod, retrying while a PodDisruptionBudget forbids it, and waits until it is gone.
 async fn evict(connection: &Connection, options: &Options, pod: &Value) -> Result<()> {
-    let (api, name, dry_run) = (pods_api(connection, pod.namespace()), pod.name(), options.cordon.write.dry_run);
+    let (api, name, dry_run) = (pods_api(connection, pod.namespace()), pod.name(), options.cordon.write.dry_run.mode);
     let mut params = DeleteParams::uid(pod.uid());
     params.grace_period_seconds = Some(options.grace_period).filter(|seconds| *seconds >= 0);
     let mut eviction = eviction(pod, &params);
@@ -249,14 +299,12 @@ async fn evict(connection: &Connection, options: &Options, pod: &Value) -> Resul
             _ => break,
         }
     }
-    loop {
-        match api.get(name).await {
-            Ok(bytes) if coracle_json::from_slice::<Value>(&bytes)?.uid() == pod.uid() => {
-                tokio::time::sleep(POLL_INTERVAL).await
-            }
-            Err(error) if !error.is_not_found() => return Err(kubectl_error(error)),
-            _ => break,
+    // It becomes overdue without a change that a watch would show.
+    while let Some(current) = crate::listing::find(&api, name).await?.filter(|it| it.uid() == pod.uid()) {
+        if options.is_overdue(&current) {
+            return Ok(());
         }
+        tokio::time::sleep(crate::listing::RETRY_INTERVAL).await;
     }
     println!("pod/{name} {}", if options.disable_eviction { "deleted" } else { "evicted" });
     Ok(())

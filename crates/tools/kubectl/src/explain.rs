@@ -1,7 +1,6 @@
 //! `kubectl explain`: renders the server's OpenAPI v3 documents in kubectl's layout.
 
 use std::fmt::Write as _;
-use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
@@ -29,13 +28,12 @@ pub struct Options {
     api_version: String,
 }
 
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
+pub async fn run(connection: &Connection, options: &Options) -> Result<()> {
     let discovery = Discovery::load(&connection.client).await?;
     let mut words = options.what.split('.');
     let resource = discovery.find(words.next().unwrap_or_default());
     // kubectl omits the `error: ` prefix for this command only.
-    let mut resource =
-        resource.map_err(|error| anyhow::anyhow!(error.to_string().trim_start_matches("error: ").to_owned()))?.clone();
+    let mut resource = resource.map_err(|error| crate::errors::Failures(vec![error]))?.clone();
     if !options.api_version.is_empty() {
         let (group, version) = options.api_version.split_once('/').unwrap_or(("", &options.api_version));
         (resource.gvr.group, resource.gvr.version) = (group.to_owned(), version.to_owned());
@@ -56,7 +54,7 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         bail!("error: field {:?} does not exist", fields.last().copied().unwrap_or_default());
     }
     println!();
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Renders the schemas of one OpenAPI document.

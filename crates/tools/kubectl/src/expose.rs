@@ -1,22 +1,24 @@
-//! `expose` and `autoscale`, which derive an object from a workload.
+//! `expose`.
 
-use std::process::ExitCode;
-
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
-use coracle_api_meta::{ObjectExt as _, Quantity, Value};
+use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_json::json;
 
-use super::connection::Connection;
-use super::discovery::Discovery;
-use super::generate::named;
-use super::write::{TargetFlags, WriteFlags, items, pairs, set_some};
-use crate::kubectl_error;
+use crate::fields::{int_or_string, items, named, pairs, set_some};
+use crate::manifest::Files;
+use crate::patch::OverrideFlags;
+use crate::selection::{Selection, Source};
+use crate::session::Session;
+use crate::target::Target;
+use crate::write::{SaveFlag, WriteFlags};
+
+/// A longer name of the exposed object is cut.
+const NAME_CHARS_MAX: usize = 63;
 
 #[derive(Debug, Args)]
 pub struct Options {
     /// The pod, Service or workload to expose, such as `deployment web`.
-    #[arg(required = true)]
     what: Vec<String>,
     /// Name of the Service [default: that of the object].
     #[arg(long)]
@@ -48,47 +50,29 @@ pub struct Options {
     /// Session affinity.
     #[arg(long, value_parser = ["None", "ClientIP"])]
     session_affinity: Option<String>,
+    /// The address to ask of the load balancer.
+    #[arg(long, value_name = "IP")]
+    load_balancer_ip: Option<String>,
+    #[command(flatten)]
+    files: Files,
+    #[command(flatten)]
+    overrides: OverrideFlags,
+    #[command(flatten)]
+    save: SaveFlag,
     #[command(flatten)]
     write: WriteFlags,
 }
 
-#[derive(Debug, Args)]
-pub struct AutoscaleOptions {
-    /// The workload to scale, such as `deployment web`.
-    what: Vec<String>,
-    /// Name of the HorizontalPodAutoscaler [default: that of the workload].
-    #[arg(long)]
-    name: Option<String>,
-    /// Lowest number of pods.
-    #[arg(long)]
-    min: Option<u32>,
-    /// Highest number of pods.
-    #[arg(long)]
-    max: u32,
-    /// Target CPU use per pod: a share of the request such as `70%`, or a quantity such as `500m`.
-    #[arg(long, value_name = "TARGET", conflicts_with = "cpu_percent")]
-    cpu: Option<String>,
-    /// Target CPU use per pod, in percent of the request.
-    #[arg(long, value_name = "PERCENT")]
-    cpu_percent: Option<u32>,
-    /// Target memory use per pod, such as `70%` or `200Mi`.
-    #[arg(long, value_name = "TARGET")]
-    memory: Option<String>,
-    #[command(flatten)]
-    targets: TargetFlags,
-    #[command(flatten)]
-    write: WriteFlags,
-}
-
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let discovery = Discovery::load(&connection.client).await?;
-    let services = discovery.find("services")?;
-    for target in TargetFlags::default().load(connection, &discovery, &options.what).await? {
-        let service = options.service(&target.resource.kind, &target.object)?;
-        let created = options.write.create(connection, services, service, ("kubectl-expose", kubectl_error)).await?;
-        options.write.report(services, &created, "exposed")?;
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
+    let writer = options.write.writer("kubectl-expose")?.saving(&options.save);
+    if writer.is_offline {
+        session.discover_or_assume().await;
     }
-    Ok(ExitCode::SUCCESS)
+    let expose = async |target: Target| {
+        let service = options.overrides.apply(options.service(&target.resource.kind, &target.object)?)?;
+        writer.report(&writer.create_beside(session, &target, service).await?.object, "exposed")
+    };
+    Selection::of(&options.files, "").load(session, &options.what, Source::Manifest.into()).await?.each(expose).await
 }
 
 impl Options {
@@ -102,16 +86,18 @@ impl Options {
                 own["selector"]["matchLabels"].clone()
             }
             "Deployment" | "ReplicaSet" => Value::Null,
-            _ => bail!("error: cannot expose a {kind}"),
+            _ => bail!("cannot expose a {kind}"),
         };
-        ensure!(selector.is_object(), "error: couldn't retrieve selectors via --selector flag or introspection");
+        ensure!(selector.is_object(), "couldn't retrieve selectors via --selector flag or introspection");
         let mut spec = json!({"selector": selector});
         set_some(&mut spec, "ports", self.ports(own)?.into());
         set_some(&mut spec, "type", json!(&self.kind));
         set_some(&mut spec, "clusterIP", json!(&self.cluster_ip));
         set_some(&mut spec, "externalIPs", json!(self.external_ip.as_slice()));
         set_some(&mut spec, "sessionAffinity", json!(&self.session_affinity));
-        let mut service = named("v1", "Service", self.name.as_deref().unwrap_or(object.name()));
+        set_some(&mut spec, "loadBalancerIP", json!(&self.load_balancer_ip));
+        let name: String = object.name().chars().take(NAME_CHARS_MAX).collect();
+        let mut service = named("v1", "Service", self.name.as_deref().unwrap_or(&name));
         let labels = if self.labels.is_empty() {
             object["metadata"]["labels"].clone()
         } else {
@@ -128,20 +114,22 @@ impl Options {
         let declared = containers.flat_map(|container| items(&container["ports"])).chain(items(&spec["ports"]));
         let mut ports: Vec<(u64, &str)> = declared
             .filter_map(|port| {
-                Some((port.get("containerPort").or(port.get("port"))?.as_u64()?, port["protocol"].as_str()?))
+                Some((
+                    port.get("containerPort").or(port.get("port"))?.as_u64()?,
+                    port["protocol"].as_str().unwrap_or("TCP"),
+                ))
             })
             .collect();
         if let Some(port) = self.port.map(u64::from) {
-            ports = vec![ports.iter().copied().find(|declared| declared.0 == port).unwrap_or((port, "TCP"))];
+            ports.retain(|declared| declared.0 == port);
+            ports.extend(ports.is_empty().then_some((port, "TCP")));
+            ports.truncate(if self.protocol.is_some() { 1 } else { usize::MAX });
         }
         ensure!(
             !ports.is_empty() || self.cluster_ip.as_deref() == Some("None"),
-            "error: couldn't find port via --port flag or introspection"
+            "couldn't find port via --port flag or introspection"
         );
-        let target = self
-            .target_port
-            .as_ref()
-            .map(|port| port.parse::<u16>().map_or_else(|_| json!(port), |number| json!(number)));
+        let target = self.target_port.as_deref().map(int_or_string);
         let port = |(index, (port, protocol)): (usize, &(u64, &str))| {
             let protocol = self.protocol.as_deref().unwrap_or(protocol);
             let mut entry =
@@ -151,49 +139,4 @@ impl Options {
         };
         Ok(ports.iter().enumerate().map(port).collect())
     }
-}
-
-pub async fn autoscale(connection: &Connection, options: &AutoscaleOptions) -> Result<ExitCode> {
-    let (max, min) = (options.max, options.min.unwrap_or(1));
-    ensure!(max >= min.max(1), "error: --max=MAXPODS must be larger or equal to --min=MINPODS, max: {max}, min: {min}");
-    let cpu = options.cpu.clone().or(options.cpu_percent.map(|percent| format!("{percent}%")));
-    let metrics = [("cpu", "m", &cpu), ("memory", "Mi", &options.memory)].into_iter();
-    let metrics = metrics
-        .filter_map(|(name, unit, target)| Some(metric(name, unit, target.as_ref()?)))
-        .collect::<Result<Vec<_>>>()?;
-    let discovery = Discovery::load(&connection.client).await?;
-    let scalers = discovery.find("horizontalpodautoscalers.v2.autoscaling")?;
-    for target in options.targets.load(connection, &discovery, &options.what).await? {
-        let (resource, name) = (target.resource, target.object.name());
-        ensure!(
-            resource.subresources.iter().any(|name| name == "scale"),
-            "error: cannot autoscale a {}",
-            resource.kind
-        );
-        let mut scaler = named("autoscaling/v2", "HorizontalPodAutoscaler", options.name.as_deref().unwrap_or(name));
-        let reference = json!({"apiVersion": resource.api_version(), "kind": &resource.kind, "name": name});
-        scaler["spec"] = json!({"scaleTargetRef": reference, "maxReplicas": max});
-        set_some(&mut scaler["spec"], "minReplicas", json!(options.min));
-        set_some(&mut scaler["spec"], "metrics", json!(&metrics));
-        scaler["status"] = json!({"currentMetrics": null, "desiredReplicas": 0});
-        let created = options.write.create(connection, scalers, scaler, ("kubectl-autoscale", kubectl_error)).await?;
-        options.write.report(scalers, &created, "autoscaled")?;
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-/// A number without a unit gets `unit`.
-fn metric(name: &str, unit: &str, text: &str) -> Result<Value> {
-    let invalid = || format!("error: invalid {name} target {text:?}: expected a percentage such as 70% or a quantity");
-    let target = match text.strip_suffix('%') {
-        Some(percent) => {
-            json!({"type": "Utilization", "averageUtilization": percent.parse::<u32>().ok().with_context(invalid)?})
-        }
-        None => {
-            let quantity = if text.parse::<f64>().is_ok() { format!("{text}{unit}") } else { text.to_owned() };
-            Quantity::parse(&quantity).ok().with_context(invalid)?;
-            json!({"type": "AverageValue", "averageValue": quantity})
-        }
-    };
-    Ok(json!({"type": "Resource", "resource": {"name": name, "target": target}}))
 }

@@ -1,50 +1,34 @@
 //! `get`.
 
-use std::path::PathBuf;
-use std::process::ExitCode;
+mod sort;
+mod table;
 
-use anyhow::Result;
-use bytes::Bytes;
+use anyhow::{Result, bail, ensure};
 use clap::Args;
-use coracle_api_meta::reason;
-use coracle_api_meta::{Quantity, Value, object::ObjectExt as _};
-use coracle_client::{ListParams, WatchEvent};
+use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_format::JsonPath;
 use coracle_json::json;
-use coracle_order::Order as _;
-use http::{Request, header};
 
-use super::connection::Connection;
-use super::discovery::{Discovery, Resource};
-use super::jsonpath::Template;
-use super::manifest;
-use super::output::{Format, escape_control, padded, print, without_managed_fields};
-use super::selection::{Selected, select};
-use crate::ServerError;
-use crate::kubectl_error;
-
-const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
+use self::table::{Layout, Table};
+use crate::errors::{Failures, usage};
+use crate::fields::items;
+use crate::listing::{CHUNK_OBJECTS, Listing};
+use crate::output::{self, PrintFlags, Printer};
+use crate::selection::{Needs, Reference, Selection, Source};
+use crate::session::Session;
 
 #[derive(Debug, Args)]
 pub struct Options {
     /// Objects to show: `pods`, `pod NAME`, `deploy/web svc/web`, `pods,services` or `all`.
     what: Vec<String>,
-    /// Manifests of the objects to show.
-    #[arg(long = "filename", short = 'f', value_name = "FILE")]
-    files: Vec<PathBuf>,
-    /// Output format: wide, yaml, json, name, jsonpath=..., custom-columns=...
-    #[arg(long, short)]
-    output: Option<String>,
-    /// All namespaces.
-    #[arg(long, short = 'A')]
-    all_namespaces: bool,
-    /// Label selector.
-    #[arg(long, short = 'l', default_value = "")]
-    selector: String,
-    #[arg(long, default_value = "")]
-    field_selector: String,
+    #[command(flatten)]
+    selection: Selection,
+    #[command(flatten)]
+    print: PrintFlags,
     /// Shows labels as the last column.
     #[arg(long)]
     show_labels: bool,
+    /// Omits the headers.
     #[arg(long)]
     no_headers: bool,
     /// Labels to show as columns, separated by commas.
@@ -53,15 +37,27 @@ pub struct Options {
     /// Shows the kind before each name.
     #[arg(long)]
     show_kind: bool,
+    /// With `=false`, tables have only the name and the age.
+    #[arg(long, default_value_t = true)]
+    server_print: bool,
     /// Sorts lists by a field, such as `.metadata.creationTimestamp`.
     #[arg(long, value_name = "JSONPATH")]
     sort_by: Option<String>,
-    /// Keeps managedFields in YAML and JSON.
-    #[arg(long)]
-    show_managed_fields: bool,
+    /// Shows a subresource, such as `status` or `scale`.
+    #[arg(long, value_name = "NAME")]
+    subresource: Option<String>,
+    /// Objects in each request for a list; 0 for all.
+    #[arg(long, value_name = "COUNT", default_value_t = CHUNK_OBJECTS)]
+    chunk_size: u32,
     /// Watches for changes after listing.
     #[arg(long, short)]
     watch: bool,
+    /// Watches for changes without listing.
+    #[arg(long)]
+    watch_only: bool,
+    /// Shows the type of each change.
+    #[arg(long)]
+    output_watch_events: bool,
     /// Does not treat a missing object as an error.
     #[arg(long)]
     ignore_not_found: bool,
@@ -70,296 +66,209 @@ pub struct Options {
     raw: Option<String>,
 }
 
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    if let Some(uri) = &options.raw {
-        let response = connection.client.get(uri).await.map_err(kubectl_error)?;
-        print!("{}", String::from_utf8_lossy(&response));
-        return Ok(ExitCode::SUCCESS);
-    }
-    let format = Format::parse(options.output.as_deref())?;
-    if options.what.is_empty() && options.files.is_empty() {
-        eprintln!(
-            "You must specify the type of resource to get. Use \"kubectl api-resources\" for a complete list of supported resources.\n"
-        );
-        anyhow::bail!(
-            "error: Required resource not specified.\nUse \"kubectl explain <resource>\" for a detailed description of that resource (e.g. kubectl explain pods).\nSee 'kubectl get -h' for help and examples"
-        );
-    }
-    let order = match &options.sort_by {
-        Some(path) => Some(Template::parse(&braced(path))?),
-        None => None,
-    };
-    let discovery = Discovery::load(&connection.client).await?;
-    let mut getter = Getter { connection, options, format, order, failed: false, printed: false };
-    if options.files.is_empty() {
-        let selected = select(&discovery, &options.what, !options.selector.is_empty())?;
-        if options.all_namespaces
-            && selected.iter().any(|selection| selection.resource.namespaced && !selection.names.is_empty())
-        {
-            anyhow::bail!("error: a resource cannot be retrieved by name across all namespaces");
-        }
-        getter.get(&selected).await?;
-    } else {
-        for document in manifest::read_matching(&options.files, &options.selector).await? {
-            let (resource, namespace) = document.resolve(&discovery, connection)?;
-            let names = vec![document.name()?.to_owned()];
-            getter.get_resource(&Selected { resource, names }, &namespace, false).await?;
-        }
-    }
-    Ok(if getter.failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+/// An object, with its row if the server sent a table.
+#[derive(Clone)]
+struct Entry {
+    /// Beside a row, it may have only metadata.
+    object: Value,
+    cells: Value,
+    /// Index of its part of the selection.
+    part: usize,
+}
+
+enum Output<'a> {
+    Table(Table<'a>),
+    Objects(Printer),
 }
 
 struct Getter<'a> {
-    connection: &'a Connection,
+    session: &'a Session,
     options: &'a Options,
-    format: Format,
-    order: Option<Template>,
-    failed: bool,
-    printed: bool,
+    parts: Vec<Reference>,
+    /// The server's column definitions for each part.
+    columns: Vec<Value>,
+    /// Of the last list.
+    version: String,
+    output: Output<'a>,
 }
 
-impl Getter<'_> {
-    async fn get(&mut self, selected: &[Selected<'_>]) -> Result<()> {
-        let namespace = if self.options.all_namespaces { "" } else { &self.connection.namespace };
-        for selection in selected {
-            self.get_resource(selection, namespace, selected.len() > 1).await?;
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
+    let Options { what, selection, print, .. } = options;
+    let watches = options.watch || options.watch_only;
+    if let Some(uri) = &options.raw {
+        let has_others = watches || !what.is_empty() || !print.output.is_empty() || !selection.files.is_empty();
+        return crate::raw::request(session, http::Method::GET, uri, selection, has_others).await;
+    }
+    options.validate(watches)?;
+
+    let layout = Layout::parse(print)?;
+    let needs = Needs { source: Source::Server, implies_all: true, chunk: options.chunk_size };
+    let (parts, mut failures) = selection.references(session, what, needs).await?;
+    let has_kinds = parts.windows(2).any(|pair| pair[0].target.resource != pair[1].target.resource);
+    let output = match layout {
+        Some(layout) => Output::Table(Table::new(options, layout, has_kinds || options.show_kind)),
+        None => Output::Objects(print.printer()?),
+    };
+    ensure!(!watches || !has_kinds, "you may only specify a single resource type");
+    ensure!(
+        !watches || parts.len() < 2,
+        "watch is only supported on individual resources and resource collections - more than 1 resource was found"
+    );
+
+    let columns = vec![Value::Null; parts.len()];
+    let mut getter = Getter { session, options, parts, columns, version: String::new(), output };
+    let mut entries = Vec::new();
+    for part in 0..getter.parts.len() {
+        entries.extend(failures.note(getter.fetch(part).await).unwrap_or_default());
+    }
+    if options.ignore_not_found {
+        failures.ignore_not_found();
+    }
+    if let Some(path) = options.sort_by.as_ref().filter(|path| !path.is_empty()) {
+        entries = sort::by_field(entries, &JsonPath::parse_path(path)?, path)?;
+    }
+
+    if !watches {
+        return getter.print(entries, failures);
+    }
+    failures.finish()?;
+    getter.watch(entries).await
+}
+
+impl Options {
+    fn validate(&self, watches: bool) -> Result<()> {
+        if self.what.is_empty() && self.selection.files.is_empty() {
+            eprintln!(
+                "You must specify the type of resource to get. Use \"kubectl api-resources\" for a complete list of supported resources.\n"
+            );
+            bail!(usage(
+                "get",
+                "Required resource not specified.\nUse \"kubectl explain <resource>\" for a detailed description of that resource (e.g. kubectl explain pods)."
+            ));
         }
-        if !self.printed
-            && !self.failed
-            && !self.options.ignore_not_found
-            && self.format.is_table()
-            && !self.options.watch
-        {
-            if namespace.is_empty() || selected.iter().all(|selection| !selection.resource.namespaced) {
-                eprintln!("No resources found");
-            } else {
-                eprintln!("No resources found in {namespace} namespace.");
+        let format = self.print.output.as_str();
+        ensure!(
+            !self.show_labels || matches!(format, "" | "wide"),
+            "--show-labels option cannot be used with {format} printer"
+        );
+        ensure!(
+            watches || !self.output_watch_events,
+            usage("get", "--output-watch-events option can only be used with --watch or --watch-only")
+        );
+        match (&self.sort_by, self.watch_only) {
+            (Some(_), true) => eprintln!("warning: --watch-only requested, --sort-by will be ignored"),
+            (Some(_), false) if watches => {
+                eprintln!("warning: --watch requested, --sort-by will be ignored for watch events received")
             }
+            _ => {}
         }
         Ok(())
     }
+}
 
-    async fn get_resource(&mut self, selection: &Selected<'_>, namespace: &str, multiple_kinds: bool) -> Result<()> {
-        if self.options.watch {
-            return self.watch(selection.resource, namespace, selection.names.first()).await;
+impl Getter<'_> {
+    async fn fetch(&mut self, part: usize) -> Result<Vec<Entry>> {
+        let Reference { target, listing } = &mut self.parts[part];
+        if matches!(&self.output, Output::Table(table) if table.is_rendered_by_server()) {
+            let client = table::requesting(&self.session.client, self.options.sort_by.is_some());
+            target.api = target.resource.api(&client, target.object.namespace());
         }
-        if selection.names.is_empty() {
-            let path = selection.resource.api(&self.connection.client, namespace).path("", "");
-            let mut response = self.fetch(&format!("{path}{}", self.query())).await?;
-            self.sort(&mut response);
-            return self.show(selection.resource, &response, multiple_kinds);
+        if let Some(listing) = listing {
+            ensure!(self.options.subresource.is_none(), "subresource cannot be used when bulk resources are specified");
+            let list = listing.fetch(&target.api).await?;
+            self.version = list.resource_version().to_owned();
+            return Ok(self.entries(part, &list));
         }
-        for name in &selection.names {
-            let path = selection.resource.api(&self.connection.client, namespace).path(name, "");
-            match self.fetch(&path).await {
-                Ok(response) => self.show(selection.resource, &response, multiple_kinds)?,
-                Err(error) => {
-                    if !(self.options.ignore_not_found && ServerError::has_reason(&error, reason::NOT_FOUND)) {
-                        eprintln!("{error:#}");
-                        self.failed = true;
+
+        let mut read = target.clone();
+        read.subresource = self.options.subresource.clone().unwrap_or_default();
+        read.refresh().await?;
+        let labels = self.options.selection.labels()?;
+        Ok(self.entries(part, &read.object).into_iter().filter(|entry| labels.matches(entry.object.labels())).collect())
+    }
+
+    fn entries(&mut self, part: usize, response: &Value) -> Vec<Entry> {
+        let entry = |object: &Value, cells: &Value| Entry { object: object.clone(), cells: cells.clone(), part };
+        if response.kind() != "Table" || !response.api_version().starts_with("meta.k8s.io/") {
+            return output::members(response).iter().map(|object| entry(object, &Value::Null)).collect();
+        }
+        // In a watch, only the first event has them.
+        if self.columns[part].is_null() {
+            self.columns[part] = response["columnDefinitions"].clone();
+        }
+        items(&response["rows"]).iter().map(|row| entry(&row["object"], &row["cells"])).collect()
+    }
+
+    fn print(&mut self, entries: Vec<Entry>, mut failures: Failures) -> Result<()> {
+        let Options { selection, ignore_not_found, .. } = self.options;
+        let is_single = matches!(self.parts.as_slice(), [Reference { listing: None, .. }])
+            && (selection.files.is_empty() || selection.files.is_single() && selection.selector.is_empty());
+        match &mut self.output {
+            _ if entries.is_empty() && (*ignore_not_found || is_single) => {}
+            Output::Objects(printer) if is_single => printer.print(&entries[0].object)?,
+            Output::Objects(printer) => {
+                let objects = entries.into_iter().map(|entry| entry.object).collect();
+                failures.note(printer.print(&output::list(objects, json!({"resourceVersion": ""}))));
+            }
+            Output::Table(table) if table.is_custom() => table.print(None, &Value::Null, &entries, None)?,
+            Output::Table(_) if entries.is_empty() && failures.is_empty() => {
+                let is_namespaced = self.parts.iter().all(|part| part.target.resource.namespaced);
+                self.session.report_no_resources(is_namespaced && !selection.all_namespaces);
+            }
+            Output::Table(table) => {
+                let resource = |entry: &Entry| &self.parts[entry.part].target.resource;
+                for group in entries.chunk_by(|a, b| resource(a) == resource(b)) {
+                    table.begin_next();
+                    table.print(Some(resource(&group[0])), &self.columns[group[0].part], group, None)?;
+                }
+            }
+        }
+        failures.finish()
+    }
+
+    /// Ends without an error when the server closes the connection, as stock kubectl does.
+    async fn watch(&mut self, initial: Vec<Entry>) -> Result<()> {
+        let Some(Reference { target, listing }) = self.parts.first() else { return Ok(()) };
+        let api = target.api.clone();
+        // The watch of one object begins with its state, which may be the one that has been printed.
+        let mut printed =
+            initial.first().filter(|_| listing.is_none()).map(|it| it.object.resource_version().to_owned());
+        let listing = listing.clone().unwrap_or_else(|| Listing::of_name(target.name()));
+        if !self.options.watch_only && !initial.is_empty() {
+            self.print_change("ADDED", &initial)?;
+        }
+
+        let version = self.version.clone();
+        let mut show = |kind: &str, object: Value| {
+            let entries = self.entries(0, &object);
+            if printed.take().as_deref() != entries.first().map(|entry| entry.object.resource_version()) {
+                self.print_change(kind, &entries)?;
+            }
+            Ok(false)
+        };
+        listing.watch(&api, &version, &mut show).await.map(drop)
+    }
+
+    fn print_change(&mut self, kind: &str, entries: &[Entry]) -> Result<()> {
+        let kind = self.options.output_watch_events.then_some(kind);
+        match &mut self.output {
+            Output::Table(table) => {
+                table.print(Some(&self.parts[0].target.resource), &self.columns[0], entries, kind)?
+            }
+            Output::Objects(printer) => {
+                for Entry { object, .. } in entries {
+                    match (kind, &printer.format) {
+                        (Some(kind), output::Format::Json) => {
+                            println!("{{\"type\":\"{kind}\",\"object\":{}}}", output::compact(object))
+                        }
+                        (Some(kind), _) if printer.shows_contents() => {
+                            printer.print(&json!({"type": kind, "object": object}))?
+                        }
+                        _ => printer.print(object)?,
                     }
                 }
             }
         }
-        Ok(())
-    }
-
-    fn query(&self) -> String {
-        let mut query = String::from("?limit=0");
-        if self.order.is_some() && self.format.is_table() {
-            query.push_str("&includeObject=Object");
-        }
-        for (name, value) in
-            [("labelSelector", &self.options.selector), ("fieldSelector", &self.options.field_selector)]
-        {
-            if !value.is_empty() {
-                let escaped: String = value.bytes().map(|byte| format!("%{byte:02X}")).collect();
-                query.push_str(&format!("&{name}={escaped}"));
-            }
-        }
-        query
-    }
-
-    /// Sorts rows or items by the `--sort-by` field.
-    fn sort(&self, response: &mut Value) {
-        let Some(order) = &self.order else { return };
-        let rows = if self.format.is_table() { "rows" } else { "items" };
-        let key = |item: &Value| order.evaluate(item.get("object").unwrap_or(item));
-        if let Some(items) = response.get_mut(rows).and_then(Value::as_array_mut) {
-            items.order_by(|a, b| compare(&key(a), &key(b)));
-        }
-    }
-
-    async fn fetch(&self, path: &str) -> Result<Value> {
-        let accept = if self.format.is_table() { TABLE } else { "application/json" };
-        let request = Request::get(path).header(header::ACCEPT, accept).body(Bytes::new())?;
-        let response = self.connection.client.request(request).await.map_err(kubectl_error)?;
-        Ok(coracle_json::from_slice(&response)?)
-    }
-
-    fn show(&mut self, resource: &Resource, response: &Value, multiple_kinds: bool) -> Result<()> {
-        if !self.format.is_table() {
-            // kubectl prints lists of any kind as a plain List.
-            let plain = match response.get("items") {
-                Some(items) => {
-                    json!({"apiVersion": "v1", "kind": "List", "items": typed(resource, items), "metadata": {"resourceVersion": ""}})
-                }
-                None => response.clone(),
-            };
-            let plain = if self.options.show_managed_fields { plain } else { without_managed_fields(&plain) };
-            print!("{}", print(&self.format, &plain, |item| resource.qualified_name(item.name()))?);
-            self.printed = true;
-            return Ok(());
-        }
-        let rows = self.rows(resource, response, multiple_kinds);
-        if rows.len() > usize::from(!self.options.no_headers) {
-            if self.printed && multiple_kinds {
-                println!();
-            }
-            print!("{}", padded(&rows));
-            self.printed = true;
-        }
-        Ok(())
-    }
-
-    fn rows(&self, resource: &Resource, table: &Value, multiple_kinds: bool) -> Vec<Vec<String>> {
-        let wide = matches!(self.format, Format::Wide);
-        let columns: Vec<&Value> =
-            table.get("columnDefinitions").and_then(Value::as_array).into_iter().flatten().collect();
-        let visible: Vec<usize> = (0..columns.len())
-            .filter(|index| {
-                wide || columns
-                    .get(*index)
-                    .and_then(|column| column.get("priority"))
-                    .and_then(Value::as_i64)
-                    .unwrap_or(0)
-                    == 0
-            })
-            .collect();
-        let with_namespace = self.options.all_namespaces && resource.namespaced;
-        let mut rows = Vec::new();
-        if !self.options.no_headers {
-            let mut heading = if with_namespace { vec!["NAMESPACE".to_owned()] } else { Vec::new() };
-            heading.extend(
-                visible
-                    .iter()
-                    .filter_map(|index| columns.get(*index))
-                    .map(|column| column.str_at(&["name"]).to_uppercase()),
-            );
-            heading.extend(
-                self.options
-                    .label_columns
-                    .iter()
-                    .map(|label| label.rsplit('/').next().unwrap_or_default().to_uppercase()),
-            );
-            heading.extend(self.options.show_labels.then(|| "LABELS".to_owned()));
-            rows.push(heading);
-        }
-        for row in table.get("rows").and_then(Value::as_array).into_iter().flatten() {
-            let object = row.get("object").unwrap_or(&Value::Null);
-            let mut cells = if with_namespace { vec![object.namespace().to_owned()] } else { Vec::new() };
-            let all = row.get("cells").and_then(Value::as_array);
-            cells.extend(visible.iter().map(|index| cell(all.and_then(|all| all.get(*index)))));
-            if (multiple_kinds || self.options.show_kind)
-                && let Some(name) = cells.get_mut(usize::from(with_namespace))
-            {
-                *name = resource.qualified_name(name);
-            }
-            let label = |label: &String| object.labels().and_then(|value| value.get(label)).and_then(Value::as_str);
-            cells.extend(self.options.label_columns.iter().map(|value| label(value).unwrap_or_default().to_owned()));
-            cells.extend(self.options.show_labels.then(|| labels(object)));
-            rows.push(cells);
-        }
-        rows
-    }
-
-    async fn watch(&mut self, resource: &Resource, namespace: &str, name: Option<&String>) -> Result<()> {
-        let api = resource.api(&self.connection.client, namespace);
-        let mut params = ListParams::default().labels(&self.options.selector).fields(&self.options.field_selector);
-        if let Some(name) = name {
-            params = params.fields(&format!("metadata.name={name}"));
-        }
-        let mut stream = api.watch(&params).await.map_err(kubectl_error)?;
-        while let Some(event) = stream.next().await.map_err(kubectl_error)? {
-            let (WatchEvent::Added(object) | WatchEvent::Modified(object) | WatchEvent::Deleted(object)) = event else {
-                continue;
-            };
-            let object: Value = coracle_json::from_slice(&object)?;
-            if self.format.is_table() {
-                // The server renders the row, so an object that has since been deleted has none.
-                let path = resource.api(&self.connection.client, object.namespace()).path(object.name(), "");
-                if let Ok(table) = self.fetch(&path).await {
-                    self.show(resource, &table, false)?;
-                }
-            } else {
-                print!("{}", print(&self.format, &object, |item| resource.qualified_name(item.name()))?);
-            }
-        }
-        Ok(())
-    }
-}
-
-fn braced(path: &str) -> String {
-    let path = path.trim_matches(['{', '}']);
-    if path.starts_with('.') { format!("{{{path}}}") } else { format!("{{.{path}}}") }
-}
-
-/// Compares numbers and quantities by value, and everything else as text.
-fn compare(a: &str, b: &str) -> std::cmp::Ordering {
-    match (Quantity::parse(a), Quantity::parse(b)) {
-        (Ok(a), Ok(b)) => a.cmp(&b),
-        _ => a.cmp(b),
-    }
-}
-
-fn typed(resource: &Resource, items: &Value) -> Value {
-    let items = items.as_array().into_iter().flatten().map(|item| {
-        let mut item = item.clone();
-        if let Some(fields) = item.as_object_mut() {
-            fields.entry("apiVersion").or_insert_with(|| resource.gvr.group_version().to_string().into());
-            fields.entry("kind").or_insert_with(|| resource.kind.clone().into());
-        }
-        item
-    });
-    Value::Array(items.collect())
-}
-
-fn cell(value: Option<&Value>) -> String {
-    match value {
-        Some(Value::String(text)) => match text.split_once(['\u{c}', '\n', '\r']) {
-            Some((line, _)) => format!("{}...", escape_control(line)),
-            None => escape_control(text),
-        },
-        Some(Value::Null) | None => String::new(),
-        Some(other) => other.to_string(),
-    }
-}
-
-fn labels(object: &Value) -> String {
-    let pairs: Vec<String> = object
-        .labels()
-        .into_iter()
-        .flatten()
-        .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
-        .collect();
-    if pairs.is_empty() { "<none>".to_owned() } else { pairs.join(",") }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cells_are_single_line_and_escape_control_characters() {
-        for (value, visible) in [
-            (json!("plain"), "plain"),
-            (json!("\u{1b}]0;title\u{7}"), "^[]0;title\u{7}"),
-            (json!("first\rsecond"), "first..."),
-            (json!("first\nsecond"), "first..."),
-            (json!(7), "7"),
-            (json!(null), ""),
-        ] {
-            assert_eq!(cell(Some(&value)), visible);
-        }
+        Ok(std::io::Write::flush(&mut std::io::stdout())?)
     }
 }

@@ -1,19 +1,19 @@
 //! `version`, `cluster-info`, `api-versions` and `api-resources`.
 
-use std::process::ExitCode;
-
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use coracle_api_meta::{Gvr, ObjectExt as _};
 use coracle_client::{DynamicApi, ListParams};
 use coracle_json::json;
 use coracle_order::Order as _;
 
-use super::connection::{Connection, Flags};
+use super::connection::Connection;
 use super::discovery::{Discovery, Resource};
-use super::output::{self, Format, padded};
-use super::write::items;
+use super::output::{indented, padded};
+use crate::fields::items;
 use crate::kubectl_error;
+
+const CLIENT_VERSION: &str = concat!("v1.36.2+coracle-", env!("CARGO_PKG_VERSION"));
 
 #[derive(Debug, Args)]
 pub struct VersionOptions {
@@ -36,6 +36,12 @@ pub struct ResourcesOptions {
     /// Only resources that support these verbs.
     #[arg(long, value_delimiter = ',')]
     verbs: Vec<String>,
+    /// Only resources in these categories.
+    #[arg(long, value_delimiter = ',')]
+    categories: Vec<String>,
+    /// Sorts by this instead of by group.
+    #[arg(long, value_name = "COLUMN", value_parser = ["name", "kind"])]
+    sort_by: Option<String>,
     /// Omits the headers.
     #[arg(long)]
     no_headers: bool,
@@ -44,25 +50,33 @@ pub struct ResourcesOptions {
     output: Option<String>,
 }
 
-pub async fn version(flags: &Flags, options: &VersionOptions) -> Result<ExitCode> {
-    let client = concat!("v1.36.2+coracle-", env!("CARGO_PKG_VERSION"));
-    let mut versions = json!({"clientVersion": {"major": "1", "minor": "36", "gitVersion": client}});
-    if options.output.is_none() {
-        println!("Client Version: {client}");
-    }
+/// Prints the client's version even if the server cannot be asked.
+pub async fn version(connection: &Connection, options: &VersionOptions) -> Result<()> {
+    let mut versions = json!({"clientVersion": {"major": "1", "minor": "36", "gitVersion": CLIENT_VERSION}});
+    let mut result = Ok(());
     if !options.client {
-        versions["serverVersion"] =
-            Connection::open(flags)?.client.get_json("/version").await.map_err(kubectl_error)?;
+        result = connection.client.get_json("/version").await.map(|server| versions["serverVersion"] = server);
     }
-    match options.output.as_deref() {
-        None if options.client => {}
-        None => println!("Server Version: {}", versions.str_at(&["serverVersion", "gitVersion"])),
-        format => print!("{}", output::print(&Format::parse(format)?, &versions, |_| String::new())?),
+    match (options.output.as_deref(), versions["serverVersion"]["gitVersion"].as_str()) {
+        (Some("json"), _) => print!("{}", indented(&versions, "  ")?),
+        (Some(_), _) => println!("{}", crate::to_yaml(&versions)),
+        (None, None) => println!("Client Version: {CLIENT_VERSION}"),
+        (None, Some(server)) => println!("Client Version: {CLIENT_VERSION}\nServer Version: {server}"),
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(result?)
 }
 
-pub async fn cluster_info(connection: &Connection) -> Result<ExitCode> {
+pub async fn require_same_version(connection: &Connection) -> Result<()> {
+    let server = connection.client.get_json("/version").await?;
+    let server = server.str_at(&["gitVersion"]);
+    ensure!(
+        server.split('+').next() == CLIENT_VERSION.split('+').next(),
+        "server version ({server}) differs from client version ({CLIENT_VERSION})"
+    );
+    Ok(())
+}
+
+pub async fn cluster_info(connection: &Connection) -> Result<()> {
     let namespace = if connection.explicit_namespace { &connection.namespace } else { "kube-system" };
     let api = DynamicApi::namespaced(&connection.client, &Gvr::new("", "v1", "services"), namespace);
     let services =
@@ -78,30 +92,35 @@ pub async fn cluster_info(connection: &Connection) -> Result<ExitCode> {
         );
     }
     println!("\nTo further debug and diagnose cluster problems, use 'kubectl cluster-info dump'.");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub async fn api_versions(connection: &Connection) -> Result<ExitCode> {
+pub async fn api_versions(connection: &Connection) -> Result<()> {
     let groups = connection.client.get_json("/apis").await.map_err(kubectl_error)?;
     let versions = items(&groups["groups"]).iter().flat_map(|group| items(&group["versions"]));
     let mut versions: Vec<&str> = versions.map(|version| version.str_at(&["groupVersion"])).chain(["v1"]).collect();
     versions.order();
     println!("{}", versions.join("\n"));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-pub async fn api_resources(connection: &Connection, options: &ResourcesOptions) -> Result<ExitCode> {
+pub async fn api_resources(connection: &Connection, options: &ResourcesOptions) -> Result<()> {
     let discovery = Discovery::load(&connection.client).await?;
     let mut resources = discovery.preferred();
     resources.retain(|resource| {
         options.api_group.as_ref().is_none_or(|group| *group == resource.gvr.group)
             && options.namespaced.is_none_or(|namespaced| namespaced == resource.namespaced)
             && options.verbs.iter().all(|verb| resource.verbs.contains(verb))
+            && options.categories.iter().all(|name| resource.categories.contains(name))
     });
-    resources.order_by_key(|resource| (&resource.gvr.group, &resource.gvr.resource));
+    resources.order_by_key(|resource| match options.sort_by.as_deref() {
+        Some("kind") => (&resource.kind, &resource.gvr.resource),
+        Some(_) => (&resource.gvr.resource, &resource.gvr.group),
+        None => (&resource.gvr.group, &resource.gvr.resource),
+    });
     if options.output.as_deref() == Some("name") {
         resources.iter().for_each(|resource| println!("{}", resource.gvr.group_resource()));
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     let row = |it: &&Resource| {
         let lists = [&it.short_names, &it.verbs, &it.categories].map(|list| list.join(","));
@@ -120,5 +139,5 @@ pub async fn api_resources(connection: &Connection, options: &ResourcesOptions) 
     let columns = if options.output.is_some() { 7 } else { 5 };
     let rows = (!options.no_headers).then_some(headers).into_iter().chain(resources.iter().map(row));
     print!("{}", padded(&rows.map(|row| row[..columns].to_vec()).collect::<Vec<_>>()));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

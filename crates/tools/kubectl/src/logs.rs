@@ -1,152 +1,194 @@
 //! `logs`.
 
 use std::io::Write as _;
-use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
-use coracle_api_meta::object::ObjectExt as _;
-use coracle_client::ListParams;
+use coracle_api_meta::{ObjectExt as _, Value};
 use http::{Request, header};
 use http_body_util::BodyExt as _;
 
-use super::connection::Connection;
-use super::pod;
-use crate::kubectl_error;
+use crate::errors::{is_not_found, usage};
+use crate::listing::query;
+use crate::pod::{self, PodFlags};
+use crate::selection::Selection;
+use crate::session::Session;
 
 /// Default number of lines per pod when a selector is used. Source: `selectorTail`.
 const SELECTOR_TAIL_LINES: i64 = 10;
+/// A longer line is printed in pieces, between which those of other containers may stand.
+const LINE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Args)]
 pub struct Options {
     /// `POD`, or an object that selects pods, such as `deployment/NAME`.
     pod: Option<String>,
+    /// The same as --container.
+    #[arg(value_name = "CONTAINER", conflicts_with = "container")]
+    inline_container: Option<String>,
     /// Container name, if the pod has several.
     #[arg(long, short)]
     container: Option<String>,
+    /// Label selector, instead of a pod name.
+    #[arg(long, short = 'l', default_value = "", hide_default_value = true)]
+    selector: String,
+    /// Prints the logs of all containers.
+    #[arg(long)]
+    all_containers: bool,
+    /// Prints the logs of all pods of the object, with --prefix.
+    #[arg(long)]
+    all_pods: bool,
+    /// Begins each line with its pod and container.
+    #[arg(long)]
+    prefix: bool,
     /// Streams new log output.
     #[arg(long, short)]
     follow: bool,
     /// Prints the logs of the previous container instance.
     #[arg(long, short)]
     previous: bool,
+    /// Begins each line with its time.
     #[arg(long)]
     timestamps: bool,
     /// Number of recent lines to show; -1 for all.
-    #[arg(long, allow_negative_numbers = true)]
+    #[arg(long, value_name = "LINES")]
     tail: Option<i64>,
-    /// Shows only logs newer than this: seconds, or a duration such as 5m.
+    /// Shows only logs newer than this, such as 5m.
+    #[arg(long, value_name = "DURATION", value_parser = crate::fields::seconds_or_duration)]
+    since: Option<Duration>,
+    /// Shows only logs after this time, in RFC 3339.
+    #[arg(long, value_name = "TIME", conflicts_with = "since")]
+    since_time: Option<jiff::Timestamp>,
+    /// Ends each log after this many bytes; 0 for no limit.
+    #[arg(long, value_name = "BYTES", default_value_t = 0)]
+    limit_bytes: u64,
+    /// Prints the error of a log, and goes on with the others.
     #[arg(long)]
-    since: Option<String>,
-    /// Label selector, instead of a pod name.
-    #[arg(long, short = 'l', default_value = "")]
-    selector: String,
+    ignore_errors: bool,
+    /// How many logs may be followed at once.
+    #[arg(long, value_name = "COUNT", default_value_t = 5)]
+    max_log_requests: usize,
+    #[command(flatten)]
+    finding: PodFlags,
 }
 
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let pods = match &options.pod {
-        Some(arg) => {
-            let picked = pod::pick(connection, arg, "get the logs from").await;
-            let picked = picked.map_err(|error| in_namespace(error, &connection.namespace))?;
-            if picked.candidates > 1 {
-                eprintln!("Found {} pods, using pod/{}", picked.candidates, picked.pod.name());
-            }
-            vec![picked.pod]
-        }
-        None if !options.selector.is_empty() => {
-            let params = ListParams::default().labels(&options.selector);
-            let pods = pod::api(connection).list(&params).await.map_err(kubectl_error)?;
-            if pods.is_empty() {
-                eprintln!("No resources found in {} namespace.", connection.namespace);
-            }
-            pods
-        }
-        None => bail!(
-            "error: expected 'logs [-f] [-p] (POD | TYPE/NAME) [-c CONTAINER]'.\nPOD or TYPE/NAME is a required argument for the logs command\nSee 'kubectl logs -h' for help and examples"
-        ),
-    };
-    for pod in pods {
-        let container = pod::container(options.container.as_deref(), &pod)?;
-        print_logs(connection, options, &pod::api(connection).path(pod.name(), "log"), &container).await?;
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
+    let named = options.container.as_deref().or(options.inline_container.as_deref());
+    if let Some(name) = named.filter(|_| options.all_containers) {
+        bail!("--all-containers=true should not be specified with container name {name}");
     }
-    Ok(ExitCode::SUCCESS)
-}
+    ensure!(options.tail.is_none_or(|tail| tail >= -1), "--tail must be greater than or equal to -1");
 
-async fn print_logs(connection: &Connection, options: &Options, path: &str, container: &str) -> Result<()> {
-    let mut uri = format!("{path}?container={container}");
-    for (name, enabled) in
-        [("follow", options.follow), ("previous", options.previous), ("timestamps", options.timestamps)]
-    {
-        if enabled {
-            uri.push_str(&format!("&{name}=true"));
-        }
+    let mut logs = Vec::new();
+    for pod in options.pods(session).await? {
+        let names = match options.all_containers {
+            true => pod::containers(&pod).map(|container| container.str_at(&["name"]).to_owned()).collect(),
+            false => vec![pod::container(named, &pod, false)?],
+        };
+        let prefix = |name: &str| {
+            if options.prefix || options.all_pods { format!("[pod/{}/{name}] ", pod.name()) } else { String::new() }
+        };
+        logs.extend(names.iter().map(|name| (options.uri(&pod, name), prefix(name))));
     }
-    let selected = Some(SELECTOR_TAIL_LINES).filter(|_| !options.selector.is_empty());
-    if let Some(tail) = options.tail.or(selected).filter(|tail| *tail >= 0) {
-        uri.push_str(&format!("&tailLines={tail}"));
-    }
-    if let Some(since) = &options.since {
-        uri.push_str(&format!("&sinceSeconds={}", seconds(since)?));
-    }
-    copy(connection, uri).await
-}
 
-/// Prints the log of a pod's only container until it ends.
-pub async fn follow(connection: &Connection, name: &str) -> Result<()> {
-    copy(connection, format!("{}?follow=true", pod::api(connection).path(name, "log"))).await
-}
-
-async fn copy(connection: &Connection, uri: String) -> Result<()> {
-    let request = Request::get(uri).header(header::ACCEPT, "*/*").body(Bytes::new())?;
-    let mut body = connection.client.send(request).await.map_err(kubectl_error)?.into_body();
-    let mut out = std::io::stdout().lock();
-    while let Some(frame) = body.frame().await {
-        if let Ok(data) = frame.map_err(|error| anyhow::anyhow!(error))?.into_data() {
-            out.write_all(&data)?;
-            out.flush()?;
+    let count = logs.len();
+    let printing = logs.iter().map(async |(uri, prefix)| {
+        match print(session, uri, (count > 1 || !prefix.is_empty()).then_some(prefix)).await {
+            Err(error) if options.ignore_errors => println!("error: {error:#}"),
+            result => result?,
         }
+        anyhow::Ok(())
+    });
+    if options.follow {
+        ensure!(
+            count <= options.max_log_requests.max(1),
+            "you are attempting to follow {count} log streams, but maximum allowed concurrency is {}, use --max-log-requests to increase the limit",
+            options.max_log_requests
+        );
+        return futures::future::try_join_all(printing).await.map(drop);
+    }
+    for log in printing {
+        log.await?;
     }
     Ok(())
 }
 
-/// Parses a duration such as `90`, `90s`, `5m` or `1h30m` into seconds.
-fn seconds(text: &str) -> Result<u64> {
-    let parsed = text.parse().ok().or_else(|| Some(coracle_api_meta::duration::parse_setting(text)?.as_secs()));
-    parsed.ok_or_else(|| anyhow::anyhow!("error: invalid duration {text:?}"))
+impl Options {
+    async fn pods(&self, session: &Session) -> Result<Vec<Value>> {
+        let Some(argument) = &self.pod else {
+            ensure!(
+                !self.selector.is_empty(),
+                usage(
+                    "logs",
+                    "expected 'logs [-f] [-p] (POD | TYPE/NAME) [-c CONTAINER]'.\nPOD or TYPE/NAME is a required argument for the logs command"
+                )
+            );
+            let pods =
+                pod::objects(session, &[], &Selection { selector: self.selector.clone(), ..Selection::default() })
+                    .await?;
+            if pods.is_empty() {
+                session.report_no_resources(true);
+            }
+            return Ok(pods);
+        };
+
+        ensure!(self.selector.is_empty(), usage("logs", "only a selector (-l) or a POD name is allowed"));
+        let object = pod::object(session, argument).await.map_err(|error| match is_not_found(&error) {
+            true => anyhow!("error from server (NotFound): {error} in namespace {:?}", session.namespace),
+            false => error,
+        })?;
+        let mut pods = self.finding.ranked(session, &object, "get the logs from").await?;
+        if pods.len() > 1 && !self.all_pods {
+            eprintln!("Found {} pods, using pod/{}", pods.len(), pods[0].name());
+            pods.truncate(1);
+        }
+        Ok(pods)
+    }
+
+    fn uri(&self, pod: &Value, container: &str) -> String {
+        let flag = |is_set: bool| if is_set { "true" } else { "" };
+        let positive = |number: u64| if number > 0 { number.to_string() } else { String::new() };
+        let tail = self.tail.or((!self.selector.is_empty()).then_some(SELECTOR_TAIL_LINES)).filter(|tail| *tail >= 0);
+        let query = query(&[
+            ("container", container),
+            ("follow", flag(self.follow)),
+            ("limitBytes", &positive(self.limit_bytes)),
+            ("previous", flag(self.previous)),
+            ("sinceSeconds", &positive(self.since.unwrap_or_default().as_secs_f64().ceil() as u64)),
+            ("sinceTime", &self.since_time.map(|time| format!("{time:.0}")).unwrap_or_default()),
+            ("tailLines", &tail.map(|tail| tail.to_string()).unwrap_or_default()),
+            ("timestamps", flag(self.timestamps)),
+        ]);
+        pod::path(pod, "log") + &query
+    }
 }
 
-/// Converts a NotFound error to the message specific to `kubectl logs`.
-fn in_namespace(error: anyhow::Error, namespace: &str) -> anyhow::Error {
-    match error.downcast_ref::<crate::ServerError>().map(|failed| &failed.status) {
-        Some(status) if status.code == 404 => {
-            anyhow::anyhow!("error: error from server (NotFound): {} in namespace {namespace:?}", status.message)
+/// Prints a log until it ends: as it arrives, or in whole lines after `prefix`. A lost connection is an error.
+pub async fn print(session: &Session, uri: &str, prefix: Option<&str>) -> Result<()> {
+    let request = Request::get(uri).header(header::ACCEPT, "*/*").body(Bytes::new())?;
+    let mut body = session.client.send(request).await?.into_body();
+    let mut pending = Vec::new();
+    loop {
+        let frame = body.frame().await.transpose();
+        let data = frame.as_ref().ok().and_then(|frame| frame.as_ref()?.data_ref());
+        pending.extend_from_slice(data.map_or(&[], |data| data));
+
+        let holds_back = prefix.is_some() && data.is_some() && pending.len() < LINE_BYTES_MAX;
+        let end = if holds_back {
+            pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1)
+        } else {
+            pending.len()
+        };
+        let lines = pending[..end].split_inclusive(|byte| *byte == b'\n');
+        std::io::stdout().write_all(
+            &lines.flat_map(|line| [prefix.unwrap_or_default().as_bytes(), line]).collect::<Vec<_>>().concat(),
+        )?;
+        std::io::stdout().flush()?;
+        pending.drain(..end);
+        if frame.map_err(|error| anyhow!(error))?.is_none() {
+            return Ok(());
         }
-        _ => error,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[derive(clap::Parser)]
-    struct Line {
-        #[command(flatten)]
-        options: Options,
-    }
-
-    #[test]
-    fn accepts_negative_tail() {
-        let line = <Line as clap::Parser>::try_parse_from(["logs", "-l", "app=web", "--tail", "-1"]);
-        assert_eq!(line.expect("options").options.tail, Some(-1));
-    }
-
-    #[test]
-    fn parses_durations() {
-        for (text, expected) in [("90", 90), ("90s", 90), ("5m", 300), ("1h30m", 5400)] {
-            assert_eq!(seconds(text).expect("duration"), expected, "{text}");
-        }
-        assert!(seconds("x").is_err());
     }
 }

@@ -1,15 +1,16 @@
-//! Reads multi-document YAML or JSON manifests from files, directories, URLs and standard input.
+//! Reads multi-document YAML or JSON manifests from files, directories, URLs, kustomize and standard input.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, Result, bail, ensure};
-use coracle_api_meta::selector::LabelSelector;
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use clap::Args;
 use coracle_api_meta::{Gvk, Value, object::ObjectExt as _, yaml};
 use coracle_http_client::Proxies;
 use coracle_order::Order as _;
 
-use super::connection::Connection;
+use super::connection::{Connection, is_path_segment};
 use super::discovery::{Discovery, Resource};
 
 /// Maximum size of a manifest.
@@ -24,46 +25,114 @@ pub struct Document {
     pub origin: String,
 }
 
-/// Reads all documents of all sources, in order. Lists are flattened.
-pub async fn read(sources: &[PathBuf], recursive: bool) -> Result<Vec<Document>> {
-    if sources.is_empty() {
-        bail!("error: must specify one of -f");
-    }
-    let mut documents = Vec::new();
-    for source in sources {
-        if source == Path::new("-") {
-            let text = read_text(std::io::stdin().lock()).context("read standard input")?;
-            documents.extend(parse(&text, "standard input")?);
-            continue;
-        }
-        if let Some(url) = source.to_str().filter(|text| text.starts_with("http://") || text.starts_with("https://")) {
-            let proxies = Proxies::from_environment(|name| std::env::var(name).ok());
-            let fetched = coracle_http_client::fetch(url, proxies, MANIFEST_BYTES_MAX as usize).await;
-            let (bytes, origin) = fetched.map_err(|error| anyhow::anyhow!("error: unable to read URL: {error}"))?;
-            documents.extend(parse(&coracle_api_meta::text::decode(bytes)?, &origin)?);
-            continue;
-        }
-        for file in files(source, recursive)? {
-            let text = std::fs::File::open(&file).map_err(Into::into).and_then(read_text);
-            let text = text.with_context(|| format!("read {}", file.display()))?;
-            documents.extend(parse(&text, &file.display().to_string())?);
-        }
-    }
-    if documents.is_empty() {
-        bail!("error: no objects passed");
-    }
-    Ok(documents)
+/// The flags that name manifests.
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct Files {
+    /// Manifest file, directory or URL, or `-` for standard input.
+    #[arg(long, short, value_name = "FILE")]
+    pub filename: Vec<PathBuf>,
+    /// Reads directories recursively.
+    #[arg(long, short = 'R')]
+    pub recursive: bool,
+    /// Takes the manifests from the program `kustomize`, for this directory.
+    #[arg(long, short, value_name = "DIR")]
+    pub kustomize: Option<String>,
 }
 
-/// Like [`read`], but keeps only the documents whose own labels match `selector`. Source: `FilterByLabelSelector` of
-/// cli-runtime.
-pub(crate) async fn read_matching(sources: &[PathBuf], selector: &str) -> Result<Vec<Document>> {
-    let selector = LabelSelector::parse(selector)
-        .map_err(|error| anyhow::anyhow!("error: the provided selector {selector:?} is not valid: {error}"))?;
+impl Files {
+    pub fn is_empty(&self) -> bool {
+        self.filename.is_empty() && self.kustomize.is_none()
+    }
 
-    let mut documents = read(sources, false).await?;
-    documents.retain(|document| selector.matches(document.object.labels()));
-    Ok(documents)
+    pub fn require(&self) -> Result<()> {
+        ensure!(!self.is_empty(), "error: must specify one of -f and -k");
+        Ok(())
+    }
+
+    /// Returns whether the flags name one file, and no directory.
+    pub fn is_single(&self) -> bool {
+        matches!(self.filename.as_slice(), [path] if !path.is_dir())
+    }
+
+    /// Fails if a path does not exist. A document that cannot be read ends its own file only.
+    pub async fn read(&self) -> Result<Vec<Result<Document>>> {
+        if let Some(dir) = &self.kustomize {
+            ensure!(self.filename.is_empty() && !self.recursive, "error: the -k flag can't be used with -f or -R");
+            return Ok(parse_each(&kustomize(std::slice::from_ref(dir))?, dir));
+        }
+
+        let mut documents = Vec::new();
+        for source in
+            self.filename.iter().map(|name| sources(name, self.recursive)).collect::<Result<Vec<_>>>()?.concat()
+        {
+            match fetch(&source).await {
+                Ok((text, origin)) => documents.extend(parse_each(&text, &origin)),
+                Err(error) => documents.push(Err(error)),
+            }
+        }
+        Ok(documents)
+    }
+}
+
+/// Reads all documents of all sources, in order. Lists are flattened.
+pub async fn read(sources: &[PathBuf], recursive: bool) -> Result<Vec<Document>> {
+    let documents = Files { filename: sources.to_vec(), recursive, kustomize: None }.read().await?;
+    ensure!(!documents.is_empty(), "error: no objects passed");
+    documents.into_iter().collect()
+}
+
+/// Returns the output of `kustomize build`.
+pub(crate) fn kustomize(arguments: &[String]) -> Result<String> {
+    let started = Command::new("kustomize").arg("build").args(arguments).stdout(Stdio::piped()).spawn();
+    let mut child = started.context("error: this needs the program `kustomize` on the PATH")?;
+    let text = read_text(child.stdout.take().context("kustomize has no output")?)?;
+    ensure!(child.wait()?.success(), "error: kustomize build failed");
+    Ok(text)
+}
+
+/// Reads a file of text, or standard input for `-`.
+pub(crate) fn read_file(path: &Path) -> Result<String> {
+    let text = match path == Path::new("-") {
+        true => read_text(std::io::stdin().lock()),
+        false => std::fs::File::open(path).map_err(Into::into).and_then(read_text),
+    };
+    text.with_context(|| format!("read {}", path.display()))
+}
+
+fn is_url(text: &str) -> bool {
+    text.starts_with("http://") || text.starts_with("https://")
+}
+
+/// Returns the text of a source, and its name for messages.
+async fn fetch(source: &Path) -> Result<(String, String)> {
+    let name = source.to_string_lossy();
+    if !is_url(&name) {
+        return Ok((read_file(source)?, if name == "-" { "STDIN".to_owned() } else { name.into_owned() }));
+    }
+    let proxies = Proxies::from_environment(|name| std::env::var(name).ok());
+    let fetched = coracle_http_client::fetch(&name, proxies, MANIFEST_BYTES_MAX as usize).await;
+    let (bytes, origin) = fetched.map_err(|error| anyhow!("error: unable to read URL: {error}"))?;
+    Ok((coracle_api_meta::text::decode(bytes)?, origin))
+}
+
+/// Expands a value of `-f`, which may be a list or a pattern.
+fn sources(value: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
+    let text = value.to_string_lossy();
+    if text == "-" || is_url(&text) {
+        return Ok(vec![value.to_owned()]);
+    }
+    if value.exists() {
+        let found = files(value, recursive)?;
+        ensure!(!found.is_empty(), "error: error reading [{text}]: recognized file extensions are [.json .yaml .yml]");
+        return Ok(found);
+    }
+
+    let parts: Vec<PathBuf> = match text.contains(',') {
+        true => text.split(',').map(PathBuf::from).collect(),
+        false => glob::glob(&text).into_iter().flatten().flatten().filter(|path| path.exists()).collect(),
+    };
+    ensure!(!parts.is_empty(), "error: the path {text:?} does not exist");
+    Ok(parts.iter().map(|part| sources(part, recursive)).collect::<Result<Vec<_>>>()?.concat())
 }
 
 fn read_text(source: impl Read) -> Result<String> {
@@ -74,9 +143,6 @@ fn read_text(source: impl Read) -> Result<String> {
 }
 
 fn files(source: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
-    if !source.exists() {
-        bail!("error: the path {:?} does not exist", source.display().to_string());
-    }
     if !source.is_dir() {
         return Ok(vec![source.to_owned()]);
     }
@@ -84,7 +150,7 @@ fn files(source: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
     for entry in std::fs::read_dir(source).with_context(|| format!("read {}", source.display()))? {
         let path = entry?.path();
         if path.is_dir() {
-            if recursive {
+            if recursive && !path.is_symlink() {
                 found.extend(files(&path, true)?);
             }
         } else if path.extension().is_some_and(|kind| kind == "yaml" || kind == "yml" || kind == "json") {
@@ -97,18 +163,42 @@ fn files(source: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
 
 /// Parses the documents of a manifest. `origin` names it in messages.
 pub fn parse(text: &str, origin: &str) -> Result<Vec<Document>> {
-    let values = yaml::all(text).map_err(|error| anyhow::anyhow!("error parsing {origin}: {error}"))?;
-    let mut documents = Vec::new();
-    for value in values.into_iter().filter(|value| !value.is_null()) {
-        let is_list = value.kind().ends_with("List") && value.get("items").is_some();
-        let objects = if is_list {
-            value.get("items").and_then(Value::as_array).cloned().unwrap_or_default()
-        } else {
-            vec![value]
-        };
-        documents.extend(objects.into_iter().map(|object| Document { object, origin: origin.to_owned() }));
+    parse_each(text, origin).into_iter().collect()
+}
+
+/// Returns the documents up to the first that is invalid, and then its error.
+fn parse_each(text: &str, origin: &str) -> Vec<Result<Document>> {
+    let (values, error) = match yaml::all(text) {
+        Ok(values) => (values, None),
+        Err(error) => (yaml::documents(text).map_while(|text| yaml::all(&text).ok()).flatten().collect(), Some(error)),
+    };
+
+    let mut objects = Vec::new();
+    values.into_iter().filter(|value| !value.is_null()).for_each(|value| flatten(value, &mut objects));
+    let documents = objects.into_iter().map(|object| Ok(Document { object, origin: origin.to_owned() }));
+    documents.chain(error.map(|error| Err(anyhow!("error parsing {origin}: {error}")))).collect()
+}
+
+fn flatten(value: Value, objects: &mut Vec<Value>) {
+    let Some(kind) = value.kind().strip_suffix("List").filter(|_| value.get("items").is_some()) else {
+        return objects.push(value);
+    };
+    for mut item in crate::items(&value["items"]).iter().cloned() {
+        if let Some(fields) = item.as_object_mut().filter(|_| !kind.is_empty()) {
+            fields.entry("kind").or_insert_with(|| kind.into());
+            fields.entry("apiVersion").or_insert_with(|| value.api_version().into());
+        }
+        flatten(item, objects);
     }
-    Ok(documents)
+}
+
+/// Returns whether the fields that all verbs read and write have the right types.
+pub(crate) fn is_well_formed(object: &Value) -> bool {
+    let metadata = &object["metadata"];
+    object.is_object()
+        && [metadata, &metadata["labels"], &metadata["annotations"]].iter().all(|it| it.is_object() || it.is_null())
+        && [&metadata["name"], &metadata["namespace"]].iter().all(|it| it.is_string() || it.is_null())
+        && is_path_segment(object.namespace())
 }
 
 impl Document {
@@ -120,12 +210,22 @@ impl Document {
         }
     }
 
+    pub(crate) fn gvk(&self) -> Result<Gvk> {
+        let Self { object, origin } = self;
+        let missing = ["apiVersion", "kind"].into_iter().filter(|field| object.str_at(&[field]).is_empty());
+        let missing = missing.map(|field| format!("{field} not set")).collect::<Vec<_>>().join(", ");
+        ensure!(missing.is_empty(), "error: error validating {origin:?}: error validating data: {missing}");
+        ensure!(
+            is_well_formed(object),
+            "error: unable to decode {origin:?}: the name, namespace, labels or annotations are malformed"
+        );
+        object.gvk().with_context(|| format!("error: unable to decode {origin:?}: the apiVersion is malformed"))
+    }
+
     /// Returns the object's resource and target namespace.
     pub fn resolve<'a>(&self, discovery: &'a Discovery, connection: &Connection) -> Result<(&'a Resource, String)> {
         let origin = &self.origin;
-        let Some(gvk) = self.object.gvk() else {
-            bail!("error: error validating {origin:?}: error validating data: apiVersion or kind not set");
-        };
+        let gvk = self.gvk()?;
         let Gvk { kind, .. } = &gvk;
         let resource = discovery.find_kind(&gvk).ok_or_else(|| {
             anyhow::anyhow!(

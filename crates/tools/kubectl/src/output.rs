@@ -1,88 +1,177 @@
-//! Output formats.
+//! The formats of `-o`.
 
-use std::fmt::Write as _;
+mod columns;
+mod kyaml;
 
-use anyhow::{Result, bail};
-use coracle_api_meta::{Value, object::ObjectExt as _};
+use std::cell::Cell;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use clap::Args;
+use coracle_api_meta::{ObjectExt as _, Value, go_json};
+use coracle_format::{JsonPath, Template};
+use coracle_json::json;
 use coracle_order::Order as _;
 
-use super::jsonpath::Template;
-use super::to_yaml;
+pub use self::columns::{Columns, columns_of, padded};
+use crate::fields::{items, items_mut};
+use crate::{manifest, to_yaml};
 
-/// The value of `-o`.
+/// The formats that every verb has.
+pub const FORMATS: &str =
+    "go-template,go-template-file,json,jsonpath,jsonpath-as-json,jsonpath-file,kyaml,name,template,templatefile,yaml";
+
+#[derive(Debug, Clone, Default, Args)]
+pub struct PrintFlags {
+    /// `yaml`, `json`, `kyaml`, `name`, `jsonpath=...` or `go-template=...`. `get` also has `wide` and `custom-columns=...`.
+    #[arg(long, short, value_name = "FORMAT", default_value = "", hide_default_value = true)]
+    pub output: String,
+    /// The template of the output format, which is `go-template` by default.
+    #[arg(long)]
+    pub template: Option<String>,
+    /// With `=false`, a key that a template does not find is an error.
+    #[arg(long, default_value_t = true)]
+    allow_missing_template_keys: bool,
+    /// Keeps managedFields in YAML and JSON.
+    #[arg(long)]
+    pub show_managed_fields: bool,
+}
+
 #[derive(Debug)]
 pub enum Format {
-    Table,
-    Wide,
+    /// A line or a table, as the verb decides.
+    Default,
     Name,
     Json,
     Yaml,
-    JsonPath(Template),
-    CustomColumns(Vec<(String, Template)>),
+    Kyaml,
+    JsonPath {
+        path: JsonPath,
+        as_json: bool,
+    },
+    Template(Template),
 }
 
-impl Format {
-    pub fn parse(text: Option<&str>) -> Result<Self> {
-        let Some(text) = text else { return Ok(Self::Table) };
-        let (kind, rest) = text.split_once('=').unwrap_or((text, ""));
-        match kind {
-            "" => Ok(Self::Table),
-            "wide" => Ok(Self::Wide),
-            "name" => Ok(Self::Name),
-            "json" => Ok(Self::Json),
-            "yaml" => Ok(Self::Yaml),
-            "jsonpath" => Ok(Self::JsonPath(Template::parse(rest)?)),
-            "custom-columns" => columns(rest),
-            _ => bail!(
-                "error: unable to match a printer suitable for the output format {kind:?}, allowed formats are: custom-columns,json,jsonpath,name,wide,yaml"
+pub struct Printer {
+    pub format: Format,
+    flags: PrintFlags,
+    source: String,
+    has_printed: Cell<bool>,
+}
+
+impl PrintFlags {
+    /// Returns the name of the format and its template, from a file if the name says so.
+    pub fn split(&self) -> Result<(&str, String)> {
+        let (name, text) =
+            self.output.split_once('=').unwrap_or((&self.output, self.template.as_deref().unwrap_or_default()));
+        match name {
+            "" if !text.is_empty() => Ok(("go-template", text.to_owned())),
+            _ if name.ends_with("file") && !text.is_empty() => Ok((name, manifest::read_file(text.as_ref())?)),
+            _ => Ok((name, text.to_owned())),
+        }
+    }
+
+    pub fn printer(&self) -> Result<Printer> {
+        self.printer_or(Format::Default)
+    }
+
+    pub fn printer_or(&self, default: Format) -> Result<Printer> {
+        let (name, source) = self.split()?;
+        let template = || {
+            Some(&source).filter(|source| !source.is_empty()).context("template format specified but no template given")
+        };
+        let format = match name.to_lowercase().as_str() {
+            "" => default,
+            "name" => Format::Name,
+            "json" => Format::Json,
+            "yaml" => Format::Yaml,
+            "kyaml" => Format::Kyaml,
+            "jsonpath" | "jsonpath-file" | "jsonpath-as-json" => Format::JsonPath {
+                path: JsonPath::parse(template()?)
+                    .map_err(|error| anyhow!("error parsing jsonpath {source}, {error}"))?,
+                as_json: name.ends_with("json"),
+            },
+            "go-template" | "go-template-file" | "template" | "templatefile" => Format::Template(
+                Template::parse(template()?).map_err(|error| anyhow!("error parsing template {source}, {error}"))?,
             ),
-        }
-    }
-
-    /// Returns whether the format is a table, which the server renders.
-    pub fn is_table(&self) -> bool {
-        matches!(self, Self::Table | Self::Wide)
+            _ => bail!(
+                "unable to match a printer suitable for the output format {name:?}, allowed formats are: {FORMATS}"
+            ),
+        };
+        Ok(Printer { format, flags: self.clone(), source, has_printed: Cell::new(false) })
     }
 }
 
-fn columns(text: &str) -> Result<Format> {
-    let mut columns = Vec::new();
-    for column in text.split(',') {
-        match column.split_once(':') {
-            Some((heading, path)) if !heading.is_empty() && !path.is_empty() => {
-                let path = path.trim_matches(['{', '}']);
-                let path = if path.starts_with('.') { path.to_owned() } else { format!(".{path}") };
-                columns.push((heading.to_owned(), Template::parse(&format!("{{{path}}}"))?));
+impl Printer {
+    pub fn is_default(&self) -> bool {
+        matches!(self.format, Format::Default)
+    }
+
+    /// Returns whether it prints the contents of objects, and not only names.
+    pub fn shows_contents(&self) -> bool {
+        !matches!(self.format, Format::Default | Format::Name)
+    }
+
+    /// Prints the object, or by default its name and `outcome`.
+    pub fn report(&self, object: &Value, outcome: &str) -> Result<()> {
+        if !self.is_default() {
+            return self.print(object);
+        }
+        println!("{} {outcome}", name(object)?);
+        Ok(())
+    }
+
+    /// Prints an object or a list, as a further document if it is not the first.
+    pub fn print(&self, object: &Value) -> Result<()> {
+        let is_further = self.has_printed.replace(true) && matches!(self.format, Format::Yaml);
+        print!("{}{}", if is_further { "---\n" } else { "" }, self.render(object)?);
+        Ok(())
+    }
+
+    pub fn render(&self, object: &Value) -> Result<String> {
+        let visible = || if self.flags.show_managed_fields { object.clone() } else { without_managed_fields(object) };
+        let allow_missing = self.flags.allow_missing_template_keys;
+        match &self.format {
+            Format::Default | Format::Name => members(object).iter().map(|item| Ok(name(item)? + "\n")).collect(),
+            Format::Json => indented(&visible(), "    "),
+            Format::Yaml => Ok(to_yaml(&visible())),
+            Format::Kyaml => Ok(kyaml::document(&sorted(&visible()))),
+            Format::Template(template) => template
+                .render_object(object, allow_missing)
+                .with_context(|| format!("error executing template {:?}", self.source)),
+            Format::JsonPath { path, as_json } => {
+                let object = sorted(object);
+                let found = path
+                    .find(&object, allow_missing)
+                    .with_context(|| format!("error executing jsonpath {:?}", self.source))?;
+                let text = |value: &&Value| value.as_str().map_or_else(|| compact(value), str::to_owned);
+                let part = |values: &Vec<&Value>| match as_json {
+                    true => indented(&json!(values), "    "),
+                    false => Ok(values.iter().map(text).collect::<Vec<_>>().join(" ")),
+                };
+                found.iter().map(part).collect()
             }
-            _ => bail!("error: expected <header>:<json-path-expr> in custom-columns, found {column:?}"),
         }
     }
-    Ok(Format::CustomColumns(columns))
 }
 
-/// Aligns rows like kubectl's tables: minimum column width 6, padding 3.
-pub fn padded(rows: &[Vec<String>]) -> String {
-    columns_of(rows, 6, 3)
+/// Such as `deployment.apps/web`.
+pub fn name(object: &Value) -> Result<String> {
+    ensure!(!object.kind().is_empty(), "missing kind for resource with name {}", object.name());
+    let group = object.api_version().split_once('/').map(|(group, _)| format!(".{group}")).unwrap_or_default();
+    let name = if object.name().is_empty() { "<unknown>" } else { object.name() };
+    Ok(format!("{}{group}/{name}", object.kind().to_lowercase()))
 }
 
-/// Aligns rows in columns at least `width_min` wide, separated by `padding` spaces.
-pub fn columns_of(rows: &[Vec<String>], width_min: usize, padding: usize) -> String {
-    let count = rows.iter().map(Vec::len).max().unwrap_or_default();
-    let width = |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
-    let widths: Vec<usize> = (0..count).map(|column| width(column).unwrap_or_default()).collect();
-    let mut text = String::new();
-    for row in rows {
-        for (column, cell) in row.iter().enumerate() {
-            if column + 1 == row.len() {
-                text.push_str(cell);
-            } else {
-                let column_width = (widths.get(column).copied().unwrap_or_default() + padding).max(width_min);
-                let _ = write!(text, "{cell:<column_width$}");
-            }
-        }
-        text.push('\n');
-    }
-    text
+/// Wraps objects of any kinds in a `List`.
+pub fn list(objects: Vec<Value>, metadata: Value) -> Value {
+    let mut list = json!({"apiVersion": "v1", "kind": "List", "metadata": metadata});
+    list["items"] = objects.into();
+    list
+}
+
+/// Returns the items of a list, or else the object itself.
+pub fn members(object: &Value) -> &[Value] {
+    object.get("items").filter(|_| object.kind().ends_with("List")).map_or(std::slice::from_ref(object), items)
 }
 
 /// Escapes terminal control characters in untrusted text. Source: `terminalEscaper`.
@@ -93,54 +182,22 @@ pub fn escape_control(text: &str) -> String {
 /// Returns a copy of an object or list without `managedFields`.
 pub fn without_managed_fields(object: &Value) -> Value {
     let mut visible = object.clone();
-    if let Some(meta) = visible.get_mut("metadata").and_then(Value::as_object_mut) {
-        meta.shift_remove("managedFields");
-    }
-    for item in visible.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten() {
-        if let Some(meta) = item.get_mut("metadata").and_then(Value::as_object_mut) {
-            meta.shift_remove("managedFields");
-        }
-    }
+    visible.remove_meta("managedFields");
+    items_mut(&mut visible, "items").iter_mut().for_each(|item| item.remove_meta("managedFields"));
     visible
 }
 
-/// Renders an object or a `List` in any non-table format.
-pub fn print(format: &Format, object: &Value, name: impl Fn(&Value) -> String) -> Result<String> {
-    match format {
-        Format::Json => json(&sorted(object)),
-        Format::Yaml => Ok(to_yaml(object)),
-        Format::Name => Ok(items(object).iter().map(|item| format!("{}\n", name(item))).collect()),
-        Format::JsonPath(template) => Ok(template.evaluate(&sorted(object))),
-        Format::CustomColumns(columns) => {
-            let mut rows = vec![columns.iter().map(|(heading, _)| heading.clone()).collect()];
-            for item in items(object) {
-                let cell = |(_, template): &(String, Template)| match template.texts(item) {
-                    texts if texts.is_empty() => "<none>".to_owned(),
-                    texts => escape_control(&texts.join(",")),
-                };
-                rows.push(columns.iter().map(cell).collect());
-            }
-            Ok(padded(&rows))
-        }
-        Format::Table | Format::Wide => bail!("tables are rendered by the server"),
-    }
+/// Writes JSON on one line, as Go does.
+pub fn compact(value: &Value) -> String {
+    go_json(&sorted(value).to_string()).to_string()
 }
 
-/// Renders JSON indented by four spaces, like kubectl.
-fn json(object: &Value) -> Result<String> {
+/// Writes indented JSON as Go does, and a line break.
+pub fn indented(value: &Value, indent: &str) -> Result<String> {
     let mut out = Vec::new();
-    let formatter = coracle_json::ser::PrettyFormatter::with_indent(b"    ");
-    let mut serializer = coracle_json::Serializer::with_formatter(&mut out, formatter);
-    serde::Serialize::serialize(object, &mut serializer)?;
-    out.push(b'\n');
-    Ok(String::from_utf8(out)?)
-}
-
-fn items(object: &Value) -> Vec<&Value> {
-    match object.get("items").and_then(Value::as_array) {
-        Some(items) if object.kind().ends_with("List") => items.iter().collect(),
-        _ => vec![object],
-    }
+    let formatter = coracle_json::ser::PrettyFormatter::with_indent(indent.as_bytes());
+    serde::Serialize::serialize(&sorted(value), &mut coracle_json::Serializer::with_formatter(&mut out, formatter))?;
+    Ok(format!("{}\n", go_json(&String::from_utf8(out)?)))
 }
 
 /// Returns a copy with sorted keys, as kubectl prints them.
@@ -153,33 +210,5 @@ pub fn sorted(value: &Value) -> Value {
         }
         Value::Array(items) => Value::Array(items.iter().map(sorted).collect()),
         other => other.clone(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn aligns_columns() {
-        let row = |cells: &[&str]| cells.iter().map(|&cell| cell.to_owned()).collect::<Vec<_>>();
-        let text = padded(&[row(&["NAME", "READY", "AGE"]), row(&["a-long-name", "1/1", "3s"])]);
-        expect_test::expect![[r"
-            NAME          READY   AGE
-            a-long-name   1/1     3s
-        "]]
-        .assert_eq(&text);
-    }
-
-    #[test]
-    fn prints_custom_columns() {
-        let format = Format::parse(Some("custom-columns=NAME:.metadata.name,NONE:spec.x")).expect("format");
-        let object = coracle_json::json!({"kind": "Pod", "metadata": {"name": "a"}});
-        assert_eq!(print(&format, &object, |_| String::new()).expect("text"), "NAME   NONE\na      <none>\n");
-        let format = Format::parse(Some("custom-columns=X:.x[*]")).expect("format");
-        let object = coracle_json::json!({"kind": "Pod", "x": ["two words", "\u{1b}[2J\r"]});
-        assert_eq!(print(&format, &object, |_| String::new()).expect("text"), "X\ntwo words,^[[2J\\r\n");
-        assert!(Format::parse(Some("custom-columns=x")).is_err());
-        assert!(Format::parse(Some("nope")).is_err());
     }
 }

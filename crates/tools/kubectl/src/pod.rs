@@ -1,51 +1,86 @@
 //! Resolves an argument such as `web-1`, `pod/web-1` or `deployment/web` to a pod and container.
 //! Source: `kubectl/pkg/polymorphichelpers` and `kubectl/pkg/cmd/util/podcmd`.
 
-use anyhow::{Result, anyhow, bail};
-use coracle_api_meta::{Gvr, Value, object::ObjectExt as _};
-use coracle_client::{DynamicApi, ListParams};
+use std::cmp::Reverse;
+use std::time::{Duration, Instant};
 
-use super::connection::Connection;
-use super::discovery::Discovery;
-use crate::kubectl_error;
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
+use coracle_api_meta::{Value, object::ObjectExt as _};
+use coracle_order::Order as _;
 
-/// The selected pod and the number of candidates.
-pub struct SelectedPod {
-    pub pod: Value,
-    pub candidates: usize,
+use crate::fields::{duration, items};
+use crate::listing::{Listing, RETRY_INTERVAL};
+use crate::selection::{Selection, Source, with_type};
+use crate::session::Session;
+
+/// The fields of a pod's spec that hold containers.
+pub const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
+
+#[derive(Debug, Args)]
+pub struct PodFlags {
+    /// How long to wait for a pod.
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = duration)]
+    pub pod_running_timeout: Duration,
 }
 
-pub fn api(connection: &Connection) -> DynamicApi {
-    DynamicApi::namespaced(&connection.client, &Gvr::new("", "v1", "pods"), &connection.namespace)
-}
+impl PodFlags {
+    /// Returns the object if it is a pod, or else the pods that it selects, at least one and the healthiest first.
+    /// `action` is for the error, such as `get the logs from`.
+    pub async fn ranked(&self, session: &Session, object: &Value, action: &str) -> Result<Vec<Value>> {
+        let kind = object.kind();
+        if kind == "Pod" {
+            return Ok(vec![object.clone()]);
+        }
 
-/// Returns the pod that `word` names, or the healthiest pod that the named object selects. `action` is used in error
-/// messages, for example `get the logs from`.
-pub async fn pick(connection: &Connection, arg: &str, action: &str) -> Result<SelectedPod> {
-    let api = api(connection);
-    let Some((kind, name)) = arg.split_once('/') else {
-        return Ok(SelectedPod { pod: pod(&api, arg).await?, candidates: 1 });
-    };
-    let discovery = Discovery::load(&connection.client).await?;
-    let resource = discovery.find(kind)?;
-    if resource.gvr.group.is_empty() && resource.gvr.resource == "pods" {
-        return Ok(SelectedPod { pod: pod(&api, name).await?, candidates: 1 });
+        let selector = selector(object)
+            .with_context(|| format!("cannot {action} *v1.{kind}: selector for *v1.{kind} not implemented"))?;
+        let started = Instant::now();
+        loop {
+            let mut pods = Listing::new(&selector, "").objects(&session.core("pods", object.namespace())).await?;
+            pods.order_by_key(|pod| Reverse((pod.meta_str("deletionTimestamp").is_empty(), readiness_rank(pod))));
+            if !pods.is_empty() {
+                return Ok(pods);
+            }
+            ensure!(started.elapsed() < self.pod_running_timeout, "timed out waiting for the condition");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
     }
-    let object = resource.api(&connection.client, &connection.namespace).get(name).await.map_err(kubectl_error)?;
-    let object: Value = coracle_json::from_slice(&object)?;
-    let selector = selector(&object).ok_or_else(|| {
-        let (version, kind) = (&resource.gvr.version, &resource.kind);
-        anyhow!("error: cannot {action} *{version}.{kind}: selector for *{version}.{kind} not implemented")
-    })?;
-    let pods = api.list(&ListParams::default().labels(&selector)).await.map_err(kubectl_error)?;
-    let Some(best) = pods.iter().max_by_key(|pod| readiness_rank(pod)) else {
-        bail!("error: no pods found in namespace {:?} matching selector {selector:?}", connection.namespace);
-    };
-    Ok(SelectedPod { pod: best.clone(), candidates: pods.len() })
+
+    pub async fn best(&self, session: &Session, object: &Value) -> Result<Value> {
+        Ok(self.ranked(session, object, "attach to").await?.swap_remove(0))
+    }
 }
 
-async fn pod(api: &DynamicApi, name: &str) -> Result<Value, anyhow::Error> {
-    Ok(coracle_json::from_slice(&api.get(name).await.map_err(kubectl_error)?)?)
+/// Reads the selected objects, which are pods unless a name has a type.
+pub async fn objects(session: &Session, names: &[String], selection: &Selection) -> Result<Vec<Value>> {
+    let found = selection.load(session, &with_type("pods", names, selection), Source::Server.into()).await?;
+    Ok(found.all()?.into_iter().map(|target| target.object).collect())
+}
+
+pub async fn object(session: &Session, name: &str) -> Result<Value> {
+    objects(session, &[name.to_owned()], &Selection::default()).await?.pop().context("expected a resource")
+}
+
+pub fn path(pod: &Value, subresource: &str) -> String {
+    format!("/api/v1/namespaces/{}/pods/{}/{subresource}", pod.namespace(), pod.name())
+}
+
+pub fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    CONTAINER_LISTS.into_iter().flat_map(|list| items(&pod["spec"][list]))
+}
+
+pub fn is_active(pod: &Value) -> bool {
+    !matches!(pod.str_at(&["status", "phase"]), "Succeeded" | "Failed")
+}
+
+pub fn require_active(pod: &Value, action: &str) -> Result<()> {
+    ensure!(
+        is_active(pod),
+        "cannot {action} a container in a completed pod; current phase is {}",
+        pod.str_at(&["status", "phase"])
+    );
+    Ok(())
 }
 
 /// Converts `spec.selector`, a label selector or a label map, to query syntax.
@@ -84,28 +119,30 @@ fn readiness_rank(pod: &Value) -> (bool, u8, bool) {
 }
 
 /// Returns the named container, else the annotated default, else the first. Prints the choice if there were several.
-pub fn container(named: Option<&str>, pod: &Value) -> Result<String> {
-    if let Some(name) = named {
+pub fn container(named: Option<&str>, pod: &Value, is_quiet: bool) -> Result<String> {
+    let marked = |(list, mark): (&str, &'static str)| {
+        items(&pod["spec"][list]).iter().map(move |it| format!("{}{mark}", it.str_at(&["name"])))
+    };
+    let all: Vec<String> = [("containers", ""), ("ephemeralContainers", " (ephem)"), ("initContainers", " (init)")]
+        .into_iter()
+        .flat_map(marked)
+        .collect();
+    let exists = |name: &str| containers(pod).any(|container| container["name"] == name);
+    if let Some(name) = named.filter(|name| !name.is_empty()) {
+        ensure!(exists(name), "container {name} is not valid for pod {} out of: {}", pod.name(), all.join(", "));
         return Ok(name.to_owned());
     }
-    let names = |field: &str, mark: &str| -> Vec<String> {
-        let list = pod.at(&["spec", field]).and_then(Value::as_array).into_iter().flatten();
-        list.map(|item| format!("{}{mark}", item.str_at(&["name"]))).collect()
-    };
-    let value = names("containers", "");
-    let default = pod.annotations().and_then(|annotations| annotations.get("kubectl.kubernetes.io/default-container"));
-    if let Some(name) = default.and_then(Value::as_str) {
-        if value.iter().any(|item| item == name) {
-            return Ok(name.to_owned());
-        }
-        eprintln!("Default container name {name:?} not found in pod {}", pod.name());
+
+    match pod["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"].as_str() {
+        Some(name) if exists(name) => return Ok(name.to_owned()),
+        Some(name) if !is_quiet => eprintln!("Default container name {name:?} not found in pod {}", pod.name()),
+        _ => {}
     }
-    let Some(first) = value.first().cloned() else { bail!("error: pod {} has no containers", pod.name()) };
-    let all = [value, names("ephemeralContainers", " (ephem)"), names("initContainers", " (init)")].concat();
-    if all.len() > 1 {
+    let first = all.first().with_context(|| format!("pod {} has no containers", pod.name()))?;
+    if all.len() > 1 && !is_quiet {
         eprintln!("Defaulted container {first:?} out of: {}", all.join(", "));
     }
-    Ok(first)
+    Ok(first.clone())
 }
 
 #[cfg(test)]
@@ -148,10 +185,10 @@ mod tests {
     #[test]
     fn selects_default_container() {
         let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
-        assert_eq!(container(None, &pod).expect("first"), "a");
-        assert_eq!(container(Some("b"), &pod).expect("named"), "b");
+        assert_eq!(container(None, &pod, true).expect("first"), "a");
+        assert_eq!(container(Some("b"), &pod, true).expect("named"), "b");
         let mut annotated = pod;
         annotated["metadata"]["annotations"] = json!({"kubectl.kubernetes.io/default-container": "b"});
-        assert_eq!(container(None, &annotated).expect("default"), "b");
+        assert_eq!(container(None, &annotated, true).expect("default"), "b");
     }
 }

@@ -1,7 +1,6 @@
 //! `port-forward`, over SPDY tunneled through a WebSocket.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -10,18 +9,19 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::Client;
 use coracle_streams::{Forwarded, PortForwardClient};
 use coracle_tasks::Task;
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use super::connection::Connection;
-use super::discovery::Discovery;
-use super::write::items;
-use super::{exec, pod};
-use crate::kubectl_error;
+use crate::fields::items;
+use crate::pod::{self, PodFlags};
+use crate::session::Session;
 
 const ERROR_BYTES_MAX: u64 = 4096;
+const BUFFER_BYTES: usize = 64 << 10;
+const LOST: &str = "lost connection to pod";
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -33,15 +33,23 @@ pub struct Options {
     /// Addresses to listen on.
     #[arg(long, value_delimiter = ',', default_value = "localhost")]
     address: Vec<String>,
+    #[command(flatten)]
+    finding: PodFlags,
 }
 
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let pod = pod::pick(connection, &options.pod, "attach to").await?.pod;
+/// Ends when the connection to the server closes, or the pod ends.
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
+    let object = pod::object(session, &options.pod).await?;
+    let pod = options.finding.best(session, &object).await?;
     let phase = pod.str_at(&["status", "phase"]);
-    ensure!(phase == "Running", "error: unable to forward port because pod is not running. Current status={phase}");
-    let service = service(connection, &options.pod).await?;
-    let ports = options.ports.iter().map(|text| resolve(text, &pod, service.as_ref())).collect::<Result<Vec<_>>>()?;
-    let client = Arc::new(forward_ports(&connection.client, &pod).await?);
+    ensure!(phase == "Running", "unable to forward port because pod is not running. Current status={phase}");
+    let service = Some(&object).filter(|object| object.kind() == "Service");
+    let ports = options.ports.iter().map(|text| resolve(text, &pod, service)).collect::<Result<Vec<_>>>()?;
+
+    // The server's bytes pass through here, which shows their end even while nothing is forwarded.
+    let (mut from_server, to_server) = tokio::io::split(open(&session.client, &pod).await?);
+    let (received, mut to_client) = tokio::io::duplex(BUFFER_BYTES);
+    let client = Arc::new(PortForwardClient::start(tokio::io::join(received, to_server))?);
     let mut listeners = JoinSet::new();
     for (local, remote) in ports {
         for listener in listen(&options.address, local).await? {
@@ -49,29 +57,27 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
             Task::finite("port-forward listener", serve(listener, client.clone(), remote)).spawn_in(&mut listeners);
         }
     }
+
+    let api = session.core("pods", pod.namespace());
+    let mut has_ended =
+        |current: Option<&Value>| Ok(current.is_none_or(|it| it.uid() != pod.uid() || !pod::is_active(it)));
     tokio::select! {
-        Some(ended) = listeners.join_next() => ended?.map(|()| ExitCode::FAILURE),
-        _ = tokio::signal::ctrl_c() => Ok(ExitCode::SUCCESS),
+        Some(ended) = listeners.join_next() => ended?,
+        _ = tokio::io::copy(&mut from_server, &mut to_client) => bail!(LOST),
+        Ok(true) = crate::listing::wait_for(&api, pod.name(), std::time::Duration::MAX, &mut has_ended) => bail!(LOST),
+        _ = tokio::signal::ctrl_c() => Ok(()),
     }
 }
 
 /// Opens a session that connects to ports on the loopback interface of a pod.
 pub async fn forward_ports(client: &Client, pod: &Value) -> Result<PortForwardClient> {
-    let path = format!("/api/v1/namespaces/{}/pods/{}/portforward", pod.namespace(), pod.name());
-    let mut request = http::Request::get(path).body(bytes::Bytes::new())?;
-    *request.headers_mut() = PortForwardClient::request_headers();
-    Ok(PortForwardClient::start(TokioIo::new(exec::upgrade(client, request).await?))?)
+    Ok(PortForwardClient::start(open(client, pod).await?)?)
 }
 
-async fn service(connection: &Connection, argument: &str) -> Result<Option<Value>> {
-    let Some((kind, name)) = argument.split_once('/') else { return Ok(None) };
-    let discovery = Discovery::load(&connection.client).await?;
-    let resource = discovery.find(kind)?;
-    if resource.kind != "Service" {
-        return Ok(None);
-    }
-    let service = resource.api(&connection.client, &connection.namespace).get(name).await.map_err(kubectl_error)?;
-    Ok(Some(coracle_json::from_slice(&service)?))
+async fn open(client: &Client, pod: &Value) -> Result<TokioIo<Upgraded>> {
+    let mut request = http::Request::get(pod::path(pod, "portforward")).body(bytes::Bytes::new())?;
+    *request.headers_mut() = PortForwardClient::request_headers();
+    Ok(TokioIo::new(crate::upgrade(client, request).await?))
 }
 
 /// Returns the local port and the container's.
@@ -82,18 +88,17 @@ fn resolve(text: &str, pod: &Value, service: Option<&Value>) -> Result<(u16, u16
     if let Some(service) = service {
         let port =
             items(&service["spec"]["ports"]).iter().find(|port| port["port"] == target || port["name"] == target);
-        let port =
-            port.with_context(|| format!("error: Service {} does not have a service port {remote}", service.name()))?;
+        let port = port.with_context(|| format!("Service {} does not have a service port {remote}", service.name()))?;
         (target, named) = (port["targetPort"].clone(), port["port"].as_u64());
     }
     let mut declared = items(&pod["spec"]["containers"]).iter().flat_map(|container| items(&container["ports"]));
     let number = target.as_u64().or_else(|| declared.find(|port| port["name"] == target)?["containerPort"].as_u64());
     let Some(number) = number.filter(|number| *number > 0) else {
-        bail!("error: Pod '{}' does not have a named port {target}", pod.name());
+        bail!("Pod '{}' does not have a named port {target}", pod.name());
     };
     let local = match local {
         Some("") => 0,
-        Some(local) => local.parse().with_context(|| format!("error: error parsing local port '{local}'"))?,
+        Some(local) => local.parse().with_context(|| format!("error parsing local port '{local}'"))?,
         None => u16::try_from(named.unwrap_or(number))?,
     };
     Ok((local, u16::try_from(number)?))
@@ -103,9 +108,9 @@ async fn listen(addresses: &[String], mut port: u16) -> Result<Vec<TcpListener>>
     let mut listeners = Vec::new();
     for address in addresses {
         let ip = if address == "localhost" { Ok(Ipv4Addr::LOCALHOST.into()) } else { address.parse::<IpAddr>() };
-        let ip = ip.ok().with_context(|| format!("error: {address} is not a valid IP"))?;
+        let ip = ip.ok().with_context(|| format!("{address} is not a valid IP"))?;
         let listener =
-            TcpListener::bind((ip, port)).await.with_context(|| format!("error: unable to listen on port {port}"))?;
+            TcpListener::bind((ip, port)).await.with_context(|| format!("unable to listen on port {port}"))?;
         port = listener.local_addr()?.port();
         listeners.push(listener);
         if address == "localhost" {
@@ -120,7 +125,7 @@ async fn serve(listener: TcpListener, client: Arc<PortForwardClient>, port: u16)
     loop {
         let (socket, _) = listener.accept().await?;
         println!("Handling connection for {}", listener.local_addr()?.port());
-        let forwarded = client.connect(port).await.context("error: lost connection to pod")?;
+        let forwarded = client.connect(port).await.context(LOST)?;
         Task::request("forwarded connection", copy(socket, forwarded)).spawn();
     }
 }

@@ -1,20 +1,20 @@
 //! `run`.
 
-use std::process::ExitCode;
-use std::time::Duration;
-
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, ensure};
 use clap::Args;
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::DeleteParams;
 use coracle_json::json;
 
-use super::connection::Connection;
-use super::discovery::Discovery;
-use super::wait::{POLL_INTERVAL, duration};
-use super::write::{DryRun, WriteFlags, pairs, set_some};
-use super::{exec, pod};
-use crate::kubectl_error;
+use crate::attach::{self, termination};
+use crate::delete;
+use crate::errors::{Exit, Failures, usage};
+use crate::fields::{named, pairs, typed, variables};
+use crate::patch::OverrideFlags;
+use crate::pod::{self, PodFlags};
+use crate::session::Session;
+use crate::stream::{StreamFlags, interrupted};
+use crate::write::{DryRun, SaveFlag, WriteFlags};
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -43,109 +43,134 @@ pub struct Options {
     /// Image pull policy.
     #[arg(long, value_name = "POLICY", value_parser = ["Always", "IfNotPresent", "Never"])]
     image_pull_policy: Option<String>,
-    /// Attaches to the container and passes standard input to it.
-    #[arg(long, short = 'i')]
-    stdin: bool,
-    /// Allocates a TTY.
-    #[arg(long, short, requires = "stdin")]
-    tty: bool,
-    /// Attaches to the container.
+    /// An annotation of the pod.
+    #[arg(long, value_name = "KEY=VALUE")]
+    annotations: Vec<String>,
+    /// Runs the container with all privileges.
     #[arg(long)]
-    attach: bool,
+    privileged: bool,
+    /// Also creates a Service for --port.
+    #[arg(long)]
+    expose: bool,
+    /// Attaches to the container [default: with --stdin].
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    attach: Option<bool>,
+    /// Keeps the container's input open for a later `attach`.
+    #[arg(long)]
+    leave_stdin_open: bool,
     /// Deletes the pod when the attached container has exited.
     #[arg(long)]
     rm: bool,
-    /// How long to wait for the container to start before attaching.
-    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = duration)]
-    pod_running_timeout: Duration,
+    #[command(flatten)]
+    stream: StreamFlags,
+    #[command(flatten)]
+    finding: PodFlags,
+    #[command(flatten)]
+    overrides: OverrideFlags,
+    #[command(flatten)]
+    save: SaveFlag,
     #[command(flatten)]
     write: WriteFlags,
 }
 
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let attaches = options.attach || options.stdin;
-    ensure!(attaches || !options.rm, "error: --rm should only be used for attached containers");
-    ensure!(
-        !attaches || options.write.dry_run == DryRun::None,
-        "error: --dry-run can't be used with attached containers options (--attach, --stdin, or --tty)"
-    );
-    let discovery = Discovery::load(&connection.client).await?;
-    let resource = discovery.find("pods")?;
-    let created = options.write.create(connection, resource, options.pod()?, ("kubectl-run", kubectl_error)).await?;
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
+    let attaches = options.attach.unwrap_or(options.stream.stdin);
+    let writer = options.write.writer("kubectl-run")?.saving(&options.save);
+    options.validate(attaches, writer.dry_run)?;
+
+    let mut created = vec![writer.create_generated(session, options.overrides.apply(options.pod()?)?).await?];
+    if options.expose {
+        created.push(writer.create_generated(session, options.service()?).await?);
+        writer.report(&created[1].object, "created")?;
+    }
     if !attaches {
-        return options.write.report(resource, &created, "created").map(|()| ExitCode::SUCCESS);
+        return writer.report(&created[0].object, "created");
     }
+
     let result = tokio::select! {
-        result = attach(connection, options) => result,
-        _ = tokio::signal::ctrl_c() => Ok(ExitCode::FAILURE),
+        result = options.follow(session, &created[0].object) => result,
+        error = interrupted() => Err(error),
     };
-    if options.rm {
-        pod::api(connection).delete(&options.name, &DeleteParams::uid(created.uid())).await.map_err(kubectl_error)?;
-        println!("pod {:?} deleted from {} namespace", options.name, connection.namespace);
+    let mut failures = Failures::default();
+    for target in created.iter().filter(|_| options.rm) {
+        let params = DeleteParams::uid(target.object.uid());
+        let Some(uid) = failures.note(delete::request(target, &params).await) else { continue };
+        if !options.stream.quiet {
+            println!("{}", delete::deleted(target, &params));
+        }
+        // The name is free for the next run, unless the user will not wait.
+        tokio::select! {
+            waited = delete::wait(target, &uid, options.finding.pod_running_timeout) => failures.0.extend(waited.err()),
+            _ = interrupted() => {}
+        }
     }
-    result
+    failures.ignore_not_found();
+    failures.finish().and(result)
 }
 
 impl Options {
+    fn validate(&self, attaches: bool, dry_run: DryRun) -> Result<()> {
+        let repository =
+            self.image.rsplit('/').next().and_then(|rest| rest.split([':', '@']).next()).unwrap_or_default();
+        let is_valid =
+            !repository.is_empty() && repository.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '.' | '_' | '-'));
+        ensure!(is_valid, "Invalid image name {:?}: invalid reference format", self.image);
+
+        let rules = [
+            (self.stream.tty && !self.stream.stdin, "-i/--stdin is required for containers with -t/--tty=true"),
+            (self.expose && self.port.is_none(), "--port must be set when exposing a service"),
+            (self.rm && !attaches, "--rm should only be used for attached containers"),
+            (
+                attaches && dry_run != DryRun::None,
+                "--dry-run=[server|client] can't be used with attached containers options (--attach, --stdin, or --tty)",
+            ),
+        ];
+        rules.iter().find(|(is_broken, _)| *is_broken).map_or(Ok(()), |(_, message)| Err(usage("run", message)))
+    }
+
+    fn pod_labels(&self) -> Result<Value> {
+        if self.labels.is_empty() { Ok(json!({"run": &self.name})) } else { pairs("--labels", &self.labels) }
+    }
+
     fn pod(&self) -> Result<Value> {
-        let mut container = json!({"name": &self.name, "image": &self.image, "resources": {}});
-        let variable = |pair: &String| {
-            let (name, value) = pair.split_once('=').with_context(|| format!("error: invalid env: {pair}"))?;
-            let mut variable = json!({"name": name});
-            set_some(&mut variable, "value", json!(value));
-            Ok(variable)
-        };
-        set_some(&mut container, "env", self.env.iter().map(variable).collect::<Result<Vec<_>>>()?.into());
-        set_some(&mut container, if self.command { "command" } else { "args" }, json!(&self.arguments));
-        set_some(&mut container, "ports", json!(self.port.map(|port| [json!({"containerPort": port})])));
-        set_some(&mut container, "imagePullPolicy", json!(&self.image_pull_policy));
-        for (field, is_set) in [("stdin", self.stdin), ("stdinOnce", self.stdin), ("tty", self.tty)] {
-            set_some(&mut container, field, json!(is_set.then_some(true)));
-        }
-        let labels = if self.labels.is_empty() { json!({"run": &self.name}) } else { pairs("--labels", &self.labels)? };
-        let spec = json!({"containers": [container], "dnsPolicy": "ClusterFirst", "restartPolicy": &self.restart});
-        Ok(
-            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": &self.name, "labels": labels}, "spec": spec, "status": {}}),
-        )
-    }
-}
+        let StreamFlags { stdin, tty, .. } = self.stream;
+        let field = if self.command { "command" } else { "args" };
+        let container = json!({
+            "name": &self.name, "image": &self.image, "imagePullPolicy": &self.image_pull_policy, field: &self.arguments,
+            "env": variables(&self.env)?, "ports": self.port.map(|port| [json!({"containerPort": port})]),
+            "stdin": stdin, "stdinOnce": stdin && !self.leave_stdin_open, "tty": tty,
+            "securityContext": self.privileged.then(|| json!({"privileged": true})),
+        });
 
-/// Waits until the container has a state that `is_reached` accepts, and returns its status.
-async fn container_status(connection: &Connection, options: &Options, is_reached: fn(&Value) -> bool) -> Result<Value> {
-    let begin = tokio::time::Instant::now();
-    loop {
-        let pod: Value =
-            coracle_json::from_slice(&pod::api(connection).get(&options.name).await.map_err(kubectl_error)?)?;
-        let status = &pod["status"]["containerStatuses"][0];
-        if is_reached(status) {
-            return Ok(status.clone());
-        }
-        if begin.elapsed() > options.pod_running_timeout {
-            bail!("error: timed out waiting for the condition");
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        let mut pod = named("v1", "Pod", &self.name);
+        pod.set_meta("labels", self.pod_labels()?);
+        pod.set_meta("annotations", pairs("--annotations", &self.annotations)?);
+        pod["spec"] = json!({"containers": [container], "dnsPolicy": "ClusterFirst", "restartPolicy": &self.restart});
+        typed(&pod)
     }
-}
 
-fn exit_code(status: &Value) -> Option<i64> {
-    ["state", "lastState"].iter().find_map(|state| status[*state]["terminated"]["exitCode"].as_i64())
-}
+    fn service(&self) -> Result<Value> {
+        let mut service = named("v1", "Service", &self.name);
+        service.set_meta("labels", pairs("--labels", &self.labels)?);
+        service["spec"] = json!({"selector": self.pod_labels()?, "ports": [{"port": self.port, "protocol": "TCP", "targetPort": self.port}]});
+        typed(&service)
+    }
 
-async fn attach(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let has_started = |status: &Value| status["state"].get("running").is_some() || exit_code(status).is_some();
-    let status = container_status(connection, options, has_started).await?;
-    // Without input the log is followed instead, which also has what was printed before this point.
-    if options.stdin && exit_code(&status).is_none() {
-        if options.tty {
-            eprintln!("If you don't see a command prompt, try pressing enter.");
+    /// Relays the container's streams. If it is not restarted, its exit code becomes ours.
+    async fn follow(&self, session: &Session, pod: &Value) -> Result<()> {
+        let name = pod::container(None, pod, true)?;
+        attach::join(session, pod, &name, self.stream, self.finding.pod_running_timeout).await?;
+        if pod["spec"]["restartPolicy"] != "Never" || self.leave_stdin_open {
+            return Ok(());
         }
-        exec::attach(connection, &options.name, options.tty).await?;
-    } else {
-        super::logs::follow(connection, &options.name).await?;
+
+        let status =
+            attach::wait_for_status(session, pod, &name, std::time::Duration::MAX, |it| termination(it).is_some())
+                .await?;
+        let Some(end) = termination(&status).filter(|end| end["exitCode"].as_i64() != Some(0)) else { return Ok(()) };
+        let text =
+            format!("pod {} terminated ({})\n{}", pod.object_key(), end.str_at(&["reason"]), end.str_at(&["message"]));
+        eprintln!("{}", crate::output::escape_control(text.trim_end()));
+        Err(Exit(end["exitCode"].as_u64().and_then(|code| code.try_into().ok()).unwrap_or(1)).into())
     }
-    if options.restart != "Never" {
-        return Ok(ExitCode::SUCCESS);
-    }
-    let status = container_status(connection, options, |status| exit_code(status).is_some()).await?;
-    Ok(ExitCode::from(u8::try_from(exit_code(&status).unwrap_or(1)).unwrap_or(1)))
 }

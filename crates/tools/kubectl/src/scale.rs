@@ -1,76 +1,116 @@
 //! `scale`.
 
-use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
 use clap::Args;
-use coracle_api_meta::{Value, object::ObjectExt as _};
-use coracle_client::{Error, ListParams, Patch, PatchParams};
+use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_client::Patch;
 use coracle_json::json;
 
-use super::connection::Connection;
-use super::discovery::Discovery;
-use super::selection::select;
-use super::write::DryRun;
-use crate::kubectl_error;
+use crate::errors::reworded;
+use crate::fields::{duration, set_some};
+use crate::listing::RETRY_INTERVAL;
+use crate::selection::{Selection, Source};
+use crate::session::Session;
+use crate::target::Target;
+use crate::write::{DryRun, RecordFlag, WriteFlags, Writer};
 
 #[derive(Debug, Args)]
 pub struct Options {
     /// Objects to scale, such as `deployment web` or `deploy/web rs/other`.
     what: Vec<String>,
     /// Desired number of replicas.
-    #[arg(long)]
+    #[arg(long, value_name = "COUNT")]
     replicas: u32,
     /// Scales only if the current number of replicas matches.
-    #[arg(long)]
-    current_replicas: Option<u64>,
-    /// Label selector.
-    #[arg(long, short = 'l', default_value = "")]
-    selector: String,
-    /// With `client`, only prints what would happen. With `server`, submits the request without persisting anything.
-    #[arg(long, value_name = "HOW", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
-    dry_run: DryRun,
+    #[arg(long, value_name = "COUNT")]
+    current_replicas: Option<i64>,
+    /// Scales only if the object has this version.
+    #[arg(long, value_name = "VERSION")]
+    resource_version: Option<String>,
+    /// Waits this long until that many pods exist; 0 does not wait.
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    selection: Selection,
+    #[command(flatten)]
+    record: RecordFlag,
+    #[command(flatten)]
+    write: WriteFlags,
 }
 
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let discovery = Discovery::load(&connection.client).await?;
-    for selection in select(&discovery, &options.what, !options.selector.is_empty())? {
-        if !selection.resource.subresources.iter().any(|name| name == "scale") {
-            bail!("error: {} cannot be scaled", selection.resource.gvr.resource);
-        }
-        let api = selection.resource.api(&connection.client, &connection.namespace);
-        let mut names = selection.names;
-        if names.is_empty() && !options.selector.is_empty() {
-            let params = ListParams::default().labels(&options.selector);
-            names =
-                api.list(&params).await.map_err(kubectl_error)?.iter().map(|object| object.name().to_owned()).collect();
-        }
-        if names.is_empty() {
-            bail!("error: no objects passed to scale");
-        }
-        for name in names {
-            if let Some(expected) = options.current_replicas {
-                let scale: Value =
-                    coracle_json::from_slice(&api.get_subresource(&name, "scale").await.map_err(kubectl_error)?)?;
-                let now = scale.pointer("/spec/replicas").and_then(Value::as_u64).unwrap_or_default();
-                if now != expected {
-                    bail!("error: Expected replicas to be {expected}, was {now}");
-                }
-            }
-            // kubectl gets the objects first, and has its own message for missing ones.
-            if let Err(Error::Api(status)) = api.get(&name).await
-                && status.code == 404
-            {
-                bail!("error: no objects passed to scale {}", status.message);
-            }
-            let patch = Patch::Merge(json!({"spec": {"replicas": options.replicas}}));
-            let mut params = PatchParams::default();
-            params.write.dry_run = options.dry_run == DryRun::Server;
-            if options.dry_run != DryRun::Client {
-                api.patch(&name, "scale", &patch, &params).await.map_err(kubectl_error)?;
-            }
-            println!("{} scaled{}", selection.resource.qualified_name(&name), options.dry_run.suffix());
-        }
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
+    let writer = options.write.writer("kubectl")?.recording(&options.record);
+    let found = options.selection.load(session, &options.what, Source::Manifest.into()).await?.require("scale")?;
+    ensure!(
+        options.resource_version.is_none() || found.targets.len() < 2,
+        "cannot use --resource-version with multiple resources"
+    );
+    if found.targets.is_empty() {
+        return found.failures.finish().map_err(|error| reworded(error, "no objects passed to scale"));
     }
-    Ok(ExitCode::SUCCESS)
+
+    let scale = async |mut target: Target| {
+        ensure!(
+            target.resource.subresources.iter().any(|name| name == "scale"),
+            "{} cannot be scaled",
+            target.resource.gvr.resource
+        );
+        if !writer.is_offline {
+            options.scale(Target { subresource: "scale".to_owned(), ..target.clone() }, &writer).await?;
+        }
+        if let Some(cause) = writer.change_cause(&target.object) {
+            writer.patch(&mut target, &cause).await?;
+        }
+        if let Some(replicas) = target.object.pointer_mut("/spec/replicas") {
+            *replicas = options.replicas.into();
+        }
+        writer.report(&target.object, "scaled")
+    };
+    found.each(scale).await
+}
+
+impl Options {
+    async fn scale(&self, mut scale: Target, writer: &Writer) -> Result<()> {
+        let count = |scale: &Target, part: &str| scale.object[part]["replicas"].as_i64().unwrap_or_default();
+        let expected = self.current_replicas.filter(|count| *count >= 0);
+        loop {
+            let mut metadata = Value::Null;
+            if expected.is_some() || self.resource_version.is_some() {
+                scale.refresh().await?;
+                let current = count(&scale, "spec");
+                let version = scale.object.resource_version();
+                let wanted = self.resource_version.as_deref().unwrap_or(version);
+                ensure!(
+                    expected.is_none_or(|it| it == current),
+                    "Expected replicas to be {}, was {current}",
+                    expected.unwrap_or_default()
+                );
+                ensure!(wanted == version, "Expected resource version to be {wanted}, was {version}");
+                metadata = json!({"resourceVersion": version});
+            }
+
+            let mut patch = json!({"spec": {"replicas": self.replicas}});
+            set_some(&mut patch, "metadata", metadata);
+            match writer.patch(&mut scale, &Patch::Merge(patch)).await {
+                // A write of the status came between, and the count is checked again.
+                Err(error) if expected.is_some() && crate::ServerError::has_reason(&error, "Conflict") => {
+                    tokio::time::sleep(RETRY_INTERVAL).await
+                }
+                result => break result?,
+            }
+        }
+
+        let started = std::time::Instant::now();
+        while !self.timeout.is_zero()
+            && writer.dry_run == DryRun::None
+            && count(&scale, "status") != count(&scale, "spec")
+        {
+            ensure!(started.elapsed() < self.timeout, "timed out waiting for {:?} to be synced", scale.name());
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            scale.refresh().await?;
+        }
+        Ok(())
+    }
 }

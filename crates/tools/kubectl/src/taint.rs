@@ -1,16 +1,15 @@
 //! `taint`.
 
-use std::process::ExitCode;
-
 use anyhow::{Result, bail};
 use clap::Args;
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_client::Patch;
 use coracle_json::json;
 
-use super::connection::Connection;
-use super::discovery::Discovery;
-use super::write::{TargetFlags, WriteFlags, items, set_some};
+use crate::fields::{items, set_some};
+use crate::selection::{Selection, Source};
+use crate::session::Session;
+use crate::write::WriteFlags;
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
@@ -22,7 +21,7 @@ pub struct Options {
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
-    targets: TargetFlags,
+    selection: Selection,
     #[command(flatten)]
     write: WriteFlags,
 }
@@ -35,16 +34,16 @@ struct Change<'a> {
     removes: bool,
 }
 
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
     let first = options.arguments.iter().position(|argument| argument.contains([':', '=']) || argument.ends_with('-'));
     let Some((what, changes)) = first.map(|first| options.arguments.split_at(first)) else {
-        bail!("error: at least one taint update is required");
+        bail!("at least one taint update is required");
     };
     let changes: Vec<Change<'_>> = changes.iter().map(|text| parse(text)).collect::<Result<_>>()?;
-    let discovery = Discovery::load(&connection.client).await?;
-    for mut target in options.targets.load(connection, &discovery, what).await? {
+    let writer = options.write.writer("kubectl-taint")?;
+    for mut target in options.selection.load(session, what, Source::Server.into()).await?.all()? {
         if target.resource.kind != "Node" {
-            bail!("error: invalid resource type {}, only node types are supported", target.resource.gvr.resource);
+            bail!("invalid resource type {}, only node types are supported", target.resource.gvr.resource);
         }
         let taints = apply(&target.object, &changes, options.overwrite)?;
         let outcome = match changes.iter().all(|change| change.removes) {
@@ -56,10 +55,10 @@ pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode>
         // The list is replaced as a whole, so it must not have changed meanwhile.
         let patch =
             json!({"metadata": {"resourceVersion": target.object.resource_version()}, "spec": {"taints": &taints}});
-        target.object["spec"]["taints"] = taints.into();
-        target.save(Patch::Merge(patch), &options.write, "kubectl-taint", outcome).await?;
+        writer.patch(&mut target, &Patch::Merge(patch)).await?;
+        writer.report(&target.object, outcome)?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn parse(argument: &str) -> Result<Change<'_>> {
@@ -67,10 +66,10 @@ fn parse(argument: &str) -> Result<Change<'_>> {
     let (pair, effect) = text.split_once(':').unwrap_or((text, ""));
     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
     if effect.is_empty() && !removes {
-        bail!("error: invalid taint spec: {text}");
+        bail!("invalid taint spec: {text}");
     }
     if !effect.is_empty() && !EFFECTS.contains(&effect) {
-        bail!("error: invalid taint effect: {effect}, unsupported taint effect");
+        bail!("invalid taint effect: {effect}, unsupported taint effect");
     }
     Ok(Change { text, key, value, effect, removes })
 }
@@ -81,13 +80,10 @@ fn apply(node: &Value, changes: &[Change<'_>], overwrite: bool) -> Result<Vec<Va
         let count = kept.len();
         kept.retain(|taint| taint["key"] != *key || !effect.is_empty() && taint["effect"] != *effect);
         match (removes, kept.len() < count) {
-            (true, false) => bail!("error: taint {text:?} not found"),
+            (true, false) => bail!("taint {text:?} not found"),
             (true, true) => {}
             (false, true) if !overwrite => {
-                bail!(
-                    "error: node {} already has {key} taint(s) with same effect(s) and --overwrite is false",
-                    node.name()
-                )
+                bail!("node {} already has {key} taint(s) with same effect(s) and --overwrite is false", node.name())
             }
             (false, _) => {
                 let mut taint = json!({"key": key, "effect": effect});

@@ -1,7 +1,6 @@
 //! `top`.
 
 use std::cmp::Reverse;
-use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
@@ -11,7 +10,7 @@ use coracle_order::Order as _;
 
 use super::connection::Connection;
 use super::output::padded;
-use super::write::items;
+use crate::fields::items;
 use crate::kubectl_error;
 
 #[derive(Debug, Subcommand)]
@@ -68,7 +67,7 @@ async fn load(connection: &Connection, gvr: Gvr, namespace: &str, options: &Opti
     }
 }
 
-pub async fn run(connection: &Connection, command: &Command) -> Result<ExitCode> {
+pub async fn run(connection: &crate::session::Session, command: &Command) -> Result<()> {
     let (options, (headers, mut rows)) = match command {
         Command::Node(options) => (options, nodes(connection, options).await?),
         Command::Pod { options, containers, all_namespaces } => {
@@ -76,8 +75,8 @@ pub async fn run(connection: &Connection, command: &Command) -> Result<ExitCode>
         }
     };
     if rows.is_empty() {
-        eprintln!("No resources found");
-        return Ok(ExitCode::SUCCESS);
+        connection.report_no_resources(matches!(command, Command::Pod { all_namespaces: false, .. }));
+        return Ok(());
     }
     rows.order();
     if let Some(resource) = &options.sort_by {
@@ -85,7 +84,7 @@ pub async fn run(connection: &Connection, command: &Command) -> Result<ExitCode>
     }
     let headers = (!options.no_headers).then(|| headers.split(' ').map(String::from).collect());
     print!("{}", padded(&headers.into_iter().chain(rows.into_iter().map(|(cells, _)| cells)).collect::<Vec<_>>()));
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 async fn nodes(connection: &Connection, options: &Options) -> Result<(String, Vec<Row>)> {

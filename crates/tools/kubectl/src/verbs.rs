@@ -1,71 +1,32 @@
-//! `coracle kubectl`: the most common kubectl commands, with the same flags and messages.
-
-mod apply;
-mod auth;
-mod certificate;
-mod config;
-mod connection;
-mod copy;
-mod create;
-mod delete;
-mod describe;
-mod discovery;
-mod drain;
-mod edit;
-mod exec;
-mod explain;
-mod expose;
-mod generate;
-mod generate_job;
-mod generate_network;
-mod generate_rbac;
-mod get;
-mod info;
-mod jsonpath;
-mod label;
-mod logs;
-pub mod manifest;
-mod output;
-mod patch;
-mod pod;
-mod port_forward;
-mod rollout;
-mod run;
-mod scale;
-mod selection;
-mod server_error;
-mod taint;
-mod token;
-mod top;
-mod wait;
-mod warnings;
-mod write;
+//! The list of verbs, and which module runs each.
 
 use std::process::ExitCode;
 
+use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
+use coracle_client::Kubeconfig;
 
-pub use connection::{Connection, Flags};
-pub use coracle_api_meta::yaml::to_yaml;
-pub use discovery::{Discovery, Resource};
-pub use drain::{Losses, Remaining, drain_round};
-pub use exec::{start_command, upgrade};
-pub use pod::selector;
-pub use port_forward::forward_ports;
-pub use selection::{Selected, select};
-pub use server_error::{ServerError, kubectl_error};
-pub use warnings::with_warnings;
-pub use write::items;
+use crate::connection::{Flags, Overrides};
+use crate::session::Session;
+use crate::{
+    apply, attach, auth, autoscale, certificate, completion, config, copy, create, debug, delete, describe, diff,
+    drain, dump, edit, errors, events, exec, explain, expose, get, info, label, logs, manifest, patch, plugins,
+    port_forward, proxy, replace, rollout, scale, set, taint, top, wait,
+};
 
-/// kubectl's verbs.
+/// Controls a Kubernetes cluster.
 #[derive(Debug, Args)]
 pub struct Arguments {
     #[command(flatten)]
-    connection: connection::Flags,
+    pub(crate) connection: Flags,
+    #[command(flatten)]
+    pub(crate) overrides: Box<Overrides>,
     #[command(subcommand)]
-    verb: Verb,
+    verb: Box<Verb>,
 }
 
+// There is one of these, behind a box.
+#[allow(clippy::large_enum_variant)]
 #[derive(Debug, Subcommand)]
 enum Verb {
     /// Shows objects.
@@ -74,6 +35,10 @@ enum Verb {
     Apply(apply::Options),
     /// Creates objects from a manifest or from flags.
     Create(create::Options),
+    /// Shows what `apply` would change. Exits with 1 if there are differences.
+    Diff(diff::Options),
+    /// Replaces objects with those of a manifest.
+    Replace(replace::Options),
     /// Changes objects in the editor that KUBE_EDITOR or EDITOR names.
     Edit(edit::Options),
     /// Deletes objects.
@@ -84,6 +49,14 @@ enum Verb {
     Logs(logs::Options),
     /// Runs a command in a container.
     Exec(exec::Options),
+    /// Connects to the input and output of a running container.
+    Attach(attach::Options),
+    /// Adds a container to a pod or to a copy of it, or runs one on a node.
+    Debug(debug::Options),
+    /// Lists Events, the oldest first.
+    Events(events::Options),
+    /// Serves the API on a local port, with your credentials.
+    Proxy(proxy::Options),
     /// Copies files and directories to or from a container, which must have `tar`.
     Cp(copy::Options),
     /// Changes the number of replicas.
@@ -91,14 +64,14 @@ enum Verb {
     /// Describes the fields of a kind.
     Explain(explain::Options),
     /// Runs an image in a pod.
-    Run(run::Options),
+    Run(crate::run::Options),
     /// Creates a Service for a pod or workload.
     Expose(expose::Options),
     /// Creates a HorizontalPodAutoscaler for a workload.
-    Autoscale(expose::AutoscaleOptions),
+    Autoscale(autoscale::Options),
     /// Changes one setting of objects.
     #[command(subcommand)]
-    Set(patch::Set),
+    Set(set::Command),
     /// Manages the rollouts of Deployments, DaemonSets and StatefulSets.
     #[command(subcommand)]
     Rollout(rollout::Command),
@@ -133,62 +106,115 @@ enum Verb {
     #[command(subcommand)]
     Config(config::Command),
     /// Prints the addresses of the control plane and the cluster's Services.
-    ClusterInfo,
+    ClusterInfo {
+        #[command(subcommand)]
+        dump: Option<dump::Command>,
+    },
     /// Lists the API versions.
     ApiVersions,
     /// Lists the API resources.
     ApiResources(info::ResourcesOptions),
     /// Prints the versions of client and server.
     Version(info::VersionOptions),
-    #[command(external_subcommand)]
-    Other(Vec<String>),
+    /// Runs `kustomize build`, which must be on the PATH.
+    Kustomize {
+        /// The directory, and flags of that program.
+        #[arg(allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
+    /// Finds programs named `kubectl-VERB`, which add verbs.
+    #[command(subcommand)]
+    Plugin(plugins::Command),
+    /// Prints a script that completes `kubectl` in a shell.
+    Completion {
+        /// The shell.
+        shell: completion::Shell,
+    },
+    /// Lists the flags that all verbs have.
+    Options,
 }
 
-/// Runs one verb.
+/// Runs one verb, and prints its error if it fails.
 #[coracle_tasks::boxed(?Send)]
-pub async fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
-    let flags = &arguments.connection;
-    let open = || {
-        Connection::open(flags)
-            .map(|connection| Connection { client: warnings::printing(&connection.client), ..connection })
-    };
-    match &arguments.verb {
-        Verb::Get(options) => get::run(&open()?, options).await,
-        Verb::Apply(options) => apply::run(&open()?, options).await,
-        Verb::Create(options) => create::run(&open()?, options).await,
-        Verb::Delete(options) => delete::run(&open()?, options).await,
-        Verb::Describe(options) => describe::run(&open()?, options).await,
-        Verb::Logs(options) => logs::run(&open()?, options).await,
-        Verb::Exec(options) => exec::run(&open()?, options).await,
-        Verb::Scale(options) => scale::run(&open()?, options).await,
-        Verb::Explain(options) => explain::run(&open()?, options).await,
-        Verb::Run(options) => run::run(&open()?, options).await,
-        Verb::Expose(options) => expose::run(&open()?, options).await,
-        Verb::Autoscale(options) => expose::autoscale(&open()?, options).await,
-        Verb::Set(command) => patch::set(&open()?, command).await,
-        Verb::Rollout(command) => rollout::run(&open()?, command).await,
-        Verb::Patch(options) => patch::run(&open()?, options).await,
-        Verb::Label(options) => label::run(&open()?, options, label::Field::Labels).await,
-        Verb::Annotate(options) => label::run(&open()?, options, label::Field::Annotations).await,
-        Verb::Taint(options) => taint::run(&open()?, options).await,
-        Verb::Cordon(options) => drain::cordon(&open()?, options, true).await,
-        Verb::Uncordon(options) => drain::cordon(&open()?, options, false).await,
-        Verb::Drain(options) => drain::run(&open()?, options).await,
-        Verb::Wait(options) => wait::run(&open()?, options).await,
-        Verb::Top(command) => top::run(&open()?, command).await,
-        Verb::PortForward(options) => port_forward::run(&open()?, options).await,
-        Verb::Edit(options) => edit::run(&open()?, options).await,
-        Verb::Cp(options) => copy::run(open()?, options).await,
-        Verb::Certificate(command) => certificate::run(&open()?, command).await,
-        Verb::Auth(command) => auth::run(&open()?, command).await,
-        Verb::Config(command) => config::run(flags, command),
-        Verb::ClusterInfo => info::cluster_info(&open()?).await,
-        Verb::ApiVersions => info::api_versions(&open()?).await,
-        Verb::ApiResources(options) => info::api_resources(&open()?, options).await,
-        Verb::Version(options) => info::version(flags, options).await,
-        Verb::Other(words) => anyhow::bail!(
-            "error: `coracle kubectl` has no command {:?}: use stock kubectl, which works with this cluster",
-            words.first().map_or("", String::as_str)
-        ),
+pub async fn run(arguments: Arguments) -> ExitCode {
+    let Err(error) = try_run(&arguments).await else { return ExitCode::SUCCESS };
+    let code = errors::report(&error);
+    if errors::is_refused(&error)
+        && let Some(name) = named_cluster(&arguments.connection)
+    {
+        eprintln!("If the cluster {name} is stopped, start it with: coracle cluster start {name}");
     }
+    code
+}
+
+fn named_cluster(flags: &Flags) -> Option<String> {
+    let of_context = || {
+        coracle_bootstrap::data_dir_of(&Kubeconfig::load_all(&flags.kubeconfig_paths()).ok()?, flags.context.as_deref())
+    };
+    coracle_bootstrap::named::name_of(&flags.data_dir.clone().or_else(of_context)?).map(str::to_owned)
+}
+
+async fn try_run(Arguments { connection, overrides, verb }: &Arguments) -> Result<()> {
+    let session = Session::new(connection, overrides);
+    if overrides.match_server_version {
+        info::require_same_version(&session).await?;
+    }
+    dispatch(&session, connection, verb).await?;
+
+    match session.warnings() {
+        count @ 1.. if overrides.warnings_as_errors => {
+            bail!("{count} warning{} received", if count == 1 { "" } else { "s" })
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn dispatch(session: &Session, flags: &Flags, verb: &Verb) -> Result<()> {
+    match verb {
+        Verb::Get(options) => get::run(session, options).await?,
+        Verb::Apply(options) => apply::run(session, options).await?,
+        Verb::Create(options) => create::run(session, options).await?,
+        Verb::Diff(options) => diff::run(session, options).await?,
+        Verb::Replace(options) => replace::run(session, options).await?,
+        Verb::Edit(options) => edit::run(session, options).await?,
+        Verb::Delete(options) => delete::run(session, options).await?,
+        Verb::Describe(options) => describe::run(session, options).await?,
+        Verb::Logs(options) => logs::run(session, options).await?,
+        Verb::Exec(options) => exec::run(session, options).await?,
+        Verb::Attach(options) => attach::run(session, options).await?,
+        Verb::Debug(options) => debug::run(session, options).await?,
+        Verb::Events(options) => events::run(session, options).await?,
+        Verb::Proxy(options) => proxy::run(session, options).await?,
+        Verb::Scale(options) => scale::run(session, options).await?,
+        Verb::Explain(options) => explain::run(session, options).await?,
+        Verb::Run(options) => crate::run::run(session, options).await?,
+        Verb::Expose(options) => expose::run(session, options).await?,
+        Verb::Autoscale(options) => autoscale::run(session, options).await?,
+        Verb::Set(options) => set::run(session, options).await?,
+        Verb::Rollout(options) => rollout::run(session, options).await?,
+        Verb::Patch(options) => patch::run(session, options).await?,
+        Verb::Taint(options) => taint::run(session, options).await?,
+        Verb::Drain(options) => drain::run(session, options).await?,
+        Verb::Wait(options) => wait::run(session, options).await?,
+        Verb::Top(options) => top::run(session, options).await?,
+        Verb::Certificate(options) => certificate::run(session, options).await?,
+        Verb::Auth(options) => auth::run(session, options).await?,
+        Verb::Cp(options) => copy::run(session, options).await?,
+        Verb::PortForward(options) => port_forward::run(session, options).await?,
+        Verb::Label(options) => label::run(session, options, label::Field::Labels).await?,
+        Verb::Annotate(options) => label::run(session, options, label::Field::Annotations).await?,
+        Verb::Cordon(options) => drain::cordon(session, options, true).await?,
+        Verb::Uncordon(options) => drain::cordon(session, options, false).await?,
+        Verb::Config(command) => config::run(flags, command)?,
+        Verb::ClusterInfo { dump: None } => info::cluster_info(session).await?,
+        Verb::ClusterInfo { dump: Some(command) } => dump::run(session, command).await?,
+        Verb::ApiVersions => info::api_versions(session).await?,
+        Verb::ApiResources(options) => info::api_resources(session, options).await?,
+        Verb::Version(options) => info::version(session, options).await?,
+        Verb::Kustomize { arguments } => print!("{}", manifest::kustomize(arguments)?),
+        Verb::Plugin(command) => plugins::run(command)?,
+        Verb::Completion { shell } => println!("{}", shell.script()),
+        Verb::Options => crate::command().help_template("{options}").print_help()?,
+    }
+    Ok(())
 }

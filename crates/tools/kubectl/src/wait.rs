@@ -1,24 +1,19 @@
 //! `wait`.
 
-use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
-use coracle_api_meta::reason;
 use coracle_api_meta::{ObjectExt as _, Value};
-use tokio::time::Instant;
+use coracle_format::{JsonPath, go_text};
 
-use super::connection::Connection;
-use super::discovery::Discovery;
-use super::jsonpath::Template;
-use super::write::{Target, TargetFlags, items};
-use crate::ServerError;
-use crate::kubectl_error;
-
-pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// What a negative timeout means. Source: `kubectl wait --timeout`.
-const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+use crate::errors::is_not_found;
+use crate::fields::{duration, items};
+use crate::listing::{RETRY_INTERVAL, wait_for};
+use crate::output::PrintFlags;
+use crate::selection::{Selection, Source};
+use crate::session::Session;
+use crate::target::Target;
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -28,23 +23,64 @@ pub struct Options {
     #[arg(long = "for", value_name = "WHAT", required = true)]
     goals: Vec<String>,
     /// How long to wait; 0 checks once.
-    #[arg(long, default_value = "30s", value_parser = duration, allow_hyphen_values = true)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
     timeout: Duration,
     #[command(flatten)]
-    targets: TargetFlags,
+    selection: Selection,
+    #[command(flatten)]
+    print: PrintFlags,
 }
 
+#[derive(PartialEq)]
 enum Goal {
     Created,
     Deleted,
     Condition { kind: String, status: String },
-    Path { path: Template, value: Option<String> },
+    Path { path: JsonPath, value: Option<String> },
 }
 
-/// Parses a timeout in Go's syntax.
-pub fn duration(text: &str) -> Result<Duration> {
-    let nanos = coracle_api_meta::duration::parse_nanos(text).ok().context("expected a duration such as 30s or 5m")?;
-    Ok(u64::try_from(nanos).map_or(WEEK, Duration::from_nanos))
+pub async fn run(session: &Session, options: &Options) -> Result<()> {
+    let goals: Vec<Goal> = options.goals.iter().map(|text| Goal::parse(text)).collect::<Result<_>>()?;
+    let printer = options.print.printer()?;
+    let started = Instant::now();
+    let left = || options.timeout.saturating_sub(started.elapsed());
+
+    let mut found = loop {
+        let found = options.selection.load(session, &options.what, Source::Server.into()).await?;
+        if !goals.contains(&Goal::Created) || !found.is_empty() && !found.failures.0.iter().any(is_not_found) {
+            break found;
+        }
+        ensure!(!left().is_zero(), "timed out waiting for the condition");
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    };
+    match goals.contains(&Goal::Deleted) {
+        true => found.failures.ignore_not_found(),
+        false => ensure!(!found.is_empty(), "no matching resources found"),
+    }
+
+    let wait = async |target: Target| {
+        for goal in &goals {
+            let mut last = target.object.clone();
+            let mut check = |object: Option<&Value>| {
+                let Some(object) = object else { return Ok(*goal == Goal::Deleted) };
+                last.clone_from(object);
+                goal.is_met(object, target.object.uid())
+            };
+            let failure = if options.timeout.is_zero() {
+                "condition not met for"
+            } else {
+                "timed out waiting for the condition on"
+            };
+            ensure!(
+                wait_for(&target.api, target.name(), left(), &mut check).await?,
+                "{failure} {}",
+                target.plural_name()
+            );
+            printer.report(&last, "condition met")?;
+        }
+        Ok(())
+    };
+    found.each(wait).await
 }
 
 impl Goal {
@@ -59,21 +95,24 @@ impl Goal {
             }
             "jsonpath" if !rest.is_empty() => {
                 // A filter inside the path has `==`.
-                let end = rest.rfind(['}', ']']).unwrap_or_default();
-                let at = rest[end..].find('=').map(|at| end + at);
-                let path = rest[..at.unwrap_or(rest.len())].trim_matches(['{', '}', '\'']).trim_start_matches('.');
-                let value = at.map(|at| rest[at + 1..].trim_matches(['\'', '"']).to_owned());
-                Self::Path { path: Template::parse(&format!("{{.{path}}}"))?, value }
+                let end = rest.find('}').or(rest.rfind(']')).unwrap_or_default();
+                let (path, value) = rest.split_at(rest[end..].find('=').map_or(rest.len(), |at| end + at));
+                ensure!(
+                    value != "=",
+                    "jsonpath wait has to have a value after equal sign, like --for=jsonpath='{{.status.readyReplicas}}'=3"
+                );
+                let value = value.get(1..).map(|value| value.trim_matches(['\'', '"']).to_owned());
+                Self::Path { path: JsonPath::parse_path(path.trim_matches('\''))?, value }
             }
-            _ => bail!("error: unrecognized condition: {text:?}"),
+            _ => bail!("unrecognized condition: {text:?}"),
         })
     }
 
-    fn is_met(&self, object: Option<&Value>) -> bool {
-        let Some(object) = object else { return matches!(self, Self::Deleted) };
-        match self {
+    /// `uid` is that of the object when the wait began.
+    fn is_met(&self, object: &Value, uid: &str) -> Result<bool> {
+        Ok(match self {
             Self::Created => true,
-            Self::Deleted => false,
+            Self::Deleted => object.uid() != uid,
             Self::Condition { kind, status } => items(&object["status"]["conditions"]).iter().any(|condition| {
                 let observed = condition.get("observedGeneration").or(object["status"].get("observedGeneration"));
                 let is_stale =
@@ -81,69 +120,16 @@ impl Goal {
                 let is = |field, wanted: &str| condition.str_at(&[field]).eq_ignore_ascii_case(wanted);
                 is("type", kind) && is("status", status) && !is_stale
             }),
-            Self::Path { path, value: None } => !path.texts(object).is_empty(),
-            Self::Path { path, value: Some(value) } => path.texts(object) == std::slice::from_ref(value),
-        }
-    }
-}
-
-pub async fn run(connection: &Connection, options: &Options) -> Result<ExitCode> {
-    let goals: Vec<Goal> = options.goals.iter().map(|text| Goal::parse(text)).collect::<Result<_>>()?;
-    let has = |wanted: fn(&Goal) -> bool| goals.iter().any(wanted);
-    let (creation, deletion) = (has(|goal| matches!(goal, Goal::Created)), has(|goal| matches!(goal, Goal::Deleted)));
-    let discovery = Discovery::load(&connection.client).await?;
-    let deadline = Instant::now() + options.timeout;
-    let mut targets = Vec::new();
-    // Each name is looked up by itself, because some may be deleted already.
-    for what in each_name(&options.what) {
-        targets.extend(loop {
-            let loaded = options.targets.load(connection, &discovery, &what).await;
-            let is_absent =
-                loaded.as_ref().map_or_else(|error| ServerError::has_reason(error, reason::NOT_FOUND), Vec::is_empty);
-            match loaded {
-                _ if is_absent && deletion => break Vec::new(),
-                _ if is_absent && creation && Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
-                _ if is_absent && creation => bail!("error: timed out waiting for the condition"),
-                Ok(_) if is_absent => bail!("error: no matching resources found"),
-                loaded => break loaded?,
-            }
-        });
-    }
-    for target in &mut targets {
-        for goal in &goals {
-            wait_for(target, goal, deadline).await?;
-        }
-        println!("{} condition met", target.qualified_name());
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-fn each_name(what: &[String]) -> Vec<Vec<String>> {
-    match what {
-        [first, ..] if first.contains('/') => what.iter().map(|pair| vec![pair.clone()]).collect(),
-        [kind, names @ ..] if !names.is_empty() => names.iter().map(|name| vec![kind.clone(), name.clone()]).collect(),
-        _ => vec![what.to_vec()],
-    }
-}
-
-async fn wait_for(target: &Target<'_>, goal: &Goal, deadline: Instant) -> Result<()> {
-    loop {
-        let current: Option<Value> = match target.api.get(target.object.name()).await {
-            Ok(bytes) => Some(coracle_json::from_slice(&bytes)?),
-            Err(error) if error.is_not_found() => None,
-            Err(error) => return Err(kubectl_error(error)),
-        };
-        let is_replaced = |object: &Value| matches!(goal, Goal::Deleted) && object.uid() != target.object.uid();
-        if goal.is_met(current.as_ref().filter(|object| !is_replaced(object))) {
-            return Ok(());
-        }
-        if Instant::now() >= deadline {
-            bail!(
-                "error: timed out waiting for the condition on {}/{}",
-                target.resource.gvr.resource,
-                target.object.name()
-            );
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+            // An index may be out of bounds until the list has grown.
+            Self::Path { path, value } => match (&path.find(object, true).unwrap_or_default().concat()[..], value) {
+                ([], _) => false,
+                (_, None) => true,
+                ([Value::Array(_) | Value::Object(_)], _) => {
+                    bail!("jsonpath leads to a nested object or list which is not supported")
+                }
+                ([found], Some(value)) => go_text(found).trim() == value.trim(),
+                _ => bail!("given jsonpath expression matches more than one value"),
+            },
+        })
     }
 }

@@ -13,14 +13,10 @@ struct Printing {
     printed: Mutex<HashSet<String>>,
 }
 
-pub fn printing(client: &Client) -> Client {
-    with_warnings(client, Box::new(|text| eprintln!("Warning: {text}")))
-}
-
 /// Returns a client that passes each of the server's warnings to `print`, once.
 pub fn with_warnings(client: &Client, print: Box<dyn Fn(&str) + Send + Sync>) -> Client {
     let transport = Printing { inner: client.transport().clone(), print, printed: Mutex::default() };
-    Client::new(Arc::new(transport), "coracle-kubectl")
+    Client::new(Arc::new(transport), crate::connection::USER_AGENT)
 }
 
 #[async_trait::async_trait]

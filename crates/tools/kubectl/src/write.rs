@@ -1,18 +1,20 @@
-//! What the verbs that write objects share: `--dry-run`, `-o`, and the selection of existing objects.
+//! What the verbs that write objects share: dry runs, field managers, validation and the report.
 
-use std::path::PathBuf;
-
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueEnum};
 use coracle_api_meta::{ObjectExt as _, Value};
-use coracle_client::{DynamicApi, ListParams, Patch, PatchParams, WriteParams};
+use coracle_client::{Patch, WriteParams};
+use coracle_json::json;
 
-use super::connection::Connection;
-use super::discovery::{Discovery, Resource};
-use super::manifest;
-use super::output::{self, Format, without_managed_fields};
-use super::selection::select;
-use crate::kubectl_error;
+use crate::apply::last_applied;
+use crate::discovery::Resource;
+use crate::output::{PrintFlags, Printer};
+use crate::selection::{Needs, Source};
+use crate::session::Session;
+use crate::target::{Target, difference, patched};
+
+/// The annotation that `rollout history` shows.
+pub const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum DryRun {
@@ -35,180 +37,200 @@ impl DryRun {
 }
 
 #[derive(Debug, Default, Args)]
-pub struct WriteFlags {
+pub struct DryRunFlag {
     /// With `client`, only prints the result. With `server`, submits the request without persisting anything.
-    #[arg(long, value_name = "HOW", default_value = "none", num_args = 0..=1, default_missing_value = "client", global = true)]
-    pub dry_run: DryRun,
-    /// Prints the object as `yaml`, `json`, `name` or `jsonpath=TEMPLATE`.
-    #[arg(long, short, value_name = "FORMAT", value_parser = format, global = true)]
-    pub output: Option<String>,
+    #[arg(id = "dry_run", long = "dry-run", value_name = "HOW", default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
+    pub mode: DryRun,
 }
 
-/// Rejects a bad format before anything is written.
-fn format(text: &str) -> Result<String> {
-    if Format::parse(Some(text))?.is_table() {
-        bail!("allowed formats are: json,jsonpath,name,yaml");
+#[derive(Debug, Default, Args)]
+pub struct WriteFlags {
+    #[command(flatten)]
+    pub dry_run: DryRunFlag,
+    /// Name under which the server records who owns the fields.
+    #[arg(long, value_name = "NAME")]
+    pub field_manager: Option<String>,
+    #[command(flatten)]
+    pub print: PrintFlags,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum Validation {
+    #[default]
+    #[value(alias = "true")]
+    Strict,
+    Warn,
+    #[value(alias = "false")]
+    Ignore,
+}
+
+#[derive(Debug, Args)]
+pub struct ValidateFlag {
+    /// What the server does about unknown fields.
+    #[arg(long, value_name = "HOW", default_value = "strict", ignore_case = true, num_args = 0..=1, require_equals = true, default_missing_value = "strict")]
+    pub validate: Validation,
+}
+
+#[derive(Debug, Args)]
+pub struct SaveFlag {
+    /// Stores the object in an annotation, as `apply` does.
+    #[arg(long)]
+    pub save_config: bool,
+}
+
+#[derive(Debug, Default, Args)]
+pub struct RecordFlag {
+    /// Stores this command line in the annotation that `rollout history` shows.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    record: Option<bool>,
+}
+
+/// The flags of the verbs that change a part of existing objects.
+#[derive(Debug, Args)]
+pub struct ChangeFlags {
+    /// Changes the objects of the files, and asks no server.
+    #[arg(long)]
+    pub local: bool,
+    #[command(flatten)]
+    record: RecordFlag,
+    #[command(flatten)]
+    pub write: WriteFlags,
+}
+
+impl ChangeFlags {
+    pub fn needs(&self) -> Needs {
+        if self.local { Source::Local } else { Source::Server }.into()
     }
-    Ok(text.to_owned())
+
+    pub fn writer(&self, manager: &str) -> Result<Writer> {
+        ensure!(
+            !self.local || self.write.dry_run.mode != DryRun::Server,
+            "cannot specify --local and --dry-run=server - did you mean --dry-run=client?"
+        );
+        let writer = self.write.writer(manager)?.recording(&self.record);
+        Ok(Writer { is_offline: writer.is_offline || self.local, ..writer })
+    }
 }
 
 impl WriteFlags {
-    pub fn params(&self, manager: &str) -> WriteParams {
-        WriteParams {
-            dry_run: self.dry_run != DryRun::None,
-            field_manager: manager.to_owned(),
-            ..WriteParams::default()
-        }
+    /// Fails if the output format is invalid, before anything is written.
+    pub fn writer(&self, default_manager: &str) -> Result<Writer> {
+        let dry_run = self.dry_run.mode;
+        let field_manager = self.field_manager.as_deref().unwrap_or(default_manager).to_owned();
+        Ok(Writer {
+            dry_run,
+            is_offline: dry_run == DryRun::Client,
+            params: WriteParams { dry_run: dry_run == DryRun::Server, field_manager, ..WriteParams::default() },
+            printer: self.print.printer()?,
+            records: Some(false),
+            saves_config: false,
+        })
+    }
+}
+
+pub struct Writer {
+    pub dry_run: DryRun,
+    /// Whether changes are only made to the copy that is printed.
+    pub is_offline: bool,
+    pub params: WriteParams,
+    pub printer: Printer,
+    /// `None` updates a change cause that exists.
+    records: Option<bool>,
+    saves_config: bool,
+}
+
+impl Writer {
+    pub fn validating(mut self, flag: &ValidateFlag) -> Self {
+        self.params.field_validation = format!("{:?}", flag.validate);
+        self
     }
 
-    /// Prints the object in the requested format, or else a line such as `pod/web created`.
-    pub fn report(&self, resource: &Resource, object: &Value, outcome: &str) -> Result<()> {
-        let name = |object: &Value| resource.qualified_name(object.name());
-        match self.output.as_deref() {
-            None => println!("{} {outcome}{}", name(object), self.dry_run.suffix()),
-            format => print!("{}", output::print(&Format::parse(format)?, &without_managed_fields(object), name)?),
+    pub fn saving(self, flag: &SaveFlag) -> Self {
+        Self { saves_config: flag.save_config, ..self }
+    }
+
+    pub fn recording(self, flag: &RecordFlag) -> Self {
+        if flag.record.is_some() {
+            eprintln!("Flag --record has been deprecated, --record will be removed in the future");
+        }
+        Self { records: flag.record, ..self }
+    }
+
+    /// Returns the annotation that `--record` gives the object, as a merge patch.
+    pub fn change_cause(&self, object: &Value) -> Option<Patch> {
+        // A cause that somebody wrote is not a command line, and stays.
+        let was_recorded = || object.str_at(&["metadata", "annotations", CHANGE_CAUSE]).contains("--record");
+        self.records
+            .unwrap_or_else(was_recorded)
+            .then(|| Patch::Merge(json!({"metadata": {"annotations": {CHANGE_CAUSE: command_line()}}})))
+    }
+
+    /// Adds the annotations that the flags ask for.
+    pub fn annotate(&self, object: &mut Value) -> Result<()> {
+        if let Some(patch) = self.change_cause(object) {
+            *object = patched(object, &patch)?;
+        }
+        if self.saves_config {
+            last_applied::store(object);
         }
         Ok(())
     }
 
-    /// Creates a generated object, and returns it. `fail` words the server's error.
-    pub async fn create(
-        &self,
-        connection: &Connection,
-        resource: &Resource,
-        mut object: Value,
-        (manager, fail): (&str, fn(coracle_client::Error) -> anyhow::Error),
-    ) -> Result<Value> {
-        if resource.namespaced && connection.explicit_namespace {
-            object.set_meta("namespace", connection.namespace.as_str());
+    /// Prints the object in the requested format, or else a line such as `pod/web created`.
+    pub fn report(&self, object: &Value, outcome: &str) -> Result<()> {
+        self.printer.report(object, &format!("{outcome}{}", self.dry_run.suffix()))
+    }
+
+    pub async fn create(&self, target: &mut Target) -> Result<()> {
+        if self.is_offline { Ok(()) } else { target.create(&self.params).await }
+    }
+
+    /// Creates a built-in object that a verb has made from its flags, and returns it.
+    pub async fn create_generated(&self, session: &Session, mut object: Value) -> Result<Target> {
+        let resource = Resource::assume(&object.gvk().context("the object has no kind")?);
+        if resource.namespaced && session.explicit_namespace && object.namespace().is_empty() {
+            object.set_meta("namespace", session.namespace.as_str());
         }
-        if self.dry_run == DryRun::Client {
-            return Ok(object);
+        self.annotate(&mut object)?;
+
+        let namespace = if object.namespace().is_empty() { &session.namespace } else { object.namespace() };
+        let mut target =
+            Target { api: resource.api(&session.client, namespace), ..Target::new(session, &resource, object) };
+        self.create(&mut target).await?;
+        Ok(target)
+    }
+
+    /// Like [`Self::create_generated`], in the namespace of `other`.
+    pub async fn create_beside(&self, session: &Session, other: &Target, mut object: Value) -> Result<Target> {
+        if other.object.namespace() != session.namespace {
+            object.set_meta("namespace", other.object.namespace());
         }
-        let api = resource.api(&connection.client, &connection.namespace);
-        let created = api.create(object.to_string().into_bytes(), &self.params(manager)).await.map_err(fail)?;
-        Ok(coracle_json::from_slice(&created)?)
+        self.create_generated(session, object).await
     }
-}
 
-/// Selects existing objects, together with arguments such as `deployment web`.
-#[derive(Debug, Default, Args)]
-pub struct TargetFlags {
-    /// Manifest that names the objects.
-    #[arg(long = "filename", short = 'f', value_name = "FILE")]
-    files: Vec<PathBuf>,
-    /// Label selector.
-    #[arg(long, short = 'l', default_value = "")]
-    pub selector: String,
-    /// All objects of the type in the namespace.
-    #[arg(long, conflicts_with = "selector")]
-    all: bool,
-}
-
-/// An existing object.
-pub struct Target<'a> {
-    pub resource: &'a Resource,
-    pub api: DynamicApi,
-    pub object: Value,
-}
-
-impl TargetFlags {
-    /// Reads the selected objects. Fails if a named one is missing.
-    pub async fn load<'a>(
-        &self,
-        connection: &Connection,
-        discovery: &'a Discovery,
-        what: &[String],
-    ) -> Result<Vec<Target<'a>>> {
-        let mut targets = Vec::new();
-        if !self.files.is_empty() {
-            if !what.is_empty() {
-                bail!(
-                    "error: when paths, URLs, or stdin is provided as input, you may not specify resource arguments as well"
-                );
-            }
-            for document in manifest::read_matching(&self.files, &self.selector).await? {
-                let (resource, namespace) = document.resolve(discovery, connection)?;
-                targets
-                    .push(Target::get(resource, resource.api(&connection.client, &namespace), document.name()?).await?);
-            }
-            return Ok(targets);
+    pub async fn patch(&self, target: &mut Target, patch: &Patch) -> Result<()> {
+        if !self.is_offline {
+            return target.patch(patch, &self.params, false).await;
         }
-        let by_selector = self.all || !self.selector.is_empty();
-        for selected in select(discovery, what, by_selector)? {
-            let (resource, api) = (selected.resource, selected.resource.api(&connection.client, &connection.namespace));
-            if by_selector {
-                for mut object in
-                    api.list(&ListParams::default().labels(&self.selector)).await.map_err(kubectl_error)?
-                {
-                    // The items of a list lack their type.
-                    object["apiVersion"] = resource.api_version().into();
-                    object["kind"] = resource.kind.as_str().into();
-                    targets.push(Target { resource, api: api.clone(), object });
-                }
-            } else if selected.names.is_empty() {
-                bail!("error: resource(s) were provided, but no name was specified");
-            }
-            for name in &selected.names {
-                targets.push(Target::get(resource, api.clone(), name).await?);
-            }
+        target.object = patched(&target.object, patch)?;
+        Ok(())
+    }
+
+    /// Sends only what differs in `changed`, so that what others changed meanwhile stays.
+    pub async fn change(&self, target: &mut Target, mut changed: Value) -> Result<()> {
+        self.annotate(&mut changed)?;
+        if !self.is_offline {
+            return target.patch(&difference(&target.object, &changed)?, &self.params, false).await;
         }
-        Ok(targets)
+        target.object = changed;
+        Ok(())
     }
 }
 
-impl<'a> Target<'a> {
-    async fn get(resource: &'a Resource, api: DynamicApi, name: &str) -> Result<Self> {
-        let object = coracle_json::from_slice(&api.get(name).await.map_err(kubectl_error)?)?;
-        Ok(Self { resource, api, object })
-    }
-
-    pub fn qualified_name(&self) -> String {
-        self.resource.qualified_name(self.object.name())
-    }
-
-    /// Sends `patch`, which has already been made to [`Target::object`], and reports the result.
-    pub async fn save(&mut self, patch: Patch, flags: &WriteFlags, manager: &str, outcome: &str) -> Result<()> {
-        if flags.dry_run != DryRun::Client {
-            let params = PatchParams { write: flags.params(manager), force: false };
-            let saved = self.api.patch(self.object.name(), "", &patch, &params).await.map_err(kubectl_error)?;
-            self.object = coracle_json::from_slice(&saved)?;
-        }
-        flags.report(self.resource, &self.object, outcome)
-    }
-}
-
-/// Splits arguments into those that name objects and the changes after them: `key=value` and `key-`.
-pub fn split_changes(arguments: &[String]) -> (&[String], &[String]) {
-    let first_change = arguments.iter().position(|argument| argument.contains('=') || argument.ends_with('-'));
-    arguments.split_at(first_change.unwrap_or(arguments.len()))
-}
-
-/// Parses `key=value` pairs into an object.
-pub fn pairs(flag: &str, pairs: &[String]) -> Result<Value> {
-    let mut object = coracle_json::json!({});
-    for pair in pairs {
-        let (key, value) = pair
-            .split_once('=')
-            .filter(|(key, _)| !key.is_empty())
-            .with_context(|| format!("error: {flag}: expected key=value, not {pair:?}"))?;
-        object[key] = value.into();
-    }
-    Ok(object)
-}
-
-/// Sets a field unless its value is null or empty, as Go's `omitempty` does.
-pub fn set_some(object: &mut Value, field: &str, value: Value) {
-    let is_empty = value.is_null()
-        || value.as_str() == Some("")
-        || value.as_array().is_some_and(Vec::is_empty)
-        || value.as_object().is_some_and(|map| map.is_empty());
-    if !is_empty {
-        object[field] = value;
-    }
-}
-
-/// Returns the items of a list field, or none if it is absent.
-pub fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
+/// Returns this process's command line without the global flags, which may hold credentials.
+fn command_line() -> String {
+    let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
+    let words: Vec<String> = words.skip_while(|word| word == "kubectl").collect();
+    let line = crate::line::Line::split(&crate::command(), &words);
+    format!("kubectl {} {}", line.path.join(" "), line.own.join(" "))
 }

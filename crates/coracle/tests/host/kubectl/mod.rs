@@ -1,4 +1,10 @@
 //! Tests that `coracle kubectl` and stock kubectl print the same output for the same objects.
+//!
+//! The tests here have controllers and their results. Those of `oracle` cover every flag.
+
+mod cases;
+mod objects;
+mod oracle;
 
 use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
@@ -7,6 +13,9 @@ use std::time::Duration;
 use coracle_testkit::coracle_binary;
 
 use crate::no_node::TestDir;
+
+/// The newest kubectl, because messages and generated objects differ between releases.
+const STOCK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/debian/usr/bin/kubectl");
 
 const OBJECTS: &str = r#"
 apiVersion: networking.k8s.io/v1
@@ -109,7 +118,7 @@ struct Clients<'a>(&'a TestDir);
 impl Clients<'_> {
     fn stock(&self, arguments: &[&str]) -> Output {
         let kubeconfig = self.0.path("kubeconfig");
-        Command::new("kubectl").arg("--kubeconfig").arg(kubeconfig).args(arguments).output().expect("kubectl")
+        Command::new(STOCK).arg("--kubeconfig").arg(kubeconfig).args(arguments).output().expect("kubectl")
     }
 
     fn coracle(&self, arguments: &[&str]) -> Output {
@@ -240,8 +249,8 @@ fn output_matches_stock_kubectl() {
     }
     let raw = clients.coracle(&["get", "--raw", "/api/v1/namespaces/default/pods/alone/log?tailLines=-1&limitBytes=0"]);
     let report = String::from_utf8_lossy(&raw.stderr).into_owned();
-    let expected = "PodLogOptions \"alone\" is invalid: [tailLines: Invalid value: -1: must be greater than or equal to 0, limitBytes: Invalid value: 0: must be greater than 0]";
-    assert!(report.contains("(Invalid)") && report.contains(expected), "{report}");
+    let expected = "\n* tailLines: Invalid value: -1: must be greater than or equal to 0\n* limitBytes: Invalid value: 0: must be greater than 0";
+    assert!(report.starts_with("The PodLogOptions \"alone\" is invalid") && report.contains(expected), "{report}");
     drop(running);
 }
 
@@ -377,8 +386,6 @@ config view --minify --raw
 
 #[test]
 fn writes_match_stock_kubectl() {
-    // The newest kubectl, because generated objects differ between releases.
-    const STOCK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/debian/usr/bin/kubectl");
     let (request, _) = coracle_pki::new_request("ann", &[], &[]).expect("a request");
     let request = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, request);
     let objects = OBJECTS_TO_CHANGE.replace("REQUEST", &request);
@@ -428,17 +435,6 @@ fn reads_a_manifest_from_a_url() {
         (Clients(&dir).coracle(&["create", "-f", &url]), Clients(&dir).coracle(&["apply", "-f", &url]));
     assert_eq!(created.stdout, b"configmap/fetched created\n", "{created:?}");
     assert!(!missing.status.success() && String::from_utf8_lossy(&missing.stderr).contains("404"), "{missing:?}");
-}
-
-#[test]
-fn other_verbs_point_to_stock_kubectl() {
-    for arguments in [&["debug", "a"][..], &["create", "cronjob", "a"]] {
-        let output = Command::new(coracle_binary()).arg("kubectl").args(arguments).output().expect("run");
-        assert!(
-            !output.status.success() && String::from_utf8_lossy(&output.stderr).contains("use stock kubectl"),
-            "{output:?}"
-        );
-    }
 }
 
 fn apply(dir: &TestDir) {

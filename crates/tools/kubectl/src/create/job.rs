@@ -1,14 +1,40 @@
-//! Builds the object of `create job`. Source: `kubectl/pkg/cmd/create/create_job.go`.
+//! Builds the objects of `create job` and `cronjob`. Source: `kubectl/pkg/cmd/create/create_job.go`.
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use coracle_api_meta::{ObjectExt as _, Value};
 use coracle_json::json;
 
-use super::connection::Connection;
-use super::discovery::Discovery;
-use super::generate::named;
-use super::write::{TargetFlags, set_some};
+use crate::fields::{named, set_some, typed};
+use crate::session::Session;
+
+#[derive(Debug, Args)]
+pub struct CronJob {
+    /// Name of the CronJob.
+    name: String,
+    /// Image of its container.
+    #[arg(long)]
+    image: String,
+    /// When it runs, such as `*/5 * * * *`.
+    #[arg(long)]
+    schedule: String,
+    /// Restart policy.
+    #[arg(long, default_value = "OnFailure", value_parser = ["OnFailure", "Never"])]
+    restart: String,
+    /// Command of the container.
+    #[arg(last = true)]
+    command: Vec<String>,
+}
+
+impl CronJob {
+    pub fn object(&self) -> Result<Value> {
+        let container = json!({"name": &self.name, "image": &self.image, "command": &self.command});
+        let pod = json!({"spec": {"containers": [container], "restartPolicy": &self.restart}});
+        let mut object = named("batch/v1", "CronJob", &self.name);
+        object["spec"] = json!({"schedule": &self.schedule, "jobTemplate": {"metadata": {"name": &self.name}, "spec": {"template": pod}}});
+        typed(&object)
+    }
+}
 
 #[derive(Debug, Args)]
 pub struct Job {
@@ -26,7 +52,7 @@ pub struct Job {
 }
 
 impl Job {
-    pub async fn object(&self, connection: &Connection, discovery: &Discovery) -> Result<Value> {
+    pub async fn object(&self, session: &Session) -> Result<Value> {
         let mut job = named("batch/v1", "Job", &self.name);
         job["status"] = json!({});
         match (&self.image, &self.from) {
@@ -37,14 +63,12 @@ impl Job {
                 job["spec"] = json!({"template": {"metadata": {}, "spec": pod}});
             }
             (None, Some(from)) => {
-                ensure!(self.command.is_empty(), "error: cannot specify --from and command");
-                let found = TargetFlags::default().load(connection, discovery, std::slice::from_ref(from)).await?;
-                match found.as_slice() {
-                    [one] if one.resource.kind == "CronJob" => instantiate(&one.object, &mut job),
-                    _ => bail!("error: from must be an existing cronjob"),
-                }
+                ensure!(self.command.is_empty(), "cannot specify --from and command");
+                let found = crate::selection::one(session, from).await?;
+                ensure!(found.resource.kind == "CronJob", "from must be an existing cronjob");
+                instantiate(&found.object, &mut job);
             }
-            _ => bail!("error: either --image or --from must be specified"),
+            _ => bail!("either --image or --from must be specified"),
         }
         Ok(job)
     }

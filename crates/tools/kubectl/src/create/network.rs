@@ -6,8 +6,7 @@ use clap::{Args, Subcommand};
 use coracle_api_meta::Value;
 use coracle_json::json;
 
-use super::generate::named;
-use super::write::{pairs, set_some};
+use crate::fields::{int_or_string, named, pairs, set_some};
 
 #[derive(Debug, Subcommand)]
 pub enum Service {
@@ -79,13 +78,13 @@ impl Service {
         };
         ensure!(
             !tcp.is_empty() || kind == "ExternalName" || spec["clusterIP"] == "None",
-            "error: at least one tcp port specifier must be provided"
+            "at least one tcp port specifier must be provided"
         );
         let mut ports = Vec::new();
         for text in tcp {
             let (port, target) = text.split_once(':').unwrap_or((text, text));
-            let number: u16 = port.parse().ok().with_context(|| format!("error: {port:?} is not a port number"))?;
-            let target = target.parse::<u32>().map_or_else(|_| Value::from(target), Value::from);
+            let number: u16 = port.parse().ok().with_context(|| format!("{port:?} is not a port number"))?;
+            let target = int_or_string(target);
             let mut port =
                 json!({"name": text.replace(':', "-"), "port": number, "protocol": "TCP", "targetPort": target});
             if let Self::Nodeport { node_port: Some(number), .. } = self {
@@ -105,14 +104,12 @@ impl Ingress {
     pub fn object(&self) -> Result<Value> {
         ensure!(
             !self.rule.is_empty() || self.default_backend.is_some(),
-            "error: not enough information provided: every ingress has to either specify a default-backend (which catches all traffic) or a list of rules (which catch specific paths)"
+            "not enough information provided: every ingress has to either specify a default-backend (which catches all traffic) or a list of rules (which catch specific paths)"
         );
         let (mut hosts, mut secrets) = (Vec::new(), Vec::<(&str, Vec<&str>)>::new());
         for text in &self.rule {
             let (host, path, secret) = rule(text).with_context(|| {
-                format!(
-                    "error: rule {text} is invalid and should be in format host/path=svcname:svcport[,tls[=secret]]"
-                )
+                format!("rule {text} is invalid and should be in format host/path=svcname:svcport[,tls[=secret]]")
             })?;
             group(&mut hosts, host).push(path);
             let is_listed = secrets.iter().any(|(_, hosts)| hosts.contains(&host));
@@ -137,7 +134,7 @@ impl Ingress {
         set_some(&mut spec, "tls", tls.collect());
         if let Some(text) = &self.default_backend {
             spec["defaultBackend"] =
-                backend(text).context("error: default-backend should be in format servicename:serviceport")?;
+                backend(text).context("default-backend should be in format servicename:serviceport")?;
         }
         let mut object = named("networking.k8s.io/v1", "Ingress", &self.name);
         set_some(&mut object["metadata"], "annotations", pairs("--annotation", &self.annotation)?);

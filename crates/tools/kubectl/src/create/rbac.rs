@@ -7,9 +7,8 @@ use clap::Args;
 use coracle_api_meta::Value;
 use coracle_json::json;
 
-use super::discovery::Discovery;
-use super::generate::named;
-use super::write::set_some;
+use crate::discovery::Discovery;
+use crate::fields::{named, pairs, set_some};
 
 const VERBS: &str = "* get delete list create update patch watch proxy deletecollection use bind escalate impersonate";
 const GROUP: &str = "rbac.authorization.k8s.io";
@@ -20,15 +19,24 @@ pub struct Role {
     /// Name of the role.
     name: String,
     /// Verbs to allow.
-    #[arg(long, required = true, value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',')]
     verb: Vec<String>,
     /// Resources, as `NAME[.GROUP][/SUBRESOURCE]`.
-    #[arg(long, value_delimiter = ',', required_unless_present = "non_resource_url")]
+    #[arg(long, value_delimiter = ',')]
     resource: Vec<String>,
     /// Limits the role to objects with this name.
     #[arg(long, value_name = "NAME")]
     resource_name: Vec<String>,
-    /// Paths outside the resources; only for a ClusterRole.
+}
+
+#[derive(Debug, Args)]
+pub struct ClusterRole {
+    #[command(flatten)]
+    role: Role,
+    /// Takes its rules from the ClusterRoles with these labels.
+    #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',')]
+    aggregation_rule: Vec<String>,
+    /// Paths outside the resources.
     #[arg(long, value_name = "PATH", value_delimiter = ',')]
     non_resource_url: Vec<String>,
 }
@@ -38,11 +46,14 @@ pub struct Binding {
     /// Name of the binding.
     name: String,
     /// The ClusterRole to bind.
-    #[arg(long, value_name = "NAME", required_unless_present = "role", conflicts_with = "role")]
-    clusterrole: Option<String>,
-    /// The Role to bind; only for a RoleBinding.
     #[arg(long, value_name = "NAME")]
-    role: Option<String>,
+    clusterrole: Option<String>,
+    #[command(flatten)]
+    subjects: Subjects,
+}
+
+#[derive(Debug, Args)]
+pub struct Subjects {
     /// A user to bind it to.
     #[arg(long, value_name = "NAME")]
     user: Vec<String>,
@@ -55,11 +66,15 @@ pub struct Binding {
 }
 
 impl Role {
-    pub fn object(&self, kind: &str, discovery: &Discovery) -> Result<Value> {
-        ensure!(
-            kind == "ClusterRole" || self.non_resource_url.is_empty(),
-            "error: only a ClusterRole takes --non-resource-url"
-        );
+    pub fn object(&self, discovery: &Discovery) -> Result<Value> {
+        let mut object = named(API_VERSION, "Role", &self.name);
+        object["rules"] = self.rules(discovery)?.into();
+        ensure!(!self.resource.is_empty(), "at least one resource must be specified");
+        Ok(object)
+    }
+
+    fn rules(&self, discovery: &Discovery) -> Result<Vec<Value>> {
+        ensure!(!self.verb.is_empty(), "at least one verb must be specified");
         for verb in
             self.verb.iter().filter(|verb| !self.resource.is_empty() && !VERBS.split(' ').any(|known| known == *verb))
         {
@@ -84,35 +99,60 @@ impl Role {
             set_some(&mut rule, "resourceNames", json!(&self.resource_name));
             rule
         };
-        let mut rules: Vec<Value> = by_group.into_iter().map(rule).collect();
-        rules.extend(
-            (!self.non_resource_url.is_empty())
-                .then(|| json!({"nonResourceURLs": &self.non_resource_url, "verbs": &verbs})),
-        );
-        let mut object = named(API_VERSION, kind, &self.name);
+        Ok(by_group.into_iter().map(rule).collect())
+    }
+}
+
+impl ClusterRole {
+    pub fn object(&self, discovery: &Discovery) -> Result<Value> {
+        let Self { role, aggregation_rule, non_resource_url: urls } = self;
+        let mut object = named(API_VERSION, "ClusterRole", &role.name);
+        if !aggregation_rule.is_empty() {
+            ensure!(
+                [urls, &role.verb, &role.resource, &role.resource_name].iter().all(|list| list.is_empty()),
+                "aggregation rule must be specified without nonResourceURLs, verbs, resources or resourceNames"
+            );
+            object["aggregationRule"] =
+                json!({"clusterRoleSelectors": [{"matchLabels": pairs("--aggregation-rule", aggregation_rule)?}]});
+            object["rules"] = Value::Null;
+            return Ok(object);
+        }
+
+        let mut rules = role.rules(discovery)?;
+        ensure!(urls.iter().all(|url| url == "*" || url.starts_with('/')), "nonResourceURL should start with /");
+        rules.extend((!urls.is_empty()).then(|| json!({"nonResourceURLs": urls, "verbs": &role.verb})));
+        ensure!(!rules.is_empty(), "one of resource or nonResourceURL must be specified");
         object["rules"] = rules.into();
         Ok(object)
     }
 }
 
 impl Binding {
-    pub fn object(&self, kind: &str) -> Result<Value> {
-        let (role_kind, role) = match (&self.clusterrole, &self.role) {
-            (Some(name), _) => ("ClusterRole", name),
-            (None, Some(name)) if kind == "RoleBinding" => ("Role", name),
-            _ => bail!("error: clusterrole must be specified"),
+    pub fn object(&self, kind: &str, role: Option<&String>) -> Result<Value> {
+        let (role_kind, role) = match (&self.clusterrole, role) {
+            (Some(name), None) => ("ClusterRole", name),
+            (None, Some(name)) => ("Role", name),
+            _ if kind == "RoleBinding" => bail!("exactly one of clusterrole or role must be specified"),
+            _ => bail!("clusterrole must be specified"),
         };
+        let mut object = named(API_VERSION, kind, &self.name);
+        object["roleRef"] = json!({"apiGroup": GROUP, "kind": role_kind, "name": role});
+        set_some(&mut object, "subjects", self.subjects.list("")?.into());
+        Ok(object)
+    }
+}
+
+impl Subjects {
+    /// A ServiceAccount that is written as `:NAME` is in `default_namespace`.
+    pub fn list(&self, default_namespace: &str) -> Result<Vec<Value>> {
         let subject = |kind: &'static str| move |name: &String| json!({"apiGroup": GROUP, "kind": kind, "name": name});
         let mut subjects: Vec<Value> =
             self.user.iter().map(subject("User")).chain(self.group.iter().map(subject("Group"))).collect();
         for account in &self.serviceaccount {
-            let (namespace, name) =
-                account.split_once(':').context("error: serviceaccount must be <namespace>:<name>")?;
+            let (namespace, name) = account.split_once(':').context("serviceaccount must be <namespace>:<name>")?;
+            let namespace = if namespace.is_empty() { default_namespace } else { namespace };
             subjects.push(json!({"kind": "ServiceAccount", "namespace": namespace, "name": name}));
         }
-        let mut object = named(API_VERSION, kind, &self.name);
-        object["roleRef"] = json!({"apiGroup": GROUP, "kind": role_kind, "name": role});
-        set_some(&mut object, "subjects", subjects.into());
-        Ok(object)
+        Ok(subjects)
     }
 }

@@ -1,17 +1,16 @@
 //! `create token`. Source: `kubectl/pkg/cmd/create/create_token.go`.
 
 use std::io::IsTerminal as _;
-use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
 use coracle_api_meta::{Gvr, ObjectExt as _, Value, duration};
 use coracle_client::DynamicApi;
 use coracle_json::json;
 
-use super::connection::Connection;
-use super::output::{self, Format};
-use super::write::{DryRun, WriteFlags, set_some};
+use crate::connection::Connection;
+use crate::fields::set_some;
+use crate::output::Printer;
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -34,12 +33,11 @@ pub struct Options {
     bound_object_uid: Option<String>,
 }
 
-pub async fn run(connection: &Connection, options: &Options, write: &WriteFlags) -> Result<ExitCode> {
-    ensure!(write.dry_run == DryRun::None, "error: a token cannot be created in a dry run");
+pub async fn run(connection: &Connection, options: &Options, printer: &Printer) -> Result<()> {
     let mut spec = json!({"audiences": &options.audience});
     if let Some(text) = &options.duration {
         let duration = duration::parse_setting(text).filter(|duration| duration.subsec_nanos() == 0);
-        let seconds = duration.context("error: --duration must be a whole number of seconds, such as 90s or 1h")?;
+        let seconds = duration.context("--duration must be a whole number of seconds, such as 90s or 1h")?;
         set_some(&mut spec, "expirationSeconds", Some(seconds.as_secs()).filter(|seconds| *seconds > 0).into());
     }
     if let Some(kind) = &options.bound_object_kind {
@@ -49,15 +47,11 @@ pub async fn run(connection: &Connection, options: &Options, write: &WriteFlags)
     let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": spec});
     let api = DynamicApi::namespaced(&connection.client, &Gvr::new("", "v1", "serviceaccounts"), &connection.namespace);
     let response = api.create_subresource(&options.name, "token", request.to_string().into_bytes()).await;
-    let response = response.map_err(|error| anyhow!("error: failed to create token: {}", error.with_causes()))?;
+    let response = response.map_err(|error| anyhow!("failed to create token: {}", error.with_causes()))?;
     let response: Value = coracle_json::from_slice(&response)?;
-    let text = match write.output.as_deref() {
-        None if std::io::stdout().is_terminal() => format!("{}\n", response.str_at(&["status", "token"])),
-        None => response.str_at(&["status", "token"]).to_owned(),
-        format => output::print(&Format::parse(format)?, &response, |request: &Value| {
-            format!("tokenrequest.authentication.k8s.io/{}", request.name())
-        })?,
-    };
-    print!("{text}");
-    Ok(ExitCode::SUCCESS)
+    if !printer.is_default() {
+        return printer.print(&response);
+    }
+    print!("{}{}", response.str_at(&["status", "token"]), if std::io::stdout().is_terminal() { "\n" } else { "" });
+    Ok(())
 }

@@ -176,9 +176,13 @@ pub fn role(text: &mut Text, object: &Value) {
     text.raw(0, "PolicyRule:");
     text.raw(1, "Resources\tNon-Resource URLs\tResource Names\tVerbs");
     text.raw(1, "---------\t-----------------\t--------------\t-----");
-    // One row per resource, name and URL; the verbs of several rules are merged.
+    rule_lines(crate::items(&object["rules"])).iter().for_each(|row| text.raw(1, row));
+}
+
+/// Returns a line with tabs for each resource, name and URL. The verbs of several rules are merged.
+pub fn rule_lines(rules: &[Value]) -> Vec<String> {
     let mut rows: BTreeMap<[String; 4], Vec<String>> = BTreeMap::new();
-    for rule in list(object, &["rules"]) {
+    for rule in rules {
         let values =
             |field: &str| -> Vec<String> { list(rule, &[field]).iter().map(|value| plain(Some(value))).collect() };
         let names = values("resourceNames");
@@ -207,7 +211,7 @@ pub fn role(text: &mut Text, object: &Value) {
         })
         .collect();
     rows.order();
-    rows.iter().for_each(|(_, row)| text.raw(1, row));
+    rows.into_iter().map(|(_, row)| row).collect()
 }
 
 /// Formats a resource with its group, such as `deployments.apps/scale`.

@@ -24,6 +24,11 @@ impl Text {
         Self { text: String::new(), now }
     }
 
+    /// Returns the text with its tabs, unaligned.
+    pub fn unaligned(self) -> String {
+        escape_control(&self.text)
+    }
+
     pub fn finish(self) -> String {
         tabbed(&escape_control(&self.text))
     }

@@ -1,0 +1,214 @@
+//! The flags that replace parts of the kubeconfig, and the settings that result.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use clap::Args;
+use coracle_api_meta::{ObjectExt as _, Value};
+use coracle_client::{ClientConfig, Kubeconfig, Named};
+use coracle_json::json;
+use http::{HeaderMap, HeaderName, header};
+
+use super::Flags;
+use super::credentials::Plugin;
+use crate::fields::{items, merge, set_some, strings, without_empty};
+
+#[derive(Debug, Clone, Default, Args)]
+pub struct Overrides {
+    /// Address of the API server.
+    #[arg(long, short, value_name = "URL")]
+    server: Option<String>,
+    /// Cluster of the kubeconfig to use.
+    #[arg(long, value_name = "NAME")]
+    cluster: Option<String>,
+    /// User of the kubeconfig to use.
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Bearer token.
+    #[arg(long)]
+    token: Option<String>,
+    /// User name for basic authentication.
+    #[arg(long, value_name = "NAME")]
+    username: Option<String>,
+    /// Password for basic authentication.
+    #[arg(long)]
+    password: Option<String>,
+    /// Client certificate.
+    #[arg(long, value_name = "FILE")]
+    client_certificate: Option<PathBuf>,
+    /// Key of the client certificate.
+    #[arg(long, value_name = "FILE")]
+    client_key: Option<PathBuf>,
+    /// CA that signed the server's certificate.
+    #[arg(long, value_name = "FILE")]
+    certificate_authority: Option<PathBuf>,
+    /// Name to verify the server's certificate against.
+    #[arg(long, value_name = "NAME")]
+    tls_server_name: Option<String>,
+    /// Does not verify the server's certificate.
+    #[arg(long)]
+    insecure_skip_tls_verify: bool,
+    /// User to impersonate, such as `system:serviceaccount:NAMESPACE:NAME`.
+    #[arg(long = "as", value_name = "USER")]
+    as_user: Option<String>,
+    /// A group of that user.
+    #[arg(long, value_name = "GROUP")]
+    as_group: Vec<String>,
+    /// UID of that user.
+    #[arg(long, value_name = "UID")]
+    as_uid: Option<String>,
+    /// An extra attribute of that user.
+    #[arg(long, value_name = "KEY=VALUE")]
+    as_user_extra: Vec<String>,
+    /// Time limit of each request; 0 for none.
+    #[arg(long, value_name = "DURATION", value_parser = crate::fields::seconds_or_duration)]
+    request_timeout: Option<Duration>,
+    /// Fails unless the server has the client's version of Kubernetes.
+    #[arg(long)]
+    pub match_server_version: bool,
+    /// Fails if the server sent a warning.
+    #[arg(long)]
+    pub warnings_as_errors: bool,
+    /// From 6 on, logs each request; from 7, its headers; from 8, the bodies.
+    #[arg(long = "v", short, value_name = "LEVEL", default_value_t = 0)]
+    verbosity: u8,
+}
+
+/// All that decides how requests are sent.
+pub struct Settings {
+    pub config: ClientConfig,
+    pub headers: HeaderMap,
+    pub plugin: Option<Plugin>,
+    pub timeout: Option<Duration>,
+    pub verbosity: u8,
+}
+
+impl Overrides {
+    /// Reads the kubeconfig. In a pod that has none, it uses the ServiceAccount.
+    pub fn settings(&self, flags: &Flags) -> Result<Settings> {
+        let paths = flags.kubeconfig_paths();
+        let is_absent =
+            flags.kubeconfig.is_none() && flags.data_dir.is_none() && !paths.iter().any(|path| path.exists());
+        let kubeconfig = match is_absent.then(in_cluster) {
+            Some(Some(kubeconfig)) => kubeconfig,
+            Some(None) if self.server.is_some() => Kubeconfig::default(),
+            _ => Kubeconfig::load_all(&paths)?,
+        };
+
+        let context = entry(&kubeconfig.contexts, "context", flags.context.as_deref(), &kubeconfig.current_context)?;
+        let mut cluster =
+            entry(&kubeconfig.clusters, "cluster", self.cluster.as_deref(), context.str_at(&["cluster"]))?;
+        let mut user = entry(&kubeconfig.users, "user", self.user.as_deref(), context.str_at(&["user"]))?;
+        self.replace(&mut cluster, &mut user)?;
+        ensure!(cluster["server"].is_string(), "kubeconfig: current-context is not set, or its cluster has no server");
+
+        let mut config = single(&cluster, &user, &context["namespace"])?.client_config(None, Path::new(""))?;
+        config.dialer = super::transport::proxy(cluster.str_at(&["proxy-url"]))?;
+        if config.server.starts_with("http://") {
+            // Credentials are sent only over TLS.
+            config = config.with_credentials(ClientConfig::default());
+            merge(&mut user, &json!({"username": null, "exec": null}));
+        }
+
+        let headers = headers(&user)?;
+        let has_credentials = config.bearer_token().is_some()
+            || config.client_key_pem.is_some()
+            || headers.contains_key(header::AUTHORIZATION);
+        let plugin = user.get("exec").filter(|exec| exec.is_object() && !has_credentials);
+        let plugin = plugin.map(|exec| Plugin::new(exec, &config, &paths));
+        let timeout = self.request_timeout.filter(|timeout| !timeout.is_zero());
+        Ok(Settings { config, headers, plugin, timeout, verbosity: self.verbosity })
+    }
+
+    fn replace(&self, cluster: &mut Value, user: &mut Value) -> Result<()> {
+        if self.server.is_some() {
+            cluster["tls-server-name"] = Value::Null;
+        }
+        if self.insecure_skip_tls_verify || self.certificate_authority.is_some() {
+            merge(
+                cluster,
+                &json!({"insecure-skip-tls-verify": self.insecure_skip_tls_verify,
+                "certificate-authority": &self.certificate_authority, "certificate-authority-data": null}),
+            );
+        }
+        set_some(cluster, "server", json!(&self.server));
+        set_some(cluster, "tls-server-name", json!(&self.tls_server_name));
+
+        let mut extra = json!({});
+        for pair in &self.as_user_extra {
+            let (key, value) = pair.split_once('=').context("--as-user-extra takes KEY=VALUE")?;
+            extra[key] = [items(&extra[key]), &[value.into()]].concat().into();
+        }
+        let given = without_empty(json!({
+            "token": &self.token, "username": &self.username, "password": &self.password,
+            "client-certificate": &self.client_certificate, "client-key": &self.client_key,
+            "as": &self.as_user, "as-groups": &self.as_group, "as-uid": &self.as_uid, "as-user-extra": extra,
+        }));
+        for (field, other_form) in [
+            ("token", "tokenFile"),
+            ("client-certificate", "client-certificate-data"),
+            ("client-key", "client-key-data"),
+        ] {
+            if given.get(field).is_some() {
+                user[other_form] = Value::Null;
+            }
+        }
+        merge(user, &given);
+        Ok(())
+    }
+}
+
+/// Returns the fields of the entry that a flag names, or else of `default`. Without a name there are none.
+fn entry(list: &[Named], kind: &str, flag: Option<&str>, default: &str) -> Result<Value> {
+    let name = flag.filter(|name| !name.is_empty()).unwrap_or(default);
+    let found = list.iter().find(|entry| entry.name == name);
+    let noun = if kind == "user" { "auth info" } else { kind };
+    ensure!(found.is_some() || name.is_empty(), "{noun} {name:?} does not exist");
+    Ok(found
+        .and_then(|entry| entry.body.get(kind))
+        .filter(|body| body.is_object())
+        .cloned()
+        .unwrap_or_else(|| json!({})))
+}
+
+fn single(cluster: &Value, user: &Value, namespace: &Value) -> Result<Kubeconfig> {
+    Ok(coracle_json::from_value(json!({
+        "current-context": "it", "clusters": [{"name": "it", "cluster": cluster}], "users": [{"name": "it", "user": user}],
+        "contexts": [{"name": "it", "context": {"cluster": "it", "user": "it", "namespace": namespace}}],
+    }))?)
+}
+
+fn in_cluster() -> Option<Kubeconfig> {
+    let config = ClientConfig::in_cluster().ok()?;
+    let cluster =
+        json!({"server": &config.server, "certificate-authority-data": BASE64_STANDARD.encode(config.ca_pem?)});
+    single(&cluster, &json!({"tokenFile": &config.token_file}), &json!(&config.namespace)).ok()
+}
+
+/// Returns the headers for impersonation and basic authentication.
+fn headers(user: &Value) -> Result<HeaderMap> {
+    let mut pairs = vec![("impersonate-uid".to_owned(), user.str_at(&["as-uid"]))];
+    pairs.extend(strings(&user["as-groups"]).into_iter().map(|group| ("impersonate-group".to_owned(), group)));
+    for (key, values) in user["as-user-extra"].as_object().into_iter().flatten() {
+        let name = format!("impersonate-extra-{}", crate::listing::escape(key));
+        pairs.extend(strings(values).into_iter().map(|value| (name.clone(), value)));
+    }
+    ensure!(
+        !user.str_at(&["as"]).is_empty() || pairs.iter().all(|(_, value)| value.is_empty()),
+        "requesting uid, groups or user-extra without impersonating a user"
+    );
+    pairs.push(("impersonate-user".to_owned(), user.str_at(&["as"])));
+
+    let basic =
+        user["username"].as_str().map(|name| BASE64_STANDARD.encode(format!("{name}:{}", user.str_at(&["password"]))));
+    let basic = basic.map(|encoded| format!("Basic {encoded}")).unwrap_or_default();
+    pairs.push(("authorization".to_owned(), &basic));
+
+    let mut headers = HeaderMap::new();
+    for (name, value) in pairs.into_iter().filter(|(_, value)| !value.is_empty()) {
+        headers.append(HeaderName::try_from(name)?, value.as_bytes().try_into()?);
+    }
+    Ok(headers)
+}

@@ -1,0 +1,73 @@
+//! `coracle kubectl`: kubectl, with the same flags and messages.
+//!
+//! `line` parses a command line, and `verbs` runs it. Every verb finds its objects through `selection`, prints them through
+//! `output` and changes them through `write`. Those that talk to a container do so through `stream`.
+
+mod apply;
+mod arguments;
+mod attach;
+mod auth;
+mod autoscale;
+mod certificate;
+mod completion;
+mod config;
+mod connection;
+mod copy;
+mod create;
+mod debug;
+mod delete;
+mod describe;
+mod diff;
+mod discovery;
+mod drain;
+mod dump;
+mod edit;
+mod errors;
+mod events;
+mod exec;
+mod explain;
+mod expose;
+mod fields;
+mod get;
+mod info;
+mod label;
+mod line;
+mod listing;
+mod logs;
+pub mod manifest;
+mod output;
+mod patch;
+mod plugins;
+mod pod;
+mod port_forward;
+mod proxy;
+mod raw;
+mod replace;
+mod rollout;
+mod run;
+mod scale;
+mod selection;
+mod session;
+mod set;
+mod stream;
+mod taint;
+mod target;
+mod top;
+mod verbs;
+mod wait;
+mod warnings;
+mod write;
+
+pub use arguments::{Selected, select};
+pub use connection::{Connection, Flags};
+pub use coracle_api_meta::yaml::to_yaml;
+pub use discovery::{Discovery, Resource};
+pub use drain::{Losses, Remaining, drain_round};
+pub use errors::{ServerError, kubectl_error};
+pub use fields::items;
+pub use line::{command, main};
+pub use pod::selector;
+pub use port_forward::forward_ports;
+pub use stream::{start_command, upgrade};
+pub use verbs::{Arguments, run};
+pub use warnings::with_warnings;
