@@ -1,5 +1,6 @@
-//! Replaces files atomically, and waits for changes to them.
+//! Replaces files atomically, waits for changes to them, and knows what their file systems can do.
 
+pub mod disk;
 mod kind;
 mod replace;
 mod watch;

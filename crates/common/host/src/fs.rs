@@ -10,6 +10,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
+use coracle_files::disk::Pool;
 use coracle_files::{Durability, Replace};
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, ResolveFlags, fchmod, fstat, mkdirat, mknodat, openat, openat2, readlinkat,
@@ -341,11 +342,10 @@ pub fn is_proc(path: &Path) -> bool {
     rustix::fs::statfs(path).is_ok_and(|stat| stat.f_type == rustix::fs::PROC_SUPER_MAGIC)
 }
 
-/// Returns whether both paths exist and are on the same file system.
+/// Returns whether both paths exist and share their free space.
 #[must_use]
 pub fn same_file_system(a: &Path, b: &Path) -> bool {
-    let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev()).ok();
-    device(a).is_some() && device(a) == device(b)
+    matches!((Pool::of(a), Pool::of(b)), (Ok(a), Ok(b)) if a == b)
 }
 
 /// Changes the owner of an open file.

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+pub use coracle_files::disk::Usage as FsStat;
+
 use crate::{Context, Result};
 
 /// The machine information that a node reports.
@@ -27,21 +29,6 @@ pub struct Machine {
     pub system_uuid: String,
     /// Changes with every boot.
     pub boot_id: String,
-}
-
-/// Capacity and usage of a file system, in bytes and inodes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct FsStat {
-    /// Total bytes.
-    pub capacity: u64,
-    /// Free bytes, excluding those reserved for root.
-    pub available: u64,
-    /// Bytes in use.
-    pub used: u64,
-    /// Total inodes; 0 on file systems that have no fixed number.
-    pub inodes: u64,
-    /// Inodes that are not in use.
-    pub inodes_free: u64,
 }
 
 /// Reads the machine information. Fields that cannot be read are empty.
@@ -130,14 +117,7 @@ pub fn architecture() -> &'static str {
 
 /// Returns the statistics of the file system that holds `path`.
 pub fn statfs(path: &Path) -> Result<FsStat> {
-    let stat = rustix::fs::statvfs(path).context(|| format!("stat the file system of {}", path.display()))?;
-    Ok(FsStat {
-        capacity: stat.f_blocks * stat.f_frsize,
-        available: stat.f_bavail * stat.f_frsize,
-        used: (stat.f_blocks - stat.f_bfree) * stat.f_frsize,
-        inodes: stat.f_files,
-        inodes_free: stat.f_ffree,
-    })
+    FsStat::of(path).context(|| format!("stat the file system of {}", path.display()))
 }
 
 /// Returns the time in nanoseconds since the epoch.

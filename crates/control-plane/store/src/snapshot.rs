@@ -171,5 +171,5 @@ pub(crate) fn fits(dir: &Path, bytes: u64, releasable: u64) -> bool {
 
 /// Returns the free space on the disk of `dir`, including blocks reserved for root, or `None` if it is unknown.
 pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
-    rustix::fs::statvfs(dir).ok().map(|disk| disk.f_bfree * disk.f_frsize)
+    coracle_files::disk::Usage::of(dir).ok()?.free_for_root()
 }

@@ -3,7 +3,6 @@
 mod copy;
 mod plan;
 
-use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -80,7 +79,7 @@ fn write(
     key: Option<&Key>,
     nodes: Option<(&Client, &Selection)>,
 ) -> Result<Created> {
-    let mut draft = target.create(Reserve::OnDevice(data_dir.root().metadata()?.dev()))?;
+    let mut draft = target.create(Reserve::for_node(data_dir.root())?)?;
     let snapshot = wait(Snapshot::read(data_dir)).context("read the store")?;
     let mut plan = match nodes {
         Some((client, selection)) => Plan::make(client, selection, &setup.settings.node_name)?,

@@ -3,11 +3,11 @@
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read, Seek as _, Write};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use coracle_files::disk::{Pool, nearest_existing};
 use coracle_format::human_size;
 use coracle_tasks::locked;
 use coracle_volumes::Space;
@@ -27,13 +27,19 @@ const OTHER_RESERVE_BYTES_MAX: u64 = 256 << 20;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Reserve {
     Everywhere,
-    OnDevice(u64),
+    /// Those of the store, the kubelet and the images.
+    In([Pool; 3]),
 }
 
 impl Reserve {
-    fn bytes(self, device: u64, space: Space) -> u64 {
+    pub fn for_node(data_dir: &Path) -> io::Result<Self> {
+        let pool = |dir: &str| Pool::of(nearest_existing(&data_dir.join(dir)));
+        Ok(Self::In([pool("store")?, pool("node/kubelet")?, pool("node/images")?]))
+    }
+
+    fn bytes(self, pool: Pool, space: Space) -> u64 {
         match self {
-            Self::OnDevice(own) if own != device => {
+            Self::In(own) if !own.contains(&pool) => {
                 (space.total / 100 * OTHER_RESERVE_PERCENT).min(OTHER_RESERVE_BYTES_MAX)
             }
             _ => space.node_reserve(),
@@ -70,7 +76,7 @@ impl NewFile {
                 Err(error) => return Err(io::Error::from(error)).with_context(|| dir.display().to_string()),
             };
 
-        let reserve_bytes = reserve.bytes(dir.metadata()?.dev(), Space::of(&file)?);
+        let reserve_bytes = reserve.bytes(Pool::of(dir)?, Space::of(&file)?);
         let unnamed = Unnamed { file, path: path.to_owned(), temporary, reserve_bytes, unsynced_bytes: 0 };
         Ok(Self(Arc::new(Mutex::new(unnamed))))
     }
@@ -148,7 +154,7 @@ impl Unnamed {
 
     fn publish(&mut self) -> Result<()> {
         let named = match self.temporary.take() {
-            Some(temporary) => temporary.persist_noclobber(&self.path).map_err(|error| error.error),
+            Some(temporary) => coracle_files::disk::rename_new(&temporary, &self.path),
             None => {
                 let unnamed = format!("/proc/self/fd/{}", self.file.as_raw_fd());
                 rustix::fs::linkat(CWD, unnamed, CWD, &self.path, AtFlags::SYMLINK_FOLLOW).map_err(io::Error::from)
@@ -184,8 +190,9 @@ mod tests {
         for total in [1 << 30, 16 << 30, 4 << 40] {
             let space = Space { total, free: total };
             let eviction = NODE_FS_AVAILABLE.of(total).max(IMAGE_FS_AVAILABLE.of(total));
-            assert!(Reserve::Everywhere.bytes(1, space) > eviction && Reserve::OnDevice(1).bytes(1, space) > eviction);
-            assert!(Reserve::OnDevice(1).bytes(2, space) < eviction);
+            let own = Reserve::In([Pool(1); 3]);
+            assert!(Reserve::Everywhere.bytes(Pool(1), space) > eviction && own.bytes(Pool(1), space) > eviction);
+            assert!(own.bytes(Pool(2), space) < eviction);
         }
     }
 
@@ -194,7 +201,7 @@ mod tests {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("file");
         let draft = |text: &str| {
-            let mut draft = Box::new(NewFile::create(&path, Reserve::OnDevice(0))?);
+            let mut draft = Box::new(NewFile::create(&path, Reserve::In([Pool(0); 3]))?);
             draft.write_all(text.as_bytes())?;
             anyhow::Ok(draft)
         };

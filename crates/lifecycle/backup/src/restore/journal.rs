@@ -43,13 +43,12 @@ impl<'a> Journal<'a> {
 
     /// Moves a relative path from `restoring` to the data directory, unless something is there.
     pub fn move_into_place(&mut self, path: &Path) -> Result<()> {
-        use rustix::fs::{CWD, RenameFlags, renameat_with};
         let to = self.data_dir.root().join(path);
         let dir = to.parent().unwrap_or(self.data_dir.root());
         create_dir(dir)?;
         self.record(&to)?;
 
-        renameat_with(CWD, self.data_dir.restoring().join(path), CWD, &to, RenameFlags::NOREPLACE)
+        coracle_files::disk::rename_new(&self.data_dir.restoring().join(path), &to)
             .with_context(|| format!("create {}", to.display()))?;
         Ok(sync_dir(dir)?)
     }

@@ -56,12 +56,11 @@ impl Backup {
         encryption_config: Option<&Path>,
         report: &mut Report,
     ) -> Result<Option<PathBuf>> {
-        use rustix::fs::{CWD, RenameFlags, renameat_with};
         self.check_origin(data_dir)?;
         let (keys, mut objects) = self.take_objects(encryption_config)?;
         self.keep_machines(data_dir, &keys, &mut objects, report)?;
 
-        // It is written where the old one is kept, and then both change places in one step.
+        // It is written where the old one is kept, and then both change places.
         let mut places = (1..).map(|number| data_dir.backups().join(format!("replaced-store-{number}")));
         let kept = places
             .find(|path| !path.exists() && !path.with_extension("importing").exists())
@@ -72,9 +71,8 @@ impl Backup {
             return Err(error);
         }
         let had_store = data_dir.store().exists();
-        let flags = if had_store { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE };
-        renameat_with(CWD, &kept, CWD, data_dir.store(), flags)
-            .with_context(|| format!("replace {}", data_dir.store().display()))?;
+        let rename = if had_store { coracle_files::disk::exchange } else { coracle_files::disk::rename_new };
+        rename(&kept, &data_dir.store()).with_context(|| format!("replace {}", data_dir.store().display()))?;
         sync_dir(&data_dir.backups())?;
         sync_dir(data_dir.root())?;
         Ok(had_store.then_some(kept))

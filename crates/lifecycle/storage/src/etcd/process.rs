@@ -230,7 +230,11 @@ impl Launcher {
         let log = self.read_log().unwrap_or_default();
         let failure = match Failure::of(&log, status.signal() == Some(Signal::KILL.as_raw())) {
             // Then etcd cannot write its log either.
-            Failure::Unknown if rustix::fs::statvfs(&dir).is_ok_and(|disk| disk.f_bavail == 0) => Failure::DiskFull,
+            Failure::Unknown
+                if coracle_host::info::statfs(&dir).is_ok_and(|it| it.capacity > 0 && it.available == 0) =>
+            {
+                Failure::DiskFull
+            }
             failure => failure,
         };
         if failure == Failure::Removed
