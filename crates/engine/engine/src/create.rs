@@ -46,7 +46,8 @@ impl Engine {
         if let Err(error) = self.create_files(&mut record, images, image) {
             // The first error is the one to report.
             host_fs::remove_all(&self.name_link(&record.config.name)).ok();
-            self.delete_files(&record.id).and_then(|()| self.remove_anonymous_volumes(&record)).ok();
+            let hidden = self.delete_files(&record.id).and_then(|()| self.remove_anonymous_volumes(&record));
+            hidden.and_then(crate::volumes::delete_hidden).ok();
             return Err(error);
         }
         let container = Container { record, status: Status::default(), dir };

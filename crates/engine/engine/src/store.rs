@@ -215,17 +215,19 @@ impl Engine {
 
     /// Deletes a locked container without processes.
     pub(crate) fn delete(&self, container: &Container, volumes: bool) -> Result<()> {
-        {
+        if volumes {
+            self.wait_for_anonymous_volumes(&container.record);
+        }
+
+        let hidden = {
             let _lock = self.lock()?;
             host_fs::remove_all(&container.dir.join(CONFIG_FILE))?;
             if container.record.step.is_none() {
                 host_fs::remove_all(&self.name_link(&container.config().name))?;
             }
-            if volumes {
-                self.remove_anonymous_volumes(&container.record)?;
-            }
-        }
-        let deleted = self.delete_files(container.id());
+            if volumes { self.remove_anonymous_volumes(&container.record)? } else { Vec::new() }
+        };
+        let deleted = self.delete_files(container.id()).and(crate::volumes::delete_hidden(hidden));
         self.record_for(container, "destroy", &[]);
         deleted
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use coracle_host::{Context as _, fs as host_fs, info};
 use coracle_runtime::standalone::new_id;
-use coracle_volumes::{VolumeId, Volumes};
+use coracle_volumes::{Hidden, VolumeId, Volumes};
 use serde::{Deserialize, Serialize};
 
 use crate::mounts::{FileSystem, SharedMount};
@@ -166,32 +166,58 @@ impl Engine {
         Ok(users.map(|record| record.id).collect())
     }
 
-    /// Removes a volume and its files. Fails if a container mounts it.
+    /// Removes a volume and its files. Fails if a container mounts it, or if a backup keeps reading it.
     pub fn remove_volume(&self, name: &str) -> Result<()> {
         self.volume(name)?;
-        let _lock = self.lock()?;
-        match self.volume_users(name)?.as_slice() {
-            [] => self.delete_volume(name),
-            ids => Err(Error::Conflict(format!("remove {name}: volume is in use - [{}]", ids.join(", ")))),
+        self.wait_for_readers(name).map_err(|error| Error::Conflict(format!("remove {name}: {error}")))?;
+
+        let lock = self.lock()?;
+        let hidden = match self.volume_users(name)?.as_slice() {
+            [] => self.hide_volume(name)?,
+            ids => return Err(Error::Conflict(format!("remove {name}: volume is in use - [{}]", ids.join(", ")))),
+        };
+        drop(lock);
+        delete_hidden(vec![hidden])
+    }
+
+    /// Gives a backup time to finish reading the volumes that were created for a container.
+    pub(crate) fn wait_for_anonymous_volumes(&self, container: &Record) {
+        for name in self.anonymous_volumes(container) {
+            // The container must go even so, and the backup then reports the volume as missing.
+            let _ = self.wait_for_readers(name);
         }
     }
 
     /// Removes the volumes that were created for a container and that no other mounts. The engine must be locked.
-    pub(crate) fn remove_anonymous_volumes(&self, container: &Record) -> Result<()> {
-        for name in container.config.volume_names() {
-            if self.volume(name).is_ok_and(|volume| volume.belongs_to(container)) && self.volume_users(name)?.is_empty()
-            {
-                self.delete_volume(name)?;
+    /// Returns their files, for [`delete_hidden`].
+    pub(crate) fn remove_anonymous_volumes(&self, container: &Record) -> Result<Vec<Hidden>> {
+        let mut hidden = Vec::new();
+        for name in self.anonymous_volumes(container) {
+            if self.volume_users(name)?.is_empty() {
+                hidden.push(self.hide_volume(name)?);
             }
         }
-        Ok(())
+        Ok(hidden)
     }
 
-    fn delete_volume(&self, name: &str) -> Result<()> {
-        SharedMount::of_volume(self, name).remove()?;
-        let removed = Volumes::in_data_dir(&self.data_dir).remove(&VolumeId::Container(name.to_owned()));
-        removed.map_err(|error| Error::Failed(format!("remove {name}: {error}")))?;
-        self.record(Event::new("volume", "destroy", name, &[("driver", "local")]));
-        Ok(())
+    fn anonymous_volumes<'a>(&'a self, container: &'a Record) -> impl Iterator<Item = &'a str> {
+        container.config.volume_names().filter(|name| self.volume(name).is_ok_and(|it| it.belongs_to(container)))
     }
+
+    fn wait_for_readers(&self, name: &str) -> std::io::Result<()> {
+        Volumes::in_data_dir(&self.data_dir).wait_for_readers(&VolumeId::Container(name.to_owned()))
+    }
+
+    fn hide_volume(&self, name: &str) -> Result<Hidden> {
+        SharedMount::of_volume(self, name).remove()?;
+        let hidden = Volumes::in_data_dir(&self.data_dir).hide(&VolumeId::Container(name.to_owned()));
+        let hidden = hidden.map_err(|error| Error::Failed(format!("remove {name}: {error}")))?;
+        self.record(Event::new("volume", "destroy", name, &[("driver", "local")]));
+        Ok(hidden)
+    }
+}
+
+/// Deletes the files of removed volumes. That can take long, so the engine should not be locked.
+pub(crate) fn delete_hidden(hidden: Vec<Hidden>) -> Result<()> {
+    hidden.into_iter().try_for_each(Hidden::delete).map_err(|error| Error::Failed(error.to_string()))
 }

@@ -92,6 +92,7 @@ impl NodeData {
         run_dir: &Path,
     ) -> Self {
         let volumes = Volumes::in_data_dir(data_dir.root());
+        volumes.resume_removals();
         let machine = Arc::new(Machine::start(data_dir.root(), containers, program, run_dir));
         Self { transfers: Server::new(volumes.clone()), volumes, images, machine }
     }

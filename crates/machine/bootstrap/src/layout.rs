@@ -34,7 +34,7 @@ const LAYOUT: [(&str, &[&str]); 13] = [
         &["status.json", "*.#.#T#Z.backup", ".coracle-*.partial", "replaced-store-#", "coracle-upgrade-#.backup"],
     ),
     ("engine", &["containers", "events", "log", "names", "networks", "seccomp", "volumes-disk"]),
-    ("engine/volumes", &[".incoming-*"]),
+    ("engine/volumes", &[".incoming-*", ".removed-*"]),
     (
         "etcd",
         &[
@@ -101,7 +101,7 @@ const LAYOUT: [(&str, &[&str]); 13] = [
         ],
     ),
     ("store", &["etcd.json", "lock", "log-#", "mark", "moved-to-etcd", "reserve", "snapshot-#", "state.db"]),
-    ("volumes", &["pvc-*_*_*", ".incoming-*", ".restoring"]),
+    ("volumes", &["pvc-*_*_*", ".incoming-*", ".removed-*", ".restoring"]),
 ];
 
 /// Each has a `.crt` and a `.key` in `pki`.

@@ -125,6 +125,8 @@ where
         let activity = Activity::new(move || notify.notify_one());
         let Some(lease) = pool.take(&client.ip().to_string(), activity.clone()) else { continue };
 
+        // Otherwise the end of a response can wait for a delayed ACK.
+        let _ = tcp.set_nodelay(true);
         let work = work(tcp, activity);
         coracle_tasks::Task::request("kubelet connection", async move {
             tokio::select! {

@@ -17,8 +17,10 @@ use tokio_util::task::TaskTracker;
 use crate::failed;
 use crate::requests::{Operation, Outcome, Results, requests_of, results_of, results_patch};
 
-/// Removing a large volume takes long, and must not hold up the others.
+/// A slow disk must not hold up the others.
 const WORKERS: usize = 8;
+/// How often a removal looks whether the volume is still being read.
+const READERS_INTERVAL: Duration = Duration::from_secs(1);
 /// The key that publishes the results. The others are names of directories.
 const PUBLISH: &str = "/results";
 
@@ -81,9 +83,15 @@ impl Reconcile for Directories {
             let path = coracle_well_known::volume_dirs::path(&volumes_dir, &name);
             // Also for a removal, which would seem to succeed.
             let checked = coracle_volumes::check_disk_of(&volumes_dir, &name);
-            checked.and_then(|()| execute(&path, operation)).err().map(|error| format!("{}: {error}", path.display()))
+            checked.and_then(|()| execute(&path, operation)).err().map(|error| (path, error))
         });
-        let error = error.await.unwrap_or_else(|error| Some(error.to_string()));
+        let error = match error.await {
+            Ok(Some((_, error))) if error.kind() == std::io::ErrorKind::WouldBlock => {
+                return Ok(Some(READERS_INTERVAL));
+            }
+            Ok(failure) => failure.map(|(path, error)| format!("{}: {error}", path.display())),
+            Err(error) => Some(error.to_string()),
+        };
         locked(&self.results).insert(request.key, Outcome::new(operation, error.as_deref()));
         self.queue.add(PUBLISH.to_owned());
         error.map_or(Ok(None), |error| Err(failed("update", "directory", error)))

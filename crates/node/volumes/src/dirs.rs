@@ -1,4 +1,4 @@
-//! Creates and removes volume directories.
+//! Creates and checks volume directories.
 
 use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -35,22 +35,6 @@ pub fn set_quota(path: &Path, bytes: u64) -> Result<()> {
     crate::quota::set(path, bytes).map_err(Error::other)
 }
 
-/// Removes a directory and its contents. A symlink in its place is not followed. Fails with `ResourceBusy` while anything
-/// is mounted in it.
-pub fn remove_volume_dir(path: &Path) -> Result<()> {
-    match std::fs::symlink_metadata(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-        Ok(_) if is_real_dir(path) => {
-            check_no_mounts(path)?;
-            // A limit that stays behind only keeps its project ID from being used again.
-            let _ = crate::quota::set(path, 0);
-            coracle_host::fs::remove_all(path).map_err(|error| Error::from_raw_os_error(error.errno()))
-        }
-        Ok(_) => Err(Error::new(ErrorKind::NotADirectory, format!("{} is not a directory", path.display()))),
-    }
-}
-
 /// What is mounted in a volume is not part of it, and must not be emptied with it.
 pub(crate) fn check_no_mounts(dir: &Path) -> Result<()> {
     let dir = dir.canonicalize()?;
@@ -68,6 +52,7 @@ pub(crate) fn is_real_dir(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::remove_volume_dir;
 
     #[test]
     fn creates_and_removes_directories_idempotently() {

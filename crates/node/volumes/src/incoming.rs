@@ -5,13 +5,13 @@ use std::io::{self, BufReader, ErrorKind, Read};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use coracle_files::disk::rename_new;
 use coracle_host::fs::remove_all;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 
 use crate::local::{FILES_DIR, RECORD_FILE};
 use crate::wire::{self, BUFFER_BYTES, invalid};
-use crate::{VolumeId, create_volume_dir, set_quota, tree};
+use crate::{Needs, Unmet, VolumeId, create_volume_dir, removal, set_quota, tree};
 
 /// A directory with this prefix and a UUID holds one unfinished volume. Its writer keeps it locked.
 const STAGE_PREFIX: &str = ".incoming-";
@@ -54,6 +54,8 @@ pub struct Incoming {
     lock: File,
     target: PathBuf,
     phase: Phase,
+    /// Whether this process lives long enough to delete an unfinished volume in the background.
+    pub(crate) is_on_node: bool,
 }
 
 #[derive(Debug)]
@@ -72,14 +74,14 @@ impl Incoming {
 
         let is_claim = matches!(id, VolumeId::Claim(_));
         DirBuilder::new().recursive(true).mode(if is_claim { 0o711 } else { 0o700 }).create(parent)?;
-        remove_abandoned(parent)?;
+        remove_abandoned(parent);
 
         let stage = parent.join(format!("{STAGE_PREFIX}{}", uuid::Uuid::new_v4()));
         DirBuilder::new().mode(0o700).create(&stage)?;
         let lock = File::open(&stage)?;
         lock.lock()?;
 
-        let incoming = Self { is_claim, has_only_record, stage, lock, target, phase: Phase::Open };
+        let incoming = Self { is_claim, has_only_record, stage, lock, target, phase: Phase::Open, is_on_node: false };
         let files = incoming.files_in(&incoming.dir());
         match is_claim {
             // The limit comes last: where none was enforced, the volume may have outgrown its capacity.
@@ -92,6 +94,11 @@ impl Incoming {
     /// Writes what has arrived to the disk, so that the commit has little left to do.
     pub(crate) fn sync(&self) -> io::Result<()> {
         Ok(rustix::fs::syncfs(&self.lock)?)
+    }
+
+    /// Returns what its disk would not keep, and leaves nothing there.
+    pub(crate) fn try_out(self, needs: &Needs) -> io::Result<Unmet> {
+        needs.try_in(&self.files_in(&self.dir()))
     }
 
     fn dir(&self) -> PathBuf {
@@ -131,7 +138,7 @@ impl Sink for Incoming {
         rustix::fs::syncfs(&self.lock)?;
         let moved = |dir: &Path| if self.has_only_record { self.files_in(dir) } else { dir.to_owned() };
         let target = moved(&self.target);
-        renameat_with(CWD, moved(&self.dir()), CWD, &target, RenameFlags::NOREPLACE)?;
+        rename_new(&moved(&self.dir()), &target)?;
         target.parent().map(|parent| File::open(parent)?.sync_all()).transpose()?;
         Ok(Received { path: self.files_in(&self.target), skipped_xattrs: skipped_xattrs.clone() })
     }
@@ -139,21 +146,27 @@ impl Sink for Incoming {
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        // The next volume that arrives tries again.
-        let _ = remove_all(&self.stage);
+        if self.is_on_node && self.dir().exists() {
+            discard(&self.stage);
+        } else {
+            // The next volume that arrives tries again.
+            let _ = remove_all(&self.stage);
+        }
     }
 }
 
-/// Removes the unfinished volumes of processes that were killed.
-pub(crate) fn remove_abandoned(parent: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(parent)? {
-        let path = entry?.path();
-        let suffix = path.file_name().and_then(|name| name.to_str()?.strip_prefix(STAGE_PREFIX));
+/// Removes the unfinished volumes of processes that were killed. A directory that cannot be read fails its own users.
+pub(crate) fn remove_abandoned(parent: &Path) {
+    for path in removal::entries_with(parent, STAGE_PREFIX).into_iter().flatten() {
         // An empty one may be about to be locked.
-        let is_stage = suffix.is_some_and(|id| uuid::Uuid::try_parse(id).is_ok()) && path.join("volume").exists();
-        if is_stage && File::open(&path).is_ok_and(|stage| stage.try_lock().is_ok()) {
-            remove_all(&path).map_err(io::Error::other)?;
+        if path.join("volume").exists() && File::open(&path).is_ok_and(|stage| stage.try_lock().is_ok()) {
+            discard(&path);
         }
     }
-    Ok(())
+}
+
+fn discard(stage: &Path) {
+    if let Err(error) = removal::remove_volume_dir(stage) {
+        coracle_tasks::warn_limited!(%error, path = %stage.display(), "failed to remove an unfinished volume");
+    }
 }

@@ -3,16 +3,19 @@
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use coracle_order::Order as _;
 use coracle_well_known::volume_dirs;
 use serde::{Deserialize, Serialize};
 
-use crate::{Incoming, remove_volume_dir, tree};
+use crate::{Hidden, Incoming, incoming, readers, removal, tree};
 
 /// In the directory of a container's volume: its name, labels and options, and its files.
 pub(crate) const RECORD_FILE: &str = "volume.json";
 pub(crate) const FILES_DIR: &str = "_data";
+/// How long a command waits for the readers of a volume that it removes.
+const READERS_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// A volume on one node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -56,10 +59,9 @@ impl Volumes {
     /// Returns all volumes, sorted. Other files in their directories are not listed.
     pub fn list(&self) -> io::Result<Vec<VolumeId>> {
         let mut names = names_in(&self.claims_dir)?;
-        let disks = self.claims_dir.with_file_name(volume_dirs::DISKS_DIR);
         // That directory is the user's, and one broken disk must not hide the volumes of the others.
-        for disk in names_in(&disks).into_iter().flatten() {
-            names.extend(names_in(&disks.join(disk)).into_iter().flatten());
+        for disk in self.disks() {
+            names.extend(names_in(&disk).into_iter().flatten());
         }
 
         let claims = names.into_iter().filter(|name| is_claim_dir(name)).map(VolumeId::Claim);
@@ -108,15 +110,34 @@ impl Volumes {
         }
     }
 
-    /// Removes a volume, if it exists. Fails with `ResourceBusy` while anything is mounted in it.
+    /// Removes a volume, if it exists: [`Self::wait_for_readers`], [`Self::hide`] and [`Hidden::delete`].
     pub fn remove(&self, id: &VolumeId) -> io::Result<()> {
-        let dir = self.dir(id)?;
-        if matches!(id, VolumeId::Container(_)) && crate::dirs::is_real_dir(&dir) {
-            crate::dirs::check_no_mounts(&dir)?;
-            // The record goes last, so that an interrupted removal leaves a volume that can be removed again.
-            coracle_host::fs::remove_all(&dir.join(FILES_DIR)).map_err(io::Error::other)?;
+        self.wait_for_readers(id)?;
+        self.hide(id)?.delete()
+    }
+
+    /// Fails with `WouldBlock` if a transfer still reads the volume after a minute.
+    pub fn wait_for_readers(&self, id: &VolumeId) -> io::Result<()> {
+        readers::wait_for_readers(&self.path(id)?, READERS_TIME_MAX)
+    }
+
+    /// Takes a volume out of sight in one step, which fails its readers. Fails with `ResourceBusy` while anything is mounted in it.
+    pub fn hide(&self, id: &VolumeId) -> io::Result<Hidden> {
+        removal::hide(&self.dir(id)?, &self.path(id)?)
+    }
+
+    /// Deletes in the background what killed processes have left of removed and unfinished volumes.
+    pub fn resume_removals(&self) {
+        let volumes = self.clone();
+        let resume = move || {
+            for parent in [&volumes.claims_dir, &volumes.containers_dir].into_iter().chain(&volumes.disks()) {
+                incoming::remove_abandoned(parent);
+                removal::resume(parent);
+            }
+        };
+        if let Err(error) = coracle_tasks::spawn_request_thread("volume removal", resume) {
+            tracing::warn!(%error, "failed to look for the files of removed volumes");
         }
-        remove_volume_dir(&dir)
     }
 
     /// Begins a new volume. Fails with `AlreadyExists` if anything has its name, other than a record without files.
@@ -142,6 +163,11 @@ impl Volumes {
         }
     }
 
+    fn disks(&self) -> Vec<PathBuf> {
+        let disks = self.claims_dir.with_file_name(volume_dirs::DISKS_DIR);
+        names_in(&disks).into_iter().flatten().map(|name| disks.join(name)).collect()
+    }
+
     fn dir(&self, id: &VolumeId) -> io::Result<PathBuf> {
         let (VolumeId::Claim(name) | VolumeId::Container(name)) = id;
         if !tree::is_name(name.as_bytes()) || name.starts_with('.') {
@@ -157,7 +183,7 @@ fn is_claim_dir(name: &str) -> bool {
     parts.is_some_and(|(uid, _)| !uid.is_empty() && uid.chars().all(|c| c.is_ascii_hexdigit() || c == '-'))
 }
 
-fn names_in(dir: &Path) -> io::Result<Vec<String>> {
+pub(crate) fn names_in(dir: &Path) -> io::Result<Vec<String>> {
     match std::fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect(),

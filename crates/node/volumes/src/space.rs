@@ -2,7 +2,9 @@
 
 use std::fs::File;
 use std::io;
+use std::path::Path;
 
+use coracle_files::disk::{Usage, nearest_existing};
 use coracle_well_known::thresholds;
 
 /// The size of a file system, in bytes.
@@ -17,9 +19,16 @@ pub struct Space {
 impl Space {
     /// Measures the file system that holds `file`.
     pub fn of(file: &File) -> io::Result<Self> {
-        let disk = rustix::fs::fstatvfs(file)?;
-        let [total, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
-        Ok(Self { total, free })
+        Usage::of_file(file).map(Self::new)
+    }
+
+    /// Measures the file system that holds `path`, or would.
+    pub fn at(path: &Path) -> io::Result<Self> {
+        Usage::of(nearest_existing(path)).map(Self::new)
+    }
+
+    fn new(usage: Usage) -> Self {
+        Self { total: usage.capacity, free: usage.available }
     }
 
     /// Returns what must stay free on a node's disk: a quarter more than where eviction begins by default.

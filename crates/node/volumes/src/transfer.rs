@@ -1,7 +1,7 @@
 //! Moves volumes to and from a node, over requests that may fail at any moment.
 //!
 //! A client opens a session, in which the node runs one job. The job's input and output are cut into numbered chunks, one
-//! in each request or response. Every message has a checksum and every request can be repeated, so a transfer continues
+//! in each request or response. A message that was cut is noticed and every request can be repeated, so a transfer continues
 //! at the chunk where a connection broke. A session does not survive a restart of its node or its client.
 
 mod channel;
@@ -24,7 +24,7 @@ pub use self::remote::{Download, Remote, Upload};
 pub use self::server::Server;
 use crate::VolumeId;
 
-/// Carries requests to the [`Server`] of one node.
+/// Carries requests to the [`Server`] of one node. It may lose or cut a message, but must change none, which TLS ensures.
 pub trait Transport: Send + Sync {
     /// Returns the response, of which it reads at most `bytes_max`. It must time out, and may be called on any thread.
     fn call(&self, request: &[u8], bytes_max: u64) -> io::Result<Vec<u8>>;
@@ -71,4 +71,9 @@ pub struct Probe {
     pub parent: PathBuf,
     /// How much can be written there without making the kubelet evict pods.
     pub room_bytes: u64,
+    /// Equal for the places of this node that share that room. `None` from release 0.4.0.
+    pub pool: Option<String>,
+    /// Whether the files of a removed volume are being deleted there.
+    #[serde(default)]
+    pub is_freeing: bool,
 }

@@ -149,7 +149,7 @@ impl Entry {
     }
 }
 
-fn quoted(name: &[u8]) -> String {
+pub(crate) fn quoted(name: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(name))
 }
 

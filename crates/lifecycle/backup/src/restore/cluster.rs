@@ -262,10 +262,8 @@ impl Backup {
         let Some(&(largest, size)) = sizes.iter().max_by_key(|(_, size)| *size) else { return Ok(()) };
         let needed = sizes.iter().map(|(_, size)| *size).fold(0, u64::saturating_add);
 
-        let disk = rustix::fs::statvfs(dir.ancestors().find(|path| path.exists()).unwrap_or(dir))?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        // Some file systems, such as many of FUSE, report no size.
-        if needed <= free || disk.f_blocks == 0 {
+        let coracle_volumes::Space { total, free } = coracle_volumes::Space::at(dir)?;
+        if needed <= free || total == 0 {
             return Ok(());
         }
 

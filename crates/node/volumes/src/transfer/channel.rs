@@ -1,14 +1,19 @@
 //! The client's end of a session: a stream in both directions that repeats the requests that fail.
+//!
+//! While full chunks flow, one request in each direction runs in the background, so the client's own work overlaps with it.
 
 use std::io::{self, Cursor, ErrorKind, Read, Write};
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use coracle_backoff::Backoff;
 
 use super::Transport;
-use super::message::{self, Action, CHUNK_BYTES, HEADER_BYTES_MAX, Job, MESSAGE_BYTES_MAX, Request, Response};
+use super::message::{
+    self, Action, CHUNK_BYTES, HEADER_BYTES_MAX, Job, MESSAGE_BYTES_MAX, Request, Response, TRAILER_BYTES, Version,
+};
 use crate::wire::{self, invalid};
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
@@ -23,26 +28,56 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 struct Peer {
     transport: Arc<dyn Transport>,
     session: String,
+    version: Version,
+}
+
+struct Reply {
+    version: Version,
+    response: Response,
+    /// The message without its trailer, positioned at the chunk.
+    chunk: Cursor<Vec<u8>>,
+}
+
+/// The first attempt of a request. If it fails or gets no thread, the request is repeated like any other.
+struct Background(Option<JoinHandle<io::Result<Reply>>>);
+
+impl Background {
+    fn start(peer: &Peer, action: Action, chunk: Arc<Vec<u8>>) -> Self {
+        let peer = peer.clone();
+        Self(coracle_tasks::spawn_request_thread("volume chunk", move || peer.call_once(&action, &chunk)).ok())
+    }
+
+    fn finish(self) -> Option<Reply> {
+        self.0?.join().ok()?.ok().filter(|reply| matches!(reply.response, Response::Done))
+    }
 }
 
 impl Peer {
-    fn call_once(&self, action: &Action, chunk: &[u8]) -> io::Result<(Response, Vec<u8>)> {
-        let request = message::encode(&Request { session: self.session.clone(), action: action.clone() }, chunk)?;
-        let response = self.transport.call(&request, MESSAGE_BYTES_MAX as u64)?;
+    fn call_once(&self, action: &Action, chunk: &[u8]) -> io::Result<Reply> {
+        let request = Request { session: self.session.clone(), action: action.clone(), reads_version_2: true };
+        let request = message::encode(self.version, &request, chunk)?;
+        let mut received = self.transport.call(&request, MESSAGE_BYTES_MAX as u64)?;
         // That is how release 0.3.0 responds to a request that it does not know.
-        if response.starts_with(&wire::FAILURE.to_le_bytes()) {
+        if received.starts_with(&wire::FAILURE.to_le_bytes()) {
             return Err(io::Error::new(ErrorKind::Unsupported, "it runs an older Coracle: upgrade it"));
         }
 
-        let mut content = message::verified(&response).ok_or_else(|| invalid("a response has a wrong checksum"))?;
-        match message::get_json(&mut content, HEADER_BYTES_MAX)? {
-            Response::Damaged => Err(invalid("a request had a wrong checksum")),
-            response => Ok((response, content.to_vec())),
+        let (version, mut content) = message::verified(&received).ok_or_else(|| invalid("a response is damaged"))?;
+        let response = message::get_json(&mut content, HEADER_BYTES_MAX)?;
+        if matches!(response, Response::Damaged) {
+            return Err(invalid("a request was damaged"));
         }
+
+        let end = received.len() - TRAILER_BYTES;
+        let start = end - content.len();
+        received.truncate(end);
+        let mut chunk = Cursor::new(received);
+        chunk.set_position(start as u64);
+        Ok(Reply { version, response, chunk })
     }
 
     /// Fails with `NotConnected` if no attempt gets a response.
-    fn call(&self, action: &Action, chunk: &[u8]) -> io::Result<(Response, Vec<u8>)> {
+    fn call(&self, action: &Action, chunk: &[u8]) -> io::Result<Reply> {
         let time_max = if matches!(action, Action::Open(_)) { OPEN_TIME_MAX } else { OUTAGE_TIME_MAX };
         let mut delays = BACKOFF.delays();
         let mut failing_since = None;
@@ -59,12 +94,12 @@ impl Peer {
         }
     }
 
-    /// Returns the chunk of the response, once the job is ready.
-    fn complete(&self, action: &Action, chunk: &[u8]) -> io::Result<Vec<u8>> {
+    /// Returns the reply once the job is ready.
+    fn complete(&self, action: &Action, chunk: &[u8]) -> io::Result<Reply> {
         let mut last_progress = (0, Instant::now());
         loop {
-            let (response, content) = self.call(action, chunk)?;
-            let Response::Busy(progress) = response.into_result()? else { return Ok(content) };
+            let reply = self.call(action, chunk)?;
+            let Response::Busy(progress) = reply.response.clone().into_result()? else { return Ok(reply) };
 
             if progress != last_progress.0 {
                 last_progress = (progress, Instant::now());
@@ -80,8 +115,11 @@ pub(super) struct Channel {
     peer: Peer,
     input: Cursor<Vec<u8>>,
     next_read: u64,
+    reading: Option<Background>,
     output: Vec<u8>,
     next_write: u64,
+    /// The chunk `next_write`, until the node has confirmed it.
+    writing: Option<(Background, Arc<Vec<u8>>)>,
     /// Why the session has ended. Later calls fail at once.
     failure: Option<(ErrorKind, String)>,
     /// Dropping it ends the thread that keeps the session alive while the client does other work.
@@ -90,8 +128,8 @@ pub(super) struct Channel {
 
 impl Channel {
     pub fn open(transport: Arc<dyn Transport>, job: Job) -> io::Result<Self> {
-        let peer = Peer { transport, session: uuid::Uuid::new_v4().to_string() };
-        peer.complete(&Action::Open(job), &[])?;
+        let mut peer = Peer { transport, session: uuid::Uuid::new_v4().to_string(), version: Version::One };
+        peer.version = peer.complete(&Action::Open(job), &[])?.version;
 
         let (alive, dropped) = sync_channel(0);
         let kept = peer.clone();
@@ -103,13 +141,34 @@ impl Channel {
         })?;
 
         let input = Cursor::default();
-        Ok(Self { peer, input, next_read: 0, output: Vec::new(), next_write: 0, failure: None, _alive: alive })
+        Ok(Self {
+            peer,
+            input,
+            next_read: 0,
+            reading: None,
+            output: Vec::new(),
+            next_write: 0,
+            writing: None,
+            failure: None,
+            _alive: alive,
+        })
     }
 
-    fn request(&mut self, action: &Action, chunk: &[u8]) -> io::Result<Vec<u8>> {
-        if let Some((kind, message)) = &self.failure {
-            return Err(io::Error::new(*kind, message.clone()));
+    fn finish_writing(&mut self) -> io::Result<()> {
+        let Some((attempt, chunk)) = self.writing.take() else { return self.check() };
+        if attempt.finish().is_none() {
+            self.request(&Action::Write(self.next_write), &chunk)?;
         }
+        self.next_write += 1;
+        Ok(())
+    }
+
+    fn check(&self) -> io::Result<()> {
+        self.failure.as_ref().map_or(Ok(()), |(kind, message)| Err(io::Error::new(*kind, message.clone())))
+    }
+
+    fn request(&mut self, action: &Action, chunk: &[u8]) -> io::Result<Reply> {
+        self.check()?;
         self.peer.complete(action, chunk).inspect_err(|error| self.failure = Some((error.kind(), error.to_string())))
     }
 }
@@ -117,9 +176,14 @@ impl Channel {
 impl Read for Channel {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.input.position() == self.input.get_ref().len() as u64 {
-            let chunk = self.request(&Action::Read(self.next_read), &[])?;
-            self.next_read += u64::from(!chunk.is_empty());
-            self.input = Cursor::new(chunk);
+            let ahead = self.reading.take().and_then(Background::finish);
+            self.input = ahead.map_or_else(|| self.request(&Action::Read(self.next_read), &[]), Ok)?.chunk;
+
+            let bytes = self.input.get_ref().len() - self.input.position() as usize;
+            self.next_read += u64::from(bytes > 0);
+            if bytes == CHUNK_BYTES {
+                self.reading = Some(Background::start(&self.peer, Action::Read(self.next_read), Arc::default()));
+            }
         }
         self.input.read(buffer)
     }
@@ -128,12 +192,15 @@ impl Read for Channel {
 impl Write for Channel {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.output.len() == CHUNK_BYTES {
-            self.flush()?;
+            self.finish_writing()?;
+            let chunk = Arc::new(std::mem::replace(&mut self.output, Vec::with_capacity(CHUNK_BYTES)));
+            self.writing = Some((Background::start(&self.peer, Action::Write(self.next_write), chunk.clone()), chunk));
         }
         self.output.write(&bytes[..bytes.len().min(CHUNK_BYTES - self.output.len())])
     }
 
     fn flush(&mut self) -> io::Result<()> {
+        self.finish_writing()?;
         let chunk = std::mem::take(&mut self.output);
         self.request(&Action::Write(self.next_write), &chunk)?;
         self.next_write += 1;

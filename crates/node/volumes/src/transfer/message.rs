@@ -1,4 +1,7 @@
-//! The requests and responses of a transfer: a mark, a header in JSON, a chunk, and the SHA-256 of all that.
+//! The requests and responses of a transfer: a mark, a header in JSON, a chunk, and a trailer.
+//!
+//! A session is opened in version 1, which every node reads. A node that knows version 2 responds in that, if the request
+//! allows it, and the client continues in the version of the response.
 
 use std::io::{self, ErrorKind};
 
@@ -7,14 +10,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Group;
-use crate::VolumeId;
 use crate::wire::{self, invalid, printable};
+use crate::{Needs, VolumeId};
 
-/// Begins every message, and has the version of the protocol.
-pub(super) const MARK: &[u8] = b"coracle volumes 1\n";
 pub(super) const CHUNK_BYTES: usize = 2 << 20;
 pub(super) const HEADER_BYTES_MAX: usize = 512 << 10;
 pub(super) const MESSAGE_BYTES_MAX: usize = 3 << 20;
+pub(super) const TRAILER_BYTES: usize = SHA256_OUTPUT_LEN;
 
 /// In the input of [`Job::Receive`].
 pub(super) const PASS: u8 = 1;
@@ -28,6 +30,36 @@ pub(super) const DONE: u32 = u32::MAX;
 pub(super) struct Request {
     pub session: String,
     pub action: Action,
+    #[serde(default, rename = "readsVersion2")]
+    pub reads_version_2: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Version {
+    /// That of release 0.4.0. The trailer is the SHA-256 of all before it.
+    One,
+    /// The trailer is the length of all before it, because TLS has checked each byte already.
+    Two,
+}
+
+impl Version {
+    pub fn of(message: &[u8]) -> Option<Self> {
+        [Self::One, Self::Two].into_iter().find(|version| message.starts_with(version.mark()))
+    }
+
+    fn mark(self) -> &'static [u8] {
+        match self {
+            Self::One => b"coracle volumes 1\n",
+            Self::Two => b"coracle volumes 2\n",
+        }
+    }
+
+    fn trailer(self, content: &[u8]) -> Vec<u8> {
+        match self {
+            Self::One => digest(&SHA256, content).as_ref().to_vec(),
+            Self::Two => format!("{:0TRAILER_BYTES$}", content.len()).into_bytes(),
+        }
+    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -57,17 +89,21 @@ pub(super) enum Job {
     Outline(VolumeId),
     /// Writes the passes of one volume, each when it is asked to. See `handover`.
     HandOver(Group),
-    /// Ends the transfers of a volume, removes it, and writes `null`.
+    /// Ends the move of a volume, removes it unless it is being sent, and writes `null`.
     Remove(VolumeId),
+    /// Writes an `Unmet` for the disk that this new volume would be on.
+    Try(VolumeId, Needs),
 }
 
 impl Job {
-    /// Returns the volumes that the job sends or receives.
+    /// Returns the volumes whose removal ends the job.
     pub fn transferred(&self) -> &[VolumeId] {
         match self {
-            Self::Send(group) | Self::HandOver(group) => &group.volumes,
+            Self::HandOver(group) => &group.volumes,
             Self::Receive(id) => std::slice::from_ref(id),
-            Self::Inventory | Self::Probe(_) | Self::Outline(_) | Self::Remove(_) => &[],
+            Self::Inventory | Self::Send(_) | Self::Try(..) | Self::Probe(_) | Self::Outline(_) | Self::Remove(_) => {
+                &[]
+            }
         }
     }
 }
@@ -111,19 +147,20 @@ pub(super) fn get_json<T: DeserializeOwned>(input: &mut dyn io::Read, bytes_max:
         .map_err(|error| invalid(printable(&error.to_string())))
 }
 
-pub(super) fn encode(header: &impl Serialize, chunk: &[u8]) -> io::Result<Vec<u8>> {
-    let mut message = MARK.to_vec();
+pub(super) fn encode(version: Version, header: &impl Serialize, chunk: &[u8]) -> io::Result<Vec<u8>> {
+    let mut message = version.mark().to_vec();
     put_json(&mut message, header)?;
-    message.reserve_exact(chunk.len() + SHA256_OUTPUT_LEN);
+    message.reserve_exact(chunk.len() + TRAILER_BYTES);
     message.extend_from_slice(chunk);
 
-    let checksum = digest(&SHA256, &message);
-    message.extend_from_slice(checksum.as_ref());
+    let trailer = version.trailer(&message);
+    message.extend_from_slice(&trailer);
     Ok(message)
 }
 
 /// Returns the header and the chunk together, or `None` if the message is damaged.
-pub(super) fn verified(message: &[u8]) -> Option<&[u8]> {
-    let (content, checksum) = message.split_last_chunk::<SHA256_OUTPUT_LEN>()?;
-    content.strip_prefix(MARK).filter(|_| digest(&SHA256, content).as_ref() == checksum)
+pub(super) fn verified(message: &[u8]) -> Option<(Version, &[u8])> {
+    let (content, trailer) = message.split_last_chunk::<TRAILER_BYTES>()?;
+    let version = Version::of(content).filter(|version| version.trailer(content) == trailer)?;
+    Some((version, content.strip_prefix(version.mark())?))
 }

@@ -9,7 +9,7 @@ use super::message::{self, COMMIT, DONE, HEADER_BYTES_MAX, Job, PASS, SYNC};
 use super::{Group, Handover, Inventory, Probe, Transport};
 use crate::tree::Outline;
 use crate::wire::{self, Chunks, invalid};
-use crate::{Placement, Received, Sink, VolumeId};
+use crate::{Needs, Placement, Received, Sink, Unmet, VolumeId};
 
 const INVENTORY_BYTES_MAX: usize = 16 << 20;
 
@@ -39,7 +39,12 @@ impl Remote {
         self.ask(Job::Outline(id.clone()))
     }
 
-    /// Removes a volume, or what has arrived of it. Succeeds if there is neither.
+    /// Tries the disk that the new volume `id` would be on. Only a node whose [`Probe`] has a pool can do that.
+    pub fn try_disk(&self, id: &VolumeId, needs: &Needs) -> io::Result<Unmet> {
+        self.ask(Job::Try(id.clone(), needs.clone()))
+    }
+
+    /// Removes a volume, or what has arrived of it. Succeeds if there is neither, and fails while it is being downloaded.
     pub fn remove(&self, id: &VolumeId) -> io::Result<()> {
         self.ask(Job::Remove(id.clone()))
     }
@@ -107,7 +112,8 @@ impl Upload {
 impl Sink for Upload {
     fn add(&mut self, pass: &mut dyn Read) -> io::Result<()> {
         self.0.write_all(&[PASS])?;
-        wire::put_chunks_or_failure(&mut self.0, |out| io::copy(pass, out))??;
+        let mut pass = io::BufReader::with_capacity(wire::BUFFER_BYTES, pass);
+        wire::put_chunks_or_failure(&mut self.0, |out| io::copy(&mut pass, out))??;
         self.0.flush()
     }
 

@@ -1,21 +1,24 @@
 //! Responds to the requests of transfers on a node, and runs their jobs.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, Write as _};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use coracle_files::disk::{Pool, nearest_existing};
 use coracle_tasks::locked;
 
-use super::message::{self, Action, COMMIT, HEADER_BYTES_MAX, Job, MARK, PASS, Request, Response, SYNC};
+use super::message::{self, Action, COMMIT, HEADER_BYTES_MAX, Job, PASS, Request, Response, SYNC, Version};
 use super::session::{JobStream, Session};
 use super::{Freezer, Inventory, Probe, handover, send};
 use crate::tree::Outline;
 use crate::wire::{self, Chunks, invalid};
-use crate::{Sink as _, Space, VolumeId, Volumes};
+use crate::{Sink as _, Space, VolumeId, Volumes, readers, removal};
 
 /// Each has a thread, and up to three chunks.
 const SESSIONS_MAX: usize = 64;
+/// A removal then fails, so that its client can say what it waits for.
+const READERS_TIME_MAX: Duration = Duration::from_secs(2);
 
 type Sessions = Arc<Mutex<BTreeMap<String, Arc<Session>>>>;
 
@@ -35,20 +38,25 @@ impl Server {
     /// Returns whether `request` is one for [`Self::respond`].
     #[must_use]
     pub fn understands(request: &[u8]) -> bool {
-        request.starts_with(MARK)
+        Version::of(request).is_some()
     }
 
     /// Returns the response to a request of a [`super::Remote`], within seconds.
     pub fn respond(&self, request: &[u8], freezer: Box<dyn Freezer>) -> io::Result<Vec<u8>> {
-        match message::verified(request).map(|content| self.act(content, freezer)) {
-            None => message::encode(&Response::Damaged, &[]),
-            Some(Ok((response, chunk))) => message::encode(&response, &chunk),
-            Some(Err(error)) => message::encode(&Response::of_error(&error), &[]),
+        let Some((_, mut content)) = message::verified(request) else {
+            return message::encode(Version::One, &Response::Damaged, &[]);
+        };
+
+        let request = message::get_json::<Request>(&mut content, HEADER_BYTES_MAX);
+        let version = if request.as_ref().is_ok_and(|it| it.reads_version_2) { Version::Two } else { Version::One };
+        match request.and_then(|request| self.act(request, content, freezer)) {
+            Ok((response, chunk)) => message::encode(version, &response, &chunk),
+            Err(error) => message::encode(version, &Response::of_error(&error), &[]),
         }
     }
 
-    fn act(&self, mut content: &[u8], freezer: Box<dyn Freezer>) -> io::Result<(Response, Arc<Vec<u8>>)> {
-        let Request { session: id, action } = message::get_json(&mut content, HEADER_BYTES_MAX)?;
+    fn act(&self, request: Request, content: &[u8], freezer: Box<dyn Freezer>) -> io::Result<(Response, Arc<Vec<u8>>)> {
+        let Request { session: id, action, .. } = request;
         let find = || {
             let session = locked(&self.sessions).get(&id).cloned();
             let session =
@@ -112,6 +120,7 @@ fn run(job: &Job, volumes: &Volumes, freezer: &dyn Freezer, session: &Session, a
         Job::Probe(id) => message::put_json(&mut stream, &probe(volumes, id)?)?,
         Job::Outline(id) => message::put_json(&mut stream, &Outline::of(&volumes.path(id)?, &|| session.progress())?)?,
         Job::HandOver(group) => handover::serve(volumes, group, freezer, session, &mut stream)?,
+        Job::Try(id, needs) => message::put_json(&mut stream, &volumes.receive(id)?.try_out(needs)?)?,
         Job::Remove(id) => remove(volumes, id, session, all).and_then(|()| message::put_json(&mut stream, &()))?,
     }
     stream.flush()
@@ -119,8 +128,7 @@ fn run(job: &Job, volumes: &Volumes, freezer: &dyn Freezer, session: &Session, a
 
 fn inventory(volumes: &Volumes) -> io::Result<Inventory> {
     let claims_dir = volumes.claims_dir.clone();
-    let existing = claims_dir.ancestors().find(|dir| dir.exists()).unwrap_or(&claims_dir);
-    let free_bytes = Space::of(&File::open(existing)?)?.free;
+    let free_bytes = Space::at(&claims_dir)?.free;
     let present = volumes.list()?.into_iter().filter(|id| volumes.has_files(id));
     Ok(Inventory { claims_dir, free_bytes, volumes: present.collect() })
 }
@@ -128,14 +136,16 @@ fn inventory(volumes: &Volumes) -> io::Result<Inventory> {
 fn probe(volumes: &Volumes, id: &VolumeId) -> io::Result<Probe> {
     volumes.check_disk_of(id)?;
     let parent = volumes.parent(id);
-    let space = Space::of(&File::open(parent.ancestors().find(|dir| dir.exists()).unwrap_or(&parent))?)?;
+    let is_freeing = removal::is_deleting_in(&parent);
+    let pool = Some(Pool::of(nearest_existing(&parent))?.0.to_string());
+    let space = Space::at(&parent)?;
     let room_bytes = if space.total == 0 { u64::MAX } else { space.free.saturating_sub(space.node_reserve()) };
-    Ok(Probe { exists: volumes.exists(id), parent, room_bytes })
+    Ok(Probe { exists: volumes.exists(id), parent, room_bytes, pool, is_freeing })
 }
 
 fn remove(volumes: &Volumes, id: &VolumeId, session: &Session, all: &Sessions) -> io::Result<()> {
     volumes.check_disk_of(id)?;
-    // Otherwise the commit of a killed client could bring the volume back, or a backup could read half of it.
+    // Otherwise the commit of a killed client could bring the volume back.
     let find_transfer = || locked(all).values().find(|other| other.volumes.contains(id)).cloned();
     while let Some(transfer) = find_transfer() {
         transfer.close();
@@ -143,17 +153,14 @@ fn remove(volumes: &Volumes, id: &VolumeId, session: &Session, all: &Sessions) -
         std::thread::sleep(handover::POLL_INTERVAL);
     }
 
-    let parent = volumes.parent(id);
-    if !parent.exists() {
-        return Ok(());
-    }
-    volumes.remove(id)?;
-    crate::incoming::remove_abandoned(&parent)?;
-    File::open(parent)?.sync_all()
+    crate::incoming::remove_abandoned(&volumes.parent(id));
+    readers::wait_for_readers(&volumes.path(id)?, READERS_TIME_MAX)?;
+    volumes.hide(id).map(crate::Hidden::delete_in_background)
 }
 
 fn receive(volumes: &Volumes, id: &VolumeId, stream: &mut JobStream<'_>) -> io::Result<()> {
     let mut incoming = Box::new(volumes.receive(id)?);
+    incoming.is_on_node = true;
     stream.write_all(&[0])?;
     stream.flush()?;
 

@@ -21,7 +21,7 @@ const OUTPUT_CHUNKS_MAX: usize = 2;
 
 #[derive(Default)]
 pub(super) struct Session {
-    /// Those that its job sends or receives.
+    /// Those whose removal ends its job.
     pub volumes: Vec<VolumeId>,
     state: Mutex<State>,
     changed: Condvar,

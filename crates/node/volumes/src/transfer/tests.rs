@@ -5,7 +5,9 @@ use std::io::{ErrorKind, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use super::message::{Action, HEADER_BYTES_MAX, Request, Version};
 use super::*;
+use crate::removal::tests::wait_for_entries;
 use crate::tree::tests::{noise, packed};
 use crate::{Placement, Sink as _, Volumes, wire};
 
@@ -33,7 +35,10 @@ impl Transport for Node {
         let pod = Box::new(Pod { log: self.volumes.path(&data())?.join("log"), starts: self.starts });
         let damaged = |mut message: Vec<u8>| {
             let middle = message.len() / 2;
-            message[middle] ^= 1;
+            match Version::of(&message) {
+                Some(Version::Two) => message.truncate(middle),
+                _ => message[middle] ^= 1,
+            }
             message
         };
         match self.calls.fetch_add(1, Ordering::Relaxed) % 6 {
@@ -105,8 +110,7 @@ fn a_volume_whose_pod_keeps_starting_is_not_committed() -> io::Result<()> {
     assert_eq!(error.to_string(), "pod shop/db started while the volume was copied");
 
     upload.commit(&Placement::default()).expect_err("no last pass");
-    assert_eq!(volumes.claims_dir.read_dir()?.count(), 1);
-    Ok(())
+    wait_for_entries(&volumes.claims_dir, 1)
 }
 
 #[test]
@@ -154,6 +158,46 @@ fn a_removed_volume_cannot_arrive_afterwards() -> io::Result<()> {
     node.remove(&data())?;
 
     upload.commit(&Placement::default()).expect_err("ended");
-    assert_eq!(volumes.claims_dir.read_dir()?.count(), 0);
+    wait_for_entries(&volumes.claims_dir, 0)
+}
+
+#[test]
+fn a_download_keeps_its_volume_from_being_removed() -> io::Result<()> {
+    let (volumes, node) = Node::start(0)?;
+    fs::create_dir_all(volumes.path(&data())?)?;
+    fs::write(volumes.path(&data())?.join("large"), vec![1; 8 * message::CHUNK_BYTES])?;
+
+    let mut scan = crate::tree::Scan::default();
+    let mut removal = None;
+    node.download(&Group { volumes: vec![data()], claims: Vec::new() })?.read(&mut |_, pass| {
+        removal.get_or_insert_with(|| node.remove(&data()));
+        scan.add(pass)
+    })?;
+
+    assert!(removal.is_some_and(|result| result.is_err()) && scan.usage().is_some());
+    node.remove(&data())?;
+    wait_for_entries(&volumes.claims_dir, 0)
+}
+
+#[test]
+fn version_2_is_used_only_if_both_sides_know_it() -> io::Result<()> {
+    struct Link(Server, Version);
+    impl Transport for Link {
+        fn call(&self, request: &[u8], _: u64) -> io::Result<Vec<u8>> {
+            let (version, mut chunk) = message::verified(request).expect("whole");
+            let mut header: Request = message::get_json(&mut chunk, HEADER_BYTES_MAX)?;
+            assert_eq!(version, if matches!(header.action, Action::Open(_)) { Version::One } else { self.1 });
+
+            // Release 0.4.0 neither writes nor reads this field.
+            header.reads_version_2 &= self.1 == Version::Two;
+            let pod = Box::new(Pod { log: PathBuf::new(), starts: 0 });
+            self.0.respond(&message::encode(version, &header, chunk)?, pod)
+        }
+    }
+
+    let dir = tempfile::tempdir()?;
+    for version in [Version::One, Version::Two] {
+        Remote::new(Arc::new(Link(Server::new(Volumes::in_data_dir(dir.path())), version))).inventory()?;
+    }
     Ok(())
 }

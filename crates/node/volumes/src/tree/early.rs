@@ -13,9 +13,6 @@ use crate::wire;
 
 /// A file that changed this recently may change again without getting another time.
 const TIME_STEP_SECONDS_MAX: i64 = 1;
-/// ext4, XFS, Btrfs and F2FS. After a sync, they update a file's ctime at the first write through a memory mapping.
-/// Elsewhere, as on tmpfs, every file is compared. Source: linux/magic.h.
-const RELIABLE_FILE_SYSTEMS: [u32; 4] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010];
 
 /// The files that the receiver has a copy of.
 pub(super) struct Copies {
@@ -53,8 +50,8 @@ impl Copies {
     pub fn update(&mut self, root: &File, out: &mut dyn Write, progress: Progress<'_>) -> io::Result<()> {
         let dir = File::open(path_of(root))?;
         let now = coracle_host::info::now_nanos() / 1_000_000_000;
-        let is_reliable = RELIABLE_FILE_SYSTEMS.contains(&(rustix::fs::fstatfs(&dir)?.f_type as u32))
-            && rustix::fs::syncfs(&dir).is_ok();
+        // Elsewhere, as on tmpfs, every file is compared.
+        let is_reliable = coracle_files::disk::has_reliable_ctime(&dir)? && rustix::fs::syncfs(&dir).is_ok();
         let settled_before = if is_reliable { now - TIME_STEP_SECONDS_MAX } else { i64::MIN };
 
         EarlyPass { copies: self, settled_before, out, progress }.add_dir(root, 1)

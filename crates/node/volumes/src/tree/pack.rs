@@ -18,6 +18,7 @@ use rustix::io::Errno;
 use super::blocks::next_data;
 use super::early::Copies;
 use super::{DEPTH_MAX, EARLY_PASS, END, Entry, Kind, Progress, path_of, put_extent, too_deep};
+use crate::readers::Reader;
 use crate::wire::{self, BUFFER_BYTES, invalid};
 
 /// Limit of the names in a directory, and of the files with several names. Both are held in memory.
@@ -26,12 +27,12 @@ const FLAGS: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC
 
 /// Writes the directory `root`. Sockets and the mounts in it are left out.
 pub fn pack(root: &Path, out: &mut dyn Write) -> io::Result<()> {
-    Source { root: open_root(root)?, copies: None }.last_pass(out, &|| Ok(()))
+    Source { reader: Reader::open(root)?, copies: None }.last_pass(out, &|| Ok(()))
 }
 
 /// A volume that is read in several passes.
 pub(crate) struct Source {
-    root: File,
+    reader: Reader,
     /// `None` if nothing can be recorded, as on a disk that has become read-only. Then the last pass has everything.
     copies: Option<Copies>,
 }
@@ -39,14 +40,14 @@ pub(crate) struct Source {
 impl Source {
     /// Digests are kept in a file without a name in `scratch_dir`.
     pub fn open(root: &Path, scratch_dir: &Path) -> io::Result<Self> {
-        Ok(Self { root: open_root(root)?, copies: Copies::new(scratch_dir).ok() })
+        Ok(Self { reader: Reader::open(root)?, copies: Copies::new(scratch_dir).ok() })
     }
 
     /// Writes the contents that the passes before have not. The volume may be in use.
     pub fn early_pass(&mut self, out: &mut dyn Write, progress: Progress<'_>) -> io::Result<()> {
         out.write_all(&[EARLY_PASS])?;
         if let Some(copies) = &mut self.copies {
-            copies.update(&self.root, out, progress)?;
+            copies.update(&self.reader.root, out, progress)?;
         }
         out.write_all(&0_u64.to_le_bytes())
     }
@@ -56,17 +57,9 @@ impl Source {
         let copies = self.copies.as_mut();
         let buffer = vec![0; BUFFER_BYTES];
         let mut packer = Packer { out, progress, copies, taken: HashSet::new(), shared: HashMap::new(), buffer };
-        packer.add(&self.root, Vec::new(), 1)?;
-
-        if self.root.metadata()?.nlink() == 0 {
-            return Err(io::Error::new(ErrorKind::NotFound, "it was deleted meanwhile"));
-        }
-        Ok(())
+        packer.add(&self.reader.root, Vec::new(), 1)?;
+        self.reader.check()
     }
-}
-
-pub(super) fn open_root(root: &Path) -> io::Result<File> {
-    Ok(rustix::fs::open(root, FLAGS | OFlags::DIRECTORY, Mode::empty())?.into())
 }
 
 struct Packer<'a> {
@@ -187,7 +180,7 @@ pub(super) fn kind_of(file: &File, metadata: &Metadata) -> io::Result<Option<Kin
 }
 
 /// `path` is from [`path_of`]. Following it leads to the open entry, even if that is a symlink.
-fn xattrs_of(path: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+pub(super) fn xattrs_of(path: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let names = match xattr::list_deref(path) {
         Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(Vec::new()),
         names => names?,

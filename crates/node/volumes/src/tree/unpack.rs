@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{File, Permissions};
 use std::io::{self, ErrorKind, Read};
+use std::num::NonZeroU64;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps};
+use rustix::fs::{Advice, AtFlags, CWD, FileType, Mode, Timespec, Timestamps};
 
 use super::{Entry, Kind, Pass, Visitor, path_of, walk};
 
@@ -16,6 +17,8 @@ use super::{Entry, Kind, Pass, Visitor, path_of, walk};
 const SKIPPED_MAX: usize = 10;
 /// Holds the copies of early passes. It is inside the volume, because a file cannot be moved into another project quota.
 const COPIES_DIR: &str = ".copies";
+/// The disk is told to write after so much of one file, so that it works while more arrives.
+const WRITEBACK_BYTES: u64 = 512 << 10;
 
 /// Writes one pass to the directory `root`, which is empty before the first, and whose parent only this user may enter.
 /// No pass may follow the last. Returns the names of the extended attributes that the file system refused. Nothing is synced.
@@ -96,7 +99,15 @@ impl Visitor for Unpacker<'_> {
 
     fn extent(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let file = self.copy.as_ref().or(self.open.last().map(|(file, ..)| file));
-        file.map_or(Ok(()), |file| file.write_all_at(bytes, offset))
+        let Some(file) = file else { return Ok(()) };
+        file.write_all_at(bytes, offset)?;
+
+        let start = offset - offset % WRITEBACK_BYTES;
+        if offset + bytes.len() as u64 >= start + WRITEBACK_BYTES {
+            // For dirty pages, this advice starts the writeback and does not wait for it.
+            let _ = rustix::fs::fadvise(file, start, NonZeroU64::new(WRITEBACK_BYTES), Advice::DontNeed);
+        }
+        Ok(())
     }
 
     fn close(&mut self) -> io::Result<()> {

@@ -1,0 +1,3 @@
+//! Tests on real file systems, which need root.
+
+mod file_systems;
