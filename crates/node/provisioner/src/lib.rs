@@ -10,6 +10,7 @@
 //! the volumes directory, whatever path it names.
 
 mod class;
+mod clone_sources;
 pub mod node;
 mod orphans;
 mod plan;

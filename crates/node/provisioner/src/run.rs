@@ -19,6 +19,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::clone_sources::CloneSources;
 use crate::plan::{self, Placement, Step, View, provisioning_failed};
 use crate::requests::{self, DIRECTORY_ANNOTATION, Operation, REQUESTS_ANNOTATION, RESULTS_ANNOTATION};
 use crate::volume::{self, FINALIZER, SELECTED_NODE};
@@ -65,6 +66,10 @@ pub async fn run(config: Config, client: Client, stop: CancellationToken) -> Res
             config.reclaim_manual_volumes && change.new.as_deref().and_then(volume::plan_manual_reclaim).is_some();
         Vec::from_iter(is_due.then(|| change.key.clone()))
     });
+    let Shared { client, claims: all_claims, classes, recorder, .. } = shared.clone();
+    let sources = CloneSources { client, claims: all_claims, classes, recorder };
+    let queue = sources.queue(&tasks, &stop);
+    Task::graceful("sources of clones", &stop, work(sources, queue, WORKERS, stop.clone())).spawn_tracked(&tasks);
     let orphans = orphans::release_orphans(shared.client.clone(), shared.nodes.clone(), shared.volumes.clone());
     Task::until("volumes of deleted nodes", &stop, orphans).spawn_tracked(&tasks);
     Task::graceful("provisioner of PVCs", &stop, work(Claims(shared.clone()), claims, WORKERS, stop.clone()))

@@ -55,7 +55,7 @@ fn disk_of(class: &StorageClass) -> Option<&str> {
 }
 
 /// Returns whether a PVC is to be a copy of another one in its namespace.
-fn is_clone(claim: &PersistentVolumeClaim) -> bool {
+pub(crate) fn is_clone(claim: &PersistentVolumeClaim) -> bool {
     let source = claim.spec.as_ref().and_then(|spec| spec.data_source.as_ref());
     source.is_some_and(|it| it.kind == "PersistentVolumeClaim" && it.api_group.as_deref().is_none_or(str::is_empty))
 }
