@@ -8,10 +8,10 @@ use clap::Args;
 use coracle_api_meta::Gvr;
 use coracle_client::{DynamicApi, ListParams, Patch, PatchParams};
 use coracle_engine_cli::{EvictionFlags, MoveOptions};
-use coracle_json::json;
+use coracle_json::{Value, json};
 use coracle_kubectl::{Connection, Flags, Losses, drain_round};
 use coracle_location::ClusterLocation;
-use coracle_volume_move::Move;
+use coracle_volume_move::{Move, Options};
 use tokio::task::block_in_place;
 
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,6 +35,7 @@ pub struct DrainOptions {
 pub fn move_claim(options: &MoveOptions) -> Result<()> {
     let Connection { client, namespace, .. } = connect(&options.location, options.namespace.clone())?;
     let deadline = deadline(&options.eviction);
+    let settings = settings(&options.eviction)?;
     block_in_place(|| {
         let claim = options.claim.trim_start_matches("pvc/");
         let is_dry_run = options.eviction.dry_run;
@@ -50,8 +51,8 @@ pub fn move_claim(options: &MoveOptions) -> Result<()> {
         let planned = Move::of_claim(&client, &namespace, claim)?;
         let Some(wanted) = &options.to else { return coracle_volume_move::cancel(&planned, deadline, &report) };
 
-        let node = check(&planned, "", Some(wanted), &options.eviction)?;
-        if is_dry_run { Ok(()) } else { planned.run(&node, deadline, &report) }
+        let node = check(&planned, "", Some(wanted), &options.eviction, &mut BTreeSet::new())?;
+        if is_dry_run { Ok(()) } else { planned.run(&node, settings, deadline, &report) }
     })
 }
 
@@ -64,12 +65,19 @@ pub async fn drain(options: &DrainOptions) -> Result<()> {
         ["nodes", "pods"].map(|resource| DynamicApi::all(&connection.client, &Gvr::new("", "v1", resource)));
     let volumes = || block_in_place(|| Move::off_node(&connection.client, name));
 
+    let settings = settings(eviction)?;
+    ensure!(
+        options.move_volumes || settings == Options::default(),
+        "--leave-behind and --step-timeout need --move-volumes"
+    );
+    let mut warned = BTreeSet::new();
+
     // All that can be known is checked before anything changes.
-    nodes.get(name).await?;
+    let node: Value = coracle_json::from_slice(&nodes.get(name).await?)?;
     losses(eviction).check(&pods.list(&ListParams::default().fields(&format!("spec.nodeName={name}"))).await?)?;
     for planned in volumes()? {
         if options.move_volumes {
-            block_in_place(|| check(&planned, name, to.as_deref(), eviction))?;
+            block_in_place(|| check(&planned, name, to.as_deref(), eviction, &mut warned))?;
         } else {
             eprintln!(
                 "coracle: warning: {} stays, so its pods can run nowhere else: see --move-volumes",
@@ -82,11 +90,24 @@ pub async fn drain(options: &DrainOptions) -> Result<()> {
         return Ok(());
     }
 
-    nodes.patch(name, "", &Patch::Merge(json!({"spec": {"unschedulable": true}})), &PatchParams::default()).await?;
-    while options.move_volumes
-        && let Some(planned) = volumes()?.pop()
-    {
-        block_in_place(|| planned.run(&check(&planned, name, to.as_deref(), eviction)?, deadline, &report))?;
+    let mut move_volumes = || {
+        while options.move_volumes
+            && let Some(planned) = volumes()?.pop()
+        {
+            let target = block_in_place(|| check(&planned, name, to.as_deref(), eviction, &mut warned))?;
+            block_in_place(|| planned.run(&target, settings, deadline, &report))?;
+        }
+        anyhow::Ok(())
+    };
+    let cordon = |value: &Value| Patch::Merge(json!({"spec": {"unschedulable": value}}));
+
+    // The cordon comes after the moves, because the pods of one that fails must start on this node again.
+    move_volumes()?;
+    nodes.patch(name, "", &cordon(&json!(true)), &PatchParams::default()).await?;
+    // A volume may have been created just before it.
+    if let Err(error) = move_volumes() {
+        nodes.patch(name, "", &cordon(&node["spec"]["unschedulable"]), &PatchParams::default()).await?;
+        return Err(error);
     }
 
     evict_all(&connection, options, deadline).await?;
@@ -110,9 +131,18 @@ async fn evict_all(connection: &Connection, options: &DrainOptions, deadline: Op
 }
 
 /// Returns the node that the volumes can move to.
-fn check(planned: &Move, source: &str, wanted: Option<&str>, flags: &EvictionFlags) -> Result<String> {
-    let node = planned.target(source, wanted)?;
+fn check(
+    planned: &Move,
+    source: &str,
+    wanted: Option<&str>,
+    flags: &EvictionFlags,
+    warned: &mut BTreeSet<String>,
+) -> Result<String> {
+    let (node, warnings) = planned.target(source, wanted, settings(flags)?)?;
     losses(flags).check(&planned.evicted_for(&node))?;
+    for warning in warnings.into_iter().filter(|warning| warned.insert(warning.clone())) {
+        eprintln!("coracle: warning: {warning}");
+    }
     if flags.dry_run {
         say!("Would move {} to node {node}.", planned.label());
     }
@@ -126,6 +156,17 @@ fn connect(location: &ClusterLocation, namespace: Option<String>) -> Result<Conn
         kubeconfig: kubeconfig.clone(),
         context: context.clone(),
         namespace,
+    })
+}
+
+fn settings(flags: &EvictionFlags) -> Result<Options> {
+    ensure!(flags.step_timeout.is_none_or(|timeout| timeout.as_secs() > 0), "--step-timeout must be at least 1s");
+    let leaves = |what: &str| flags.leave_behind.iter().any(|it| it == what);
+    Ok(Options {
+        leaves_host_paths: leaves("host-paths"),
+        leaves_images: leaves("images"),
+        leaves_attributes: leaves("attributes"),
+        step_seconds_max: flags.step_timeout.map(|timeout| timeout.unsigned_abs().as_secs()),
     })
 }
 

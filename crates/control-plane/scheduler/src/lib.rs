@@ -45,6 +45,8 @@ const STUCK_AFTER: Duration = Duration::from_secs(10 * 60);
 pub struct Config {
     planner: Arc<config::Config>,
     extenders: Vec<Extender>,
+    /// The `profiles` of the file in JSON, if it has any.
+    profiles: Option<String>,
     /// Shared by the clones of this configuration.
     metrics: Arc<Metrics>,
     /// Shared likewise.
@@ -62,7 +64,14 @@ impl Config {
             Extender::new(extender.clone()).map_err(|problem| ConfigError { field, problem })
         };
         let extenders = planner.extenders.iter().map(connect).collect::<Result<_, _>>()?;
-        Ok(Self { planner: Arc::new(planner), extenders, ..Self::default() })
+        let profiles = document.get("profiles").filter(|it| !it.is_null()).map(Value::to_string);
+        Ok(Self { planner: Arc::new(planner), extenders, profiles, ..Self::default() })
+    }
+
+    /// Returns the `profiles` of the file in JSON, if it has any. Unlike extenders, they hold no credentials.
+    #[must_use]
+    pub fn profiles(&self) -> Option<&str> {
+        self.profiles.as_deref()
     }
 
     /// Returns the values of `spec.schedulerName` that this scheduler is responsible for.

@@ -104,12 +104,19 @@ pub struct MoveOptions {
 /// The flags that `volume move` and `node drain` share.
 #[derive(Debug, Args)]
 pub struct EvictionFlags {
-    /// Also evicts pods without a controller. While this command runs, it creates those again whose volumes move.
+    /// Also evicts pods without a controller. Those whose volumes move are created again.
     #[arg(long)]
     pub force: bool,
     /// Also evicts pods with emptyDir volumes, whose data is lost.
     #[arg(long)]
     pub delete_emptydir_data: bool,
+    /// Allows a move without these: writable hostPath volumes, images that the target lacks, or the extended attributes and
+    /// fractions of seconds that its disk does not keep.
+    #[arg(long, value_name = "WHAT", value_delimiter = ',', value_parser = ["host-paths", "images", "attributes"])]
+    pub leave_behind: Vec<String>,
+    /// How long each step may take while pods are down, before they go back to their node [default: 2m if it is stuck, or else 10m].
+    #[arg(long, value_name = "DURATION")]
+    pub step_timeout: Option<jiff::SignedDuration>,
     /// Checks and prints what would be done.
     #[arg(long)]
     pub dry_run: bool,

@@ -140,9 +140,10 @@ impl Users {
 
     fn list(&self, group: &Group) -> Result<Vec<User>> {
         let cgroups = Cgroups::discover()?;
-        let user = |label: String, id: String, cgroup: String| {
+        let user = |label: String, id: String, cgroup: String, has_finished: bool| {
             let state = match cgroups.group(&cgroup)? {
                 found if found.is_frozen() => State::Frozen,
+                found if has_finished && found.pids().is_empty() => State::Stopped,
                 found if found.exists() => State::Running,
                 _ => State::Stopped,
             };
@@ -153,12 +154,14 @@ impl Users {
         let mut containers = if has_containers { self.machine.containers()? } else { Vec::new() };
         containers
             .retain(|it| it.volumes.iter().any(|name| group.volumes.contains(&VolumeId::Container(name.clone()))));
-        let containers = containers
-            .into_iter()
-            .map(|it| user(format!("container {}", it.name), format!("{} {}", it.cgroup, it.started_at), it.cgroup));
+        let containers = containers.into_iter().map(|it| {
+            user(format!("container {}", it.name), format!("{} {}", it.cgroup, it.started_at), it.cgroup, false)
+        });
 
         let pods = self.pods.using(&group.claims).into_iter();
-        pods.map(|pod| user(format!("pod {}", pod.name), pod.uid, pod.cgroup)).chain(containers).collect()
+        pods.map(|pod| user(format!("pod {}", pod.name), pod.uid, pod.cgroup, pod.has_finished))
+            .chain(containers)
+            .collect()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use coracle_api_meta::{Gvr, ObjectExt as _};
-use coracle_client::{Client, DeleteParams, DynamicApi, Error, ListParams};
+use coracle_client::{Client, DeleteParams, DynamicApi, Error, ListParams, WriteParams};
 use coracle_json::{Value, json};
 
 pub(crate) const VOLUMES: &str = "persistentvolumes";
@@ -27,6 +27,24 @@ pub(crate) fn get(client: &Client, resource: &str, namespace: &str, name: &str) 
 
 pub(crate) fn list(client: &Client, resource: &str, namespace: &str) -> Result<Vec<Value>> {
     Ok(wait(of(client, resource, namespace).list(&ListParams::default()))?)
+}
+
+/// Succeeds if an object of that name exists.
+pub(crate) fn create(client: &Client, resource: &str, object: &Value) -> Result<(), Error> {
+    match wait(
+        of(client, resource, object.namespace()).create(object.to_string().into_bytes(), &WriteParams::default()),
+    ) {
+        Err(error) if !error.is_already_exists() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Succeeds if the object is gone or was replaced.
+pub(crate) fn delete(client: &Client, resource: &str, object: &Value) -> Result<()> {
+    match wait(of(client, resource, object.namespace()).delete(object.name(), &DeleteParams::uid(object.uid()))) {
+        Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Returns `false` if a PDB forbids the eviction.

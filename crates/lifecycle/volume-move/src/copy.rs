@@ -8,11 +8,10 @@ use anyhow::{Context as _, Result, ensure};
 use coracle_api_meta::ObjectExt as _;
 use coracle_backup::remote;
 use coracle_client::Client;
-use coracle_format::human_size;
-use coracle_volumes::{Handover, Placement, Sink as _, Upload, VolumeId};
-use coracle_well_known::volume_dirs;
+use coracle_volumes::{Handover, Placement, Sink as _, Unmet, Upload, VolumeId};
 
-use crate::plan::Place;
+use crate::disks::{self, Disks, Refusal};
+use crate::plan::{Options, Place, Record};
 use crate::volume::Volume;
 
 /// How often a long pass looks whether it is still wanted.
@@ -25,28 +24,47 @@ pub(crate) struct Attempt {
     source: Volume,
     pub target: Place,
     pub path: PathBuf,
+    options: Options,
+    /// The source runs release 0.4.0, which may send half of a volume that is being removed.
+    is_source_old: bool,
+    /// The target is the original of a move that has turned back, so it is only compared.
+    is_original: bool,
     handover: Option<Handover>,
     upload: Option<Box<Upload>>,
 }
 
 impl Attempt {
     /// Checks both nodes and chooses a new name for the directory. Creates nothing yet.
-    pub fn prepare(client: &Client, volume: &Volume, node: &str) -> Result<Self> {
+    pub fn prepare(client: &Client, volume: &Volume, record: &Record) -> Result<Self> {
         let source = source_of(client, volume)?;
-        let copy = format!("{:.12}", uuid::Uuid::new_v4().simple().to_string());
-        let dir = volume_dirs::name(&volume.local.dir, Some(&copy), volume_dirs::disk_of(&volume.local.dir));
-        let path = find_room(client, node, &dir, measure(client, &source)?)?;
+        let outline = disks::measure(client, &source)?;
+        let (dir, path) = Disks::new(client, &record.to, record.options).place(volume, &outline)?;
 
-        let target = Place { node: node.to_owned(), dir };
-        Ok(Self {
+        let attempt = Self::new(client, volume, record, Place { node: record.to.clone(), dir }, path);
+        Ok(Self { source, is_source_old: outline.needs.is_none(), ..attempt })
+    }
+
+    /// Prepares the way back to the original of a move that has switched. Fails if its node does not respond.
+    pub fn back(client: &Client, volume: &Volume, record: &Record) -> Result<Self> {
+        let original = record.spare.clone().context("no copy is recorded")?;
+        let probe = remote(client, &original.node).probe(&VolumeId::Claim(original.dir.clone()));
+        let path = probe.with_context(|| format!("go back to node {}", original.node))?.parent.join(&original.dir);
+        Ok(Self { is_original: true, ..Self::new(client, volume, record, original, path) })
+    }
+
+    fn new(client: &Client, volume: &Volume, record: &Record, target: Place, path: PathBuf) -> Self {
+        Self {
             client: client.clone(),
             name: volume.local.name.clone(),
-            source,
+            source: volume.clone(),
             target,
             path,
+            options: record.options,
+            is_source_old: false,
+            is_original: false,
             handover: None,
             upload: None,
-        })
+        }
     }
 
     /// Copies what has changed, while the volume may be in use.
@@ -63,14 +81,41 @@ impl Attempt {
         Ok(())
     }
 
+    /// Like [`Self::complete`], but does not wait for a node or a disk that hangs. What is abandoned can change only the
+    /// copy, whose removal ends it.
+    pub fn complete_within(mut self, volume: Volume, time_max: Duration) -> Result<(Self, bool)> {
+        let nodes = format!("from node {} to node {}", self.source.local.node, self.target.node);
+        let runtime = tokio::runtime::Handle::current();
+        let (sender, result) = std::sync::mpsc::sync_channel(1);
+        coracle_tasks::spawn_request_thread("last pass", move || {
+            let _context = runtime.enter();
+            let completed = self.complete(&volume);
+            // An attempt that has failed is dropped later, because closing its sessions can take long too.
+            let _ = match completed {
+                Ok(is_verified) => sender.send(Ok((self, is_verified))),
+                Err(error) => sender.send(Err(error)),
+            };
+        })?;
+
+        let late = format!("the last changes were not copied {nodes} within {time_max:?}: see --step-timeout");
+        result.recv_timeout(time_max).map_err(|_| Refusal(late))?.with_context(|| format!("copy {nodes}"))
+    }
+
     /// Copies the rest and verifies the result. Returns `false` if a pod still has a process.
-    pub fn complete(&mut self, volume: &Volume) -> Result<bool> {
+    fn complete(&mut self, volume: &Volume) -> Result<bool> {
         let source = remote(&self.client, &self.source.local.node);
+        if self.is_original {
+            let is_unused = source.hand_over(&self.source.group())?.last_pass()?.is_some();
+            ensure!(!is_unused || self.is_same()?, "the volume has changed, so all of it is copied back");
+            return Ok(is_unused);
+        }
+
         let mut upload = self.take_upload()?;
         if volume.clone_for.is_some() {
             source.download(&self.source.group())?.read(&mut |_, pass| upload.add(&mut self.while_wanted(pass)))?;
-            ensure!(source_of(&self.client, volume)?.place() == self.source.place(), "the source has moved meanwhile");
-            return commit(upload, volume).map(|()| true);
+            let is_whole = !self.is_source_old || source_of(&self.client, volume)?.place() == self.source.place();
+            ensure!(is_whole, "the source has moved meanwhile");
+            return self.commit(upload, volume).map(|()| true);
         }
 
         let Some(mut pass) = self.handover.as_mut().context("nothing was copied")?.last_pass()? else {
@@ -78,15 +123,23 @@ impl Attempt {
             return Ok(false);
         };
         upload.add(&mut pass)?;
-        commit(upload, volume)?;
+        drop(pass);
+        self.commit(upload, volume)?;
 
-        let copied = remote(&self.client, &self.target.node).outline(&VolumeId::Claim(self.target.dir.clone()))?;
-        let is_same = source.outline(&self.source.id())?.digest == copied.digest;
-        ensure!(
-            is_same,
-            "the copy differs: something else writes to the volume, or the target cannot store its metadata"
-        );
-        Ok(true)
+        let differs = "the copy differs: something else writes to the volume, or the target cannot store its metadata";
+        if self.is_same()? { Ok(true) } else { Err(Refusal(differs.to_owned()).into()) }
+    }
+
+    fn commit(&self, upload: Box<Upload>, volume: &Volume) -> Result<()> {
+        let xattrs = upload.commit(&Placement { capacity: volume.local.capacity, record: None })?.skipped_xattrs;
+        Ok(disks::judge(volume, &self.target.node, &Unmet { xattrs, ..Unmet::default() }, self.options).map(drop)?)
+    }
+
+    fn is_same(&self) -> Result<bool> {
+        let copy = remote(&self.client, &self.target.node).outline(&VolumeId::Claim(self.target.dir.clone()))?;
+        let source = disks::measure(&self.client, &self.source)?;
+        let may_round = self.options.leaves_attributes && source.rounded_digest.is_some();
+        Ok(source.digest == copy.digest || (may_round && source.rounded_digest == copy.rounded_digest))
     }
 
     fn take_upload(&mut self) -> io::Result<Box<Upload>> {
@@ -99,24 +152,6 @@ impl Attempt {
     fn while_wanted<'a>(&'a self, pass: &'a mut dyn Read) -> WhileWanted<'a> {
         WhileWanted { attempt: self, pass, checked_at: Instant::now() }
     }
-}
-
-/// Returns the bytes of a volume. Fails if it cannot be copied whole.
-pub(crate) fn measure(client: &Client, volume: &Volume) -> Result<u64> {
-    let node = &volume.local.node;
-    let outline = remote(client, node).outline(&volume.id());
-    Ok(outline.with_context(|| format!("read the volume of PVC {} on node {node}", volume.local.claim))?.bytes)
-}
-
-/// Returns the path that the directory `dir` would have on a node. Fails unless its disk has room for `bytes`.
-pub(crate) fn find_room(client: &Client, node: &str, dir: &str, bytes: u64) -> Result<PathBuf> {
-    let probe = remote(client, node).probe(&VolumeId::Claim(dir.to_owned())).with_context(|| format!("node {node}"))?;
-    if bytes > probe.room_bytes {
-        let [room, needed] = [probe.room_bytes, bytes].map(human_size);
-        let message = format!("node {node} has room for {room}, and {needed} are needed");
-        return Err(io::Error::new(io::ErrorKind::StorageFull, message).into());
-    }
-    Ok(probe.parent.join(dir))
 }
 
 /// Returns the volume whose files are copied.
@@ -133,12 +168,6 @@ fn source_of(client: &Client, volume: &Volume) -> Result<Volume> {
         source.local.claim
     );
     Ok(source)
-}
-
-fn commit(upload: Box<Upload>, volume: &Volume) -> Result<()> {
-    let skipped = upload.commit(&Placement { capacity: volume.local.capacity, record: None })?.skipped_xattrs;
-    ensure!(skipped.is_empty(), "the target's file system refused the extended attributes {}", skipped.join(", "));
-    Ok(())
 }
 
 /// A pass that fails once its move is canceled.

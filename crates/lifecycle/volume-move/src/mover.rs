@@ -1,9 +1,10 @@
-//! Observes one PV, and executes the steps that the planner chooses for it.
+//! Executes the steps that the planner chooses for one PV.
 
-use std::io;
+mod observe;
+
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use coracle_api_meta::ObjectExt as _;
 use coracle_backup::{claims_of, remote};
 use coracle_client::{Client, DeleteParams, EventRecorder};
@@ -11,10 +12,11 @@ use coracle_json::{Value, json};
 use coracle_volumes::VolumeId;
 use tokio_util::sync::CancellationToken;
 
-use crate::api;
 use crate::copy::Attempt;
-use crate::plan::{Action, Peers, Phase, Pods, Progress, Record, View, plan};
+use crate::disks::Refusal;
+use crate::plan::{Action, Phase, Place, Progress, Record, plan};
 use crate::volume::Volume;
+use crate::{api, bare_pods, pods};
 
 /// While the pods are down, and otherwise.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -31,9 +33,15 @@ pub(crate) struct Mover {
     progress: Progress,
     attempt: Option<Attempt>,
     /// Why the attempt has ended, until the record has it.
-    failure: Option<String>,
+    failure: Option<anyhow::Error>,
+    /// What the phase waits for, if that is known.
+    obstacle: String,
     /// When the phase began, or this process first saw it.
     since: Instant,
+    /// When the pods were first found unfit for the target in this phase.
+    stuck_since: Option<Instant>,
+    /// The longest of the pods that were evicted.
+    grace_period: Duration,
 }
 
 enum Next {
@@ -44,7 +52,17 @@ enum Next {
 
 impl Mover {
     pub fn new(client: Client, recorder: EventRecorder) -> Self {
-        Self { client, recorder, progress: Progress::Unknown, attempt: None, failure: None, since: Instant::now() }
+        Self {
+            client,
+            recorder,
+            progress: Progress::Unknown,
+            attempt: None,
+            failure: None,
+            obstacle: String::new(),
+            since: Instant::now(),
+            stuck_since: None,
+            grace_period: Duration::ZERO,
+        }
     }
 
     /// Works on the PV `name`, and returns when to do so again.
@@ -53,20 +71,24 @@ impl Mover {
             let Some(volume) = Volume::read(&self.client, name)? else { break };
             // A clone that is filled goes to the workers of moves.
             let Some(record) = volume.record.clone().filter(|_| volume.clone_for.is_some() == is_clone) else { break };
-            let message = match self.step(&volume, record.clone()) {
+            let error = match self.step(&volume, record.clone()) {
                 Ok(Next::Step) => continue,
                 Ok(Next::Leave(delay)) => return Ok(delay),
-                Err(error) => {
-                    coracle_volumes::wire::printable(&format!("{:.MESSAGE_CHARS_MAX$}", format!("{error:#}")))
-                }
+                Err(error) => error,
             };
 
-            self.report(&volume, "Warning", if is_clone { "ProvisioningFailed" } else { "VolumeMoveFailed" }, &message);
+            let message = shortened(&format!("{error:#}"));
+            let reason = match record.phase {
+                _ if is_clone => "ProvisioningFailed",
+                Phase::Switched | Phase::Undoing => "VolumeMoveDelayed",
+                _ => "VolumeMoveFailed",
+            };
+            self.report(&volume, "Warning", reason, &message);
             if matches!(std::mem::take(&mut self.progress), Progress::Unknown | Progress::Removed) {
                 self.explain(&volume, record, &message)?;
                 return Ok(Some(RETRY_DELAY));
             }
-            self.failure = Some(message);
+            self.failure = Some(error);
         }
         Ok(None)
     }
@@ -82,73 +104,46 @@ impl Mover {
             self.progress = Progress::Unknown;
         }
 
+        // A pod that cannot be created must not keep the others down.
+        let restored =
+            if !is_clone && !volume.is_going() { bare_pods::restore(&self.client, volume) } else { Ok(true) };
         let mut pods =
             if is_clone { Vec::new() } else { api::list(&self.client, "pods", volume.owner().str_at(&["namespace"]))? };
-        pods.retain(|pod| claims_of(pod).contains(&volume.local.claim));
-        record.had_pods |= pods.iter().any(api::is_active);
+        pods.retain(|pod| api::is_active(pod) && claims_of(pod).contains(&volume.local.claim));
+        record.had_pods |= !pods.is_empty();
+        if record.phase != Phase::Switched {
+            record.health = record.health.max(pods::health(&pods));
+        }
 
-        let view = View {
-            record: &record,
-            progress: self.progress,
-            is_clone,
-            pods: self.judge_pods(volume, &record, &pods)?,
-            peers: self.judge_peers(&record)?,
-            is_lost: matches!(record.phase, Phase::Undoing | Phase::Switched) && self.is_lost(volume)?,
-            is_going: volume.is_going(),
-        };
-        let action = plan(&view);
+        let peers = record.with.iter().filter_map(|name| Volume::read(&self.client, name).transpose());
+        // One with a damaged record may hold up only a move whose pods still run.
+        let is_damaged = |error: &anyhow::Error| !error.is::<coracle_client::Error>() && record.phase != Phase::Copied;
+        let peers = peers.filter(|peer| !peer.as_ref().is_err_and(is_damaged)).collect::<Result<Vec<_>>>()?;
+        if record.is_returning && !record.is_canceled && record.phase != Phase::Failed {
+            self.recall(&peers, &record)?;
+        }
+
+        let action = plan(&self.observe(volume, &record, &pods, &peers)?);
+        if matches!(action, Action::Forget | Action::Nothing) && !restored? {
+            return Ok(Next::Leave(Some(RETRY_DELAY)));
+        }
         self.execute(action, volume, record, &pods)
     }
 
-    /// Returns whether data that is still wanted may exist only in the spare.
-    fn is_lost(&self, volume: &Volume) -> Result<bool> {
-        if volume.is_going() && (!volume.is_retained() || volume.clone_for.is_some()) {
-            return Ok(false);
-        }
-
-        let node = &volume.local.node;
-        match remote(&self.client, node).probe(&volume.id()) {
-            // A deletion does not wait for a node that may never come back.
-            Err(_) if volume.is_going() => Ok(true),
-            probed => Ok(!probed.with_context(|| format!("node {node}"))?.exists),
-        }
-    }
-
-    fn judge_pods(&self, volume: &Volume, record: &Record, pods: &[Value]) -> Result<Pods> {
-        let leaving = at_source(volume, record, pods);
-        for pod in leaving.iter().filter(|_| record.phase == Phase::Copied && self.progress == Progress::Copied) {
-            if !api::evict(&self.client, pod, true)? {
-                return Ok(Pods::Protected);
-            }
-        }
-
-        let is_running =
-            |pod: &Value| pod["spec"]["nodeName"] == record.to.as_str() && pod["status"]["phase"] == "Running";
-        let is_expected = pods.iter().any(api::is_active) || (record.had_pods && self.since.elapsed() < PATIENCE);
-        // What a clone leaves behind is empty.
-        let has_left = record.spare.as_ref().is_some_and(|spare| spare.node != volume.local.node);
-        Ok(if !leaving.is_empty() {
-            Pods::AtSource
-        } else if has_left && is_expected && !pods.iter().any(is_running) {
-            Pods::Starting
-        } else {
-            Pods::Settled
-        })
-    }
-
-    fn judge_peers(&self, record: &Record) -> Result<Peers> {
-        let mut slowest = Peers::Ready;
-        for name in record.with.iter().filter(|_| record.phase == Phase::Copied) {
-            let Some(peer) = Volume::read(&self.client, name)?.filter(|peer| peer.local.node != record.to) else {
-                continue;
+    /// Brings back the volumes of the same pods whose moves have ended just before this one turned back.
+    fn recall(&self, peers: &[Volume], record: &Record) -> Result<()> {
+        for peer in peers.iter().filter(|peer| peer.record.is_none() && peer.local.node != record.to) {
+            let back = Record {
+                phase: Phase::Requested,
+                spare: None,
+                original: None,
+                attempts: 0,
+                with: Vec::new(),
+                ..record.clone()
             };
-            slowest = slowest.max(match peer.active_record().filter(|it| it.to == record.to).map(|it| it.phase) {
-                Some(Phase::Copied | Phase::Stopping) => Peers::Ready,
-                Some(_) => Peers::Busy,
-                None => Peers::Staying,
-            });
+            peer.save(&self.client, Some(&back))?;
         }
-        Ok(slowest)
+        Ok(())
     }
 
     fn execute(&mut self, action: Action, volume: &Volume, mut record: Record, pods: &[Value]) -> Result<Next> {
@@ -159,23 +154,25 @@ impl Mover {
                 self.progress = next;
             }
             Action::Complete => {
-                let is_verified = self.attempt()?.complete(volume)?;
+                // A clone stops no pod.
+                let time_max = if volume.clone_for.is_some() { Duration::MAX } else { record.step_time_max(false) };
+                let attempt = self.attempt.take().context("no attempt was begun")?;
+                let (attempt, is_verified) = attempt.complete_within(volume.clone(), time_max)?;
+                self.attempt = Some(attempt);
                 self.progress = if is_verified { Progress::Verified } else { self.progress };
             }
-            Action::Evict => self.evict(&at_source(volume, &record, pods))?,
+            Action::Evict => self.evict(volume, &record, pods)?,
             Action::Switch => self.switch(volume.clone(), record)?,
             Action::Enter(phase) => {
                 record.enter(phase);
                 self.save(volume, &record)?;
-                if phase == Phase::Requested && !record.is_canceled {
+                if phase == Phase::Requested && !record.is_canceled && record.failure.is_none() {
                     return Ok(Next::Leave(Some(RETRY_DELAY * record.attempts)));
                 }
             }
-            Action::Undo(reason) => {
-                record.enter(Phase::Undoing);
-                record.message = self.failure.clone().unwrap_or_else(|| reason.to_owned());
-                self.save(volume, &record)?;
-            }
+            Action::Undo(reason) => self.undo(volume, record, reason)?,
+            Action::GiveUp => self.give_up(volume, record, &self.obstacle.clone())?,
+            Action::TurnBack => self.turn_back(volume, record, pods)?,
             Action::RemoveSpare => self.remove_spare(volume, &record)?,
             Action::Forget => return self.forget(volume),
             Action::KeepSpare => {
@@ -184,28 +181,82 @@ impl Mover {
                 self.report(volume, "Warning", "VolumeCopyKept", &message);
                 return self.forget(volume);
             }
-            Action::Wait(reason) => {
-                let is_lasting = record.phase != Phase::Copied && self.since.elapsed() > 2 * PATIENCE;
-                self.explain(volume, record, reason)?;
-                if is_lasting {
-                    return Ok(Next::Leave(Some(RETRY_DELAY)));
-                }
-                std::thread::sleep(POLL_INTERVAL);
-            }
+            Action::Wait(reason) => return self.wait(volume, record, reason),
             Action::Nothing => return Ok(Next::Leave(None)),
         }
         Ok(Next::Step)
     }
 
+    fn wait(&self, volume: &Volume, record: Record, reason: &str) -> Result<Next> {
+        // A wait with a deadline keeps its worker, which has the clock.
+        let is_lasting =
+            record.phase != Phase::Copied && self.obstacle.is_empty() && self.since.elapsed() > 2 * PATIENCE;
+        let message = if self.obstacle.is_empty() { reason.to_owned() } else { format!("{reason}: {}", self.obstacle) };
+        self.explain(volume, record, &shortened(&message))?;
+        if is_lasting {
+            return Ok(Next::Leave(Some(RETRY_DELAY)));
+        }
+
+        std::thread::sleep(if self.obstacle.is_empty() { POLL_INTERVAL } else { RETRY_DELAY });
+        Ok(Next::Step)
+    }
+
+    fn undo(&mut self, volume: &Volume, mut record: Record, reason: &str) -> Result<()> {
+        let message = self.failure.as_ref().map_or(reason.to_owned(), |error| shortened(&format!("{error:#}")));
+        // Each attempt would stop the pods again.
+        if self.failure.as_ref().is_some_and(anyhow::Error::is::<Refusal>) && volume.clone_for.is_none() {
+            record.give_up(&message);
+        } else {
+            record.enter(Phase::Undoing);
+            record.message = message;
+        }
+        self.save(volume, &record).map(drop)
+    }
+
+    fn give_up(&mut self, volume: &Volume, mut record: Record, reason: &str) -> Result<()> {
+        record.give_up(&shortened(reason));
+        if self.save(volume, &record)? {
+            self.report(volume, "Warning", "VolumeMoveFailed", &shortened(reason));
+        }
+        Ok(())
+    }
+
+    fn turn_back(&mut self, volume: &Volume, mut record: Record, pods: &[Value]) -> Result<()> {
+        let warning = self.last_warning(pods).filter(|text| !self.obstacle.contains(text));
+        let warning = warning.map(|text| format!(" ({text})")).unwrap_or_default();
+        let reason = shortened(&format!("{}{warning}", self.obstacle));
+        // There is no way back to a Node that was deleted, so the move ends without further conditions.
+        if api::get(&self.client, "nodes", "", &record.spare.as_ref().context("no copy is recorded")?.node)?.is_none() {
+            return self.save(volume, &Record { with: Vec::new(), is_canceled: true, ..record }).map(drop);
+        }
+        let attempt = Attempt::back(&self.client, volume, &record)?;
+
+        // A comparison would miss a write that kept a file's size and time.
+        record.turn_back(&reason, !pods.iter().any(pods::has_started));
+        if self.save(volume, &record)? {
+            self.attempt = Some(attempt);
+            self.progress = Progress::CaughtUp;
+            self.report(
+                volume,
+                "Warning",
+                "VolumeMoveFailed",
+                &format!("The volume goes back to node {}: {reason}", record.to),
+            );
+        }
+        Ok(())
+    }
+
     fn begin(&mut self, volume: &Volume, mut record: Record) -> Result<()> {
-        let prepared = Attempt::prepare(&self.client, volume, &record.to);
+        self.progress = Progress::Unknown;
+        self.failure = None;
+        let prepared = Attempt::prepare(&self.client, volume, &record);
         // A node that is down is waited for. A full disk counts, or the pods would be evicted whenever it has room again.
         if let Err(error) = &prepared
-            && error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == io::ErrorKind::StorageFull)
+            && error.is::<Refusal>()
             && volume.clone_for.is_none()
         {
             record.attempts = record.attempts.saturating_add(1);
-            record.message = error.to_string();
+            record.message = shortened(&error.to_string());
             self.save(volume, &record)?;
         }
 
@@ -219,10 +270,22 @@ impl Mover {
         self.attempt.as_mut().context("no attempt was begun")
     }
 
-    fn evict(&self, pods: &[&Value]) -> Result<()> {
-        for pod in pods {
-            let may_go = api::evict(&self.client, pod, false)? || self.since.elapsed() < PATIENCE;
-            ensure!(may_go, "a PodDisruptionBudget does not let all pods of the volume stop together");
+    fn evict(&self, volume: &Volume, record: &Record, pods: &[Value]) -> Result<()> {
+        for pod in at_source(volume, record, pods).into_iter().filter(|pod| !api::is_deleting(pod)) {
+            if bare_pods::is_bare(pod) {
+                bare_pods::save(&self.client, volume, pod)?;
+            }
+
+            // A PDB that is not met protects even the pod that keeps it from being met.
+            if record.is_returning && !pods::is_ready(pod) {
+                api::delete(&self.client, "pods", pod)?;
+            } else if !api::evict(&self.client, pod, false)? && self.since.elapsed() > PATIENCE {
+                let reason = format!(
+                    "a PodDisruptionBudget does not let pod {} stop with the volume's other pods",
+                    pod.object_key()
+                );
+                return Err(Refusal(reason).into());
+            }
         }
         // A pod that takes long to stop is looked at less often.
         std::thread::sleep((self.since.elapsed() / 20).clamp(STOP_POLL_INTERVAL, POLL_INTERVAL));
@@ -246,13 +309,17 @@ impl Mover {
     fn remove_spare(&mut self, volume: &Volume, record: &Record) -> Result<()> {
         self.attempt = None;
         // A restore may have given the PV another name or node. A Node that was deleted keeps its files.
-        if let Some(spare) = &record.spare
-            && spare.dir.starts_with(&format!("{}_", volume.local.name))
-            && spare.dir != volume.local.dir
-            && api::get(&self.client, "nodes", "", &spare.node)?.is_some()
-        {
-            let removed = remote(&self.client, &spare.node).remove(&VolumeId::Claim(spare.dir.clone()));
-            removed.with_context(|| format!("remove the other copy on node {}", spare.node))?;
+        for spare in record.removable(&volume.place()) {
+            if spare.dir.starts_with(&format!("{}_", volume.local.name))
+                && api::get(&self.client, "nodes", "", &spare.node)?.is_some()
+            {
+                let removed = remote(&self.client, &spare.node).remove(&VolumeId::Claim(spare.dir.clone()));
+                removed.with_context(|| format!("remove the other copy on node {}", spare.node))?;
+            }
+        }
+        if let Some(Place { node, dir }) = record.original.as_ref().filter(|_| record.phase == Phase::Undoing) {
+            let message = format!("The original {dir} stays on node {node} until the volume is back there");
+            self.report(volume, "Normal", "VolumeCopyKept", &message);
         }
         self.progress = Progress::Removed;
         Ok(())
@@ -273,6 +340,7 @@ impl Mover {
     /// Records another phase. After a conflict, the next step sees the PV as it is and decides again.
     fn save(&mut self, volume: &Volume, record: &Record) -> Result<bool> {
         self.since = Instant::now();
+        self.stuck_since = None;
         volume.save(&self.client, Some(record))
     }
 
@@ -291,11 +359,14 @@ impl Mover {
     }
 }
 
+/// The text may come from a node or a tenant.
+fn shortened(message: &str) -> String {
+    coracle_volumes::wire::printable(&format!("{message:.MESSAGE_CHARS_MAX$}"))
+}
+
 /// Returns the pods on the node that the volume leaves, or has left.
 fn at_source<'a>(volume: &Volume, record: &Record, pods: &'a [Value]) -> Vec<&'a Value> {
     let source =
         record.spare.iter().map(|spare| &spare.node).chain([&volume.local.node]).find(|node| **node != record.to);
-    pods.iter()
-        .filter(|pod| api::is_active(pod) && source.is_some_and(|node| pod["spec"]["nodeName"] == node.as_str()))
-        .collect()
+    pods.iter().filter(|pod| source.is_some_and(|node| pod["spec"]["nodeName"] == node.as_str())).collect()
 }

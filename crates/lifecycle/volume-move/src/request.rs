@@ -1,20 +1,23 @@
 //! A command's part of a move: it checks the move, asks for it and follows it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle_api_meta::ObjectExt as _;
 use coracle_backup::claims_of;
-use coracle_client::{Client, WriteParams};
-use coracle_json::{Value, json};
+use coracle_client::Client;
+use coracle_json::Value;
 
 use crate::controller::MOVES_MAX;
-use crate::plan::{Phase, Record};
+use crate::plan::{Options, Phase, Record};
 use crate::volume::Volume;
-use crate::{api, target};
+use crate::{api, bare_pods, target, workload};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long requests may fail in a row, as while the API server restarts.
+const OUTAGE_TIME_MAX: Duration = Duration::from_secs(300);
+const OUTAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Volumes that share pods, and so move together.
 pub struct Move {
@@ -27,20 +30,21 @@ impl Move {
     /// Returns the volume of a PVC, with the others of its pods.
     pub fn of_claim(client: &Client, namespace: &str, name: &str) -> Result<Self> {
         let own = Volume::of_claim(client, namespace, name)?;
-        let found = Self::all(client, &|volume| volume.local.name == own.local.name)?.pop();
+        let found = Self::all(client, namespace, &|volume| volume.local.name == own.local.name)?.pop();
         found.with_context(|| format!("the volume of PVC {namespace}/{name} is being deleted, or goes with its pod"))
     }
 
     /// Returns the volumes of which a node has a copy.
     pub fn off_node(client: &Client, node: &str) -> Result<Vec<Self>> {
         let has_spare = |record: &Record| record.spare.as_ref().is_some_and(|spare| spare.node == node);
-        Self::all(client, &|volume| volume.local.node == node || volume.record.iter().any(has_spare))
+        Self::all(client, "", &|volume| volume.local.node == node || volume.record.iter().any(has_spare))
     }
 
-    fn all(client: &Client, is_wanted: &dyn Fn(&Volume) -> bool) -> Result<Vec<Self>> {
-        let mut pods = api::list(client, "pods", "")?;
-        pods.retain(|pod| api::is_active(pod) && !claims_of(pod).is_empty());
-        let mut ephemeral = api::list(client, api::CLAIMS, "")?;
+    fn all(client: &Client, namespace: &str, is_wanted: &dyn Fn(&Volume) -> bool) -> Result<Vec<Self>> {
+        let (future, pods): (Vec<_>, Vec<_>) =
+            workload::read(client, namespace)?.into_iter().map(|user| (user.pod, user.present)).unzip();
+        let all_pods = [future.as_slice(), &pods].concat();
+        let mut ephemeral = api::list(client, api::CLAIMS, namespace)?;
         ephemeral.retain(|claim| api::controller_of(claim) == Some("Pod"));
 
         let mut volumes = BTreeMap::new();
@@ -50,7 +54,7 @@ impl Move {
         }
 
         let mut moves = Vec::new();
-        for group in coracle_backup::group(&Vec::from_iter(volumes.values().map(|volume| &volume.local)), &pods) {
+        for group in coracle_backup::group(&Vec::from_iter(volumes.values().map(|volume| &volume.local)), &all_pods) {
             let members: Vec<Volume> = group.iter().map(|local| volumes[&local.name].clone()).collect();
             if members.iter().any(is_wanted) {
                 let users = pods.iter().filter(|pod| group.iter().any(|local| claims_of(pod).contains(&local.claim)));
@@ -76,35 +80,48 @@ impl Move {
             .collect()
     }
 
-    /// Returns `wanted`, or else the best other node than `source`. Fails if the move cannot succeed there.
-    pub fn target(&self, source: &str, wanted: Option<&str>) -> Result<String> {
+    /// Returns `wanted`, or else the best other node than `source`, and warnings. Fails if the move cannot succeed there.
+    pub fn target(&self, source: &str, wanted: Option<&str>, options: Options) -> Result<(String, BTreeSet<String>)> {
         ensure!(self.volumes.len() <= MOVES_MAX, "{}: more than {MOVES_MAX} volumes share their pods", self.label());
-        if let Some(Record { to, .. }) = self.volumes.iter().find_map(Volume::active_record) {
+        if let Some(Record { to, options: present, .. }) = self.volumes.iter().find_map(Volume::active_record) {
+            ensure!(
+                options == *present || options == Options::default(),
+                "{} is moving with other flags: wait, or use `coracle volume move --cancel`",
+                self.label()
+            );
             let is_same = wanted.map_or(to != source, |node| node == to);
             ensure!(
                 is_same,
                 "{} is on its way to node {to}: wait, or use `coracle volume move --cancel`",
                 self.label()
             );
-            return Ok(to.clone());
+            return Ok((to.clone(), BTreeSet::new()));
         }
 
         match wanted {
-            Some(node) if self.volumes.iter().all(|volume| volume.local.node == node) => Ok(node.to_owned()),
-            _ => target::choose(&self.client, &self.volumes, &self.pods, source, wanted),
+            Some(node) if self.volumes.iter().all(|volume| volume.local.node == node) => {
+                Ok((node.to_owned(), BTreeSet::new()))
+            }
+            _ => target::choose(&self.client, &self.volumes, source, wanted, options)
+                .with_context(|| format!("{} cannot move", self.label())),
         }
     }
 
     /// Asks for the move, unless it is under way, and reports its steps until only `node` has the volumes.
-    pub fn run(&self, node: &str, deadline: Option<Instant>, report: &dyn Fn(&str)) -> Result<()> {
+    pub fn run(&self, node: &str, options: Options, deadline: Option<Instant>, report: &dyn Fn(&str)) -> Result<()> {
         let names = Vec::from_iter(self.volumes.iter().map(|volume| volume.local.name.clone()));
         self.change_records(&|volume| {
             let others = names.iter().filter(|name| **name != volume.local.name).cloned().collect();
-            (volume.active_record().is_none() && volume.local.node != node).then(|| Record::new(node, others))
+            (volume.active_record().is_none() && volume.local.node != node)
+                .then(|| Record { options, ..Record::new(node, others) })
         })?;
 
         for Volume { local, record, .. } in self.follow(&self.evicted_for(node), deadline, report)? {
-            let reason = record.map_or("the move was canceled".to_owned(), |record| record.message);
+            let is_stranded = record.as_ref().is_some_and(|it| it.is_returning && it.to != local.node);
+            let reason = record.map_or("another command has canceled or replaced the move".to_owned(), |it| {
+                it.failure.unwrap_or(it.message)
+            });
+            ensure!(!is_stranded, "PVC {} could not go back from node {}: {reason}", local.claim, local.node);
             ensure!(local.node == node, "PVC {} stays on node {}: {reason}", local.claim, local.node);
             report(&format!("PVC {} is on node {node}.", local.claim));
         }
@@ -121,68 +138,76 @@ impl Move {
         Ok(())
     }
 
-    /// Returns the volumes once none of them moves. Meanwhile it replaces those `evicted` pods that no controller does.
+    /// Returns the volumes once none of them moves.
     fn follow(&self, evicted: &[Value], deadline: Option<Instant>, report: &dyn Fn(&str)) -> Result<Vec<Volume>> {
-        let mut shown = vec![None; self.volumes.len()];
+        let mut shown = Vec::new();
+        let mut reached_at = Instant::now();
         loop {
-            let mut volumes = Vec::new();
-            for (known, shown) in self.volumes.iter().zip(&mut shown) {
-                let volume =
-                    Volume::read(&self.client, &known.local.name).context("follow the move, which continues")?;
-                let volume = volume.with_context(|| format!("the volume of PVC {} was deleted", known.local.claim))?;
-                let line =
-                    volume.active_record().map(|record| format!("PVC {}: {}", known.local.claim, describe(record)));
-                line.iter().filter(|_| line != *shown).for_each(|line| report(line));
-                *shown = line;
-                volumes.push(volume);
-            }
-            evicted
-                .iter()
-                .filter(|pod| api::controller_of(pod).is_none() && !api::is_deleting(pod))
-                .try_for_each(|pod| self.replace(pod))?;
+            let (lines, interval) = match self.poll(evicted) {
+                Ok(volumes) if volumes.iter().all(has_ended) => return Ok(volumes),
+                Ok(volumes) => {
+                    reached_at = Instant::now();
+                    let line = |it: &Volume| Some(format!("PVC {}: {}", it.local.claim, describe(it.active_record()?)));
+                    (volumes.iter().filter_map(line).collect(), POLL_INTERVAL)
+                }
+                Err(error) if !error.is::<coracle_client::Error>() => return Err(error),
+                Err(error) if reached_at.elapsed() > OUTAGE_TIME_MAX => {
+                    return Err(error.context("follow the move, which continues"));
+                }
+                Err(error) => (vec![format!("Trying again: {error:#}")], OUTAGE_POLL_INTERVAL),
+            };
+            lines.iter().filter(|line| !shown.contains(*line)).for_each(|line| report(line));
+            shown = lines;
 
-            if shown.iter().all(Option::is_none) {
-                return Ok(volumes);
-            } else if deadline.is_some_and(|deadline| Instant::now() > deadline) {
+            if deadline.is_some_and(|deadline| Instant::now() > deadline) {
                 bail!(
                     "timed out: the move of {} continues, unless you use `coracle volume move --cancel`",
                     self.label()
                 );
             }
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(interval);
         }
     }
 
-    /// Creates a pod again if it is gone. The controller could do that only with rights that the user may not have.
-    fn replace(&self, pod: &Value) -> Result<()> {
-        if api::get(&self.client, "pods", pod.namespace(), pod.name())?.is_some() {
-            return Ok(());
+    fn poll(&self, evicted: &[Value]) -> Result<Vec<Volume>> {
+        let mut volumes = Vec::new();
+        for known in &self.volumes {
+            let volume = Volume::read(&self.client, &known.local.name)?;
+            volumes.push(volume.with_context(|| format!("the volume of PVC {} was deleted", known.local.claim))?);
         }
 
-        let kept = ["name", "labels", "annotations", "ownerReferences"];
-        let metadata: Value =
-            kept.into_iter().map(|field| (field.to_owned(), pod["metadata"][field].clone())).collect();
-        let mut new = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod["spec"]});
-        new["spec"]["nodeName"] = Value::Null;
-        new["spec"]["ephemeralContainers"] = Value::Null;
-
-        let pods = api::of(&self.client, "pods", pod.namespace());
-        let created = api::wait(pods.create(new.to_string().into_bytes(), &WriteParams::default()));
-        created.map(drop).with_context(|| format!("create this pod again: {new}"))
+        // A control plane of release 0.4.0 leaves this to the command.
+        for pod in evicted.iter().filter(|pod| bare_pods::is_bare(pod)) {
+            bare_pods::replace(&self.client, pod)?;
+        }
+        Ok(volumes)
     }
 }
 
-/// Ends a move and removes the second copy. A volume that has been switched stays on its new node.
+/// Ends a move and removes the second copy. A volume that has been switched stays on its new node, if the others
+/// of its pods have been too.
 pub fn cancel(planned: &Move, deadline: Option<Instant>, report: &dyn Fn(&str)) -> Result<()> {
-    planned.change_records(&|volume| Some(Record { is_canceled: true, ..volume.record.clone()? }))?;
+    // A volume may turn back because of this very cancellation, and must then get there.
+    let was_returning = planned.volumes.iter().flat_map(|volume| &volume.record).any(|record| record.is_returning);
+    planned.change_records(&|volume| {
+        Some(Record { is_canceled: true, ..volume.record.clone().filter(|it| was_returning || !it.is_returning)? })
+    })?;
     for Volume { local, .. } in planned.follow(&[], deadline, report)? {
         report(&format!("PVC {} is on node {}.", local.claim, local.node));
     }
     Ok(())
 }
 
-fn describe(Record { phase, to, message, .. }: &Record) -> String {
+/// After a failure, the command does not wait for a node that cannot remove its copy.
+fn has_ended(volume: &Volume) -> bool {
+    let is_given_up = |it: &Record| it.phase == Phase::Undoing && it.failure.is_some() && !it.is_returning;
+    volume.active_record().is_none_or(|record| is_given_up(record) && !record.message.is_empty())
+}
+
+fn describe(Record { phase, to, message, failure, is_returning, .. }: &Record) -> String {
     let step = match phase {
+        Phase::Requested | Phase::Undoing | Phase::Stopping if *is_returning => format!("going back to node {to}"),
+        Phase::Requested if failure.is_some() => "failed".to_owned(),
         Phase::Requested => format!("about to move to node {to}"),
         Phase::Copying => format!("copying to node {to}"),
         Phase::Copied => "copied".to_owned(),
@@ -190,5 +215,9 @@ fn describe(Record { phase, to, message, .. }: &Record) -> String {
         Phase::Switched => format!("switched to node {to}"),
         Phase::Undoing | Phase::Failed => "removing the unfinished copy".to_owned(),
     };
+    let message = failure
+        .as_ref()
+        .filter(|_| message.is_empty() && matches!(phase, Phase::Undoing | Phase::Stopping))
+        .unwrap_or(message);
     if message.is_empty() { step } else { format!("{step}: {message}") }
 }

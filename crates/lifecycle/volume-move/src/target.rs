@@ -1,98 +1,127 @@
 //! Chooses the node that some volumes move to, or says why it cannot take them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use coracle_api_meta::ObjectExt as _;
-use coracle_backup::placement::{Problem, place};
+use coracle_backup::claims_of;
 use coracle_client::Client;
 use coracle_json::{Value, from_value, json};
-use coracle_order::CollectOrdered as _;
-use coracle_well_known::volume_dirs::disk_of;
+use coracle_order::Order as _;
+use coracle_volumes::tree::Outline;
 
+use crate::disks::{self, Disks};
+use crate::fit::Fit;
+use crate::plan::Options;
 use crate::volume::Volume;
-use crate::{api, copy};
+use crate::workload::{self, User};
+use crate::{api, needs};
 
-/// Returns `wanted`, or else the best other node than `source`, if the volumes fit there and their pods can run there.
+/// Returns `wanted`, or else the best other node than `source`, if the volumes fit there and their users can run there.
+/// Also returns warnings.
 pub(crate) fn choose(
     client: &Client,
     volumes: &[Volume],
-    pods: &[Value],
     source: &str,
     wanted: Option<&str>,
-) -> Result<String> {
-    pods.iter().try_for_each(|pod| check_not_pinned(client, pod, wanted))?;
+    options: Options,
+) -> Result<(String, BTreeSet<String>)> {
+    let nodes = api::list(client, "nodes", "")?;
+    let is_candidate = |node: &&Value| wanted.map_or(node.name() != source, |name| node.name() == name);
+    let mut candidates = Vec::from_iter(nodes.iter().filter(is_candidate));
+    ensure!(
+        !candidates.is_empty(),
+        "there is no {}",
+        wanted.map_or("other node".to_owned(), |name| format!("node {name}"))
+    );
 
-    let mut cluster = Vec::new();
-    for (resource, kind) in [("nodes", "Node"), ("namespaces", "Namespace"), ("pods", "Pod")] {
-        for mut object in api::list(client, resource, "")? {
-            object["apiVersion"] = json!("v1");
-            object["kind"] = json!(kind);
-            cluster.push(object);
+    let (users, fit) = simulate(client, volumes)?;
+    let scores = fit.scores()?;
+    candidates.order_by_key(|node| Reverse(scores.get(node.name()).copied()));
+
+    let outlines = volumes.iter().map(|volume| Ok((volume, measure(client, volume)?))).collect::<Result<Vec<_>>>()?;
+    let mut warnings = &needs::check_host_paths(&users, options)? | &fit.warnings;
+    for node in nodes.iter().filter(|node| node["spec"]["unschedulable"] == true).map(|node| node.name()) {
+        if users.iter().any(|user| user.node() == Some(node)) {
+            warnings
+                .insert(format!("node {node} is cordoned, so if the move fails, its pods wait until you uncordon it"));
         }
     }
-    let nodes =
-        cluster.iter().filter(|it| it.kind() == "Node" && wanted.map_or(it.name() != source, |name| it.name() == name));
-    let nodes: BTreeMap<&str, &Value> = nodes.map(|node| (node.name(), node)).collect_ordered();
-    ensure!(!nodes.is_empty(), "there is no {}", wanted.map_or("other node".to_owned(), |name| format!("node {name}")));
 
-    let sizes =
-        volumes.iter().map(|volume| Ok((volume, copy::measure(client, volume)?))).collect::<Result<Vec<_>>>()?;
-    let claims: Vec<String> = volumes.iter().map(|volume| volume.local.claim.clone()).collect();
-    let place_among = |candidates: &BTreeSet<String>| {
-        place(&Problem { cluster: &cluster, candidates, workloads: pods, settled: &BTreeMap::new(), unplaced: &claims })
+    let check = |node: &Value| {
+        if let Some(obstacle) = fit.obstacle(node.name())? {
+            bail!(obstacle);
+        }
+        let source = volumes.iter().map(|it| it.local.node.as_str()).find(|it| *it != node.name()).unwrap_or(source);
+        let mut warnings = needs::check_images(client, &users, &nodes, [source, node.name()], options)?;
+        warnings.extend(check_storage(client, node, &outlines, options)?);
+        Ok(warnings)
     };
 
-    let mut candidates: BTreeSet<String> = nodes.keys().map(|name| (*name).to_owned()).collect();
     let mut reasons = Vec::new();
-    while let Some(best) = place_among(&candidates)?.into_values().next() {
-        let name = best.node;
-        match place_among(&[name.clone()].into())?.into_values().find_map(|choice| choice.obstacle) {
-            Some(obstacle) => reasons.push(format!("its pod cannot run on node {name}: {obstacle}")),
-            None => match check_storage(client, nodes.get(name.as_str()).context("the node is gone")?, &sizes) {
-                Ok(()) => return Ok(name),
-                Err(error) => reasons.push(format!("{error:#}")),
-            },
+    for node in candidates {
+        match check(node) {
+            Ok(more) => return Ok((node.name().to_owned(), &warnings | &more)),
+            Err(error) => reasons.push(format!("{error:#}")),
         }
-        candidates.remove(&name);
     }
-    bail!("PVC {} cannot move: {}", claims.join(", "), reasons.join("; "))
+    bail!(reasons.join("; "))
 }
 
-/// A pod does not show whether its `nodeName` is from the scheduler or from its template.
-fn check_not_pinned(client: &Client, pod: &Value, wanted: Option<&str>) -> Result<()> {
-    for owner in api::items(&pod["metadata"]["ownerReferences"]) {
-        let resource = match owner.kind() {
-            "ReplicaSet" => "replicasets.apps",
-            "StatefulSet" => "statefulsets.apps",
-            "Job" => "jobs.batch",
-            "ReplicationController" => "replicationcontrollers",
-            _ => continue,
-        };
-        let Some(owner) = api::get(client, resource, pod.namespace(), owner.str_at(&["name"]))? else { continue };
-        let node = owner.str_at(&["spec", "template", "spec", "nodeName"]);
+/// Returns the users of some volumes of one namespace, and the scheduler's view of them. Fails if one could start nowhere.
+pub(crate) fn simulate(client: &Client, volumes: &[Volume]) -> Result<(Vec<User>, Fit)> {
+    let Some(owner) = volumes.first().map(Volume::owner) else { bail!("the volume was deleted") };
+    let mut users = workload::read(client, owner.str_at(&["namespace"]))?;
+    users.retain(|user| user.claims().iter().any(|claim| volumes.iter().any(|volume| volume.local.claim == *claim)));
+    users.iter_mut().try_for_each(|user| needs::admit(client, user))?;
+
+    // Even so, the volume should not go to a node that takes no pods.
+    if users.is_empty() {
+        let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": owner.str_at(&["name"])}});
+        let spec = json!({"containers": [], "volumes": [volume]});
+        let pod =
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": owner["namespace"]}, "spec": spec});
+        users.push(User { label: "any pod".to_owned(), pod, present: Value::Null });
+    }
+
+    let fit = Fit::read(client, volumes.iter().map(|volume| volume.object.clone()).collect(), &users)?;
+    Ok((users, fit))
+}
+
+fn measure(client: &Client, volume: &Volume) -> Result<Outline> {
+    let outline = disks::measure(client, volume)?;
+    if outline.needs.is_some() {
+        return Ok(outline);
+    }
+
+    // Release 0.4.0 waits for such a pod to stop.
+    let node = volume.local.node.as_str();
+    for pod in api::list(client, "pods", volume.owner().str_at(&["namespace"]))? {
         ensure!(
-            node.is_empty() || wanted == Some(node),
-            "the template of pod {} has nodeName: {node}",
+            api::is_active(&pod) || pod["spec"]["nodeName"] != node || !claims_of(&pod).contains(&volume.local.claim),
+            "the finished pod {} holds the volume: delete it, or upgrade node {node}",
             pod.object_key()
         );
     }
-    Ok(())
+    Ok(outline)
 }
 
-fn check_storage(client: &Client, node: &Value, sizes: &[(&Volume, u64)]) -> Result<()> {
-    let mut needed = BTreeMap::new();
-    for (volume, bytes) in sizes.iter().filter(|(volume, _)| volume.local.node != node.name()) {
+fn check_storage(
+    client: &Client,
+    node: &Value,
+    outlines: &[(&Volume, Outline)],
+    options: Options,
+) -> Result<Vec<String>> {
+    let mut disks = Disks::new(client, node.name(), options);
+    for (volume, outline) in outlines.iter().filter(|(volume, _)| volume.local.node != node.name()) {
         if let Some(name) = volume.object["spec"]["storageClassName"].as_str().filter(|name| !name.is_empty())
             && let Some(class) = api::get(client, "storageclasses.storage.k8s.io", "", name)?
         {
             let is_allowed = coracle_provisioner::allows(&from_value(class)?, &from_value(node)?);
             ensure!(is_allowed, "the class {name} does not allow node {}", node.name());
         }
-
-        let on_disk: &mut u64 = needed.entry(disk_of(&volume.local.dir)).or_default();
-        *on_disk = on_disk.saturating_add(*bytes);
-        copy::find_room(client, node.name(), &volume.local.dir, *on_disk)?;
+        disks.place(volume, outline)?;
     }
-    Ok(())
+    Ok(disks.warnings)
 }

@@ -34,8 +34,9 @@ impl Volume {
             annotation(VOLUME_MOVE).map(coracle_json::from_str).transpose().with_context(unreadable)?;
 
         let is_node = |name: &str| coracle_api_meta::names::is_dns1123_subdomain(name).is_empty();
-        let is_valid =
-            |it: &Record| it.version == VERSION && is_node(&it.to) && it.spare.iter().all(|at| is_node(&at.node));
+        let is_valid = |it: &Record| {
+            it.version == VERSION && is_node(&it.to) && it.spare.iter().chain(&it.original).all(|at| is_node(&at.node))
+        };
         ensure!(record.iter().all(is_valid), unreadable());
 
         let record = record.or_else(|| clone_for.as_ref().map(|_| Record::new(&local.node, Vec::new())));

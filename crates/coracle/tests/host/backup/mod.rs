@@ -7,6 +7,7 @@ mod losses;
 mod moves;
 mod one_machine;
 mod s3;
+mod stops;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

@@ -6,13 +6,14 @@ use coracle_testkit::Lab;
 use super::disaster::{SQL, run_database};
 use crate::cluster::host::{self, Host, IMAGE, TIMEOUT};
 
-const PHASES: &str =
+pub(super) const PHASES: &str =
     r#"echo $(kubectl get pv -o jsonpath='{..annotations.coracle\.local/volume-move}' | grep -oP 'phase":"\K\w+')"#;
 /// Counts a machine's volumes, also the unfinished ones.
-const COPIES: &str = "find data/volumes data/disks/ssd/ -mindepth 1 -maxdepth 1 2>/dev/null | wc -l || true";
-const MOVE: &str = "coracle volume move --data-dir data";
+pub(super) const COPIES: &str =
+    "find data/volumes data/disks/ssd/ -mindepth 1 -maxdepth 1 ! -name '.removed-*' 2>/dev/null | wc -l || true";
+pub(super) const MOVE: &str = "coracle volume move --data-dir data";
 
-fn on_two_machines(scenario: fn(&mut Host, &mut Host) -> Result<()>) -> Result<()> {
+pub(super) fn on_two_machines(scenario: fn(&mut Host, &mut Host) -> Result<()>) -> Result<()> {
     let lab = Lab::new()?;
     let mut hosts = [Host::new(&lab, "first")?, Host::new(&lab, "worker")?];
     let [first, worker] = &mut hosts;
@@ -26,9 +27,10 @@ fn a_drain_loses_no_committed_row() -> Result<()> {
         run_database(first, worker)?;
         let drain = "coracle node drain --data-dir data worker --move-volumes";
         first.fails(drain, "its pod cannot run on node first")?;
-        first.sh("coracle image fetch --data-dir data worker database:1; kubectl uncordon first
-            kubectl -n shop create pdb db --selector app=db --min-available 1")?;
+        first.sh("kubectl uncordon first; kubectl -n shop create pdb db --selector app=db --min-available 1")?;
         first.prints("kubectl get node first -o jsonpath='{.spec.taints}'", "")?;
+        first.fails(drain, "the image database:1 would stay behind")?;
+        first.sh("coracle image fetch --data-dir data worker database:1")?;
 
         // psql prints an ID once its row is committed.
         let inserts =
@@ -169,19 +171,23 @@ fn bad_requests_change_nothing(first: &Host, worker: &Host) -> Result<()> {
 
 /// A PDB, a pod that is slow to stop and a cordon each hold the move in one phase.
 fn each_side_is_killed(first: &mut Host, worker: &mut Host, init: &str) -> Result<()> {
+    const SPARES: &str = "kubectl get pv -o json | grep -oE '[+][0-9a-f]{12}'";
     first.fails(&format!("{MOVE} data --to worker --timeout 1ms"), "continues")?;
     first.prints(PHASES, "Copied Copied")?;
     worker.process()?.stop("KILL")?;
     worker.start("join --foreground", "Ready after")?;
 
-    first.sh("kubectl cordon worker; kubectl delete pdb app")?;
+    first.sh("kubectl delete pdb app")?;
     first.prints(PHASES, "Stopping Stopping")?;
     first.prints("tail -1 data/volumes/*/rows", "stopping")?;
+    first.sh(&format!("{SPARES} >interrupted"))?;
     first.process()?.stop("KILL")?;
     first.start(init, "--discovery-token-ca-cert-hash")?;
+    first.prints(&format!("{SPARES} | grep -cvFf interrupted"), "2")?;
+    first.prints(PHASES, "Stopping Stopping")?;
 
     // No further pod starts there, which could be evicted before it has set its trap.
-    first.sh("kubectl cordon first; cd data/volumes/*; touch may-stop")?;
+    first.sh("kubectl cordon first worker; cd data/volumes/*; touch may-stop")?;
     first.prints(PHASES, "Switched Switched")?;
     let rows = first.sh("cat data/volumes/*/rows data/disks/ssd/*/rows")?;
     ensure!(rows.ends_with("stopped") && worker.sh("cat data/volumes/*/rows ssd/*/rows")? == rows, "{rows}");
@@ -210,7 +216,9 @@ fn a_clone_gets_the_data_of_another_node(first: &Host, worker: &Host) -> Result<
     first.sh("kubectl uncordon worker")?;
     first.prints("kubectl get node worker -o jsonpath='{.spec.taints}'", "")?;
     first.fails(&format!("{MOVE} clone --to worker"), "--force")?;
-    first.sh(&format!("{MOVE} clone --to worker --force --timeout 5m"))?;
+    first.fails(&format!("{MOVE} clone --to worker --force --timeout 1ms"), "continues")?;
+    first.prints(PHASES, "")?;
+    first.prints("kubectl get pod reader -o jsonpath='{.spec.nodeName}'; kubectl get secrets -A -o name -l coracle.local/volume-move", "worker")?;
     first.prints("kubectl logs reader", &rows)?;
 
     // A volume that has moved is saved, deleted and restored like any other.

@@ -9,11 +9,11 @@ use coracle_json::{Value, json};
 use coracle_plan_scheduler::{ApiObject, Config, Simulation};
 
 use super::{elements, has_finished, remove};
-use crate::volumes::claims_of;
+use crate::volumes::{LocalVolume, claims_of};
 
 /// PVCs are named `NAMESPACE/NAME`.
 pub struct Problem<'a> {
-    /// The Nodes, Namespaces and Pods of the running cluster.
+    /// The Nodes, Namespaces, Pods and PVs of the running cluster, and the PVs that are restored.
     pub cluster: &'a [Value],
     /// The nodes that can receive a volume.
     pub candidates: &'a BTreeSet<String>,
@@ -45,7 +45,8 @@ pub fn place(problem: &Problem<'_>) -> Result<BTreeMap<String, Choice>> {
         }
         let pod = user_of(claim, problem.workloads);
         let claims = claims_of(&pod);
-        let ApiObject::Pod(pending) = for_scheduler(&pod, None)? else { continue };
+        let others = bind_other_volumes(&mut simulation, &claims, problem.cluster)?;
+        let ApiObject::Pod(pending) = for_scheduler(&pod, None, &others)? else { continue };
 
         // All volumes of a pod must be on one node.
         let required = claims.iter().find_map(|claim| nodes.get(claim));
@@ -60,7 +61,7 @@ pub fn place(problem: &Problem<'_>) -> Result<BTreeMap<String, Choice>> {
 
         let obstacle = best.rejections.first().map(|rejection| rejection.messages().join(", "));
         if obstacle.is_none() {
-            simulation.set(&for_scheduler(&pod, Some(&best.name))?);
+            simulation.set(&for_scheduler(&pod, Some(&best.name), &[])?);
         }
         for claim in claims.into_iter().filter(|claim| problem.unplaced.contains(claim)) {
             nodes.insert(claim.clone(), best.name.clone());
@@ -68,6 +69,25 @@ pub fn place(problem: &Problem<'_>) -> Result<BTreeMap<String, Choice>> {
         }
     }
     Ok(choices)
+}
+
+/// Binds those of a pod's PVCs whose PVs are not of `local-path`, which may tie it to some nodes. Returns them as its volumes.
+fn bind_other_volumes(simulation: &mut Simulation, claims: &BTreeSet<String>, cluster: &[Value]) -> Result<Vec<Value>> {
+    let mut volumes = Vec::new();
+    for volume in cluster.iter().filter(|it| it.kind() == "PersistentVolume") {
+        let [namespace, name] = ["namespace", "name"].map(|field| volume.str_at(&["spec", "claimRef", field]));
+        if !claims.contains(&format!("{namespace}/{name}")) || LocalVolume::of(volume).is_some() {
+            continue;
+        }
+
+        let metadata =
+            json!({"namespace": namespace, "name": name, "annotations": {"pv.kubernetes.io/bind-completed": "yes"}});
+        let spec = json!({"volumeName": volume.name()});
+        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec});
+        ApiObject::from_value(&claim)?.iter().for_each(|claim| simulation.set(claim));
+        volumes.push(volume_of(name, name));
+    }
+    Ok(volumes)
 }
 
 /// Returns the cluster as it will be once the pods of the settled PVCs run.
@@ -87,7 +107,7 @@ fn simulate_settled(problem: &Problem<'_>) -> Result<Simulation> {
     for (claim, node) in problem.settled.iter().filter(|(claim, _)| !in_use.contains(*claim)) {
         let pod = user_of(claim, problem.workloads);
         if !is_unplaced(&pod) {
-            objects.push(for_scheduler(&pod, Some(node))?);
+            objects.push(for_scheduler(&pod, Some(node), &[])?);
         }
     }
     Ok(Simulation::new(&Config::default(), objects, 0))
@@ -102,31 +122,35 @@ fn user_of(claim: &str, workloads: &[Value]) -> Value {
 
     let saved = of_namespace().find(|pod| uses_claim(pod)).cloned();
     saved.or_else(|| of_namespace().filter_map(|workload| pod_of(workload, ordinal)).find(uses_claim)).unwrap_or_else(|| {
-        json!({"metadata": {"namespace": namespace, "name": name}, "spec": {"containers": [], "volumes": [volume_of(name)]}})
+        json!({"metadata": {"namespace": namespace, "name": name}, "spec": {"containers": [], "volumes": [volume_of(name, name)]}})
     })
 }
 
-fn pod_of(workload: &Value, ordinal: &str) -> Option<Value> {
+/// Returns the pod that a workload would create, named with a StatefulSet's `ordinal`. It has no `kind`.
+pub fn pod_of(workload: &Value, ordinal: &str) -> Option<Value> {
     let mut pod =
         workload.pointer("/spec/template").or_else(|| workload.pointer("/spec/jobTemplate/spec/template"))?.clone();
     let name = format!("{}-{ordinal}", workload.name());
     let templates = elements(&workload["spec"]["volumeClaimTemplates"]);
-    let own = templates.map(|template| volume_of(&format!("{}-{name}", template.name())));
-    pod["spec"]["volumes"] = Vec::from_iter(elements(&pod["spec"]["volumes"]).cloned().chain(own)).into();
+    let own = templates.map(|template| volume_of(template.name(), &format!("{}-{name}", template.name())));
+    let own = Vec::from_iter(own);
+    let others = elements(&pod["spec"]["volumes"]).filter(|volume| own.iter().all(|it| it["name"] != volume["name"]));
+    pod["spec"]["volumes"] = Vec::from_iter(others.chain(&own).cloned()).into();
     pod["metadata"]["namespace"] = json!(workload.namespace());
     pod["metadata"]["name"] = json!(name);
     Some(pod)
 }
 
-fn volume_of(claim: &str) -> Value {
-    json!({"persistentVolumeClaim": {"claimName": claim}})
+fn volume_of(name: &str, claim: &str) -> Value {
+    json!({"name": name, "persistentVolumeClaim": {"claimName": claim}})
 }
 
 /// Leaves out what refers to objects that do not exist yet.
-fn for_scheduler(pod: &Value, node: Option<&str>) -> Result<ApiObject> {
+fn for_scheduler(pod: &Value, node: Option<&str>, volumes: &[Value]) -> Result<ApiObject> {
     let metadata = json!({"namespace": pod.namespace(), "name": pod.name(), "labels": pod["metadata"]["labels"]});
     let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod["spec"]});
-    remove(&mut pod, "/spec", &["volumes", "resourceClaims", "schedulingGates", "schedulerName"]);
+    remove(&mut pod, "/spec", &["resourceClaims", "schedulingGates", "schedulerName"]);
+    pod["spec"]["volumes"] = volumes.to_vec().into();
     pod["spec"]["nodeName"] = json!(node);
     let Some(pod) = ApiObject::from_value(&pod)? else { bail!("the scheduler does not know pods") };
     Ok(pod)
@@ -153,8 +177,10 @@ mod tests {
             },
         }});
         let unplaced = Vec::from_iter(unplaced.iter().map(|claim| format!("shop/{claim}")));
+        let mut manual = crate::volumes::tests::volume("log-db-7", "c");
+        manual["metadata"]["annotations"] = json!({});
         let problem = Problem {
-            cluster: &["a", "b", "c"].map(node),
+            cluster: &[node("a"), node("b"), node("c"), manual],
             candidates: &["a", "b", "c"].map(str::to_owned).into(),
             workloads: &[set],
             settled: &settled.iter().map(|(claim, node)| (format!("shop/{claim}"), (*node).to_owned())).collect(),
@@ -176,6 +202,7 @@ mod tests {
         check(&[("data-db-0", "b"), ("x", "c"), ("y", "c")], &["data-db-1"], "c");
         check(&[("data-db-0", "c")], &["log-db-0"], "c");
         check(&[], &["data-db-0", "data-db-1", "data-db-2"], "b c none");
+        check(&[], &["data-db-7"], "c");
         check(&[], &["unused"], "a");
     }
 }

@@ -379,8 +379,10 @@ fn choose_nodes(
     let mut choices = BTreeMap::new();
     if !unplaced.is_empty() {
         let workloads = objects.iter().filter(|object| WORKLOADS.contains(&object.collection.as_str()));
+        let mut volumes = list(client, "persistentvolumes", "PersistentVolume")?;
+        volumes.extend(plan.iter().map(|(saved, _)| saved.volume.clone()));
         choices = place(&Problem {
-            cluster: &[nodes, list(client, "namespaces", "Namespace")?, list(client, PODS, "Pod")?].concat(),
+            cluster: &[nodes, volumes, list(client, "namespaces", "Namespace")?, list(client, PODS, "Pod")?].concat(),
             candidates: &storage.disks.iter().filter(|(_, disk)| disk.is_ok()).map(|(name, _)| name.clone()).collect(),
             workloads: &workloads.map(parse).collect::<Result<Vec<_>>>()?,
             settled: &settled,

@@ -60,7 +60,9 @@ fn start_volume_mover(config: &Config, plane: &ControlPlane, admin: &coracle_cli
     let election = election(config, &*plane.store, coracle_volume_move::NAME);
     let client = admin.with_user_agent(coracle_volume_move::NAME);
     let stop = scope.stop.clone();
+    let profiles = config.scheduler.profiles().map(str::to_owned);
     scope.run("volume mover", async move {
+        stop.run_until_cancelled(coracle_volume_move::publish_profiles(&client, profiles)).await;
         if stop.run_until_cancelled(coracle_volume_move::wait_until_needed(&client)).await.is_none() {
             return Ok(());
         }

@@ -18,9 +18,19 @@ struct World {
     /// Whether both nodes still have their ends of the transfer.
     has_sessions: bool,
     is_going: bool,
+    is_overdue: bool,
+    /// Whether the attempt only compares, as on the way back.
+    only_compares: bool,
+    has_turned_back: bool,
 }
 
-const EVENTS: [fn(&mut World); 9] = [
+const EVENTS: [fn(&mut World); 10] = [
+    // A deadline passes.
+    |world| {
+        world.is_overdue = true;
+        world.step();
+        world.is_overdue = false;
+    },
     World::step,
     World::start_pod,
     World::write,
@@ -44,7 +54,7 @@ impl World {
     fn new() -> Self {
         let volume = Place { node: "source".to_owned(), dir: "first".to_owned() };
         Self {
-            record: Some(Record::new("target", Vec::new())),
+            record: Some(Record { health: Health { running: 1, ready: 1 }, ..Record::new("target", Vec::new()) }),
             dirs: [(volume.clone(), true)].into(),
             pod: Some(volume.clone()),
             volume,
@@ -52,6 +62,9 @@ impl World {
             progress: Progress::Unknown,
             has_sessions: false,
             is_going: false,
+            is_overdue: false,
+            only_compares: false,
+            has_turned_back: false,
         }
     }
 
@@ -60,16 +73,17 @@ impl World {
         let pods = self
             .pod
             .as_ref()
-            .map_or(Pods::Starting, |at| if at.node == "source" { Pods::AtSource } else { Pods::Settled });
+            .map_or(Pods::Starting, |at| if at.node != record.to { Pods::AtSource } else { Pods::Settled });
         let is_lost = !self.dirs.contains_key(&self.volume);
         plan(&View {
             record,
             progress: self.progress,
             is_clone: false,
             pods,
-            peers: Peers::Ready,
+            peers: Peers::Arrived,
             is_lost,
             is_going: self.is_going,
+            is_overdue: self.is_overdue,
         })
     }
 
@@ -78,9 +92,21 @@ impl World {
         let Some(record) = &mut self.record else { return };
         match action {
             Action::Begin => {
-                record.begin(format!("copy-{}", record.attempts));
+                record.begin(format!("{}-{}", record.to, record.attempts));
                 self.progress = Progress::Begun;
                 self.has_sessions = true;
+                self.only_compares = false;
+            }
+            Action::GiveUp => record.give_up("late"),
+            Action::TurnBack => {
+                record.turn_back("late", true);
+                self.has_turned_back = true;
+                self.progress = Progress::CaughtUp;
+                self.only_compares = true;
+            }
+            Action::Complete if self.only_compares => {
+                let is_same = self.dirs.get(record.spare.as_ref().expect("recorded")) == Some(&true);
+                self.progress = if is_same { Progress::Verified } else { Progress::Unknown };
             }
             Action::Copy(_) | Action::Complete if !self.has_sessions => self.progress = Progress::Unknown,
             Action::Copy(next) => {
@@ -98,10 +124,10 @@ impl World {
             Action::RemoveSpare => {
                 let spare = record.spare.as_ref().expect("recorded");
                 assert!(
-                    spare.node == "target" || self.was_used_on_target || record.is_canceled,
+                    spare.node == "target" || self.was_used_on_target || record.is_canceled || record.is_returning,
                     "the copy is not in use"
                 );
-                self.dirs.remove(spare);
+                record.removable(&self.volume).into_iter().for_each(|place| _ = self.dirs.remove(place));
                 self.progress = Progress::Removed;
             }
             Action::Forget | Action::KeepSpare => self.record = None,
@@ -150,12 +176,17 @@ fn every_order_of_kills_leaves_exactly_one_good_volume() {
     while let Some(world) = unvisited.pop() {
         assert_eq!(world.dirs.get(&world.volume), Some(&true), "data is lost: {world:#?}");
         assert!(world.pod.iter().all(|at| *at == world.volume), "the pod has another copy: {world:#?}");
-        assert!(world.dirs.keys().all(|at| *at == world.volume || Some(at) == world.spare()), "a leak: {world:#?}");
+        let is_named = |at: &Place| {
+            *at == world.volume || Some(at) == world.spare() || (world.has_turned_back && at.dir == "first")
+        };
+        assert!(world.dirs.keys().all(is_named), "a leak: {world:#?}");
 
         let end = world.clone().settled();
-        assert!(end.action() == Action::Nothing && end.dirs.len() == 1 && end.pod.is_some(), "stuck: {end:#?}");
-        if world.record.as_ref().is_some_and(|record| !record.is_canceled && record.attempts < ATTEMPTS_MAX) {
-            assert_eq!(end.volume.node, "target", "{world:#?}");
+        // The original stays if the way back has failed.
+        let copies = 1 + usize::from(end.has_turned_back && end.volume.node == "target");
+        assert!(end.action() == Action::Nothing && end.dirs.len() <= copies && end.pod.is_some(), "stuck: {end:#?}");
+        if let Some(record) = world.record.as_ref().filter(|it| !it.is_canceled && it.attempts < ATTEMPTS_MAX) {
+            assert_eq!(end.volume.node, record.to, "{world:#?}");
         }
 
         for event in EVENTS {
@@ -198,4 +229,45 @@ fn format_1_is_read_and_written() {
     let text = r#"{"version":1,"to":"b","with":["pvc-2"],"phase":"Switched","spare":{"node":"a","dir":"pvc-1_shop_data"},"attempts":1,"hadPods":true,"isCanceled":false,"message":""}"#;
     let record: Record = coracle_json::from_str(text).expect("valid");
     assert_eq!(coracle_json::to_string(&record).expect("valid"), text);
+}
+
+#[test]
+fn format_1_has_optional_fields() {
+    let text = r#"{"version":1,"to":"a","with":[],"phase":"Failed","spare":null,"attempts":0,"hadPods":true,"isCanceled":false,"message":"late","options":{"leavesHostPaths":true,"leavesImages":false,"leavesAttributes":true,"stepSecondsMax":30},"health":{"running":2,"ready":1},"failure":"late","isReturning":true,"original":{"node":"a","dir":"pvc-1_shop_data"}}"#;
+    let record: Record = coracle_json::from_str(text).expect("valid");
+    assert_eq!(coracle_json::to_string(&record).expect("valid"), text);
+}
+
+#[test]
+fn after_a_missed_deadline_the_pod_runs_where_it_did() {
+    for phase in [Phase::Stopping, Phase::Switched] {
+        let mut world = World::new();
+        while world.record.as_ref().is_some_and(|record| record.phase != phase) {
+            world.step();
+        }
+        EVENTS[0](&mut world);
+
+        let end = world.settled();
+        assert_eq!((end.pod, end.dirs), (World::new().pod, World::new().dirs));
+        assert_eq!(end.record.map(|record| (record.phase, record.message)), Some((Phase::Failed, "late".to_owned())));
+    }
+}
+
+#[test]
+fn a_volume_that_has_switched_follows_the_others_of_its_pod_even_if_it_is_canceled() {
+    let record = &Record { phase: Phase::Switched, is_canceled: true, ..Record::default() };
+    let action = |peers| {
+        plan(&View {
+            record,
+            progress: Progress::Unknown,
+            is_clone: false,
+            pods: Pods::Settled,
+            peers,
+            is_lost: false,
+            is_going: false,
+            is_overdue: false,
+        })
+    };
+    assert!(matches!(action(Peers::Ready), Action::Wait(_)));
+    assert_eq!([Peers::Arrived, Peers::Staying].map(action), [Action::RemoveSpare, Action::TurnBack]);
 }

@@ -47,15 +47,19 @@ pub struct ClaimUser {
     pub name: String,
     /// The pod's UID.
     pub uid: String,
-    /// The path of the pod's cgroup, which exists only while it has a sandbox.
+    /// The path of the pod's cgroup, which outlasts its processes.
     pub cgroup: String,
+    /// Whether it has succeeded or failed, so that no container starts again.
+    pub has_finished: bool,
 }
 
 impl Pods {
     /// Returns the pods that use one of the PVCs, which are given as `NAMESPACE/NAME`.
     #[must_use]
     pub fn using(&self, claims: &[String]) -> Vec<ClaimUser> {
-        let mut pods: Vec<Arc<Pod>> = self.0.workers.snapshots().into_values().filter_map(|known| known.pod).collect();
+        let snapshots = self.0.workers.snapshots();
+        let phase_of = |pod: &Pod| snapshots.get(pod.uid())?.status.as_ref()?.phase.as_deref();
+        let mut pods: Vec<Arc<Pod>> = snapshots.values().filter_map(|known| known.pod.clone()).collect();
         // Just after a start, running pods are admitted but not published yet.
         pods.extend(self.0.admission.pods());
         pods.retain(|pod| claims_of(pod).any(|claim| claims.contains(&claim)));
@@ -65,6 +69,7 @@ impl Pods {
             name: format!("{}/{}", pod.namespace(), pod.name()),
             uid: pod.uid().to_owned(),
             cgroup: CgroupTree::of(&self.0.config).pod_path(qos_class(pod), pod.uid()),
+            has_finished: matches!(phase_of(pod), Some("Succeeded" | "Failed")),
         };
         pods.iter().map(user).collect()
     }
