@@ -6,8 +6,11 @@ use anyhow::{Result, ensure};
 use coracle_testkit::try_wait_for;
 
 use super::world::{Attempt, Cluster, Holder, World};
+pub use super::writer::{
+    break_disk, clone_and_delete_source, fill_disk, move_during_backup, move_twice_at_once, start_writer, stop_writer,
+};
 
-const WAIT_MAX: Duration = Duration::from_secs(180);
+pub const WAIT_MAX: Duration = Duration::from_secs(180);
 /// How long a backup or a restore runs before it is killed.
 const TRANSFER_MILLIS_MAX: usize = 800;
 const UPGRADE_MILLIS_MAX: usize = 8000;
@@ -313,6 +316,8 @@ pub fn reset_twice_by_context(world: &mut World, index: usize) -> Result<()> {
 
 fn reset_with(world: &mut World, index: usize, flags: &str, goes: fn(Holder) -> bool) -> Result<()> {
     kill(world, index)?;
+    // The link to the writer's second disk is the test's own.
+    world.sh(index, &format!("rm -f data-{index}/local-nodes/other/volumes"))?;
     let attempt = world.pick(&[Attempt::Whole, Attempt::Killed]);
     let released = world.destroy(index, &format!("$C reset --yes {flags}"), attempt, goes)?;
 

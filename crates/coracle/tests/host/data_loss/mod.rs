@@ -1,5 +1,6 @@
 //! Runs commands in a random order, some of them killed, on two clusters of one machine. After each command, every marked
-//! file must be intact unless the [model](world) allows its loss.
+//! file must be intact unless the [model](world) allows its loss, and so must every row that a [`writer`] has acknowledged.
+//! And whether or not the command has succeeded, every workload that ran must run again.
 //!
 //! Whatever the seed, a test runs each command of its group in [`table`], and fails if one has no effect.
 //!
@@ -13,6 +14,7 @@ mod commands;
 mod sequence;
 mod table;
 mod world;
+mod writer;
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
@@ -34,6 +36,11 @@ fn container_commands_lose_no_file() -> Result<()> {
 #[test]
 fn backups_and_moves_lose_no_file() -> Result<()> {
     run(SEEDS, |world| world.shuffled(table::PODS))
+}
+
+#[test]
+fn a_writer_loses_no_row_and_runs_again() -> Result<()> {
+    run(SEEDS, |world| world.shuffled(table::WRITERS))
 }
 
 #[test]

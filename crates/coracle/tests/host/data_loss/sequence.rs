@@ -59,5 +59,5 @@ fn unmet(world: &World, index: usize, command: &Command) -> Vec<&'static Need> {
 fn step(world: &mut World, index: usize, command: &Command) -> Result<()> {
     let title = format!("cluster {index}: {}", command.name);
     println!("{title}");
-    (command.run)(world, index).and_then(|()| world.check()).context(title)
+    (command.run)(world, index).and_then(|()| world.check()).and_then(|()| world.check_workloads()).context(title)
 }

@@ -1,7 +1,9 @@
 //! The machine, and the model: each marked file has one holder, and may go only with it.
 
 use anyhow::{Result, ensure};
-use coracle_testkit::{Machine, Process, busybox_files, coracle_binary, write_layout};
+use coracle_testkit::{Machine, Process, busybox_files, coracle_binary, try_wait_for, write_layout};
+
+use super::commands::WAIT_MAX;
 
 /// What a marked file lives in. Numbers are of [`World::next_id`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +45,8 @@ pub struct Cluster {
     pub namespaces: Vec<usize>,
     /// Namespaces, with a backup file that holds them.
     pub saved: Vec<(usize, String)>,
+    /// Whether it has the workloads of [`super::writer`], and their second node.
+    pub has_writer: bool,
     pub marks: Vec<Mark>,
 }
 
@@ -180,6 +184,19 @@ impl World {
         let found = self.machine.sh(&format!("cksum {} || true", paths.join(" ")))?;
         let lost: Vec<_> = self.marks().filter(|mark| !found.lines().any(|line| line == mark.checksum)).collect();
         ensure!(lost.is_empty(), "lost or changed: {lost:#?}");
+        Ok(())
+    }
+
+    /// Fails unless each workload that was not deleted runs, or starts again by itself.
+    pub fn check_workloads(&self) -> Result<()> {
+        for (index, cluster) in self.clusters.iter().enumerate() {
+            for id in &cluster.namespaces {
+                try_wait_for("the pod's process", WAIT_MAX, || self.machine.sh(&format!("pgrep -f '[r]ows-{id};'")))?;
+            }
+            if cluster.has_writer {
+                super::writer::check(self, index)?;
+            }
+        }
         Ok(())
     }
 
