@@ -71,17 +71,18 @@ pub(crate) fn choose(
 
 /// Returns the users of some volumes of one namespace, and the scheduler's view of them. Fails if one could start nowhere.
 pub(crate) fn simulate(client: &Client, volumes: &[Volume]) -> Result<(Vec<User>, Fit)> {
-    let Some(owner) = volumes.first().map(Volume::owner) else { bail!("the volume was deleted") };
-    let mut users = workload::read(client, owner.str_at(&["namespace"]))?;
+    let Some((namespace, claim)) = volumes.first().and_then(|volume| volume.local.claim.split_once('/')) else {
+        bail!("the volume was deleted")
+    };
+    let mut users = workload::read(client, namespace)?;
     users.retain(|user| user.claims().iter().any(|claim| volumes.iter().any(|volume| volume.local.claim == *claim)));
     users.iter_mut().try_for_each(|user| needs::admit(client, user))?;
 
     // Even so, the volume should not go to a node that takes no pods.
     if users.is_empty() {
-        let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": owner.str_at(&["name"])}});
+        let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": claim}});
         let spec = json!({"containers": [], "volumes": [volume]});
-        let pod =
-            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": owner["namespace"]}, "spec": spec});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": namespace}, "spec": spec});
         users.push(User { label: "any pod".to_owned(), pod, present: Value::Null });
     }
 

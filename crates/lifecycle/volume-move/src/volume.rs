@@ -25,7 +25,12 @@ pub(crate) struct Volume {
 impl Volume {
     /// Returns `None` for a PV that is not of `local-path`.
     pub fn of(object: Value) -> Result<Option<Self>> {
-        let Some(local) = LocalVolume::of(&object) else { return Ok(None) };
+        let Some(mut local) = LocalVolume::of(&object) else { return Ok(None) };
+        // A new PVC may have the same name, and its pods have nothing to do with this volume.
+        if object["status"]["phase"] == "Released" {
+            local.claim.push_str(" (deleted)");
+        }
+
         let annotation = |name: &str| object["metadata"]["annotations"][name].as_str();
         let unreadable =
             || format!("the annotation {VOLUME_MOVE} of PV {} is damaged, or of a newer Coracle", local.name);
