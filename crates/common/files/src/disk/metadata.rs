@@ -1,6 +1,6 @@
 //! Finds out which metadata a file system keeps.
 
-use std::fs::{File, Permissions};
+use std::fs::{File, FileTimes, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -48,7 +48,9 @@ impl<'a> Trial<'a> {
     #[must_use]
     pub fn keeps_nanoseconds(&self) -> bool {
         let time = UNIX_EPOCH + Duration::new(1_000_000_001, 123_456_789);
-        self.file.set_modified(time).and_then(|()| self.path.metadata()?.modified()).is_ok_and(|kept| kept == time)
+        // libfuse 2 ignores a request that sets only one of them.
+        let times = FileTimes::new().set_accessed(time).set_modified(time);
+        self.file.set_times(times).and_then(|()| self.path.metadata()?.modified()).is_ok_and(|kept| kept == time)
     }
 
     /// Returns whether a file can have this owner, and a mode of its own.
