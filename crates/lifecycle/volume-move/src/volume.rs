@@ -25,7 +25,12 @@ pub(crate) struct Volume {
 impl Volume {
     /// Returns `None` for a PV that is not of `local-path`.
     pub fn of(object: Value) -> Result<Option<Self>> {
-        let Some(local) = LocalVolume::of(&object) else { return Ok(None) };
+        let Some(mut local) = LocalVolume::of(&object) else { return Ok(None) };
+        // A new PVC may have the same name, and its pods have nothing to do with this volume.
+        if object["status"]["phase"] == "Released" {
+            local.claim.push_str(" (deleted)");
+        }
+
         let annotation = |name: &str| object["metadata"]["annotations"][name].as_str();
         let unreadable =
             || format!("the annotation {VOLUME_MOVE} of PV {} is damaged, or of a newer Coracle", local.name);
@@ -34,8 +39,9 @@ impl Volume {
             annotation(VOLUME_MOVE).map(coracle_json::from_str).transpose().with_context(unreadable)?;
 
         let is_node = |name: &str| coracle_api_meta::names::is_dns1123_subdomain(name).is_empty();
-        let is_valid =
-            |it: &Record| it.version == VERSION && is_node(&it.to) && it.spare.iter().all(|at| is_node(&at.node));
+        let is_valid = |it: &Record| {
+            it.version == VERSION && is_node(&it.to) && it.spare.iter().chain(&it.original).all(|at| is_node(&at.node))
+        };
         ensure!(record.iter().all(is_valid), unreadable());
 
         let record = record.or_else(|| clone_for.as_ref().map(|_| Record::new(&local.node, Vec::new())));
