@@ -22,6 +22,7 @@ pub fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCod
         _ => {}
     }
     rootless::enter(&arguments.command, matches)?;
+    upgrade::allow_restart(&arguments.command, matches);
     let leaves_nothing = matches!(arguments.command, Command::Reset(_) | Command::Doctor(_));
     let threads = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).clamp(2, WORKER_THREADS_MAX);
     memory::release_large_c_blocks_when_freed();
@@ -67,7 +68,7 @@ pub fn run(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCod
         }
     });
     coracle_tasks::stop_supervising();
-    coracle_upgrade::guard::enter_if_requested(|| upgrade::restart_arguments(matches))?;
+    coracle_upgrade::guard::enter_if_requested()?;
     if leaves_nothing {
         coracle_rootless::leave();
     }

@@ -166,6 +166,9 @@ impl Options {
             let node = self.agent.options(data_dir, None)?.node;
             coracle_join::check_join(discovery, &self.node_name()?, &node).await?;
         }
+        if is_member {
+            self.worker_config(data_dir)?.check_restart(discovery.is_some())?;
+        }
         crate::config::finish_dry_run(data_dir)
     }
 

@@ -1,21 +1,27 @@
 //! `coracle upgrade`: its flags and its output.
 
 mod backup;
+mod health;
 mod restart;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use coracle_upgrade::{Action, Cluster, Offer, Plan};
+use coracle_bootstrap::DataDir;
+use coracle_upgrade::{Action, Cluster, Offer, Plan, Step};
 
-pub use self::restart::restart_arguments;
+use self::health::Health;
+pub use self::restart::allow_restart;
 
 /// The exit code if some nodes are left to their owners.
 const INCOMPLETE: u8 = 3;
 const TIMEOUTS: std::ops::RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(3600);
+/// An interrupted command may have left the cluster in the middle of a restart.
+const FIRST_HEALTH_TIME_MAX: Duration = Duration::from_secs(15);
+const RECOVERY_TIME_MAX: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -25,7 +31,10 @@ pub struct Options {
     /// Takes back the latest upgrade, workers first. Objects and volumes stay as they are.
     #[arg(long, conflicts_with = "files")]
     rollback: bool,
-    /// Checks the files and the nodes, prints the plan and changes nothing.
+    /// With --rollback, takes back the last upgrade that has changed a node, although a later one has failed.
+    #[arg(long, requires = "rollback", conflicts_with = "files")]
+    ignore_failed: bool,
+    /// Makes all checks that come before a node is stopped, and prints the plan. The nodes run the file, and delete it.
     #[arg(long)]
     dry_run: bool,
     /// Leaves out these nodes, such as a worker that is down.
@@ -34,7 +43,7 @@ pub struct Options {
     /// How long a node may take to start and pass its checks, before it goes back.
     #[arg(long, value_name = "DURATION", default_value = "3m", value_parser = crate::flags::api::duration)]
     timeout: Duration,
-    /// Checks only the node, the API and DNS, for a cluster whose pods, Services or Ingresses fail at times anyway.
+    /// Does not check the existing pods, Services and Ingresses, and accepts a node that can start no pod beforehand.
     #[arg(long)]
     skip_workload_checks: bool,
     #[command(flatten)]
@@ -42,51 +51,69 @@ pub struct Options {
 }
 
 pub async fn run(options: Options) -> Result<ExitCode> {
-    ensure!(TIMEOUTS.contains(&options.timeout), "--timeout must be between 5s and 1h");
     let data_dir = options.location.data_dir(coracle_instance::is_root())?;
     let settings = coracle_upgrade::Options {
-        excluded_nodes: options.exclude_nodes,
+        excluded_nodes: options.exclude_nodes.clone(),
         timeout: options.timeout,
         checks_workloads: !options.skip_workload_checks,
         on_failed_checks: |node, checks| say!("{node}: waiting for {checks}"),
     };
     let cluster = Cluster::open(&data_dir, crate::commands::token::admin_client(&data_dir)?, settings)?;
-    let offers = if options.rollback { Vec::new() } else { Offer::read_all(&options.files).await? };
+    let _lock = cluster.lock()?;
 
-    let plan = cluster.plan(&offers).await?;
+    let plan = make_plan(&cluster, &options).await?;
     say!("{}", render(&plan));
     let blocked = names(&plan, |action| matches!(action, Action::Blocked(_)));
     ensure!(blocked.is_empty(), "nothing was changed, because of these nodes: {blocked}");
-    if options.dry_run {
-        say!("Dry run: nothing was changed.");
-        return Ok(ExitCode::SUCCESS);
-    }
 
-    let _lock = cluster.lock()?;
-    let has_work = plan.steps.iter().any(|step| matches!(step.action, Action::Replace(..)));
-    if has_work && !options.rollback && !plan.is_resumed {
-        say!("Wrote the backup {}.", coracle_tasks::blocking(|| backup::take(&data_dir))?.display());
+    let result = execute(&cluster, &plan, &options, &data_dir).await;
+    if options.dry_run || result.is_err() {
+        cluster.discard(&plan).await;
     }
-    execute(&cluster, &plan).await?;
-
-    let manual = names(&plan, |action| matches!(action, Action::Manual(_)));
-    if !manual.is_empty() {
-        eprintln!("coracle: these nodes still need their manual step: {manual}");
-        return Ok(ExitCode::from(INCOMPLETE));
-    }
-    match (has_work, options.rollback) {
-        (false, _) => say!("There is nothing to do."),
-        (true, false) => say!("The upgrade is complete. `coracle upgrade --rollback` takes it back."),
-        (true, true) => say!("The rollback is complete."),
-    }
-    Ok(ExitCode::SUCCESS)
+    result.map(|()| conclude(&plan, &options))
 }
 
-async fn execute(cluster: &Cluster, plan: &Plan) -> Result<()> {
-    for step in &plan.steps {
+/// Whatever fails here, a rollback then knows that this command has changed nothing.
+async fn make_plan(cluster: &Cluster, options: &Options) -> Result<Plan> {
+    let is_upgrade = !options.rollback && !options.dry_run;
+    if is_upgrade {
+        cluster.record_intent(None)?;
+    }
+    ensure!(TIMEOUTS.contains(&options.timeout), "--timeout must be between 5s and 1h");
+    if options.rollback {
+        return cluster.plan_rollback(options.ignore_failed).await;
+    }
+
+    let plan = cluster.plan_upgrade(&Offer::read_all(&options.files).await?).await?;
+    if is_upgrade {
+        cluster.record_intent(Some(&plan))?;
+    }
+    Ok(plan)
+}
+
+async fn execute(cluster: &Cluster, plan: &Plan, options: &Options, data_dir: &DataDir) -> Result<()> {
+    let health = Health { data_dir, excluded_nodes: &options.exclude_nodes, is_rollback: options.rollback };
+    let work: Vec<&Step> = plan.work().collect();
+    health.wait(&work, FIRST_HEALTH_TIME_MAX).await.context("nothing was changed")?;
+    for step in &work {
+        let checked = cluster.preflight(step, plan.generation).await;
+        say!("{}: {}", step.node, checked.with_context(|| format!("nothing was changed: node {}", step.node))?);
+    }
+    if options.dry_run || work.is_empty() {
+        return Ok(());
+    }
+
+    if !options.rollback && !plan.is_resumed {
+        say!("Wrote the backup {}.", coracle_tasks::blocking(|| backup::take(data_dir))?.display());
+    }
+    for step in work {
         let Action::Replace(binary, file) = &step.action else { continue };
-        say!("{}: trying {binary}", step.node);
-        if let Err(error) = cluster.replace(&step.node, binary, file.as_deref(), plan.generation).await {
+        let replace = async {
+            health.wait(&[step], RECOVERY_TIME_MAX).await.context("it was not stopped")?;
+            say!("{}: trying {binary}", step.node);
+            cluster.replace(&step.node, binary, file.as_deref(), plan.generation).await
+        };
+        if let Err(error) = replace.await {
             bail!(
                 "node {}: {error:#}\nThe nodes after it were not changed. The same command continues from here.",
                 step.node
@@ -95,6 +122,28 @@ async fn execute(cluster: &Cluster, plan: &Plan) -> Result<()> {
         say!("{}: passed its checks, and runs {binary}", step.node);
     }
     Ok(())
+}
+
+fn conclude(plan: &Plan, options: &Options) -> ExitCode {
+    if plan.spares_earlier {
+        say!("The latest upgrade has changed no node. To take back the one before it, add --ignore-failed.");
+    }
+    if options.dry_run {
+        say!("Dry run: nothing was changed.");
+        return ExitCode::SUCCESS;
+    }
+
+    let manual = names(plan, |action| matches!(action, Action::Manual(_)));
+    if !manual.is_empty() {
+        eprintln!("coracle: these nodes still need their manual step: {manual}");
+        return ExitCode::from(INCOMPLETE);
+    }
+    match (plan.work().next(), options.rollback) {
+        (None, _) => say!("There is nothing to do."),
+        (Some(_), false) => say!("The upgrade is complete. `coracle upgrade --rollback` takes it back."),
+        (Some(_), true) => say!("The rollback is complete."),
+    }
+    ExitCode::SUCCESS
 }
 
 fn names(plan: &Plan, selects: fn(&Action) -> bool) -> String {

@@ -119,8 +119,13 @@ pub struct Certificate {
 
 impl Status {
     /// Fails only if the data directory holds no node or control plane.
-    #[coracle_tasks::boxed]
     pub async fn read(data_dir: &DataDir) -> Result<Self> {
+        Self::read_without(data_dir, &[]).await
+    }
+
+    /// Like [`Self::read`], but leaves out the `excluded` Nodes. Their members of etcd still count.
+    #[coracle_tasks::boxed]
+    pub async fn read_without(data_dir: &DataDir, excluded: &[String]) -> Result<Self> {
         let settings = coracle_bootstrap::load_settings(data_dir)?;
         let is_worker = settings.server.is_some();
         let mut status = Self::default();
@@ -131,7 +136,11 @@ impl Status {
         let api = async {
             let config = if is_worker { Membership::load(data_dir)?.client_config()? } else { admin_config(data_dir)? };
             status
-                .read_api(ClientConfig { fallback_servers: api_servers::fallbacks(data_dir), ..config }, is_worker)
+                .read_api(
+                    ClientConfig { fallback_servers: api_servers::fallbacks(data_dir), ..config },
+                    is_worker,
+                    excluded,
+                )
                 .await
         };
         let (api, etcd) = tokio::join!(api, etcd::read(data_dir));
@@ -154,7 +163,7 @@ impl Status {
     /// Reads what the API shows, for a user who cannot read the data directory.
     pub async fn read_through_api(config: ClientConfig) -> Self {
         let mut status = Self::default();
-        let api = status.read_api(config, false).await;
+        let api = status.read_api(config, false, &[]).await;
         status.problems.extend(status.find_problems(Timestamp::now()));
         status.problems.extend(api.err().map(|error| format!("{error:#}")));
         status
@@ -169,14 +178,14 @@ impl Status {
         Ok(coracle_json::to_string_pretty(self)?)
     }
 
-    async fn read_api(&mut self, config: ClientConfig, is_worker: bool) -> Result<()> {
+    async fn read_api(&mut self, config: ClientConfig, is_worker: bool, excluded: &[String]) -> Result<()> {
         let client = Client::connect(config.clone(), "coracle")?;
         // Without a quorum, a server still lists from memory.
         let cached = |params: ListParams| ListParams { resource_version: "0".to_owned(), ..params };
         let (slices, params) = api_servers::slices(&client);
         let read = async {
             let nodes = Api::<Node>::all(&client).list(&cached(ListParams::default())).await?.items;
-            self.nodes = nodes.iter().map(node_status).collect();
+            self.nodes = nodes.iter().map(node_status).filter(|node| !excluded.contains(&node.name)).collect();
             if !is_worker {
                 let leases = Api::<Lease>::namespaced(&client, "kube-system");
                 self.leaders =

@@ -15,6 +15,7 @@ pub(crate) mod network_socket;
 pub(crate) mod rollback;
 mod shared_images;
 pub(crate) mod shutdown;
+mod trial_pod;
 pub(crate) mod upgrade;
 
 use std::collections::BTreeMap;
@@ -245,7 +246,7 @@ impl Agent {
             cri::install_plugin(&config.options.cni, shim, data_dir, &names.host)?;
         }
         let context = AgentContext { config, names, host, runtime: &runtime.builtin, clients, scope };
-        let upgrade = upgrade::Route::new(&context);
+        let upgrade = upgrade::Route::new(&context, &runtime);
         let kubelet = start_kubelet(&context, &runtime, tls, upgrade.clone()).await?;
         start_components(&context, pods_outside.subscribe()).await?;
         host_guard::mark_guarded(&names.host);

@@ -55,6 +55,15 @@ impl Config {
         self.node || !self.listen.ip().is_loopback()
     }
 
+    /// Fails if the settings do not suit the host or the store.
+    pub(crate) fn check(&self) -> Result<()> {
+        if self.node {
+            self.agent.check_host()?;
+        }
+        crate::load_balancer::check(self)?;
+        coracle_storage::check(&self.data_dir, &self.settings, &self.api.storage, self.accept_data_loss)
+    }
+
     /// Starts this machine's member of a stacked etcd, if it has one. The store then opens on etcd.
     async fn start_etcd(&mut self, address: IpAddr, scope: &ProcessScope) -> Result<()> {
         let member = coracle_storage::etcd::Config {
@@ -145,12 +154,8 @@ impl Cluster {
     /// `interrupted` completes first. A failed or interrupted start is rolled back.
     pub async fn start(config: Config, interrupted: impl Future<Output = ()>) -> Result<Option<Self>> {
         let names = Names::of(&config.settings)?;
-        if config.node {
-            // Fail before any data is stored, because that would fix the settings too.
-            config.agent.check_host()?;
-        }
-        crate::load_balancer::check(&config)?;
-        coracle_storage::check(&config.data_dir, &config.settings, &config.api.storage, config.accept_data_loss)?;
+        // Fail before any data is stored, because that would fix the settings too.
+        config.check()?;
         let rollback = match config.node {
             true => Some(NodeRollback::begin(&config.data_dir, &config.settings).await?),
             false => None,

@@ -10,6 +10,7 @@
 mod agent;
 mod cluster;
 mod control_plane;
+mod dry_run;
 mod ingress;
 mod load_balancer;
 mod memory;

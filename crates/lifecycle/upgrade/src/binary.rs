@@ -82,11 +82,31 @@ pub(crate) fn stamp(path: &Path) -> Option<String> {
 /// Runs a binary for its release. Fails if a node could not try it and come back.
 pub(crate) async fn release_of(path: &Path) -> Result<String> {
     ensure!(path.metadata()?.mode() & 0o111 != 0, "it is not executable: run `chmod +x` on it");
+    let is_noexec = rustix::fs::statvfs(path)?.f_flag.contains(rustix::fs::StatVfsMountFlags::NOEXEC);
+    ensure!(!is_noexec, "it cannot run in {}, which is mounted with noexec", path.parent().unwrap_or(path).display());
     let version = parse_version(&output(path, &["version"]).await.context("it does not run")?)?;
 
     let predates = "it predates `coracle upgrade`: install it on each machine, and restart Coracle there";
     output(path, &["upgrade", "--help"]).await.context(predates)?;
     Ok(version)
+}
+
+/// Has a binary read the settings of a node that starts with `arguments`, in this process's environment.
+pub(crate) async fn check_settings(path: &Path, arguments: &[String]) -> Result<()> {
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).chain(["--dry-run"]).collect();
+    output(path, &arguments).await.map(drop)
+}
+
+/// Returns the end of what a binary has printed, from its error on. Warnings come before that.
+fn last_error(stderr: &str) -> String {
+    const LINES_MAX: usize = 4;
+    let lines: Vec<&str> = stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    let start = lines.iter().rposition(|line| line.starts_with("coracle: ") || line.starts_with("error: "));
+    let rest = &lines[start.unwrap_or(lines.len().saturating_sub(LINES_MAX))..];
+    match &rest[..rest.len().min(LINES_MAX)] {
+        [] => "it printed no error".to_owned(),
+        lines => lines.join(" ").trim_start_matches("coracle: ").to_owned(),
+    }
 }
 
 fn parse_version(output: &str) -> Result<String> {
@@ -110,8 +130,9 @@ pub(crate) fn precedence(version: &str) -> Option<([u64; 3], bool)> {
 async fn output(path: &Path, arguments: &[&str]) -> Result<String> {
     let mut command = tokio::process::Command::new(path);
     command.arg0("coracle").args(arguments).stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(RUN_TIME_MAX, command.output()).await??;
-    ensure!(output.status.success(), "`{}` ended with {}", arguments.join(" "), output.status);
+    let output = tokio::time::timeout(RUN_TIME_MAX, command.output()).await;
+    let output = output.ok().with_context(|| format!("it has not ended within {} s", RUN_TIME_MAX.as_secs()))??;
+    ensure!(output.status.success(), "{} ({})", last_error(&String::from_utf8_lossy(&output.stderr)), output.status);
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 

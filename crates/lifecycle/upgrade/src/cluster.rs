@@ -14,11 +14,12 @@ use coracle_instance::nodes::{AGENT_ANNOTATION, CONTROL_PLANE_LABEL};
 use coracle_pki::Issued;
 use futures::StreamExt as _;
 
+use crate::intent::Intent;
 use crate::plan::{Node, State};
 use crate::protocol::{Attempt, Binary, CHUNK_BYTES, Phase, Report, Request, printable};
 use crate::record::Dir;
 use crate::remote::{Rejected, Remote};
-use crate::{Offer, Plan};
+use crate::{Action, Offer, Plan, Step};
 
 const PARALLEL_MAX: usize = 32;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,6 +29,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 const RESTART_TIME_MAX: Duration = Duration::from_secs(300);
 /// An interrupted command may have left a node in a restart, for which the next one waits this long.
 const SURVEY_TIME_MAX: Duration = Duration::from_secs(30);
+const DISCARD_TIME_MAX: Duration = Duration::from_secs(15);
+const NO_NODE: &str = "this control plane has no node: replace its binary, and restart it";
 
 /// The administrator's choices.
 #[derive(Debug, Clone)]
@@ -63,6 +66,7 @@ impl Cluster {
 
     /// Keeps a second command on this machine out until the file is dropped.
     pub fn lock(&self) -> Result<File> {
+        ensure!(self.data_dir.node().exists(), NO_NODE);
         let dir = Dir::of(&self.data_dir);
         dir.create()?;
         let file = File::open(&dir.0)?;
@@ -72,23 +76,53 @@ impl Cluster {
         }
     }
 
-    /// Plans an upgrade to `offers`, or without any a rollback. It changes nothing.
-    pub async fn plan(&self, offers: &[Offer]) -> Result<Plan> {
-        let own = coracle_bootstrap::load_settings(&self.data_dir)?.node_name;
-        let api = DynamicApi::all(&self.client, &Gvr::new("", "v1", "nodes"));
-        let list = async || anyhow::Ok(api.list(&ListParams::default()).await?);
-        let mut objects = patiently(list).await.context("list the nodes; Coracle must be running")?;
-        for name in &self.options.excluded_nodes {
-            ensure!(objects.iter().any(|node| node.name() == name), "--exclude-nodes: there is no node {name}");
+    /// Notes for a later rollback that an upgrade has begun, with its plan once it has one.
+    pub fn record_intent(&self, plan: Option<&Plan>) -> Result<()> {
+        coracle_tasks::blocking(|| plan.map_or(Intent::new(None), Plan::intent).save(&Dir::of(&self.data_dir)))
+    }
+
+    /// Plans an upgrade. It changes nothing.
+    pub async fn plan_upgrade(&self, offers: &[Offer]) -> Result<Plan> {
+        Ok(Plan::upgrade(self.survey_all().await?, offers))
+    }
+
+    /// Plans the rollback of the latest upgrade, or with `ignores_failed` of the latest that has changed a node.
+    pub async fn plan_rollback(&self, ignores_failed: bool) -> Result<Plan> {
+        let intent = Intent::load(&Dir::of(&self.data_dir))?;
+        Ok(Plan::rollback(self.survey_all().await?, intent, ignores_failed))
+    }
+
+    /// Sends a node its binary, and has it make the checks that need no restart. Returns a sentence for the user.
+    #[coracle_tasks::boxed(?Send)]
+    pub async fn preflight(&self, step: &Step, generation: u64) -> Result<&'static str> {
+        let Action::Replace(binary, file) = &step.action else { return Ok("needs no binary") };
+        let remote = self.remote(&step.node);
+        let report = steady_report(&remote).await?.context("it is gone, or runs an earlier release")?;
+        if report.running == *binary {
+            return Ok("has begun its trial");
+        }
+        if !report.has_preflight {
+            return Ok("its release cannot check its settings: run its start command with --dry-run there");
         }
 
-        objects.retain(|node| node.at(&["metadata", "annotations", AGENT_ANNOTATION]).is_some());
-        let has_node = objects.iter().any(|node| node.name() == own);
-        ensure!(has_node, "this control plane has no node: replace its binary, and restart it");
+        if let Some(file) = file {
+            transfer(&remote, &report, binary, file).await.context("send the binary")?;
+        }
+        remote.send(&report, &Request::Preflight(self.attempt(binary, file.as_deref(), generation)), &[]).await?;
+        Ok("both binaries accept its settings")
+    }
 
-        let surveys = futures::stream::iter(&objects).map(|node| self.survey(node, &own));
-        let nodes = surveys.buffer_unordered(PARALLEL_MAX).collect().await;
-        Ok(if offers.is_empty() { Plan::rollback(nodes) } else { Plan::upgrade(nodes, offers) })
+    /// Has the nodes delete what they have received. One that does not respond keeps it for the next upgrade.
+    #[coracle_tasks::boxed(?Send)]
+    pub async fn discard(&self, plan: &Plan) {
+        let discard = async |step: &Step| {
+            let remote = self.remote(&step.node);
+            let report = remote.report().await.ok()?.filter(|report| report.has_preflight)?;
+            remote.send(&report, &Request::Discard, &[]).await.ok()
+        };
+        let calls =
+            futures::stream::iter(plan.work()).map(|step| tokio::time::timeout(DISCARD_TIME_MAX, discard(step)));
+        calls.buffer_unordered(PARALLEL_MAX).count().await;
     }
 
     /// Has a node try and install a binary: that in `file`, or without one its previous binary. Continues a trial
@@ -104,13 +138,7 @@ impl Cluster {
         if let Some(file) = file {
             transfer(&remote, &before, binary, file).await.context("send the binary")?;
         }
-        let attempt = Attempt {
-            binary: binary.clone(),
-            generation,
-            is_rollback: file.is_none(),
-            checks_workloads: self.options.checks_workloads,
-            seconds_max: self.options.timeout.as_secs(),
-        };
+        let attempt = self.attempt(binary, file, generation);
         // The node's restart can cut off its response.
         if let Err(error) = remote.send(&before, &Request::Try(attempt), &[]).await {
             let is_unchanged = |now: Report| now.nonce == before.nonce && now.phase == Phase::Running;
@@ -167,6 +195,24 @@ impl Cluster {
         bail!("it has not recovered, so read its log: {state}{failed_checks}")
     }
 
+    #[coracle_tasks::boxed(?Send)]
+    async fn survey_all(&self) -> Result<Vec<Node>> {
+        let own = coracle_bootstrap::load_settings(&self.data_dir)?.node_name;
+        let api = DynamicApi::all(&self.client, &Gvr::new("", "v1", "nodes"));
+        let list = async || anyhow::Ok(api.list(&ListParams::default()).await?);
+        let mut objects = patiently(list).await.context("list the nodes; Coracle must be running")?;
+        for name in &self.options.excluded_nodes {
+            ensure!(objects.iter().any(|node| node.name() == name), "--exclude-nodes: there is no node {name}");
+        }
+
+        objects.retain(|node| node.at(&["metadata", "annotations", AGENT_ANNOTATION]).is_some());
+        let has_node = objects.iter().any(|node| node.name() == own);
+        ensure!(has_node, NO_NODE);
+
+        let surveys = futures::stream::iter(&objects).map(|node| self.survey(node, &own));
+        Ok(surveys.buffer_unordered(PARALLEL_MAX).collect().await)
+    }
+
     async fn survey(&self, node: &Value, own: &str) -> Node {
         let name = node.name().to_owned();
         let state = match self.options.excluded_nodes.contains(&name) {
@@ -182,6 +228,16 @@ impl Cluster {
             version: printable(node.str_at(&["metadata", "annotations", AGENT_ANNOTATION])),
             name,
             state,
+        }
+    }
+
+    fn attempt(&self, binary: &Binary, file: Option<&Path>, generation: u64) -> Attempt {
+        Attempt {
+            binary: binary.clone(),
+            generation,
+            is_rollback: file.is_none(),
+            checks_workloads: self.options.checks_workloads,
+            seconds_max: self.options.timeout.as_secs(),
         }
     }
 

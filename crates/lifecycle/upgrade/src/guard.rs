@@ -18,7 +18,7 @@ use coracle_host::process;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, ChildStderr};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -31,16 +31,28 @@ const GUARD_COMMAND: &str = "upgrade-guard";
 const CHILD_COMMAND: &str = "upgrade-trial";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STOP_TIME_MAX: Duration = Duration::from_secs(30);
+/// After this time, a node that has not stopped for its trial ends as in a crash.
+const NODE_STOP_TIME_MAX: Duration = Duration::from_secs(90);
+const LOCK_TIME_MAX: Duration = Duration::from_secs(120);
 /// A process that the child has left may keep its log open.
 const LOG_TIME_MAX: Duration = Duration::from_secs(2);
 const LOG_TAIL_BYTES: usize = 2048;
 
+/// Returns the arguments that start this node again.
+pub type Arguments = Box<dyn Fn() -> Vec<String> + Send + Sync>;
+
+static ARGUMENTS: OnceLock<Arguments> = OnceLock::new();
 static REQUESTED: OnceLock<Dir> = OnceLock::new();
 
-/// Becomes the guard if the node has stopped for a trial, and returns otherwise. `arguments` start the node again.
-pub fn enter_if_requested(arguments: impl FnOnce() -> Vec<String>) -> Result<()> {
+/// Call it once, before the node starts.
+pub fn set_arguments(arguments: Arguments) {
+    ARGUMENTS.get_or_init(|| arguments);
+}
+
+/// Becomes the guard if the node has stopped for a trial, and returns otherwise.
+pub fn enter_if_requested() -> Result<()> {
     let Some(dir) = REQUESTED.get() else { return Ok(()) };
-    Err(this_binary()?.arg(GUARD_COMMAND).arg(&dir.0).args(arguments()).exec()).context("start the upgrade's guard")
+    Err(this_binary()?.arg(GUARD_COMMAND).arg(&dir.0).args(arguments()?).exec()).context("start the upgrade's guard")
 }
 
 /// Returns `None` unless the command line is that of a guard or of its child.
@@ -55,8 +67,17 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
     Some(result.inspect_err(log).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
 }
 
+pub(crate) fn arguments() -> Result<Vec<String>> {
+    Ok(ARGUMENTS.get().context("this process cannot start itself again")?())
+}
+
 /// Stops the node in the usual way, after which it calls [`enter_if_requested`].
 pub(crate) fn request(dir: &Dir) -> Result<()> {
+    coracle_tasks::spawn_request_thread("upgrade deadline", || {
+        std::thread::sleep(NODE_STOP_TIME_MAX);
+        log(&anyhow!("the node has not stopped within {} s: beginning the trial", NODE_STOP_TIME_MAX.as_secs()));
+        enter_if_requested().unwrap_or_else(|error| log(&error));
+    })?;
     REQUESTED.get_or_init(|| dir.clone());
     Ok(rustix::process::kill_process(rustix::process::getpid(), Signal::TERM)?)
 }
@@ -65,29 +86,72 @@ pub(crate) fn request(dir: &Dir) -> Result<()> {
 fn guard(dir: &Dir, arguments: &[String]) -> Result<()> {
     let installed = binary::installed_path()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut is_stopped = false;
-    let result = runtime.block_on(trial(dir, &installed, arguments, &mut is_stopped));
+    let mut signals = runtime.block_on(async { StopSignals::new() })?;
+    let result = runtime.block_on(trial(dir, &installed, arguments, &mut signals));
+    runtime.block_on(wait_for_locks(dir, &mut signals));
 
     // The helper processes of the old node were children of this PID, and have been replaced.
     while process::reap().is_some() {}
     remove_all(&dir.candidate()).unwrap_or_else(|error| log(&error.into()));
 
-    let mut next = match result {
-        Ok(()) => Command::new(&installed),
-        Err(error) => {
-            dir.update(|record| record.failure = Some(format!("{error:#}"))).unwrap_or_else(|error| log(&error));
-            log(&error.context("going back to the former binary"));
-            this_binary()?
+    let error = match result {
+        Ok(()) if signals.is_received => return Ok(()),
+        Ok(()) => anyhow!("{} does not run: {}", installed.display(), Command::new(&installed).args(arguments).exec()),
+        Err(error) => error,
+    };
+    dir.update(|record| record.failure = Some(format!("{error:#}"))).unwrap_or_else(|error| log(&error));
+    log(&error.context("going back to the former binary"));
+    if signals.is_received {
+        Ok(())
+    } else {
+        Err(this_binary()?.args(arguments).exec()).context("start the node again")
+    }
+}
+
+struct StopSignals {
+    terminate: unix::Signal,
+    interrupt: unix::Signal,
+    is_received: bool,
+}
+
+impl StopSignals {
+    fn new() -> Result<Self> {
+        let terminate = signal(SignalKind::terminate())?;
+        Ok(Self { terminate, interrupt: signal(SignalKind::interrupt())?, is_received: false })
+    }
+
+    /// Returns at once if one was received earlier.
+    async fn received(&mut self) {
+        if !self.is_received {
+            tokio::select! { _ = self.terminate.recv() => {}, _ = self.interrupt.recv() => {} }
+            self.is_received = true;
+        }
+    }
+}
+
+/// A lock can outlive its node: in a process that the node has forked and that has not reached its `exec`, or while a
+/// killed node waits for a disk. A start would fail on it, and nothing would repeat that start.
+async fn wait_for_locks(dir: &Dir, signals: &mut StopSignals) {
+    let released = async {
+        // This lets the runtime see a signal that came while it was blocked.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        if dir.is_node_locked() {
+            log(&anyhow!("waiting for the lock of the data directory"));
+        }
+        while dir.is_node_locked() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    if is_stopped { Ok(()) } else { Err(next.args(arguments).exec()).context("start the node again") }
+    tokio::select! {
+        biased;
+        () = signals.received() => {}
+        _ = timeout(LOCK_TIME_MAX, released) => {}
+    }
 }
 
 /// Succeeds if the candidate is installed. Its process has ended in any case.
-async fn trial(dir: &Dir, installed: &Path, arguments: &[String], is_stopped: &mut bool) -> Result<()> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut stop_signal = async || tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} };
+async fn trial(dir: &Dir, installed: &Path, arguments: &[String], signals: &mut StopSignals) -> Result<()> {
+    wait_for_locks(dir, signals).await;
     let attempt = dir.load()?.attempt.context("no trial is recorded")?;
 
     let mut command = tokio::process::Command::new(RUNNING);
@@ -99,10 +163,7 @@ async fn trial(dir: &Dir, installed: &Path, arguments: &[String], is_stopped: &m
 
     let verdict = tokio::select! {
         biased;
-        () = stop_signal() => {
-            *is_stopped = true;
-            Err(anyhow!("Coracle was stopped during the trial"))
-        }
+        () = signals.received() => Err(anyhow!("Coracle was stopped during the trial")),
         status = child.wait() => {
             let _ = timeout(LOG_TIME_MAX, relay).await;
             let tail = String::from_utf8_lossy(&tail.borrow()).into_owned();
@@ -118,7 +179,6 @@ async fn trial(dir: &Dir, installed: &Path, arguments: &[String], is_stopped: &m
     let result = verdict
         .and_then(|()| install(dir, installed, &attempt).with_context(|| format!("install {}", installed.display())));
     stop(&mut child).await;
-    *is_stopped |= timeout(Duration::from_millis(1), stop_signal()).await.is_ok();
     result
 }
 

@@ -1,8 +1,9 @@
 //! `coracle upgrade`: replaces the binary of every node, one at a time, with a way back.
 //!
-//! The command reaches each node through the kubelet's route `/upgrade`, and keeps no state of its own. For each node:
+//! The command reaches each node through the kubelet's route `/upgrade`. First every node makes its preflight checks:
+//! both binaries read its settings, and it starts a pod. Then, for each node:
 //!
-//! 1. The [`Cluster`] sends the binary. The node's [`Upgrader`] verifies it, notes which checks pass, and stops.
+//! 1. The [`Cluster`] asks for a trial. The node's [`Upgrader`] repeats the preflight, notes which checks pass, and stops.
 //! 2. The process becomes a [`guard`], which is still the old binary and has the same PID. It runs the new one as its child.
 //! 3. The command has the child repeat the checks, and confirms the trial.
 //! 4. The guard installs the new binary and executes it. Without a confirmation it executes the old one instead.
@@ -14,6 +15,7 @@ mod binary;
 mod checks;
 mod cluster;
 pub mod guard;
+mod intent;
 mod node;
 mod plan;
 mod protocol;

@@ -17,6 +17,12 @@ use crate::record::{Dir, Record};
 use crate::signature::Signed;
 use crate::{Checks, binary, guard};
 
+/// The name of the check.
+const NEW_POD: &str = "a new pod";
+
+/// Starts a pod, waits for its end and removes it.
+type RunPod<'a> = &'a dyn Fn() -> Result<()>;
+
 /// Responds to `coracle upgrade`. It reads nothing until the first request.
 pub struct Upgrader {
     data_dir: DataDir,
@@ -28,6 +34,8 @@ pub struct Upgrader {
     running: OnceLock<Binary>,
     /// From the end of the start until a restart is due.
     is_serving: AtomicBool,
+    /// The checks of a trial are repeated often, and one pod is enough.
+    has_run_pod: AtomicBool,
     /// Requests take turns, so that a report shows the result of a request whose client has gone.
     turn: Mutex<()>,
 }
@@ -45,6 +53,7 @@ impl Upgrader {
             runtime: Handle::current(),
             running: OnceLock::new(),
             is_serving: AtomicBool::new(false),
+            has_run_pod: AtomicBool::new(false),
             turn: Mutex::default(),
         }
     }
@@ -55,11 +64,11 @@ impl Upgrader {
     }
 
     /// Returns the body of the response. It blocks, and must run outside of the runtime's threads.
-    pub fn respond(&self, body: &[u8]) -> std::io::Result<Vec<u8>> {
-        Ok(coracle_json::to_vec(&self.handle(body).map_err(|error| format!("{error:#}")))?)
+    pub fn respond(&self, body: &[u8], run_pod: RunPod<'_>) -> std::io::Result<Vec<u8>> {
+        Ok(coracle_json::to_vec(&self.handle(body, run_pod).map_err(|error| format!("{error:#}")))?)
     }
 
-    fn handle(&self, body: &[u8]) -> Result<Value> {
+    fn handle(&self, body: &[u8], run_pod: RunPod<'_>) -> Result<Value> {
         let _turn = coracle_tasks::locked(&self.turn);
         let record = self.dir.load()?;
         let report = self.report(&record)?;
@@ -76,13 +85,13 @@ impl Upgrader {
             (Request::Receive { binary, offset }, Phase::Running) => {
                 self.dir.receive(&binary, offset, parts.next().unwrap_or_default())?;
             }
+            (Request::Preflight(attempt), Phase::Running) => _ = self.preflight(&attempt, run_pod)?,
+            (Request::Discard, Phase::Running) => self.dir.discard()?,
             (Request::Try(attempt), Phase::Running) => {
-                self.begin_trial(attempt, &report.running).inspect_err(|_| drop(remove_all(&self.dir.candidate())))?;
+                self.begin_trial(attempt, &report.running, run_pod)
+                    .inspect_err(|_| drop(remove_all(&self.dir.candidate())))?;
             }
-            (Request::Check, Phase::Running | Phase::OnTrial) => {
-                let with_workloads = record.attempt.is_some_and(|attempt| attempt.checks_workloads);
-                self.runtime.block_on(self.checks.repeat(&record.passed, with_workloads))?;
-            }
+            (Request::Check, Phase::Running | Phase::OnTrial) => self.check(&record, run_pod)?,
             (Request::Confirm, Phase::OnTrial) => {
                 self.dir.update(|record| record.is_confirmed = true)?;
                 self.is_serving.store(false, Ordering::Relaxed);
@@ -98,16 +107,48 @@ impl Upgrader {
         signed.verify(&ca_pem, &self.checks.node_name, &self.nonce)
     }
 
-    fn begin_trial(&self, attempt: Attempt, running: &Binary) -> Result<()> {
-        self.dir.stage(&attempt)?;
-        let version = self.runtime.block_on(binary::release_of(&self.dir.candidate())).context("the binary")?;
+    /// Fails if the node could not start with either binary. Returns whether it can start a pod.
+    fn preflight(&self, attempt: &Attempt, run_pod: RunPod<'_>) -> Result<bool> {
+        let path = self.dir.verified(attempt)?;
+        let version = self.runtime.block_on(binary::release_of(&path)).context("the binary")?;
         ensure!(
             version == attempt.binary.version,
             "the binary is of release {version}, not {}",
             attempt.binary.version
         );
 
-        let passed = self.runtime.block_on(self.checks.passing(attempt.checks_workloads))?;
+        let arguments = guard::arguments()?;
+        let check = |path: &Path| self.runtime.block_on(binary::check_settings(path, &arguments));
+        check(Path::new(binary::RUNNING)).context("its present binary would not start again")?;
+        check(&path).with_context(|| format!("{} would not start there", attempt.binary))?;
+
+        match run_pod() {
+            Err(error) if attempt.needs_pod() => {
+                bail!("it can start no pod even now: {error:#}; --skip-workload-checks goes on regardless")
+            }
+            result => Ok(result.is_ok()),
+        }
+    }
+
+    fn check(&self, record: &Record, run_pod: RunPod<'_>) -> Result<()> {
+        let attempt = record.attempt.as_ref();
+        // Release 0.4.0 starts no pod before a trial.
+        let needs_pod = record.passed.contains(NEW_POD) || attempt.is_some_and(Attempt::needs_pod);
+        if needs_pod && !self.has_run_pod.load(Ordering::Relaxed) {
+            run_pod().context(NEW_POD)?;
+            self.has_run_pod.store(true, Ordering::Relaxed);
+        }
+
+        let with_workloads = attempt.is_some_and(|attempt| attempt.checks_workloads);
+        self.runtime.block_on(self.checks.repeat(&record.passed, with_workloads))
+    }
+
+    fn begin_trial(&self, attempt: Attempt, running: &Binary, run_pod: RunPod<'_>) -> Result<()> {
+        let mut passed = self.runtime.block_on(self.checks.passing(attempt.checks_workloads))?;
+        // The nodes before this one may have taken long, and its files may have changed meanwhile.
+        passed.extend(self.preflight(&attempt, run_pod)?.then(|| NEW_POD.to_owned()));
+        self.dir.stage(&attempt)?;
+
         tracing::warn!("restarting to try {}, while the pods keep running", attempt.binary);
         self.dir.update(|record| {
             record.measured.clear();
@@ -153,6 +194,8 @@ impl Upgrader {
             previous: record.previous.clone().filter(is_valid),
             running,
             generation: record.generation,
+            tried_generation: record.attempt.as_ref().map_or(0, |attempt| attempt.generation),
+            has_preflight: true,
             received: self.dir.received(),
             data_room_bytes: disk.available.saturating_sub(IMAGE_FS_AVAILABLE.of(disk.capacity)),
             install_room_bytes: install_dir.and_then(|dir| statfs(dir).ok()).map(|disk| disk.available),

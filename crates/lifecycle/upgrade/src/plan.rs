@@ -7,6 +7,7 @@ use coracle_order::Order as _;
 
 use crate::Offer;
 use crate::binary::precedence;
+use crate::intent::Intent;
 use crate::protocol::{Binary, Phase, Report, Role, printable};
 
 const PREDATES: &str = "its release has no `coracle upgrade`: on that machine, install the new package, or run \
@@ -38,6 +39,8 @@ pub struct Plan {
     pub generation: u64,
     /// Whether an earlier command has begun this upgrade.
     pub is_resumed: bool,
+    /// Whether a rollback leaves an upgrade in place, because a later one has failed before it changed a node.
+    pub spares_earlier: bool,
 }
 
 /// What happens to one node.
@@ -47,6 +50,10 @@ pub struct Step {
     pub node: String,
     /// What it runs now.
     pub running: String,
+    /// Whether it runs an API server.
+    pub is_control_plane: bool,
+    /// Whether an earlier command has left it in a trial.
+    pub is_on_trial: bool,
     /// What is to be done.
     pub action: Action,
 }
@@ -65,6 +72,17 @@ pub enum Action {
 }
 
 impl Plan {
+    /// Returns the steps that replace a binary.
+    pub fn work(&self) -> impl Iterator<Item = &Step> {
+        self.steps.iter().filter(|step| matches!(step.action, Action::Replace(..)))
+    }
+
+    /// A command that only repeats a finished upgrade, and fails, must not lead to the rollback of that upgrade.
+    pub(crate) fn intent(&self) -> Intent {
+        let is_done = self.steps.iter().all(|step| matches!(step.action, Action::Keep(_)));
+        Intent::new((is_done || self.work().next().is_some()).then_some(self.generation))
+    }
+
     /// Control planes come first, because no worker may be newer than they are.
     pub(crate) fn upgrade(mut nodes: Vec<Node>, offers: &[Offer]) -> Self {
         nodes.order_by_key(|node| (!node.is_control_plane, node.name.clone()));
@@ -77,14 +95,22 @@ impl Plan {
             steps: nodes.iter().map(|node| node.step(upgrade_action(node, offers))).collect(),
             generation: if is_latest { latest } else { latest.saturating_add(1) },
             is_resumed: is_latest || upgraded.iter().any(|report| report.phase == Phase::OnTrial),
+            spares_earlier: false,
         }
     }
 
-    /// Workers come first, for the same reason.
-    pub(crate) fn rollback(mut nodes: Vec<Node>) -> Self {
+    /// Workers come first, for the same reason. `intent` is that of the latest command on this machine.
+    pub(crate) fn rollback(mut nodes: Vec<Node>, intent: Option<Intent>, ignores_failed: bool) -> Self {
         nodes.order_by_key(|node| (node.is_control_plane, node.name.clone()));
         let generation = latest_generation(&nodes);
-        let previous = |node: &Node| node.report().filter(|it| it.generation == generation)?.previous.clone();
+        let kept = |node: &Node| node.report().filter(|it| it.generation == generation)?.previous.clone();
+
+        let has_later_command = intent.is_some_and(|it| it.generation.is_none_or(|number| number > generation));
+        let has_later_trial = nodes.iter().filter_map(Node::report).any(|report| report.tried_generation > generation);
+        let spares_earlier =
+            !ignores_failed && (has_later_command || has_later_trial) && nodes.iter().any(|node| kept(node).is_some());
+
+        let previous = |node: &Node| kept(node).filter(|_| !spares_earlier);
         let control_planes = nodes.iter().filter(|node| node.is_control_plane).filter_map(previous);
         let oldest = control_planes.min_by_key(|binary| precedence(&binary.version));
 
@@ -111,7 +137,12 @@ impl Plan {
                 _ => Action::Keep("nothing to roll back"),
             },
         };
-        Self { steps: nodes.iter().map(|node| node.step(action(node))).collect(), generation, is_resumed: false }
+        Self {
+            steps: nodes.iter().map(|node| node.step(action(node))).collect(),
+            generation,
+            is_resumed: false,
+            spares_earlier,
+        }
     }
 }
 
@@ -122,7 +153,8 @@ impl Node {
 
     fn step(&self, action: Action) -> Step {
         let running = self.report().map_or_else(|| self.version.clone(), |report| report.running.to_string());
-        Step { node: self.name.clone(), running, action }
+        let is_on_trial = self.report().is_some_and(|report| report.phase == Phase::OnTrial);
+        Step { node: self.name.clone(), running, is_control_plane: self.is_control_plane, is_on_trial, action }
     }
 }
 
@@ -268,7 +300,28 @@ mod tests {
             (upgraded(5, 2), report(5), "a:blocked z:0.4.0"),
             (upgraded(5, 2), Report { phase: Phase::OnTrial, running: binary(4), ..upgraded(5, 2) }, "a:0.4.0 z:0.4.0"),
         ] {
-            assert_eq!(summary(&Plan::rollback(vec![node("z", control_plane), node("a", worker)])), expected);
+            assert_eq!(
+                summary(&Plan::rollback(vec![node("z", control_plane), node("a", worker)], None, false)),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn a_rollback_after_a_failed_upgrade_spares_the_one_before() {
+        let repeated = |worker| Some(upgrade(vec![node("z", upgraded(5, 2)), node("a", worker)]).intent());
+        for (intent, tried_generation, expected) in [
+            (Some(Intent::new(None)), 2, "z:keep"),
+            (Some(Intent::new(Some(3))), 2, "z:keep"),
+            (None, 3, "z:keep"),
+            (Some(Intent::new(Some(1))), 2, "z:0.4.0"),
+            (repeated(upgraded(5, 2)), 2, "z:0.4.0"),
+            (repeated(report(4)), 2, "z:0.4.0"),
+            (repeated(report(10)), 2, "z:keep"),
+        ] {
+            let nodes = || vec![node("z", Report { tried_generation, ..upgraded(5, 2) })];
+            assert_eq!(summary(&Plan::rollback(nodes(), intent, false)), expected, "{intent:?}");
+            assert_eq!(summary(&Plan::rollback(nodes(), intent, true)), "z:0.4.0");
         }
     }
 }

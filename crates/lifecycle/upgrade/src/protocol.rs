@@ -63,6 +63,10 @@ pub(crate) struct Report {
     pub previous: Option<Binary>,
     /// The number of the last upgrade that the node has completed, even if it has rolled that back.
     pub generation: u64,
+    /// The number of the last upgrade that the node has tried.
+    pub tried_generation: u64,
+    /// Whether the node knows [`Request::Preflight`] and [`Request::Discard`], which release 0.4.0 does not.
+    pub has_preflight: bool,
     /// The digest and the length of a partial transfer.
     pub received: Option<(String, u64)>,
     /// How much the data directory can take before pods are evicted.
@@ -78,6 +82,10 @@ pub(crate) struct Report {
 pub(crate) enum Request {
     /// The payload is the part of a binary that begins at `offset`.
     Receive { binary: Binary, offset: u64 },
+    /// Makes the checks that come before a trial, and stops nothing.
+    Preflight(Attempt),
+    /// Deletes what was received.
+    Discard,
     /// Starts a trial.
     Try(Attempt),
     /// Fails unless all checks pass that passed before the trial.
@@ -97,6 +105,13 @@ pub(crate) struct Attempt {
     pub checks_workloads: bool,
     /// How long the guard waits for the confirmation.
     pub seconds_max: u64,
+}
+
+impl Attempt {
+    /// Returns whether the node must be able to start a pod. Otherwise it must only be no worse than before.
+    pub fn needs_pod(&self) -> bool {
+        self.checks_workloads && !self.is_rollback
+    }
 }
 
 /// Makes a text that a node has chosen fit for a terminal.

@@ -1,12 +1,12 @@
 //! The directory `node/upgrade`, which a node and its guard share.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use coracle_bootstrap::DataDir;
 use coracle_files::{Durability, Replace};
 use coracle_host::fs::remove_all;
@@ -114,18 +114,41 @@ impl Dir {
         written.with_context(|| format!("write {}", path.display()))
     }
 
-    /// Makes the received or the previous binary the candidate, and verifies its digest.
+    /// Returns the path of the received or the previous binary, if its digest is right.
+    pub fn verified(&self, attempt: &Attempt) -> Result<PathBuf> {
+        let path = if attempt.is_rollback { self.previous() } else { self.incoming(&attempt.binary.sha256)? };
+        let found = measure(&path, &attempt.binary.version)?;
+        if found != attempt.binary {
+            self.discard()?;
+            bail!("the binary has the digest {}, not {}", found.sha256, attempt.binary.sha256);
+        }
+        Ok(path)
+    }
+
+    /// Makes the received or the previous binary the candidate.
     pub fn stage(&self, attempt: &Attempt) -> Result<()> {
         remove_all(&self.candidate())?;
         match attempt.is_rollback {
-            true => std::fs::hard_link(self.previous(), self.candidate()).context("find the previous binary")?,
+            true => std::fs::hard_link(self.previous(), self.candidate()).context("find the previous binary"),
             false => std::fs::rename(self.incoming(&attempt.binary.sha256)?, self.candidate())
-                .context("find the received binary")?,
+                .context("find the received binary"),
         }
+    }
 
-        let found = measure(&self.candidate(), &attempt.binary.version)?;
-        ensure!(found == attempt.binary, "the binary has the digest {}, not {}", found.sha256, attempt.binary.sha256);
+    /// Deletes what was received, and the directory if it has nothing else.
+    pub fn discard(&self) -> Result<()> {
+        if let Some((digest, _)) = self.received() {
+            remove_all(&self.incoming(&digest)?)?;
+        }
+        let _ = std::fs::remove_dir(&self.0);
         Ok(())
+    }
+
+    /// Returns whether any process has the lock of the data directory or of its store.
+    pub fn is_node_locked(&self) -> bool {
+        let Some(data_dir) = self.0.ancestors().nth(2).map(DataDir::new) else { return false };
+        let mut locks = [data_dir.root().join("lock"), data_dir.store().join("lock")].into_iter().flat_map(File::open);
+        locks.any(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }
 
     fn incoming(&self, sha256: &str) -> Result<PathBuf> {
@@ -176,7 +199,8 @@ mod tests {
             dir.receive(&binary, 0, b"ab")?;
             assert_eq!(dir.received(), Some((binary.sha256.clone(), 2)));
             dir.receive(&binary, 2, rest)?;
-            assert_eq!((dir.stage(&attempt).is_ok(), dir.received()), (is_whole, None));
+            let staged = dir.verified(&attempt).and_then(|_| dir.stage(&attempt));
+            assert_eq!((staged.is_ok(), dir.received()), (is_whole, None));
         }
         assert!(dir.receive(&binary, 2, b"cde").is_err());
         Ok(())

@@ -8,6 +8,7 @@ pub(crate) mod images;
 mod logs;
 mod metrics;
 mod node_logs;
+mod run_once;
 mod stats;
 
 use std::collections::BTreeMap;

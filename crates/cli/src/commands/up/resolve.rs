@@ -86,6 +86,10 @@ impl Options {
         let defaults = find_defaults(self, init, &data_dir).await?;
         let settings = resolve_settings(self, init, &data_dir, &defaults).await?;
         self.agent.options(&data_dir, Some(&settings.pod_cidr))?;
+        if settings.begun && !self.accept_data_loss {
+            let listen = address(&settings.listen)?;
+            cluster_config(self, init, &data_dir, settings, listen)?.check_restart().await?;
+        }
         crate::config::finish_dry_run(&data_dir)
     }
 

@@ -3,13 +3,22 @@
 use anyhow::Result;
 use clap::ArgMatches;
 
+use crate::Command;
 use crate::commands::service::flags_of;
 use crate::commands::{init, join, up};
 use crate::flags::agent_kubelet::name_of;
 use crate::settings::Scope;
 
+/// Tells the upgrade how to start this process again, if it may run a node.
+pub fn allow_restart(command: &Command, matches: &ArgMatches) {
+    if matches!(command, Command::Up(_) | Command::Init(_) | Command::Join(_) | Command::JoinControlPlane(_)) {
+        let matches = matches.clone();
+        coracle_upgrade::guard::set_arguments(Box::new(move || restart_arguments(&matches)));
+    }
+}
+
 /// Returns this process's arguments without those of one run, such as `--from` or a token that has expired since.
-pub fn restart_arguments(matches: &ArgMatches) -> Vec<String> {
+fn restart_arguments(matches: &ArgMatches) -> Vec<String> {
     lasting_arguments(matches).unwrap_or_else(|error| {
         tracing::warn!("restarting with the original command line: {error:#}");
         std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect()

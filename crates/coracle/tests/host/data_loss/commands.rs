@@ -251,7 +251,7 @@ pub fn upgrade_to_broken(world: &mut World, index: usize) -> Result<()> {
 
 pub fn roll_back(world: &mut World, index: usize) -> Result<()> {
     world.clusters[index].is_upgraded = false;
-    upgrade_with(world, index, "--rollback")
+    upgrade_with(world, index, "--rollback --ignore-failed")
 }
 
 /// The command is killed on the way, and perhaps the node.

@@ -4,6 +4,7 @@ mod mixed;
 mod offline;
 mod shop;
 mod upgrade;
+mod upgrade_checks;
 
 use std::path::Path;
 

@@ -51,7 +51,14 @@ fn three_control_planes_with_stacked_etcd_are_upgraded() -> Result<()> {
             host.start(&format!("{} {flags}", join_arguments(&output)?), "Ready after")?;
         }
 
-        hosts[0].sh("cp bin/coracle new; echo >>new; coracle upgrade new")?;
+        hosts[0].sh("cp bin/coracle new; echo >>new")?;
+        let etcd = hosts[2].sh("pgrep -P $(cat data/lock) -x etcd")?;
+        hosts[2].sh(&format!("kill -STOP {etcd}"))?;
+        hosts[0].fails("coracle upgrade new --dry-run", "etcd member west")?;
+        hosts[2].sh(&format!("kill -CONT {etcd}"))?;
+        hosts[0].prints("coracle status >/dev/null", "")?;
+
+        hosts[0].sh("coracle upgrade new")?;
         hosts[0].prints("coracle status >/dev/null", "")?;
         let new = hosts[0].machine.dir().join("new");
         assert_runs(&mut hosts, [new.as_path(); 3])
@@ -61,7 +68,7 @@ fn three_control_planes_with_stacked_etcd_are_upgraded() -> Result<()> {
 }
 
 /// Returns a smaller copy of this build.
-fn stripped(dir: &Path) -> Result<PathBuf> {
+pub(super) fn stripped(dir: &Path) -> Result<PathBuf> {
     let path = dir.join("old");
     ensure!(Command::new("strip").args([coracle_binary(), "-o"]).arg(&path).status()?.success(), "strip has failed");
     Ok(path)
@@ -109,8 +116,11 @@ fn bad_input_changes_nothing([main, east, _]: &[Host; 3]) -> Result<()> {
 
     let unsigned = r#"echo '"confirm"' | kubectl create --raw /api/v1/nodes/east/proxy/upgrade -f -"#;
     main.sh(&format!("{unsigned} | grep 'only a cluster administrator'"))?;
-    main.sh("coracle upgrade broken --dry-run | grep -c 'upgrade to' | grep -x 3; test ! -e data/node/upgrade")
-        .map(drop)
+    main.sh("coracle upgrade broken --dry-run | grep -c 'both binaries accept' | grep -x 3")?;
+    east.sh("test ! -e data/node/upgrade; mkdir data/node/upgrade; mount -t tmpfs -o noexec tmpfs data/node/upgrade")?;
+    main.fails("coracle upgrade broken", "nothing was changed: node east: the binary: it cannot run in")?;
+    main.fails("coracle upgrade broken --dry-run", "mounted with noexec")?;
+    east.sh("umount data/node/upgrade").map(drop)
 }
 
 fn a_binary_that_does_not_start_is_taken_back([main, east, west]: &mut [Host; 3]) -> Result<()> {

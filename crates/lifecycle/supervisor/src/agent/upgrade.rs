@@ -9,13 +9,18 @@ use coracle_kubelet::{Exporter, Pods};
 use coracle_upgrade::{Checks, Role, Upgrader};
 
 use super::clients::Identity;
+use super::cri::NodeRuntime;
+use super::trial_pod::TrialPod;
 use super::{AgentContext, cluster_dns};
 
 /// The kubelet's route `/upgrade`.
-pub(crate) struct Route(Upgrader);
+pub(crate) struct Route {
+    upgrader: Upgrader,
+    pod: TrialPod,
+}
 
 impl Route {
-    pub fn new(context: &AgentContext<'_>) -> Arc<Self> {
+    pub fn new(context: &AgentContext<'_>, runtime: &NodeRuntime) -> Arc<Self> {
         let AgentContext { config, names, host, clients, .. } = *context;
         let manual = |reason: &str| Role::Manual(format!("{reason}: replace its binary, and restart Coracle there"));
         let role = if coracle_instance::names::cluster_of(&config.data_dir).is_some() {
@@ -35,12 +40,12 @@ impl Route {
             dns: SocketAddr::new(cluster_dns(config, names)[0], DNS_PORT),
             domain: config.settings.cluster_domain.clone(),
         };
-        Arc::new(Self(Upgrader::new(&config.data_dir, role, checks)))
+        Arc::new(Self { upgrader: Upgrader::new(&config.data_dir, role, checks), pod: TrialPod::new(context, runtime) })
     }
 
     /// Call it when the start of the whole process is complete.
     pub fn set_started(&self) {
-        self.0.set_started();
+        self.upgrader.set_started();
     }
 }
 
@@ -51,7 +56,7 @@ impl std::fmt::Debug for Route {
 }
 
 impl Exporter for Route {
-    fn export(&self, request: &[u8], _: &Pods, out: &mut dyn Write) -> io::Result<()> {
-        out.write_all(&self.0.respond(request)?)
+    fn export(&self, request: &[u8], pods: &Pods, out: &mut dyn Write) -> io::Result<()> {
+        out.write_all(&self.upgrader.respond(request, &|| self.pod.run(pods))?)
     }
 }

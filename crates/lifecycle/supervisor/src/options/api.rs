@@ -225,16 +225,23 @@ impl ApiOptions {
         self.kubelet_certificate_authority.as_ref().map(read).transpose()
     }
 
-    /// Sets up encryption at rest, and watches its configuration file if there is one.
-    pub(crate) fn encryption(&self, cluster_key: &str, scope: &Scope) -> Result<Arc<Encryption>> {
+    /// Returns the encryption at rest, and the text of its configuration file if there is one.
+    pub(crate) fn read_encryption(&self, cluster_key: &str) -> Result<(Encryption, Option<String>)> {
         let key = ClusterKey::parse(cluster_key).context("pki/encryption.key")?;
         let Some(path) = &self.encryption_provider_config else {
-            return Ok(Arc::new(Encryption::new(&key, None)?));
+            return Ok((Encryption::new(&key, None)?, None));
         };
         let text = files::read(ENCRYPTION, path)?;
         let encryption =
             Encryption::new(&key, Some(&text)).with_context(|| format!("{ENCRYPTION} {}", path.display()))?;
+        Ok((encryption, Some(text)))
+    }
+
+    /// Sets up encryption at rest, and watches its configuration file if there is one.
+    pub(crate) fn encryption(&self, cluster_key: &str, scope: &Scope) -> Result<Arc<Encryption>> {
+        let (encryption, text) = self.read_encryption(cluster_key)?;
         let encryption = Arc::new(encryption);
+        let Some((path, text)) = self.encryption_provider_config.as_ref().zip(text) else { return Ok(encryption) };
         if self.encryption_provider_config_automatic_reload == Some(false) {
             return Ok(encryption);
         }

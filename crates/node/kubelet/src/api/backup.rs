@@ -38,7 +38,7 @@ pub trait Exporter: std::fmt::Debug + Send + Sync {
 
 /// The kubelet's pods, as an [`Exporter`] needs them.
 #[derive(Clone)]
-pub struct Pods(Ctx);
+pub struct Pods(pub(super) Ctx);
 
 /// A pod that uses a PVC.
 #[derive(Debug, Clone, PartialEq, Eq)]

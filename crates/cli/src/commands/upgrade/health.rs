@@ -1,0 +1,48 @@
+//! Keeps an upgrade from stopping a node while the cluster has another problem.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use coracle_bootstrap::DataDir;
+use coracle_ha::status::Status;
+use coracle_upgrade::Step;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct Health<'a> {
+    pub data_dir: &'a DataDir,
+    pub excluded_nodes: &'a [String],
+    pub is_rollback: bool,
+}
+
+impl Health<'_> {
+    /// Fails with the problems, unless the nodes of `steps` may be stopped within `time_max`.
+    pub async fn wait(&self, steps: &[&Step], time_max: Duration) -> Result<()> {
+        // A trial that is under way has stopped its node already, and may be the problem itself.
+        if steps.iter().any(|step| step.is_on_trial)
+            || steps.iter().all(|step| self.is_rollback && !step.is_control_plane)
+        {
+            return Ok(());
+        }
+
+        let started = Instant::now();
+        loop {
+            let problems = self.problems(Status::read_without(self.data_dir, self.excluded_nodes).await?);
+            if problems.is_empty() {
+                return Ok(());
+            }
+            ensure!(started.elapsed() < time_max, "the cluster is not healthy:\n  {}", problems.join("\n  "));
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// A rollback may be the remedy for a problem, so it only protects etcd's quorum.
+    fn problems(&self, status: Status) -> Vec<String> {
+        if !self.is_rollback {
+            return status.problems;
+        }
+        let silent = status.etcd_members.iter().filter(|member| member.votes && member.version.is_none());
+        let unexpected = silent.filter(|member| !self.excluded_nodes.contains(&member.name));
+        unexpected.map(|member| format!("etcd member {}: {}", member.name, member.errors.join("; "))).collect()
+    }
+}

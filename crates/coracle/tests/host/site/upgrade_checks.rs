@@ -1,0 +1,76 @@
+//! What `coracle upgrade` proves before it stops a node, and before it installs a binary.
+
+use anyhow::{Result, ensure};
+use coracle_testkit::{Lab, coracle_binary};
+
+use super::BROKEN_SOURCE;
+use crate::cluster::host::{Host, TIMEOUT, with_logs};
+
+const GOOD_FILES: &str = "echo 'max-pods: 50' >config.yaml; echo token,jane,1 >tokens";
+
+#[test]
+fn an_upgrade_that_fails_leaves_the_release_that_ran() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let lab = Lab::new()?;
+    let mut hosts = [Host::with_binary(&lab, "one", &super::upgrade::stripped(dir.path())?)?];
+    let result = scenario(&mut hosts[0]);
+    with_logs(result, &hosts)
+}
+
+fn scenario(host: &mut Host) -> Result<()> {
+    let compile = format!("cc {BROKEN_SOURCE} -DREAL='\"{}\"'", coracle_binary());
+    host.sh(&format!("{GOOD_FILES}; {compile} -DSTRICT -o strict; {compile} -DLEAVES='\"sh hold\"' -o leaves"))?;
+    host.start("up --config config.yaml --token-auth-file tokens", "Ready after")?;
+    nothing_is_stopped_without_proof(host)?;
+
+    host.sh("cp bin/coracle good; echo >>good; coracle upgrade good")?;
+    host.sh("! coracle upgrade missing && coracle upgrade --rollback | grep -e --ignore-failed")?;
+    a_lock_that_outlives_the_trial_is_waited_for(host)?;
+    a_binary_that_starts_no_container_is_not_installed(host)?;
+
+    host.sh("coracle upgrade --rollback; cmp good bin/coracle; cmp good /proc/$(cat data/lock)/exe")?;
+    host.sh("coracle upgrade --rollback --ignore-failed --dry-run | grep 'roll back to'")?;
+    host.prints("coracle images --data-dir data -q; ls /var/lib/kubelet/pods", "")
+}
+
+fn nothing_is_stopped_without_proof(host: &mut Host) -> Result<()> {
+    for (damage, message) in [
+        ("echo 'max-pod: 60' >config.yaml", "its present binary would not start again"),
+        ("echo token >tokens", "must have at least token, user and uid"),
+        ("true", "would not start there: this build is broken"),
+    ] {
+        host.fails(&format!("{GOOD_FILES}; {damage}; coracle upgrade strict --dry-run"), message)?;
+        host.fails("coracle upgrade strict", message)?;
+    }
+
+    host.sh(r#"echo '{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "down"}}' | kubectl create -f -"#)?;
+    host.fails("coracle upgrade leaves --dry-run", "node down is not Ready")?;
+    host.sh("coracle upgrade leaves --dry-run --exclude-nodes down; kubectl delete node down")?;
+
+    ensure!(host.process()?.log().matches("Ready after").count() == 1, "the node has restarted");
+    host.prints("ls data/node/upgrade", "intent.json")
+}
+
+fn a_lock_that_outlives_the_trial_is_waited_for(host: &mut Host) -> Result<()> {
+    host.sh("mkfifo release; echo 'exec 9<data/lock; flock 9; cat release >/dev/null 2>&1 &' >hold")?;
+    let mut command =
+        host.machine.spawn("upgrade", host.machine.command(coracle_binary()).args(["upgrade", "leaves"]))?;
+    host.process()?.wait_for_log("waiting for the lock", TIMEOUT)?;
+
+    host.sh("echo >release")?;
+    command.wait_for_log("it went back", TIMEOUT)?;
+    command.wait(TIMEOUT).map(drop)
+}
+
+/// One misspelled mount option stands for any regression of the runtime.
+fn a_binary_that_starts_no_container_is_not_installed(host: &Host) -> Result<()> {
+    host.sh("LC_ALL=C sed s/ptmxmode/ptmxmodX/g good >bad; chmod +x bad")?;
+    let mut command = host.machine.spawn("upgrade", host.machine.command(coracle_binary()).args(["upgrade", "bad"]))?;
+    command.wait_for_log("one: waiting for a new pod", TIMEOUT)?;
+
+    // This ends the trial before its timeout.
+    host.sh("kill $(cat data/lock)")?;
+    command.wait_for_log("These checks failed: a new pod", TIMEOUT)?;
+    ensure!(!command.wait(TIMEOUT)?.success(), "the command has not failed");
+    Ok(())
+}

@@ -1,0 +1,96 @@
+//! The pod with which an upgrade proves that the node can start one. It mounts this binary, so it needs no registry.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use coracle_cri::ImageService;
+use coracle_image::{ImageStore, NewContent, NewFile, ProcessConfig};
+use coracle_json::{Value, json};
+use coracle_kubelet::Pods;
+use tokio::runtime::Handle;
+
+use super::AgentContext;
+use super::cri::NodeRuntime;
+
+const NAME: &str = "coracle-upgrade";
+const IMAGE: &str = "localhost/coracle-upgrade:trial";
+const TIME_MAX: Duration = Duration::from_secs(60);
+
+pub(super) struct TrialPod {
+    node_name: String,
+    binary: PathBuf,
+    /// CNI plugins may reject a pod that is not in the API.
+    has_host_network: bool,
+    /// `None` for a runtime in another process, which gets images only from registries.
+    store: Option<ImageStore>,
+    images: Arc<dyn ImageService>,
+    runtime: Handle,
+}
+
+impl TrialPod {
+    pub fn new(context: &AgentContext<'_>, runtime: &NodeRuntime) -> Self {
+        let options = &context.config.options;
+        Self {
+            node_name: context.config.settings.node_name.clone(),
+            binary: options.shim.clone(),
+            has_host_network: context.names.cni_cidrs.is_some() || options.cni.is_chained,
+            store: options.runtime.remote.is_none().then(|| runtime.builtin.images().clone()),
+            images: runtime.services(runtime.builtin.clone()).1,
+            runtime: Handle::current(),
+        }
+    }
+
+    /// Runs the pod to its end, and removes it. Blocks.
+    pub fn run(&self, pods: &Pods) -> Result<()> {
+        let _context = self.runtime.enter();
+        let (files, env) = coracle_demo::image::contents(&self.binary)?;
+        let run = |image: &str| self.runtime.block_on(pods.run_once(self.manifest(image, &files, &env), TIME_MAX));
+        let Some(store) = &self.store else { return Ok(run(&self.present_image(files.len() == 1)?)?) };
+
+        let content = NewFile { path: NAME.to_owned(), mode: 0o755, content: NewContent::Folder };
+        let image = store.import_single_layer(IMAGE, &[content], ProcessConfig::default()).context("make its image")?;
+        let result = run(IMAGE);
+        if let Err(error) = store.remove(&image.id.to_string()) {
+            tracing::warn!(%error, "failed to remove the image {IMAGE}");
+        }
+        Ok(result?)
+    }
+
+    /// Prefers the runtime's sandbox image. A binary that is not static could load code from a tenant's image.
+    fn present_image(&self, is_static: bool) -> Result<String> {
+        let images = self.runtime.block_on(self.images.list_images())?;
+        let usable = images.into_iter().filter(|image| !image.repo_tags.is_empty() && (image.pinned || is_static));
+        let best = usable.min_by_key(|image| (!image.pinned, image.size));
+        best.and_then(|mut image| image.repo_tags.pop()).context("the container runtime has no sandbox image yet")
+    }
+
+    fn manifest(&self, image: &str, files: &[NewFile], env: &[String]) -> Value {
+        let mut volumes = Vec::new();
+        let mut mounts = Vec::new();
+        for (index, file) in files.iter().enumerate() {
+            let NewContent::CopyOf(source) = &file.content else { continue };
+            let name = format!("file-{index}");
+            volumes
+                .push(json!({"name": name.as_str(), "hostPath": {"path": source.to_string_lossy(), "type": "File"}}));
+            mounts.push(json!({"name": name, "mountPath": format!("/{}", file.path), "readOnly": true}));
+        }
+
+        let pairs = env.iter().filter_map(|pair| pair.split_once('='));
+        let env: Vec<Value> = pairs.map(|(name, value)| json!({"name": name, "value": value})).collect();
+        let container = json!({
+            "name": "version", "image": image, "imagePullPolicy": "Never", "command": ["/coracle", "version"],
+            "env": env, "volumeMounts": mounts, "terminationMessagePolicy": "FallbackToLogsOnError",
+            "securityContext": {"runAsUser": 0, "seccompProfile": {"type": "RuntimeDefault"}},
+        });
+        json!({
+            "apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": NAME, "namespace": "kube-system", "uid": uuid::Uuid::new_v4().to_string()},
+            "spec": {
+                "nodeName": self.node_name.as_str(), "hostNetwork": self.has_host_network, "restartPolicy": "Never",
+                "terminationGracePeriodSeconds": 1, "containers": [container], "volumes": volumes,
+            },
+        })
+    }
+}
