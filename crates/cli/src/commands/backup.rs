@@ -16,8 +16,8 @@ const INCOMPLETE: u8 = 3;
 pub struct Options {
     #[command(flatten)]
     location: coracle_location::ClusterLocation,
-    /// New file, or s3://BUCKET/NAME. Without any of the flags for a file, a new directory. It will hold the cluster's
-    /// private keys.
+    /// New file, s3://BUCKET/NAME, or - for a plain stream on standard output, which restic can deduplicate. Without any
+    /// of the flags for a file, a path becomes a new directory. It will hold the cluster's private keys.
     #[arg(value_name = "TARGET")]
     target: PathBuf,
     /// Writes one file, also if it holds only the objects, settings and keys.
@@ -45,14 +45,15 @@ pub struct Options {
 
 pub async fn run(options: Options) -> Result<ExitCode> {
     if options.verify {
-        let backup = coracle_tasks::blocking(|| options.access.open(&options.target))?;
+        let backup = coracle_tasks::blocking(|| options.access.open_once(&options.target))?;
         let verdict = if backup.summary().is_complete() { "a whole backup" } else { "undamaged, but incomplete" };
         say!("{} is {verdict}.\n{}", backup.location(), backup.summary());
         return Ok(exit_code(backup.summary()));
     }
     let data_dir = options.location.data_dir(coracle_instance::is_root())?;
     let has_content_flag = options.file || options.volumes || options.images;
-    match has_content_flag || !options.access.is_empty() || Location::is_s3(&options.target) {
+    let is_path = !Location::is_s3(&options.target) && !Location::is_dash(&options.target);
+    match has_content_flag || !options.access.is_empty() || !is_path {
         true => coracle_tasks::blocking(|| write_file(options, &data_dir)),
         false => write_directory(&data_dir, &options.target).await.map(|()| ExitCode::SUCCESS),
     }
@@ -88,11 +89,18 @@ fn write_file(options: Options, data_dir: &DataDir) -> Result<ExitCode> {
     let nodes = client.as_ref().map(|client| (client, &selection));
     let Created { summary, bytes, longest_freeze } = coracle_backup::create(data_dir, &target, key.as_ref(), nodes)?;
     let protection = if key.is_some() { "encrypted" } else { "not encrypted, with the cluster's private keys" };
-    say!("Wrote and verified {target}: {}, {protection}.\n{summary}", coracle_format::human_size(bytes));
+
+    let mut text =
+        format!("Wrote and verified {target}: {}, {protection}.\n{summary}\n", coracle_format::human_size(bytes));
     if !longest_freeze.is_zero() {
-        say!("  Frozen:   {} ms at most", longest_freeze.as_millis());
+        text += &format!("  Frozen:   {} ms at most\n", longest_freeze.as_millis());
     }
-    say!("`coracle up --from` brings the cluster back from it, and `coracle restore --namespace` one namespace.");
+    text += "`coracle up --from` brings the cluster back from it, and `coracle restore --namespace` one namespace.";
+    if Location::is_dash(&options.target) {
+        eprintln!("{text}");
+    } else {
+        say!("{text}");
+    }
     Ok(exit_code(&summary))
 }
 

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use coracle_backup::{Backup, NamespaceOptions, Report, Target};
+use coracle_backup::{Backup, Location, NamespaceOptions, Report, Target};
 use coracle_bootstrap::{DataDir, EtcdLocation, RequestedSettings};
 use coracle_supervisor::ApiOptions;
 use coracle_tasks::blocking;
@@ -24,8 +24,8 @@ const VOLUMES_AFTER_REPLACE: &str = "A PVC that was deleted since the backup is 
 #[derive(Debug, Args)]
 #[group(id = "restore")]
 pub struct Options {
-    /// File or directory that `coracle backup` wrote, s3://BUCKET/NAME, or a directory of automatic backups, of which
-    /// the newest is taken. It is not changed.
+    /// File or directory that `coracle backup` wrote, s3://BUCKET/NAME, - for standard input, or a directory of
+    /// automatic backups, of which the newest is taken. It is not changed.
     #[arg(value_name = "BACKUP")]
     backup: PathBuf,
     /// Restores only this namespace, into the running cluster. Objects and PVCs that exist stay as they are.
@@ -63,10 +63,10 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         .prefix("coracle-restore-")
         .permissions(std::fs::Permissions::from_mode(0o700))
         .tempdir()?;
-    if source.exists() && options.access.is_empty() && replaced.is_none() {
+    if source.exists() && !Location::is_dash(&options.backup) && options.access.is_empty() && replaced.is_none() {
         coracle_bootstrap::load_settings(&source)?;
     } else {
-        let backup = blocking(|| options.access.open(&options.backup))?;
+        let backup = blocking(|| options.access.open_once(&options.backup))?;
         if !uses_etcd {
             return blocking(|| replace_store(backup, &data_dir, encryption.as_deref(), replace));
         }

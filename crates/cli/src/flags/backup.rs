@@ -50,6 +50,11 @@ impl AccessFlags {
         Backup::open(&self.location(text)?, self.key()?.as_ref())
     }
 
+    /// Like [`Self::open`], if no volumes or images are to be restored.
+    pub fn open_once(&self, text: &Path) -> Result<Backup> {
+        Backup::open_once(&self.location(text)?, self.key()?.as_ref())
+    }
+
     fn check_used<'a>(&self, locations: impl IntoIterator<Item = &'a Path>) -> Result<()> {
         let is_used = locations.into_iter().any(Location::is_s3) || self.s3()? == S3Options::default();
         ensure!(is_used, "the --s3-* flags are for a location such as s3://BUCKET/NAME");
@@ -76,8 +81,8 @@ pub enum OtherNodes {
 
 #[derive(Debug, Args)]
 pub struct BackupFlags {
-    /// Creates the cluster from a backup, with this machine as its control plane: a file, s3://BUCKET/NAME, or a directory of
-    /// automatic backups, of which the newest is taken. Later starts omit the flag.
+    /// Creates the cluster from a backup, with this machine as its control plane: a file, s3://BUCKET/NAME, - for
+    /// standard input, or a directory of automatic backups, of which the newest is taken. Later starts omit the flag.
     #[arg(long, value_name = "BACKUP", help_heading = HEADING)]
     pub from: Option<PathBuf>,
     /// With --from, leaves out the data of these PersistentVolumes, such as one that does not fit this disk.

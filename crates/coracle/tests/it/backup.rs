@@ -32,7 +32,7 @@ fn bad_input_gets_one_message_and_changes_nothing() {
     dir.succeeds("backup --data-dir data --backup-key-file key encrypted");
     let whole = std::fs::read(dir.path("whole")).expect("read");
     let changed =
-        |at: usize| Vec::from_iter(whole.iter().enumerate().map(|(index, byte)| byte ^ (2 * u8::from(index == at))));
+        |at: usize| Vec::from_iter(whole.iter().enumerate().map(|(index, byte)| byte ^ (4 * u8::from(index == at))));
     let truncated = whole[..whole.len() - 1].to_vec();
     for (name, bytes) in [("truncated", truncated), ("altered", changed(whole.len() / 2)), ("newer", changed(15))] {
         std::fs::write(dir.path(name), bytes).expect("written");
@@ -103,6 +103,14 @@ fn format_2_opens_and_says_what_it_lacks() {
     let (is_success, summary) = dir.coracle(&format!("{verify}/incomplete.backup"));
     assert!(!is_success && summary.contains("Volumes:  1 (5B)"), "{summary}");
     assert!(summary.contains("Failed:   container volume notes on node node-1"), "{summary}");
+}
+
+#[test]
+fn format_3_opens_as_a_file_and_as_a_stream() {
+    for name in ["whole.backup", "whole.stream"] {
+        let summary = TestDir::new().succeeds(&format!("backup --verify {FIXTURE}/../backup-3/{name}"));
+        assert!(summary.contains("Volumes:  1 (5B)") && summary.contains("and 1 of containers (6B)"), "{summary}");
+    }
 }
 
 #[test]

@@ -10,11 +10,12 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::envelope::{self, Key};
+use crate::plain;
 use crate::wire::{self, BUFFER_BYTES, Chunks, invalid};
 
 /// The longer a pass takes, the more changes meanwhile, so speed counts most.
 const ZSTD_LEVEL: i32 = 1;
-const HEADER_BYTES_MAX: usize = 16 << 20;
+pub(crate) const HEADER_BYTES_MAX: usize = 16 << 20;
 const GAPS_MAX: usize = 2000;
 const GAP_CHARS_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 64 << 10;
@@ -39,6 +40,12 @@ pub(crate) enum Section {
     End(Gaps),
 }
 
+impl Section {
+    fn is_pass(&self) -> bool {
+        matches!(self, Self::Volume { .. } | Self::ContainerVolume { .. })
+    }
+}
+
 /// What is not in a file, in sentences for the user.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Gaps {
@@ -59,16 +66,29 @@ fn shorten(sentences: &mut Vec<String>) {
     sentences.extend((excess > 0).then(|| format!("{excess} more")));
 }
 
-pub(crate) struct Writer<'a>(zstd::Encoder<'static, envelope::Writer<'a>>);
+pub(crate) enum Writer<'a> {
+    File(Box<zstd::Encoder<'static, envelope::Writer<'a>>>),
+    Plain(Box<plain::Writer<'a>>),
+}
 
 impl<'a> Writer<'a> {
     pub fn new(out: &'a mut dyn Write, key: Option<&Key>, version: u32) -> io::Result<Self> {
-        zstd::Encoder::new(envelope::Writer::new(out, key, version)?, ZSTD_LEVEL).map(Self)
+        zstd::Encoder::new(envelope::Writer::new(out, key, version)?, ZSTD_LEVEL).map(Box::new).map(Self::File)
+    }
+
+    pub fn plain(out: &'a mut dyn Write) -> io::Result<Self> {
+        plain::Writer::new(out).map(Box::new).map(Self::Plain)
     }
 
     pub fn add(&mut self, section: &Section, body: &mut dyn FnMut(&mut dyn Write) -> Result<()>) -> Result<()> {
-        wire::put_bytes(&mut self.0, &coracle_json::to_vec(section)?)?;
-        wire::put_chunks(&mut self.0, body)
+        let header = coracle_json::to_vec(section)?;
+        match self {
+            Self::File(out) => {
+                wire::put_bytes(out, &header)?;
+                wire::put_chunks(out, body)
+            }
+            Self::Plain(out) => out.add(&header, section.is_pass(), body)?,
+        }
     }
 
     /// Like [`Self::add`], but if `body` fails for a reason of its own, the file stays valid. That failure withdraws the
@@ -78,8 +98,14 @@ impl<'a> Writer<'a> {
         section: &Section,
         body: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<io::Result<()>> {
-        wire::put_bytes(&mut self.0, &coracle_json::to_vec(section).map_err(io::Error::other)?)?;
-        wire::put_chunks_or_failure(&mut self.0, body)
+        let header = coracle_json::to_vec(section).map_err(io::Error::other)?;
+        match self {
+            Self::File(out) => {
+                wire::put_bytes(out, &header)?;
+                wire::put_chunks_or_failure(out, body)
+            }
+            Self::Plain(out) => out.add(&header, section.is_pass(), body),
+        }
     }
 
     /// Marks the passes of a volume as unusable.
@@ -91,7 +117,10 @@ impl<'a> Writer<'a> {
         shorten(&mut gaps.omitted);
         shorten(&mut gaps.failed);
         self.add(&Section::End(gaps), &mut |_| Ok(()))?;
-        Ok(self.0.finish()?.finish()?)
+        match self {
+            Self::File(out) => Ok(out.finish()?.finish()?),
+            Self::Plain(mut out) => Ok(out.finish()?),
+        }
     }
 }
 
@@ -101,7 +130,7 @@ pub(crate) fn read(
     key: Option<&Key>,
     visit: &mut dyn FnMut(Section, &mut (dyn Read + Send)) -> Result<()>,
 ) -> Result<()> {
-    let mut input = BufReader::with_capacity(BUFFER_BYTES, zstd::Decoder::new(envelope::Reader::new(input, key)?)?);
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, sections(input, key)?);
     loop {
         let section: Section = coracle_json::from_slice(&wire::get_bytes(&mut input, HEADER_BYTES_MAX)?)?;
         let (is_last, mut body) = (matches!(section, Section::End(_)), Chunks::new(&mut input));
@@ -109,6 +138,19 @@ pub(crate) fn read(
         wire::skip(&mut body)?;
         if is_last {
             return Ok(wire::expect_end(&mut input)?);
+        }
+    }
+}
+
+/// Takes the outer layers off a file or a plain stream.
+fn sections<'a>(mut input: Box<dyn Read + Send + 'a>, key: Option<&Key>) -> io::Result<Box<dyn Read + Send + 'a>> {
+    let mut start = Vec::new();
+    input.by_ref().take(plain::HEADER.len() as u64).read_to_end(&mut start)?;
+    match (start == plain::HEADER, key) {
+        (true, None) => Ok(Box::new(plain::Reader::new(input))),
+        (true, Some(_)) => Err(envelope::not_encrypted()),
+        (false, _) => {
+            Ok(Box::new(zstd::Decoder::new(envelope::Reader::new(io::Cursor::new(start).chain(input), key)?)?))
         }
     }
 }

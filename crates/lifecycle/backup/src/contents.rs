@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::{ErrorKind, Read};
+use std::io::{ErrorKind, Read, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,6 +13,8 @@ use coracle_storage::objects::{Object, Snapshot};
 use jiff::Timestamp;
 
 use crate::archive::{self, Section};
+use crate::location::Spool;
+use crate::stream::Tee;
 use crate::tree::{self, Scan, Usage};
 use crate::wire::{self, printable};
 use crate::{Key, Location, wait};
@@ -67,8 +69,12 @@ impl Setup {
 
     /// Returns the content of `pki/encryption.key`, which stays the same for the life of a cluster.
     pub fn cluster_key(&self) -> Result<&str> {
-        let file = self.files.iter().find(|file| file.dir == "pki" && file.name == "encryption.key");
-        Ok(std::str::from_utf8(&file.context("pki/encryption.key is missing")?.content)?)
+        Ok(std::str::from_utf8(self.pki("encryption.key")?)?)
+    }
+
+    pub fn pki(&self, name: &str) -> Result<&[u8]> {
+        let file = self.files.iter().find(|file| file.dir == "pki" && file.name == name);
+        Ok(&file.with_context(|| format!("pki/{name} is missing"))?.content)
     }
 
     pub fn write(&self, snapshot: &Snapshot, created: Timestamp, out: &mut archive::Writer<'_>) -> Result<()> {
@@ -240,6 +246,8 @@ impl fmt::Display for Summary {
 #[derive(Debug)]
 pub struct Backup {
     pub(crate) location: Location,
+    /// The copy of a backup that came through a pipe.
+    spool: Option<Spool>,
     key: Option<Key>,
     pub(crate) summary: Summary,
     /// Encrypted as at rest.
@@ -247,17 +255,32 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Reads a backup file, the newest in a directory of automatic backups, or a backup directory.
+    /// Reads a backup file, a stream, the newest in a directory of automatic backups, or a backup directory.
     pub fn open(location: &Location, key: Option<&Key>) -> Result<Self> {
+        Self::read(location, key, location.is_pipe().then(Spool::create).transpose()?)
+    }
+
+    /// Like [`Self::open`], for a caller that restores no volumes or images. It keeps no copy of a stream.
+    pub fn open_once(location: &Location, key: Option<&Key>) -> Result<Self> {
+        Self::read(location, key, None)
+    }
+
+    fn read(location: &Location, key: Option<&Key>, mut spool: Option<Spool>) -> Result<Self> {
         if let Some(dir) = location.path().map(DataDir::new).filter(DataDir::exists) {
             ensure!(key.is_none(), "the backup directory {location} is not encrypted: omit --backup-key-file");
             return Self::of_directory(location, &dir);
         }
         let location = if location.is_dir() { crate::retention::newest_in(location)? } else { location.clone() };
         let mut objects = Vec::new();
-        let summary = location.open().and_then(|input| Summary::read(input, key, &mut |object| objects.push(object)));
-        let summary = summary.with_context(|| format!("cannot use the backup {location}"))?;
-        Ok(Self { location, key: key.cloned(), summary, objects })
+        let summary = location.open().and_then(|input| match &mut spool {
+            Some(spool) => Summary::read(Box::new(Tee::new(input, spool)), key, &mut |object| objects.push(object)),
+            None => Summary::read(input, key, &mut |object| objects.push(object)),
+        });
+        let article = if location.is_standard() { "" } else { "the backup " };
+        let summary = summary.with_context(|| format!("cannot use {article}{location}"))?;
+
+        spool.iter_mut().try_for_each(Spool::flush)?;
+        Ok(Self { location, spool, key: key.cloned(), summary, objects })
     }
 
     fn of_directory(location: &Location, dir: &DataDir) -> Result<Self> {
@@ -271,7 +294,7 @@ impl Backup {
             objects: objects.len(),
             ..Summary::default()
         };
-        Ok(Self { location: location.clone(), key: None, summary, objects })
+        Ok(Self { location: location.clone(), spool: None, key: None, summary, objects })
     }
 
     /// Returns the file that was read.
@@ -291,7 +314,8 @@ impl Backup {
         &self,
         visit: &mut dyn FnMut(Section, &mut (dyn Read + Send)) -> Result<()>,
     ) -> Result<()> {
-        archive::read(self.location.open()?, self.key.as_ref(), &mut |section, body| {
+        let input = self.spool.as_ref().map_or_else(|| self.location.open(), Spool::open)?;
+        archive::read(input, self.key.as_ref(), &mut |section, body| {
             if let Section::Cluster { created, .. } = section {
                 ensure!(created == self.summary.created, "{} was replaced while it was read", self.location);
             }

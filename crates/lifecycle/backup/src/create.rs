@@ -1,21 +1,26 @@
-//! `coracle backup FILE`: asks the nodes what they have, and then copies all of it into one file.
+//! `coracle backup FILE`: asks the nodes what they have, and then copies all of it into one file or stream.
 
 mod copy;
+mod overlap;
 mod plan;
 
-use std::os::unix::fs::MetadataExt as _;
+use std::fs::{File, Permissions};
+use std::io::IsTerminal as _;
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use coracle_bootstrap::DataDir;
 use coracle_client::Client;
 use coracle_storage::objects::Snapshot;
 
+use self::overlap::{copy_blocks, overlap};
 use self::plan::Plan;
 use crate::contents::Setup;
 use crate::location::{Reserve, Unverified};
 use crate::report::Events;
-use crate::stream::progress;
+use crate::stream::{Tee, progress};
 use crate::{Key, Location, Status, Summary, archive, envelope, wait};
 
 /// The API server may be what has failed.
@@ -47,6 +52,7 @@ pub struct Created {
 
 /// Writes a backup of the cluster in `data_dir` and reads it back. With `nodes`, the cluster must be running, and what a
 /// node cannot send makes the backup incomplete. After a failure nothing is at `target`, unless the error says so.
+/// Standard output gets a plain stream, which after a failure lacks its end.
 pub fn create(
     data_dir: &DataDir,
     target: &Location,
@@ -54,7 +60,11 @@ pub fn create(
     nodes: Option<(&Client, &Selection)>,
 ) -> Result<Created> {
     let setup = Setup::read(data_dir)?;
-    let result = write(data_dir, &setup, target, key, nodes).map_err(|error| match error.is::<Unverified>() {
+    let result = match target.is_standard() {
+        true => write_stream(standard_output(key)?, data_dir, &setup, nodes),
+        false => write_file(data_dir, &setup, target, key, nodes),
+    };
+    let result = result.map_err(|error| match error.is::<Unverified>() {
         true => error.context(target.to_string()),
         false => error.context(format!("no backup was written to {target}")),
     });
@@ -73,7 +83,7 @@ pub fn create(
     result
 }
 
-fn write(
+fn write_file(
     data_dir: &DataDir,
     setup: &Setup,
     target: &Location,
@@ -81,19 +91,18 @@ fn write(
     nodes: Option<(&Client, &Selection)>,
 ) -> Result<Created> {
     let mut draft = target.create(Reserve::OnDevice(data_dir.root().metadata()?.dev()))?;
-    let snapshot = wait(Snapshot::read(data_dir)).context("read the store")?;
-    let mut plan = match nodes {
-        Some((client, selection)) => Plan::make(client, selection, &setup.settings.node_name)?,
-        None => Plan::default(),
-    };
-    draft.prepare_for(plan.bytes);
+    let contents = Contents::find(data_dir, setup, nodes)?;
+    draft.prepare_for(contents.plan.bytes);
 
-    let version = if nodes.is_some() { envelope::VERSION } else { envelope::OBJECTS_ONLY_VERSION };
-    let mut out = archive::Writer::new(&mut draft, key, version)?;
-    setup.write(&snapshot, jiff::Timestamp::now(), &mut out)?;
-    drop(snapshot);
-    let longest_freeze = nodes.map_or(Ok(Duration::ZERO), |(client, _)| copy::copy(client, &mut plan, &mut out))?;
-    out.finish(plan.gaps)?;
+    let version = match (nodes, key) {
+        (None, _) => envelope::OBJECTS_ONLY_VERSION,
+        (Some(_), Some(_)) => envelope::ENCRYPTED_VERSION,
+        (Some(_), None) => envelope::VERSION,
+    };
+    let longest_freeze = overlap(
+        |out| contents.write(archive::Writer::new(out, key, version)?),
+        |blocks| Ok(copy_blocks(blocks, &mut draft)?),
+    )?;
 
     let mut summary = Summary::default();
     let bytes = draft.finish(&mut |input, bytes| {
@@ -101,4 +110,65 @@ fn write(
         Ok(())
     })?;
     Ok(Created { summary, bytes, longest_freeze })
+}
+
+fn standard_output(key: Option<&Key>) -> Result<File> {
+    ensure!(key.is_none(), "an encrypted stream could not be deduplicated: omit --backup-key-file, or write a file");
+    let out = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+    ensure!(!out.is_terminal(), "standard output is a terminal: send the backup to a program or a file");
+    if out.metadata()?.is_file() {
+        // It gets the cluster's keys. Some file systems have no modes.
+        let _ = out.set_permissions(Permissions::from_mode(0o600));
+    }
+    Ok(out)
+}
+
+/// A stream cannot be read back, so it is verified on its way out.
+fn write_stream(out: File, data_dir: &DataDir, setup: &Setup, nodes: Option<(&Client, &Selection)>) -> Result<Created> {
+    let contents = Contents::find(data_dir, setup, nodes)?;
+    let mut summary = Summary::default();
+    let mut bytes = 0;
+    let longest_freeze = overlap(
+        |queue| contents.write(archive::Writer::plain(queue)?),
+        |blocks| {
+            let mut sent = Tee::new(blocks, &out);
+            summary = Summary::read(Box::new(&mut sent), None, &mut drop)?;
+            bytes = sent.bytes;
+            Ok(())
+        },
+    )?;
+
+    if out.metadata()?.is_file() {
+        out.sync_all()?;
+    }
+    Ok(Created { summary, bytes, longest_freeze })
+}
+
+/// What goes into a backup.
+struct Contents<'a> {
+    setup: &'a Setup,
+    snapshot: Snapshot,
+    client: Option<&'a Client>,
+    plan: Plan,
+}
+
+impl<'a> Contents<'a> {
+    fn find(data_dir: &DataDir, setup: &'a Setup, nodes: Option<(&'a Client, &Selection)>) -> Result<Self> {
+        let snapshot = wait(Snapshot::read(data_dir)).context("read the store")?;
+        let plan = match nodes {
+            Some((client, selection)) => Plan::make(client, selection, &setup.settings.node_name)?,
+            None => Plan::default(),
+        };
+        Ok(Self { setup, snapshot, client: nodes.map(|(client, _)| client), plan })
+    }
+
+    /// Returns the longest freeze.
+    fn write(self, mut out: archive::Writer<'_>) -> Result<Duration> {
+        let Self { setup, snapshot, client, mut plan } = self;
+        setup.write(&snapshot, jiff::Timestamp::now(), &mut out)?;
+        drop(snapshot);
+
+        let longest_freeze = client.map_or(Ok(Duration::ZERO), |client| copy::copy(client, &mut plan, &mut out))?;
+        out.finish(plan.gaps).map(|()| longest_freeze)
+    }
 }

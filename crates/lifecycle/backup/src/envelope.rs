@@ -10,14 +10,18 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, ensure};
-use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::{digest, hmac, pbkdf2};
 
 use crate::wire::{self, invalid};
 
 const MAGIC: &[u8; 15] = b"coracle backup\n";
 /// The version of the whole format. A file with a higher one is refused.
-pub(crate) const VERSION: u32 = 2;
+pub(crate) const VERSION: u32 = 3;
+/// That of an encrypted file, which format 3 has not changed, so that release 0.4.0 can still restore it.
+pub(crate) const ENCRYPTED_VERSION: u32 = 2;
+/// The first whose checksums are GMAC.
+const GMAC_VERSION: u32 = 3;
 /// That of a file with nothing from the nodes, so that release 0.3.0 can still restore it.
 pub(crate) const OBJECTS_ONLY_VERSION: u32 = 1;
 const HEADER_BYTES: usize = 15 + 4 + 4 + 32 + 16;
@@ -102,12 +106,26 @@ fn checksum(parts: &[&[u8]]) -> [u8; TAG_BYTES] {
 /// Makes and checks the tags of one file's frames, in order.
 struct Tags {
     cipher: Option<LessSafeKey>,
+    /// Makes the checksums, which older formats make with SHA-256. GMAC is encryption's tag without the encryption, so on
+    /// no processor is a file slower without a key than with one. This key is public: it only detects accidents.
+    gmac: Option<LessSafeKey>,
     /// The checksum of the header.
     header: [u8; TAG_BYTES],
     count: u64,
 }
 
 impl Tags {
+    fn new(cipher: Option<LessSafeKey>, header: [u8; TAG_BYTES], version: u32) -> io::Result<Self> {
+        let key = UnboundKey::new(&AES_128_GCM, &header).map_err(|_| crypto_failure())?;
+        Ok(Self { cipher, gmac: (version >= GMAC_VERSION).then(|| LessSafeKey::new(key)), header, count: 0 })
+    }
+
+    fn checksum(&self, nonce: [u8; 12], frame: &[u8]) -> io::Result<[u8; TAG_BYTES]> {
+        let Some(gmac) = &self.gmac else { return Ok(checksum(&[&self.header, &nonce, frame])) };
+        let tag = gmac.seal_in_place_separate_tag(Nonce::assume_unique_for_key(nonce), Aad::from(frame), &mut []);
+        wire::get(&mut tag.map_err(|_| crypto_failure())?.as_ref())
+    }
+
     fn next_nonce(&mut self, length: u32) -> [u8; 12] {
         let mut nonce = [0; 12];
         nonce[..8].copy_from_slice(&self.count.to_le_bytes());
@@ -120,7 +138,7 @@ impl Tags {
     fn seal(&mut self, length: u32, frame: &mut Vec<u8>) -> io::Result<()> {
         let nonce = self.next_nonce(length);
         let Some(cipher) = &self.cipher else {
-            let tag = checksum(&[&self.header, &nonce, frame]);
+            let tag = self.checksum(nonce, frame)?;
             frame.extend(tag);
             return Ok(());
         };
@@ -133,7 +151,7 @@ impl Tags {
     fn open(&mut self, length: u32, frame: &mut Vec<u8>) -> bool {
         let (nonce, end) = (self.next_nonce(length), frame.len() - TAG_BYTES);
         let is_right = match &self.cipher {
-            None => frame[end..] == checksum(&[&self.header, &nonce, &frame[..end]]),
+            None => self.checksum(nonce, &frame[..end]).is_ok_and(|tag| frame[end..] == tag),
             Some(cipher) => {
                 cipher.open_in_place(Nonce::assume_unique_for_key(nonce), Aad::from(self.header), frame).is_ok()
             }
@@ -158,7 +176,7 @@ impl<'a> Writer<'a> {
         let iterations = if cipher.is_some() { ITERATIONS } else { 0 };
         let header =
             [&MAGIC[..], &version.to_le_bytes(), &iterations.to_le_bytes(), &salt, &check.unwrap_or_default()].concat();
-        let tags = Tags { cipher, header: checksum(&[&header]), count: 0 };
+        let tags = Tags::new(cipher, checksum(&[&header]), version)?;
         out.write_all(&[&header[..], &tags.header].concat())?;
         Ok(Self { out, tags, frame: Vec::new() })
     }
@@ -169,10 +187,11 @@ impl<'a> Writer<'a> {
     }
 
     fn put_frame(&mut self, flag: u32) -> io::Result<()> {
-        let (length, mut frame) = (self.frame.len() as u32 | flag, std::mem::take(&mut self.frame));
-        self.tags.seal(length, &mut frame)?;
-        self.out.write_all(&length.to_le_bytes())?;
-        self.out.write_all(&frame)
+        let length = self.frame.len() as u32 | flag;
+        self.tags.seal(length, &mut self.frame)?;
+        let written = self.out.write_all(&length.to_le_bytes()).and_then(|()| self.out.write_all(&self.frame));
+        self.frame.clear();
+        written
     }
 }
 
@@ -199,7 +218,12 @@ pub(crate) struct Reader<R> {
     is_last: bool,
 }
 
-fn altered() -> io::Error {
+/// Without this error, anybody who can replace a file could get around its authentication.
+pub(crate) fn not_encrypted() -> io::Error {
+    invalid("it is not encrypted: omit --backup-key-file if you trust it")
+}
+
+pub(crate) fn altered() -> io::Error {
     invalid("it is damaged or was altered")
 }
 
@@ -225,14 +249,13 @@ impl<R: Read> Reader<R> {
         let cipher = match (key, NonZeroU32::new(iterations)) {
             (None, None) => None,
             (None, Some(_)) => return Err(invalid("it is encrypted: pass --backup-key-file")),
-            // Otherwise anybody who can replace the file could get around its authentication.
-            (Some(_), None) => return Err(invalid("it is not encrypted: omit --backup-key-file if you trust it")),
+            (Some(_), None) => return Err(not_encrypted()),
             (Some(key), Some(iterations)) => match key.derive(&salt, iterations)? {
                 (cipher, expected) if expected == check => Some(cipher),
                 _ => return Err(invalid("it is encrypted with another key than that of --backup-key-file")),
             },
         };
-        Ok(Self { input, tags: Tags { cipher, header: sum, count: 0 }, frame: Default::default(), is_last: false })
+        Ok(Self { input, tags: Tags::new(cipher, sum, version)?, frame: Default::default(), is_last: false })
     }
 
     fn next_frame(&mut self) -> io::Result<()> {
@@ -318,10 +341,10 @@ mod tests {
     fn says_what_is_wrong_with_a_file_or_a_key() {
         let (right, wrong) = (Key::new(b"right"), Key::new(b"wrong"));
         let (plain, encrypted) = (seal(b"", None), seal(b"", Some(&right)));
-        let newer = [&MAGIC[..], &3_u32.to_le_bytes()].concat();
+        let newer = [&MAGIC[..], &4_u32.to_le_bytes()].concat();
         for (file, key, message) in [
             (&b"#!/bin/sh"[..], None, "it is not a Coracle backup"),
-            (&newer[..], None, "it was written by a newer Coracle, in format 3"),
+            (&newer[..], None, "it was written by a newer Coracle, in format 4"),
             (&encrypted[..], None, "it is encrypted: pass"),
             (&encrypted[..], Some(&wrong), "it is encrypted with another key"),
             (&plain[..], Some(&right), "it is not encrypted"),

@@ -5,7 +5,8 @@
 //! cluster, in place of a cluster's objects, or as one namespace. [`NodeData`] is the part that runs on each node.
 //!
 //! A file has three layers, from the outside: `envelope` (checksums or encryption), zstd, and `archive` (sections). A
-//! volume's sections are the passes of `coracle_volumes`. `docs/reference/formats.md` specifies them.
+//! volume's sections are the passes of `coracle_volumes`. On standard output, `plain` takes the place of the outer two.
+//! `docs/reference/formats.md` specifies them.
 //!
 //! The functions here block, and need a multi-threaded tokio runtime as their context.
 
@@ -19,6 +20,7 @@ mod freeze;
 pub mod internals;
 mod location;
 mod node;
+mod plain;
 mod report;
 mod restore;
 mod retention;

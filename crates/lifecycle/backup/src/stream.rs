@@ -1,6 +1,6 @@
-//! Reads a response body from code that blocks, and shows the progress of long transfers.
+//! Reads a response body from code that blocks, copies what is read, and shows the progress of long transfers.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,6 +36,28 @@ impl Read for BodyReader {
         let part = self.chunk.split_to(buffer.len().min(self.chunk.len()));
         buffer[..part.len()].copy_from_slice(&part);
         Ok(part.len())
+    }
+}
+
+/// Copies what is read.
+pub(crate) struct Tee<R, W> {
+    input: R,
+    out: W,
+    /// How much was copied.
+    pub bytes: u64,
+}
+
+impl<R, W> Tee<R, W> {
+    pub fn new(input: R, out: W) -> Self {
+        Self { input, out, bytes: 0 }
+    }
+}
+
+impl<R: Read, W: Write> Read for Tee<R, W> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.input.read(buffer)?;
+        self.bytes += count as u64;
+        self.out.write_all(&buffer[..count]).map(|()| count)
     }
 }
 

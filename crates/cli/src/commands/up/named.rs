@@ -2,8 +2,9 @@
 
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{ArgMatches, Args};
+use coracle_backup::Location;
 use coracle_clusters::{Cluster, Name, Start};
 
 use super::Options;
@@ -55,6 +56,10 @@ impl Command {
             let home = coracle_bootstrap::named::home(coracle_instance::is_root() && !coracle_rootless::is_inside());
             self.options.data_dir = Some(coracle_bootstrap::named::data_dir(&home, &name.to_string()).root().into());
         }
+        ensure!(
+            !self.in_background || !self.options.backups.from.as_deref().is_some_and(Location::is_dash),
+            "--from -: a cluster in the background has no standard input: save the stream to a file"
+        );
         self.options.is_in_background = self.in_background;
         self.options.flags_to_remember = self.remember;
         super::run(self.options, matches).await
@@ -74,7 +79,13 @@ impl Command {
         let (lasting, mut once): (Vec<_>, Vec<_>) =
             flags.into_iter().partition(|it| Scope::of(name_of(it)).is_lasting());
         // It may be a URL, which must not be made an absolute path.
-        once.extend(self.options.backups.from.iter().map(|backup| format!("--from={}", backup.display())));
+        once.extend(self.options.backups.from.iter().map(|backup| {
+            // A child in the background has another standard input. In a user namespace it may not open this one.
+            match self.detach && Location::is_dash(backup) && coracle_instance::is_root() {
+                true => format!("--from=/proc/{}/fd/0", std::process::id()),
+                false => format!("--from={}", backup.display()),
+            }
+        }));
 
         let mut lasting = crate::config::for_later_starts(lasting);
         lasting.extend(self.options.kubeconfigs.flags_from_environment()?);

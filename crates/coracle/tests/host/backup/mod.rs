@@ -6,6 +6,7 @@ mod live;
 mod losses;
 mod moves;
 mod one_machine;
+mod restic;
 mod s3;
 
 use std::os::unix::fs::MetadataExt as _;

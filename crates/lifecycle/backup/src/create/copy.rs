@@ -1,7 +1,7 @@
 //! Copies what a plan lists from the nodes into a file. Only a failure to write ends it.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::io::{self, BufReader, ErrorKind, Read};
 use std::time::Duration;
 
 use coracle_client::Client;
@@ -11,6 +11,7 @@ use indicatif::ProgressBar;
 use super::plan::{Batch, Item, Plan};
 use crate::archive::{self, Section};
 use crate::node::{self, Request};
+use crate::stream::Tee;
 use crate::tree::Scan;
 use crate::wire;
 
@@ -93,7 +94,7 @@ impl Copier<'_, '_> {
         let item = &self.batch.items[index];
         self.bar.set_message(wire::printable(&item.label));
 
-        match self.out.try_add(&item.section, &mut |out| scan.add(&mut Tee { input: &mut *input, out })) {
+        match self.out.try_add(&item.section, &mut |out| scan.add(&mut Tee::new(&mut *input, out))) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => self.scans[index] = Err(error.to_string()),
             Err(error) => return Err(self.write_error.insert(error).kind().into()),
@@ -119,18 +120,5 @@ impl Copier<'_, '_> {
             failed.push(format!("{label}: {reason}"));
         }
         Ok(failed)
-    }
-}
-
-/// Copies what is read.
-struct Tee<'a> {
-    input: &'a mut dyn Read,
-    out: &'a mut dyn Write,
-}
-
-impl Read for Tee<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.input.read(buffer)?;
-        self.out.write_all(&buffer[..count]).map(|()| count)
     }
 }

@@ -75,6 +75,11 @@ impl NewFile {
         Ok(Self(Arc::new(Mutex::new(unnamed))))
     }
 
+    /// Returns the same file, to be read from its start.
+    pub fn rewound(&self) -> io::Result<Self> {
+        self.run(|unnamed| unnamed.file.rewind()).map(|()| self.clone())
+    }
+
     fn run<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut Unnamed) -> io::Result<T> + Send + 'static,
