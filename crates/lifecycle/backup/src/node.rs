@@ -16,7 +16,7 @@ use coracle_volumes::{Freezer as _, Group, Server, VolumeId, Volumes};
 use serde::{Deserialize, Serialize};
 
 pub use self::client::remote;
-pub(crate) use self::client::{call, survey};
+pub(crate) use self::client::{DIRECT, call, survey};
 use crate::freeze::{ListContainers, Machine, Users};
 use crate::{tree, wire};
 

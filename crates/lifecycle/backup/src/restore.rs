@@ -19,6 +19,7 @@ mod replace;
 mod service;
 mod snapshots;
 mod succession;
+mod survivors;
 mod transfer;
 
 use std::path::Path;

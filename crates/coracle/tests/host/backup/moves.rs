@@ -118,8 +118,12 @@ fn a_backup_from_before_a_move_costs_no_newer_data() -> Result<()> {
         ensure!(first.sh(COPIES)? == "0");
 
         let output = start_from_backup(first)?;
-        ensure!(output.contains("PVC default/data gets the backup's data"), "{output}");
+        ensure!(output.contains("volume move data -n default --to worker") && first.sh(COPIES)? == "0", "{output}");
         ensure!(first.sh(PHASES)?.is_empty());
+        // As if the worker had been out of reach, so that the backup's data was unpacked.
+        first.sh(&format!(
+            "mkdir -p $(dirname {ROWS}); {RESTORE} --volumes | grep 'on node worker, which may be newer'"
+        ))?;
         first.sh(&format!("mv data/volumes/pvc-* outdated; {MOVE} data --to worker"))?;
         ensure!(worker.sh(&format!("cat {}", first.sh(&format!("echo {ROWS}"))?))? == "new");
 

@@ -21,6 +21,9 @@ const STALL_TIME_MAX: Duration = Duration::from_secs(120);
 const SURVEY_TIME_MAX: Duration = Duration::from_secs(600);
 const SURVEY_BYTES_MAX: u64 = 4 << 20;
 
+/// In place of a node's name: the client's server is the kubelet itself.
+pub(crate) const DIRECT: &str = "/";
+
 /// Returns the volumes of a node.
 pub fn remote(client: &Client, node: &str) -> Remote {
     Remote::new(Arc::new(NodeProxy { client: client.clone(), node: node.to_owned(), runtime: Handle::current() }))
@@ -40,7 +43,8 @@ pub(crate) fn survey(client: &Client, node: &str, dirs: Vec<String>) -> anyhow::
 
 fn post(client: &Client, node: &str, body: Vec<u8>, stall_time_max: Duration) -> io::Result<BodyReader> {
     let time_max = RESPONSE_TIME_MAX + Duration::from_secs(body.len() as u64 / BYTES_PER_SECOND_MIN);
-    let request = http::Request::post(format!("/api/v1/nodes/{node}/proxy/backup"));
+    let path = if node == DIRECT { "/backup".to_owned() } else { format!("/api/v1/nodes/{node}/proxy/backup") };
+    let request = http::Request::post(path);
     let request = request.body(body.into()).map_err(io::Error::other)?;
 
     let reason = match wait(async { tokio::time::timeout(time_max, client.send(request)).await }) {

@@ -8,6 +8,7 @@ use coracle_bootstrap::{ClusterSettings, DataDir};
 use coracle_files::{Durability, Replace};
 use coracle_format::human_size;
 use coracle_instance::names::LOCAL_NODE_FILE;
+use coracle_json::Value;
 use coracle_order::Order as _;
 use coracle_storage::objects::{Keys, Object, write_store};
 use coracle_volumes::{VolumeId, Volumes};
@@ -16,6 +17,7 @@ use coracle_well_known::volume_dirs;
 use super::journal::{Journal, create_dir};
 use super::relocate::{self, Machine};
 use super::succession::{Fate, Succession};
+use super::survivors::Survivors;
 use super::transfer::{Delivery, Source};
 use super::{CLAIMS, NODES, Report, VOLUMES, full_name, is_deleting, parse_all};
 use crate::volumes::LocalVolume;
@@ -95,7 +97,7 @@ impl Backup {
             report.note(format!("PVC {} was being deleted, and is kept", full_name(&claim["metadata"])));
         }
 
-        let mut arrivals = self.find_claims(&objects, &succession, data_dir, report)?;
+        let mut arrivals = self.find_claims(&objects, &nodes, &succession, data_dir, report)?;
         arrivals.deliveries.extend(self.find_container_volumes(&succession, data_dir, report));
         let machine = Machine { succession: &succession, has_node: target.has_node, volumes: &arrivals.places };
         let objects =
@@ -146,22 +148,44 @@ impl Backup {
     fn find_claims(
         &self,
         objects: &[Object],
+        nodes: &[Value],
         succession: &Succession,
         data_dir: &DataDir,
         report: &mut Report,
     ) -> Result<Arrivals> {
+        let volumes = Vec::from_iter(parse_all(objects, VOLUMES)?.iter().filter_map(LocalVolume::of));
+        let asked = if volumes.is_empty() { &[] } else { nodes };
+        let survivors = Survivors::ask(&self.summary.setup, asked, succession, report);
+        let copy_on = |node: &str, volume: &LocalVolume| {
+            let present = Volumes::in_data_dir(succession.data_dir_of(node, data_dir).root()).list();
+            volume.copies_among(present.iter().flatten()).pop().map(|dir| volume.describe_copy(node, dir))
+        };
+        let find_copy = |volume: &LocalVolume| {
+            let mut own = std::iter::once(&succession.node_name).chain(succession.local_nodes.keys());
+            let other = survivors.find_copy(volume).map(|(node, dir)| volume.describe_copy(node, dir));
+            own.find_map(|node| copy_on(node, volume)).or(other)
+        };
+
         let mut arrivals = Arrivals::default();
-        for volume in parse_all(objects, VOLUMES)?.iter().filter_map(LocalVolume::of) {
-            let Some(node) = succession.heir_of(&volume.node) else { continue };
+        for volume in volumes {
+            let claim = &volume.claim;
+            let Some(node) = succession.heir_of(&volume.node) else {
+                if survivors.has_lost(&volume)
+                    && let Some(copy) = find_copy(&volume)
+                {
+                    report.note(format!("PVC {claim}: {copy}"));
+                }
+                continue;
+            };
             let path = volume_dirs::path(&succession.data_dir_of(node, data_dir).volumes(), &volume.dir);
             let is_saved = self.summary.volumes.contains_key(&volume.name);
-            let claim = &volume.claim;
-            if !path.is_dir() {
-                let present = Volumes::in_data_dir(succession.data_dir_of(node, data_dir).root()).list();
-                if let Some(dir) = volume.copies_among(present.iter().flatten()).pop() {
-                    report.note(format!("PVC {claim}: {}", volume.describe_copy(node, dir)));
-                    continue;
-                }
+            if !path.is_dir()
+                && let Some(copy) = find_copy(&volume)
+            {
+                report.note(format!("PVC {claim}: {copy}"));
+                // This ends a move that the backup has recorded, which could remove that copy.
+                arrivals.places.insert(volume.name.clone(), (node.to_owned(), path));
+                continue;
             }
 
             match (path.is_dir(), is_saved) {
@@ -172,8 +196,8 @@ impl Backup {
                 (false, true) => {
                     if succession.keeps_others {
                         report.note(format!(
-                            "PVC {claim} gets the backup's data. If it has moved to another node since, that node has \
-                             newer data: see \"Restoring an earlier backup\" in the manual"
+                            "PVC {claim} gets the backup's data. If it has moved to a node that was not asked, that has \
+                             newer data, which `coracle restore BACKUP --volumes` names once the node is Ready"
                         ));
                     }
                     let moved = LocalVolume { node: node.to_owned(), ..volume.clone() };

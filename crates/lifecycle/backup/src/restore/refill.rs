@@ -190,6 +190,8 @@ impl Refill<'_> {
             return Ok(());
         }
 
+        self.name_other_copies(&label, &volume);
+
         match missing {
             Some(local) if saved.has_data => {
                 if matches!(action, Action::Keep(_)) && disk_of(self.storage, &local.node).is_ok() {
@@ -212,6 +214,18 @@ impl Refill<'_> {
                 .note(format!("{label} gets the data that has survived in PersistentVolume {}", volume.name())),
         }
         Ok(())
+    }
+
+    /// `--from` may have unpacked older data, while the node to which the volume had moved was out of reach.
+    fn name_other_copies(&mut self, label: &str, volume: &Value) {
+        let Some(local) = LocalVolume::of(volume).filter(|_| !volumes::has_move(volume)) else { return };
+        for (node, disk) in self.storage.disks.iter().filter(|(node, _)| **node != local.node) {
+            if let Some(dir) = disk.as_ref().ok().and_then(|disk| local.copies_among(&disk.volumes).pop()) {
+                let remedy = "see \"Restoring an earlier backup\" in the manual";
+                self.report
+                    .note(format!("{label} also has the copy {dir} on node {node}, which may be newer: {remedy}"));
+            }
+        }
     }
 
     fn report_new_volume(&mut self, saved: &Saved) {

@@ -189,13 +189,13 @@ fn local_address(settings: &ClusterSettings, node: &Value) -> Option<IpAddr> {
     addresses(node).find(|address| network.contains(address)).filter(|_| is_dns1123_label(node.name()).is_empty())
 }
 
-fn kubelet_socket(node: &Value) -> Option<SocketAddr> {
+pub(super) fn kubelet_socket(node: &Value) -> Option<SocketAddr> {
     let port = node.pointer("/status/daemonEndpoints/kubeletEndpoint/Port")?.as_u64()?;
     Some(SocketAddr::new(addresses(node).next()?, port.try_into().ok()?))
 }
 
 /// Connects to the sockets, and sends nothing.
-async fn any_accepts(sockets: Vec<SocketAddr>) -> bool {
+pub(super) async fn any_accepts(sockets: Vec<SocketAddr>) -> bool {
     let probe = |socket| async move {
         matches!(tokio::time::timeout(PROBE_TIME_MAX, tokio::net::TcpStream::connect(socket)).await, Ok(Ok(_)))
     };
