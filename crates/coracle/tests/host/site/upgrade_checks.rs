@@ -29,6 +29,10 @@ fn scenario(host: &mut Host) -> Result<()> {
     a_binary_that_starts_no_container_is_not_installed(host)?;
 
     host.sh("coracle upgrade --rollback; cmp good bin/coracle; cmp good /proc/$(cat data/lock)/exe")?;
+
+    // The preflight's pod must not wait for the rules of a policy.
+    host.sh("printf 'apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: deny}\nspec: {}' |
+        kubectl -n kube-system create -f -; coracle upgrade leaves --dry-run")?;
     host.sh("coracle upgrade --rollback --ignore-failed --dry-run | grep 'roll back to'")?;
     host.prints("coracle images --data-dir data -q; ls /var/lib/kubelet/pods", "")
 }

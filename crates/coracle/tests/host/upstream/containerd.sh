@@ -52,6 +52,10 @@ prints 100663296 pod_limit
 soon prints '*"name":"main"*"workingSetBytes":[1-9]*"rxBytes":[1-9]*' kubectl get --raw /api/v1/nodes/ours/proxy/stats/summary
 soon prints '*container_memory_working_set_bytes{container="main"*pod="web"*' kubectl get --raw /api/v1/nodes/ours/proxy/metrics/cadvisor
 
+step 'the pod of an upgrade runs without a registry'
+cc "$(dirname "$0")/../site/broken.c" -DREAL="\"$CORACLE\"" -o broken
+"$CORACLE" upgrade broken --data-dir data --dry-run
+
 step 'a relist notices an exit'
 run_pod doomed 'exec sleep 3600'
 ready doomed

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use coracle_api_meta::Gvr;
+use coracle_client::{Client, DynamicApi, ListParams};
 use coracle_cri::ImageService;
 use coracle_image::{ImageStore, NewContent, NewFile, ProcessConfig};
 use coracle_json::{Value, json};
@@ -12,17 +14,19 @@ use coracle_kubelet::Pods;
 use tokio::runtime::Handle;
 
 use super::AgentContext;
+use super::clients::Identity;
 use super::cri::NodeRuntime;
 
 const NAME: &str = "coracle-upgrade";
+const NAMESPACE: &str = "kube-system";
 const IMAGE: &str = "localhost/coracle-upgrade:trial";
 const TIME_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct TrialPod {
     node_name: String,
     binary: PathBuf,
-    /// CNI plugins may reject a pod that is not in the API.
-    has_host_network: bool,
+    has_cni_plugins: bool,
+    client: Client,
     /// `None` for a runtime in another process, which gets images only from registries.
     store: Option<ImageStore>,
     images: Arc<dyn ImageService>,
@@ -35,7 +39,8 @@ impl TrialPod {
         Self {
             node_name: context.config.settings.node_name.clone(),
             binary: options.shim.clone(),
-            has_host_network: context.names.cni_cidrs.is_some() || options.cni.is_chained,
+            client: context.clients.client(Identity::Agent, NAME),
+            has_cni_plugins: context.names.cni_cidrs.is_some() || options.cni.is_chained,
             store: options.runtime.remote.is_none().then(|| runtime.builtin.images().clone()),
             images: runtime.services(runtime.builtin.clone()).1,
             runtime: Handle::current(),
@@ -66,6 +71,14 @@ impl TrialPod {
         best.and_then(|mut image| image.repo_tags.pop()).context("the container runtime has no sandbox image yet")
     }
 
+    /// A CNI plugin may reject a pod that is not in the API, and a NetworkPolicy of its namespace waits for its labels.
+    fn needs_host_network(&self) -> bool {
+        let policies = Gvr::new("networking.k8s.io", "v1", "networkpolicies");
+        let api = DynamicApi::namespaced(&self.client, &policies, NAMESPACE);
+        let listed = async { tokio::time::timeout(TIME_MAX, api.list(&ListParams::default())).await };
+        self.has_cni_plugins || !matches!(self.runtime.block_on(listed), Ok(Ok(policies)) if policies.is_empty())
+    }
+
     fn manifest(&self, image: &str, files: &[NewFile], env: &[String]) -> Value {
         let mut volumes = Vec::new();
         let mut mounts = Vec::new();
@@ -86,9 +99,9 @@ impl TrialPod {
         });
         json!({
             "apiVersion": "v1", "kind": "Pod",
-            "metadata": {"name": NAME, "namespace": "kube-system", "uid": uuid::Uuid::new_v4().to_string()},
+            "metadata": {"name": NAME, "namespace": NAMESPACE, "uid": uuid::Uuid::new_v4().to_string()},
             "spec": {
-                "nodeName": self.node_name.as_str(), "hostNetwork": self.has_host_network, "restartPolicy": "Never",
+                "nodeName": self.node_name.as_str(), "hostNetwork": self.needs_host_network(), "restartPolicy": "Never",
                 "terminationGracePeriodSeconds": 1, "containers": [container], "volumes": volumes,
             },
         })
