@@ -1,5 +1,6 @@
 //! The RBAC authorizer. Source: `plugin/pkg/auth/authorizer/rbac`.
 
+use std::cell::LazyCell;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
@@ -14,6 +15,8 @@ use crate::{Attributes, PolicyRule, rules_of};
 const DECISION_MAX: Cost = Cost { steps: 5_000_000, ..Cost::OBJECT_MAX };
 /// What it takes to look up a subject or a role.
 const STEPS_PER_LOOKUP: usize = 10;
+/// After this many bindings a decision remembers the roles that it has checked. Most decisions end earlier.
+const BINDINGS_FEW: usize = 16;
 
 /// No rule allows a request. Holds the roles that are bound to the user but missing, why the search ended
 /// early, or nothing.
@@ -38,11 +41,21 @@ enum Subject {
     Group(String),
 }
 
+impl Subject {
+    /// Returns the steps of looking it up.
+    fn steps(&self) -> usize {
+        let (Self::User(name) | Self::Group(name)) = self;
+        STEPS_PER_LOOKUP * (1 + name.len() / STRING_BYTES)
+    }
+}
+
 /// A parsed RoleBinding or ClusterRoleBinding.
 #[derive(Debug)]
 pub struct Binding {
     /// Each subject with its description.
     subjects: HashMap<Subject, String>,
+    /// What it takes to look up all subjects.
+    steps: usize,
     /// Empty for a ClusterRoleBinding.
     namespace: String,
     role_kind: String,
@@ -62,8 +75,10 @@ impl Binding {
         } else {
             ("RoleBinding", format!("{}/{namespace}", binding.name()))
         };
+        let subjects = subjects(binding, namespace);
         Self {
-            subjects: subjects(binding, namespace),
+            steps: subjects.keys().map(Subject::steps).sum(),
+            subjects,
             namespace: namespace.to_owned(),
             role_kind: role_kind.to_owned(),
             role: role.to_owned(),
@@ -152,11 +167,17 @@ impl<N: NamespacedRbac> Rbac<N> {
             return;
         }
 
-        // An access review can name any number of groups.
-        let lookups: usize = user.groups.iter().chain([&user.username]).map(|name| 1 + name.len() / STRING_BYTES).sum();
+        // A user can have hundreds of groups, and a binding as many subjects. The shorter list is looked up in the other.
+        let steps: usize = subjects.iter().map(Subject::steps).sum();
+        let positions = LazyCell::new(|| HashMap::<_, _>::from_iter(subjects.iter().zip(0..subjects.len()).rev()));
         for binding in self.namespaces.bindings(namespace) {
-            coracle_budget::spend(STEPS_PER_LOOKUP * lookups);
-            let description = subjects.iter().find_map(|subject| binding.subjects.get(subject));
+            coracle_budget::spend(STEPS_PER_LOOKUP + steps.min(binding.steps));
+            let description = if binding.steps < steps {
+                let own = binding.subjects.iter().filter_map(|(subject, text)| Some((positions.get(subject)?, text)));
+                own.min().map(|(_, text)| text)
+            } else {
+                subjects.iter().find_map(|subject| binding.subjects.get(subject))
+            };
             let Some(description) = description else { continue };
             let rules = binding.resolve(self.role_rules(&binding.role_kind, &binding.namespace, &binding.role));
             if visitor(&rules, &|| format!("{} to {description}", binding.origin)) {
@@ -187,8 +208,13 @@ impl<N: NamespacedRbac> Rbac<N> {
         };
 
         let (mut allowed, mut missing) = (None, Vec::<String>::new());
+        let mut visited = 0;
+        // By address. Keeping the rules keeps that from being reused.
+        let mut checked = HashMap::new();
         self.visit(attributes.user, attributes.namespace, |rules, origin| {
+            visited += 1;
             match rules {
+                Ok(rules) if visited > BINDINGS_FEW && checked.insert(Arc::as_ptr(rules), rules.clone()).is_some() => {}
                 Ok(rules) if rules.iter().any(allows) => {
                     allowed = Some(format!("RBAC: allowed by {}", origin()));
                 }
@@ -356,10 +382,35 @@ mod tests {
             let attributes = Attributes { namespace: "n", ..Attributes::resource(&user, verb, "", "pods") };
             Rbac::new(rbac().cluster, Repeated(Arc::new(vec![rule]))).authorize(&attributes)
         };
-        assert_eq!(decide(100, 10, "delete"), Err(NotAllowed(String::new())));
-        for (verbs, groups) in [(3000, 1), (1, 3000)] {
-            assert!(decide(verbs, groups, "delete").is_err_and(|error| error.0.contains("too complex")));
-            assert!(decide(verbs, groups, "get").is_ok());
+        for (verbs, groups) in [(3000, 1), (100, 200), (1, 3000)] {
+            assert_eq!(decide(verbs, groups, "delete"), Err(NotAllowed(String::new())));
         }
+        assert!(decide(400_000, 1, "delete").is_err_and(|error| error.0.contains("too complex")));
+        assert!(decide(400_000, 1, "get").is_ok());
+    }
+
+    #[test]
+    fn a_user_with_200_groups_finds_the_last_of_3000_bindings() {
+        struct Teams;
+
+        impl NamespacedRbac for Teams {
+            fn role(&self, _: &str, _: &str) -> Option<Rules> {
+                None
+            }
+
+            fn bindings(&self, _: &str) -> Vec<Arc<Binding>> {
+                let binding = |team| {
+                    json!({"subjects": [{"kind": "Group", "name": format!("team-{team}")}],
+                    "roleRef": {"kind": "ClusterRole", "name": "view"}})
+                };
+                (1..=3000).map(|team| Arc::new(Binding::from_value(&binding(team)))).collect()
+            }
+        }
+
+        let user =
+            UserInfo { groups: (3000..3200).map(|team| format!("team-{team}")).collect(), ..UserInfo::default() };
+        let attributes = Attributes { namespace: "n", ..Attributes::resource(&user, "get", "", "pods") };
+        let reason = Rbac::new(rbac().cluster, Teams).authorize(&attributes).expect("allowed");
+        assert!(reason.ends_with(r#"to Group "team-3000""#), "{reason}");
     }
 }
