@@ -23,6 +23,12 @@ const PROFILE_ENTRIES_MAX: usize = 1 << 17;
 const ENTRY_BYTES: usize = 32;
 /// What an element of a set is charged.
 const ELEMENT_BYTES: usize = 512;
+/// What a chain or a set is charged.
+const OBJECT_BYTES: usize = 3 << 10;
+/// The sets of a namespace may hold each pod of the cluster this many times before their elements are charged.
+const MEMBERSHIPS_FREE: usize = 16;
+/// How many elements the sets of pods may gain before they are charged again.
+const GROWTH_ELEMENTS_MAX: usize = 8192;
 /// The namespace of the pods that cluster DNS and the Ingress controller count as.
 pub(crate) const SYSTEM_NAMESPACE: &str = "kube-system";
 
@@ -38,6 +44,10 @@ pub(crate) struct Inputs<'a> {
     pub(crate) own_cidr: Option<IpNet>,
     pub(crate) peer_cidrs: &'a [IpNet],
     pub(crate) load_balancers: &'a BTreeSet<Key>,
+    /// The number of pods in the cluster.
+    pub(crate) pods: usize,
+    /// Counts the elements of a set of pods, given its name.
+    pub(crate) size_of: &'a dyn Fn(&str, &PodSet) -> usize,
 }
 
 #[derive(Debug, Default)]
@@ -45,6 +55,12 @@ pub(crate) struct Layout {
     pub(crate) parts: Parts,
     /// The sets whose elements are pods, by name.
     pub(crate) pod_sets: BTreeMap<String, PodSet>,
+    /// The number of elements in each of those.
+    pub(crate) sizes: BTreeMap<String, usize>,
+    /// The number of pods in the cluster when it was built.
+    pub(crate) pods: usize,
+    /// The elements that the sets have gained since.
+    pub(crate) growth: usize,
     /// The policies that were left out of a profile because of [`PROFILE_ENTRIES_MAX`].
     pub(crate) oversized: BTreeSet<ObjectKey>,
     /// The policies of the pods whose rules could not be built, and for which nothing is allowed.
@@ -186,12 +202,23 @@ impl Profile {
 }
 
 impl Layout {
+    /// Whether pods have come or gone in such numbers that the budgets must be checked again.
+    pub(crate) fn is_outgrown(&self, pods: usize) -> bool {
+        self.growth > GROWTH_ELEMENTS_MAX || (!self.set_aside.is_empty() && pods < self.pods - self.pods / 8)
+    }
+
     /// Builds the layout that follows this one.
     pub(crate) fn next(&self, inputs: &Inputs<'_>) -> Layout {
         let parts = base::base(&inputs.settings.bridge);
-        let layout = Layout { parts, last_number: self.last_number, ..Layout::default() };
-        let mut builder =
-            Builder { inputs, previous: &self.names, layout, budgets: BTreeMap::new(), added: Vec::new() };
+        let layout = Layout { parts, pods: inputs.pods, last_number: self.last_number, ..Layout::default() };
+        let mut builder = Builder {
+            inputs,
+            previous: &self.names,
+            layout,
+            budgets: BTreeMap::new(),
+            free_elements: 0,
+            added: Vec::new(),
+        };
         if let Some(own) = &inputs.own_cidr {
             let pods =
                 builder.block_set(ranges::merge(inputs.peer_cidrs.iter().chain([own]).map(ranges::of_net).collect()));
@@ -221,7 +248,9 @@ struct Builder<'a> {
     previous: &'a BTreeMap<Identity, String>,
     layout: Layout,
     /// What each namespace has left. Its pods share one budget, because each can have another set of policies.
-    budgets: BTreeMap<String, Cost>,
+    budgets: BTreeMap<String, (Cost, usize)>,
+    /// What the current namespace has left of [`MEMBERSHIPS_FREE`].
+    free_elements: usize,
     /// The names of the chains and sets, in the order in which they were begun.
     added: Vec<String>,
 }
@@ -232,6 +261,7 @@ impl Builder<'_> {
         if let Some(name) = self.layout.names.get(&identity) {
             return name.clone();
         }
+        produce(OBJECT_BYTES);
         let name = self.previous.get(&identity).cloned().unwrap_or_else(|| {
             self.layout.last_number += 1;
             format!("{}-{}", identity.prefix(), self.layout.last_number)
@@ -272,7 +302,9 @@ impl Builder<'_> {
         policies: &[(&String, &[Allow])],
         direction: Direction,
     ) -> Vec<Rule> {
-        let left = self.budgets.get(namespace).copied().unwrap_or(Cost::OBJECT_MAX);
+        let unused = (Cost::OBJECT_MAX, MEMBERSHIPS_FREE * self.inputs.pods);
+        let (left, free_elements) = self.budgets.get(namespace).copied().unwrap_or(unused);
+        self.free_elements = free_elements;
         let before = coracle_budget::charged();
         let known = self.added.len();
         let rules = coracle_budget::run(left, || {
@@ -284,7 +316,8 @@ impl Builder<'_> {
             }
             self.profile_rules(&profile, direction)
         });
-        self.budgets.insert(namespace.to_owned(), left.minus(coracle_budget::charged().minus(before)));
+        let left = left.minus(coracle_budget::charged().minus(before));
+        self.budgets.insert(namespace.to_owned(), (left, self.free_elements));
 
         rules.unwrap_or_else(|fault| {
             self.discard_from(known);
@@ -309,6 +342,7 @@ impl Builder<'_> {
         }
         self.layout.names.retain(|_, name| !names.contains(name));
         self.layout.pod_sets.retain(|name, _| !names.contains(name));
+        self.layout.sizes.retain(|name, _| !names.contains(name));
         self.layout.parts.chains.retain(|name, _| !names.contains(name));
         self.layout.parts.sets.retain(|name, _| !names.contains(name));
         self.layout.parts.elements.retain(|(name, _), _| !names.contains(name));
@@ -403,6 +437,11 @@ impl Builder<'_> {
 
     fn pod_set(&mut self, pods: PodSet) -> String {
         self.intern(Identity::Pods(pods.clone()), |builder, name| {
+            let size = (builder.inputs.size_of)(name, &pods);
+            produce(size.saturating_sub(builder.free_elements) * ELEMENT_BYTES);
+            builder.free_elements = builder.free_elements.saturating_sub(size);
+            builder.layout.sizes.insert(name.to_owned(), size);
+
             let key = match pods {
                 PodSet::Addresses(_) => vec![Type::Address],
                 PodSet::NamedPorts(_) => vec![Type::Address, Type::Proto, Type::Port],

@@ -188,31 +188,48 @@ impl Planner {
     /// Returns the changes since the last call, for one transaction. The first call starts from an empty table.
     pub fn plan(&mut self) -> Vec<Change> {
         let (mut changes, mut new_sets) = (Vec::new(), BTreeSet::new());
-        if std::mem::take(&mut self.layout_is_stale) {
+        let replaced = self.update_endpoints();
+        if std::mem::take(&mut self.layout_is_stale) || self.layout.is_outgrown(self.endpoints.len()) {
             let layout = self.next_layout();
             changes = self.layout.parts.changes_to(&layout.parts);
             new_sets.extend(layout.pod_sets.keys().filter(|name| !self.layout.pod_sets.contains_key(*name)).cloned());
             self.layout = layout;
         }
         let (mut before, mut after) = (Parts::default(), Parts::default());
-        for address in std::mem::take(&mut self.stale_addresses) {
-            let new = self.endpoint_at(address);
-            if new.as_ref() == self.endpoints.get(&address) {
-                continue;
-            }
+        for (address, old) in replaced {
             for (name, set) in self.layout.pod_sets.iter().filter(|(name, _)| !new_sets.contains(*name)) {
-                for (parts, endpoint) in [(&mut before, self.endpoints.get(&address)), (&mut after, new.as_ref())] {
+                for (parts, endpoint) in [(&mut before, old.as_ref()), (&mut after, self.endpoints.get(&address))] {
                     let keys = endpoint.map(|endpoint| set.keys(address, endpoint)).unwrap_or_default();
                     keys.into_iter().for_each(|key| parts.element(name, key, None));
                 }
             }
-            self.replace_endpoint(address, new);
         }
         for (name, set) in self.layout.pod_sets.iter().filter(|(name, _)| new_sets.contains(*name)) {
             self.fill(name, set, &mut after);
         }
         changes.extend(before.changes_to(&after));
         changes
+    }
+
+    /// Updates the endpoints at the stale addresses, and the sizes of their sets. Returns the previous endpoints.
+    fn update_endpoints(&mut self) -> Vec<(IpAddr, Option<Endpoint>)> {
+        let mut replaced = Vec::new();
+        for address in std::mem::take(&mut self.stale_addresses) {
+            let new = self.endpoint_at(address);
+            let old = self.endpoints.get(&address);
+            if new.as_ref() == old {
+                continue;
+            }
+
+            for (set, size) in self.layout.pod_sets.values().zip(self.layout.sizes.values_mut()) {
+                let [lost, gained] = [old, new.as_ref()].map(|it| it.map_or(0, |it| set.keys(address, it).len()));
+                *size = *size + gained - lost;
+                self.layout.growth += gained.saturating_sub(lost);
+            }
+            replaced.push((address, old.cloned()));
+            self.replace_endpoint(address, new);
+        }
+        replaced
     }
 
     fn next_layout(&mut self) -> Layout {
@@ -225,6 +242,8 @@ impl Planner {
             own_cidr: self.own_cidr,
             peer_cidrs: &self.peer_cidrs,
             load_balancers: &self.load_balancers,
+            pods: self.endpoints.len(),
+            size_of: &|name, set| self.layout.sizes.get(name).copied().unwrap_or_else(|| self.keys_of(set).count()),
         });
         for (policy, fault) in layout.set_aside.iter().filter(|(key, _)| !self.layout.set_aside.contains_key(*key)) {
             let message = format!("nothing is allowed for some pods that this policy selects: {fault}");
@@ -267,14 +286,14 @@ impl Planner {
 
     /// Adds all elements of a set of pods.
     fn fill(&self, name: &str, set: &PodSet, parts: &mut Parts) {
-        for (namespace, addresses) in &self.by_namespace {
-            if !set.covers_namespace(namespace, self.namespaces.get(namespace).map(Arc::as_ref)) {
-                continue;
-            }
-            for (address, endpoint) in addresses.iter().filter_map(|address| self.endpoints.get_key_value(address)) {
-                set.keys(*address, endpoint).into_iter().for_each(|key| parts.element(name, key, None));
-            }
-        }
+        self.keys_of(set).for_each(|key| parts.element(name, key, None));
+    }
+
+    fn keys_of(&self, set: &PodSet) -> impl Iterator<Item = Key> {
+        let is_covered = move |name: &str| set.covers_namespace(name, self.namespaces.get(name).map(Arc::as_ref));
+        let addresses = self.by_namespace.iter().filter(move |(name, _)| is_covered(name)).flat_map(|(_, all)| all);
+        let endpoints = addresses.filter_map(|address| self.endpoints.get_key_value(address));
+        endpoints.flat_map(|(address, endpoint)| set.keys(*address, endpoint))
     }
 
     /// The whole table, as of the last [`Self::plan`].

@@ -294,3 +294,24 @@ fn a_policy_over_budget_allows_nothing() {
     fixture.plan();
     assert!(fixture.accepts(REMOTE, WEB, Proto::Tcp, 80));
 }
+
+#[test]
+fn a_policy_is_set_aside_while_its_sets_hold_too_many_pods() {
+    let mut fixture = Fixture::with_web();
+    // Each port gets a set of its own, which holds every pod.
+    let rules = Vec::from_iter((1..=500).map(|port| {
+        let selector = json!({"matchExpressions": [{"key": format!("k{port}"), "operator": "DoesNotExist"}]});
+        json!({"from": [{"podSelector": selector}], "ports": [{"port": port}]})
+    }));
+    fixture.set_policy("x", "wide", Some(json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": rules})));
+    fixture.set_pod(REMOTE, Some(pod("x", REMOTE, json!({}), Vec::new())));
+
+    for is_crowded in [false, true, false] {
+        for address in (0..300).map(|index| format!("10.244.{}.{}", 2 + index / 200, 1 + index % 200)) {
+            fixture.set_pod(&address, is_crowded.then(|| pod("x", &address, json!({}), Vec::new())));
+        }
+        fixture.plan();
+        assert_eq!(fixture.planner.take_warnings().len(), usize::from(is_crowded));
+        assert_eq!(fixture.accepts(REMOTE, WEB, Proto::Tcp, 80), !is_crowded);
+    }
+}
