@@ -24,8 +24,9 @@ pub struct Index {
     endpoints: BTreeMap<Key, BTreeMap<String, Vec<EndpointEntry>>>,
     pub(crate) namespaces: BTreeSet<String>,
     pub(crate) by_cluster_ip: HashMap<IpAddr, Key>,
-    /// For each endpoint address, its Service and hostname, with the number of slices that contain them.
-    by_endpoint: HashMap<IpAddr, BTreeMap<(Key, String), usize>>,
+    /// Each endpoint address with its Service and hostname, and the number of slices that contain them. A map for each
+    /// address would take a kilobyte.
+    by_endpoint: BTreeMap<(IpAddr, (Key, String)), usize>,
     /// The search path of each pod, by its address.
     pub(crate) searches: HashMap<IpAddr, SearchPath>,
 }
@@ -176,8 +177,7 @@ impl Index {
         let entry = |(address, hostname)| EndpointEntry { address, hostname, ports: ports.clone() };
         let entries: Vec<EndpointEntry> = endpoints.into_iter().map(entry).collect();
         for entry in &entries {
-            let names = self.by_endpoint.entry(entry.address).or_default();
-            *names.entry((key.clone(), entry.hostname.clone())).or_default() += 1;
+            *self.by_endpoint.entry((entry.address, (key.clone(), entry.hostname.clone()))).or_default() += 1;
         }
         self.endpoints.entry(key).or_default().insert(slice, entries);
     }
@@ -189,16 +189,12 @@ impl Index {
             self.endpoints.remove(key);
         }
         for entry in entries {
-            let Some(names) = self.by_endpoint.get_mut(&entry.address) else { continue };
-            let name = (key.clone(), entry.hostname);
-            match names.get_mut(&name) {
+            let name = (entry.address, (key.clone(), entry.hostname));
+            match self.by_endpoint.get_mut(&name) {
                 Some(count) if *count > 1 => *count -= 1,
                 _ => {
-                    names.remove(&name);
+                    self.by_endpoint.remove(&name);
                 }
-            }
-            if names.is_empty() {
-                self.by_endpoint.remove(&entry.address);
             }
         }
     }
@@ -229,7 +225,8 @@ impl Index {
 
     /// The Services and hostnames of an endpoint address.
     pub(crate) fn endpoint_names(&self, address: &IpAddr) -> impl Iterator<Item = &(Key, String)> {
-        self.by_endpoint.get(address).into_iter().flat_map(BTreeMap::keys)
+        let from_address = self.by_endpoint.range((*address, <(Key, String)>::default())..);
+        from_address.map_while(move |((other, name), _)| (other == address).then_some(name))
     }
 }
 
