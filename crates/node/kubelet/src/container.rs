@@ -14,8 +14,10 @@ use coracle_cri::{
     NamespaceMode,
 };
 use coracle_order::CollectOrdered as _;
+use coracle_plan_pods::content::Part;
 use coracle_plan_pods::expansion::{self, Environment, expand_all, expand_with};
 use coracle_plan_pods::{grace_seconds, resources, spec_hash};
+use coracle_tasks::locked;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, VolumeMount};
 
 use crate::context::{Context, blocking};
@@ -35,6 +37,10 @@ pub(crate) const ANNOTATION_MESSAGE_PATH: &str = "io.kubernetes.container.termin
 pub(crate) const ANNOTATION_MESSAGE_POLICY: &str = "io.kubernetes.container.terminationMessagePolicy";
 pub(crate) const ANNOTATION_GRACE: &str = "io.kubernetes.pod.terminationGracePeriod";
 const MESSAGE_PATH_DEFAULT: &str = "/dev/termination-log";
+/// The runtime keeps the variables and arguments of a container and of its previous attempt.
+const TEXT_COPIES: usize = 2;
+/// What each takes besides its text.
+const TEXT_BYTES: usize = 64;
 
 /// The inputs of a container's configuration.
 pub(crate) struct ContainerInputs<'a> {
@@ -63,13 +69,20 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
         security_context.namespaces.pid = NamespaceMode::Target;
         security_context.namespaces.target_id = target;
     }
-    let mounts = prepare_files(ctx, inputs, &environment).await?;
     let mut allowance = expansion::allowance(pod);
     let mut expanded = |list: &Option<Vec<String>>| {
         let words = expand_all(list.as_deref().unwrap_or_default(), &environment, &mut allowance);
         let words = words.map_err(|fault| Error::TooLarge("the command line", fault))?;
         words.into_iter().map(|word| as_text(word, "the command line")).collect::<Result<Vec<_>>>()
     };
+    let command = expanded(&container.command)?;
+    let args = expanded(&container.args)?;
+    let variables = environment.iter().map(|(name, value)| name.len() + value.len());
+    let lengths = variables.chain(command.iter().chain(&args).map(String::len));
+    let bytes = lengths.map(|length| TEXT_COPIES * length + TEXT_BYTES).sum();
+    locked(&ctx.contents).set(pod.namespace(), pod.uid(), &Part::Container(container.name.clone()), bytes)?;
+
+    let mounts = prepare_files(ctx, inputs, &environment).await?;
     let mut resources = resources::container_resources(pod, container, ctx.node.memory_capacity);
     crate::cgroups::warn_of_unenforced_limits(ctx, pod, container, &resources);
     // The built-in runtime does this itself.
@@ -82,8 +95,8 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
         metadata: ContainerMetadata { name: container.name.clone(), attempt: inputs.attempt },
         image: inputs.image_id.clone(),
         user_specified_image: container.image.clone().unwrap_or_default(),
-        command: expanded(&container.command)?,
-        args: expanded(&container.args)?,
+        command,
+        args,
         working_dir: container.working_dir.clone().unwrap_or_default(),
         mounts,
         devices: devices(container, inputs.volumes)?,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use coracle_client::{Client, EventRecorder, Informer};
 use coracle_cri::RuntimeService;
+use coracle_plan_pods::content::{Contents, Part};
 use coracle_plan_pods::{NodeInfo, pod_reference};
 use k8s_openapi::api::core::v1::{ConfigMap, Container, ObjectReference, Pod, Secret, Service};
 use tokio::sync::watch;
@@ -31,6 +32,7 @@ pub(crate) struct Context {
     pub(crate) config_maps: ObjectCache<ConfigMap>,
     pub(crate) secrets: ObjectCache<Secret>,
     pub(crate) tokens: TokenCache,
+    pub(crate) contents: Arc<std::sync::Mutex<Contents>>,
     pub(crate) csi: crate::volumes::csi::Csi,
     pub(crate) runtime_version: String,
     /// Node properties that never change. [`Context::node_info`] adds the addresses.
@@ -67,6 +69,14 @@ impl Context {
     /// Returns the directory of a pod's files, other than its logs.
     pub(crate) fn pod_dir(&self, uid: &str) -> PathBuf {
         self.pods_dir().join(uid)
+    }
+
+    /// Ends the watches and frees the tokens and the content of a pod whose volumes are gone.
+    pub(crate) fn release_volumes(&self, namespace: &str, uid: &str) {
+        self.config_maps.release(uid);
+        self.secrets.release(uid);
+        self.tokens.release(uid);
+        coracle_tasks::locked(&self.contents).release(namespace, uid, &|part| matches!(part, Part::Volume(_)));
     }
 
     pub(crate) fn pods_dir(&self) -> PathBuf {

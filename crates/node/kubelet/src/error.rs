@@ -33,6 +33,9 @@ pub enum Error {
     /// The named part of a pod would grow beyond its limit.
     #[error("{0} is too large: {1}")]
     TooLarge(&'static str, coracle_budget::Fault),
+    /// The pods of the namespace have too much content in the node's memory.
+    #[error(transparent)]
+    NamespaceFull(#[from] coracle_plan_pods::content::NamespaceFull),
     /// A message that is shown to users verbatim.
     #[error("{0}")]
     Message(String),

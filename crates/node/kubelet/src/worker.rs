@@ -172,9 +172,8 @@ impl Worker {
         if stop.is_cancelled() {
             return;
         }
-        self.ctx.config_maps.release(&uid);
-        self.ctx.secrets.release(&uid);
-        self.ctx.tokens.release(&uid);
+        self.ctx.release_volumes(self.pod.namespace(), &uid);
+        coracle_tasks::locked(&self.ctx.contents).release(self.pod.namespace(), &uid, &|_| true);
         self.ctx.admission.release(&uid);
         self.ctx.users.release(&uid);
         self.ctx.metrics.remove_pod(&uid);
@@ -448,7 +447,7 @@ impl Worker {
         if !self.volumes_stale && !due {
             return Ok(Ok(()));
         }
-        let references = volumes::references(&self.pod);
+        let references = coracle_plan_pods::references(&self.pod);
         let (uid, namespace) = (self.pod.uid().to_owned(), self.pod.namespace().to_owned());
         self.ctx.config_maps.follow(&uid, &namespace, &references.config_maps);
         self.ctx.secrets.follow(&uid, &namespace, &references.secrets);

@@ -4,6 +4,7 @@
 //! are checked only here. Reasons and messages match upstream's. Source: kubelet `lifecycle/predicate.go`,
 //! `eviction_manager.go` (`Admit`).
 
+mod overhead;
 mod preemption;
 
 use std::collections::BTreeMap;
@@ -101,6 +102,7 @@ fn check_all(pod: &Pod, node_state: &NodeState<'_>) -> Result<(), Rejection> {
         return Err(predicate("NodeName", "node(s) didn't match the requested node name"));
     }
     check_ports(spec, node_state)?;
+    overhead::check(pod, node_state)?;
     if !node_state.apparmor && requires_apparmor(pod, spec) {
         let message = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
         return Err(rejection("AppArmor", message));

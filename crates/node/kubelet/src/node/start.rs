@@ -203,6 +203,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         config_maps: ObjectCache::new(&client, &workers, &stop, |map: &ConfigMap| map.immutable == Some(true)),
         secrets: ObjectCache::new(&client, &workers, &stop, |secret: &Secret| secret.immutable == Some(true)),
         tokens: TokenCache::new(&client, config.clock.clone()),
+        contents: Arc::new(coracle_plan_pods::content::Contents::new(machine.memory).into()),
         csi: crate::volumes::csi::Csi::default(),
         runtime: Arc::new(InstrumentedRuntime::new(deps.runtime.clone(), metrics.clone())),
         metrics,

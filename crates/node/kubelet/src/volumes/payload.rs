@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use coracle_budget::Allowance;
 use coracle_order::CollectOrdered as _;
+use coracle_plan_pods::content::file_bytes;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{
     ConfigMap, Container, DownwardAPIVolumeFile, KeyToPath, Pod, ProjectedVolumeSource, Secret,
@@ -11,6 +12,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::atomic::{File, Files};
+use super::reservation::Reservation;
 use crate::context::Context;
 use crate::fieldpath::{self, DownwardApiValues};
 use crate::{Error, Result};
@@ -28,17 +30,20 @@ pub(crate) struct Round {
     /// When a projected token must next be refreshed.
     pub(crate) refresh: Option<Instant>,
     allowance: Allowance,
+    /// For the volume that is being built or written.
+    reservation: Option<Reservation>,
 }
 
 impl Round {
     pub(crate) fn new() -> Self {
-        Self { refresh: None, allowance: Allowance::new(POD_BYTES_MAX) }
+        Self { refresh: None, allowance: Allowance::new(POD_BYTES_MAX), reservation: None }
     }
 
     fn charge(&mut self, bytes: usize) -> Result<()> {
         self.allowance
             .take(FILE_BYTES + bytes)
-            .map_err(|fault| Error::TooLarge("the content of the pod's volumes", fault))
+            .map_err(|fault| Error::TooLarge("the content of the pod's volumes", fault))?;
+        self.reservation.as_mut().map_or(Ok(()), |reservation| reservation.grow(FILE_BYTES + bytes))
     }
 }
 
@@ -52,6 +57,24 @@ pub(crate) struct Payload {
 
 /// Returns the current content of a volume, or `None` if it is of another type.
 pub(crate) async fn of(
+    ctx: &Context,
+    pod: &Pod,
+    volume: &Volume,
+    downward_values: &DownwardApiValues,
+    round: &mut Round,
+) -> Result<Option<Payload>> {
+    round.reservation = Some(Reservation::new(&ctx.contents, pod, &volume.name));
+    let payload = build(ctx, pod, volume, downward_values, round).await?;
+
+    if let Some(Payload { files, in_memory: true, .. }) = &payload
+        && let Some(reservation) = &mut round.reservation
+    {
+        reservation.keep(files.iter().map(|(path, file)| file_bytes(path, file.bytes.len())).sum())?;
+    }
+    Ok(payload)
+}
+
+async fn build(
     ctx: &Context,
     pod: &Pod,
     volume: &Volume,
@@ -94,7 +117,7 @@ async fn projected(
     for source in volume.sources.iter().flatten() {
         match project(ctx, pod, source, downward_values, mode, round).await {
             Ok(more) => files.extend(more),
-            Err(error @ Error::TooLarge(..)) => return Err(error),
+            Err(error @ (Error::TooLarge(..) | Error::NamespaceFull(_))) => return Err(error),
             Err(error) => errors.push(error.to_string()),
         }
     }

@@ -45,6 +45,7 @@ impl Worker {
         if let Err(error) = volumes::tear_down_volumes(&self.ctx.pod_dir(self.pod.uid())).await {
             tracing::warn!(%error, pod = self.pod.name(), "failed to tear down volumes");
         }
+        self.ctx.release_volumes(self.pod.namespace(), self.pod.uid());
     }
 
     /// Stops the pod and unpublishes its CSI volumes. Its status and its other volumes stay as they are.
