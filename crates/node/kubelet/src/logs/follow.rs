@@ -9,7 +9,7 @@ use coracle_files::{WatchFlags, Watcher};
 use jiff::Timestamp;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::line;
 
@@ -19,6 +19,10 @@ const CHUNK_BYTES: usize = 64 << 10;
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// The polling interval when inotify is unavailable, because the kernel limits the number of watches.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Further followers poll. Each takes an inotify instance, of which root and all its pods have 128 by default.
+const WATCHERS_MAX: usize = 32;
+
+static WATCHERS: Semaphore = Semaphore::const_new(WATCHERS_MAX);
 
 /// Source: `PodLogOptions`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,7 +56,8 @@ pub(crate) async fn stream(
     let mut file = file.take(if query.follow { u64::MAX } else { size - start });
     let mut reader = Reader { query, sender, rest: Vec::new(), sent: 0, continues: false };
     let mut buffer = vec![0; CHUNK_BYTES];
-    let mut watcher = if reader.query.follow { watcher(&path) } else { None };
+    let permit = WATCHERS.try_acquire().ok().filter(|_| reader.query.follow);
+    let mut watcher = permit.as_ref().and_then(|_| watcher(&path));
     loop {
         changes.mark_unchanged();
         // Check both before reading: after an exit or a rotation, nothing more is written to this file.
@@ -69,7 +74,7 @@ pub(crate) async fn stream(
         }
         if let Some(next) = next {
             file = next.take(u64::MAX);
-            watcher = self::watcher(&path);
+            watcher = permit.as_ref().and_then(|_| self::watcher(&path));
             continue;
         }
         if finished {
