@@ -2,11 +2,13 @@
 //!
 //! The node upgrades a request for [`PATH`] to [`PROTOCOL`]. Then the roles are reversed: the API server is the HTTP/2
 //! client, and each `CONNECT` stream is a TCP connection to a port of the node. [`Tunnels`] is the API server's end, and
-//! [`serve`] the node's. Authentication is the callers' job.
+//! [`serve`] the node's. Authentication is the callers' job. [`Slots`] divides a node's connections among tenants.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod node;
+mod slots;
+mod stream;
 #[cfg(test)]
 mod tests;
 mod tunnels;
@@ -19,6 +21,8 @@ use hyper::upgrade::Upgraded;
 use tokio_util::sync::CancellationToken;
 
 pub use node::{Targets, serve};
+pub use slots::{Slot, Slots};
+pub use stream::Counted;
 pub use tunnels::{Stream, Tunnels};
 
 /// The annotation of a Node that API servers reach only through its tunnel. Its value is `true`.
@@ -36,7 +40,7 @@ pub const UID_HEADER: &str = "coracle-node-uid";
 const ERROR_HEADER: &str = "coracle-error";
 const HEADER_BYTES_MAX: u32 = 4096;
 /// Open connections in one tunnel.
-const STREAMS_MAX: u32 = 256;
+pub const STREAMS_MAX: u32 = 256;
 /// What one connection buffers for a reader that has stalled.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// So large that stalled readers never hold up the other connections.

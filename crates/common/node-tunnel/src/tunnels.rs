@@ -2,9 +2,7 @@
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,13 +11,12 @@ use http_body_util::Empty;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 
 use crate::{
-    CONNECTION_WINDOW_BYTES, ERROR_HEADER, HEADER_BYTES_MAX, PING_INTERVAL, PING_TIME_MAX, STREAM_WINDOW_BYTES,
-    STREAMS_MAX, Scope, Transport,
+    CONNECTION_WINDOW_BYTES, Counted, ERROR_HEADER, HEADER_BYTES_MAX, PING_INTERVAL, PING_TIME_MAX,
+    STREAM_WINDOW_BYTES, STREAMS_MAX, Scope, Transport,
 };
 
 /// How long a request waits for a node that is reconnecting, and then for its response.
@@ -103,27 +100,4 @@ impl Drop for Held<'_> {
 }
 
 /// A TCP connection to a node, through its tunnel. Dropping it discards what has not been sent yet.
-pub struct Stream {
-    io: TokioIo<Upgraded>,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl AsyncRead for Stream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_read(cx, buf)
-    }
-}
-
-impl AsyncWrite for Stream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write(cx, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
-    }
-}
+pub type Stream = Counted<TokioIo<Upgraded>, OwnedSemaphorePermit>;

@@ -8,7 +8,7 @@ use coracle_api_meta::object::ObjectExt;
 use coracle_api_meta::{Status, reason};
 use coracle_client::Body;
 use coracle_json::json;
-use coracle_node_tunnel::{BEHIND_NAT_ANNOTATION, PROTOCOL, SERVER_HEADER, UID_HEADER};
+use coracle_node_tunnel::{BEHIND_NAT_ANNOTATION, PROTOCOL, SERVER_HEADER, STREAMS_MAX, Slot, UID_HEADER};
 use coracle_store::Key;
 use coracle_tasks::Task;
 use http::{HeaderValue, Request, StatusCode, header};
@@ -17,6 +17,11 @@ use crate::config::{ByteStream, NodeTarget};
 use crate::http::{Ctx, Reply, reply};
 use crate::registry::storage;
 use crate::server::Server;
+
+/// What the API servers together use of the 2,000 connections of a kubelet.
+const KUBELET_CONNECTIONS_MAX: u64 = 1800;
+/// The usual number of API servers on one etcd.
+const SERVERS_ON_ETCD: u64 = 3;
 
 /// Handles [`coracle_node_tunnel::PATH`]. A tunnel belongs to the authenticated node: the request cannot name another.
 pub(crate) fn accept(ctx: &Ctx, request: Request<Body>) -> Result<Reply, Status> {
@@ -49,6 +54,21 @@ pub(crate) fn accept(ctx: &Ctx, request: Request<Body>) -> Result<Reply, Status>
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     response.headers_mut().insert(header::UPGRADE, HeaderValue::from_static(PROTOCOL));
     Ok(response)
+}
+
+/// Takes one of a node's connections for a request. Fails with 429 if its namespace or its user has had its share.
+pub(crate) fn take_slot(ctx: &Ctx, node: &str) -> Result<Slot, Status> {
+    let server = &*ctx.server;
+    let capacity = match uid_if_behind_nat(server, node) {
+        Some(_) => STREAMS_MAX.into(),
+        None if server.store.is_shared() => KUBELET_CONNECTIONS_MAX / SERVERS_ON_ETCD,
+        None => KUBELET_CONNECTIONS_MAX,
+    };
+
+    server.pools.nodes.take(node, capacity, &ctx.info.namespace, crate::pools::tenant(&ctx.user)).ok_or_else(|| {
+        let message = format!("this user or namespace has its share of the {capacity} connections to node {node}");
+        Status::too_many_requests(message, 1)
+    })
 }
 
 /// Connects to a node's kubelet: through its tunnel if it is behind NAT, where its address may be anybody's.

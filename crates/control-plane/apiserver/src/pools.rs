@@ -23,6 +23,7 @@ pub(crate) struct Pools {
     lists: Pool,
     watch_buffers: Pool,
     response_buffers: Pool,
+    pub nodes: coracle_node_tunnel::Slots,
 }
 
 impl Pools {
@@ -35,6 +36,7 @@ impl Pools {
             lists: Pool::new(options.lists_max),
             watch_buffers: Pool::new(options.watch_buffer_bytes_max),
             response_buffers: Pool::new(options.response_buffer_bytes_max),
+            nodes: Default::default(),
         }
     }
 }
@@ -82,7 +84,7 @@ pub(crate) fn allowance(ctx: &Ctx, resource: &Resource, item: &str) -> Allowance
 }
 
 /// The service accounts of a namespace are one tenant, because its users can create any number of them.
-fn tenant(user: &UserInfo) -> &str {
+pub(crate) fn tenant(user: &UserInfo) -> &str {
     match user.username.rsplit_once(':') {
         Some((namespace, _)) if namespace.starts_with("system:serviceaccount:") => namespace,
         _ => &user.username,

@@ -18,6 +18,11 @@ use crate::{Entry, Event, Key, Page, Range, Revision, StoreError};
 pub struct Limits {
     /// Maximum size of the current entries. See [`crate::Allowance`].
     pub bytes_max: u64,
+    /// Estimates the memory that the store's readers keep for a value of a collection, which counts as part of its size.
+    /// It must not depend on the revision in the value.
+    pub derived_bytes: fn(&str, &[u8]) -> usize,
+    /// Maximum size of the events of all collections together. The collection that has most loses its oldest.
+    pub history_total_bytes_max: u64,
     /// Events younger than this are kept, subject to the count and size limits.
     pub history_age_min: Duration,
     /// Maximum number of events per collection.
@@ -52,6 +57,8 @@ impl Default for Limits {
         Self {
             // Source: etcd's `--quota-backend-bytes`.
             bytes_max: 2 << 30,
+            derived_bytes: |_, _| 0,
+            history_total_bytes_max: u64::MAX,
             history_age_min: Duration::from_secs(10 * 60),
             history_events_max: 100_000,
             history_bytes_max: 16 * 1024 * 1024,
@@ -69,6 +76,12 @@ impl Default for Limits {
     }
 }
 
+impl Limits {
+    pub(crate) fn derived_bytes_of(&self, collection: &str, value: &[u8]) -> u32 {
+        u32::try_from((self.derived_bytes)(collection, value)).unwrap_or(u32::MAX)
+    }
+}
+
 pub(crate) struct Collection {
     pub(crate) entries: BTreeMap<Arc<str>, Arc<Entry>>,
     /// Total size of the entries' values.
@@ -76,6 +89,8 @@ pub(crate) struct Collection {
     pub(crate) events: VecDeque<Arc<Event>>,
     /// Memory retained by the events.
     events_bytes: usize,
+    /// The sum of their [`Event::bytes_max`].
+    events_bytes_max: u64,
     /// The oldest revision that a watch can start from.
     floor: Revision,
     changed: watch::Sender<Revision>,
@@ -118,6 +133,7 @@ impl Collection {
             bytes: 0,
             events: VecDeque::new(),
             events_bytes: 0,
+            events_bytes_max: 0,
             floor,
             changed: watch::Sender::new(changed),
             index: None,
@@ -183,7 +199,7 @@ impl Collection {
         self.events.range(start..)
     }
 
-    fn trim(&mut self, limits: &Limits, now: Instant) {
+    fn trim(&mut self, name: &str, limits: &Limits, now: Instant) {
         while let Some(oldest) = self.events.front() {
             let age = now.duration_since(oldest.at);
             let retain = age <= limits.history_fresh_age
@@ -193,10 +209,21 @@ impl Collection {
             if retain && within_limits {
                 break;
             }
-            self.floor = oldest.revision;
-            self.events_bytes -= oldest.bytes();
-            self.events.pop_front();
+            self.pop_event(name, limits);
         }
+    }
+
+    fn push_event(&mut self, name: &str, limits: &Limits, event: Arc<Event>) {
+        self.events_bytes += event.bytes();
+        self.events_bytes_max += event.bytes_max(name, limits);
+        self.events.push_back(event);
+    }
+
+    fn pop_event(&mut self, name: &str, limits: &Limits) {
+        let Some(oldest) = self.events.pop_front() else { return };
+        self.floor = oldest.revision;
+        self.events_bytes -= oldest.bytes();
+        self.events_bytes_max -= oldest.bytes_max(name, limits);
     }
 }
 
@@ -213,8 +240,17 @@ fn prefix_end(prefix: &str) -> Option<String> {
 }
 
 impl State {
+    /// Enforces [`Limits::history_total_bytes_max`].
+    fn trim_largest_histories(&mut self, limits: &Limits) {
+        while self.collections.values().map(|it| it.events_bytes_max).sum::<u64>() > limits.history_total_bytes_max {
+            let largest = self.collections.iter_mut().max_by_key(|(_, collection)| collection.events_bytes_max);
+            let Some((name, collection)) = largest else { return };
+            collection.pop_event(name, limits);
+        }
+    }
+
     /// Loads the history replayed from disk.
-    fn load_history(&mut self, history: History) {
+    fn load_history(&mut self, history: History, limits: &Limits) {
         let (floor, start, at) = (self.floor, self.start, Instant::now());
         for (name, collection_floor) in history.floors {
             let collection = self.collections.entry(name).or_insert_with(|| Collection::new(floor, start));
@@ -222,15 +258,14 @@ impl State {
         }
         for old in history.events {
             let collection =
-                self.collections.entry(old.key.collection).or_insert_with(|| Collection::new(floor, start));
+                self.collections.entry(old.key.collection.clone()).or_insert_with(|| Collection::new(floor, start));
             if old.revision <= collection.floor {
                 continue;
             }
             let name = old.key.name;
             let event =
                 Event { revision: old.revision, name, entry: old.entry, prev: old.prev, at, note: Default::default() };
-            collection.events_bytes += event.bytes();
-            collection.events.push_back(Arc::new(event));
+            collection.push_event(&old.key.collection, limits, Arc::new(event));
         }
     }
 }
@@ -256,7 +291,7 @@ impl Memory {
                 state.collections.entry(key.collection).or_insert_with(|| Collection::new(floor, revision));
             collection.put(&key.name, Some(&entry));
         }
-        state.load_history(history);
+        state.load_history(history, &limits);
         Self { state: RwLock::new(state), limits, write_error: RwLock::default() }
     }
 
@@ -313,17 +348,18 @@ impl Memory {
                 note: Default::default(),
             });
             collection.notify_topics(&event);
-            collection.events_bytes += event.bytes();
-            collection.events.push_back(event);
+            collection.push_event(&change.key.collection, &self.limits, event);
             if collection.events.len() > self.limits.history_events_max
                 || collection.events_bytes > self.limits.history_bytes_max
             {
-                collection.trim(&self.limits, now);
+                collection.trim(&change.key.collection, &self.limits, now);
             }
             if touched.last() != Some(&change.key.collection) {
                 touched.push(change.key.collection);
             }
         }
+        state.trim_largest_histories(&self.limits);
+
         let revision = state.revision;
         for name in &touched {
             if let Some(collection) = state.collections.get(name) {
@@ -376,8 +412,8 @@ impl Memory {
     pub(crate) fn prune(&self, now: Instant) {
         let mut guard = self.write();
         let state = &mut *guard;
-        for collection in state.collections.values_mut() {
-            collection.trim(&self.limits, now);
+        for (name, collection) in &mut state.collections {
+            collection.trim(name, &self.limits, now);
             collection.topics.retain(|_, topic| topic.changed.receiver_count() > 0);
         }
         let revision = state.revision;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::{Indexed, SealId, StoreError, Watch};
+use crate::{Indexed, Limits, SealId, StoreError, Watch};
 
 /// A position in the global history. Each committed transaction takes the next one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -95,6 +95,8 @@ pub struct Entry {
     pub tags: OnceLock<u64>,
     /// The hash of the field that the collection is indexed by.
     pub(crate) indexed: OnceLock<u64>,
+    /// Caches [`crate::Limits::derived_bytes`] of the value.
+    pub(crate) derived_bytes: OnceLock<u32>,
     pub(crate) name: Option<Arc<str>>,
     /// The key that the entry is encrypted with on disk.
     pub(crate) seal: SealId,
@@ -105,6 +107,10 @@ impl Entry {
     #[must_use]
     pub fn name(&self) -> &str {
         self.name.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) fn derived_bytes(&self, collection: &str, limits: &Limits) -> u32 {
+        *self.derived_bytes.get_or_init(|| limits.derived_bytes_of(collection, &self.value))
     }
 
     pub(crate) fn may_have_tags(&self, tags: u64) -> bool {
@@ -140,6 +146,9 @@ impl fmt::Debug for Entry {
     }
 }
 
+/// The memory of an [`Event`] besides its values.
+const OVERHEAD_BYTES: usize = 256;
+
 /// A change to one key.
 pub struct Event {
     /// The revision of the transaction, which all of its events share.
@@ -160,9 +169,14 @@ impl Event {
     /// Estimates the memory that the event retains. A version is charged to the event that wrote it, and the last one
     /// also to the deletion.
     pub(crate) fn bytes(&self) -> usize {
-        const OVERHEAD_BYTES: usize = 256;
         let last = self.entry.as_ref().or(self.prev.as_ref());
         last.map_or(0, |entry| entry.value.len()) + OVERHEAD_BYTES
+    }
+
+    /// Like [`Self::bytes`], for the worst case: the larger version is charged, with what readers have attached to it.
+    pub(crate) fn bytes_max(&self, collection: &str, limits: &Limits) -> u64 {
+        let bytes = |entry: &Arc<Entry>| entry.value.len() as u64 + u64::from(entry.derived_bytes(collection, limits));
+        self.entry.iter().chain(&self.prev).map(bytes).max().unwrap_or(0) + OVERHEAD_BYTES as u64
     }
 }
 

@@ -200,14 +200,16 @@ impl Writer {
             reply.send(Err(error));
             return;
         }
-        if let Err(error) = self.check_size(&transaction, batch) {
+        let derived = quota::derived_bytes(&transaction.writes, self.memory.limits());
+        if let Err(error) = self.check_size(&transaction, &derived, batch) {
             coracle_tasks::warn_limited!(%error, "refused a write");
             reply.send(Err(error));
             return;
         }
         batch.frees_space &= frees_space;
         let revision = Revision(self.revision.0 + 1);
-        let staged = match transaction.writes.into_iter().map(|write| self.prepare(write, revision)).collect() {
+        let writes = transaction.writes.into_iter().zip(derived);
+        let staged = match writes.map(|(write, derived)| self.prepare(write, derived, revision)).collect() {
             Ok::<Vec<Staged>, _>(staged) => staged,
             Err(error) => {
                 tracing::error!(%error, "failed to encrypt a value");
@@ -224,9 +226,9 @@ impl Writer {
         batch.replies.push((reply, Outcome::Committed { revision, entries }));
     }
 
-    fn check_size(&self, transaction: &Transaction, batch: &CommitBatch) -> Result<(), StoreError> {
+    fn check_size(&self, transaction: &Transaction, derived: &[u32], batch: &CommitBatch) -> Result<(), StoreError> {
         let Some(first) = transaction.writes.first() else { return Ok(()) };
-        let growth = quota::growth(&transaction.writes, |key| self.current(batch, key));
+        let growth = quota::growth(&transaction.writes, derived, self.memory.limits(), |key| self.current(batch, key));
         self.quota.check(first.key(), growth, transaction.allowance)
     }
 
@@ -254,7 +256,7 @@ impl Writer {
     }
 
     /// Builds the entry and its ciphertext. A failure has no side effects.
-    fn prepare(&self, write: Write, revision: Revision) -> Result<Staged, StoreError> {
+    fn prepare(&self, write: Write, derived_bytes: u32, revision: Revision) -> Result<Staged, StoreError> {
         let (key, content, ttl) = match write {
             Write::Put { key, content, ttl } => (key, content, ttl),
             Write::Delete { key } => return Ok(Staged { key, put: None }),
@@ -274,6 +276,7 @@ impl Writer {
             expires_at,
             name: Some(Arc::clone(&key.name)),
             seal: sealed.id,
+            derived_bytes: derived_bytes.into(),
             ..Entry::default()
         };
         Ok(Staged { key, put: Some((entry, sealed.value)) })

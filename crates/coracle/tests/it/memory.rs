@@ -124,3 +124,27 @@ fn an_invalid_pod_uses_bounded_memory() {
         }
     });
 }
+
+#[test]
+fn the_limit_of_the_store_counts_decoded_objects() {
+    let dir = TestDir::new();
+    let _running =
+        dir.start_with(&dir.path("data"), &["--no-scheduler", "--no-controllers", "--store-size-limit=16Mi"]);
+    let kubeconfig = Kubeconfig::load(&dir.path("kubeconfig")).expect("kubeconfig");
+    let config = kubeconfig.client_config(None, Path::new("/")).expect("config");
+    tokio::runtime::Runtime::new().expect("runtime").block_on(async {
+        let client = Client::connect(config, "test").expect("client");
+        let deployments = DynamicApi::namespaced(&client, &Gvr::new("apps", "v1", "deployments"), "default");
+
+        // Each source has three bytes of JSON.
+        for (sources, refusal) in [(60_000, Some(413)), (20_000, None), (20_000, Some(507)), (3, None)] {
+            let volume = json!({"name": "v", "projected": {"sources": vec![json!({}); sources]}});
+            let template = json!({"metadata": {"labels": {"a": "a"}},
+                "spec": {"containers": [{"name": "c", "image": "c"}], "volumes": [volume]}});
+            let deployment = json!({"metadata": {"generateName": "d-"},
+                "spec": {"replicas": 0, "selector": {"matchLabels": {"a": "a"}}, "template": template}});
+            let created = deployments.create(deployment.to_string().into_bytes(), &WriteParams::default()).await;
+            assert_eq!(created.err().map(|error| error.status().expect("a status").code), refusal, "{sources}");
+        }
+    });
+}

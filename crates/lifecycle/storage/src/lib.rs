@@ -149,7 +149,7 @@ pub async fn open(
     options.must_exist = config.must_exist;
     // The quota of an external etcd is not known.
     let is_stacked = coracle_bootstrap::StackedMember::load(data_dir)?.is_some();
-    options.limits.bytes_max = storage.bytes_max.unwrap_or(if is_stacked { etcd::OBJECT_BYTES_MAX } else { u64::MAX });
+    options.limits = limits(storage, if is_stacked { etcd::OBJECT_BYTES_MAX } else { u64::MAX });
     options.other_servers = storage.other_servers.clone().unwrap_or(options.other_servers);
     options.compaction_interval = storage.compaction_interval.unwrap_or(options.compaction_interval);
     let store = Etcd::open(options).await.context("open the store")?;
@@ -168,7 +168,7 @@ async fn open_embedded(
     scope: &Scope,
 ) -> Result<Arc<dyn Store>> {
     let options = Options {
-        limits: Limits { bytes_max: config.storage.bytes_max.unwrap_or_else(default_bytes_max), ..Limits::default() },
+        limits: limits(config.storage, Limits::default().bytes_max),
         seal: Some(encryption),
         must_exist: config.must_exist,
         accept_data_loss: config.accept_data_loss,
@@ -183,11 +183,16 @@ async fn open_embedded(
     Ok(opening.await?.context("open the store")?)
 }
 
-/// The store keeps all objects in memory, so a small machine gets a lower limit.
-fn default_bytes_max() -> u64 {
+/// The store keeps all objects in memory, so a small machine gets a lower limit than `default_bytes_max`.
+fn limits(storage: &StorageOptions, default_bytes_max: u64) -> Limits {
     let machine = rustix::system::sysinfo();
     let memory_bytes = machine.totalram.saturating_mul(machine.mem_unit.into());
-    Limits::default().bytes_max.min(memory_bytes / 4)
+    Limits {
+        bytes_max: storage.bytes_max.unwrap_or(default_bytes_max.min(memory_bytes / 4)),
+        derived_bytes: coracle_api_footprint::decoded_bytes,
+        history_total_bytes_max: memory_bytes / 16,
+        ..Limits::default()
+    }
 }
 
 /// Copies a cluster's data, from either kind of store, to an embedded store in `to`. The cluster may be running. Blocks.

@@ -39,7 +39,7 @@ impl Table {
             writeln!(f, "\t\tflags interval;")?;
         }
         if let Some(seconds) = set.timeout_seconds {
-            writeln!(f, "\t\tsize 65535;\n\t\tflags dynamic,timeout;\n\t\ttimeout {seconds}s;")?;
+            writeln!(f, "\t\tflags dynamic,timeout;\n\t\ttimeout {seconds}s;")?;
         }
         let elements: Vec<String> = self
             .parts

@@ -26,6 +26,7 @@ pub mod explain;
 mod guard;
 pub mod iptables;
 pub mod ipvs;
+mod memory;
 mod name;
 mod planner;
 mod ports;
@@ -34,6 +35,7 @@ mod service_rules;
 
 pub use base::DESTINATION_MAPS;
 pub use guard::{CLUSTER_PORTS, Guard, Withheld};
+pub use memory::namespace_bytes_max;
 pub use name::ServiceName;
 pub use planner::{HealthCheck, Planner};
 pub use ports::ServicePort;

@@ -11,6 +11,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::base::{CLUSTER_IPS, FIREWALL_IPS, NO_ENDPOINT_SERVICES, SERVICE_IPS, base};
 use crate::ipvs::VIRTUAL_SERVERS;
+use crate::memory::Accounts;
 use crate::ports::{self, ServicePort};
 use crate::service::ServiceView;
 use crate::service_rules::{NAMESPACE_COMBINATIONS_MAX, ServiceRules};
@@ -37,8 +38,10 @@ pub struct Planner {
     by_service: BTreeMap<ServiceName, ServiceRules>,
     /// The Services that use combinations of their namespace or have skipped ports, with how many they use.
     large: BTreeMap<ServiceName, usize>,
-    /// The Services that claim each element. The first by name wins, except at ClusterIPs.
-    claims: BTreeMap<ElementKey, BTreeMap<ServiceName, Option<Data>>>,
+    accounts: Accounts,
+    /// The Services that claim each element, by name. The first wins, except at ClusterIPs. Most elements have one claim,
+    /// for which a map would allocate a kilobyte.
+    claims: BTreeMap<ElementKey, Vec<(ServiceName, Option<Data>)>>,
     /// The valid targets of each UDP destination, by Service.
     udp: BTreeMap<(Option<IpAddr>, u16), BTreeMap<ServiceName, Arc<BTreeSet<SocketAddr>>>>,
     udp_generation: u64,
@@ -53,6 +56,7 @@ impl Planner {
             guard: Guard::default(),
             unreachable_nodes: BTreeSet::new(),
             large: BTreeMap::new(),
+            accounts: Accounts::unlimited(),
             by_service,
             claims,
             udp,
@@ -76,6 +80,21 @@ impl Planner {
         self.unreachable_nodes = names;
     }
 
+    /// Limits the memory of each namespace's rules. It applies to each Service from its next [`Self::set`].
+    pub fn set_namespace_bytes_max(&mut self, bytes_max: usize) {
+        self.accounts.bytes_max = bytes_max;
+    }
+
+    /// Whether that limit is why the Service has [skipped ports](Self::skipped_ports).
+    pub fn lacks_memory(&self, name: &ServiceName) -> bool {
+        self.by_service.get(name).is_some_and(|service_rules| service_rules.memory.wanted_bytes > 0)
+    }
+
+    /// The Services of a namespace to [`Self::set`] again, because others have freed the memory that they lack.
+    pub fn with_room(&self, namespace: &str) -> Vec<ServiceName> {
+        self.accounts.with_room(namespace)
+    }
+
     /// The first few addresses and node ports that the Service does not get.
     pub fn withheld(&self, name: &ServiceName) -> &[Withheld] {
         self.by_service.get(name).map_or(&[], |service_rules| &service_rules.withheld)
@@ -85,13 +104,16 @@ impl Planner {
     /// which may be none.
     pub fn set(&mut self, name: &ServiceName, service: Option<&Service>, slices: &[&EndpointSlice]) -> Vec<Change> {
         let view = service.and_then(|service| ServiceView::new(service, self.settings.family));
+        let old = self.by_service.remove(name).unwrap_or_default();
+        self.accounts.remove(name, old.memory);
         self.large.remove(name);
+
         let new = view.map(|view| self.rules_of(name, &view, slices)).unwrap_or_default();
-        if new.shared_combinations > 0 || new.skipped_ports > 0 {
+        self.accounts.add(name, new.memory);
+        if new.shared_combinations > 0 || (new.skipped_ports > 0 && new.memory.wanted_bytes == 0) {
             self.large.insert(name.clone(), new.shared_combinations);
         }
 
-        let old = self.by_service.remove(name).unwrap_or_default();
         let mut others = self.at_cluster_ips(&old.parts.elements);
         others.extend(self.at_cluster_ips(&new.parts.elements));
         let own = old.parts.elements.keys().chain(new.parts.elements.keys());
@@ -101,7 +123,8 @@ impl Planner {
             self.unclaim(key, name);
         }
         for (key, data) in &new.parts.elements {
-            self.claims.entry(key.clone()).or_default().insert(name.clone(), data.clone());
+            let claims = self.claims.entry(key.clone()).or_insert_with(|| Vec::with_capacity(1));
+            claims.insert(claims.partition_point(|(other, _)| other < name), (name.clone(), data.clone()));
         }
         let after = self.effective(&keys);
         if old.udp != new.udp {
@@ -129,7 +152,9 @@ impl Planner {
     fn rules_of(&self, name: &ServiceName, view: &ServiceView, slices: &[&EndpointSlice]) -> ServiceRules {
         let used: usize = self.large_in(&name.namespace).map(|(_, used)| used).sum();
         let left = NAMESPACE_COMBINATIONS_MAX.saturating_sub(used);
-        let rules = || ServiceRules::new(&self.settings, &self.guard, &self.unreachable_nodes, view, slices, left);
+        let room = self.accounts.room_for(name);
+        let rules =
+            || ServiceRules::new(&self.settings, &self.guard, &self.unreachable_nodes, view, slices, left, room);
         coracle_budget::run(Cost::OBJECT_MAX, rules).unwrap_or_else(|fault| ServiceRules::set_aside(view, fault))
     }
 
@@ -162,7 +187,7 @@ impl Planner {
         let claims = self.claims.get(key)?;
         let (_, fields) = key;
         let owners = fields.first().and_then(|address| self.claims.get(&(CLUSTER_IPS.to_owned(), vec![*address])));
-        let may_claim = |name: &ServiceName| owners.is_none_or(|owners| owners.contains_key(name));
+        let may_claim = |name: &ServiceName| owners.is_none_or(|owners| owners.iter().any(|(owner, _)| owner == name));
         claims.iter().find(|(name, _)| may_claim(name)).map(|(_, data)| data)
     }
 
@@ -179,8 +204,10 @@ impl Planner {
     }
 
     fn unclaim(&mut self, key: &ElementKey, name: &ServiceName) {
-        if let Some(claims) = self.claims.get_mut(key) {
-            claims.remove(name);
+        if let Some(claims) = self.claims.get_mut(key)
+            && let Ok(position) = claims.binary_search_by(|(other, _)| other.cmp(name))
+        {
+            claims.remove(position);
             if claims.is_empty() {
                 self.claims.remove(key);
             }

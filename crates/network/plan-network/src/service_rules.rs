@@ -14,6 +14,7 @@ use crate::base::{
     SERVICE_IPS, SERVICE_NODEPORTS,
 };
 use crate::endpoints::PortEndpoints;
+use crate::memory::{Usage, port_bytes};
 use crate::name::{chain_name, port_name};
 use crate::planner::HealthCheck;
 use crate::ports::ServicePort;
@@ -46,10 +47,11 @@ pub(crate) struct ServiceRules {
     /// The valid UDP targets by destination address and port. An address of `None` is any local address.
     pub(crate) udp: BTreeMap<(Option<IpAddr>, u16), Arc<BTreeSet<SocketAddr>>>,
     pub(crate) health_check: Option<(u16, HealthCheck)>,
-    /// The number of ports that are not served because of [`ENTRIES_MAX`].
+    /// The number of ports that are not served because of a limit.
     pub(crate) skipped_ports: usize,
     /// How many of the namespace's combinations it uses.
     pub(crate) shared_combinations: usize,
+    pub(crate) memory: Usage,
     /// Why none of its ports is served.
     pub(crate) fault: Option<Fault>,
     pub(crate) withheld: Vec<Withheld>,
@@ -63,6 +65,7 @@ impl ServiceRules {
         service: &ServiceView,
         slices: &[&EndpointSlice],
         combinations_left: usize,
+        bytes_left: usize,
     ) -> ServiceRules {
         let mut service_rules = ServiceRules::default();
         let (mut local_ready, mut entries) = (0, 0);
@@ -77,6 +80,14 @@ impl ServiceRules {
                 service_rules.skipped_ports = service.ports.len() - index;
                 break;
             }
+
+            let bytes = service_rules.memory.bytes + port_bytes(settings.mode, service, port, selected.usable.len());
+            if bytes > bytes_left {
+                service_rules.memory.wanted_bytes = bytes;
+                service_rules.skipped_ports = service.ports.len() - index;
+                break;
+            }
+            service_rules.memory.bytes = bytes;
             service_rules.shared_combinations = shared;
             coracle_budget::produce(ENTRY_BYTES * entries_of(service, &selected).min(ENTRIES_MAX));
 

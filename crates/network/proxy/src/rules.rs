@@ -9,7 +9,7 @@ use coracle_api_types::k8s_openapi::api::discovery::v1::EndpointSlice;
 use coracle_budget::Fault;
 use coracle_host_net::{HostNet, RulesetEvent, UdpFlow};
 use coracle_nft::{Change, Family};
-use coracle_plan_network::{HealthCheck, Node, Planner, ServiceName, Settings, Withheld};
+use coracle_plan_network::{HealthCheck, Node, Planner, ServiceName, Settings, Withheld, namespace_bytes_max};
 use ipnet::IpNet;
 
 use crate::cluster::Cluster;
@@ -39,7 +39,8 @@ pub struct Rules {
     /// Services to replan in the next `sync`.
     dirty: BTreeSet<ServiceName>,
     /// See [`Rules::take_skipped_ports`].
-    skipped_ports: Vec<(Arc<Service>, usize)>,
+    skipped_ports: Vec<(Arc<Service>, String)>,
+    namespace_bytes_max: usize,
     set_aside: Vec<(Arc<Service>, Fault)>,
     exposure: Exposure,
     unreachable_nodes: BTreeSet<String>,
@@ -76,7 +77,9 @@ impl Rules {
             let ipvs = (config.mode == Mode::Ipvs).then(|| VirtualServers::new(family, config));
             FamilyRules { planner: Planner::new(settings), iptables, ipvs, installed: false, flows_checked: 0 }
         });
+        let machine = rustix::system::sysinfo();
         Rules {
+            namespace_bytes_max: namespace_bytes_max(machine.totalram.saturating_mul(machine.mem_unit.into())),
             host,
             table: config.table.clone(),
             mode: config.mode,
@@ -236,27 +239,19 @@ impl Rules {
     /// Applies the pending changes to the table, then deletes stale UDP flows.
     pub async fn sync(&mut self) -> Result<(), Error> {
         self.update_guard().await?;
-        let dirty = self.take_dirty();
-        let mut changes: Vec<Vec<Change>> = Vec::new();
-        for family in &mut self.families {
-            let mut of_family = Vec::new();
-            for name in &dirty {
-                let service = self.services.get(name).map(Arc::as_ref);
-                let slices: Vec<&EndpointSlice> =
-                    self.slices.get(name).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref).collect();
-                let before = family.planner.withheld(name).to_vec();
-                of_family.extend(family.planner.set(name, service, &slices));
-                if let Some((service, fault)) = self.services.get(name).zip(family.planner.fault(name)) {
-                    self.set_aside.push((service.clone(), fault.clone()));
-                }
-                let withheld = family.planner.withheld(name);
-                if !withheld.is_empty() && withheld != before {
-                    self.withheld.extend(self.services.get(name).map(|service| (service.clone(), withheld.to_vec())));
-                }
-            }
-            changes.push(of_family);
+        let mut dirty = self.take_dirty();
+        let mut changes = vec![Vec::new(); self.families.len()];
+        self.plan(&dirty, &mut changes);
+
+        let mut with_room = BTreeSet::new();
+        for namespace in BTreeSet::from_iter(dirty.iter().map(|name| &name.namespace)) {
+            with_room.extend(self.families.iter().flat_map(|family| family.planner.with_room(namespace)));
         }
-        self.skipped_ports = dirty.iter().filter_map(|name| self.with_skipped_ports(name)).collect();
+        dirty.retain(|name| !with_room.contains(name));
+        let with_room = Vec::from_iter(with_room);
+        self.plan(&with_room, &mut changes);
+        self.skipped_ports = dirty.iter().chain(&with_room).filter_map(|name| self.with_skipped_ports(name)).collect();
+
         // Changes are planned only once, so a failure in one family must not skip the other.
         let mut result = Ok(());
         for (index, changes) in changes.into_iter().enumerate() {
@@ -273,13 +268,43 @@ impl Rules {
         Ok(())
     }
 
-    fn with_skipped_ports(&self, name: &ServiceName) -> Option<(Arc<Service>, usize)> {
-        let ports = self.families.iter().map(|family| family.planner.skipped_ports(name)).max()?;
-        (ports > 0).then_some((self.services.get(name)?.clone(), ports))
+    /// Plans these Services, and appends to the changes of each family.
+    fn plan(&mut self, names: &[ServiceName], changes: &mut [Vec<Change>]) {
+        for (family, changes) in self.families.iter_mut().zip(changes) {
+            family.planner.set_namespace_bytes_max(self.namespace_bytes_max);
+            for name in names {
+                let service = self.services.get(name).map(Arc::as_ref);
+                let slices: Vec<&EndpointSlice> =
+                    self.slices.get(name).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref).collect();
+                let before = family.planner.withheld(name).to_vec();
+                changes.extend(family.planner.set(name, service, &slices));
+                if let Some((service, fault)) = self.services.get(name).zip(family.planner.fault(name)) {
+                    self.set_aside.push((service.clone(), fault.clone()));
+                }
+                let withheld = family.planner.withheld(name);
+                if !withheld.is_empty() && withheld != before {
+                    self.withheld.extend(self.services.get(name).map(|service| (service.clone(), withheld.to_vec())));
+                }
+            }
+        }
     }
 
-    /// Takes the Services of the last `sync` that exceed the size limit, each with its number of unserved ports.
-    pub fn take_skipped_ports(&mut self) -> Vec<(Arc<Service>, usize)> {
+    fn with_skipped_ports(&self, name: &ServiceName) -> Option<(Arc<Service>, String)> {
+        let planners = self.families.iter().map(|family| &family.planner);
+        let planner = planners.max_by_key(|planner| planner.skipped_ports(name))?;
+        let ports = Some(planner.skipped_ports(name)).filter(|ports| *ports > 0)?;
+
+        let cause = if planner.lacks_memory(name) {
+            let node = &planner.settings().node.name;
+            format!("the Service rules of a namespace may take {} MiB on node {node}", self.namespace_bytes_max >> 20)
+        } else {
+            "all ports together have too many endpoints and addresses".to_owned()
+        };
+        Some((self.services.get(name)?.clone(), format!("{ports} ports are not served: {cause}")))
+    }
+
+    /// Takes the Services of the last `sync` that exceed a size limit, each with a message that names it.
+    pub fn take_skipped_ports(&mut self) -> Vec<(Arc<Service>, String)> {
         std::mem::take(&mut self.skipped_ports)
     }
 

@@ -193,9 +193,7 @@ impl Informers {
     }
 
     fn report(&self, rules: &mut Rules) {
-        for (service, ports) in rules.take_skipped_ports() {
-            let message =
-                format!("{ports} ports are not served: all ports together have too many endpoints and addresses");
+        for (service, message) in rules.take_skipped_ports() {
             self.events.warning(&reference_to(&*service), "TooManyPorts", &message);
         }
         for (service, fault) in rules.take_set_aside() {

@@ -30,6 +30,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(250);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
 /// If the disk falls this far behind, further changes go unrecorded.
 const PENDING_CHANGES_MAX: usize = 20_000;
+const PENDING_BYTES_MAX: usize = 64 << 20;
 /// Never recorded: they change all the time and are not edited by hand.
 const VOLATILE: [&str; 2] = ["events", "leases"];
 /// Not recorded when the cluster's own components write them.
@@ -55,7 +56,7 @@ struct Change {
 }
 
 pub(crate) struct History {
-    pending: Mutex<Vec<Change>>,
+    pending: Mutex<Pending>,
     has_pending: Notify,
     log: Mutex<Log>,
 }
@@ -73,6 +74,19 @@ impl Server {
         let history = self.history.get_or_init(|| Arc::new(history));
         Task::finite("history writer", self.stopping().clone().run_until_cancelled_owned(run(Arc::downgrade(history))))
             .spawn();
+    }
+}
+
+/// The changes that wait for the disk.
+#[derive(Default)]
+struct Pending {
+    changes: Vec<Change>,
+    bytes: usize,
+}
+
+impl Pending {
+    fn is_full(&self) -> bool {
+        self.changes.len() >= PENDING_CHANGES_MAX || self.bytes >= PENDING_BYTES_MAX
     }
 }
 
@@ -107,11 +121,12 @@ impl History {
             verb: [&*ctx.info.verb, &*ctx.info.subresource].join(" ").trim_end().to_owned(),
         };
         let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
-        if pending.is_empty() {
+        if pending.changes.is_empty() {
             self.has_pending.notify_one();
         }
-        if pending.len() < PENDING_CHANGES_MAX {
-            pending.push(Change { header, before, after });
+        if !pending.is_full() {
+            pending.bytes += before.iter().chain(&after).map(|entry| entry.value.len()).sum::<usize>();
+            pending.changes.push(Change { header, before, after });
         }
     }
 
@@ -124,11 +139,11 @@ impl History {
         let history = Arc::clone(self);
         let work = move || {
             let mut log = history.log.lock().unwrap_or_else(PoisonError::into_inner);
-            let changes = std::mem::take(&mut *history.pending.lock().unwrap_or_else(PoisonError::into_inner));
-            if changes.len() == PENDING_CHANGES_MAX {
+            let pending = std::mem::take(&mut *history.pending.lock().unwrap_or_else(PoisonError::into_inner));
+            if pending.is_full() {
                 tracing::warn!("the history has a gap, because its disk is too slow");
             }
-            log.append(&changes, Timestamp::now());
+            log.append(&pending.changes, Timestamp::now());
             work(&log)
         };
         coracle_tasks::spawn_blocking(work).await.ok()

@@ -253,7 +253,7 @@ async fn store(
     let held = names.or_else(|| allocated.held());
     // Encode before taking the quota lock, because a conversion webhook may be slow.
     let write =
-        if options.dry_run { None } else { Some(storage::put_limited(server, resource, &item, &object, 0).await?) };
+        if options.dry_run { None } else { Some(storage::put_limited(server, resource, &item, &object, &[]).await?) };
     for _ in 0..ATTEMPTS_MAX {
         let mut charge = quota::charge(attempt, &object).await?;
         let Some(write) = &write else {

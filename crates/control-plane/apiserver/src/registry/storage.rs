@@ -195,25 +195,27 @@ pub(crate) async fn put_any(server: &Server, resource: &Resource, item: &str, ob
     Ok(Write::Put { key: key(resource, item), content: encode::content(&stored), ttl: None })
 }
 
-/// Like [`put_any`], with a size limit, since patches could otherwise grow an object without bound. `before` is its
-/// previous size, which is always allowed.
+/// Like [`put_any`], with a size limit, since patches could otherwise grow an object without bound. `old` is its
+/// stored JSON, whose size is always allowed.
 pub(crate) async fn put_limited(
     server: &Server,
     resource: &Resource,
     item: &str,
     object: &Value,
-    before: usize,
+    old: &[u8],
 ) -> Result<Write, Status> {
     let write = put_any(server, resource, item, object).await?;
-    let size = if let Write::Put { content, .. } = &write { content.bytes.len() } else { 0 };
+    let Write::Put { content, .. } = &write else { return Ok(write) };
+    let size = content.bytes.len();
     // Custom resources have no encoding more compact than JSON, so no client could update a larger one.
     let bytes_max = if resource.custom.is_some() { crate::http::body::BODY_BYTES_MAX } else { OBJECT_BYTES_MAX };
-    if size > bytes_max.max(before) {
+    if size > bytes_max.max(old.len()) {
         return Err(Status::failure(500, "", "etcdserver: request is too large"));
     }
-    if size > before {
+    if size > old.len() {
         objects::check_values(object, size)?;
     }
+    objects::check_decoded_size(resource, &content.bytes, old)?;
     Ok(write)
 }
 

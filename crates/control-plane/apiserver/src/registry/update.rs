@@ -232,7 +232,7 @@ async fn apply_once(
     let mut writes = if deletes {
         vec![Write::Delete { key: storage::key(resource, item) }]
     } else {
-        vec![storage::put_limited(&ctx.server, resource, item, &new, entry.value.len()).await?]
+        vec![storage::put_limited(&ctx.server, resource, item, &new, &entry.value).await?]
     };
     let Some(mut effects) = name_effects.or_else(|| allocated.side_effects(&ctx.server)) else {
         return Ok(AttemptOutcome::Retry(storage::load(&ctx.server, resource, item).await?));

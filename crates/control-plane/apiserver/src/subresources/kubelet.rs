@@ -239,12 +239,13 @@ pub(super) async fn handle(ctx: &Arc<Ctx>, target: &Target, mut request: Request
     }
     let mut node = target_of(&node);
     node.insecure_skip_tls_verify = is_log && ctx.query.flag("insecureSkipTLSVerifyBackend");
+    let slot = crate::node_tunnels::take_slot(ctx, &node.name)?;
     let stream = crate::node_tunnels::connect_to_kubelet(&ctx.server, &node).await.map_err(|error| {
         let address = node.addresses.first().map_or_else(|| node.name.clone(), ToString::to_string);
         let error = crate::outgoing::handshake_error(&error, &address);
         Status::internal(format!("dial tcp {address}:{}: {error}", node.kubelet_port))
     })?;
-    let response = tunnel::forward(&ctx.server, stream, &node.name, &path, request).await?;
+    let response = tunnel::forward(&ctx.server, Box::new(slot.attach(stream)), &node.name, &path, request).await?;
     if is_log { log(&target.name, response).await } else { Ok(response) }
 }
 

@@ -84,7 +84,12 @@ pub(super) async fn handle(ctx: &Arc<Ctx>, target: &Target, request: Request<Bod
         format!("/{}", parts.join("/"))
     };
     let path = format!("{rest}{}", query(ctx));
-    let (stream, authority) = open(ctx, &backend).await?;
+    let is_node = target.resource.plural == "nodes";
+    let slot = is_node.then(|| node_tunnels::take_slot(ctx, proxy_name.name)).transpose()?;
+    let (mut stream, authority) = open(ctx, &backend).await?;
+    if let Some(slot) = slot {
+        stream = Box::new(slot.attach(stream));
+    }
     let host = host(&request).unwrap_or_else(|| authority.clone());
     let rewriter = UrlRewriter::new(&request_path, &rest, &authority, &host);
     let mut request = request;

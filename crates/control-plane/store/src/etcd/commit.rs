@@ -64,7 +64,9 @@ struct Room<'a> {
 
 impl<'a> Room<'a> {
     fn take(handle: &'a Handle, transaction: &'a Transaction) -> Result<Option<Self>, StoreError> {
-        let bytes = quota::growth(&transaction.writes, |key| handle.memory.get(key));
+        let limits = handle.memory.limits();
+        let derived = quota::derived_bytes(&transaction.writes, limits);
+        let bytes = quota::growth(&transaction.writes, &derived, limits, |key| handle.memory.get(key));
         let Some(first) = transaction.writes.first().filter(|_| bytes > 0) else { return Ok(None) };
         let tenant = quota::tenant(first.key());
 

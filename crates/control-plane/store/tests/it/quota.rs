@@ -56,3 +56,32 @@ async fn a_larger_store_opens_and_can_shrink() {
         assert_eq!(fits(&store, name, bytes, allowance).await, expected, "{name} with {bytes} bytes");
     }
 }
+
+#[tokio::test]
+async fn what_readers_derive_counts_also_after_a_restart() {
+    let dir = tempfile::tempdir().expect("directory");
+    let derived_bytes = |_: &str, value: &[u8]| 1000 * value.iter().filter(|byte| **byte == b'x').count();
+    let limits = Limits { bytes_max: 1_000_000, derived_bytes, ..Limits::default() };
+    for _ in 0..2 {
+        let store = Embedded::open(dir.path(), Options { limits, ..Options::default() }).expect("open");
+        assert!(fits(&store, "a/first", 800, Allowance::Share).await);
+        assert!(!fits(&store, "a/second", 100, Allowance::Share).await);
+        store.close().await;
+    }
+}
+
+#[tokio::test]
+async fn the_largest_history_yields_to_the_others() {
+    let dir = tempfile::tempdir().expect("directory");
+    let limits = Limits { history_total_bytes_max: 100_000, ..Limits::default() };
+    let store = Embedded::open(dir.path(), Options { limits, ..Options::default() }).expect("open");
+    let start = store.local_revision();
+    let writes = vec![Write::Put { key: Key::new("pods", "b/small"), content: Content::plain("x"), ttl: None }];
+    store.commit(Transaction { writes, ..Transaction::default() }).await.expect("commit");
+
+    for _ in 0..5 {
+        assert!(fits(&store, "a/large", 30_000, Allowance::Share).await);
+    }
+    assert!(matches!(store.watch("maps", "", start), Err(StoreError::Compacted { .. })));
+    assert!(store.watch("pods", "", start).is_ok());
+}

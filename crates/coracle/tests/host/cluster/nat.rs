@@ -71,6 +71,7 @@ fn behind_nat(lab: &Lab, [cloud, home, office]: &mut [Host; 3]) -> Result<()> {
     cloud.sh("kubectl annotate node home coracle.local/behind-nat-")?;
     cloud.prints("kubectl get node home -o yaml | grep -c behind-nat", "1")?;
     requests_reach_the_worker(cloud)?;
+    one_user_leaves_room_in_the_tunnel(cloud)?;
     pods_reach_each_other(cloud)?;
     let request = "curl -sS -m 60 --http1.1 --cacert data/pki/ca.crt -E data/pki/kubelet-client-current.pem \
                    -H 'Connection: upgrade' -H 'Upgrade: coracle-node-tunnel.v1'";
@@ -96,6 +97,22 @@ fn requests_reach_the_worker(cloud: &Host) -> Result<()> {
     cloud.prints(forward, "home 127.0.0.1")?;
     cloud.prints("kubectl get --raw /api/v1/nodes/home:10256/proxy/healthz | grep -c lastUpdated", "1")?;
     cloud.prints("kubectl top nodes --no-headers | grep -vc unknown", "3")
+}
+
+fn one_user_leaves_room_in_the_tunnel(cloud: &Host) -> Result<()> {
+    let script = r#"kubectl create rolebinding viewer --clusterrole=view --serviceaccount=default:default >/dev/null
+        curl --no-progress-meter -kN -m 170 --http1.1 -Z --parallel-immediate --parallel-max 270 --create-dirs -o 'followed/#1' \
+          -H "Authorization: Bearer $(kubectl create token default)" \
+          'https://127.0.0.1:6443/api/v1/namespaces/default/pods/home/log?follow=true&tailLines=[1001-1270]' >errors 2>&1 &
+        trap 'kill $!' EXIT
+        until [ "$(find followed -type f -size +0 2>/dev/null | wc -l)" = 270 ]; do
+          kill -0 $! || { tr -d 0-9 <errors | sort | uniq -c >&2; find followed -type f -printf '%s\n' | sort | uniq -c >&2; exit 1; }
+          sleep 0.2
+        done
+        grep -q 'its share of the 256 connections' followed/* && kubectl logs home"#;
+    let log = cloud.sh(script)?;
+    ensure!(log.contains("serving on home"), "{log}");
+    Ok(())
 }
 
 fn pods_reach_each_other(cloud: &Host) -> Result<()> {

@@ -1,6 +1,7 @@
 //! Golden tests of the tables for Services and their slices.
 
 mod guard;
+mod memory;
 
 use coracle_json::{Value, json};
 use coracle_nft::{Change, Expr, Family, Parts, Proto, Rule, Table};
@@ -220,13 +221,11 @@ fn session_affinity_has_a_chain_per_endpoint() {
             table ip t {
             	set affinity-8997B1ZTZBZC9-default/web/tcp/http__10.244.1.5/8080/60s {
             		type ipv4_addr;
-            		size 65535;
             		flags dynamic,timeout;
             		timeout 60s;
             	}
             	set affinity-994AB6E3TC0B9-default/web/tcp/http__10.244.0.5/8080/60s {
             		type ipv4_addr;
-            		size 65535;
             		flags dynamic,timeout;
             		timeout 60s;
             	}

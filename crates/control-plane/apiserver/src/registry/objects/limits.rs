@@ -1,5 +1,6 @@
 //! Limits on the depth and size of objects, and on the work of checking them.
 
+use coracle_api_footprint::{FIELD_BYTES_MAX, oversized_field};
 use coracle_api_meta::object::ObjectExt as _;
 use coracle_api_meta::{FieldError, FieldPath, Status, Value};
 use coracle_api_schema::{Limits, REPORTS_MAX, VALUES_MAX};
@@ -33,6 +34,17 @@ pub(crate) fn check_values(object: &Value, bytes: usize) -> Result<(), Status> {
         return Ok(());
     }
     Err(Status::bad_request(format!("the object holds more than {VALUES_MAX} values")))
+}
+
+/// Rejects an object that would take too much memory in the components, unless its `old` version took as much.
+pub(crate) fn check_decoded_size(resource: &Resource, json: &[u8], old: &[u8]) -> Result<(), Status> {
+    let Some((field, bytes)) = oversized_field(&resource.collection, json, old) else { return Ok(()) };
+    let message = format!(
+        "{field} would take {} MiB of memory, and the limit on the decoded size is {} MiB: shorten its lists and maps",
+        bytes.div_ceil(1 << 20),
+        FIELD_BYTES_MAX >> 20
+    );
+    Err(Status::failure(413, "RequestEntityTooLarge", message))
 }
 
 /// Rejects a pod or a pod template with more unnamed containers than a response can list. Such a container takes three

@@ -14,7 +14,9 @@ mod validate;
 
 pub(crate) use convert::{drop_empty_lists, storage_version, to_served, to_stored};
 pub(crate) use decode::{check_kind, decode, decode_any, decode_applied, decode_plain, decode_within};
-pub(crate) use limits::{DEPTH_MAX, check_containers, check_depth, check_values, too_deep, within_budget};
+pub(crate) use limits::{
+    DEPTH_MAX, check_containers, check_decoded_size, check_depth, check_values, too_deep, within_budget,
+};
 pub(crate) use managed_fields::{apply, change_scale, is_unchanged, track_managed_fields};
 pub(crate) use patch::{PatchKind, apply_patch};
 pub(crate) use prepare::{

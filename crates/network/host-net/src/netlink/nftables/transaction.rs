@@ -11,7 +11,6 @@ use crate::netlink::{Exprs, Message};
 /// Elements per message: their nested attribute must stay below 64 KiB, and an element with a chain name takes up to
 /// 200 bytes.
 const ELEMENTS_PER_MESSAGE_MAX: usize = 250;
-const DYNAMIC_SET_SIZE_MAX: u32 = 65_535;
 /// What fits into the 256 bytes of a rule's user data.
 const COMMENT_BYTES_MAX: usize = 253;
 
@@ -137,7 +136,8 @@ impl<'a> Transaction<'a> {
         let mut attrs = Attrs::new();
         if let Some(seconds) = spec.timeout_seconds {
             flags |= libc::NFT_SET_EVAL | libc::NFT_SET_TIMEOUT;
-            attrs = sized(DYNAMIC_SET_SIZE_MAX).bytes(set::TIMEOUT, &(u64::from(seconds) * 1000).to_be_bytes());
+            // With a size, the kernel would allocate all buckets at once. Without one, it stops at 65,535 elements too.
+            attrs = attrs.bytes(set::TIMEOUT, &(u64::from(seconds) * 1000).to_be_bytes());
         }
         self.declare(attrs.text(set::NAME, name), flags, spec.key, spec.data);
     }

@@ -1,0 +1,56 @@
+//! The limit on the memory of a namespace's rules.
+
+use coracle_json::{Value, json};
+use coracle_plan_network::{Mode, Planner, ServiceName, Settings};
+
+use crate::{planner, ports, service, slice_of};
+
+fn limited(mode: Mode) -> Planner {
+    let mut planner = Planner::new(Settings { mode, ..planner().settings().clone() });
+    planner.set_namespace_bytes_max(8 << 20);
+    planner
+}
+
+fn is_served(planner: &mut Planner, name: &ServiceName, mut spec: Value, endpoints: u8) -> bool {
+    spec["clusterIP"] = "10.96.0.10".into();
+    spec["ports"] = ports();
+    let endpoints = (0..endpoints).map(|last| json!({"addresses": [format!("10.244.0.{last}")]}));
+    planner.set(name, Some(&service(spec)), &[&slice_of(endpoints.collect())]);
+
+    assert_eq!(planner.lacks_memory(name), planner.skipped_ports(name) > 0);
+    !planner.lacks_memory(name)
+}
+
+#[test]
+fn session_affinity_is_limited_for_a_namespace_in_every_mode() {
+    let sticky = || json!({"sessionAffinity": "ClientIP", "externalIPs": ["192.0.2.1"]});
+    let [first, second, small] = ["a", "b", "c"].map(|name| ServiceName::new("shop", name));
+    for mode in Mode::ALL {
+        let mut planner = limited(mode);
+        assert!(is_served(&mut planner, &first, sticky(), 150));
+        assert!(!is_served(&mut planner, &second, sticky(), 50));
+        assert!(is_served(&mut planner, &small, sticky(), 5));
+        assert!(is_served(&mut planner, &ServiceName::new("bank", "a"), sticky(), 150));
+        assert_eq!(planner.with_room("shop"), []);
+
+        planner.set(&first, None, &[]);
+        assert_eq!(planner.with_room("shop"), std::slice::from_ref(&second));
+        assert!(is_served(&mut planner, &second, sticky(), 50));
+    }
+}
+
+#[test]
+fn ipvs_counts_each_endpoint_for_each_address() {
+    let spec = json!({"externalIPs": Vec::from_iter((1..100).map(|last| format!("192.0.2.{last}")))});
+    let served = Mode::ALL.map(|mode| is_served(&mut limited(mode), &crate::name(), spec.clone(), 100));
+    assert_eq!(served, [true, true, false]);
+}
+
+#[test]
+fn the_api_is_served_in_a_full_namespace() {
+    let mut planner = planner();
+    planner.set_namespace_bytes_max(0);
+    let served =
+        ["web", "kubernetes"].map(|name| is_served(&mut planner, &ServiceName::new("default", name), json!({}), 1));
+    assert_eq!(served, [false, true]);
+}
