@@ -1,9 +1,11 @@
 //! Grows generated objects, and takes them through admission and the planners. Their cost must grow no faster than they do.
 //!
-//! `tests/it` counts memory, for which this crate replaces the allocator. `tests/host` counts instructions.
+//! `tests/it` counts memory, for which this crate replaces the allocator. `tests/host` counts instructions. What objects
+//! keep alive on a whole node is measured by `guest::growth` among the binary's host tests.
 
 pub mod admission;
 pub mod generate;
+pub mod largest;
 pub mod measure;
 pub mod planners;
 

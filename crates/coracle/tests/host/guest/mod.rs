@@ -4,6 +4,7 @@
 //! OOM-kills, resizes and removes pods there, driven by a stock kubectl on the host.
 
 mod arm64;
+mod growth;
 mod laptop;
 mod power_cuts;
 mod rootless;
@@ -43,7 +44,8 @@ impl GuestCluster {
         let mut files = vec![file(stripped_binary(dir.path()), "/bin/coracle"), file(layout, "/busybox")];
         files.extend(apparmor_parser_files().into_iter().chain(more_files));
         let options = Options { files, ports: vec![PORT], ..Options::default() };
-        Self::up(Guest::start(&options).expect("a guest"), dir, "")
+        // An emulated debug build needs more than the default minute for a large object.
+        Self::up(Guest::start(&options).expect("a guest"), dir, "--request-timeout=10m")
     }
 
     /// Runs `up` with more `flags` in a guest that has the binary, the image in `/busybox`, and [`PORT`] forwarded.
@@ -157,6 +159,7 @@ fn pods_are_limited_by_cgroup_v2() {
     exec_joins_nested_cgroups(&cluster);
     user_namespaces_are_announced_where_they_work(&cluster);
     deletion_removes_the_pod_cgroup(&cluster);
+    growth::a_sample_leaves_room_for_another_namespace(&cluster);
     reset_removes_everything(&cluster);
 }
 

@@ -10,6 +10,7 @@
 //! | `GROWTH_SIZE` | The items of a list in the small object |
 //! | `GROWTH_WRITTEN=true` | Of all pairs, only those of parts that `seeds.yaml` has |
 
+mod footprint;
 mod limits;
 mod products;
 
