@@ -15,6 +15,9 @@ use crate::{
     Claim, Digest, Error, History, ImageConfig, ImageRecord, ImageStore, LayerWriter, Reference, Result, Tree,
 };
 
+/// Part of every cache key. Earlier keys ignored the steps that changed no files, so their entries may be stale.
+const KEY_VERSION: u32 = 2;
+
 /// A layer of a draft.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -35,6 +38,8 @@ pub struct Draft {
     store: ImageStore,
     layers: Vec<Layer>,
     claim: Claim,
+    /// Identifies the execution of the last step, which may have changed only a cache mount.
+    last_step: Option<Digest>,
 }
 
 /// The changes of a container that become an image.
@@ -59,7 +64,13 @@ impl ImageStore {
         let Some(parent) = parent else {
             let architecture = coracle_host::info::architecture().to_owned();
             let config = ImageConfig { architecture, os: "linux".to_owned(), ..ImageConfig::default() };
-            return Ok(Draft { config, store: self.clone(), layers: Vec::new(), claim: self.try_claim([])? });
+            return Ok(Draft {
+                config,
+                store: self.clone(),
+                layers: Vec::new(),
+                claim: self.try_claim([])?,
+                last_step: None,
+            });
         };
         let claim = self.claim_image(parent)?;
         let (mut config, manifest) = (self.image_config(&parent.id)?, self.manifest(parent)?);
@@ -76,7 +87,7 @@ impl ImageStore {
         let described = config.history.iter().filter(|entry| !entry.empty_layer).count();
         let filler = History { created: config.created.clone(), ..History::default() };
         config.history.extend(std::iter::repeat_n(filler, layers.len().saturating_sub(described)));
-        Ok(Draft { config, store: self.clone(), layers, claim })
+        Ok(Draft { config, store: self.clone(), layers, claim, last_step: None })
     }
 
     /// Makes a pinned image of a container's changes. Blocks.
@@ -117,7 +128,7 @@ impl Draft {
         if let Some(key) = &cache_key {
             self.store.put_cache_entry(&self.scoped(key), &entry)?;
         }
-        Ok(self.push(history, entry)?)
+        Ok(self.push(history, cache_key.as_ref(), entry)?)
     }
 
     /// Like [`Self::add_layer`], with the changes in the upper directory of an overlay of this draft.
@@ -132,7 +143,7 @@ impl Draft {
         self.add_layer(history, |writer| write_diff(writer, upper, &lower, exclude).map(|()| cache_key.cloned()))
     }
 
-    /// Adds the layer that was made under `cache_key` on top of the same layers. Returns `false` if there is none.
+    /// Adds the layer that was made under `cache_key` after the same steps. Returns `false` if there is none.
     pub fn add_cached(&mut self, history: &History, cache_key: &Digest) -> Result<bool> {
         let Some(entry) = self.store.cache_entry(&self.scoped(cache_key)) else { return Ok(false) };
         if let Some(layer) = &entry.layer {
@@ -142,10 +153,10 @@ impl Draft {
                 return Ok(false);
             }
         }
-        self.push(history.clone(), entry).map(|()| true)
+        self.push(history.clone(), Some(cache_key), entry).map(|()| true)
     }
 
-    /// Adds the image to the store, pinned. The same layers and configuration give the same image ID. Blocks.
+    /// Adds the image to the store, pinned. The same steps and configuration give the same image ID. Blocks.
     pub fn finish(self, names: &[Reference]) -> Result<ImageRecord> {
         let key = self.scoped(&Digest::of(&to_json(&self.config)?));
         let entry = match self.store.cache_entry(&key) {
@@ -171,13 +182,17 @@ impl Draft {
     }
 
     fn scoped(&self, cache_key: &Digest) -> Digest {
-        cache_key.chained_to(self.chain_id().as_ref())
+        let key = cache_key.chained_to(self.chain_id().as_ref()).chained_to(self.last_step.as_ref());
+        Digest::of(format!("{KEY_VERSION} {key}").as_bytes())
     }
 
-    fn push(&mut self, history: History, entry: CacheEntry) -> Result<()> {
+    fn push(&mut self, history: History, cache_key: Option<&Digest>, entry: CacheEntry) -> Result<()> {
         if entry.layer.is_some() && self.layers.len() >= LAYERS_MAX {
             return Err(Error::TooLarge(format!("image has more than {LAYERS_MAX} layers")));
         }
+
+        // The time tells two executions with the same inputs apart.
+        self.last_step = Some(self.scoped(&Digest::of(entry.created.as_bytes()).chained_to(cache_key)));
         self.config.history.push(History { created: entry.created, empty_layer: entry.layer.is_none(), ..history });
         self.layers.extend(entry.layer);
         Ok(())

@@ -49,6 +49,11 @@ fn caches_nothing_under_the_earlier_content_of_a_saved_file() {
 }
 
 #[test]
+fn repeats_later_steps_and_lets_an_archive_replace_a_directory() {
+    run(include_str!("steps.sh"));
+}
+
+#[test]
 fn failed_and_killed_builds_leave_nothing() {
     run(include_str!("bad_input.sh"));
 }

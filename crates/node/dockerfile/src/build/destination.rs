@@ -134,7 +134,8 @@ impl<'a> Destination<'a> {
                 return self.copy_contents(origin, source, node, &self.lower.resolve(target)?);
             }
             (true, Some(kind)) if kind != Kind::Directory => return Err(not_a_directory(target)),
-            (false, Some(Kind::Directory)) => return Err(is_a_directory(target)),
+            // An archive's file replaces a directory, as in Docker.
+            (false, Some(Kind::Directory)) if origin.listed_dirs.is_none() => return Err(is_a_directory(target)),
             _ => {}
         }
         let is_implicit = node.is_dir() && origin.listed_dirs.is_some_and(|listed| !listed.contains(source));
