@@ -45,12 +45,15 @@ pub fn enter(command: &Command, matches: &ArgMatches) -> Result<()> {
         Command::Reset(_) if coracle_rootless::has_namespaces() => location.enter_namespaces(Reach::All),
         Command::Reset(_) | Command::Net(_) if has_node() => location.enter_namespaces(Reach::All),
         Command::Node(super::node::Command::Drain(_)) => Ok(()),
+        Command::History(_) if location.engine_dir(false).is_ok_and(|dir| dir.node().exists()) => {
+            location.enter_engine_namespaces(Reach::Files)
+        }
         Command::Node(_) | Command::History(_) if has_node() => location.enter_namespaces(Reach::Files),
         Command::Images(images::Command::Login(_) | images::Command::Logout(_)) => Ok(()),
         Command::Images(command) if command.is_build() => {
-            location.enter_namespaces(Reach::Containers).map(|()| coracle_engine_cli::warn_of_lacks())
+            location.enter_engine_namespaces(Reach::Containers).map(|()| coracle_engine_cli::warn_of_lacks())
         }
-        Command::Images(_) => location.enter_namespaces(Reach::Files),
+        Command::Images(_) => location.enter_engine_namespaces(Reach::Files),
         _ => Ok(()),
     }
 }

@@ -29,8 +29,9 @@ impl DockerSocketFlags {
 
 /// Serves the socket, if there is one, and removes it when dropped. Never returns.
 pub async fn serve(socket: Option<Socket>, data_dir: &coracle_bootstrap::DataDir) {
+    let engine = coracle_location::engine_of(data_dir, true);
     match &socket {
-        Some(socket) => coracle_engine_api::serve_on_demand(socket, data_dir.root()).await,
+        Some(socket) => coracle_engine_api::serve_on_demand(socket, engine.root()).await,
         None => std::future::pending().await,
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use coracle_dockerfile::{self as dockerfile, Backend, BackendResult, Command, GitSource, Network, Options};
 use coracle_engine::{Config, MOUNT_POINTS, Mount, MountSource, NetworkMode, Security, Step};
-use coracle_image::{Digest, ImageRecord, Platform, PullOptions, Reference};
+use coracle_image::{Digest, Error, ImageRecord, Platform, Pulled, Reference};
 use tokio::runtime::Handle;
 
 use crate::{Builder, Event, Sink, git, ssh, try_each};
@@ -30,6 +30,33 @@ impl<'a> EngineBackend<'a> {
         self.has_bind_mounts.load(Ordering::Relaxed)
     }
 
+    /// Returns the registry's image, or without a connection the one that it had at the last build.
+    fn pull(&self, name: &str, platform: &Platform) -> BackendResult<ImageRecord> {
+        let Builder { images, settings, sink, cancel, .. } = self.builder;
+        let reference = Reference::parse(name)?;
+        let last = images.last_base(&reference, platform);
+        if let Some(last) = last.as_ref().filter(|_| reference.digest.is_some()) {
+            return Ok(last.image.clone());
+        }
+
+        let candidates = (settings.credentials)(name);
+        sink.event(Event::Pulling(&reference));
+        let progress = sink.pull_progress(name);
+        let pull = try_each(&candidates, |it| images.pull_base(&reference, platform, last.as_ref(), it, &progress));
+        let result = cancel.block_on(&self.runtime, pull)?;
+        drop(progress);
+        sink.event(result.as_ref().map_or(Event::PullFailed(&reference), |pulled| Event::Pulled(&reference, pulled)));
+
+        match (result, last) {
+            (Ok(pulled), _) => Ok(pulled.image),
+            (Err(Error::Registry(reason)), Some(Pulled { image, digest, .. })) if !settings.pull => {
+                sink.event(Event::Warning(&format!("using the last known digest of {name}, {digest}: {reason}")));
+                Ok(image)
+            }
+            (Err(error), _) => Err(error.during(&format!("failed to pull and unpack image \"{reference}\"")).into()),
+        }
+    }
+
     /// Fails if the command asks for more than the caller has permitted.
     fn network(&self, command: &Command) -> BackendResult<NetworkMode> {
         let settings = &self.builder.settings;
@@ -49,21 +76,15 @@ impl<'a> EngineBackend<'a> {
 
 impl Backend for EngineBackend<'_> {
     fn image(&self, name: &str, platform: &Platform) -> BackendResult<ImageRecord> {
-        let Builder { images, settings, sink, cancel, .. } = self.builder;
+        let Builder { images, settings, .. } = self.builder;
         let suits = |image: &ImageRecord| {
-            platform.is_native() || images.image_config(&image.id).is_ok_and(|config| platform.accepts(&config))
+            (platform.is_native() && !image.foreign)
+                || images.image_config(&image.id).is_ok_and(|config| platform.accepts(&config))
         };
         if let Some(image) = images.find(name).filter(|image| (!settings.pull || image.is_id(name)) && suits(image)) {
             return Ok(image);
         }
-        let (reference, candidates) = (Reference::parse(name)?, (settings.credentials)(name));
-        sink.event(Event::Pulling(&reference));
-        let options = PullOptions { keep: true, progress: sink.pull_progress(name) };
-        let pull = try_each(&candidates, |credentials| images.pull_for(platform, name, credentials, &options));
-        let pulled = cancel.block_on(&self.runtime, pull)??;
-        drop(options);
-        sink.event(Event::Pulled(&reference, &pulled));
-        Ok(pulled.image)
+        self.pull(name, platform)
     }
 
     fn download(&self, url: &str, checksum: Option<&Digest>, file: File) -> BackendResult<()> {

@@ -16,17 +16,20 @@ use std::sync::Arc;
 
 pub use cancel::{Cancel, CancelOnDrop};
 pub use context::{Context, Source};
-pub use coracle_dockerfile::{NamedContext, Options, Outcome};
+pub use coracle_dockerfile::{Format, NamedContext, Options, Outcome};
 use coracle_engine::{Endpoint, Engine, HostAddress, NetworkMode, Resources};
 use coracle_image::{Credentials, Digest, ImageRecord, ImageStore};
 use coracle_order::CollectOrdered as _;
 pub use error::{Error, Result};
 pub use sink::{Event, Sink, TextSink};
 
+/// The remedy for what only BuildKit itself can do.
+pub const BUILDX_ADVICE: &str = "for that, run BuildKit on this engine with `docker buildx create --use`";
+
 /// How the images and containers of a build are obtained and run.
 #[derive(Clone)]
 pub struct Settings {
-    /// Pulls base images even if they are present.
+    /// Takes base images from their registries, and never from a local tag or an earlier build.
     pub pull: bool,
     /// The network of `RUN` instructions that choose none.
     pub network: NetworkMode,

@@ -56,6 +56,8 @@ pub enum Event<'a> {
     Pulling(&'a Reference),
     /// The pull of an image has succeeded.
     Pulled(&'a Reference, &'a Pulled),
+    /// The pull of an image has failed. A warning or the build's error says why.
+    PullFailed(&'a Reference),
 }
 
 /// Receives the progress of a build, from several threads. While a call blocks, its command waits.
@@ -107,7 +109,7 @@ impl Sink for TextSink {
                 out.is_mid_line = bytes.last().map_or(out.is_mid_line, |last| *last != b'\n');
             }
             Event::Exited { .. } => out.end_line(),
-            Event::Finished { .. } => {}
+            Event::Finished { .. } | Event::PullFailed(_) => {}
             Event::Warning(text) => out.line(&format!("coracle: warning: {text}")),
             Event::Pulling(name) => out.line(&format!("{}: Pulling from {}", name.target(), name.repository)),
             Event::Pulled(name, pulled) => {

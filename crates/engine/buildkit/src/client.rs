@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use anyhow::Result;
 use coracle_dockerfile::{BackendResult, Client};
@@ -28,8 +28,8 @@ pub(crate) struct Inputs {
     origins: Attributes,
     /// Whether files of earlier builds may be used.
     uses_cache: bool,
-    /// Stages that need the same files wait for one transfer.
-    fetched: Mutex<BTreeMap<Selection, Arc<Mutex<Option<Fetched>>>>>,
+    /// The directories that must exist until the build ends.
+    fetched: Mutex<BTreeMap<Selection, Fetched>>,
     agents: Mutex<BTreeMap<String, Agent>>,
 }
 
@@ -67,9 +67,7 @@ impl Inputs {
     }
 
     fn fetch(&self, title: &str, selection: &Selection, keep: Keep) -> Result<PathBuf> {
-        let entry = locked(&self.fetched).entry(selection.clone()).or_default().clone();
-        let mut entry = locked(&entry);
-        if let Some(fetched) = entry.as_ref() {
+        if let Some(fetched) = locked(&self.fetched).get(selection) {
             return Ok(fetched.files.clone());
         }
 
@@ -94,11 +92,16 @@ impl Inputs {
             host_fs::remove_all(&dir)?;
         }
 
-        let files = self.build.progress.step(title, |step| {
+        let filesync::Received { files, rewritten } = self.build.progress.step(title, |step| {
             let mut transfer = step.transfer(&format!("transferring {}:", selection.dir));
             filesync::receive(&|| session.read_dir(selection), &dir, &mut |bytes| transfer.add(bytes))
         })?;
-        Ok(entry.insert(Fetched { files, _owner: owner }).files.clone())
+        if let Some(path) = rewritten {
+            self.build
+                .progress
+                .warn(&format!("{path:?} was rewritten while it was sent: build again, or list it in .dockerignore"));
+        }
+        Ok(locked(&self.fetched).entry(selection.clone()).or_insert(Fetched { files, _owner: owner }).files.clone())
     }
 }
 

@@ -113,10 +113,7 @@ async fn execute(
         request.inputs.insert(name.clone(), caller.builds.result(&handle)?.draft);
     }
 
-    let caches = job.request.cache.iter().flat_map(|cache| cache.imports.iter().chain(&cache.exports));
-    if caches.count() > 0 {
-        request.warnings.push("no cache is imported or exported: the build cache is that of this machine".to_owned());
-    }
+    job.request.cache.iter().for_each(|cache| request.set_cache(cache));
     on_thread(move || job.build.execute(request)).await
 }
 

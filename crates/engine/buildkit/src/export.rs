@@ -4,7 +4,7 @@ use std::io::Write;
 
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
-use coracle_builder::{Outcome, try_each};
+use coracle_builder::{Format, Outcome, try_each};
 use coracle_engine::{Event, parse};
 use coracle_image::{ImageRecord, Reference};
 use coracle_order::CollectOrdered as _;
@@ -26,6 +26,7 @@ pub struct Export {
     kind: Kind,
     names: Vec<Reference>,
     pushes: bool,
+    format: Format,
     /// The options that have no effect.
     unused: Vec<String>,
 }
@@ -49,8 +50,12 @@ impl Export {
             _ => bail!("the output type {kind:?} is not supported by Coracle"),
         };
 
-        let mut export = Self { kind, names: names.to_vec(), pushes: false, unused: Vec::new() };
+        let mut export =
+            Self { kind, names: names.to_vec(), pushes: false, format: Format::default(), unused: Vec::new() };
         for (key, value) in attributes {
+            if export.format.set(key, value)? {
+                continue;
+            }
             match (key.as_str(), value.as_str()) {
                 ("name", names) => {
                     for name in names.split(',').filter(|name| !name.is_empty()) {
@@ -64,7 +69,7 @@ impl Export {
                 // They are meant for the client, or ask for what is done anyway.
                 ("prefer-image-digest" | "unpack" | "load" | "dest" | "tar" | "mode" | "platform-split", _)
                 | ("compression", "gzip")
-                | ("oci-mediatypes" | "store", "true") => {}
+                | ("store", "true") => {}
                 _ => export.unused.push(key.clone()),
             }
         }
@@ -86,6 +91,7 @@ impl Build {
         let mut metadata = Attributes::new();
         for (index, export) in exports.iter().enumerate() {
             export.unused.iter().for_each(|key| self.progress.warn(&format!("the output option {key} has no effect")));
+            let outcome = &outcome.in_format(export.format, &|text| self.progress.warn(text))?;
             let tree = outcome.draft.tree();
             match export.kind {
                 Kind::Image => {

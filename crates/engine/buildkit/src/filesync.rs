@@ -11,7 +11,7 @@ mod send;
 mod tests;
 
 use anyhow::Result;
-pub(crate) use receive::receive;
+pub(crate) use receive::{Received, receive};
 pub(crate) use send::send;
 
 use crate::messages::session::Packet;

@@ -131,7 +131,7 @@ impl Sink for Progress {
                 let vertex = self.start(&format!("[internal] pull {name}"));
                 locked(pulls).insert(name.to_string(), vertex);
             }
-            Event::Pulled(name, _) => {
+            Event::Pulled(name, _) | Event::PullFailed(name) => {
                 let vertex = locked(pulls).remove(&name.to_string());
                 self.complete(vertex, None);
             }

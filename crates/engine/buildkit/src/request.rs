@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use coracle_builder::{Context, Options, Settings};
+use coracle_builder::{BUILDX_ADVICE, Context, Options, Settings};
 use coracle_engine::{HostAddress, NetworkMode, Ulimit, parse};
 use coracle_image::{Draft, Platform};
 
 use crate::messages::Attributes;
+use crate::messages::control::CacheOptions;
 use crate::worker::HOST_GATEWAY;
 
 /// What to build.
@@ -74,6 +75,21 @@ impl Request {
         Ok(request)
     }
 
+    pub(crate) fn set_cache(&mut self, cache: &CacheOptions) {
+        for import in &cache.imports {
+            match import.attributes.get("ref").filter(|_| import.kind == "registry") {
+                Some(image) => self.options.cache_from.push(image.clone()),
+                None => self.warnings.push(format!("no cache is imported from type={}: {BUILDX_ADVICE}", import.kind)),
+            }
+        }
+        for export in &cache.exports {
+            match export.kind.as_str() {
+                "inline" => self.options.exports_cache = true,
+                kind => self.warnings.push(format!("no cache is exported to type={kind}: {BUILDX_ADVICE}")),
+            }
+        }
+    }
+
     fn set_in_group(&mut self, group: &str, name: &str, value: &str) -> Result<()> {
         let map = match group {
             "build-arg" => &mut self.options.build_args,
@@ -82,7 +98,7 @@ impl Request {
             "local-sessionid" => &mut self.sessions,
             "vcs" if ["source", "localdir:context"].contains(&name) => &mut self.origins,
             "sharedkey" => &mut self.origins,
-            "attest" => bail!("attestations are not supported by Coracle"),
+            "attest" => bail!("attestations are not supported by Coracle: {BUILDX_ADVICE}"),
             // They describe the inputs, for attestations and as hints.
             "vcs" | "input" | "input-metadata" => return Ok(()),
             _ => return self.set(&format!("{group}:{name}"), value),
@@ -102,7 +118,9 @@ impl Request {
             "dockerfilekey" => self.dockerfile_dir = Some(value.to_owned()),
             "target" => options.target = Some(value.to_owned()),
             "hostname" => _ = options.build_args.insert("BUILDKIT_SANDBOX_HOSTNAME".to_owned(), value.to_owned()),
-            "platform" if value.contains(',') => bail!("several platforms in one build are not supported by Coracle"),
+            "platform" if value.contains(',') => {
+                bail!("several platforms in one build are not supported by Coracle: {BUILDX_ADVICE}")
+            }
             "platform" => options.platform = Some(Platform::parse(value)?),
             "image-resolve-mode" => settings.pull = value == "pull",
             "force-network-mode" => settings.network = network(value)?,

@@ -97,6 +97,7 @@ fn options(query: &Query) -> Result<Options> {
         target: query.optional("target").map(str::to_owned),
         build_args: query.map("buildargs")?,
         labels: query.map("labels")?,
+        cache_from: decode(&query.json("cachefrom")?)?,
         no_cache: query.flag("nocache"),
         ..Options::default()
     })
@@ -115,8 +116,6 @@ fn settings(query: &Query) -> Result<Settings> {
         ..Resources::default()
     };
     let (network, endpoint) = parse::network(query.optional("networkmode").unwrap_or("default"));
-    // The images of `cachefrom` are a hint, and the one cache is used in any case.
-    decode::<Vec<String>>(&query.json("cachefrom")?)?;
     Ok(Settings {
         pull: query.flag("pull"),
         network,
@@ -171,7 +170,7 @@ impl Sink for Messages {
                 let text = take_text(&mut locked(&self.unsent)[usize::from(is_stderr)], bytes);
                 self.text(&if is_stderr { RED.join(&text) } else { text });
             }
-            Event::Exited { .. } | Event::Finished { .. } => {}
+            Event::Exited { .. } | Event::Finished { .. } | Event::PullFailed(_) => {}
             Event::Warning(text) => self.line(&format!("[Warning] {text}")),
             Event::Pulling(name) => self.output.try_message(&progress::pulling(name)),
             Event::Pulled(name, pulled) => {

@@ -6,12 +6,14 @@ mod json;
 mod output;
 mod query;
 mod request;
+mod target;
 
 use std::os::fd::AsFd as _;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use coracle_json::{Value, json};
+use coracle_tasks::locked;
 use hyper::body::Incoming;
 use hyper::header::HeaderValue;
 use hyper::server::conn::http1;
@@ -24,6 +26,7 @@ use self::output::Body;
 pub(crate) use self::output::Output;
 pub(crate) use self::query::Query;
 pub(crate) use self::request::Request;
+use self::target::{Escaping, Part};
 use crate::error::Error;
 use crate::version::{SERVER_VERSION, Version};
 use crate::{Service, routes};
@@ -87,24 +90,31 @@ impl From<Error> for Response {
 type Takeover = oneshot::Sender<(Bytes, oneshot::Sender<()>)>;
 
 /// Serves one connection. When this future ends or is dropped, handlers see that their client is gone.
-pub(crate) async fn serve_connection(stream: tokio::net::UnixStream, service: Arc<Service>) {
+pub(crate) async fn serve_connection(mut stream: tokio::net::UnixStream, service: Arc<Service>) {
     let Ok(client) = stream.as_fd().try_clone_to_owned().map(Client::new) else { return };
     let _closer = client.close_on_drop();
     let (takeovers, mut requested) = mpsc::channel::<Takeover>(1);
+    let part = Arc::new(Mutex::new(Part::Method));
+    let (reader, writer) = stream.split();
+    let reader = Escaping { inner: reader, part: part.clone(), unread: Bytes::new() };
     let handler = hyper::service::service_fn(move |request| {
-        Box::pin(respond(request, service.clone(), client.clone(), takeovers.clone()))
+        // The head of a pipelined request may have been read with its predecessor.
+        *locked(&part) = Part::Rest;
+        Box::pin(respond(request, service.clone(), client.clone(), takeovers.clone(), part.clone()))
     });
     // A client that has sent all input closes its half, and still reads.
     let mut connection = http1::Builder::new()
         .half_close(true)
         .title_case_headers(true)
         .max_buf_size(HEAD_BYTES_MAX)
-        .serve_connection(TokioIo::new(stream), handler);
+        .serve_connection(TokioIo::new(tokio::io::join(reader, writer)), handler);
     tokio::select! {
         _ = &mut connection => {}
         Some(takeover) = requested.recv() => {
             let (release, released) = oneshot::channel();
-            takeover.send((connection.into_parts().read_buf, release)).ok();
+            let parts = connection.into_parts();
+            let early_input = [parts.read_buf, parts.io.into_inner().into_inner().0.unread].concat();
+            takeover.send((early_input.into(), release)).ok();
             released.await.ok();
         }
     }
@@ -115,12 +125,15 @@ async fn respond(
     service: Arc<Service>,
     client: Client,
     takeovers: mpsc::Sender<Takeover>,
+    part: Arc<Mutex<Part>>,
 ) -> Result<hyper::Response<Body>, std::convert::Infallible> {
     let (head, response) = oneshot::channel();
     tokio::task::spawn_blocking(move || {
         let mut request = Request::new(request, Output::new(head), client, takeovers);
         let result = routes::handle(&service, &mut request);
-        request.finish(result);
+        request.discard_body();
+        *locked(&part) = Part::Method;
+        request.output.finish(result);
     });
     let panicked = |_| Response::from(Error::internal("the request's handler failed")).into_hyper(None);
     Ok(response.await.unwrap_or_else(panicked))

@@ -68,7 +68,7 @@ impl Compose {
             )?;
             return Ok(format!("unix://{DEFAULT_SOCKET}"));
         }
-        let data_dir = self.location.data_dir(true)?;
+        let data_dir = self.location.engine_dir(true)?;
         let socket = Socket::bind(format!("/run/coracle-compose-{}.sock", std::process::id()).as_ref(), None)?;
         let host = socket.docker_host();
         coracle_engine_api::serve_beside(socket, data_dir.root())?;

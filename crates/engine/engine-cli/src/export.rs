@@ -83,7 +83,7 @@ impl Import {
             coracle_dockerfile::apply_changes(&mut config, &self.change)?;
         }
         let (engine, source) = (open(&self.location)?, self.source.as_str());
-        let store = crate::images::open_store(&self.location.data_dir(true)?)?;
+        let store = crate::images::open_store(&self.location.engine_dir(true)?)?;
         let copy = store.temporary("import");
         let mut archive = copy.create_file()?;
         match source {

@@ -179,6 +179,15 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
         report(&error);
         return Some(ExitCode::from(ENGINE_ERROR_CODE));
     }
+    if let Ok((Selected::Own(command), location)) = &parsed
+        && matches!(
+            **command,
+            Command::Ps(_) | Command::Volume(_) | Command::Compose(_) | Command::Run(_) | Command::Start(_)
+        )
+        && let Some(note) = other_engine(location)
+    {
+        writeln!(std::io::stderr(), "Note: {note}").ok();
+    }
     Some(match parsed.map(|(selected, _)| selected) {
         Ok(Selected::Own(command)) => run(*command),
         Ok(Selected::Network(command)) => command.run().inspect_err(report).unwrap_or(ExitCode::FAILURE),
@@ -207,11 +216,22 @@ fn enter_namespaces(selected: &Selected, location: &ClusterLocation) -> Result<(
     if rustix::process::geteuid().is_root() || uses_service {
         return Ok(());
     }
-    location.enter_namespaces(coracle_rootless::Reach::Containers)?;
+    location.enter_engine_namespaces(coracle_rootless::Reach::Containers)?;
     if matches!(command, Some(Command::Run(_) | Command::Create(_))) {
         warn_of_lacks();
     }
     Ok(())
+}
+
+/// Returns a note if the current context is a named cluster with containers or volumes, as release 0.4.0 made them.
+fn other_engine(location: &ClusterLocation) -> Option<String> {
+    let engine = location.engine_dir(true).ok()?;
+    let cluster = location.data_dir(true).ok().filter(|cluster| *cluster != engine)?;
+    let has_entries = |name| cluster.root().join(name).read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    let name = coracle_bootstrap::named::name_of(cluster.root())?;
+    (has_entries("engine/containers") || has_entries("engine/volumes")).then(|| {
+        format!("the cluster {name} has containers or volumes of its own, which go with it. To use them, add --context coracle-{name}.")
+    })
 }
 
 /// Tells an ordinary user what new containers will lack. A limit that is not enforced is reported where it is set.
@@ -299,7 +319,7 @@ fn dispatch(command: Command) -> Result<ExitCode> {
 }
 
 fn open(location: &ClusterLocation) -> Result<Engine> {
-    Ok(Engine::open(location.data_dir(true)?.root())?)
+    Ok(Engine::open(location.engine_dir(true)?.root())?)
 }
 
 /// Returns all containers that can be read, and warns of the others.

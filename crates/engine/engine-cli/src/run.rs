@@ -169,8 +169,7 @@ fn find_image(
         }
         (found, _) => return Ok(found?),
     }
-    let store = crate::images::open_store(&location.data_dir(true)?)?;
-    tokio::runtime::Runtime::new()?.block_on(crate::images::pull(&store, name, is_quiet))
+    tokio::runtime::Runtime::new()?.block_on(crate::images::pull(location, name, is_quiet))
 }
 
 pub(crate) fn start(options: &Start) -> Result<ExitCode> {

@@ -27,7 +27,7 @@ pub struct Service {
 impl Service {
     pub(crate) fn run(&self) -> Result<ExitCode> {
         let activated = Socket::activated()?;
-        let data_dir = self.location.data_dir(true)?;
+        let data_dir = self.location.engine_dir(true)?;
         coracle_engine::Engine::open(data_dir.root())?;
         let idle_time = match self.time {
             Some(seconds) => (seconds > 0).then(|| Duration::from_secs(seconds.into())),

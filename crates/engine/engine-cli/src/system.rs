@@ -141,7 +141,7 @@ impl PruneAll {
 }
 
 fn local_images(location: &ClusterLocation) -> Result<LocalImages> {
-    let data_dir = location.data_dir(true)?;
+    let data_dir = location.engine_dir(true)?;
     Ok(LocalImages::new(crate::images::open_store(&data_dir)?, data_dir.root()))
 }
 

@@ -5,7 +5,7 @@ use clap::error::{ContextKind, ErrorKind};
 const CONTAINER_FLAGS: &str = "annotation blkio-weight-device cgroup-parent cgroupns cpu-rt-period cpu-rt-runtime \
     disable-content-trust gpus isolation kernel-memory label-file link-local-ip memory-swappiness \
     oom-kill-disable runtime storage-opt use-api-socket volume-driver";
-const BUILD_FLAGS: &str = "annotation attest builder call cgroup-parent check compress disable-content-trust isolation \
+const BUILD_FLAGS: &str = "annotation call cgroup-parent check compress disable-content-trust isolation \
     security-opt squash";
 
 /// Returns the message for a parse error that such a flag has caused. `arguments` start with the program name.
@@ -19,6 +19,9 @@ pub fn unsupported_flag_message(arguments: &[String], error: &clap::Error) -> Op
     };
     let flag = error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ErrorKind::UnknownArgument)?.to_string();
     let name = flag.strip_prefix("--")?;
+    if command == "build" && ["attest", "builder"].contains(&name) {
+        return Some(format!("{flag} is not supported by `coracle build`: {}", coracle_builder::BUILDX_ADVICE));
+    }
     flags.split(' ').any(|known| known == name).then(|| {
         format!(
             "{flag} is not supported by `coracle {command}`: docs/guides/{page}.md lists the differences from Docker"

@@ -55,7 +55,7 @@ pub enum Command {
         #[arg(long, short)]
         follow: bool,
     },
-    /// Stops a cluster and deletes it with its images, volumes and context, as `reset --yes` does.
+    /// Stops a cluster and deletes it with its PVs and context, as `reset --yes` does. Your images and containers stay.
     #[command(visible_alias = "remove")]
     Rm {
         /// Name of the cluster.

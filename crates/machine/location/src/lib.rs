@@ -1,10 +1,10 @@
-//! Selects the local cluster that a command operates on.
+//! Selects the local cluster or the engine that a command operates on.
 
 use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::{ArgMatches, Args};
-use coracle_bootstrap::{DataDir, data_dir_of, data_dirs};
+use coracle_bootstrap::{DataDir, data_dir_of, data_dirs, named};
 use coracle_client::Kubeconfig;
 use coracle_rootless::Reach;
 
@@ -29,6 +29,12 @@ pub fn default_data_dir(is_root: bool) -> PathBuf {
     DataDir::default_path(is_root && !coracle_rootless::is_inside())
 }
 
+/// Returns the data directory of the engine that goes with a cluster. All named clusters share the user's.
+#[must_use]
+pub fn engine_of(cluster: &DataDir, is_root: bool) -> DataDir {
+    if named::name_of(cluster.root()).is_some() { DataDir::new(&default_data_dir(is_root)) } else { cluster.clone() }
+}
+
 impl ClusterLocation {
     /// Returns the location that the innermost subcommand of a command line has.
     #[must_use]
@@ -41,13 +47,22 @@ impl ClusterLocation {
         Self { data_dir: path("data_dir"), kubeconfig: path("kubeconfig"), context }
     }
 
+    /// Returns the data directory for containers, their volumes and images. Only a flag selects that of a named cluster.
+    pub fn engine_dir(&self, is_root: bool) -> Result<DataDir> {
+        let cluster = self.data_dir(is_root)?;
+        let is_explicit = self.data_dir.is_some() || self.kubeconfig.is_some() || self.context.is_some();
+        Ok(if is_explicit { cluster } else { engine_of(&cluster, is_root) })
+    }
+
+    /// Like [`Self::enter_namespaces`], for a command that uses [`Self::engine_dir`].
+    pub fn enter_engine_namespaces(&self, reach: Reach) -> Result<()> {
+        enter_if_own(self.engine_dir(false), reach)
+    }
+
     /// Makes an ordinary user's process root in that user's namespaces, unless the data directory is another user's: the
     /// command then says that it needs root. No thread may have been started before.
     pub fn enter_namespaces(&self, reach: Reach) -> Result<()> {
-        match self.data_dir(false) {
-            Ok(data_dir) if coracle_rootless::may_own(data_dir.root()) => coracle_rootless::enter(reach),
-            _ => Ok(()),
-        }
+        enter_if_own(self.data_dir(false), reach)
     }
 
     /// Returns the data directories that this location may come to select when contexts are removed.
@@ -85,5 +100,12 @@ impl ClusterLocation {
             }
             None => Ok(DataDir::new(&std::path::absolute(default_data_dir(is_root))?)),
         }
+    }
+}
+
+fn enter_if_own(data_dir: Result<DataDir>, reach: Reach) -> Result<()> {
+    match data_dir {
+        Ok(data_dir) if coracle_rootless::may_own(data_dir.root()) => coracle_rootless::enter(reach),
+        _ => Ok(()),
     }
 }

@@ -23,7 +23,7 @@ mod plan;
 mod stages;
 
 pub use build::{
-    Backend, BackendResult, Client, Command, Event, Mount, MountSource, NamedContext, Options, Outcome, build,
+    Backend, BackendResult, Client, Command, Event, Format, Mount, MountSource, NamedContext, Options, Outcome, build,
 };
 pub use error::{Error, Result};
 pub use git::GitSource;

@@ -5,12 +5,15 @@
 //! content, which the receiver verifies and could so take from anybody. [`Server`] answers both for a node that has a pod
 //! with that image. [`Copier`] asks before a container starts.
 //!
+//! With [`EngineImages`], a control plane also has the images of its user's engine, which is in another data directory.
+//!
 //! [`Exchange`] does the same for the layers of images that nodes pull from registries, with two routes of its own.
 
 mod access;
 mod choice;
 mod control_planes;
 mod copier;
+mod engine;
 mod peer;
 mod pulls;
 mod server;
@@ -18,6 +21,7 @@ mod server;
 pub use access::Caller;
 pub use control_planes::ControlPlanes;
 pub use copier::{Copier, copy_from_node};
+pub use engine::{EngineImages, Precedence};
 pub use pulls::Exchange;
 pub use server::Server;
 

@@ -18,7 +18,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::access::entitles;
 use crate::choice::Offer;
-use crate::{Caller, Exchange};
+use crate::{Caller, EngineImages, Exchange};
 
 const CHUNK_BYTES: usize = 128 << 10;
 /// The blobs that one caller may be receiving at a time.
@@ -33,6 +33,7 @@ pub(crate) struct Query(BTreeMap<String, String>);
 /// The routes below `/images` of a kubelet.
 pub struct Server {
     images: ImageStore,
+    engine: Option<Arc<EngineImages>>,
     /// Reads pods. `None` on a worker, whose names mean nothing to other nodes.
     pods: Option<Client>,
     /// `None` if pulls are not shared.
@@ -44,7 +45,13 @@ impl Server {
     /// `pods` is the client of a control plane's node. Without it, only administrators are served by name.
     #[must_use]
     pub fn new(images: ImageStore, pods: Option<Client>, exchange: Option<Arc<Exchange>>) -> Self {
-        Self { images, pods, exchange, transfers: Mutex::default() }
+        Self { images, engine: None, pods, exchange, transfers: Mutex::default() }
+    }
+
+    /// Also serves the images of the user's engine. They come straight from its store, because a node waits only briefly.
+    #[must_use]
+    pub fn with_engine(self, engine: Option<Arc<EngineImages>>) -> Self {
+        Self { engine, ..self }
     }
 
     /// Responds to a `GET`. `is_public` takes a name and an ID, and says whether pods need no pull secret for that image.
@@ -73,7 +80,11 @@ impl Server {
     ) -> Result<Body, Refusal> {
         let image = || self.find(caller, query.text("image"), query.text("pod"), is_public);
         match (path, path.strip_prefix("blobs/"), &self.exchange) {
-            ("name", ..) => self.offer(&image().await?),
+            ("name", ..) => {
+                let (store, image) = image().await?;
+                self.engine.iter().for_each(|engine| engine.request(query.text("image")));
+                Self::offer(&store, &image)
+            }
             (_, Some(digest), _) => self.blob(caller, &image().await?, digest, query.number("offset")?),
             ("peers", _, Some(exchange)) => exchange.serve_peers(caller, query).await,
             ("layers", _, Some(exchange)) => {
@@ -91,10 +102,11 @@ impl Server {
         name: &str,
         pod: &str,
         is_public: &(dyn Fn(&str, &str) -> bool + Sync),
-    ) -> Result<ImageRecord, Refusal> {
+    ) -> Result<(ImageStore, ImageRecord), Refusal> {
         // Running or tagging an image pins it too, even one that a pod's secret has pulled.
-        let image =
-            blocking(|| self.images.find(name)).filter(|image| image.pinned && is_public(name, image.id.as_str()));
+        let own = || self.images.find(name).filter(|image| image.pinned && is_public(name, image.id.as_str()));
+        let of_engine = || self.engine.as_ref()?.find(name);
+        let image = blocking(|| of_engine().or_else(|| Some((self.images.clone(), own()?))));
         let (Some(image), Caller::Node(node)) = (image.clone(), caller) else { return image.ok_or_else(not_found) };
         let is_name =
             |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-.".contains(&it));
@@ -107,18 +119,24 @@ impl Server {
         if pods.items.iter().any(|pod| entitles(pod, node, name)) { Ok(image) } else { Err(not_found()) }
     }
 
-    fn offer(&self, image: &ImageRecord) -> Result<Body, Refusal> {
+    fn offer(store: &ImageStore, image: &ImageRecord) -> Result<Body, Refusal> {
         // An image of release 0.1.0 has no archives. The caller goes on to the registry.
-        if !blocking(|| self.images.can_save(image)) {
+        if !blocking(|| store.can_save(image)) {
             return Err(not_found());
         }
-        let offer = blocking(|| Offer::of(&self.images, image)).map_err(internal)?;
+        let offer = blocking(|| Offer::of(store, image)).map_err(internal)?;
         coracle_json::to_vec(&offer).map(full_body).map_err(internal)
     }
 
-    fn blob(&self, caller: &Caller, image: &ImageRecord, digest: &str, offset: u64) -> Result<Body, Refusal> {
+    fn blob(
+        &self,
+        caller: &Caller,
+        (store, image): &(ImageStore, ImageRecord),
+        digest: &str,
+        offset: u64,
+    ) -> Result<Body, Refusal> {
         let digest = Digest::parse(digest).map_err(|_| (StatusCode::BAD_REQUEST, "invalid digest".to_owned()))?;
-        let mut file = match blocking(|| self.images.open_blob_of(image, &digest)) {
+        let mut file = match blocking(|| store.open_blob_of(image, &digest)) {
             Err(coracle_image::Error::NotFound(_)) => return Err(not_found()),
             result => result.map_err(internal)?,
         };

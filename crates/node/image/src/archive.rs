@@ -115,6 +115,14 @@ impl<R: Read> Reader<R> {
         }
     }
 
+    /// Returns the content of the current entry, all of which must be read. Fails for a sparse file.
+    pub fn content(&mut self) -> io::Result<io::Take<&mut R>> {
+        if self.sparse.is_some() {
+            return Err(invalid("unexpected sparse file"));
+        }
+        Ok(self.stream.by_ref().take(std::mem::take(&mut self.remaining)))
+    }
+
     fn begin_data(&mut self, size: i64) -> io::Result<()> {
         self.remaining = u64::try_from(size).map_err(|_| invalid("negative size"))?;
         self.padding = self.remaining.wrapping_neg() % BLOCK_BYTES as u64;

@@ -11,6 +11,7 @@ use coracle_host::{Context, fs as host_fs};
 use coracle_order::{CollectOrdered as _, Order as _};
 use serde::{Deserialize, Serialize};
 
+use crate::bases::Base;
 use crate::draft::Layer;
 use crate::gc::{is_older_than, list};
 use crate::locks::{Key, Locks};
@@ -27,17 +28,31 @@ const CONTEXT_UNUSED_MAX: Duration = Duration::from_secs(2 * 24 * 60 * 60);
 const CONTEXTS_MAX: usize = 256;
 
 /// The result of a build step.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct CacheEntry {
     /// `None` if the step changed no files.
     pub layer: Option<Layer>,
     pub created: String,
+    /// What a `FROM` instruction has pulled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<Base>,
+}
+
+impl CacheEntry {
+    pub fn step(layer: Option<Layer>, created: String) -> Self {
+        Self { layer, created, base: None }
+    }
+
+    /// Returns the IDs of the layers that it keeps, the lowest first.
+    fn into_layers(self) -> Vec<Digest> {
+        self.base.into_iter().flat_map(|base| base.image.layers).chain(self.layer.map(|layer| layer.id)).collect()
+    }
 }
 
 /// What a part of the build cache holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheKind {
-    /// The steps that produce one layer, or a step that changes no files.
+    /// The steps that produce one layer, a step that changes no files, or a base image.
     Step,
     /// The directory of a cache mount.
     Mount,
@@ -135,13 +150,13 @@ impl ImageStore {
 
         let mut records = BTreeMap::new();
         for entry in list(&self.dir().join(STEPS_DIR))? {
-            let layer = read_entry(&entry.path()).and_then(|step| step.layer).map(|layer| layer.id);
+            let layers = read_entry(&entry.path()).map_or_else(Vec::new, CacheEntry::into_layers);
             let name = entry.file_name().to_string_lossy().into_owned();
-            let id = layer.as_ref().map_or(name, |id| id.hex().to_owned());
+            let id = layers.last().map_or(name, |id| id.hex().to_owned());
             let record = records.entry(id.clone()).or_insert_with(|| CacheRecord {
                 id,
                 kind: CacheKind::Step,
-                bytes: layer.filter(|id| !shared.contains(id)).map(size),
+                bytes: layers.into_iter().filter(|id| !shared.contains(id)).map(size).reduce(u64::saturating_add),
                 used_at: SystemTime::UNIX_EPOCH,
                 paths: Vec::new(),
             });
@@ -191,9 +206,16 @@ impl ImageStore {
         Ok(())
     }
 
-    pub(crate) fn cached_layers(&self) -> Result<Vec<Layer>> {
+    /// Returns the layers and blobs that the cache keeps.
+    pub(crate) fn cached_content(&self) -> Result<Vec<Digest>> {
         self.expire_cache()?;
-        Ok(list(&self.dir().join(STEPS_DIR))?.iter().filter_map(|entry| read_entry(&entry.path())?.layer).collect())
+        let mut content = Vec::new();
+        for entry in list(&self.dir().join(STEPS_DIR))?.iter().filter_map(|entry| read_entry(&entry.path())) {
+            content.extend(entry.layer.as_ref().map(|layer| layer.blob.clone()));
+            content.extend(entry.base.iter().flat_map(|base| self.blobs_of(&base.image)));
+            content.extend(entry.into_layers());
+        }
+        Ok(content)
     }
 
     fn cache_dir(&self, name: &str) -> Result<PathBuf> {

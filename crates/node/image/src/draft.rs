@@ -1,15 +1,20 @@
 //! Makes a new image from a parent, layers and a configuration.
 
+mod format;
+mod inline_cache;
+
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use coracle_host::Context;
 use serde::{Deserialize, Serialize};
 
+pub use self::format::MediaTypes;
+pub use self::inline_cache::InlineCache;
+use self::inline_cache::Step;
 use crate::cache::CacheEntry;
 use crate::diff::write_diff;
-use crate::import::manifest_of;
-use crate::manifest::{Descriptor, LAYERS_MAX, OCI_LAYER, OCI_LAYER_GZIP, OCI_LAYER_ZSTD, RootFs};
+use crate::manifest::{Descriptor, LAYERS_MAX, OCI_LAYER_GZIP, RootFs};
 use crate::store::{LayerChain, to_json};
 use crate::{
     Claim, Digest, Error, History, ImageConfig, ImageRecord, ImageStore, LayerWriter, Reference, Result, Tree,
@@ -35,11 +40,19 @@ pub(crate) struct Layer {
 pub struct Draft {
     /// [`Self::finish`] fills in `rootfs`, `created` and the times that `history` lacks.
     pub config: ImageConfig,
+    /// Steps of other images, which take precedence over those in the store's cache.
+    pub imported_cache: InlineCache,
+    /// Whether the image gets a list of its steps, for [`InlineCache`].
+    pub exports_cache: bool,
+    /// `None` for OCI's, unless the store has the same image with Docker's.
+    pub media_types: Option<MediaTypes>,
     store: ImageStore,
     layers: Vec<Layer>,
+    /// How many of the layers are the parent's.
+    parent_layers: usize,
     claim: Claim,
-    /// Identifies the execution of the last step, which may have changed only a cache mount.
-    last_step: Option<Digest>,
+    /// Those since the parent, including the ones that changed no files.
+    steps: Vec<Step>,
 }
 
 /// The changes of a container that become an image.
@@ -64,13 +77,7 @@ impl ImageStore {
         let Some(parent) = parent else {
             let architecture = coracle_host::info::architecture().to_owned();
             let config = ImageConfig { architecture, os: "linux".to_owned(), ..ImageConfig::default() };
-            return Ok(Draft {
-                config,
-                store: self.clone(),
-                layers: Vec::new(),
-                claim: self.try_claim([])?,
-                last_step: None,
-            });
+            return Ok(Draft::new(self, config, Vec::new(), self.try_claim([])?));
         };
         let claim = self.claim_image(parent)?;
         let (mut config, manifest) = (self.image_config(&parent.id)?, self.manifest(parent)?);
@@ -80,14 +87,14 @@ impl ImageStore {
             diff_id: diff_id.clone(),
             blob: blob.digest.clone(),
             size: blob.size,
-            media_type: oci_media_type(&blob.media_type).to_owned(),
+            media_type: blob.media_type.clone(),
         };
         let layers: Vec<_> = parent.layers.iter().zip(&config.rootfs.diff_ids).zip(blobs).map(layer).collect();
         // Other tools expect one history entry for each layer.
         let described = config.history.iter().filter(|entry| !entry.empty_layer).count();
         let filler = History { created: config.created.clone(), ..History::default() };
         config.history.extend(std::iter::repeat_n(filler, layers.len().saturating_sub(described)));
-        Ok(Draft { config, store: self.clone(), layers, claim, last_step: None })
+        Ok(Draft::new(self, config, layers, claim))
     }
 
     /// Makes a pinned image of a container's changes. Blocks.
@@ -124,11 +131,12 @@ impl Draft {
         let archive = self.store.temporary("archive");
         let mut writer = LayerWriter::new(archive.create_file()?);
         let cache_key = write(&mut writer)?;
-        let entry = CacheEntry { layer: self.store_layer(writer, archive.path())?, created: now() };
-        if let Some(key) = &cache_key {
-            self.store.put_cache_entry(&self.scoped(key), &entry)?;
+        let entry = CacheEntry::step(self.store_layer(writer, archive.path())?, now());
+        let key = self.scoped(cache_key.as_ref().unwrap_or(&Digest::of(b"")));
+        if cache_key.is_some() {
+            self.store.put_cache_entry(&key, &entry)?;
         }
-        Ok(self.push(history, cache_key.as_ref(), entry)?)
+        Ok(self.push(history, key, entry)?)
     }
 
     /// Like [`Self::add_layer`], with the changes in the upper directory of an overlay of this draft.
@@ -145,29 +153,32 @@ impl Draft {
 
     /// Adds the layer that was made under `cache_key` after the same steps. Returns `false` if there is none.
     pub fn add_cached(&mut self, history: &History, cache_key: &Digest) -> Result<bool> {
-        let Some(entry) = self.store.cache_entry(&self.scoped(cache_key)) else { return Ok(false) };
+        let key = self.scoped(cache_key);
+        let Some(entry) = self.cache_entry(&key)? else { return Ok(false) };
         if let Some(layer) = &entry.layer {
             self.claim.add(&layer.id)?;
             self.claim.add(&layer.blob)?;
-            if !self.store.has_layer(&layer.id) || !self.store.has_blob(&layer.blob) {
+            let fits = layer.id == layer.diff_id.chained_to(self.chain_id().as_ref());
+            if !fits || !self.store.has_layer(&layer.id) || !self.store.has_blob(&layer.blob) {
                 return Ok(false);
             }
         }
-        self.push(history.clone(), Some(cache_key), entry).map(|()| true)
+        self.push(history.clone(), key, entry).map(|()| true)
     }
 
     /// Adds the image to the store, pinned. The same steps and configuration give the same image ID. Blocks.
-    pub fn finish(self, names: &[Reference]) -> Result<ImageRecord> {
+    pub fn finish(mut self, names: &[Reference]) -> Result<ImageRecord> {
         let key = self.scoped(&Digest::of(&to_json(&self.config)?));
-        let entry = match self.store.cache_entry(&key) {
+        let entry = match self.cache_entry(&key)? {
             Some(entry) => entry,
             None => {
-                let entry = CacheEntry { layer: None, created: now() };
+                let entry = CacheEntry::step(None, now());
                 self.store.put_cache_entry(&key, &entry)?;
                 self.store.expire_cache()?;
                 entry
             }
         };
+        self.steps.push(Step { key, created: entry.created.clone(), layer: None });
         self.register(&entry.created, names)
     }
 
@@ -181,18 +192,45 @@ impl Draft {
         self.register(&time.to_string(), names)
     }
 
-    fn scoped(&self, cache_key: &Digest) -> Digest {
-        let key = cache_key.chained_to(self.chain_id().as_ref()).chained_to(self.last_step.as_ref());
-        Digest::of(format!("{KEY_VERSION} {key}").as_bytes())
+    fn new(store: &ImageStore, config: ImageConfig, layers: Vec<Layer>, claim: Claim) -> Self {
+        Self {
+            config,
+            imported_cache: InlineCache::default(),
+            exports_cache: false,
+            media_types: None,
+            store: store.clone(),
+            parent_layers: layers.len(),
+            layers,
+            claim,
+            steps: Vec::new(),
+        }
     }
 
-    fn push(&mut self, history: History, cache_key: Option<&Digest>, entry: CacheEntry) -> Result<()> {
+    /// Derives a key from the step before, whose time tells two executions with the same inputs apart.
+    fn scoped(&self, cache_key: &Digest) -> Digest {
+        let before = match self.steps.last() {
+            Some(step) => format!("{} {}", step.key, step.created),
+            None => self.chain_id().map_or_else(String::new, |id| id.to_string()),
+        };
+        Digest::of(format!("{KEY_VERSION} {before} {cache_key}").as_bytes())
+    }
+
+    fn cache_entry(&self, key: &Digest) -> Result<Option<CacheEntry>> {
+        let stored = self.store.cache_entry(key);
+        let Some(imported) = self.imported_cache.get(key) else { return Ok(stored) };
+        if stored.is_none() {
+            self.store.put_cache_entry(key, &imported)?;
+        }
+        Ok(Some(imported))
+    }
+
+    fn push(&mut self, history: History, key: Digest, entry: CacheEntry) -> Result<()> {
         if entry.layer.is_some() && self.layers.len() >= LAYERS_MAX {
             return Err(Error::TooLarge(format!("image has more than {LAYERS_MAX} layers")));
         }
 
-        // The time tells two executions with the same inputs apart.
-        self.last_step = Some(self.scoped(&Digest::of(entry.created.as_bytes()).chained_to(cache_key)));
+        let layer = entry.layer.as_ref().map(|_| self.layers.len());
+        self.steps.push(Step { key, created: entry.created.clone(), layer });
         self.config.history.push(History { created: entry.created, empty_layer: entry.layer.is_none(), ..history });
         self.layers.extend(entry.layer);
         Ok(())
@@ -228,18 +266,18 @@ impl Draft {
         for entry in self.config.history.iter_mut().filter(|entry| entry.created.is_empty()) {
             entry.created = created.to_owned();
         }
-        let config = to_json(&self.config)?;
-        let blobs = self.layers.iter().map(|layer| Descriptor::new(&layer.media_type, layer.blob.clone(), layer.size));
-        self.store.register(&manifest_of(&config, blobs.collect())?, &config, &chain, names, true)
-    }
-}
+        self.config.inline_cache = self.steps.iter().filter(|_| self.exports_cache).map(Step::encode).collect();
 
-/// Returns the OCI equivalent of a layer's media type, because one manifest must not mix them with Docker's.
-fn oci_media_type(media_type: &str) -> &'static str {
-    match media_type.rsplit(['.', '+']).next() {
-        Some("tar") => OCI_LAYER,
-        Some("zstd") => OCI_LAYER_ZSTD,
-        _ => OCI_LAYER_GZIP,
+        let config = to_json(&self.config)?;
+        let manifest = self.media_types.unwrap_or(MediaTypes::Oci).manifest(&config, &self.layers)?;
+        let digest = Digest::of(&manifest);
+        self.claim.add(&digest)?;
+        let mut image = self.store.register(&manifest, &config, &chain, names, true)?;
+        if self.media_types.is_some() {
+            self.store.update_record(&image.id, &|record| record.manifest = digest.clone())?;
+            image.manifest = digest;
+        }
+        Ok(image)
     }
 }
 

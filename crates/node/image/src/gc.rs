@@ -52,6 +52,12 @@ impl ImageStore {
         Ok(claim)
     }
 
+    /// Returns the documents of an image and the archives of its layers.
+    pub(crate) fn blobs_of(&self, image: &ImageRecord) -> Vec<Digest> {
+        let archives = self.manifest(image).into_iter().flat_map(|it| it.layers).map(|layer| layer.digest);
+        archives.chain([image.id.clone(), image.manifest.clone()]).collect()
+    }
+
     /// Disables [`Self::collect`] until the returned guard is dropped.
     pub(crate) fn pause_collection(&self) -> Result<Locks> {
         let locks = Locks::new(self.dir())?;
@@ -138,8 +144,7 @@ impl ImageStore {
         }
         let (mut blobs, mut layers) = (BTreeSet::new(), BTreeSet::new());
         for record in self.current_index()?.images.values().chain(self.leases()?.values()) {
-            blobs.extend([record.id.clone(), record.manifest.clone()]);
-            blobs.extend(self.manifest(record).into_iter().flat_map(|it| it.layers).map(|layer| layer.digest));
+            blobs.extend(self.blobs_of(record));
             layers.extend(record.layers.iter().cloned());
         }
         let mut unclaimed = Vec::new();
@@ -154,7 +159,7 @@ impl ImageStore {
         }
         // After the claims, because a container or a cache entry is recorded before its claim ends.
         let mut keep = in_use()?;
-        keep.extend(self.cached_layers()?.into_iter().flat_map(|layer| [layer.id, layer.blob]));
+        keep.extend(self.cached_content()?);
         let keep: BTreeSet<_> = keep.iter().map(Digest::hex).collect();
         for (_, path) in unclaimed.iter().filter(|(name, _)| !keep.contains(name.as_str())) {
             let aside = self.temporary_path("garbage");

@@ -19,7 +19,7 @@ enum Shape {
 }
 
 /// The fields of indexes, manifests and configurations that this crate reads. Others are skipped.
-const FIELDS: [(&str, Shape); 44] = [
+const FIELDS: [(&str, Shape); 45] = [
     ("schemaVersion", Shape::Plain),
     ("mediaType", Shape::Plain),
     ("artifactType", Shape::Plain),
@@ -64,6 +64,7 @@ const FIELDS: [(&str, Shape); 44] = [
     ("created_by", Shape::Plain),
     ("comment", Shape::Plain),
     ("empty_layer", Shape::Plain),
+    ("coracle.cache.v1", Shape::Strings),
 ];
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> coracle_json::Result<T> {

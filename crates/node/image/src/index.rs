@@ -30,9 +30,12 @@ pub struct ImageRecord {
     /// Exempt from the kubelet's garbage collection.
     #[serde(default)]
     pub pinned: bool,
-    /// Copied from another node for a pod. A command that uses the image pins it, which does not make it this node's own.
+    /// Copied from another store for a pod. A command that uses the image pins it, which does not make it this node's own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub copied: bool,
+    /// Pulled for another platform on request. For pods, its names still mean the registry's image for this machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub foreign: bool,
     /// The configured user, as a UID or a name.
     #[serde(default)]
     pub user: String,
@@ -146,9 +149,13 @@ impl ImageStore {
 
     /// Sets [`ImageRecord::copied`].
     pub fn mark_copied(&self, id: &Digest) -> Result<()> {
+        self.update_record(id, &|record| record.copied = true)
+    }
+
+    pub(crate) fn update_record(&self, id: &Digest, change: &dyn Fn(&mut ImageRecord)) -> Result<()> {
         self.update_index(|index| {
             if let Some(found) = index.images.get_mut(id) {
-                found.copied = true;
+                change(found);
             }
         })
     }
@@ -205,8 +212,16 @@ impl ImageStore {
 
 pub(crate) fn add_names(index: &mut Index, id: &Digest, names: &[Reference]) {
     for name in names {
-        if let (Some(digest), Some(record)) = (&name.digest, index.images.get_mut(id)) {
-            record.digests.insert(format!("{}@{digest}", name.name()));
+        if let Some(digest) = name.digest.as_ref().filter(|_| index.images.contains_key(id)) {
+            // The digest of an index means the platform that was pulled last.
+            let name = format!("{}@{digest}", name.name());
+            for record in index.images.values_mut() {
+                if record.id == *id {
+                    record.digests.insert(name.clone());
+                } else {
+                    record.digests.remove(&name);
+                }
+            }
         }
         if let Some(tag) = &name.tag {
             add_tag(index, id, &format!("{}:{tag}", name.name()));

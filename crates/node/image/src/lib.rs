@@ -14,11 +14,13 @@
 
 mod add;
 mod archive;
+mod bases;
 mod blobs;
 mod cache;
 mod challenge;
 mod compression;
 mod config;
+mod copies;
 mod diff;
 mod digest;
 mod download;
@@ -57,6 +59,7 @@ mod stack;
 mod store;
 mod token;
 mod tree;
+mod tree_copy;
 mod unpack;
 mod writer;
 
@@ -69,7 +72,7 @@ pub use coracle_http_client::Proxies;
 pub use coracle_keyring::Credentials;
 pub use diff::{Change, ChangeKind, changes};
 pub use digest::Digest;
-pub use draft::{Commit, Draft};
+pub use draft::{Commit, Draft, InlineCache, MediaTypes};
 pub use error::{Error, Result};
 pub use gc::Claim;
 pub use import::{NewContent, NewFile};
@@ -83,6 +86,7 @@ pub use reference::Reference;
 pub use sharing::{LayerExchange, LayerState, SharedImage, SharedPull};
 pub use store::{ImageStore, Temporary};
 pub use tree::{Tree, TreeNode};
+pub use tree_copy::TreeCopy;
 pub use writer::LayerWriter;
 
 /// What the tests that need root use beside the public items.

@@ -201,6 +201,9 @@ pub struct ImageConfig {
     /// The steps that made the image, the oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<History>,
+    /// The steps that other builds may reuse: see [`crate::InlineCache`].
+    #[serde(rename = "coracle.cache.v1", skip_serializing_if = "Vec::is_empty")]
+    pub inline_cache: Vec<String>,
 }
 
 /// One step in the making of an image.

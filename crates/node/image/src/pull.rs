@@ -5,6 +5,7 @@ use crate::manifest::{Document, INDEX_DEPTH_MAX, Manifest};
 use crate::progress::Progress;
 use crate::pull_layers::LayerPull;
 use crate::registry::{Repository, Resolved};
+use crate::store::LayerChain;
 use crate::{
     Credentials, Digest, Error, ImageConfig, ImageRecord, ImageStore, Platform, Reference, Result, blocking, hosts,
 };
@@ -49,7 +50,7 @@ impl ImageStore {
         self.pull_for(&Platform::native(), name, credentials, options).await
     }
 
-    /// Like [`Self::pull_with`], for any platform. An image for another machine gets no name, so that no pod finds it.
+    /// Like [`Self::pull_with`], for any platform. An image for another machine is [`ImageRecord::foreign`].
     #[coracle_tasks::boxed]
     pub async fn pull_for(
         &self,
@@ -69,15 +70,22 @@ impl ImageStore {
         reference: &Reference,
         credentials: &Credentials,
     ) -> Result<(Digest, Vec<u8>, Option<ImageConfig>)> {
-        let store = self.clone();
-        let registry = reference.registry.clone();
-        let endpoints = blocking(move || hosts::endpoints(store.config(), &registry)).await?;
-        let repository = Repository::new(endpoints, self.config(), reference, credentials);
-
+        let repository = self.repository(reference, credentials).await?;
         let (digest, root) = root_document(&repository, reference, repository.resolve().await?).await?;
         let Document::Manifest(manifest) = Document::parse(&root)? else { return Ok((digest, root, None)) };
         let config = ImageConfig::parse(&repository.small_blob(&manifest.config.digest).await?)?;
         Ok((digest, root, Some(config)))
+    }
+
+    pub(crate) async fn repository<'a>(
+        &'a self,
+        reference: &'a Reference,
+        credentials: &'a Credentials,
+    ) -> Result<Repository<'a>> {
+        let store = self.clone();
+        let registry = reference.registry.clone();
+        let endpoints = blocking(move || hosts::endpoints(store.config(), &registry)).await?;
+        Ok(Repository::new(endpoints, self.config(), reference, credentials))
     }
 
     async fn pull_reference(
@@ -87,15 +95,16 @@ impl ImageStore {
         credentials: &Credentials,
         options: &PullOptions,
     ) -> Result<Pulled> {
-        let (store, registry) = (self.clone(), reference.registry.clone());
-        let endpoints = blocking(move || hosts::endpoints(store.config(), &registry)).await?;
-        let repository = Repository::new(endpoints, self.config(), reference, credentials);
+        let repository = self.repository(reference, credentials).await?;
         let unresolved = |error: Error| error.during(&format!("failed to resolve reference \"{reference}\""));
         let resolved = repository.resolve().await.map_err(unresolved)?;
         let (store, names, keep) = (self.clone(), names_of(reference, &resolved.digest), options.keep);
+        let reuse = move || match store.find(&names[0].to_string()).filter(|image| !image.foreign) {
+            Some(image) => store.add_names_if_present(image.id.as_str(), &names, keep),
+            None => Ok(None),
+        };
         if platform.is_native()
-            && let Some(mut image) =
-                blocking(move || store.add_names_if_present(&names[0].to_string(), &names, keep)).await?
+            && let Some(mut image) = blocking(reuse).await?
         {
             if keep {
                 let (store, id) = (self.clone(), image.id.clone());
@@ -105,16 +114,23 @@ impl ImageStore {
             return Ok(Pulled { image, digest: resolved.digest, up_to_date: true });
         }
         let (digest, root) = root_document(&repository, reference, resolved).await.map_err(unresolved)?;
-        let (manifest_bytes, manifest) = platform_manifest(&repository, root, platform).await?;
-        // Even if the store has it: it may be that of a private image.
-        let config = match manifest.config.inline_content() {
-            Some(config) => config,
-            None => repository.small_blob(&manifest.config.digest).await?,
-        };
-        let names = if platform.is_native() { names_of(reference, &digest) } else { Vec::new() };
-        let content = Content { manifest, manifest_bytes, config, downloads_all: false };
-        let image = self.pull_content(Supplier::Registry(&repository), content, names, options).await?;
-        Ok(Pulled { image, digest, up_to_date: false })
+        let content = Content::download(&repository, root, platform).await?;
+        let foreign = !platform.is_native();
+        if foreign && !platform.accepts(&ImageConfig::parse(&content.config)?) {
+            return Err(Error::NotFound(format!("no match for platform in manifest: {platform}: not found")));
+        }
+
+        // Pods may know this machine's image by the digest of the index.
+        let named =
+            if foreign && reference.digest.is_none() { Digest::of(&content.manifest_bytes) } else { digest.clone() };
+        let image =
+            self.pull_content(Supplier::Registry(&repository), content, names_of(reference, &named), options).await?;
+        if image.foreign != foreign {
+            let store = self.clone();
+            let id = image.id.clone();
+            blocking(move || store.update_record(&id, &|record| record.foreign = foreign)).await?;
+        }
+        Ok(Pulled { up_to_date: foreign && image.foreign, image: ImageRecord { foreign, ..image }, digest })
     }
 
     /// Downloads and unpacks the layers of an image, and adds it to the index.
@@ -125,22 +141,48 @@ impl ImageStore {
         names: Vec<Reference>,
         options: &PullOptions,
     ) -> Result<ImageRecord> {
+        let chain = self.pull_layers(supplier, &content, options).await?;
+        let store = self.clone();
+        let keep = options.keep;
+        blocking(move || store.register(&content.manifest_bytes, &content.config, &chain, &names, keep)).await
+    }
+
+    pub(crate) async fn pull_layers(
+        &self,
+        supplier: Supplier<'_>,
+        content: &Content,
+        options: &PullOptions,
+    ) -> Result<LayerChain> {
         let Content { manifest, manifest_bytes, config, downloads_all } = content;
-        let diff_ids = ImageConfig::parse(&config)?.rootfs.diff_ids;
+        let diff_ids = ImageConfig::parse(config)?.rootfs.diff_ids;
         let layers = manifest.filesystem_layers(diff_ids.len())?;
-        let chain = self.layer_chain(&Digest::of(&config), diff_ids)?;
+        let chain = self.layer_chain(&Digest::of(config), diff_ids)?;
         for layer in &layers {
             chain.claim.add(&layer.digest)?;
         }
         let shared = match supplier {
             Supplier::Registry(Repository { reference, .. }) => {
-                self.begin_shared_pull(reference.name(), [&manifest_bytes, &config], &layers)
+                self.begin_shared_pull(reference.name(), [manifest_bytes, config], &layers)
             }
             Supplier::Peer(_) => None,
         };
-        LayerPull { store: self, supplier, shared, downloads_all, options, chain: &chain }.run(&layers).await?;
-        let (store, keep) = (self.clone(), options.keep);
-        blocking(move || store.register(&manifest_bytes, &config, &chain, &names, keep)).await
+        LayerPull { store: self, supplier, shared, downloads_all: *downloads_all, options, chain: &chain }
+            .run(&layers)
+            .await?;
+        Ok(chain)
+    }
+}
+
+impl Content {
+    /// Gets the documents for a platform, starting from the manifest or index `root`.
+    pub async fn download(repository: &Repository<'_>, root: Vec<u8>, platform: &Platform) -> Result<Self> {
+        let (manifest_bytes, manifest) = platform_manifest(repository, root, platform).await?;
+        // Even if the store has it: it may be that of a private image.
+        let config = match manifest.config.inline_content() {
+            Some(config) => config,
+            None => repository.small_blob(&manifest.config.digest).await?,
+        };
+        Ok(Self { manifest, manifest_bytes, config, downloads_all: false })
     }
 }
 
@@ -152,7 +194,7 @@ fn names_of(reference: &Reference, digest: &Digest) -> Vec<Reference> {
 }
 
 /// Returns the digest and the content of the manifest or index that the reference names.
-async fn root_document(
+pub(crate) async fn root_document(
     repository: &Repository<'_>,
     reference: &Reference,
     resolved: Resolved,

@@ -246,18 +246,16 @@ impl ImageStore {
         !layers.is_empty() && layers.iter().all(|id| self.has_layer(id))
     }
 
-    /// Adds an image whose layers are unpacked to the index, under the tags and digests `names`.
-    pub(crate) fn register(
+    /// Stores the documents of an image whose layers are unpacked. Returns its record, which is not in the index yet.
+    pub(crate) fn put_documents(
         &self,
+        _index: &Locks,
         manifest: &[u8],
         config: &[u8],
         chain: &LayerChain,
-        names: &[Reference],
-        pin: bool,
     ) -> Result<ImageRecord> {
         let (user, document) = (ImageConfig::parse(config)?.config.user, parse_manifest(manifest)?);
         let layers_size = document.layers.iter().fold(0_u64, |sum, layer| sum.saturating_add(layer.size));
-        let lock = self.lock_index()?;
         let (id, mut layers) = (self.put_blob(config)?, chain.ids.clone());
         if layers.is_empty() {
             // An overlay needs a lower directory.
@@ -269,17 +267,34 @@ impl ImageStore {
         if let Some(missing) = layers.iter().find(|layer| !self.has_layer(layer)) {
             return Err(Error::Corrupt(format!("image {id} lacks layer {missing}")));
         }
-        let new = ImageRecord {
-            id: id.clone(),
+        Ok(ImageRecord {
+            id,
             manifest: self.put_blob(manifest)?,
             size: layers_size.saturating_add((manifest.len() + config.len()) as u64),
             layers,
             tags: Default::default(),
             digests: Default::default(),
-            pinned: pin,
+            pinned: false,
             copied: false,
+            foreign: false,
             user,
-        };
+        })
+    }
+
+    /// Adds an image whose layers are unpacked to the index, under the tags and digests `names`.
+    pub(crate) fn register(
+        &self,
+        manifest: &[u8],
+        config: &[u8],
+        chain: &LayerChain,
+        names: &[Reference],
+        pin: bool,
+    ) -> Result<ImageRecord> {
+        let document = parse_manifest(manifest)?;
+        let lock = self.lock_index()?;
+        let new = self.put_documents(&lock, manifest, config, chain)?;
+        let id = new.id.clone();
+
         // One configuration may come with several manifests. Prefer one that can be pushed, then one known by digest.
         let is_complete = |record: &ImageRecord| self.manifest(record).is_ok_and(|it| self.has_archives(&it));
         let has_digest = names.iter().any(|name| name.digest.is_some());
@@ -295,6 +310,12 @@ impl ImageStore {
         self.find(id.as_str()).ok_or_else(|| not_found(id.as_str()))
     }
 
+    pub(crate) fn is_complete(&self, image: &ImageRecord, needs_archives: bool) -> bool {
+        self.is_unpacked(&image.layers)
+            && self.image_config(&image.id).is_ok()
+            && (!needs_archives || self.can_save(image))
+    }
+
     /// If the store has a complete image under the name or ID `image`, gives it `names` too and returns it.
     pub(crate) fn add_names_if_present(
         &self,
@@ -302,13 +323,7 @@ impl ImageStore {
         names: &[Reference],
         needs_archives: bool,
     ) -> Result<Option<ImageRecord>> {
-        let found = self.find(image);
-        let is_complete = |record: &ImageRecord| {
-            self.is_unpacked(&record.layers)
-                && self.image_config(&record.id).is_ok()
-                && (!needs_archives || self.manifest(record).is_ok_and(|manifest| self.has_archives(&manifest)))
-        };
-        let Some(record) = found.filter(is_complete) else { return Ok(None) };
+        let Some(record) = self.find(image).filter(|it| self.is_complete(it, needs_archives)) else { return Ok(None) };
         self.update_index(|index| add_names(index, &record.id, names))?;
         Ok(self.find(record.id.as_str()))
     }

@@ -93,12 +93,6 @@ impl TreeNode {
         Ok(names)
     }
 
-    /// Returns a value that differs once the file was changed or replaced, even if its content is then the same again.
-    #[must_use]
-    pub fn change_stamp(&self) -> impl std::hash::Hash + use<> {
-        (self.stat.st_dev, self.stat.st_ino, self.stat.st_ctime, self.stat.st_ctime_nsec)
-    }
-
     /// Returns `None` for a socket, which an archive cannot hold.
     #[must_use]
     pub fn kind(&self) -> Option<Kind> {

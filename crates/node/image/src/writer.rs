@@ -86,7 +86,8 @@ impl LayerWriter {
         self.write(&entry, 0, io::empty())
     }
 
-    fn write(&mut self, entry: &Entry, size: u64, content: impl Read) -> Result<()> {
+    /// Like [`Self::append`], for whiteouts too.
+    pub(crate) fn write(&mut self, entry: &Entry, size: u64, content: impl Read) -> Result<()> {
         append_entry(&mut self.archive, entry, size, content)?;
         self.is_empty = false;
         Ok(())
@@ -118,6 +119,10 @@ pub(crate) fn append_entry(
         if value.len() > NAME_BYTES_MAX {
             records.extend(pax_record(key.as_bytes(), value));
         }
+    }
+    let time = entry.metadata.mtime;
+    if time.tv_nsec != 0 && time.tv_sec >= 0 {
+        records.extend(pax_record(b"mtime", format!("{}.{:09}", time.tv_sec, time.tv_nsec).as_bytes()));
     }
     for (name, value) in &entry.metadata.xattrs {
         records.extend(pax_record(&[XATTR_PREFIX, name].concat(), value));

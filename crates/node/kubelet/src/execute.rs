@@ -425,6 +425,8 @@ impl Worker {
                 self.ctx.warning(&self.pod, event_container, "ErrImageNeverPull", &message);
                 return failed("ErrImageNeverPull", message);
             }
+        } else if let Some(shared) = self.ctx.config.shared_images.clone() {
+            self.unless_terminating(shared.preload(&image)).await?;
         }
         self.pull(&image, &requested, event_container).await
     }

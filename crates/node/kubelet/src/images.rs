@@ -111,13 +111,15 @@ impl ImagePuller {
         let records = self.records.clone();
         let task = Task::finite("image pull", async move {
             let permit = permits.acquire_owned().await;
+            // Without the list, the pull only restricts more.
+            let preloaded = service.list_images().await.map_or_else(|_| Vec::new(), |all| records.preloaded(all));
             let (pending_records, image) = (records.clone(), key.0.clone());
             let _ = coracle_tasks::spawn_blocking(move || pending_records.begin(&image)).await;
             let started = Instant::now();
             let result = service.pull_image(&key.0, credential.as_ref().map(|credential| &credential.auth)).await;
             let took = started.elapsed();
             drop(permit);
-            let (image, id) = (key.0.clone(), result.as_ref().ok().cloned());
+            let (image, id) = (key.0.clone(), result.as_ref().ok().filter(|id| !preloaded.contains(id)).cloned());
             let source = credential.and_then(|credential| credential.source);
             let _ = coracle_tasks::spawn_blocking(move || records.end(&image, id.as_deref(), source)).await;
             running.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);

@@ -15,6 +15,18 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+/// The name of the records in the kubelet's root directory.
+pub(crate) const FILE: &str = "pulled-images.json";
+
+/// Returns whether all pods of the kubelet in `root_dir`, which need not run or exist, may use an image. Blocks.
+#[must_use]
+pub fn is_image_public(root_dir: &Path, image: &str, id: &str) -> bool {
+    let path = root_dir.join(FILE);
+    // In this order, because a pull is recorded before it leaves the list.
+    let pulling = read(&pulling_path(&path)).unwrap_or_default();
+    read(&path).is_some_and(|records| State { records, pulling, pulls_ended: 0 }.access(id, image) == Access::Public)
+}
+
 /// The pull secret that credentials come from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Source {
@@ -100,6 +112,20 @@ impl Access {
     }
 }
 
+impl State {
+    fn access(&self, id: &str, image: &str) -> Access {
+        match self.records.get(id) {
+            Some(by_repository) => {
+                // A command has given it any other name, which is as open as the content.
+                let public = || by_repository.values().find(|access| **access == Access::Public);
+                by_repository.get(&repository(image)).or_else(public).cloned().unwrap_or(Access::Secrets(Vec::new()))
+            }
+            None if self.pulling.iter().any(|other| is_same_image(image, other)) => Access::Secrets(Vec::new()),
+            None => Access::Public,
+        }
+    }
+}
+
 impl PullRecords {
     /// Loads the records and drops those of images that are not in `present`.
     pub(crate) fn open(path: PathBuf, present: &[Image]) -> Self {
@@ -127,14 +153,14 @@ impl PullRecords {
 
     /// Returns which pods may use an image that is present on the node.
     pub(crate) fn access(&self, id: &str, image: &str) -> Access {
+        locked(&self.state).access(id, image)
+    }
+
+    /// Returns the IDs of the images that a command has put on the node, and that no pod has pulled. Every pod may use
+    /// them already, so a pull of the same content must not restrict them.
+    pub(crate) fn preloaded(&self, present: Vec<Image>) -> Vec<String> {
         let state = locked(&self.state);
-        match state.records.get(id) {
-            Some(by_repository) => {
-                by_repository.get(&repository(image)).cloned().unwrap_or(Access::Secrets(Vec::new()))
-            }
-            None if state.pulling.iter().any(|other| is_same_image(image, other)) => Access::Secrets(Vec::new()),
-            None => Access::Public,
-        }
+        present.into_iter().filter(|it| it.pinned && !state.records.contains_key(&it.id)).map(|it| it.id).collect()
     }
 
     /// Records the start of a pull. The caller must then call [`Self::end`].
@@ -145,7 +171,7 @@ impl PullRecords {
         });
     }
 
-    /// Records the end of a pull. `id` is `None` if it failed; `source` identifies the credentials used, if any.
+    /// Records the end of a pull. `id` is `None` if it failed or brought a preloaded image; `source` identifies the credentials used, if any.
     pub(crate) fn end(&self, image: &str, id: Option<&str>, source: Option<Source>) {
         self.change(|state| {
             if let Some(at) = state.pulling.iter().position(|other| other == image) {
@@ -256,9 +282,10 @@ mod tests {
         check(&records, image, &[credential("other", "p")], true);
         check(&records, image, &[credential("other", "wrong")], false);
         check(&records, image, &[], false);
+        check(&records, "elsewhere/a", &[], false);
         records.end(image, Some("i"), None);
         check(&records, image, &[], true);
-        check(&records, "elsewhere/a", &[], false);
+        check(&records, "elsewhere/a", &[], true);
         assert_eq!(PullRecords::open(path, &[]).access("i", image), Access::Public);
     }
 
@@ -280,6 +307,18 @@ mod tests {
         records.prune(&[image("kept"), image("late")], records.pulls_ended());
         assert_eq!(stored(), ["kept", "late"]);
         assert!(!records.access("kept", "kept").is_open_to(&[]));
+    }
+
+    #[test]
+    fn pinning_opens_no_private_image_here_or_to_other_clusters() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let records = PullRecords::open(dir.path().join(FILE), &[]);
+        records.end("a:1", Some("private"), credential("s", "p").source);
+
+        let ids = ["built", "private"];
+        let pinned = ids.map(|id| Image { id: id.into(), pinned: true, ..Image::default() });
+        assert_eq!(records.preloaded(pinned.into()), ["built"]);
+        assert_eq!(ids.map(|id| is_image_public(dir.path(), "b:1", id)), [true, false]);
     }
 
     #[test]

@@ -45,7 +45,7 @@ impl ImageService for Runtime {
     async fn image_status(&self, name: &str) -> Result<Option<Image>> {
         let (images, name) = (self.images.clone(), name.to_owned());
         blocking(move || {
-            let Some(record) = images.find(&name) else { return Ok(None) };
+            let Some(record) = images.find(&name).filter(|it| !it.foreign || it.is_id(&name)) else { return Ok(None) };
             let error = match images.image_config(&record.id) {
                 Err(error @ coracle_image::Error::Corrupt(_)) => error.to_string(),
                 Err(coracle_image::Error::Host(error)) if error.is_not_found() => error.to_string(),

@@ -44,7 +44,7 @@ pub async fn run(command: Command, matches: &ArgMatches) -> Result<ExitCode> {
             install_cluster("up", &options, flags_of::<crate::commands::up::Options>(matches, &[])?)?;
         }
         Command::Uninstall => install::uninstall()?,
-        Command::InstallRestarts(location) => containers::install_unit(&location.data_dir(true)?)?,
+        Command::InstallRestarts(location) => containers::install_unit(&location.engine_dir(true)?)?,
         Command::UninstallRestarts => containers::uninstall_unit()?,
     }
     Ok(ExitCode::SUCCESS)

@@ -127,3 +127,12 @@ curl -fsX PUT -H 'Content-Type: application/vnd.oci.image.index.v1+json' "http:/
 build "FROM $REGISTRY/app:all" --platform linux/s390x
 equal "$(files) $(coracle images -q $REGISTRY/app:all)" 'p '
 fails_with 'no match for platform in manifest: linux/ppc64le' build "FROM $REGISTRY/app:all" --platform linux/ppc64le
+
+# A tag means the platform that was pulled last, but a build takes its own.
+native=$(dpkg --print-architecture)
+for architecture in s390x "$native" s390x; do
+  coracle pull --platform "linux/$architecture" $REGISTRY/app:all
+  equal "$(coracle image inspect -f '{{.Architecture}}' $REGISTRY/app:all)" "$architecture"
+done
+coracle build -t native - <<<"FROM $REGISTRY/app:all"
+equal "$(coracle image inspect -f '{{.Architecture}}' native)" "$native"

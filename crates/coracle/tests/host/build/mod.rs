@@ -44,13 +44,18 @@ fn builds_what_buildkit_does_in_parallel_to_any_output() {
 }
 
 #[test]
-fn caches_nothing_under_the_earlier_content_of_a_saved_file() {
+fn a_file_that_is_saved_during_a_build_does_not_enter_it() {
     run(include_str!("saved_files.sh"));
 }
 
 #[test]
 fn repeats_later_steps_and_lets_an_archive_replace_a_directory() {
     run(include_str!("steps.sh"));
+}
+
+#[test]
+fn takes_bases_caches_and_other_platforms_from_a_registry() {
+    run(include_str!("registry.sh"));
 }
 
 #[test]

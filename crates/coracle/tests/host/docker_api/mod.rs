@@ -64,6 +64,16 @@ fn buildx_gets_errors_for_bad_input() -> Result<()> {
 }
 
 #[test]
+fn buildx_sends_one_version_of_the_context() -> Result<()> {
+    run_with_buildx("buildx", "changes")
+}
+
+#[test]
+fn buildx_creates_a_builder_in_a_container() -> Result<()> {
+    run_with_buildx("buildx", "create")
+}
+
+#[test]
 fn prunes_parts_of_the_build_cache() -> Result<()> {
     run_with_buildx("buildx", "prune")
 }
@@ -106,6 +116,11 @@ fn runs_containers_as_dockerd_does() -> Result<()> {
 #[test]
 fn has_the_networks_volumes_and_images_of_dockerd() -> Result<()> {
     compare_with_dockerd("objects")
+}
+
+#[test]
+fn builds_the_images_that_dockerd_does() -> Result<()> {
+    compare_with_dockerd("builds")
 }
 
 #[test]

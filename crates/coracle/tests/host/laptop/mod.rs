@@ -53,7 +53,14 @@ fn an_ordinary_user_pushes_rebuilds_and_reaches_what_runs() -> Result<()> {
         says 'build without sudo' env SUDO_UID=1234 coracle build -t app:1 --data-dir ../data .
         coracle reset --yes --data-dir ../data";
     run(&user, "env", others)?;
-    user.sh("coracle cluster stop dev; coracle cluster rm dev")?;
+    user.sh("coracle cluster stop dev; coracle cluster rm dev; coracle reset --yes")?;
+    user.has_left_nothing()
+}
+
+#[test]
+fn all_clusters_of_a_user_share_one_engine() -> Result<()> {
+    let user = laptop(&Lab::new()?)?;
+    run(&user, "./as-ada", include_str!("one_engine.sh"))?;
     user.has_left_nothing()
 }
 

@@ -40,3 +40,5 @@ exits 137 '' coracle cluster run -- sh -c 'exec 9>held >/dev/null 2>&1; flock 9;
 eventually flock --nonblock held true
 eventually has_none
 [[ ! -e ~/.kube ]]
+# The image that was loaded is the user's.
+coracle reset --yes

@@ -4,53 +4,76 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
-use coracle_image::Kind;
+use anyhow::{Context as _, Result, ensure};
 
 use super::mirror::Mirror;
-use super::{DATA, Peer, REQUEST, REQUESTS_MAX, listing};
+use super::{CONTEXT_BYTES_MAX, DATA, Peer, REQUEST, REQUESTS_MAX, listing};
 use crate::messages::session::{Packet, Stat};
 
-/// Updates the copy in `dir`, and returns the directory with its files. `open` begins a transfer, and `count` is told the
+/// The result of a transfer.
+pub(crate) struct Received {
+    /// The directory with the files.
+    pub files: PathBuf,
+    /// A file that has changed meanwhile and not grown, as a log would. It may be a mix of two versions.
+    pub rewritten: Option<PathBuf>,
+}
+
+/// Updates the copy in `dir`. `open` begins a transfer, and `count` is told the
 /// bytes that arrive. A failure leaves no copy.
 pub(crate) fn receive<P: Peer>(
     open: &dyn Fn() -> Result<P>,
     dir: &Path,
     count: &mut dyn FnMut(usize),
-) -> Result<PathBuf> {
+) -> Result<Received> {
     // The first error is the one to report.
     update(open, dir, count).inspect_err(|_| drop(coracle_host::fs::remove_all(dir)))
 }
 
-fn update<P: Peer>(open: &dyn Fn() -> Result<P>, dir: &Path, count: &mut dyn FnMut(usize)) -> Result<PathBuf> {
+fn update<P: Peer>(open: &dyn Fn() -> Result<P>, dir: &Path, count: &mut dyn FnMut(usize)) -> Result<Received> {
     let mut peer = open()?;
-    let entries = listing::read(&mut peer)?;
+    let mut entries = listing::read(&mut peer)?;
     let (mirror, missing) = Mirror::prepare(dir, &entries).context("store the context")?;
-    fetch(&mut peer, &mirror, &entries, &missing, count)?;
+    let sizes = fetch(&mut peer, &mirror, &entries, &missing, count)?;
     peer.finish()?;
 
     // A client does not notice that a file changes while it reads it, so it is asked for the list again.
-    let fetched: Vec<&Stat> = missing.iter().map(|at| &entries[*at]).filter(|stat| stat.kind() == Kind::File).collect();
-    if !fetched.is_empty() {
+    let mut rewritten = None;
+    if !sizes.is_empty() {
         let mut peer = open()?;
         let after = listing::read(&mut peer)?;
         peer.finish()?;
 
         let after = listing::by_path(&after);
-        if let Some(stat) = fetched.into_iter().find(|stat| after.get(stat.path.as_slice()) != Some(stat)) {
-            return Err(changed(stat));
+        for (at, size) in sizes {
+            let stat = &mut entries[at];
+            let now = after.get(stat.path.as_slice()).copied();
+            if now == Some(&*stat) {
+                // That is all that a client says of a file that it cannot open.
+                ensure!(size > 0, "{:?} is unreadable", stat.name());
+                ensure!(size == stat.size, "{:?} changed while it was sent: list it in .dockerignore", stat.name());
+                continue;
+            }
+
+            if size < stat.size || now.is_none_or(|now| now.size <= stat.size) {
+                rewritten = Some(stat.name().to_owned());
+            }
+            // No listing has this size, so the next build fetches the file again.
+            stat.size = -1;
         }
     }
-    mirror.commit(entries, &missing)
+    Ok(Received { files: mirror.commit(entries, &missing)?, rewritten })
 }
 
+/// Returns the position of each file that was requested, and the bytes that have arrived of it.
 fn fetch(
     peer: &mut dyn Peer,
     mirror: &Mirror,
     entries: &[Stat],
     missing: &[usize],
     count: &mut dyn FnMut(usize),
-) -> Result<()> {
+) -> Result<Vec<(usize, i64)>> {
+    let mut sizes = Vec::new();
+    let mut total = 0;
     let mut missing = missing.iter().map(|at| (*at as u32, &entries[*at]));
     let mut requested = BTreeMap::new();
     loop {
@@ -58,32 +81,26 @@ fn fetch(
             && let Some((id, stat)) = missing.next()
         {
             if let Some(file) = mirror.create(stat).with_context(|| format!("store {:?}", stat.name()))? {
-                requested.insert(id, (stat, file, stat.size));
+                requested.insert(id, (stat, file, 0));
                 peer.send(Packet { kind: REQUEST, id, ..Packet::default() })?;
             }
         }
         if requested.is_empty() {
-            return Ok(());
+            return Ok(sizes);
         }
 
         let Packet { kind, id, data, .. } = peer.receive()?;
         let found = requested.get_mut(&id).filter(|_| kind == DATA);
-        let (stat, file, left) = found.context("the client sent data that was not requested")?;
-        // That is all that a client says of a file that it cannot open.
-        ensure!(!data.is_empty() || *left < stat.size, "{:?} is unreadable, or changed while it was sent", stat.name());
-        *left -= data.len() as i64;
-        if *left < 0 || (data.is_empty() && *left > 0) {
-            return Err(changed(stat));
-        }
+        let (stat, file, size) = found.context("the client sent data that was not requested")?;
+        *size += data.len() as i64;
+        total += data.len() as u64;
+        ensure!(total <= CONTEXT_BYTES_MAX, "the context is larger than {CONTEXT_BYTES_MAX} bytes");
 
         file.write_all(&data).with_context(|| format!("store {:?}", stat.name()))?;
         count(data.len());
         if data.is_empty() {
+            sizes.push((id as usize, *size));
             requested.remove(&id);
         }
     }
-}
-
-fn changed(stat: &Stat) -> anyhow::Error {
-    anyhow!("{:?} changed while it was sent: build again, or list it in .dockerignore", stat.name())
 }

@@ -104,18 +104,31 @@ fn nothing_outside_the_copy_is_touched() -> Result<()> {
 #[test]
 fn a_file_that_did_not_arrive_as_listed_is_not_kept() -> Result<()> {
     let good = [file("a", "good", 1)];
-    for (content, time_after, expected) in [
-        (Some("longer"), 1, "changed while"),
-        (Some("cut"), 1, "changed while"),
-        (Some("torn"), 2, "changed while"),
-        (Some(""), 1, "unreadable"),
-        (None, 1, "gone"),
-    ] {
+    for (content, expected) in
+        [(Some("longer"), "changed while"), (Some("cut"), "changed while"), (Some(""), "unreadable"), (None, "gone")]
+    {
         let dir = tempfile::tempdir()?;
-        let error = transfer(dir.path(), &[(good[0].0.clone(), content)], &[file("a", "next", time_after)]);
+        let error = transfer(dir.path(), &[(good[0].0.clone(), content)], &good);
         assert!(error.is_err_and(|error| error.to_string().contains(expected)), "{content:?}");
 
         transfer(dir.path(), &good, &good)?;
+        assert_eq!(fs::read_to_string(dir.path().join("copy/files/a"))?, "good");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_file_that_changes_serves_one_build_only() -> Result<()> {
+    let mut listed = vec![file("a", "good", 1)];
+    listed.extend((0..mirror::SMALL_CONTEXT_ENTRIES_MAX).map(|at| file(&format!("empty-{at}"), "", 1)));
+    for content in ["good, and more", "cut", "torn"] {
+        let dir = tempfile::tempdir()?;
+        let mut sent = listed.clone();
+        sent[0].1 = Some(content);
+        transfer(dir.path(), &sent, &[file("a", content, 2)])?;
+        assert_eq!(fs::read_to_string(dir.path().join("copy/files/a"))?, content);
+
+        transfer(dir.path(), &listed, &listed)?;
         assert_eq!(fs::read_to_string(dir.path().join("copy/files/a"))?, "good");
     }
     Ok(())

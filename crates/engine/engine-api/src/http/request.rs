@@ -10,7 +10,7 @@ use hyper::{HeaderMap, Method};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Client, Hijacked, Output, Query, Response, Takeover};
+use super::{Client, Hijacked, Output, Query, Takeover};
 use crate::error::{Error, Result};
 use crate::version::Version;
 
@@ -113,12 +113,7 @@ impl Request {
         Ok(Hijacked { client: self.client.clone(), early_input, _release })
     }
 
-    pub(super) fn finish(mut self, result: Result<Response>) {
-        self.discard_body();
-        self.output.finish(result);
-    }
-
-    fn discard_body(&mut self) {
+    pub(super) fn discard_body(&mut self) {
         // What cannot be read is not wanted.
         io::copy(&mut (&mut self.body).take(DISCARDED_BYTES_MAX), &mut io::sink()).ok();
     }

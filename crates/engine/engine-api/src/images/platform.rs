@@ -28,12 +28,18 @@ pub(super) fn requested(query: &Query) -> Result<Option<Platform>> {
     Ok(Some(Platform { os, architecture, variant }))
 }
 
+/// Returns the requested platform, or else this machine's. Fails for another operating system.
+pub(super) fn of_linux(query: &Query) -> Result<Platform> {
+    let platform = requested(query)?.unwrap_or_else(Platform::native);
+    if platform.os != "linux" {
+        return Err(Error::invalid(format!("{}: operating system is not supported", platform.os)));
+    }
+    Ok(platform)
+}
+
 /// Returns the configuration that an imported image starts with.
 pub(super) fn for_import(query: &Query) -> Result<ImageConfig> {
-    let Platform { os, architecture, variant } = requested(query)?.unwrap_or_else(Platform::native);
-    if os != "linux" {
-        return Err(Error::invalid(format!("{os}: operating system is not supported")));
-    }
+    let Platform { os, architecture, variant } = of_linux(query)?;
     Ok(ImageConfig { os, architecture, variant, ..ImageConfig::default() })
 }
 

@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::credentials::{self, Login};
-use super::{apply_changes, check_platform, new_name, open, progress, record, spool, with_tag};
+use super::{apply_changes, new_name, open, progress, record, spool, with_tag};
 use crate::Service;
 use crate::error::{Error, Result};
 use crate::http::{Client, Request, Response, TAR, decode};
@@ -28,21 +28,22 @@ pub(crate) fn create(service: &Service, request: &mut Request, _: &str) -> Resul
 }
 
 fn pull(service: &Service, request: &Request, name: &str) -> Result<()> {
-    check_platform(&request.query)?;
+    let platform = super::platform::of_linux(&request.query)?;
     let (reference, images, output) = (with_tag(name, &request.query)?, open(service)?, &request.output);
     let credentials = credentials::from_header(request.header("x-registry-auth"));
     let progress = progress::layers(output.clone(), progress::PULL, Some(progress::pulling(&reference)));
     let (full_name, options) = (reference.to_string(), PullOptions { keep: true, progress });
-    let pulled = match while_connected(&request.client, images.store.pull_with(&full_name, &credentials, &options))? {
-        // After a network failure, the next attempt continues with the layers of this one.
-        Err(error @ coracle_image::Error::Registry(_)) => Err(error.into()),
-        // A registry does not tell a missing repository from a private one. Clients look for these words.
-        Err(coracle_image::Error::Denied(reason) | coracle_image::Error::NotFound(reason)) => {
-            let advice = "repository does not exist or may require 'docker login'";
-            Err(Error::not_found(format!("pull access denied for {}, {advice}: {reason}", reference.familiar())))
-        }
-        result => collect_on_error(&images, result.map_err(Error::from)),
-    }?;
+    let pulled =
+        match while_connected(&request.client, images.store.pull_for(&platform, &full_name, &credentials, &options))? {
+            // After a network failure, the next attempt continues with the layers of this one.
+            Err(error @ coracle_image::Error::Registry(_)) => Err(error.into()),
+            // A registry does not tell a missing repository from a private one. Clients look for these words.
+            Err(coracle_image::Error::Denied(reason) | coracle_image::Error::NotFound(reason)) => {
+                let advice = "repository does not exist or may require 'docker login'";
+                Err(Error::not_found(format!("pull access denied for {}, {advice}: {reason}", reference.familiar())))
+            }
+            result => collect_on_error(&images, result.map_err(Error::from)),
+        }?;
     if !output.has_begun() {
         output.message(&progress::pulling(&reference))?;
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, ValueEnum};
-use coracle_builder::{Builder, Cancel, Context, NamedContext, Outcome, Settings, Source};
+use coracle_builder::{BUILDX_ADVICE, Builder, Cancel, Context, Format, NamedContext, Outcome, Settings, Source};
 use coracle_engine::{Engine, HostAddress, NetworkMode, Ulimit};
 use coracle_format::parse_size;
 use coracle_image::{ImageRecord, Platform, Reference};
@@ -22,7 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::export::Export;
 use self::report::Report;
-use self::values::{pairs, parse_host, read_secret, ssh_agent};
+use self::values::{cache_image, is_inline, no_attestation, pairs, parse_host, read_secret, ssh_agent};
 use super::progress::Output;
 use super::short_id;
 use super::store::{RegistryOptions, Store};
@@ -78,7 +78,7 @@ pub struct Options {
     /// Executes every instruction, even if its result is in the cache.
     #[arg(long)]
     no_cache: bool,
-    /// Pulls base images even if they are present.
+    /// Takes base images from their registries even if local images have their names.
     #[arg(long)]
     pull: bool,
     /// Network of RUN instructions.
@@ -113,14 +113,14 @@ pub struct Options {
     /// Accepted for compatibility: a build leaves no containers.
     #[arg(long, visible_alias = "force-rm", overrides_with = "rm")]
     rm: bool,
-    /// Accepted with a warning: the build cache is that of this machine.
+    /// Image whose inline cache is used: `IMAGE` or `type=registry,ref=IMAGE`. May be repeated.
     #[arg(long, value_name = "SOURCE")]
     cache_from: Vec<String>,
-    /// Accepted with a warning, like --cache-from.
+    /// `type=inline` lists the steps in the image, for --cache-from on another machine.
     #[arg(long, value_name = "DESTINATION")]
     cache_to: Vec<String>,
     /// Accepted if false: images get no attestations.
-    #[arg(long, visible_alias = "sbom", value_name = "BOOL", value_parser = ["false"], hide_possible_values = true)]
+    #[arg(long, visible_alias = "sbom", value_name = "BOOL", value_parser = no_attestation)]
     provenance: Vec<String>,
     /// Adds the image to the node's store even if --output asks only for its files.
     #[arg(long)]
@@ -160,10 +160,11 @@ pub(super) async fn run(options: Options) -> Result<()> {
 fn build(mut options: Options, cancel: &Cancel) -> Result<()> {
     options.quiet |= options.progress.as_deref() == Some("quiet");
     let (exports, mut inputs) = (options.exports()?, options.inputs()?);
-    for flag in [("--cache-from", &options.cache_from), ("--cache-to", &options.cache_to)] {
-        if !flag.1.is_empty() {
-            eprintln!("coracle: warning: {} has no effect: the build cache is that of this machine", flag.0);
-        }
+    for value in options.cache_from.iter().filter(|value| cache_image(value).is_none()) {
+        warn(&format!("--cache-from {value} has no effect: {BUILDX_ADVICE}"));
+    }
+    for value in options.cache_to.iter().filter(|value| !is_inline(value)) {
+        warn(&format!("--cache-to {value} has no effect: {BUILDX_ADVICE}"));
     }
     let store = options.registries.open()?;
     let (context, source) = read_context(&options, &store, &inputs, cancel)?;
@@ -172,7 +173,12 @@ fn build(mut options: Options, cancel: &Cancel) -> Result<()> {
     let settings = Settings { resources: std::mem::take(&mut options.limits).into_resources(), ..options.settings() };
     let builder = Builder { engine: &engine, images: &store.images, settings, sink: &report, cancel: cancel.clone() };
     let outcome = builder.execute(&context, &source, inputs)?;
+    let outcome = outcome.in_format(format_of(&exports), &warn)?;
     store.collect_on_error(deliver(&options, &store, outcome, &exports, cancel))
+}
+
+fn warn(text: &str) {
+    eprintln!("coracle: warning: {text}");
 }
 
 impl Options {
@@ -186,7 +192,7 @@ impl Options {
         let mut exports = self.output.clone();
         let wants_image = exports.is_empty() || self.load || self.push || !tags.is_empty() || self.iidfile.is_some();
         if wants_image && !exports.iter().any(|export| matches!(export, Export::Image { .. })) {
-            exports.push(Export::Image { names: Vec::new(), pushes: false, file: None });
+            exports.push(Export::Image { names: Vec::new(), pushes: false, file: None, format: Format::default() });
         }
         for export in &mut exports {
             if let Export::Image { names, pushes, .. } = export {
@@ -197,6 +203,11 @@ impl Options {
             export.check()?;
         }
         ensure!(exports.iter().filter(|it| it.uses_stdout()).count() <= 1, "only one output can go to standard output");
+        let format = format_of(&exports);
+        ensure!(
+            exports.iter().filter_map(Export::format).all(|it| it == format || it == Format::default()),
+            "the outputs are one image, so they must agree on oci-mediatypes and rewrite-timestamp"
+        );
         if let Some(path) = &self.iidfile {
             let is_id = |head: &[u8]| head.starts_with(b"sha256:") && head.trim_ascii().len() == 71;
             coracle_files::check_kind(path, "an image ID", is_id)
@@ -214,6 +225,9 @@ impl Options {
     }
 
     fn inputs(&self) -> Result<coracle_builder::Options> {
+        let has_several = self.platform.as_ref().is_some_and(|text| text.contains(','));
+        ensure!(!has_several, "several platforms in one build are not supported: {BUILDX_ADVICE}");
+
         let secrets = self.secret.iter().map(|text| read_secret(text).with_context(|| format!("--secret {text}")));
         let agents = self.ssh.iter().map(|text| ssh_agent(text).with_context(|| format!("--ssh {text}")));
         let build_args = [&["SOURCE_DATE_EPOCH".to_owned()], self.build_arg.as_slice()].concat();
@@ -225,6 +239,14 @@ impl Options {
             labels: pairs(&self.label, |_| Some(String::new())),
             secrets: secrets.collect::<Result<_>>()?,
             ssh_agents: agents.collect::<Result<_>>()?,
+            cache_from: self
+                .cache_from
+                .iter()
+                .filter_map(|it| cache_image(it))
+                .flat_map(|it| it.split(','))
+                .map(str::to_owned)
+                .collect(),
+            exports_cache: self.cache_to.iter().any(|value| is_inline(value)),
             no_cache: self.no_cache,
             no_cache_stages: self.no_cache_filter.clone(),
             ..Default::default()
@@ -251,6 +273,10 @@ impl Options {
             ..Settings::default()
         }
     }
+}
+
+fn format_of(exports: &[Export]) -> Format {
+    exports.iter().filter_map(Export::format).find(|format| *format != Format::default()).unwrap_or_default()
 }
 
 fn read_context(
@@ -316,7 +342,7 @@ fn add_named_contexts(
 fn deliver(options: &Options, store: &Store, outcome: Outcome, exports: &[Export], cancel: &Cancel) -> Result<()> {
     exports.iter().try_for_each(|export| export.write_files(&outcome.draft.tree()))?;
     let images = exports.iter().filter_map(|export| match export {
-        Export::Image { names, pushes, file } => Some((names, *pushes, file)),
+        Export::Image { names, pushes, file, .. } => Some((names, *pushes, file)),
         _ => None,
     });
     let mut tags: Vec<Reference> = Vec::new();
@@ -360,7 +386,8 @@ fn report(options: &Options, store: &Store, image: &ImageRecord, tags: &[Referen
     }
     output.line(&format!("Successfully built {}", short_id(&image.id)));
     tags.iter().for_each(|tag| output.line(&format!("Successfully tagged {}", tag.familiar())));
-    let is_for_pods = store.data_dir.exists() && !options.push && options.output.is_empty();
+    let cluster = options.registries.location.data_dir(true)?;
+    let is_for_pods = cluster.exists() && !options.push && options.output.is_empty();
     let worker = coracle_bootstrap::load_settings(&store.data_dir).ok().filter(|settings| settings.server.is_some());
     if let Some((tag, worker)) = tags.first().zip(worker).filter(|_| is_for_pods) {
         let command =
@@ -375,8 +402,9 @@ fn report(options: &Options, store: &Store, image: &ImageRecord, tags: &[Referen
         );
     }
     if !options.push && options.output.is_empty() && !tags.is_empty() {
-        let stale = notes::stale_workloads(&store.data_dir, &options.registries.location, image, tags);
-        let notes = notes::other_cluster(&store.data_dir).into_iter().chain(Handle::current().block_on(stale));
+        let stale = notes::stale_workloads(&cluster, &options.registries.location, image, tags);
+        let other = notes::other_cluster(&store.data_dir).or_else(|| notes::other_owner(&store.data_dir, &cluster));
+        let notes = other.into_iter().chain(Handle::current().block_on(stale));
         notes.for_each(|note| eprintln!("Note: {note}"));
     }
     Ok(())

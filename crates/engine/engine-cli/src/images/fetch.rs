@@ -34,7 +34,7 @@ pub(super) async fn run(options: FetchOptions) -> Result<()> {
     coracle_bootstrap::control::check_has_node(&data_dir)?;
     let admin = Client::connect(Kubeconfig::load(&path)?.client_config(None, data_dir.root())?, "coracle")?;
     // A closed connection must cause an error, not end this process.
-    let (store, _handler) = (Store::open(&options.location)?, signal(SignalKind::pipe())?);
+    let (store, _handler) = (Store { images: super::open_store(&data_dir)?, data_dir }, signal(SignalKind::pipe())?);
     let pull = PullOptions { keep: true, progress: Output::Stderr.progress(PULL) };
     let wanted = (&name, options.id.as_deref());
     let image = coracle_image_peers::copy_from_node(&store.images, admin, &options.node, wanted, pull).await;

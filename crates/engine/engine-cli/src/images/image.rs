@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use coracle_bootstrap::{Error, control};
-use coracle_image::ImageRecord;
+use coracle_image::{ImageRecord, Platform};
 use coracle_location::ClusterLocation;
 use coracle_order::CollectOrdered as _;
 
@@ -103,7 +103,7 @@ pub(super) async fn run(command: Command) -> Result<ExitCode> {
 }
 
 fn open(location: &ClusterLocation) -> Result<Store> {
-    control::check_has_node(&location.data_dir(true)?)?;
+    control::check_has_node(&location.engine_dir(true)?)?;
     Store::open(location)
 }
 
@@ -132,9 +132,12 @@ fn ls(options: &ListOptions) -> Result<()> {
 /// Returns the ID of the image. A running node pulls it, because the proxy settings and credentials are in its environment.
 async fn pull(location: &ClusterLocation, login: &Login, image: &str) -> Result<String> {
     let credentials = login.credentials(image).await?;
-    match control::pull(&location.data_dir(true)?, image, &credentials) {
+    match control::pull(&location.engine_dir(true)?, image, &credentials) {
         Err(Error::NoCluster(_) | Error::NotRunning(_)) => {
-            Ok(pull_or_collect(&Store::open(location)?, image, &credentials, Output::Quiet).await?.id.to_string())
+            Ok(pull_or_collect(&Store::open(location)?, image, &Platform::native(), &credentials, Output::Quiet)
+                .await?
+                .id
+                .to_string())
         }
         result => Ok(result?),
     }

@@ -83,7 +83,7 @@ impl HistoryOptions {
     /// Returns whether the image is on this machine, without creating a store.
     pub fn is_stored(&self) -> bool {
         let has_dir =
-            self.location().data_dir(rustix::process::geteuid().is_root()).is_ok_and(|dir| dir.node().exists());
+            self.location().engine_dir(rustix::process::geteuid().is_root()).is_ok_and(|dir| dir.node().exists());
         has_dir && Store::open(self.location()).is_ok_and(|store| store.images.resolve(&self.image).is_ok())
     }
 

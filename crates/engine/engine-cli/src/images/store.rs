@@ -24,13 +24,13 @@ pub struct RegistryOptions {
 
 impl RegistryOptions {
     pub(super) fn config(&self) -> Result<Config> {
-        let mut config = config(&self.location.data_dir(rustix::process::geteuid().is_root())?)?;
+        let mut config = config_at(&self.location)?;
         config.insecure_registries.extend(self.insecure_registry.iter().cloned());
         Ok(config)
     }
 
     pub(super) fn open(&self) -> Result<Store> {
-        let data_dir = self.location.data_dir(true)?;
+        let data_dir = self.location.engine_dir(true)?;
         create(&data_dir)?;
         Ok(Store { images: ImageStore::open(self.config()?)?, data_dir })
     }
@@ -46,6 +46,20 @@ fn create(data_dir: &DataDir) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "images need root: run this command with sudo");
     let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir.root());
     created.with_context(|| format!("create {}", data_dir.root().display()))
+}
+
+/// The engine also reaches registries as the named cluster of the current context does.
+fn config_at(location: &ClusterLocation) -> Result<Config> {
+    let is_root = rustix::process::geteuid().is_root();
+    let mut config = config(&location.engine_dir(is_root)?)?;
+    let cluster = Config::with_saved_registries(location.data_dir(is_root)?.node().join("images"))?;
+    if cluster.dir != config.dir {
+        config.insecure_registries.extend(cluster.insecure_registries);
+        config.mirrors.extend(cluster.mirrors);
+        config.hosts_dirs.retain(|dir| !cluster.hosts_dirs.contains(dir));
+        config.hosts_dirs.splice(..0, cluster.hosts_dirs);
+    }
+    Ok(config)
 }
 
 fn config(data_dir: &DataDir) -> Result<Config> {
@@ -66,8 +80,9 @@ pub(super) struct Store {
 
 impl Store {
     pub fn open(location: &ClusterLocation) -> Result<Self> {
-        let data_dir = location.data_dir(true)?;
-        Ok(Self { images: open_store(&data_dir)?, data_dir })
+        let data_dir = location.engine_dir(true)?;
+        create(&data_dir)?;
+        Ok(Self { images: ImageStore::open(config_at(location)?)?, data_dir })
     }
 
     /// Removes the content that nothing uses. Returns the bytes freed.

@@ -5,7 +5,7 @@ use std::io::Read as _;
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use coracle_builder::try_each;
-use coracle_image::{Error, ImageRecord, ImageStore, Reference};
+use coracle_image::{Error, ImageRecord, ImageStore, Platform, Reference};
 use coracle_keyring::Credentials;
 use coracle_location::ClusterLocation;
 use tokio::signal::unix::{SignalKind, signal};
@@ -22,7 +22,7 @@ pub struct PullOptions {
     registries: RegistryOptions,
     #[command(flatten)]
     login: Login,
-    /// Platform of the image. It must be that of this machine.
+    /// Platform of the image, such as linux/arm64 [default: that of this machine].
     #[arg(long)]
     platform: Option<String>,
     /// Prints only the image's name.
@@ -99,18 +99,21 @@ pub(super) fn read_password() -> Result<String> {
 }
 
 /// Pulls an image with the caller's credentials, and shows the progress on standard error unless `is_quiet`.
-pub async fn pull(store: &ImageStore, name: &str, is_quiet: bool) -> Result<ImageRecord> {
-    pull_with(store, name, &Login::default(), if is_quiet { Output::Quiet } else { Output::Stderr }).await
+pub async fn pull(location: &ClusterLocation, name: &str, is_quiet: bool) -> Result<ImageRecord> {
+    let credentials = Login::default().credentials(name).await?;
+    let output = if is_quiet { Output::Quiet } else { Output::Stderr };
+    pull_as(&Store::open(location)?.images, name, &Platform::native(), &credentials, output).await
 }
 
 pub(super) async fn pull_command(options: PullOptions) -> Result<()> {
-    options.platform.as_deref().map_or(Ok(()), coracle_dockerfile::check_platform)?;
+    let platform = Platform::parse(options.platform.as_deref().unwrap_or("linux")).context("--platform")?;
     let (reference, output) = (Reference::parse(&options.image)?, output(options.quiet));
     if !has_tag(&options.image) {
         output.line("Using default tag: latest");
     }
     let store = options.registries.open()?;
-    pull_or_collect(&store, &options.image, &options.login.credentials(&options.image).await?, output).await?;
+    pull_or_collect(&store, &options.image, &platform, &options.login.credentials(&options.image).await?, output)
+        .await?;
     output!("{reference}\n");
     Ok(())
 }
@@ -119,25 +122,28 @@ pub(super) async fn pull_command(options: PullOptions) -> Result<()> {
 pub(super) async fn pull_or_collect(
     store: &Store,
     name: &str,
+    platform: &Platform,
     credentials: &[Credentials],
     output: Output,
 ) -> Result<ImageRecord> {
-    match pull_as(&store.images, name, credentials, output).await {
+    match pull_as(&store.images, name, platform, credentials, output).await {
         // After a network failure, the next attempt continues with the layers of this one.
         Err(error) if matches!(error.downcast_ref(), Some(Error::Registry(_))) => Err(error),
         result => store.collect_on_error(result),
     }
 }
 
-pub(super) async fn pull_with(store: &ImageStore, name: &str, login: &Login, output: Output) -> Result<ImageRecord> {
-    pull_as(store, name, &login.credentials(name).await?, output).await
-}
-
-async fn pull_as(store: &ImageStore, name: &str, credentials: &[Credentials], output: Output) -> Result<ImageRecord> {
+async fn pull_as(
+    store: &ImageStore,
+    name: &str,
+    platform: &Platform,
+    credentials: &[Credentials],
+    output: Output,
+) -> Result<ImageRecord> {
     let reference = Reference::parse(name)?;
     output.line(&format!("{}: Pulling from {}", reference.target(), reference.repository));
     let options = coracle_image::PullOptions { keep: true, progress: output.progress(PULL) };
-    let result = try_each(credentials, |credentials| store.pull_with(name, credentials, &options)).await;
+    let result = try_each(credentials, |credentials| store.pull_for(platform, name, credentials, &options)).await;
     drop(options);
     let pulled = result?;
     let status = if pulled.up_to_date { "Image is up to date" } else { "Downloaded newer image" };

@@ -9,6 +9,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use coracle_host::info;
 use tar::{Archive, Entry, EntryType, Header};
 
+const BLOCK_BYTES: u64 = 512;
+
 /// Prefixes an error with the path that it concerns.
 pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| {
@@ -35,10 +37,13 @@ pub(super) struct Unpack {
 
 impl Unpack {
     pub fn run(self, input: impl Read, destination: &str) -> io::Result<()> {
-        let mut archive = Archive::new(io::BufReader::new(input));
+        let mut archive = Archive::new(io::BufReader::new(input).take(u64::MAX));
+        let mut data_end = 0;
+        let mut failure = None;
         let mut target: Option<(PathBuf, usize)> = None;
         for entry in archive.entries()? {
-            let mut entry = entry?;
+            let Ok(mut entry) = entry.map_err(|error| failure = Some(error)) else { break };
+            data_end = entry.raw_file_position().saturating_add(entry.size());
             let name = entry.path()?.into_owned();
             let (root, skipped) = match &target {
                 Some(target) => target,
@@ -51,8 +56,17 @@ impl Unpack {
             self.check_parent(root, &path)?;
             self.write(&mut entry, root, &path).map_err(at(&path))?;
         }
+
+        // Go's reader accepts an archive that ends within the padding of its last file.
+        let mut rest = archive.into_inner();
+        let padding = (u64::MAX - rest.limit()).checked_sub(data_end);
+        if let Some(error) =
+            failure.filter(|_| padding.is_none_or(|read| read >= data_end.wrapping_neg() % BLOCK_BYTES))
+        {
+            return Err(error);
+        }
         // The writer fails if the padding is not read.
-        io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
+        io::copy(&mut rest, &mut io::sink()).map(drop)
     }
 
     /// Returns the path that the entries go to, and how many leading components of their names it replaces.

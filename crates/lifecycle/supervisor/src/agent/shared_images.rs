@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use async_trait::async_trait;
-use coracle_bootstrap::Addon;
+use coracle_bootstrap::{Addon, DataDir, named};
 use coracle_client::{Body, ClientConfig};
-use coracle_image_peers::{Caller, ControlPlanes, Copier, Exchange, Server};
+use coracle_image_peers::{Caller, ControlPlanes, Copier, EngineImages, Exchange, Precedence, Server};
 use coracle_kubelet::SharedImages;
 use http::{Response, Uri};
 
@@ -17,6 +17,7 @@ struct Peers {
     server: Server,
     /// `None` on the only control plane that a cluster of `up` can have.
     copier: Option<Copier>,
+    engine: Option<Arc<EngineImages>>,
 }
 
 pub(super) fn new(context: &AgentContext<'_>) -> Result<Arc<dyn SharedImages>> {
@@ -41,7 +42,31 @@ pub(super) fn new(context: &AgentContext<'_>) -> Result<Arc<dyn SharedImages>> {
         images.share_pulls(Arc::<Exchange>::downgrade(&exchange));
         exchange
     });
-    Ok(Arc::new(Peers { server: Server::new(images.clone(), (!is_worker).then_some(client), exchange), copier }))
+    let engine = if has_others { None } else { engine_images(context) };
+    let server = Server::new(images.clone(), (!is_worker).then_some(client), exchange).with_engine(engine.clone());
+    Ok(Arc::new(Peers { server, copier, engine }))
+}
+
+/// Starts to follow the images of the user's engine, unless they are this node's own.
+fn engine_images(context: &AgentContext<'_>) -> Option<Arc<EngineImages>> {
+    let own = context.config.data_dir.root();
+    let engine = DataDir::new(&DataDir::default_path(!coracle_rootless::is_inside()));
+    if engine.root().canonicalize().ok() == own.canonicalize().ok() {
+        return None;
+    }
+
+    // In the context of a named cluster, new builds go to the engine.
+    let precedence = if named::name_of(own).is_some() { Precedence::Newer } else { Precedence::Cluster };
+    let kubelet = engine.node().join("kubelet");
+    let is_public = Box::new(move |name: &str, id: &str| coracle_kubelet::is_image_public(&kubelet, name, id));
+    let images = Arc::new(EngineImages::new(
+        context.runtime.images().clone(),
+        engine.node().join("images"),
+        precedence,
+        is_public,
+    ));
+    context.scope.spawn("engine images", images.clone().follow());
+    Some(images)
 }
 
 impl std::fmt::Debug for Peers {
@@ -58,10 +83,22 @@ impl SharedImages for Peers {
         pod: &str,
         on_copy: &(dyn for<'a> Fn(&'a str) + Sync),
     ) -> coracle_cri::Result<Option<String>> {
+        if let Some(engine) = &self.engine {
+            let id = engine.update(image).await;
+            let id = id.map_err(|error| coracle_cri::Error::Internal(format!("copy it from the engine: {error}")))?;
+            return Ok(id.map(|id| id.to_string()));
+        }
+
         let Some(copier) = &self.copier else { return Ok(None) };
         let id = copier.update(image, pod, on_copy).await;
         let id = id.map_err(|error| coracle_cri::Error::Internal(format!("copy it from a control plane: {error}")))?;
         Ok(id.map(|id| id.to_string()))
+    }
+
+    async fn preload(&self, image: &str) {
+        if let Some(engine) = &self.engine {
+            engine.preload(image).await;
+        }
     }
 
     async fn respond(

@@ -13,7 +13,7 @@ pub type BackendResult<T> = std::result::Result<T, Box<dyn std::error::Error + S
 
 /// Pulls, downloads and runs commands for a build. The threads of several stages call it at once.
 pub trait Backend: Sync {
-    /// Returns an image of the store, after pulling it if necessary.
+    /// Returns the image that a name means now, after pulling it if necessary.
     fn image(&self, name: &str, platform: &Platform) -> BackendResult<ImageRecord>;
     /// Downloads the source of an `ADD` and verifies it.
     fn download(&self, url: &str, checksum: Option<&Digest>, file: File) -> BackendResult<()>;

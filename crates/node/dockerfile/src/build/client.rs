@@ -1,4 +1,4 @@
-//! The inputs that a build asks its client for, when a step needs them.
+//! The inputs that a build asks its client for.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use super::files::Files;
 use super::{BackendResult, Builder, Options};
 use crate::Result;
 use crate::parse::decode;
-use crate::pattern::{Ignore, clean};
+use crate::pattern::Ignore;
 
 /// A program that has requested a build, perhaps from another machine. All calls block.
 pub trait Client: Send + Sync {
@@ -42,9 +42,9 @@ impl Options {
 }
 
 impl Builder<'_> {
-    /// Fetches what `sources` need of a client's context. `ignore_file` replaces its `.dockerignore`, if it exists.
-    pub(super) fn client_files(&self, context: &str, ignore_file: Option<&Path>, sources: &[&str]) -> Result<Files> {
-        let Some(client) = self.options.client.as_ref().filter(|_| !sources.is_empty()) else {
+    /// Fetches `paths` of a client's context. `ignore_file` replaces its `.dockerignore`, if it exists.
+    pub(super) fn client_files(&self, context: &str, ignore_file: Option<&Path>, paths: Vec<String>) -> Result<Files> {
+        let Some(client) = &self.options.client else {
             return Files::context(None, None);
         };
         let rules = match ignore_file.filter(|path| path.is_file()) {
@@ -53,32 +53,7 @@ impl Builder<'_> {
         };
         let ignore = Ignore::parse(".dockerignore", &decode(&rules))?;
 
-        let dir = self.backend_result(client.files(context, covering_paths(sources), ignore.lines()))?;
+        let dir = self.backend_result(client.files(context, paths, ignore.lines()))?;
         Ok(Files::received(&dir, ignore))
-    }
-}
-
-/// Returns paths that hold all of `sources`, or none for the whole context. Each ends before the first name that a client
-/// could read as another pattern than the builder does.
-fn covering_paths(sources: &[&str]) -> Vec<String> {
-    let is_plain = |name: &&str| !name.contains(['[', '\\', '!']) && !name.contains("**") && name.trim() == *name;
-    let cover = |source: &&str| {
-        let path = clean(Path::new(source));
-        let names: Vec<&str> = path.iter().filter_map(|name| name.to_str()).take_while(is_plain).collect();
-        (!names.is_empty()).then(|| names.join("/"))
-    };
-    sources.iter().map(cover).collect::<Option<_>>().unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn asks_for_no_less_than_the_sources() {
-        assert_eq!(covering_paths(&["./a/", "../b*.json", "c/[id].js", "d/./e/**/f"]), ["a", "b*.json", "c", "d/e"]);
-        for source in [".", "/", "", "**/a", "!a"] {
-            assert!(covering_paths(&["a", source]).is_empty(), "{source}");
-        }
     }
 }

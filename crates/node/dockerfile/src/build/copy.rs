@@ -8,7 +8,7 @@ use coracle_host::Context;
 use coracle_image::{Digest, Draft, History, Temporary};
 
 use super::destination::Destination;
-use super::files::{Files, Fingerprint, Match};
+use super::files::{Files, Match};
 use super::{Builder, Current, Event, cache_key, owner};
 use crate::error::invalid;
 use crate::pattern::{Ignore, clean, has_wildcard};
@@ -40,7 +40,7 @@ impl Builder<'_> {
             }
         }
         let fingerprints = inputs.iter().map(Input::fingerprint).collect::<Result<Vec<_>>>()?;
-        let key = cache_key(&(step, fingerprints.iter().map(|each| &each.content).collect::<Vec<_>>()));
+        let key = cache_key(&(step, fingerprints));
         let Some(_slot) = self.use_cache(draft, &current, &key)? else { return Ok(()) };
         let tree = draft.tree();
         let owner = step.chown.as_deref().map(|owner| owner::resolve(&tree, owner)).transpose()?;
@@ -53,12 +53,7 @@ impl Builder<'_> {
                     "/{path} is only the last of several sources: end the destination with a / to copy them all"
                 )));
             }
-            // A file that was saved meanwhile must not be cached under its earlier content.
-            let are_unchanged = inputs.iter().zip(&fingerprints).all(|(input, before)| match input {
-                Input::Local { files, found } => files.is_unchanged(found, before),
-                _ => true,
-            });
-            Ok::<_, Error>(are_unchanged.then_some(key))
+            Ok::<_, Error>(Some(key))
         })
     }
 
@@ -67,11 +62,11 @@ impl Builder<'_> {
         let mut draft = self.store.draft(None)?;
         let empty = draft.tree();
         let root = Match { name: "".into(), path: "".into() };
-        let before = files.fingerprint(&root)?;
-        if !draft.add_cached(&History::default(), &before.content)? {
+        let key = files.fingerprint(&root)?;
+        if !draft.add_cached(&History::default(), &key)? {
             draft.add_layer(History::default(), |writer| {
                 Destination::new(writer, &empty, None, None).copy_root(files)?;
-                Ok::<_, Error>(files.is_unchanged(&root, &before).then_some(before.content))
+                Ok::<_, Error>(Some(key))
             })?;
         }
         Ok(draft)
@@ -133,13 +128,13 @@ fn file_name_of(url: &str) -> String {
 }
 
 impl Input<'_> {
-    fn fingerprint(&self) -> Result<Fingerprint> {
+    fn fingerprint(&self) -> Result<Digest> {
         match self {
             Self::Local { files, found } => files.fingerprint(found),
-            Self::Heredoc { content, .. } => Ok(Digest::of(content.as_bytes()).into()),
-            Self::Checkout { commit, .. } => Ok(Digest::of(commit.as_bytes()).into()),
+            Self::Heredoc { content, .. } => Ok(Digest::of(content.as_bytes())),
+            Self::Checkout { commit, .. } => Ok(Digest::of(commit.as_bytes())),
             Self::Download { file, .. } => {
-                Ok(File::open(file.path()).and_then(Digest::of_stream).context(|| "read a download".into())?.into())
+                Ok(File::open(file.path()).and_then(Digest::of_stream).context(|| "read a download".into())?)
             }
         }
     }

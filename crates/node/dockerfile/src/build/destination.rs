@@ -128,17 +128,19 @@ impl<'a> Destination<'a> {
             Some(is_dir) if !is_dir || !node.is_dir() => return Ok(()),
             written => written.is_some(),
         };
+        let is_listed = origin.listed_dirs.is_some_and(|listed| !node.is_dir() || listed.contains(source));
         match (node.is_dir(), existing.as_ref().and_then(TreeNode::kind)) {
             // As with /lib, which is a symlink to usr/lib in many images.
             (true, Some(Kind::Symlink)) => {
                 return self.copy_contents(origin, source, node, &self.lower.resolve(target)?);
             }
+            // An entry of an archive replaces a file of another type, as in Docker.
+            _ if is_listed => {}
             (true, Some(kind)) if kind != Kind::Directory => return Err(not_a_directory(target)),
-            // An archive's file replaces a directory, as in Docker.
-            (false, Some(Kind::Directory)) if origin.listed_dirs.is_none() => return Err(is_a_directory(target)),
+            (false, Some(Kind::Directory)) => return Err(is_a_directory(target)),
             _ => {}
         }
-        let is_implicit = node.is_dir() && origin.listed_dirs.is_some_and(|listed| !listed.contains(source));
+        let is_implicit = origin.listed_dirs.is_some() && !is_listed;
         if !is_written && !is_implicit {
             let mut entry = node.entry(target)?;
             if let Some(owner) = self.owner.or(origin.files.is_context().then_some((0, 0))) {
@@ -206,7 +208,9 @@ impl<'a> Destination<'a> {
     fn new_entry(&self, kind: Kind, path: &Path, mode: u32) -> Entry {
         let (uid, gid) = self.owner.unwrap_or_default();
         let mut metadata = Metadata { uid, gid, mode, ..Metadata::default() };
-        metadata.mtime.tv_sec = jiff::Timestamp::now().as_second();
+        let now = jiff::Timestamp::now();
+        metadata.mtime.tv_sec = now.as_second();
+        metadata.mtime.tv_nsec = now.subsec_nanosecond().into();
         Entry { kind, path: path.as_os_str().as_bytes().to_vec(), link_target: Vec::new(), device: (0, 0), metadata }
     }
 }

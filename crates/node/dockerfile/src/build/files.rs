@@ -1,12 +1,13 @@
 //! The files that `COPY` and bind mounts read: the build context, a stage or an image.
 
+mod snapshot;
+
 use std::ffi::OsString;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_host::Context;
-use coracle_image::{Digest, Draft, Kind, Metadata, Tree, TreeNode};
+use coracle_image::{Digest, Draft, Kind, Metadata, Temporary, Tree, TreeNode};
 
 use super::cache_key;
 use crate::Result;
@@ -29,7 +30,14 @@ pub(super) struct Files {
 #[derive(Clone)]
 enum Origin {
     Context,
-    Image { name: String },
+    /// The copy of a context in the directory `original`.
+    Snapshot {
+        original: PathBuf,
+        _dir: Arc<Temporary>,
+    },
+    Image {
+        name: String,
+    },
 }
 
 /// A file or directory that a source names.
@@ -38,22 +46,6 @@ pub(super) struct Match {
     pub name: OsString,
     /// Without symlinks.
     pub path: PathBuf,
-}
-
-/// The state of a match at one time.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Fingerprint {
-    /// For cache keys. It changes when names, contents or permissions do, but not with times.
-    pub content: Digest,
-    /// Also shows a change that was undone, of which a copy may still hold the other content.
-    changes: u64,
-}
-
-impl From<Digest> for Fingerprint {
-    /// For content that cannot change.
-    fn from(content: Digest) -> Self {
-        Self { content, changes: 0 }
-    }
 }
 
 impl Files {
@@ -105,7 +97,7 @@ impl Files {
 
     /// Files of the context belong to root in an image; others keep their owner.
     pub fn is_context(&self) -> bool {
-        matches!(self.origin, Origin::Context)
+        !matches!(self.origin, Origin::Image { .. })
     }
 
     /// Returns what a source names. A wildcard may match nothing, and `..` stops at the root.
@@ -119,22 +111,25 @@ impl Files {
         } else if !has_wildcard(source) {
             return Err(match &self.origin {
                 Origin::Image { name } => invalid!("{source:?} not found in {name}"),
-                Origin::Context
-                    if self.ignore.excludes(&self.tree.resolve(&cleaned)?) || self.ignore.excludes(&cleaned) =>
-                {
+                _ if self.ignore.excludes(&self.tree.resolve(&cleaned)?) || self.ignore.excludes(&cleaned) => {
                     invalid!("{source:?} not found in the build context: .dockerignore excludes it")
                 }
-                Origin::Context if source.starts_with("../") => {
+                _ if source.starts_with("../") => {
                     invalid!("{source:?} is outside the build context: choose a context that contains it")
                 }
-                Origin::Context if self.leads_out(&cleaned) => {
+                _ if self.leads_out(&cleaned) => {
                     invalid!("{cleaned:?} leads through a symlink out of the build context: copy the file into it")
                 }
-                Origin::Context => invalid!("{source:?} not found in the build context"),
+                _ => invalid!("{source:?} not found in the build context"),
             });
         }
+        self.expand(&cleaned)?.iter().filter_map(|path| self.follow(path).transpose()).collect()
+    }
+
+    /// Returns the paths that match, with their symlinks.
+    fn expand(&self, wildcards: &Path) -> Result<Vec<PathBuf>> {
         let mut paths = vec![PathBuf::new()];
-        for component in &cleaned {
+        for component in wildcards {
             let (pattern, mut matched) = (compile(&component.to_string_lossy())?, Vec::new());
             for path in &paths {
                 let Some(dir) = self.tree.get(&self.tree.resolve(path)?)? else { continue };
@@ -143,11 +138,15 @@ impl Files {
             }
             paths = matched;
         }
-        paths.iter().filter_map(|path| self.follow(path).transpose()).collect()
+        Ok(paths)
     }
 
     fn leads_out(&self, path: &Path) -> bool {
-        self.tree.0.first().is_some_and(|root| root.join(path).canonicalize().is_ok_and(|it| !it.starts_with(root)))
+        let root = match &self.origin {
+            Origin::Snapshot { original, .. } => Some(original),
+            _ => self.tree.0.first(),
+        };
+        root.is_some_and(|root| root.join(path).canonicalize().is_ok_and(|it| !it.starts_with(root)))
     }
 
     fn follow(&self, path: &Path) -> Result<Option<Match>> {
@@ -206,58 +205,23 @@ impl Files {
         Ok(has_exception)
     }
 
-    /// Reads all files of a match.
-    pub fn fingerprint(&self, Match { name, path }: &Match) -> Result<Fingerprint> {
-        let mut changes = DefaultHasher::new();
-        let content = cache_key(&(name, self.fingerprint_node(path, &self.node(path)?, &mut changes)?));
-        Ok(Fingerprint { content, changes: changes.finish() })
+    /// Reads all files of a match. The result changes when names, contents or permissions do, but not with times.
+    pub fn fingerprint(&self, Match { name, path }: &Match) -> Result<Digest> {
+        Ok(cache_key(&(name, self.fingerprint_node(path, &self.node(path)?)?)))
     }
 
-    /// Returns whether a match has not changed since `before`. Only then may a copy of it be cached under that fingerprint.
-    pub fn is_unchanged(&self, found: &Match, before: &Fingerprint) -> bool {
-        !self.is_context() || self.fingerprint(found).is_ok_and(|now| now == *before)
-    }
-
-    fn fingerprint_node(&self, path: &Path, node: &TreeNode, changes: &mut DefaultHasher) -> Result<Digest> {
-        node.change_stamp().hash(changes);
+    fn fingerprint_node(&self, path: &Path, node: &TreeNode) -> Result<Digest> {
         let entry = node.entry(path)?;
         let mut content = Vec::new();
         if entry.kind == Kind::File {
             content.push(Digest::of_stream(node.open()?).context(|| format!("read {}", path.display()))?);
         }
         self.for_each_child(path, node, |name, child| {
-            content.push(self.fingerprint_node(&path.join(name), child, changes)?);
+            content.push(self.fingerprint_node(&path.join(name), child)?);
             Ok(())
         })?;
         let Metadata { uid, gid, mode, xattrs, .. } = entry.metadata;
         let owner = (!self.is_context()).then_some((uid, gid));
         Ok(cache_key(&(path, entry.kind, entry.link_target, entry.device, owner, mode, xattrs, content)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_change_that_was_undone_keeps_the_key_but_forbids_caching() {
-        let dir = tempfile::tempdir().unwrap();
-        let save = |content: &str| {
-            std::fs::write(dir.path().join("new"), content).unwrap();
-            std::fs::rename(dir.path().join("new"), dir.path().join("code")).unwrap();
-        };
-        save("release");
-        // Keeps its inode number from being used again.
-        let _first = std::fs::File::open(dir.path().join("code")).unwrap();
-        let files = Files::context(Some(dir.path()), None).unwrap();
-        let found = files.find("code").unwrap().remove(0);
-        let before = files.fingerprint(&found).unwrap();
-        assert!(files.is_unchanged(&found, &before));
-
-        for content in ["experiment", "release"] {
-            save(content);
-            assert!(!files.is_unchanged(&found, &before), "{content}");
-        }
-        assert_eq!(files.fingerprint(&found).unwrap().content, before.content);
     }
 }

@@ -5,6 +5,8 @@ mod client;
 mod copy;
 mod destination;
 mod files;
+mod inputs;
+mod outcome;
 mod owner;
 mod run;
 mod slots;
@@ -16,15 +18,17 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 pub use backend::{Backend, BackendResult, Event};
 pub use client::Client;
-use coracle_image::{Digest, Draft, History, ImageRecord, ImageStore, Platform, Reference};
+use coracle_image::{Digest, Draft, History, ImageConfig, ImageStore, InlineCache, Platform, Reference};
 use coracle_tasks::locked;
 use files::Files;
+use inputs::ContextId;
+pub use outcome::{Format, Outcome};
 pub use run::{Command, Mount, MountSource};
 use slots::{Slot, Slots};
 
 use crate::error::invalid;
 use crate::expand::expand;
-use crate::parse::{Instruction, parse};
+use crate::parse::{Instruction, boolean, parse};
 use crate::plan::{BuildArgs, Scope, Step};
 use crate::{Dockerfile, Error, Result};
 
@@ -61,6 +65,10 @@ pub struct Options {
     pub no_cache: bool,
     /// Like `no_cache`, for the stages of these names.
     pub no_cache_stages: Vec<String>,
+    /// The images whose inline caches are used.
+    pub cache_from: Vec<String>,
+    /// Gives the image an inline cache, as the build argument `BUILDKIT_INLINE_CACHE` does.
+    pub exports_cache: bool,
 }
 
 /// A context in addition to the main one.
@@ -74,25 +82,6 @@ pub enum NamedContext {
     Client(String),
     /// The result of another build.
     Built(Box<Draft>),
-}
-
-/// The result of a build, which is not in the store's index yet.
-#[derive(Clone)]
-pub struct Outcome {
-    /// The files and the configuration.
-    pub draft: Draft,
-    /// The value of `SOURCE_DATE_EPOCH`.
-    time: Option<jiff::Timestamp>,
-}
-
-impl Outcome {
-    /// Adds the image to the store. Blocks.
-    pub fn finish(self, names: &[Reference]) -> Result<ImageRecord> {
-        Ok(match self.time {
-            Some(time) => self.draft.finish_at(time, names)?,
-            None => self.draft.finish(names)?,
-        })
-    }
 }
 
 /// Executes a Dockerfile. A build that fails adds nothing to the store but cache entries. Blocks.
@@ -110,14 +99,17 @@ pub fn build(store: &ImageStore, dockerfile: &Dockerfile, options: &Options, bac
         args.declare_global(instruction).map_err(|error| error.at(&dockerfile.name, instruction.line))?;
     }
     let time = args.source_date()?;
-    let builder = Builder {
+    let inline_cache = args.setting("BUILDKIT_INLINE_CACHE").map(boolean).transpose();
+    let inline_cache = inline_cache.map_err(|error| invalid!("BUILDKIT_INLINE_CACHE: {error}"))?;
+    let mut builder = Builder {
         store,
         dockerfile,
         options,
         backend,
         args,
         platform,
-        context: Files::context(options.context.as_deref(), options.ignore_file.as_deref())?,
+        contexts: BTreeMap::new(),
+        imported_cache: InlineCache::default(),
         stages: dockerfile.stages.iter().map(|_| OnceLock::new()).collect(),
         images: Mutex::default(),
         emptied_caches: Mutex::default(),
@@ -125,7 +117,11 @@ pub fn build(store: &ImageStore, dockerfile: &Dockerfile, options: &Options, bac
         step_count: AtomicUsize::new(0),
         first_error: Mutex::default(),
     };
-    let mut draft = builder.build_all(target)?;
+    builder.resolve_inputs(target)?;
+    builder.in_parallel(target, &|index| builder.stage(index).map(drop))?;
+
+    let (mut draft, _) = builder.stage(target)?;
+    draft.exports_cache = options.exports_cache || inline_cache == Some(true);
     draft.config.config.labels.extend(options.labels.clone());
     if let Some(Platform { os, architecture, variant }) = options.platform.clone() {
         (draft.config.os, draft.config.architecture, draft.config.variant) = (os, architecture, variant);
@@ -144,7 +140,9 @@ struct Builder<'a> {
     backend: &'a dyn Backend,
     args: BuildArgs,
     platform: Platform,
-    context: Files,
+    /// What the steps read of each context. It does not change.
+    contexts: BTreeMap<ContextId, Files>,
+    imported_cache: InlineCache,
     /// The result of each stage, or `None` if it has failed.
     stages: Vec<OnceLock<Option<(Draft, Scope)>>>,
     /// The images in use, by name and platform.
@@ -174,26 +172,30 @@ struct Current {
 }
 
 impl Builder<'_> {
-    fn build_all(&self, target: usize) -> Result<Draft> {
+    /// Visits the stage `target` and those that it needs. Returns the first error.
+    fn in_parallel(&self, target: usize, visit: &(dyn Fn(usize) -> Result<()> + Sync)) -> Result<()> {
         let is_replaced = |name: &str| self.named_context(name).is_some();
         let needed = self.dockerfile.needed_by(target, &self.args.global, &is_replaced);
         let result = std::thread::scope(|scope| {
             for index in needed {
                 // A stage without a thread is built by the first that needs it.
-                std::thread::Builder::new().spawn_scoped(scope, move || drop(self.stage(index))).ok();
+                std::thread::Builder::new().spawn_scoped(scope, move || drop(visit(index))).ok();
             }
-            self.stage(target)
+            visit(target)
         });
-        locked(&self.first_error).take().map_or_else(|| result.map(|(draft, _)| draft), Err)
+        locked(&self.first_error).take().map_or(result, Err)
     }
 
-    /// Builds a stage, or waits for the thread that does. A failure goes to `first_error` and stops the other stages.
+    /// Records the failure of a stage, and stops the others.
+    fn fail(&self, error: Error) {
+        locked(&self.first_error).get_or_insert(error);
+        self.backend.cancel();
+    }
+
+    /// Builds a stage, or waits for the thread that does.
     fn stage(&self, index: usize) -> Result<(Draft, Scope)> {
-        let record = |error| {
-            locked(&self.first_error).get_or_insert(error);
-            self.backend.cancel();
-        };
-        self.stages[index].get_or_init(|| self.build_stage(index).map_err(record).ok()).clone().ok_or(Error::Canceled)
+        let build = || self.build_stage(index).map_err(|error| self.fail(error)).ok();
+        self.stages[index].get_or_init(build).clone().ok_or(Error::Canceled)
     }
 
     fn build_stage(&self, index: usize) -> Result<(Draft, Scope)> {
@@ -211,20 +213,37 @@ impl Builder<'_> {
             return Ok((self.image(name, &progress.platform).map_err(at_from)?, Scope::default()));
         }
         let (mut draft, mut scope) = self.base(&progress).map_err(at_from)?;
-        for trigger in std::mem::take(&mut draft.config.config.on_build) {
+        self.for_each_instruction(
+            index,
+            std::mem::take(&mut draft.config.config.on_build),
+            &mut |instruction, label| self.execute(&progress, instruction, label, &mut draft, &mut scope),
+        )?;
+        Ok((draft, scope))
+    }
+
+    /// Visits the triggers of a stage's base and then its own instructions, each with its number and text for display.
+    fn for_each_instruction(
+        &self,
+        index: usize,
+        triggers: Vec<String>,
+        visit: &mut dyn FnMut(&Instruction, (usize, &str)) -> Result<()>,
+    ) -> Result<()> {
+        let file = &self.dockerfile.name;
+        let stage = &self.dockerfile.stages[index];
+        let at_from = |error: Error| error.at(file, stage.from.line);
+        for trigger in triggers {
             for instruction in parse("ONBUILD", &trigger).map_err(|error| at_from(invalid!("{error}")))? {
                 let text = format!("ONBUILD {}", instruction.text);
-                match self.execute(&progress, &instruction, (1, &text), &mut draft, &mut scope) {
+                match visit(&instruction, (1, &text)) {
                     Err(Error::Canceled) => return Err(Error::Canceled),
                     result => result.map_err(|error| at_from(invalid!("{text}: {error}")))?,
                 }
             }
         }
         for (instruction, number) in stage.instructions.iter().zip(2..) {
-            let result = self.execute(&progress, instruction, (number, &instruction.text), &mut draft, &mut scope);
-            result.map_err(|error| error.at(file, instruction.line))?;
+            visit(instruction, (number, &instruction.text)).map_err(|error| error.at(file, instruction.line))?;
         }
-        Ok((draft, scope))
+        Ok(())
     }
 
     fn platform_of(&self, from: &Instruction) -> Result<Platform> {
@@ -232,13 +251,19 @@ impl Builder<'_> {
         Ok(text.filter(|text| !text.is_empty()).map_or_else(|| Ok(self.platform.clone()), |it| Platform::parse(&it))?)
     }
 
-    /// Executes the `FROM` instruction of a stage.
-    fn base(&self, progress: &Progress) -> Result<(Draft, Scope)> {
-        let stage = &self.dockerfile.stages[progress.index];
+    fn base_name(&self, index: usize) -> Result<String> {
+        let stage = &self.dockerfile.stages[index];
         let name = expand(&stage.base, stage.from.escape, &self.args.global)?;
         if name.is_empty() {
             return Err(invalid!("the base name {} is empty", stage.base));
         }
+        Ok(name)
+    }
+
+    /// Executes the `FROM` instruction of a stage.
+    fn base(&self, progress: &Progress) -> Result<(Draft, Scope)> {
+        let stage = &self.dockerfile.stages[progress.index];
+        let name = self.base_name(progress.index)?;
         let parent = self.dockerfile.find_stage(&name, progress.index).map(|parent| self.stage(parent)).transpose()?;
         let step = self.start(progress, 1, &stage.from.text)?;
         let base = match parent {
@@ -250,10 +275,8 @@ impl Builder<'_> {
         };
         let (mut draft, scope) = self.finish(step, base)?;
 
-        let environment = &mut draft.config.config.env;
-        if !environment.iter().any(|variable| variable.starts_with("PATH=")) {
-            environment.push(DEFAULT_PATH.to_owned());
-        }
+        set_default_path(&mut draft.config);
+        draft.imported_cache = self.imported_cache.clone();
         Ok((draft, scope))
     }
 
@@ -286,36 +309,38 @@ impl Builder<'_> {
     }
 
     fn image(&self, name: &str, platform: &Platform) -> Result<Draft> {
-        let entry = locked(&self.images).entry((name.to_owned(), platform.clone())).or_default().clone();
+        let context = self.context_id(Some(name)).filter(|_| name != "scratch");
+        let name = match self.named_context(name).filter(|_| name != "scratch") {
+            Some(NamedContext::Built(draft)) => return Ok(Draft::clone(draft)),
+            Some(NamedContext::Image(name)) => name,
+            _ => name,
+        };
+
+        // All spellings of a name must mean one image.
+        let key = Reference::parse(name)
+            .ok()
+            .filter(|_| context.is_none())
+            .map_or_else(|| name.to_owned(), |it| it.to_string());
+        let entry = locked(&self.images).entry((key, platform.clone())).or_default().clone();
         let mut entry = locked(&entry);
-        if let Some(draft) = entry.as_ref() {
-            return Ok(draft.clone());
-        }
-        let pull =
-            |name: &str| Result::Ok(self.store.draft(Some(&self.backend_result(self.backend.image(name, platform))?))?);
-        let draft = match self.named_context(name) {
-            _ if name == "scratch" => self.store.draft(None)?,
-            Some(NamedContext::Dir(dir)) => self.image_of(&Files::context(Some(dir), None)?)?,
-            Some(NamedContext::Client(name)) => self.image_of(&self.client_files(name, None, &["."])?)?,
-            Some(NamedContext::Built(draft)) => Draft::clone(draft),
-            Some(NamedContext::Image(name)) if name == "scratch" => self.store.draft(None)?,
-            Some(NamedContext::Image(name)) => pull(name)?,
-            None => pull(name)?,
+        let draft = match (entry.as_ref(), context) {
+            (Some(draft), _) => return Ok(draft.clone()),
+            (None, Some(id)) => self.image_of(&self.context(&id)?)?,
+            (None, None) if name == "scratch" => self.store.draft(None)?,
+            (None, None) => self.pull(name, platform)?,
         };
         Ok(entry.insert(draft).clone())
     }
 
-    /// Returns the files that `--from` names. Those outside of `paths` may be missing.
-    fn files(&self, progress: &Progress, from: Option<&str>, paths: &[&str]) -> Result<Files> {
-        let name = match (from, &self.options.client_context) {
-            (None, None) => return Ok(self.context.clone()),
-            (None, Some(name)) => return self.client_files(name, self.options.ignore_file.as_deref(), paths),
-            (Some(name), _) => name,
-        };
-        match self.named_context(name) {
-            Some(NamedContext::Dir(dir)) => return Files::context(Some(dir), None),
-            Some(NamedContext::Client(name)) => return self.client_files(name, None, paths),
-            _ => {}
+    fn pull(&self, name: &str, platform: &Platform) -> Result<Draft> {
+        Ok(self.store.draft(Some(&self.backend_result(self.backend.image(name, platform))?))?)
+    }
+
+    /// Returns the files that `--from` names.
+    fn files(&self, progress: &Progress, from: Option<&str>) -> Result<Files> {
+        let Some(name) = from else { return self.context(&ContextId::Main) };
+        if let Some(id) = self.context_id(from) {
+            return self.context(&id);
         }
 
         let draft = match self.dockerfile.find_source(name, progress.index)? {
@@ -335,7 +360,7 @@ impl Builder<'_> {
     ) -> Result<()> {
         let step = scope.plan(instruction, &mut draft.config, &self.args)?;
         // Other stages first, so that their progress is not reported as part of this step.
-        let sources = step.sources().into_iter().map(|(from, paths)| self.files(progress, from, &paths));
+        let sources = step.sources().into_iter().map(|(from, _)| self.files(progress, from));
         let sources = sources.collect::<Result<Vec<_>>>()?;
 
         let started = self.start(progress, number, text)?;
@@ -389,7 +414,13 @@ impl Builder<'_> {
     }
 }
 
-/// Returns a key for everything that a step's result depends on, apart from the layers below it. A change in the
+fn set_default_path(image: &mut ImageConfig) {
+    if !image.config.env.iter().any(|variable| variable.starts_with("PATH=")) {
+        image.config.env.push(DEFAULT_PATH.to_owned());
+    }
+}
+
+/// Returns a key for everything that a step's result depends on, apart from the steps before it. A change in the
 /// `Debug` format costs one cache miss.
 fn cache_key(inputs: &impl std::fmt::Debug) -> Digest {
     Digest::of(format!("{inputs:?}").as_bytes())

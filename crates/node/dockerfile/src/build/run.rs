@@ -10,7 +10,7 @@ use coracle_order::{CollectOrdered as _, Order as _};
 use rustix::fs::{CWD, RenameFlags};
 
 use super::destination::Destination;
-use super::files::{Files, Fingerprint, Match};
+use super::files::{Files, Match};
 use super::{Builder, Current, Event, cache_key};
 use crate::error::invalid;
 use crate::expand::Variables;
@@ -89,15 +89,13 @@ struct Resources {
     caches: BTreeMap<String, CacheMount>,
     /// The copies of what is bind-mounted.
     copies: Vec<Draft>,
-    /// An input changed between its fingerprint and the end of its copy, so nothing may be cached under that fingerprint.
-    has_changed_input: bool,
 }
 
 /// The file or directory that a mount reads.
 struct MountInput<'a> {
     files: &'a Files,
     found: Match,
-    fingerprint: Fingerprint,
+    fingerprint: Digest,
 }
 
 impl Builder<'_> {
@@ -105,7 +103,7 @@ impl Builder<'_> {
     pub(super) fn run(&self, step: &RunStep, sources: &[Files], draft: &mut Draft, current: Current) -> Result<()> {
         let inputs = find_inputs(step, sources)?;
         let hostname = self.args.setting("BUILDKIT_SANDBOX_HOSTNAME").unwrap_or(DEFAULT_HOSTNAME).to_owned();
-        let fingerprints: Vec<_> = inputs.iter().flatten().map(|input| &input.fingerprint.content).collect();
+        let fingerprints: Vec<_> = inputs.iter().flatten().map(|input| &input.fingerprint).collect();
         let key = cache_key(&(step, fingerprints, &hostname));
         let Some(_slot) = self.use_cache(draft, &current, &key)? else { return Ok(()) };
         for name in &step.missing_devices {
@@ -136,9 +134,8 @@ impl Builder<'_> {
             is_privileged: step.is_privileged,
             hostname,
         };
-        let key = (!resources.has_changed_input).then_some(&key);
         match self.backend_result(self.backend.run(command))? {
-            0 => Ok(draft.add_diff(current.history, key, &upper, &mount_points)?),
+            0 => Ok(draft.add_diff(current.history, Some(&key), &upper, &mount_points)?),
             code => Err(Error::Command { command: step.arguments.join(" "), code }),
         }
     }
@@ -147,7 +144,7 @@ impl Builder<'_> {
     fn cache_name(&self, id: &str, permissions: Permissions, input: Option<&MountInput<'_>>) -> String {
         let Permissions { uid, gid, mode } = permissions;
         let namespace = self.args.setting("BUILDKIT_CACHE_MOUNT_NS").map(|name| format!("{name}/")).unwrap_or_default();
-        let content = input.map_or("", |input| input.fingerprint.content.as_str());
+        let content = input.map_or("", |input| input.fingerprint.as_str());
         format!("{content}{uid}:{gid}:{mode:o}:{namespace}{id}")
     }
 
@@ -173,7 +170,7 @@ impl Builder<'_> {
         environment.extend(step.environment.clone());
         let scratch = self.store.temporary("run");
         scratch.create_dir()?;
-        Ok(Resources { scratch, environment, caches, copies: Vec::new(), has_changed_input: false })
+        Ok(Resources { scratch, environment, caches, copies: Vec::new() })
     }
 
     /// The later steps of a build keep what its earlier ones have put there.
@@ -255,9 +252,6 @@ impl Builder<'_> {
         if input.is_none() || permissions != (Permissions { uid: 0, gid: 0, mode: 0o755 }) {
             set_permissions(&prepared, permissions).context(action)?;
         }
-        if input.is_some() && resources.has_changed_input {
-            return Ok(prepared);
-        }
         match rustix::fs::renameat_with(CWD, &prepared, CWD, dir, RenameFlags::NOREPLACE) {
             Err(rustix::io::Errno::EXIST) => Ok(dir.to_owned()),
             result => Ok(result.map(|()| dir.to_owned()).context(action)?),
@@ -267,7 +261,7 @@ impl Builder<'_> {
     /// Copies the source of a bind mount, which merges layers and applies `.dockerignore`. Returns its path.
     fn copy_for_bind(
         &self,
-        MountInput { files, found, fingerprint }: &MountInput<'_>,
+        MountInput { files, found, .. }: &MountInput<'_>,
         writable_at: Option<PathBuf>,
         resources: &mut Resources,
     ) -> Result<PathBuf> {
@@ -282,7 +276,6 @@ impl Builder<'_> {
             };
             copied.map(|()| None)
         })?;
-        resources.has_changed_input |= !files.is_empty() && !files.is_unchanged(found, fingerprint);
 
         let layer = copy.tree().0.pop().unwrap_or_default();
         resources.copies.push(copy);
@@ -302,7 +295,7 @@ fn find_inputs<'a>(step: &RunStep, sources: &'a [Files]) -> Result<Vec<Option<Mo
             None => None,
             Some((source, files)) if files.is_empty() && clean(Path::new(source)).as_os_str().is_empty() => {
                 let found = Match { name: "".into(), path: PathBuf::new() };
-                Some(MountInput { files, found, fingerprint: Digest::of(b"").into() })
+                Some(MountInput { files, found, fingerprint: Digest::of(b"") })
             }
             Some((source, files)) => {
                 let Ok([found]) = <[Match; 1]>::try_from(files.find(source)?) else {

@@ -105,6 +105,11 @@ impl BuildArgs {
         Self { given, global, ..Self::default() }
     }
 
+    /// Allows the instructions to be expanded a second time.
+    pub fn renew_budget(&mut self) {
+        self.budget = Budget::default();
+    }
+
     /// Returns an argument that configures the builder itself, unless it is empty.
     pub fn setting(&self, name: &str) -> Option<&str> {
         self.given.get(name).or(self.global.get(name)).map(String::as_str).filter(|value| !value.is_empty())

@@ -20,6 +20,10 @@ pub trait SharedImages: std::fmt::Debug + Send + Sync {
         on_copy: &(dyn for<'a> Fn(&'a str) + Sync),
     ) -> coracle_cri::Result<Option<String>>;
 
+    /// Gives this node what the machine has under a name that it is about to pull. That saves layers, and lets the runtime
+    /// explain why the pull of a built image fails.
+    async fn preload(&self, image: &str);
+
     /// Responds to the authenticated `node`, which it must authorize, or with `None` to a user of the whole API.
     /// `is_public` takes the name and the ID of an image, and says whether pods need no pull secret for it.
     async fn respond(

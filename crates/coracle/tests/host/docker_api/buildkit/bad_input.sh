@@ -3,13 +3,14 @@ exits 1 'last 2.*Dockerfile:2: .*exit code: 3' build
 exits 1 'Cannot locate specified Dockerfile: none' build -f app/none
 exits 1 'the frontend other/frontend is not supported' build --build-arg BUILDKIT_SYNTAX=other/frontend
 exits 1 'raw LLB is not supported' build -f http://127.0.0.1:1/Dockerfile
-exits 1 'several platforms' build --platform linux/amd64,linux/arm64
+exits 1 'several platforms.*docker buildx create' build --platform linux/amd64,linux/arm64
+exits 1 'docker buildx create' build --sbom true
 exits 1 'check are not supported' build --check
 exits 1 'tar=false is not supported' build -o type=oci,dest=dir,tar=false
 exits 0 'upgrade.*400' api POST /grpc
 dockerfile 'RUN --network=host true'
 exits 1 'must be allowed' build
-exits 0 'no cache is imported' build --allow network.host --cache-from app
+exits 0 'no cache is imported' build --allow network.host --cache-from busybox
 
 echo private >outside
 ln -s "$PWD/outside" app/absolute

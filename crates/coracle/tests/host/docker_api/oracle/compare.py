@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import builds
 import tomllib
 
 HERE = Path(__file__).resolve().parent
@@ -95,6 +96,10 @@ def check_manual(intended: list[dict]) -> None:
 
 def main(name: str, directory: Path) -> None:
     table = HERE / f"{name}.txt"
+    if name == "builds":
+        directory.mkdir(exist_ok=True)
+        table = directory / table.name
+        table.write_text(builds.table(os.environ.get("CORACLE_SEEDS", "0..2")))
     intended = tomllib.loads((HERE / "differences.toml").read_text())["difference"]
     unseen = {difference["text"] for difference in intended if difference["seen_in"] == name}
     check_manual(intended)

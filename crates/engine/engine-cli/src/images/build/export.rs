@@ -4,6 +4,7 @@ use std::io::{IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use coracle_builder::Format;
 use coracle_image::{Reference, Tree};
 
 use crate::export::is_tar_archive;
@@ -13,7 +14,7 @@ use crate::images::archive::{is_image_archive, write_file};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Export {
     /// An image in the store, and with `file` in an archive of `save` too.
-    Image { names: Vec<Reference>, pushes: bool, file: Option<PathBuf> },
+    Image { names: Vec<Reference>, pushes: bool, file: Option<PathBuf>, format: Format },
     /// The files, in a directory.
     Dir(PathBuf),
     /// The files, in a tar archive.
@@ -29,6 +30,7 @@ impl Export {
             return Ok(if text == "-" { Self::Tar(text.into()) } else { Self::Dir(text.into()) });
         }
         let (mut kind, mut file, mut names, mut pushes) = ("", None, Vec::new(), None);
+        let mut format = Format::default();
         for option in split_options(text) {
             match option.split_once('=').with_context(|| format!("{option:?} has no value"))? {
                 ("type", value) => kind = value,
@@ -36,24 +38,32 @@ impl Export {
                 ("name", value) => names = value.split(',').map(Reference::parse_tag).collect::<Result<_, _>>()?,
                 ("push", value) => pushes = Some(value.parse::<bool>().context("push must be true or false")?),
                 // That is how layers and manifests are written anyway.
-                ("compression", "gzip") | ("oci-mediatypes" | "tar" | "store" | "unpack", "true") => {}
-                _ => bail!("the option {option} is not supported"),
+                ("compression", "gzip") | ("tar" | "store" | "unpack", "true") => {}
+                (key, value) => ensure!(format.set(key, value)?, "the option {option} is not supported"),
             }
         }
-        let (is_plain, stdout) = (names.is_empty() && pushes.is_none(), || PathBuf::from("-"));
+        let is_plain = names.is_empty() && pushes.is_none() && format == Format::default();
+        let stdout = || PathBuf::from("-");
         Ok(match (kind, file) {
             ("local", Some(dir)) if is_plain && dir != stdout() => Self::Dir(dir),
             ("local", _) => bail!("type=local takes dest=DIRECTORY and nothing else"),
             ("tar", file) if is_plain => Self::Tar(file.unwrap_or_else(stdout)),
             ("cacheonly", None) if is_plain => Self::CacheOnly,
-            ("oci", file) if pushes.is_none() => Self::Image { names, pushes: false, file: file.or(Some(stdout())) },
-            ("docker", file) => Self::Image { names, pushes: pushes.unwrap_or(false), file },
+            ("oci", file) if pushes.is_none() => {
+                Self::Image { names, pushes: false, file: file.or(Some(stdout())), format }
+            }
+            ("docker", file) => Self::Image { names, pushes: pushes.unwrap_or(false), file, format },
             ("image" | "registry", None) => {
-                Self::Image { names, pushes: pushes.unwrap_or(kind == "registry"), file: None }
+                Self::Image { names, pushes: pushes.unwrap_or(kind == "registry"), file: None, format }
             }
             ("tar" | "cacheonly" | "oci" | "image" | "registry", _) => bail!("type={kind} does not take these options"),
             _ => bail!("type must be local, tar, oci, docker, image, registry or cacheonly"),
         })
+    }
+
+    /// Returns `None` unless this is an image.
+    pub fn format(&self) -> Option<Format> {
+        if let Self::Image { format, .. } = self { Some(*format) } else { None }
     }
 
     pub fn uses_stdout(&self) -> bool {
@@ -136,6 +146,7 @@ mod tests {
             names: names.iter().map(|name| Reference::parse(name).unwrap()).collect(),
             pushes,
             file: file.map(Into::into),
+            format: Format::default(),
         };
         for (text, expected) in [
             ("out", Export::Dir("out".into())),

@@ -1,10 +1,11 @@
 //! Says why pods do not run the image that was just built.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 use coracle_api_meta::{Gvr, ObjectExt as _, Value};
-use coracle_bootstrap::{DataDir, User};
+use coracle_bootstrap::{DataDir, User, named};
 use coracle_client::{Client, DynamicApi, Kubeconfig, ListParams};
 use coracle_image::{ImageRecord, Reference};
 use coracle_location::ClusterLocation;
@@ -18,7 +19,7 @@ const WORKLOADS_MAX: usize = 20;
 pub(super) fn other_cluster(data_dir: &DataDir) -> Option<String> {
     let user = User::find(&std::env::var("SUDO_UID").ok()?).filter(|_| !coracle_rootless::is_inside())?;
     let config = user.owner.impersonate(|| Kubeconfig::load(&user.home.join(".kube/config")).ok()).ok()??;
-    let theirs = coracle_bootstrap::data_dir_of(&config, None).filter(|dir| dir != data_dir.root())?;
+    let theirs = coracle_bootstrap::data_dir_of(&config, None).filter(|dir| !has_images_of(dir, data_dir))?;
 
     let remedy = if theirs.starts_with(&user.home) { "build without sudo" } else { "pass that as --data-dir" };
     let here = data_dir.root().display();
@@ -27,6 +28,20 @@ pub(super) fn other_cluster(data_dir: &DataDir) -> Option<String> {
         user.name,
         theirs.display()
     ))
+}
+
+/// Returns a note if the current context is a named cluster of another user.
+pub(super) fn other_owner(engine: &DataDir, cluster: &DataDir) -> Option<String> {
+    let note = format!(
+        "the current cluster, in {}, runs another user's images: build as that user.",
+        cluster.root().display()
+    );
+    (!has_images_of(cluster.root(), engine)).then_some(note)
+}
+
+fn has_images_of(cluster: &Path, engine: &DataDir) -> bool {
+    let is_default = engine.root() == coracle_location::default_data_dir(true);
+    cluster == engine.root() || (is_default && cluster.starts_with(named::home(!coracle_rootless::is_inside())))
 }
 
 /// Returns a note if pods of the running cluster still run what one of the `tags` meant before.

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use coracle_builder::BUILDX_ADVICE;
 use coracle_engine::HostAddress;
 use coracle_order::CollectOrdered as _;
 
@@ -43,6 +44,26 @@ pub(super) fn read_secret(text: &str) -> Result<(String, Vec<u8>)> {
         read_limited(File::open(source).with_context(|| format!("open {source}"))?, SECRET_BYTES_MAX)?
     };
     Ok((id.to_owned(), content))
+}
+
+/// Returns the image of a `--cache-from`, or `None` for another type of cache.
+pub(super) fn cache_image(text: &str) -> Option<&str> {
+    let is_registry = text.split(',').any(|option| option == "type=registry");
+    if text.contains('=') {
+        text.split(',').find_map(|it| it.strip_prefix("ref=")).filter(|_| is_registry)
+    } else {
+        Some(text)
+    }
+}
+
+/// Returns whether a `--cache-to` asks for the inline cache.
+pub(super) fn is_inline(text: &str) -> bool {
+    text.split(',').any(|option| option == "type=inline")
+}
+
+pub(super) fn no_attestation(text: &str) -> Result<String> {
+    ensure!(text == "false", "attestations are not supported: {BUILDX_ADVICE}");
+    Ok(text.to_owned())
 }
 
 pub(super) fn parse_host(text: &str) -> Result<(String, HostAddress), &'static str> {

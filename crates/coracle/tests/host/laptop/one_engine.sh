@@ -1,0 +1,50 @@
+# shellcheck shell=bash disable=SC2016
+# A user's containers, volumes and images are the same beside each cluster, and after it.
+# usage: build TEXT [FLAG]...
+build() { echo -e "FROM busybox:1\nCMD echo $1" | coracle build -q -t app:1 -t app "${@:2}" -; }
+# usage: runs TEXT POD NODE
+runs() {
+  kubectl run "$2" --image app:1 --restart Never --image-pull-policy Never --overrides "{\"spec\": {\"nodeName\": \"$3\"}}"
+  kubectl wait "pod/$2" --for 'jsonpath={.status.phase}=Succeeded' --timeout 3m
+  says "$1" kubectl logs "$2"
+}
+export -f runs kubectl says exits
+
+coracle load -i ../busybox
+coracle run -d --name db -v before:/data busybox:1 sleep 999
+coracle up --name dev --detach --node-name first --nodes 2 --registry-port 5001
+coracle volume create during
+says db coracle ps
+
+# What release 0.4.0 has stored in the cluster stays reachable, until a newer build takes its name.
+coracle load --context coracle-dev -i ../busybox
+coracle volume create --context coracle-dev earlier
+says 'add --context coracle-dev' coracle volume ls
+build stored --context coracle-dev
+runs stored a first
+build one
+runs one b node-2
+build two
+runs two c first
+build one
+runs one d first
+
+# A pod's pull of the same image under another name hides no name.
+coracle tag --context coracle-dev busybox:1 only-here:1
+coracle tag busybox:1 localhost:5001/copy
+coracle push localhost:5001/copy
+for image in localhost:5001/copy only-here:1; do
+  kubectl run "${image:0:4}" --image $image --overrides '{"spec": {"nodeName": "first"}}' -- sleep 999
+  kubectl wait "pod/${image:0:4}" --for condition=Ready --timeout 3m
+done
+
+coracle tag app localhost:1/app
+kubectl run latest --image localhost:1/app --overrides '{"spec": {"nodeName": "first"}}'
+eventually says 'imagePullPolicy is Always' kubectl get events
+
+coracle cluster rm dev
+coracle cluster run -- bash -ec 'runs one e ""'
+[[ $(coracle volume ls -q | sort | xargs) == 'before during' ]]
+coracle exec db true
+says one coracle run --rm app:1
+coracle reset --yes
