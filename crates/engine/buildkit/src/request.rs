@@ -98,6 +98,8 @@ impl Request {
             "local-sessionid" => &mut self.sessions,
             "vcs" if ["source", "localdir:context"].contains(&name) => &mut self.origins,
             "sharedkey" => &mut self.origins,
+            // buildx adds this to each build whose user has asked for none.
+            "attest" if name == "provenance" && value == "mode=min,inline-only=true" => return Ok(()),
             "attest" => bail!("attestations are not supported by Coracle: {BUILDX_ADVICE}"),
             // They describe the inputs, for attestations and as hints.
             "vcs" | "input" | "input-metadata" => return Ok(()),

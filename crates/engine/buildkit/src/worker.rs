@@ -22,9 +22,11 @@ const LABELS: [(&str, &str); 2] = [
 ];
 const GATEWAY_CAPABILITIES: &str = "solve.base return proto.refarray reference.output frontend.inputs frontend.caps \
     importcaches gateway.evaluate gateway.solve.evaluate";
-/// With those of simple LLB, a client sends it and is told why that fails. Otherwise it would advise upgrading BuildKit.
+/// With those of simple LLB and of attestations, a client asks for them and is told why that fails.
+/// Otherwise it would advise upgrading BuildKit.
 const SOLVER_CAPABILITIES: &str = "exporter.multiple exporter.sourcedateepoch constraints platform meta.description \
-    source.http source.git source.git.fullurl source.git.httpauth source.git.keepgitdir source.git.subdir gc.freespacefilter";
+    source.http source.git source.git.fullurl source.git.httpauth source.git.keepgitdir source.git.subdir gc.freespacefilter \
+    exporter.image.attestations";
 
 pub(crate) async fn info(_: Caller, (): ()) -> Reply<Info> {
     let version =

@@ -8,6 +8,9 @@ use coracle_bootstrap::{DataDir, data_dir_of, data_dirs, named};
 use coracle_client::Kubeconfig;
 use coracle_rootless::Reach;
 
+/// Source: linux/magic.h.
+const OVERLAYFS_SUPER_MAGIC: rustix::fs::FsWord = 0x794c_7630;
+
 /// The data directory of a cluster, given directly or found through the context that `coracle up` wrote.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ClusterLocation {
@@ -29,10 +32,18 @@ pub fn default_data_dir(is_root: bool) -> PathBuf {
     DataDir::default_path(is_root && !coracle_rootless::is_inside())
 }
 
-/// Returns the data directory of the engine that goes with a cluster. All named clusters share the user's.
+/// Returns the data directory of the engine that goes with a cluster. All named clusters share the user's, unless that
+/// can hold no layers, as in a container whose only volume is for named clusters.
 #[must_use]
 pub fn engine_of(cluster: &DataDir, is_root: bool) -> DataDir {
-    if named::name_of(cluster.root()).is_some() { DataDir::new(&default_data_dir(is_root)) } else { cluster.clone() }
+    let shared = default_data_dir(is_root);
+    let is_usable = || {
+        shared
+            .ancestors()
+            .find_map(|dir| rustix::fs::statfs(dir).ok())
+            .is_none_or(|it| it.f_type != OVERLAYFS_SUPER_MAGIC)
+    };
+    if named::name_of(cluster.root()).is_some() && is_usable() { DataDir::new(&shared) } else { cluster.clone() }
 }
 
 impl ClusterLocation {

@@ -14,8 +14,8 @@ for version in old patched; do
   build
   equal "$(version) $(coracle images -q $REGISTRY/base)" "$version "
 done
-coracle pull $REGISTRY/base:1
 publish base:1 'LABEL version=last'
+coracle tag app $REGISTRY/base:1
 build --pull
 equal "$(version)" last
 build

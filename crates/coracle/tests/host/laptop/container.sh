@@ -18,3 +18,9 @@ docker stop -t 180 box
 docker start box
 eventually says 'Hello from demo-' curl -sS -m 5 demo.localhost:8080
 coracle reset --yes --data-dir ../data
+
+# With a volume only for named clusters, each has its own engine.
+mkdir -p lower upper scratch /var/lib/coracle
+mount -t overlay -o lowerdir=lower,upperdir=upper,workdir=scratch overlay /var/lib/coracle
+coracle cluster run --no-node -- coracle load -i ../busybox
+[[ -z $(ls upper) ]]

@@ -2,13 +2,18 @@
 # A user's containers, volumes and images are the same beside each cluster, and after it.
 # usage: build TEXT [FLAG]...
 build() { echo -e "FROM busybox:1\nCMD echo $1" | coracle build -q -t app:1 -t app "${@:2}" -; }
-# usage: runs TEXT POD NODE
+# usage: pod NAME NODE IMAGE
+pod() {
+  kubectl apply -f - <<<"{apiVersion: v1, kind: Pod, metadata: {name: $1},
+    spec: {nodeName: '$2', restartPolicy: Never, containers: [{name: a, image: $3}]}}"
+}
+# usage: runs TEXT POD NODE [IMAGE]
 runs() {
-  kubectl run "$2" --image app:1 --restart Never --image-pull-policy Never --overrides "{\"spec\": {\"nodeName\": \"$3\"}}"
+  pod "$2" "$3" "${4:-app:1, imagePullPolicy: Never}"
   kubectl wait "pod/$2" --for 'jsonpath={.status.phase}=Succeeded' --timeout 3m
   says "$1" kubectl logs "$2"
 }
-export -f runs kubectl says exits
+export -f pod runs kubectl says exits
 
 coracle load -i ../busybox
 coracle run -d --name db -v before:/data busybox:1 sleep 999
@@ -30,16 +35,12 @@ build one
 runs one d first
 
 # A pod's pull of the same image under another name hides no name.
-coracle tag --context coracle-dev busybox:1 only-here:1
-coracle tag busybox:1 localhost:5001/copy
-coracle push localhost:5001/copy
-for image in localhost:5001/copy only-here:1; do
-  kubectl run "${image:0:4}" --image $image --overrides '{"spec": {"nodeName": "first"}}' -- sleep 999
-  kubectl wait "pod/${image:0:4}" --for condition=Ready --timeout 3m
-done
+build own --context coracle-dev -t only-here:1 -t localhost:5001/copy
+runs own pulled first localhost:5001/copy
+runs own built first 'only-here:1, imagePullPolicy: Never'
 
 coracle tag app localhost:1/app
-kubectl run latest --image localhost:1/app --overrides '{"spec": {"nodeName": "first"}}'
+pod latest first localhost:1/app
 eventually says 'imagePullPolicy is Always' kubectl get events
 
 coracle cluster rm dev

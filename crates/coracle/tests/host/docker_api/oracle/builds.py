@@ -24,7 +24,9 @@ INSTRUCTIONS = [
     'LABEL number=@\nCMD ["echo", "@"]',
 ]
 # Every Dockerfile has a step that changes no file of the image, and one that depends on it.
-COMPILE = f"ARG SEED\nRUN --mount=source=src,target=/src {CACHE} cp /src/main /cache/\nRUN {CACHE} cp /cache/main program"
+COMPILE = f"""ARG SEED
+RUN --mount=source=src,target=/src {CACHE} cp /src/main /cache/
+RUN {CACHE} cp /cache/main program"""
 EDITS = [
     "echo @ > lock",
     "echo @ > src/main",
