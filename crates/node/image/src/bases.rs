@@ -70,3 +70,24 @@ impl ImageStore {
 fn key_of(reference: &Reference, platform: &Platform) -> Digest {
     Digest::of(format!("base 1 {reference} {platform}").as_bytes())
 }
+
+#[cfg(test)]
+mod tests {
+    use coracle_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_entry_of_version_1_keeps_its_content_and_is_unused_without_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(crate::Config { dir: dir.path().into(), ..Default::default() }).unwrap();
+        let [id, manifest, layer] = [b"a", b"b", b"c"].map(|content| Digest::of(content));
+        let image = json!({"id": id, "manifest": manifest, "size": 1, "layers": [layer], "tags": [], "digests": []});
+        let entry = json!({"layer": null, "created": "", "base": {"digest": manifest, "image": image}});
+        let name = Reference::parse("base").unwrap();
+        store.put_cache_entry(&key_of(&name, &Platform::native()), &coracle_json::from_value(entry).unwrap()).unwrap();
+
+        assert_eq!(store.cached_content().unwrap(), [id, manifest, layer]);
+        assert!(store.last_base(&name, &Platform::native()).is_none());
+    }
+}
