@@ -25,6 +25,7 @@ use crate::server::{Connection, Stream};
 const HALF_CLOSED_TIME: Duration = Duration::from_secs(5);
 /// How long a lingering connection waits for more of the request. The connection's own deadline limits the whole.
 const LINGER_TIME: Duration = Duration::from_secs(5);
+const ESCAPE_BYTES: usize = "%00".len();
 const DISCARD_BYTES: usize = 16 << 10;
 
 /// How far the requests of a connection have come. Only the connection's thread uses it.
@@ -36,6 +37,8 @@ pub(crate) struct Turns {
     read: AtomicU64,
     unanswered: AtomicU32,
     lingers: AtomicBool,
+    /// Where `encode` has put an escape into the target of the next request.
+    escapes: Mutex<Vec<usize>>,
     /// The stream of a connection that lingers, once hyper is done with it.
     left: Mutex<Option<Box<dyn Stream>>>,
 }
@@ -45,6 +48,23 @@ impl Turns {
     /// clients then never see the response. Source: RFC 9112, section 9.6.
     pub fn linger(&self) {
         self.lingers.store(true, Relaxed);
+    }
+
+    /// Returns the target of a request as the client sent it, if some of its bytes were encoded.
+    pub fn sent_target(&self, uri: &http::Uri) -> Option<Box<[u8]>> {
+        let escapes = std::mem::take(&mut *locked(&self.escapes));
+        let target = uri.path_and_query().filter(|_| !escapes.is_empty())?.as_str().as_bytes();
+        let mut sent = Vec::new();
+        let mut copied = 0;
+        for at in escapes {
+            sent.extend(target.get(copied..at)?);
+            copied = at + ESCAPE_BYTES;
+            // With pipelining, the positions may be those of another line.
+            let byte = percent_encoding::percent_decode(target.get(at..copied)?).next()?;
+            (!byte.is_ascii() || Part::Path.rejects(byte) || Part::Query.rejects(byte)).then(|| sent.push(byte))?;
+        }
+        sent.extend(target.get(copied..)?);
+        Some(sent.into())
     }
 
     /// Does that, if it was asked for.
@@ -97,6 +117,8 @@ pub(crate) struct ClientStream {
     /// The number of the request after which `part` was last reset.
     after: Option<u64>,
     part: Part,
+    /// How much of the present target has been passed on.
+    target_bytes: usize,
     /// What did not fit into the reader's buffer once it was encoded.
     encoded: Bytes,
     half_closed: Option<Pin<Box<Sleep>>>,
@@ -114,7 +136,15 @@ enum Part {
 
 impl ClientStream {
     pub fn new(inner: Box<dyn Stream>, connection: Arc<Connection>) -> Self {
-        Self { inner, connection, after: None, part: Part::None, encoded: Bytes::new(), half_closed: None }
+        Self {
+            inner,
+            connection,
+            after: None,
+            part: Part::None,
+            target_bytes: 0,
+            encoded: Bytes::new(),
+            half_closed: None,
+        }
     }
 
     fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<()> {
@@ -136,8 +166,13 @@ impl AsyncRead for ClientStream {
             let started = this.connection.turns.started.load(Relaxed);
             if this.after != Some(started) && this.connection.turns.read.load(Relaxed) == started {
                 (this.after, this.part) = (Some(started), Part::Method);
+                this.target_bytes = 0;
             }
-            let Some(encoded) = encode(&mut this.part, &buffer.filled()[start..]) else { return Poll::Ready(Ok(())) };
+            let Some(encoded) =
+                encode(&mut this.part, &mut this.target_bytes, &this.connection.turns, &buffer.filled()[start..])
+            else {
+                return Poll::Ready(Ok(()));
+            };
             this.encoded = encoded.into();
             buffer.set_filled(start);
         }
@@ -192,14 +227,16 @@ impl Part {
     }
 }
 
-/// Advances `part` over the bytes. Returns their replacement, if they need one.
-fn encode(part: &mut Part, bytes: &[u8]) -> Option<Vec<u8>> {
+/// Advances `part` and `target_bytes` over the bytes. Returns their replacement, if they need one.
+fn encode(part: &mut Part, target_bytes: &mut usize, turns: &Turns, bytes: &[u8]) -> Option<Vec<u8>> {
+    let start = *target_bytes;
     let (mut current, mut length, mut is_rejected) = (*part, 0, false);
     while *part != Part::None
         && let Some(&byte) = bytes.get(length)
     {
         is_rejected |= part.rejects(byte);
         (*part, length) = (part.after(byte), length + 1);
+        *target_bytes += usize::from(matches!(part, Part::Path | Part::Query));
     }
     let (line, rest) = bytes.split_at(length);
     let is_utf8 = line.is_ascii() || str::from_utf8(line).is_ok();
@@ -207,13 +244,19 @@ fn encode(part: &mut Part, bytes: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let mut encoded = Vec::with_capacity(bytes.len() + length);
+    *target_bytes = start;
     for &byte in line {
         let is_stray = !is_utf8 && !byte.is_ascii() && matches!(current, Part::Path | Part::Query);
         match is_stray || current.rejects(byte) {
-            true => encoded.extend(percent_encoding::percent_encode_byte(byte).bytes()),
+            true => {
+                encoded.extend(percent_encoding::percent_encode_byte(byte).bytes());
+                locked(&turns.escapes).push(*target_bytes);
+                *target_bytes += ESCAPE_BYTES - 1;
+            }
             false => encoded.push(byte),
         }
         current = current.after(byte);
+        *target_bytes += usize::from(matches!(current, Part::Path | Part::Query));
     }
     encoded.extend(rest);
     Some(encoded)
@@ -229,9 +272,12 @@ mod tests {
         let expected = b"GET /%3C\"?%22%3C%E9%3E HTTP/1.1\r\nA: <\xe9\r\n\r\nGET /<";
         for at in 0..request.len() {
             let (mut part, (first, second)) = (Part::Method, request.split_at(at));
-            let pieces = [first, second].map(|piece| encode(&mut part, piece).unwrap_or(piece.to_vec()));
+            let turns = Turns::default();
+            let mut length = 0;
+            let pieces =
+                [first, second].map(|piece| encode(&mut part, &mut length, &turns, piece).unwrap_or(piece.to_vec()));
             assert_eq!(pieces.concat(), expected, "{at}");
         }
-        assert_eq!(encode(&mut Part::Method, "GET /é?é HTTP/1.1".as_bytes()), None);
+        assert_eq!(encode(&mut Part::Method, &mut 0, &Turns::default(), "GET /é?é HTTP/1.1".as_bytes()), None);
     }
 }

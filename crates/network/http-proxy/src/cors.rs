@@ -18,7 +18,7 @@ pub(crate) enum Kind {
 pub(crate) fn add_headers(cors: &Cors, request: &Request<'_>, is_nginx: bool, added: &mut HeaderMap) -> Kind {
     let (origin, method) = (request.headers.get(ORIGIN), request.headers.get(ACCESS_CONTROL_REQUEST_METHOD));
     let is_preflight = request.method == "OPTIONS" && origin.is_some() && method.is_some();
-    let kind = if is_preflight { Kind::Preflight } else { Kind::Other };
+    let kind = if is_preflight && !is_nginx { Kind::Preflight } else { Kind::Other };
     let origin = if !cors.echo_origin && cors.origins.iter().any(|listed| listed == "*") {
         Some(HeaderValue::from_static("*"))
     } else {
@@ -28,7 +28,7 @@ pub(crate) fn add_headers(cors: &Cors, request: &Request<'_>, is_nginx: bool, ad
     let Some(origin) = origin else { return kind };
     let list = |configured: &str, asked: Option<&HeaderValue>| match configured {
         "" => None,
-        "*" if asked.is_some() || cors.credentials => asked.cloned(),
+        "*" if !is_nginx && (asked.is_some() || cors.credentials) => asked.cloned(),
         _ => configured.parse().ok(),
     };
     let headers = [

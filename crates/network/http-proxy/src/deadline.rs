@@ -42,6 +42,8 @@ pub(crate) struct Progress {
     timing: Mutex<Timing>,
     connection: Option<Arc<Deadline>>,
     pub turn: Option<Turn>,
+    /// The target as the client sent it, if the proxy has encoded some of its bytes.
+    pub sent_target: Option<Box<[u8]>>,
     /// Counts the request against its client's limit.
     pub slot: OnceLock<Slot>,
     /// Counts it against its namespace's share.
@@ -60,8 +62,9 @@ struct Timing {
 impl Progress {
     /// Not yet started.
     pub fn of_request(connection: &Arc<Connection>, request: &http::Request<Incoming>) -> Arc<Self> {
+        let sent_target = connection.turns.sent_target(request.uri());
         let turn = Turn::take(connection, request);
-        Arc::new(Self { connection: Some(connection.context.deadline.clone()), turn, ..Self::default() })
+        Arc::new(Self { connection: Some(connection.context.deadline.clone()), turn, sent_target, ..Self::default() })
     }
 
     /// For what is not a client's request.

@@ -45,6 +45,9 @@ pub(crate) async fn ask(
     if let Some(edits) = edits {
         edits.prepare(&mut headers);
     }
+    if route.is_nginx {
+        headers.insert("x-sent-from", http::HeaderValue::from_static("nginx-ingress-controller"));
+    }
     let head = head(auth, request, headers, hops.counted()).map_err(|_| FAILED)?;
     let progress = Progress::started(None, &Timeouts { attempt_ms: None, ..route.timeouts });
     progress.limit_to(ANSWER_TIME_MAX);

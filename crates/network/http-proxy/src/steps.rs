@@ -48,7 +48,9 @@ pub(crate) struct Additions {
 impl Plan {
     pub fn backend(&self) -> Result<&Backend, StatusCode> {
         let canary = || Some(&self.route.canary.as_ref()?.backend);
-        self.backend.map_or_else(canary, |at| self.route.backends.get(at)).ok_or(StatusCode::INTERNAL_SERVER_ERROR)
+        let backend = self.backend.map_or_else(canary, |at| self.route.backends.get(at));
+        let backend = backend.ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
+        Ok(backend.for_https.as_deref().filter(|_| self.client.is_https).unwrap_or(backend))
     }
 }
 
@@ -90,7 +92,7 @@ pub(crate) async fn decide(
     };
     let id = OnceLock::new();
     let id = || id.get_or_init(|| nginx::request_id(&head.headers)).clone();
-    let found = &find(&state, &request, connection, &id)?;
+    let found = &find(&state, &request, connection, &id, progress)?;
     let route = found.route;
     added.edits = Edits::of(route, found.outcome.as_deref(), &request, &id);
     let in_flight = shared.pools.admit_request(&connection.context.place, route, head.version == http::Version::HTTP_2);
@@ -153,6 +155,7 @@ fn find<'a>(
     request: &Request<'_>,
     connection: &Connection,
     id: &dyn Fn() -> String,
+    progress: &Progress,
 ) -> Result<Found<'a>, StatusCode> {
     // A client reuses a connection for all names of its certificate. After 421 it opens one for this name.
     if let Some(session) = connection.session.as_ref().filter(|session| session.server_name != request.host) {
@@ -164,7 +167,7 @@ fn find<'a>(
             _ => {}
         }
     }
-    state.table.route_with_id(request, id).ok_or(StatusCode::NOT_FOUND)
+    state.table.route_with_id(request, id, progress.sent_target.as_deref()).ok_or(StatusCode::NOT_FOUND)
 }
 
 /// Takes the steps that wait for nothing.
@@ -181,6 +184,13 @@ fn check(
     }
     let verified = || Some(&connection.session.as_ref()?.verified.as_ref()?.name);
     let lacks_certificate = route.client_ca.as_ref().is_some_and(|name| verified() != Some(name));
+
+    // ingress-nginx handles CORS before all else in a location, so that a page can read a refusal too.
+    if let Some(policy) = route.cors.as_ref().filter(|_| route.is_nginx && !lacks_certificate)
+        && cors::add_headers(policy, request, true, &mut added.headers) == cors::Kind::Preflight
+    {
+        return Err(StatusCode::NO_CONTENT);
+    }
 
     let outcome = found.outcome.as_deref();
     let reply = outcome.and_then(|outcome| outcome.reply.clone()).filter(|_| !lacks_certificate);
@@ -219,8 +229,8 @@ fn check(
         let slot = connection.context.shared.limits.admit(&route.source, request.client, limit, Instant::now());
         let _ = progress.slot.set(slot.ok_or(StatusCode::SERVICE_UNAVAILABLE)?);
     }
-    if let Some(policy) = &route.cors
-        && cors::add_headers(policy, request, route.is_nginx, added) == cors::Kind::Preflight
+    if let Some(policy) = route.cors.as_ref().filter(|_| !route.is_nginx)
+        && cors::add_headers(policy, request, false, added) == cors::Kind::Preflight
     {
         return Err(StatusCode::NO_CONTENT);
     }

@@ -34,5 +34,5 @@ pub(crate) fn report_unprotected(merge: &mut Merge<'_>, sites: &[&Site]) {
 }
 
 fn covers_host(site: &Site) -> bool {
-    site.server.is_some() || site.clients.is_some()
+    site.server.is_some() || site.clients.is_some() || site.closes_host
 }

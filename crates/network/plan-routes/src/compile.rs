@@ -18,11 +18,18 @@ use crate::model::{Certificate, Endpoints, Listener, Model, Settings};
 use crate::objects::{Cluster, Content, Item, Known, Reference, Title};
 use crate::ownership::Ledger;
 use crate::pattern::Patterns;
+use crate::usage::Usage;
 
 pub(crate) const HTTP_PORT: u16 = 80;
 pub(crate) const HTTPS_PORT: u16 = 443;
 /// What the rules of one namespace may take of a proxy's memory, by the estimates below and the size of their routes.
-const NAMESPACE_BYTES_MAX: usize = 64 << 20;
+pub(crate) const NAMESPACE_BYTES_MAX: usize = 64 << 20;
+/// The same with a reserve for the closed hosts of the objects that are left out.
+pub(crate) const CLOSED_BYTES_MAX: usize = NAMESPACE_BYTES_MAX + (16 << 20);
+pub(crate) const OVER_LIMIT: &str =
+    "the routes of the namespace exceed their limit of 64 MiB, so the hosts of this object are closed";
+/// For the watch of a Secret or a ConfigMap, which a node keeps even if the object is missing.
+const WATCH_BYTES: usize = 4 << 10;
 pub(crate) const RULE_BYTES: usize = 1 << 10;
 pub(crate) const REGEX_BYTES: usize = 10 << 10;
 /// Above the limit of a namespace, which bounds what is kept. This one also counts what is built and dropped.
@@ -79,6 +86,10 @@ pub(crate) struct Output {
     pub external_names: BTreeMap<String, Arc<Endpoints>>,
     /// Whether it depends on how much the namespace's older objects were charged.
     pub is_limited: bool,
+    /// Whether there was not even room to close all its hosts.
+    pub is_unclosed: bool,
+    /// See [`Usage::share`].
+    pub shared: Vec<Arc<str>>,
 }
 
 pub(crate) struct Context<'a> {
@@ -88,7 +99,10 @@ pub(crate) struct Context<'a> {
     pub patterns: &'a mut Patterns,
     /// Both by namespace.
     pub grants: &'a HashMap<String, Vec<Item>>,
-    pub bytes_used: &'a mut HashMap<String, usize>,
+    pub bytes_used: &'a mut HashMap<String, Usage>,
+    pub bytes_max: usize,
+    /// The object of the present step.
+    pub current: Option<Item>,
     pub output: Output,
     pub sites: Vec<Site>,
     pub ports: Ports<'a>,
@@ -111,17 +125,17 @@ impl<'a> Context<'a> {
     /// Runs one step. If it panics or is over budget, its sites are dropped and `item` is reported as set aside.
     pub fn within_budget<T>(&mut self, item: &Item, step: impl FnOnce(&mut Self) -> T) -> Option<T> {
         let sites = self.sites.len();
-        let namespace = item.value.namespace();
-        let used_before = self.bytes_used.get(namespace).copied().unwrap_or_default();
-        let fault = match coracle_budget::run(OBJECT_MAX, || step(self)) {
+        let used_before = self.usage(item).own_bytes;
+        self.current = Some(item.clone());
+        let result = coracle_budget::run(OBJECT_MAX, || step(self));
+        self.current = None;
+        let fault = match result {
             Ok(result) => return Some(result),
             Err(fault) => fault,
         };
 
         self.sites.truncate(sites);
-        if let Some(used) = self.bytes_used.get_mut(namespace) {
-            *used = used_before;
-        }
+        self.usage(item).own_bytes = used_before;
         self.output.is_limited = true;
         self.output.plan.reports.remove(&item.title());
         self.report(item, SET_ASIDE, &format!("its rules are not served: {fault}"));
@@ -134,20 +148,34 @@ impl<'a> Context<'a> {
 
     /// Returns whether the object's namespace has room for more rules.
     pub fn charge(&mut self, item: &Item, bytes: usize) -> bool {
-        let used = self.bytes_used.entry(item.value.namespace().to_owned()).or_default();
-        let fits = used.saturating_add(bytes) <= NAMESPACE_BYTES_MAX;
-        if fits {
-            coracle_budget::produce(bytes);
-            *used += bytes;
-        } else {
-            self.output.is_limited = true;
-            self.report(
-                item,
-                "LimitExceeded",
-                "the namespace has too many rules, so some of this object's are left out",
-            );
+        if self.usage(item).bytes().saturating_add(bytes) > self.bytes_max {
+            return self.refuse(item);
         }
-        fits
+        coracle_budget::produce(bytes);
+        self.usage(item).own_bytes += bytes;
+        true
+    }
+
+    /// Like [`Context::charge`] for a checked expression, of which the proxy compiles one copy.
+    pub fn charge_regex(&mut self, item: &Item, source: &str) -> bool {
+        self.charge(item, source.len()) && self.charge_shared(item, source, self.patterns.bytes(source))
+    }
+
+    pub fn usage(&mut self, item: &Item) -> &mut Usage {
+        self.bytes_used.entry(item.value.namespace().to_owned()).or_default()
+    }
+
+    fn charge_shared(&mut self, item: &Item, key: &str, bytes: usize) -> bool {
+        let Some(key) = self.usage(item).share(key, bytes, NAMESPACE_BYTES_MAX) else { return self.refuse(item) };
+        self.output.shared.push(key);
+        true
+    }
+
+    /// Reports the limit, and returns false.
+    pub fn refuse(&mut self, item: &Item) -> bool {
+        self.output.is_limited = true;
+        self.report(item, "LimitExceeded", OVER_LIMIT);
+        false
     }
 
     pub fn listen(&mut self, item: &Item, port: u16, tls: bool) {
@@ -161,6 +189,12 @@ impl<'a> Context<'a> {
     }
 
     pub fn content(&mut self, reference: &Reference, purpose: Purpose) -> Result<Arc<Content>, Unusable> {
+        if let Some(item) = self.current.clone()
+            && !self.charge_shared(&item, &format!("{} {}", reference.resource, reference.key()), WATCH_BYTES)
+        {
+            return Err(None);
+        }
+
         let title = || format!("{} {}", reference.kind(), reference.name);
         let result = match self.cluster.content(reference) {
             Known::Found(content) if purpose.is_held_by(reference, &content) => Ok(content),

@@ -10,9 +10,9 @@ use crate::model::{Certificate, ClientCertificates, Host, Match, PathMatch, Rule
 use crate::objects::{Item, Origin, annotation};
 use crate::ownership::{self, ANY_HOST, Claim, SHARE_ANNOTATION};
 use crate::precedence::{self, Nginx, Server};
-use crate::route::{Canary, Route};
+use crate::route::{Backend, Canary, Route};
 use crate::shared_map::SharedMap;
-use crate::{aliases, backends};
+use crate::{aliases, backends, closing};
 
 /// One object's rules for one host name.
 #[derive(PartialEq)]
@@ -42,6 +42,8 @@ pub(crate) struct Site {
     pub has_star: bool,
     /// The names that `server-alias` gives its host.
     pub aliases: Vec<String>,
+    /// Whether something is left out that bears on all paths of the host, which then answer 503.
+    pub closes_host: bool,
 }
 
 /// What the steps of a merge share.
@@ -75,6 +77,7 @@ impl Site {
             uses_regexes: false,
             has_star: false,
             aliases: Vec::new(),
+            closes_host: false,
         }
     }
 
@@ -120,6 +123,7 @@ pub(crate) fn merge_host(merge: &mut Merge<'_>, sites: &[&Site], namespaces: Opt
     add_canaries(merge, &mut host, sites);
     protect_in_any_case(&mut host);
     require_client_certificates(merge, &mut host, sites);
+    closing::close_host(merge, &mut host, sites);
     host
 }
 
@@ -178,19 +182,13 @@ fn add_canaries(merge: &mut Merge<'_>, host: &mut Host, sites: &[&Site]) {
                 merge.report(site, "Conflict", &message);
                 continue;
             };
-            let protection = |route: &Route| {
-                let Route { closed, allow, deny, client_ca, basic_auth, external_auth, satisfy_any, .. } =
-                    route.clone();
-                (closed, allow, deny, client_ca, basic_auth, external_auth, satisfy_any)
-            };
             let mut backend = own.backends.first().cloned().unwrap_or_default();
             if let Some(other) = primary.backends.first().filter(|other| other.closed.is_none()) {
                 (backend.http2, backend.tls) = (backend.http2 || other.http2, other.tls.clone());
+                backend.for_https =
+                    other.for_https.as_ref().map(|it| Box::new(Backend { tls: it.tls.clone(), ..backend.clone() }));
             }
-            if own.is_protected()
-                && (protection(&own) != protection(primary)
-                    || (own.snippet.is_some() && own.snippet != primary.snippet))
-            {
+            if own.protects_more_than(primary) {
                 let message =
                     format!("a canary cannot have other protection than {}, so its requests get 503", primary.source);
                 merge.report(site, "RouteClosed", &message);

@@ -11,6 +11,7 @@ pub mod acme;
 mod aliases;
 mod backends;
 pub mod class;
+mod closing;
 mod compile;
 mod compiler;
 mod diagnose;
@@ -30,7 +31,9 @@ mod route;
 mod shared_map;
 mod snippet;
 mod table;
+mod text;
 mod translation;
+mod usage;
 
 pub use backends::{ServicePort, endpoints};
 pub use compile::{Plan, Report};

@@ -133,7 +133,7 @@ fn public_rule<'a>(host: &'a Host, target: &str) -> Option<&'a Rule> {
         // The locations of snippets have no backend, and their expressions need not be anchored.
         PathMatch::Regex(source) if rule.route.backends.is_empty() => {
             coracle_budget::spend(REGEX_STEPS);
-            Pattern::new(source).is_none_or(|pattern| pattern.regex.is_match(path.as_bytes()))
+            Pattern::new(source).is_none_or(|pattern| pattern.is_match(path.as_bytes()))
         }
         PathMatch::Regex(source) => {
             coracle_budget::spend(source.len());

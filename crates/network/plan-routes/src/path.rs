@@ -56,12 +56,6 @@ pub(crate) fn start(written: &str) -> Option<String> {
     start.pop().map(|_| start)
 }
 
-/// Returns a path as nginx's expressions see it, if that differs. Their `$` also matches before a final line break.
-pub(crate) fn decoded(path: &str) -> Option<String> {
-    let bytes = path.contains('%').then(|| Vec::from_iter(decode(path).map(|(_, byte)| byte)))?;
-    Some(String::from_utf8_lossy(bytes.strip_suffix(b"\n").unwrap_or(&bytes)).into_owned())
-}
-
 /// Encodes all but visible ASCII.
 pub(crate) fn encoded(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());

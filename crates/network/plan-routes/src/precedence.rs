@@ -72,6 +72,13 @@ impl Rank {
     }
 }
 
+impl Server {
+    /// Returns whether it does more than change headers.
+    pub fn decides(&self) -> bool {
+        self.route.snippet.as_ref().is_none_or(|snippet| snippet.decides()) || !self.locations.literal.is_empty()
+    }
+}
+
 impl Locations {
     fn get(&self, has_regexes: bool) -> impl Iterator<Item = Ranked> {
         let form = if has_regexes { &self.regex } else { &self.literal };
@@ -108,6 +115,7 @@ pub(crate) fn rules(merge: &mut Merge<'_>, sites: &[&Site]) -> (Option<Box<Rule>
     });
 
     report_conflicts(merge, &all);
+    crate::closing::close_conflicts(merge, &mut all);
     report_narrow_protection(merge, &all);
     for site in sites.iter().filter(|_| !has_regexes) {
         if let Some(path) = site.nginx.as_ref().and_then(|nginx| nginx.doubtful_path.as_ref()) {

@@ -42,6 +42,24 @@ impl<'a> Request<'a> {
         self.cookies().find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
+    /// Returns `$cookie_NAME`. Source: nginx's `ngx_http_parse_multi_header_lines`, where a comma also starts a name.
+    pub(crate) fn cookie_variable(&self, name: &str) -> Option<&'a [u8]> {
+        let value_at = |rest: &'a [u8]| {
+            let (key, rest) = rest.trim_ascii_start().split_at_checked(name.len())?;
+            key.eq_ignore_ascii_case(name.as_bytes()).then_some(())?;
+            rest.trim_ascii_start().strip_prefix(b"=")?.trim_ascii_start().split(|byte| *byte == b';').next()
+        };
+        self.headers.get_all(http::header::COOKIE).into_iter().find_map(|line| {
+            let line = line.as_bytes();
+            (0..line.len()).filter(|at| *at == 0 || b";,".contains(&line[at - 1])).find_map(|at| value_at(&line[at..]))
+        })
+    }
+
+    /// Returns `$http_NAME`.
+    pub(crate) fn header_variable(&self, name: &str) -> Vec<u8> {
+        joined(name, self.headers.get_all(name.replace('_', "-")))
+    }
+
     fn cookies(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let headers = self.headers.get_all(http::header::COOKIE).into_iter();
         let pairs = headers.flat_map(|header| header.as_bytes().split(|&byte| byte == b';'));
@@ -84,7 +102,7 @@ impl<'a> Request<'a> {
     }
 
     /// Encodes a part of the path for a query, where it must stay one value. nginx leaves a path without `%` and `+` alone.
-    pub(crate) fn group_in_query(&self, group: &str) -> String {
+    fn group_in_query(&self, group: &str) -> String {
         if !self.raw_path.contains(['%', '+']) {
             return group.to_owned();
         }
@@ -102,7 +120,7 @@ impl<'a> Request<'a> {
     }
 
     /// Returns `$http_NAME` for a host that passes on headers with `_`, where either spelling counts.
-    pub(crate) fn header_in_any_spelling(&self, name: &str) -> String {
+    pub(crate) fn header_in_any_spelling(&self, name: &str) -> Vec<u8> {
         let fold = |byte: u8| if byte == b'-' { b'_' } else { byte.to_ascii_lowercase() };
         let lines = self.headers.iter().filter(|(key, _)| key.as_str().bytes().map(fold).eq(name.bytes().map(fold)));
         joined(name, lines.map(|(_, value)| value))
@@ -124,9 +142,9 @@ impl<'a> Request<'a> {
             "remote_addr" | "binary_remote_addr" => return Some(self.client.to_canonical().to_string()),
             "server_port" => return Some(self.port.to_string()),
             _ => match name.split_once('_')? {
-                ("http", header) => return Some(joined(header, self.headers.get_all(header.replace('_', "-")))),
+                ("http", header) => return Some(String::from_utf8_lossy(&self.header_variable(header)).into()),
                 ("cookie", cookie) => {
-                    self.cookies().find(|(key, _)| key.eq_ignore_ascii_case(cookie)).unwrap_or_default().1
+                    return Some(String::from_utf8_lossy(self.cookie_variable(cookie).unwrap_or_default()).into());
                 }
                 ("arg", parameter) => {
                     let mut pairs = self.query.unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
@@ -140,9 +158,9 @@ impl<'a> Request<'a> {
 }
 
 /// Joins the lines of a header. A condition must see all that the backend will, and HTTP/2 clients send each cookie on its own.
-fn joined<'a>(name: &str, lines: impl IntoIterator<Item = &'a http::HeaderValue>) -> String {
-    let values = Vec::from_iter(lines.into_iter().map(|value| String::from_utf8_lossy(value.as_bytes())));
-    values.join(if name.eq_ignore_ascii_case("cookie") { "; " } else { ", " })
+fn joined<'a>(name: &str, lines: impl IntoIterator<Item = &'a http::HeaderValue>) -> Vec<u8> {
+    let values = Vec::from_iter(lines.into_iter().map(http::HeaderValue::as_bytes));
+    values.join(if name.eq_ignore_ascii_case("cookie") { &b"; "[..] } else { b", " })
 }
 
 /// Returns the variables of a template that [`Request::expand`] does not know.

@@ -122,6 +122,9 @@ pub struct Backend {
     /// Connects with TLS.
     #[serde(skip_serializing_if = "is_default")]
     pub tls: Option<Arc<BackendTls>>,
+    /// Takes its place for the requests that came with TLS.
+    #[serde(skip_serializing_if = "is_default")]
+    pub for_https: Option<Box<Backend>>,
     /// Applied after the route's.
     #[serde(skip_serializing_if = "is_default")]
     pub request_headers: HeaderChanges,
@@ -262,6 +265,8 @@ pub struct Cors {
     pub max_age_seconds: u32,
     /// Whether an origin of `*` is answered with the request's origin, as the Gateway API asks, and not with `*`.
     pub echo_origin: bool,
+    /// Whether a wildcard covers only one label, as in ingress-nginx.
+    pub one_label: bool,
 }
 
 /// Basic authentication. The answer is 401 without the password of a user.
@@ -343,6 +348,15 @@ impl Route {
             || self.snippet.as_deref().is_some_and(Snippet::guards)
     }
 
+    /// Returns whether it may refuse a client that `other` admits.
+    pub(crate) fn protects_more_than(&self, other: &Route) -> bool {
+        let is_same = (self.closed, self.satisfy_any) == (other.closed, other.satisfy_any)
+            && (&self.allow, &self.deny, &self.client_ca) == (&other.allow, &other.deny, &other.client_ca)
+            && (&self.basic_auth, &self.external_auth) == (&other.basic_auth, &other.external_auth)
+            && (self.snippet.is_none() || self.snippet == other.snippet);
+        self.is_protected() && !is_same
+    }
+
     /// Returns whether the client passes `allow` and `deny`. The answer is 403 otherwise.
     pub fn admits(&self, client: IpAddr) -> bool {
         let within = |ranges: &[Range]| ranges.iter().any(|range| range.contains(client));
@@ -371,7 +385,9 @@ impl Cors {
             None => *listed == origin,
             Some(("", "")) => true,
             Some((before, after)) => (origin.strip_prefix(before).and_then(|rest| rest.strip_suffix(after)))
-                .is_some_and(|labels| !labels.is_empty() && is_name(labels)),
+                .is_some_and(|labels| {
+                    !labels.is_empty() && is_name(labels) && !(self.one_label && labels.contains('.'))
+                }),
         })
     }
 }

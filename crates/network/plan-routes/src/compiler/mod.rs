@@ -24,6 +24,7 @@ use crate::model::{Endpoints, Model};
 use crate::objects::{Cluster, Item, Kind, Reference, Title};
 use crate::ownership::Ledger;
 use crate::pattern::Patterns;
+use crate::usage::Usage;
 
 /// The title of the base's unit.
 const BASE: &str = "";
@@ -40,9 +41,17 @@ pub struct Compiler {
     base: Base,
     linked: Linked,
     stale: BTreeSet<Title>,
-    bytes_used: HashMap<String, usize>,
+    bytes_used: HashMap<String, Usage>,
     /// The namespaces that are at their limit. The age of their objects decides which are left out.
     limited: BTreeSet<String>,
+}
+
+/// What there was room for, from the best case to the worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fit {
+    Served,
+    Closed,
+    Unclosed,
 }
 
 /// An object that is read through [`Cluster`].
@@ -141,7 +150,7 @@ impl Compiler {
         for title in &stale {
             let namespace = title.split_once(' ').and_then(|(_, key)| key.split_once('/')).unwrap_or_default().0;
             if let Some((used, unit)) = self.bytes_used.get_mut(namespace).zip(self.linked.units.get(title)) {
-                *used = used.saturating_sub(unit.bytes);
+                used.release(unit.bytes, &unit.shared);
             }
             if !self.items.contains_key(title) {
                 self.linked.replace(title, None);
@@ -151,11 +160,11 @@ impl Compiler {
         for (namespace, titles) in by_namespace {
             if self.limited.remove(namespace)
                 || is_whole
-                || !titles.iter().all(|title| self.compile_item(title, cluster))
+                || !titles.iter().all(|title| self.compile_item(title, false, cluster) == Fit::Served)
             {
                 self.compile_namespace(namespace, cluster);
             }
-            if self.bytes_used.get(namespace) == Some(&0) {
+            if self.bytes_used.get(namespace).is_some_and(|used| used.bytes() == 0) {
                 self.bytes_used.remove(namespace);
             }
         }
@@ -278,21 +287,36 @@ impl Compiler {
             items.filter(|(_, item)| item.value.namespace() == namespace).map(|(_, item)| item.origin()),
         );
 
-        self.bytes_used.insert(namespace.to_owned(), self.base.bytes_used.get(namespace).copied().unwrap_or_default());
-        for origin in origins {
-            if !self.compile_item(&origin.title, cluster) {
+        // A host that cannot be closed could fall to any other rule of the namespace, so then none is served.
+        for is_left_out in [false, true] {
+            let of_base = self.base.bytes_used.get(namespace).cloned().unwrap_or_default();
+            self.bytes_used.insert(namespace.to_owned(), of_base);
+            let worst = origins.iter().map(|origin| self.compile_item(&origin.title, is_left_out, cluster)).max();
+            if worst > Some(Fit::Served) {
                 self.limited.insert(namespace.to_owned());
+            }
+            if worst != Some(Fit::Unclosed) {
+                break;
             }
         }
     }
 
-    /// Returns false if the object has met a limit.
-    fn compile_item(&mut self, title: &Title, cluster: &dyn Cluster) -> bool {
-        let Some(item) = self.items.get(title) else { return true };
-        let (unit, output) = self.base.compile_item(item, cluster, &mut self.patterns, &mut self.bytes_used);
-        let fits = !output.is_limited;
+    fn compile_item(&mut self, title: &Title, is_left_out: bool, cluster: &dyn Cluster) -> Fit {
+        let Some(item) = self.items.get(title) else { return Fit::Served };
+        let (mut unit, output) =
+            self.base.compile_item(item, is_left_out, cluster, &mut self.patterns, &mut self.bytes_used);
+        // A change of what the first attempt has read may make room again.
+        if let Some(attempt) = self.linked.units.get(title).filter(|_| is_left_out) {
+            unit.needs.extend(attempt.needs.iter().filter(|need| matches!(need, Need::Input(_))).cloned());
+        }
+
+        let fit = match (output.is_limited, output.is_unclosed) {
+            (false, _) => Fit::Served,
+            (true, false) => Fit::Closed,
+            (true, true) => Fit::Unclosed,
+        };
         self.linked.replace(title, Some((unit, output)));
-        fits
+        fit
     }
 }
 

@@ -10,7 +10,7 @@ use foldhash::HashMap;
 
 use super::Input;
 use crate::class::{Administration, Classes};
-use crate::compile::{Context, Output, Problem};
+use crate::compile::{CLOSED_BYTES_MAX, Context, NAMESPACE_BYTES_MAX, Output, Problem};
 use crate::gateway::address::ServiceWrite;
 use crate::gateway::status::Status;
 use crate::gateway::{Attached, Gateways};
@@ -20,6 +20,7 @@ use crate::model::{Listener, Settings};
 use crate::objects::{Cluster, Content, Item, Kind, Known, Reference, Title};
 use crate::ownership::Ledger;
 use crate::pattern::Patterns;
+use crate::usage::Usage;
 
 /// What is kept of a compiled object.
 #[derive(Default)]
@@ -30,6 +31,7 @@ pub(super) struct Unit {
     pub attached: Option<Box<Attached>>,
     /// What its namespace was charged.
     pub bytes: usize,
+    pub shared: Vec<Arc<str>>,
 }
 
 /// What units can have in common. It stays in the model or the plan while any of them needs it.
@@ -59,7 +61,7 @@ pub(super) struct Base {
     pub listeners: BTreeMap<u16, (Listener, Vec<String>)>,
     pub statuses: Vec<Status>,
     pub service_writes: Vec<ServiceWrite>,
-    pub bytes_used: HashMap<String, usize>,
+    pub bytes_used: HashMap<String, Usage>,
 }
 
 /// Notes what a unit reads, so that no dependency can be forgotten.
@@ -116,37 +118,58 @@ impl Base {
         )
     }
 
-    /// Compiles an Ingress or a route, and adds to what its namespace was charged.
+    /// Compiles an Ingress or a route, and adds to what its namespace was charged. One that meets a limit, or
+    /// `is_left_out`, only closes its hosts.
     pub fn compile_item(
         &self,
         item: &Item,
+        is_left_out: bool,
         cluster: &dyn Cluster,
         patterns: &mut Patterns,
-        bytes_used: &mut HashMap<String, usize>,
+        bytes_used: &mut HashMap<String, Usage>,
     ) -> (Unit, Output) {
-        let used = |all: &HashMap<String, usize>| all.get(item.value.namespace()).copied().unwrap_or_default();
-        let used_before = used(bytes_used);
         let recorder = Recorder { cluster, inputs: RefCell::default() };
         let mut context = self.context(&recorder, patterns, bytes_used);
+        let used_before = context.usage(item).own_bytes;
 
-        let mut attached = None;
-        if item.kind.is_route() {
-            attached = context.within_budget(item, |context| Box::new(self.gateways.add_route(context, item)));
-        } else if context.classes.serves(item)
-            && context.within_budget(item, |context| ingress::add(context, item)).is_none()
-        {
-            ingress::add_closed(&mut context, item);
+        let mut attached = if is_left_out { None } else { self.add(&mut context, item, false) };
+        if is_left_out || context.output.is_limited {
+            let used = std::mem::replace(&mut context.usage(item).own_bytes, used_before);
+            context.sites.clear();
+            context.bytes_max = CLOSED_BYTES_MAX;
+            context.output.is_limited = false;
+            attached = self.add(&mut context, item, true);
+            context.output.is_unclosed = std::mem::replace(&mut context.output.is_limited, true);
+            if is_left_out && !context.sites.is_empty() {
+                context.refuse(item);
+            }
+
+            // The attempt stays charged, or each further object could repeat its work.
+            let usage = context.usage(item);
+            usage.own_bytes = usage.own_bytes.max(used);
         }
 
-        let (unit, output) = Unit::of(context, &recorder);
-        (Unit { attached, bytes: used(bytes_used) - used_before, ..unit }, output)
+        let bytes = context.usage(item).own_bytes - used_before;
+        let (unit, mut output) = Unit::of(context, &recorder);
+        (Unit { attached, bytes, shared: std::mem::take(&mut output.shared), ..unit }, output)
+    }
+
+    fn add<'a>(&self, context: &mut Context<'a>, item: &'a Item, is_closed: bool) -> Option<Box<Attached>> {
+        if item.kind.is_route() {
+            return context.within_budget(item, |context| Box::new(self.gateways.add_route(context, item, is_closed)));
+        }
+        if context.classes.serves(item) {
+            let add = if is_closed { ingress::add_closed } else { ingress::add };
+            context.within_budget(item, |context| add(context, item));
+        }
+        None
     }
 
     fn context<'a>(
         &'a self,
         cluster: &'a dyn Cluster,
         patterns: &'a mut Patterns,
-        bytes_used: &'a mut HashMap<String, usize>,
+        bytes_used: &'a mut HashMap<String, Usage>,
     ) -> Context<'a> {
         Context {
             cluster,
@@ -155,6 +178,8 @@ impl Base {
             patterns,
             grants: &self.grants,
             bytes_used,
+            bytes_max: NAMESPACE_BYTES_MAX,
+            current: None,
             output: Output::default(),
             sites: Vec::new(),
             ports: Default::default(),

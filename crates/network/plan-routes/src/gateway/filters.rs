@@ -93,5 +93,6 @@ fn cors(filter: &Value) -> Result<Cors, String> {
         credentials: filter["allowCredentials"].as_bool() == Some(true),
         max_age_seconds: filter["maxAge"].as_u64().and_then(|seconds| seconds.try_into().ok()).unwrap_or(5),
         echo_origin: true,
+        one_label: false,
     })
 }

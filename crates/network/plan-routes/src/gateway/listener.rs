@@ -56,6 +56,8 @@ pub(super) struct Listener {
     pub scope: Scope,
     /// Whether it gets connections.
     pub serves: bool,
+    /// Whether it lacks only a certificate. The requests of its routes must not fall to other rules of the port meanwhile.
+    pub closes_routes: bool,
     /// The number of its routes.
     pub attached: usize,
     site: Option<usize>,
@@ -112,6 +114,8 @@ impl Gateway {
             listener.compare(list(&spec["listeners"]));
             listener.scope.addresses.clone_from(&gateway.addresses);
             listener.open(context, item, &gateway.origin);
+            listener.closes_routes &=
+                listener.conflict.is_none() && gateway.refused.is_none() && gateway.unusable_address.is_none();
             gateway.listeners.push(listener);
         }
         gateway
@@ -206,6 +210,7 @@ impl Listener {
             requires_clients: false,
             scope,
             serves: true,
+            closes_routes: false,
             attached,
             site,
             refused,
@@ -231,6 +236,7 @@ impl Listener {
         if spec["tls"]["options"].as_object().is_some_and(|options| !options.is_empty()) {
             context.report(gateway, "NoEffect", &format!("listener {}: tls.options has no effect", listener.name));
         }
+        listener.closes_routes = !listener.serves;
         listener.serves &= listener.refused.is_none();
         listener
     }

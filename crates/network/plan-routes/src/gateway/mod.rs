@@ -19,7 +19,8 @@ use self::listener::{Gateway, Listener, Mode};
 use self::policy::Policies;
 use self::rules::Rules;
 use self::status::{Condition, Fault, Status, Verdict};
-use crate::compile::{Context, Plan};
+use crate::closing::closed_route;
+use crate::compile::{Context, OVER_LIMIT, Plan, RULE_BYTES};
 use crate::hosts::{Site, guest_bytes};
 use crate::model::{Scope, Tls};
 use crate::objects::{GATEWAY_GROUP, Item, Kind, Origin, list, port, text};
@@ -39,6 +40,7 @@ pub(crate) struct Attached {
     origin: Arc<Origin>,
     parents: Vec<Parent>,
     rules: Rules,
+    is_closed: bool,
 }
 
 struct Parent {
@@ -77,15 +79,21 @@ impl Gateways {
         this
     }
 
-    pub fn add_route<'a>(&self, context: &mut Context<'a>, item: &'a Item) -> Attached {
-        let mut route = Attached { origin: item.origin(), parents: Vec::new(), rules: Rules::default() };
+    /// A route that `is_closed` has no rules, and its hosts answer 503.
+    pub fn add_route<'a>(&self, context: &mut Context<'a>, item: &'a Item, is_closed: bool) -> Attached {
+        let mut route = Attached {
+            origin: item.origin(),
+            parents: Vec::new(),
+            rules: Rules { bytes: RULE_BYTES, ..Rules::default() },
+            is_closed,
+        };
         for reference in list(&item.value["spec"]["parentRefs"]) {
             let namespace = reference["namespace"].as_str().unwrap_or(item.value.namespace());
             let key = (namespace.to_owned(), text(&reference["name"]).to_owned());
             let is_gateway = reference["group"].as_str().is_none_or(|group| group == GATEWAY_GROUP)
                 && reference["kind"].as_str().is_none_or(|kind| kind == "Gateway");
             let Some(gateway) = self.gateways.get(&key).filter(|_| is_gateway) else { continue };
-            if route.parents.is_empty() {
+            if route.parents.is_empty() && !is_closed {
                 route.rules = rules::read(context, &self.policies, item);
             }
             let sites = route.attach(context, item, gateway, reference);
@@ -175,8 +183,12 @@ impl Attached {
             for host in hosts(&listener.hostname, list(&item.value["spec"]["hostnames"])) {
                 let ca_bytes = listener.clients.as_ref().map_or(0, |clients| clients.ca.len());
                 let claimant = if host == listener.hostname { &gateway.item } else { item };
-                if !context.charge(item, self.rules.bytes + ca_bytes + guest_bytes(claimant)) {
-                    return Err(("LimitExceeded", "the namespace has too many rules".to_owned()));
+                // In the proxy, each rule has its own copy of the scope.
+                let scope_bytes =
+                    listener.scope.except.iter().map(|name| size_of::<String>() + name.len()).sum::<usize>();
+                let rules_bytes = self.rules.bytes + scope_bytes * (self.rules.rules.len() + 1);
+                if !context.charge(item, rules_bytes + ca_bytes + guest_bytes(claimant)) {
+                    return Err(("LimitExceeded", OVER_LIMIT.to_owned()));
                 }
                 sites.push((position, context.sites.len()));
                 context.sites.push(self.site(gateway, listener, host));
@@ -184,6 +196,8 @@ impl Attached {
         }
         if sites.is_empty() {
             Err(fault("NoMatchingListenerHostname", "for the host names of this route"))
+        } else if self.is_closed {
+            Err(("LimitExceeded", OVER_LIMIT.to_owned()))
         } else {
             Ok(sites)
         }
@@ -198,9 +212,15 @@ impl Attached {
         } else {
             site.via = Some(gateway.origin.namespace.clone());
         }
-        if !listener.serves || listener.scope.except.iter().any(|taken| covers(taken, host)) {
+        if !(listener.serves || listener.closes_routes) || listener.scope.except.iter().any(|taken| covers(taken, host))
+        {
             return site;
         }
+        site.closes_host = self.is_closed;
+        if self.is_closed && self.origin.kind == Kind::TlsRoute {
+            return Site { tls: Some(Tls::Passthrough(closed_route(&self.origin.title))), ..site };
+        }
+
         let mut rules = self
             .rules
             .rules
@@ -225,6 +245,10 @@ impl Attached {
 
 /// Adds to a route what its Gateway and listener ask for.
 fn adapt(route: &Arc<Route>, gateway: &Gateway, listener: &Listener) -> Arc<Route> {
+    if !listener.serves {
+        return closed_route(&route.source);
+    }
+
     let mut route = route.clone();
     if let Some(clients) = listener.clients.as_ref().filter(|_| listener.requires_clients) {
         Arc::make_mut(&mut route).client_ca = Some(clients.name.clone());

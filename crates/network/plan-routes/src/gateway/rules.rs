@@ -9,9 +9,10 @@ use super::listener::not_permitted;
 use super::policy::Policies;
 use super::status::Fault;
 use crate::backends::{self, Port};
-use crate::compile::{Context, REGEX_BYTES, RULE_BYTES, bytes_of};
+use crate::compile::{Context, OVER_LIMIT, REGEX_BYTES, RULE_BYTES, bytes_of};
 use crate::model::{Match, PathMatch, TextMatch};
 use crate::objects::{Item, Kind, list, port, text};
+use crate::pattern::widened;
 use crate::route::{Backend, Mirror, Route};
 use crate::{header, normalize};
 
@@ -28,7 +29,7 @@ pub(super) struct Rules {
     /// Their namespaces and names.
     pub services: Vec<(String, String)>,
     pub unresolved: Option<Fault>,
-    /// What is wrong with each rule that was dropped or closed.
+    /// What is wrong with each rule that was closed.
     pub invalid: Vec<String>,
     pub has_valid: bool,
 }
@@ -38,10 +39,13 @@ struct Reader<'r, 'a> {
     policies: &'r Policies,
     item: &'a Item,
     read: Rules,
+    /// Why a condition of the present rule was replaced by a wider one.
+    unusable: Option<String>,
 }
 
 pub(super) fn read<'a>(context: &mut Context<'a>, policies: &Policies, item: &'a Item) -> Rules {
-    let mut reader = Reader { context, policies, item, read: Rules { bytes: RULE_BYTES, ..Rules::default() } };
+    let mut reader =
+        Reader { context, policies, item, unusable: None, read: Rules { bytes: RULE_BYTES, ..Rules::default() } };
     let rules = list(&item.value["spec"]["rules"]);
     reader.read.has_valid = rules.is_empty();
     for (index, rule) in rules.iter().enumerate() {
@@ -57,10 +61,17 @@ impl<'a> Reader<'_, 'a> {
     fn rule(&mut self, rule: &'a Value) -> Result<(), String> {
         let any = [Value::Null];
         let written = Some(list(&rule["matches"])).filter(|matches| !matches.is_empty()).unwrap_or(&any);
-        let matches = written.iter().map(|matches| self.matches(matches)).collect::<Result<Vec<_>, _>>();
-        let matches = matches.map_err(|why| format!("is dropped: {why}"))?;
+        let mut matches = Vec::new();
+        for written in written {
+            match self.matches(written) {
+                Ok(read) => matches.push(read),
+                // No request can meet it.
+                Err(why) => self.unusable = Some(why),
+            }
+        }
+
         let mut route = Route { source: self.item.title(), ..Route::default() };
-        let filled = self.fill(&mut route, rule);
+        let filled = self.unusable.take().map_or_else(|| self.fill(&mut route, rule), Err);
         // A filter that cannot be applied must not be skipped.
         if filled.is_err() || (route.redirects.is_empty() && route.backends.iter().all(|backend| backend.weight == 0)) {
             route = Route { source: route.source, closed: Some(self.error_status()), ..Route::default() };
@@ -230,12 +241,19 @@ impl<'a> Reader<'_, 'a> {
         Ok(all)
     }
 
-    /// An expression must match the whole value. It is charged once for being checked, and once for each site.
+    /// An expression must match the whole value. An unusable one is widened, and closes its rule.
     fn regex(&mut self, expression: &str) -> Result<String, String> {
-        self.read.bytes += REGEX_BYTES;
-        if !self.context.charge(self.item, RULE_BYTES) {
-            return Err("the namespace has too many rules".to_owned());
+        if self.context.output.is_limited {
+            return Err(OVER_LIMIT.to_owned());
         }
-        self.context.patterns.check("^(?:", expression, ")$")
+
+        let source = self.context.patterns.check("^(?:", expression, ")$").unwrap_or_else(|why| {
+            self.unusable = Some(why);
+            self.context.charge(self.item, REGEX_BYTES);
+            widened(expression).0
+        });
+        self.context.charge_regex(self.item, &source);
+        self.read.bytes += source.len();
+        Ok(source)
     }
 }

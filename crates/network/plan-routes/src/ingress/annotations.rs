@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 
 use crate::objects::text;
 use crate::ownership::SHARE_ANNOTATION;
-use crate::snippet::syntax::guards;
+use crate::snippet::harmless::is_harmless;
 
 pub(crate) const NGINX: &str = "nginx.ingress.kubernetes.io/";
 
@@ -73,6 +73,8 @@ const HARMLESS: [&str; 12] = [
     "security-policy",
     "ssl-policy",
 ];
+/// Parts of the names of annotations that also bear on the other Ingresses of a host.
+const HOST_WIDE: [&str; 4] = ["auth-tls-", "server-snippet", "ssl-passthrough", "use-regex"];
 
 /// The annotations of one Ingress that have not been read.
 pub(crate) struct Annotations<'a> {
@@ -80,13 +82,15 @@ pub(crate) struct Annotations<'a> {
     pub problems: Vec<(&'static str, String)>,
     /// Whether something that the Ingress relies on cannot be done.
     pub closed: bool,
+    /// Whether the other Ingresses of its hosts may rely on that too.
+    pub closes_hosts: bool,
 }
 
 impl<'a> Annotations<'a> {
     pub fn of(ingress: &'a Value) -> Self {
         let all = ingress.annotations().into_iter().flat_map(|all| all.iter());
         let rest = all.map(|(name, value)| (name.as_str(), text(value).trim())).collect();
-        Annotations { rest, problems: Vec::new(), closed: false }
+        Annotations { rest, problems: Vec::new(), closed: false, closes_hosts: false }
     }
 
     /// Takes an annotation by its whole name, or one of ingress-nginx by the part after the slash. Empty is absent.
@@ -120,6 +124,11 @@ impl<'a> Annotations<'a> {
         self.parsed(name, "true or false", boolean)
     }
 
+    /// Like [`Annotations::flag`], for one that decides which requests reach a backend.
+    pub fn required_flag(&mut self, name: &str) -> Option<bool> {
+        self.required(name, "true or false", boolean)
+    }
+
     pub fn number(&mut self, name: &str) -> Option<u32> {
         self.parsed(name, "a whole number", |value| value.parse().ok())
     }
@@ -135,22 +144,32 @@ impl<'a> Annotations<'a> {
     }
 
     pub fn close(&mut self, name: &str, why: &str) {
+        let is_host_wide = HOST_WIDE.iter().any(|part| name.contains(part));
         self.closed = true;
-        self.problems.push(("RouteClosed", format!("{} {why}, so the routes of this Ingress answer 503", whole(name))));
+        self.closes_hosts |= is_host_wide;
+
+        let routes = if is_host_wide { "all routes of its hosts" } else { "the routes of this Ingress" };
+        self.problems.push(("RouteClosed", format!("{} {why}, so {routes} answer 503", whole(name))));
     }
 
     /// Closes the routes if a remaining annotation asks for protection, and warns about those for any controller.
-    pub fn finish(&mut self) {
+    pub fn finish(&mut self, has_rewrite: bool) {
         for (name, value) in std::mem::take(&mut self.rest) {
             let Some((domain, short)) = name.split_once('/') else { continue };
             if name == SHARE_ANNOTATION || !CONTROLLERS.iter().any(|controller| domain.contains(controller)) {
                 continue;
             }
             let is_snippet = short.contains("snippet") || short.starts_with("config-");
-            if is_snippet && guards(value) {
+            if is_snippet && !is_harmless(value) {
                 self.close(name, "can refuse requests, but this kind of snippet is not read");
             } else if asks_for_protection(domain, short, value) {
                 self.close(name, "asks for protection that Coracle cannot give");
+            } else if short.contains("rewrite")
+                && !short.ends_with("-log")
+                && !has_rewrite
+                && !matches!(value, "" | "/")
+            {
+                self.close(name, "asks for a rewrite that Coracle does not apply");
             } else if is_snippet {
                 self.warn(name, "has no effect: this kind of snippet is not read");
             } else {

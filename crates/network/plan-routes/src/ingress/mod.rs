@@ -35,6 +35,7 @@ struct Ingress<'r, 'a> {
     options: Options<'a>,
     protection: Protection,
     server: Option<Arc<Server>>,
+    closes_hosts: bool,
     /// What each rule is charged.
     rule_bytes: usize,
     /// The hosts of its `tls` entries, each with its certificate if that is usable.
@@ -61,36 +62,47 @@ pub(crate) fn add<'a>(context: &mut Context<'a>, item: &'a Item) {
     if annotations.parsed(ACME, "true or false", |value| value.parse().ok()) == Some(true) && !has_secret {
         annotations.warn(ACME, "has no effect without a secretName in spec.tls");
     }
-    annotations.finish();
+    annotations.finish(options.rewrite_target.is_some());
+    for source in snippets::regexes(route, server.as_deref()) {
+        context.charge_regex(item, source);
+    }
     annotations.problems.iter().for_each(|(reason, message)| context.report(item, reason, message));
     let has_options = *route != Route::default() || protection.backend_tls.is_some();
     let rule_bytes = RULE_BYTES
         + if has_options { bytes_of(route) + bytes_of(&protection.backend_tls) } else { 0 }
         + protection.external.as_ref().map_or(0, protection::External::bytes)
+        + route.snippet.as_ref().map_or(0, |snippet| snippet.fixed_bytes())
         + options.rewrite_target.as_ref().map_or(0, String::len)
         + options.cookie.as_ref().map_or(0, options::Cookie::bytes)
         + options.canary.as_ref().map_or(0, |canary| REGEX_BYTES + bytes_of(canary));
     (route.source, route.closed) = (item.title(), annotations.closed.then_some(503));
-    Ingress { context, item, options, protection, server, rule_bytes, tls: BTreeMap::new() }.add();
+    let closes_hosts = annotations.closes_hosts && options.canary.is_none();
+    Ingress { context, item, options, protection, server, closes_hosts, rule_bytes, tls: BTreeMap::new() }.add();
 }
 
-/// Replaces an Ingress that is set aside. Its hosts stay claimed and answer 503, so that a path that it protects does not
+/// Replaces an Ingress that is left out. Its hosts stay claimed and answer 503, so that a path that it protects does not
 /// fall to an open rule of another Ingress.
 pub(crate) fn add_closed<'a>(context: &mut Context<'a>, item: &'a Item) {
     let namespace = item.value.namespace().to_owned();
     let scope = Arc::new(Scope { namespace, ports: vec![HTTP_PORT, HTTPS_PORT], one_label: true, ..Scope::default() });
-    let route = Arc::new(Route { source: item.title(), closed: Some(503), ..Route::default() });
     let origin = item.origin();
-    let every_path = Match { path: PathMatch::Prefix(String::new()), ..Match::default() };
+    let spec = &item.value["spec"];
+    let has_tls = !list(&spec["tls"]).is_empty();
+    let tls = has_tls.then(|| Tls::Terminate { certificates: Vec::new(), clients: None });
 
-    for host in BTreeSet::from_iter(list(&item.value["spec"]["rules"]).iter().map(|rule| text(&rule["host"]))) {
+    let mut hosts = BTreeSet::from_iter(list(&spec["rules"]).iter().map(|rule| text(&rule["host"])));
+    hosts.extend(hosts.is_empty().then_some(""));
+    hosts.extend(options::aliases(&mut Annotations::of(&item.value)));
+    for host in hosts {
         if !context.charge(item, RULE_BYTES + guest_bytes(item)) {
             break;
         }
-        let rules = vec![(usize::MAX, every_path.clone(), route.clone())];
-        context.sites.push(Site { rules, ..Site::new(&origin, host, &scope) });
+        context.sites.push(Site { closes_host: true, tls: tls.clone(), ..Site::new(&origin, host, &scope) });
     }
     context.listen(item, HTTP_PORT, false);
+    if has_tls {
+        context.listen(item, HTTPS_PORT, true);
+    }
 }
 
 impl<'a> Ingress<'_, 'a> {
@@ -152,7 +164,10 @@ impl<'a> Ingress<'_, 'a> {
             && !self.tls.contains_key("")
         {
             let site = self.site(Site::new(&origin, "", &scope), &[]);
-            sites.insert(String::new(), Site { takes: false, tls: None, clients: None, server: None, ..site });
+            sites.insert(
+                String::new(),
+                Site { takes: false, tls: None, clients: None, server: None, closes_host: false, ..site },
+            );
         }
         for host in self.tls.keys() {
             sites.entry((*host).to_owned()).or_insert_with(|| Site::new(&origin, host, &scope));
@@ -225,6 +240,7 @@ impl<'a> Ingress<'_, 'a> {
     fn site(&mut self, mut site: Site, paths: &[&Value]) -> Site {
         let (shared, default) = (self.route_of_host(&site.host), &self.item.value["spec"]["defaultBackend"]);
         site.nginx = shared.is_nginx.then(Box::default);
+        site.closes_host = self.closes_hosts;
         site.server.clone_from(&self.server);
         site.uses_regexes = self.options.use_regex || self.options.rewrite_target.is_some();
         for path in paths {
@@ -351,6 +367,11 @@ impl<'a> Ingress<'_, 'a> {
             None => Err(Some("only Services are supported as backends".to_owned())),
         };
         match resolved {
+            Ok(resolved) if has_options && self.protection.follows_scheme => {
+                let plain = Backend { http2: false, ..resolved.backend };
+                let secure = Backend { tls: self.protection.backend_tls.clone(), ..plain.clone() };
+                Backend { for_https: Some(Box::new(secure)), ..plain }
+            }
             Ok(resolved) if has_options && self.protection.names_protocol => {
                 Backend { http2: self.protection.http2, tls: self.protection.backend_tls.clone(), ..resolved.backend }
             }

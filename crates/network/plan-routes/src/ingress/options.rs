@@ -61,22 +61,17 @@ pub(crate) fn read<'a>(
     annotations: &mut Annotations<'a>,
     defaults: Defaults,
 ) -> Options<'a> {
-    let is_host =
-        |host: &&str| coracle_api_meta::names::is_dns1123_subdomain(host.strip_prefix("*.").unwrap_or(host)).is_empty();
-    let aliases =
-        |value| Some(Vec::from_iter(words(value))).filter(|all| all.len() <= ALIASES_MAX && all.iter().all(is_host));
     let mut options = Options {
         route: Route::default(),
-        use_regex: annotations.flag("use-regex") == Some(true),
-        rewrite_target: annotations
-            .required("rewrite-target", URL_FORM, |value| header::template(value).filter(|text| !text.contains('#'))),
-        ssl_redirect: annotations.flag("ssl-redirect").unwrap_or(defaults.ssl_redirect),
+        use_regex: annotations.required_flag("use-regex") == Some(true),
+        rewrite_target: rewrite_target(annotations),
+        ssl_redirect: annotations.required_flag("ssl-redirect").unwrap_or(defaults.ssl_redirect),
         drops_slash: defaults.is_nginx && annotations.flag("preserve-trailing-slash") != Some(true),
-        force_ssl_redirect: annotations.flag("force-ssl-redirect") == Some(true),
-        https_only: annotations.flag("kubernetes.io/ingress.allow-http") == Some(false),
-        passthrough: annotations.flag("ssl-passthrough") == Some(true),
+        force_ssl_redirect: annotations.required_flag("force-ssl-redirect") == Some(true),
+        https_only: annotations.required_flag("kubernetes.io/ingress.allow-http") == Some(false),
+        passthrough: annotations.required_flag("ssl-passthrough") == Some(true),
         www_redirect: annotations.flag("from-to-www-redirect") == Some(true),
-        aliases: annotations.parsed("server-alias", "a list of at most 64 host names", aliases).unwrap_or_default(),
+        aliases: aliases(annotations),
         cookie: cookie(annotations),
         canary: canary(context, annotations),
     };
@@ -85,8 +80,8 @@ pub(crate) fn read<'a>(
     apply_defaults(annotations, route, defaults);
     route.redirects = redirects(annotations);
     route.rate_limit = rate_limit(annotations).map(Arc::new);
-    route.cors = cors(annotations).map(Arc::new);
-    route.host = annotations.parsed("upstream-vhost", "a host name with known variables", |value| {
+    route.cors = cors(annotations, route.is_nginx).map(Arc::new);
+    route.host = annotations.required("upstream-vhost", "a host name with known variables", |value| {
         let is_known = |name: &str| matches!(name, "namespace" | "ingress_name" | "service_name" | "service_port");
         header::authority(value).or_else(|| {
             header::url_text(value)
@@ -112,6 +107,18 @@ pub(crate) fn read<'a>(
     options
 }
 
+pub(crate) fn aliases<'a>(annotations: &mut Annotations<'a>) -> Vec<&'a str> {
+    let is_host =
+        |host: &&str| coracle_api_meta::names::is_dns1123_subdomain(host.strip_prefix("*.").unwrap_or(host)).is_empty();
+    let written = annotations.take("server-alias").unwrap_or_default();
+    // The valid ones stay, so that their requests do not fall to a wildcard.
+    let valid = Vec::from_iter(words(written).filter(is_host).take(ALIASES_MAX));
+    if valid.len() < words(written).count() {
+        annotations.close("server-alias", "must be a list of at most 64 host names");
+    }
+    valid
+}
+
 /// Returns what `rewrite-target` does: a target with a scheme is a redirect, as in nginx.
 pub(crate) fn apply_rewrite(route: &mut Route, target: &str) {
     if target.starts_with("http://") || target.starts_with("https://") || target.starts_with("$scheme") {
@@ -128,6 +135,15 @@ pub(crate) fn apply_rewrite(route: &mut Route, target: &str) {
     } else {
         route.rewrite = Some(PathRewrite::Template(target.to_owned()));
     }
+}
+
+/// An invalid target closes the routes, whose paths must stay the regular expressions that it makes them.
+fn rewrite_target(annotations: &mut Annotations<'_>) -> Option<String> {
+    let target = header::template(annotations.take("rewrite-target")?).filter(|text| !text.contains('#'));
+    if target.is_none() {
+        annotations.close("rewrite-target", &format!("must be {URL_FORM}"));
+    }
+    Some(target.unwrap_or_default())
 }
 
 fn apply_defaults(annotations: &mut Annotations<'_>, route: &mut Route, defaults: Defaults) {
@@ -163,7 +179,8 @@ fn limits(annotations: &mut Annotations<'_>, route: &mut Route) {
 }
 
 fn redirects(annotations: &mut Annotations<'_>) -> Vec<Redirect> {
-    let root = annotations.parsed("app-root", "a path other than /", |value| {
+    annotations.accept("app-root", "/");
+    let root = annotations.required("app-root", "a path other than /", |value| {
         header::template(value).filter(|path| path.starts_with('/') && path != "/")
     });
     let root = root.map(|path| Redirect {
@@ -202,7 +219,7 @@ fn rate_limit(annotations: &mut Annotations<'_>) -> Option<RateLimit> {
     })
 }
 
-fn cors(annotations: &mut Annotations<'_>) -> Option<Cors> {
+fn cors(annotations: &mut Annotations<'_>, one_label: bool) -> Option<Cors> {
     annotations.flag("enable-cors").filter(|enabled| *enabled)?;
     let mut names = |name: &str, usual: &str| {
         let parse =
@@ -229,7 +246,7 @@ fn cors(annotations: &mut Annotations<'_>) -> Option<Cors> {
     let credentials =
         annotations.take("cors-allow-credentials").is_none_or(|value| super::annotations::boolean(value) == Some(true));
     let max_age_seconds = annotations.number("cors-max-age").unwrap_or(1_728_000);
-    Some(Cors { origins, methods, headers, expose, credentials, max_age_seconds, echo_origin: false })
+    Some(Cors { origins, methods, headers, expose, credentials, max_age_seconds, echo_origin: false, one_label })
 }
 
 fn cookie(annotations: &mut Annotations<'_>) -> Option<Cookie> {
@@ -258,7 +275,7 @@ fn cookie(annotations: &mut Annotations<'_>) -> Option<Cookie> {
 }
 
 fn canary(context: &mut Context<'_>, annotations: &mut Annotations<'_>) -> Option<Canary> {
-    annotations.flag("canary").filter(|canary| *canary)?;
+    annotations.required_flag("canary").filter(|canary| *canary)?;
     let mut header = annotations.parsed("canary-by-header", "a header's name", header::name);
     let mut header_value = annotations.take("canary-by-header-value").map(|value| TextMatch::Exact(value.to_owned()));
     if header_value.is_none()

@@ -11,7 +11,7 @@ use crate::hosts::Site;
 use crate::model::{Match, PathMatch};
 use crate::normalize;
 use crate::objects::text;
-use crate::pattern::is_alternation;
+use crate::pattern::{is_alternation, widened};
 use crate::precedence::NARROW_PROTECTION;
 use crate::route::Route;
 
@@ -77,26 +77,20 @@ impl Ingress<'_, '_> {
         crate::request::parts(template).map(replace).inspect(|part| coracle_budget::produce(part.len())).collect()
     }
 
-    /// If the expression is not usable, a protected route is closed for all paths that start as it does.
+    /// If the expression is not usable, the route is closed for all paths that start as it does.
     pub(super) fn regex_path(&mut self, written: &str, route: &mut Route) -> Option<PathMatch> {
-        self.context.charge(self.item, REGEX_BYTES).then_some(())?;
+        (!self.context.output.is_limited).then_some(())?;
         // ingress-nginx anchors only the first alternative.
         let open = if route.is_nginx && is_alternation(written) { "(?i:^" } else { REGEX_OPEN };
         let why = match self.context.patterns.check(open, written, REGEX_CLOSE) {
-            Ok(source) => return Some(PathMatch::Regex(source)),
+            Ok(source) => return self.context.charge_regex(self.item, &source).then_some(PathMatch::Regex(source)),
             Err(why) => why,
         };
 
-        // Its requests must not reach a rule that is open to all.
-        let start = String::from_iter(
-            written.chars().take_while(|&c| c.is_ascii_alphanumeric() || "/-_".contains(c)).take(100),
-        );
-        let closes = route.is_protected();
-        let result =
-            if closes { format!("paths that start with {start:?} answer 503") } else { "it has no effect".to_owned() };
-        self.context.report(self.item, "InvalidPath", &format!("{why}, so {result}"));
+        let (source, start) = widened(written);
+        self.context.report(self.item, "InvalidPath", &format!("{why}, so paths that start with {start:?} answer 503"));
         route.closed = Some(503);
-        closes.then(|| PathMatch::Regex(format!("^(?i:{start})")))
+        self.context.charge(self.item, REGEX_BYTES).then_some(PathMatch::Regex(source))
     }
 
     fn path_match(&mut self, kind: &str, written: &str, route: &mut Route) -> Option<PathMatch> {

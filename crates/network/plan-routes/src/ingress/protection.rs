@@ -26,6 +26,8 @@ pub(crate) struct Protection {
     pub clients: Option<Arc<ClientCertificates>>,
     pub external: Option<External>,
     pub http2: bool,
+    /// Whether `backend_tls` is only for the requests that came with TLS.
+    pub follows_scheme: bool,
     pub backend_tls: Option<Arc<BackendTls>>,
     /// Whether `backend-protocol` overrides the `appProtocol` of Service ports.
     pub names_protocol: bool,
@@ -68,12 +70,15 @@ pub(crate) fn read(
     let external = external(reader.annotations);
     let is_any = reader.annotations.parsed("satisfy", "all or any", |value| (value == "any").then_some(()));
     route.satisfy_any = is_any.is_some() && (route.basic_auth.is_some() || external.is_some());
+    let follows_scheme = route.is_nginx && protocol == Some("AUTO_HTTP");
 
     Protection {
+        follows_scheme,
         clients,
         external,
         http2: matches!(protocol, Some("GRPC" | "GRPCS")),
-        backend_tls: matches!(protocol, Some("HTTPS" | "GRPCS")).then(|| Arc::new(reader.backend_tls())),
+        backend_tls: (follows_scheme || matches!(protocol, Some("HTTPS" | "GRPCS")))
+            .then(|| Arc::new(reader.backend_tls())),
         names_protocol: protocol.is_some(),
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::annotations::{Annotations, NGINX};
-use crate::compile::{Context, REGEX_BYTES, RULE_BYTES, bytes_of};
+use crate::compile::{Context, RULE_BYTES, bytes_of};
 use crate::header;
 use crate::model::{Match, PathMatch};
 use crate::precedence::{Locations, Rank, Server, Tier};
@@ -35,6 +35,7 @@ pub(super) fn server(context: &mut Context<'_>, annotations: &mut Annotations<'_
         Ok(read) => read,
         Err(why) => {
             annotations.closed = true;
+            annotations.closes_hosts = true;
             annotations
                 .problems
                 .push(("RouteClosed", format!("{NGINX}{SERVER} {why}, so all routes of its hosts answer 503")));
@@ -59,14 +60,28 @@ pub(super) fn server(context: &mut Context<'_>, annotations: &mut Annotations<'_
     Some(Server { text, route: route(read.snippet), locations })
 }
 
+/// Returns the regular expressions of both snippets.
+pub(super) fn regexes<'a>(route: &'a Route, server: Option<&'a Server>) -> Vec<&'a String> {
+    let snippets = routes(server).chain([route]).flat_map(|route| &route.snippet);
+    let mut all = Vec::from_iter(snippets.flat_map(|snippet| snippet.regexes()));
+    for (_, matches, _) in server.into_iter().flat_map(|server| &server.locations.literal) {
+        if let PathMatch::Regex(source) = &matches.path {
+            all.push(source);
+        }
+    }
+    all
+}
+
 /// Returns what each host is charged for the snippets, besides the copy in each of its rules.
 pub(super) fn bytes(route: &Route, server: Option<&Server>) -> usize {
-    let of_regexes = |route: &Route| route.snippet.as_ref().map_or(0, |snippet| snippet.regexes().len() * REGEX_BYTES);
-    let routes = server
-        .into_iter()
-        .flat_map(|server| server.locations.literal.iter().map(|(_, _, route)| route).chain([&server.route]));
-    let of_server: usize = routes.map(|route| RULE_BYTES + REGEX_BYTES + bytes_of(route) + of_regexes(route)).sum();
-    of_regexes(route) + of_server + server.map_or(0, |server| server.text.len())
+    let of_route =
+        |route: &Route| RULE_BYTES + bytes_of(route) + route.snippet.as_deref().map_or(0, Snippet::fixed_bytes);
+    let of_regexes: usize = regexes(route, server).iter().map(|source| source.len()).sum();
+    of_regexes + routes(server).map(of_route).sum::<usize>() + server.map_or(0, |server| server.text.len())
+}
+
+fn routes(server: Option<&Server>) -> impl Iterator<Item = &Route> {
+    server.into_iter().flat_map(|it| it.locations.literal.iter().map(|(_, _, route)| &**route).chain([&*it.route]))
 }
 
 /// Returns the headers of an `auth-snippet`, unless it does anything else.
@@ -89,22 +104,20 @@ fn checked(
     is_nginx: bool,
 ) -> Result<Read, String> {
     const INVALID: &str = "is not valid, or has more than 256 directives or 32 KiB";
-    let Some(read) = read::read(text, name == SERVER, is_nginx, context.patterns) else {
-        if syntax::guards(text) {
-            return Err(format!("{INVALID}, and could refuse requests"));
-        }
-        annotations.warn(name, &format!("{INVALID}, and has no effect"));
-        return Ok(Read::default());
-    };
+    let read = read::read(text, name == SERVER, is_nginx, context.patterns).ok_or(INVALID)?;
 
+    for (path, directive) in &read.closed {
+        let why = format!("has a directive {directive:?} that is not supported as written");
+        annotations
+            .problems
+            .push(("RouteClosed", format!("{NGINX}{name} {why}, so its location {path:?} answers 503")));
+    }
     for directive in &read.ignored {
         annotations
             .warn(name, &format!("has a directive {directive:?} that is not supported as written, and has no effect"));
     }
     match &read.unenforced {
-        Some(directive) => {
-            Err(format!("has a directive {directive:?} that can refuse requests and is not supported as written"))
-        }
+        Some(directive) => Err(format!("has a directive {directive:?} that is not supported as written")),
         None => Ok(read),
     }
 }

@@ -11,19 +11,20 @@ use crate::path;
 use crate::pattern::{Budget, Pattern};
 use crate::request::{self, Request};
 use crate::route::Route;
+use crate::text::Text;
 
 /// Those that snippets have besides the ones of [`Request::expand`].
 pub(super) const VARIABLES: [&str; 4] = ["req_id", "request_id", "https", "proxy_add_x_forwarded_for"];
 /// What producing a byte of text is charged.
 const STEPS_PER_BYTE: usize = 16;
-/// The variables `$0` to `$9`.
-const GROUPS: usize = 10;
 
 /// What a request is evaluated with.
 #[derive(Clone, Copy)]
 pub(crate) struct Means<'a> {
     pub budget: &'a Budget,
     pub request_id: &'a dyn Fn() -> String,
+    /// See [`crate::Table::route_with_id`].
+    pub sent_target: Option<&'a [u8]>,
 }
 
 pub(crate) struct Evaluation<'a> {
@@ -34,8 +35,10 @@ pub(crate) struct Evaluation<'a> {
     location: Option<&'a Snippet>,
     /// The blocks of that location whose conditions were met.
     blocks: Vec<&'a Snippet>,
-    variables: BTreeMap<&'a str, String>,
-    groups: Vec<String>,
+    variables: BTreeMap<&'a str, Text>,
+    groups: Vec<Text>,
+    /// After the rewrites so far.
+    query: Option<Text>,
     has_new_path: bool,
     outcome: Outcome,
 }
@@ -57,6 +60,10 @@ impl<'a> Evaluation<'a> {
             blocks: Vec::new(),
             variables: BTreeMap::new(),
             groups: Vec::new(),
+            query: match means.sent_target {
+                Some(target) => Text::of_target(target).split_query().1,
+                None => original.query.map(Text::plain),
+            },
             has_new_path: false,
             outcome: Outcome::default(),
         };
@@ -105,7 +112,7 @@ impl<'a> Evaluation<'a> {
             let innermost = levels.iter().rposition(|level| level.headers.iter().any(|rule| rule.effect == effect));
             let skipped = innermost.filter(|_| matches!(effect, Effect::Hide | Effect::Add)).unwrap_or(0);
             for rule in levels.iter().skip(skipped).flat_map(|level| &level.headers).filter(|it| it.effect == effect) {
-                let value = self.expand(&rule.value).replace(|c: char| c.is_ascii_control(), " ");
+                let value = self.expand(&rule.value).written().replace(|c: char| c.is_ascii_control(), " ");
                 self.outcome.headers.push(HeaderRule { value, ..rule.clone() });
             }
         }
@@ -124,7 +131,7 @@ impl<'a> Evaluation<'a> {
                 self.blocks.push(inner);
                 self.take_steps(inner)
             }
-            Step::Return(status, text) => self.reply(*status, self.expand(text)),
+            Step::Return(status, text) => self.reply(*status, self.expand(text).written()),
             Step::Rewrite { regex, target, then } => {
                 !self.capture(regex, &self.variable("uri")) || self.rewrite(target, *then)
             }
@@ -145,25 +152,17 @@ impl<'a> Evaluation<'a> {
 
     fn meets(&mut self, condition: &Condition) -> bool {
         let value = self.expand(&condition.variable);
-        let mut decoded = path::decoded(&value).filter(|_| condition.variable == "$uri");
-        // Only the `$` of an expression overlooks a final line break.
-        if value.ends_with("%0A") && !matches!(condition.wanted, Some(TextMatch::Regex(_))) {
-            decoded = None;
-        }
-
-        // nginx sees only the decoded path, so the encoded one must not satisfy a condition that lists what is allowed.
-        let encoded = (!condition.is_negated || decoded.is_none()).then_some(value);
-        let mut forms = encoded.into_iter().chain(decoded);
-        forms.any(|value| match &condition.wanted {
-            None => !matches!(&*value, "" | "0"),
-            Some(TextMatch::Exact(wanted)) => value == self.expand(wanted),
+        match &condition.wanted {
+            None => !matches!(&value.bytes[..], b"" | b"0"),
+            Some(TextMatch::Exact(wanted)) => value.bytes == self.expand(wanted).bytes,
             Some(TextMatch::Regex(regex)) => self.capture(regex, &value),
-        })
+        }
     }
 
     fn reply(&mut self, status: u16, mut text: String) -> bool {
         if Outcome::is_redirect(status) {
-            let origin = if text.starts_with('/') { self.expand("$scheme://$http_host") } else { String::new() };
+            let origin =
+                if text.starts_with('/') { self.expand("$scheme://$http_host").written() } else { String::new() };
             text = origin + &path::encoded(&text);
         }
         self.outcome.reply = Some((status, text));
@@ -172,71 +171,93 @@ impl<'a> Evaluation<'a> {
 
     fn rewrite(&mut self, template: &str, then: Then) -> bool {
         // A final question mark drops the client's query.
-        let kept = self.request().query.filter(|_| !template.ends_with('?')).map(str::to_owned);
-        let mut target = path::encoded(&self.expand_target(template.strip_suffix('?').unwrap_or(template)));
+        let kept = self.query.as_ref().filter(|_| !template.ends_with('?')).cloned();
+        let target = self.expand_target(template.strip_suffix('?').unwrap_or(template));
+        let mut target = target.encoding(|byte| !byte.is_ascii_graphic());
         if let Some(query) = kept {
             // For a redirect, nginx does not look into the values of variables.
             let has_query =
-                if matches!(then, Then::Redirect(_)) { template.contains('?') } else { target.contains('?') };
-            target.extend([if has_query { "&" } else { "?" }, &query]);
+                if matches!(then, Then::Redirect(_)) { template.contains('?') } else { target.written().contains('?') };
+            target.push(&Text::plain(if has_query { "&" } else { "?" }));
+            target.push(&query);
         }
         if let Then::Redirect(status) = then {
-            return self.reply(status, target);
+            return self.reply(status, target.written());
         }
 
-        let (path, query) = target.split_once('?').map_or((&*target, None), |(path, query)| (path, Some(query)));
+        let (path, query) = target.split_query();
+        let path = &path.written();
         let Ok(path) = path::normalize(path).and_then(|_| path::rebuild(path, true)) else {
             return self.reply(400, String::new());
         };
-        self.outcome.rewritten = Some((path, query.map(str::to_owned)));
+        self.outcome.rewritten = Some((path, query.as_ref().map(Text::written)));
+        self.query = query;
         self.outcome.is_final = then == Then::Break;
         self.has_new_path = true;
         then == Then::Continue
     }
 
-    fn expand_target(&mut self, template: &str) -> String {
-        let Some((path, query)) = template.split_once('?') else { return self.expand(template) };
-        let encoded = Vec::from_iter(self.groups.iter().map(|group| self.original.group_in_query(group)));
+    fn expand_target(&mut self, template: &str) -> Text {
+        let Some((path, query)) = template.find('?').map(|at| template.split_at(at)) else {
+            return self.expand(template);
+        };
+        // A group must stay one value there. nginx leaves a path without `%` and `+` alone.
+        let in_query = |group: &Text| match self.original.raw_path.contains(['%', '+']) {
+            true => Text::plain(group.clone().encoding(|byte| b"&+;".contains(&byte)).written()),
+            false => group.clone(),
+        };
+        let encoded = Vec::from_iter(self.groups.iter().map(in_query));
+
+        let mut target = self.expand(path);
         let groups = std::mem::replace(&mut self.groups, encoded);
-        let query = self.expand(query);
+        target.push(&self.expand(query));
         self.groups = groups;
-        format!("{}?{query}", self.expand(path))
+        target
     }
 
     /// Returns whether the expression matches, and then keeps its groups.
-    fn capture(&mut self, regex: &str, value: &str) -> bool {
-        let pattern = self.regexes.get(regex).filter(|pattern| self.means.budget.spend(pattern, value.as_bytes()));
-        let Some(groups) = pattern.and_then(|pattern| pattern.regex.captures(value.as_bytes())) else { return false };
-        let groups = groups.iter().take(GROUPS).map(|group| group.map(|it| it.as_bytes()).unwrap_or_default());
-        self.groups = groups.map(|group| String::from_utf8_lossy(group).into_owned()).collect();
+    fn capture(&mut self, regex: &str, value: &Text) -> bool {
+        let pattern = self.regexes.get(regex).filter(|pattern| self.means.budget.spend(pattern, &value.bytes));
+        let Some(groups) = pattern.and_then(|pattern| value.groups(pattern)) else { return false };
+        self.groups = groups;
         true
     }
 
     /// The result is incomplete once the budget is exceeded, and the request is then refused.
-    fn expand(&self, template: &str) -> String {
-        let mut text = String::new();
+    fn expand(&self, template: &str) -> Text {
+        let mut text = Text::default();
         for (literal, name) in request::parts(template).take_while(|_| !self.means.budget.is_exceeded()) {
             let value = self.variable(name);
-            self.means.budget.add((literal.len() + value.len() + 1) * STEPS_PER_BYTE);
-            text.extend([literal, &value]);
+            self.means.budget.add((literal.len() + value.bytes.len() + 1) * STEPS_PER_BYTE);
+            text.push(&Text::plain(literal));
+            text.push(&value);
         }
         text
     }
 
-    fn variable(&self, name: &str) -> String {
+    fn variable(&self, name: &str) -> Text {
         let request = self.request();
         let keeps_underscores = self.server.into_iter().chain(self.location).any(|level| level.keeps_underscores);
-        let value = match name {
+        let value = match (name, name.split_once('_')) {
             _ if self.variables.contains_key(name) => self.variables.get(name).cloned(),
-            "req_id" | "request_id" => Some((self.means.request_id)()),
-            "https" => request.https.then(|| "on".to_owned()),
-            "proxy_add_x_forwarded_for" => request.variable("remote_addr"),
-            "request_uri" | "escaped_request_uri" => self.original.variable(name),
-            _ if keeps_underscores && name.starts_with("http_") && name != "http_host" => {
+            ("req_id" | "request_id", _) => Some(Text::plain((self.means.request_id)())),
+            ("https", _) => request.https.then(|| Text::plain("on")),
+            ("proxy_add_x_forwarded_for", _) => request.variable("remote_addr").map(Text::plain),
+            ("uri", _) => Some(Text::of_path(request.path)),
+            ("args" | "query_string", _) => self.query.clone(),
+            ("request_uri", _) if self.means.sent_target.is_some() => self.means.sent_target.map(Text::of_target),
+            ("request_uri" | "escaped_request_uri" | "http_host", _) => self.original.variable(name).map(Text::plain),
+            (_, Some(("arg", name))) => self.query.as_ref().and_then(|query| query.argument(name)),
+            (_, Some(("cookie", name))) => request.cookie_variable(name).map(Text::plain),
+            (_, Some(("http", name))) if keeps_underscores => {
                 self.means.budget.add(request.headers.len() * name.len());
-                name.strip_prefix("http_").map(|header| request.header_in_any_spelling(header))
+                Some(Text::plain(request.header_in_any_spelling(name)))
             }
-            _ => name.parse().map_or_else(|_| request.variable(name), |group: usize| self.groups.get(group).cloned()),
+            (_, Some(("http", name))) => Some(Text::plain(request.header_variable(name))),
+            _ => match name.parse::<usize>() {
+                Ok(group) => self.groups.get(group).cloned(),
+                Err(_) => request.variable(name).map(Text::plain),
+            },
         };
         value.unwrap_or_default()
     }

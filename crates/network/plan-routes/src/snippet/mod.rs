@@ -2,6 +2,7 @@
 //! `evaluate` applies that to a request. No directive can name a file, a program or an address to connect to.
 
 pub(crate) mod evaluate;
+pub(crate) mod harmless;
 pub(crate) mod read;
 pub(crate) mod syntax;
 
@@ -108,6 +109,17 @@ impl Snippet {
             _ => *step == Step::NotFound,
         };
         self.access.iter().any(|(allows, _)| !allows) || self.steps.iter().any(refuses)
+    }
+
+    /// Returns whether it does more than change the headers of responses.
+    pub(crate) fn decides(&self) -> bool {
+        !(self.steps.is_empty() && self.access.is_empty()) || self.headers.iter().any(|it| it.effect == Effect::Request)
+    }
+
+    /// Returns the memory that it takes besides its texts.
+    pub(crate) fn fixed_bytes(&self) -> usize {
+        let inner = self.steps.iter().map(|step| if let Step::If(_, inner) = step { inner.fixed_bytes() } else { 0 });
+        size_of::<Self>() + size_of_val(&*self.steps) + size_of_val(&*self.headers) + inner.sum::<usize>()
     }
 
     pub(crate) fn regexes(&self) -> Vec<&String> {

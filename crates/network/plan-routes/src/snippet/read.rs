@@ -13,6 +13,9 @@ use crate::{header, path};
 
 /// Those to which `add_header` applies without `always`.
 const SUCCESSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];
+/// Of one snippet. Each has its own copy of the statuses.
+const HEADERS_MAX: usize = 256;
+const STATUSES_MAX: usize = 32;
 /// Variables that nginx or the template of ingress-nginx acts on, and the proxy does not.
 const SETTINGS: [&str; 5] =
     ["$limit_rate", "$pass_port", "$pass_server_port", "$proxy_upstream_name", "$proxy_alternative_upstream_name"];
@@ -25,8 +28,10 @@ pub(crate) struct Read {
     pub locations: Vec<Location>,
     /// The names of the directives that have no effect.
     pub ignored: BTreeSet<String>,
-    /// The name of a directive that can refuse requests, and is not supported as it is written.
+    /// The name of a directive that is neither harmless nor supported as it is written.
     pub unenforced: Option<String>,
+    /// The locations that answer 503, each with such a directive of its own.
+    pub closed: Vec<(String, String)>,
 }
 
 pub(crate) struct Location {
@@ -39,8 +44,7 @@ pub(crate) struct Location {
 struct Reader<'a> {
     patterns: &'a mut Patterns,
     is_nginx: bool,
-    /// Whether any of the directives can refuse a request.
-    guards: bool,
+    headers_left: usize,
     /// Those that `set` has defined.
     variables: BTreeSet<String>,
     read: Read,
@@ -49,7 +53,7 @@ struct Reader<'a> {
 /// Returns `None` if the text cannot be parsed.
 pub(crate) fn read(text: &str, is_server: bool, is_nginx: bool, patterns: &mut Patterns) -> Option<Read> {
     let variables = super::evaluate::VARIABLES.map(str::to_owned).into();
-    let mut reader = Reader { patterns, is_nginx, guards: syntax::guards(text), variables, read: Read::default() };
+    let mut reader = Reader { patterns, is_nginx, headers_left: HEADERS_MAX, variables, read: Read::default() };
     let snippet = reader.block(&syntax::parse(text)?, is_server);
     Some(Read { snippet, ..reader.read })
 }
@@ -65,20 +69,13 @@ impl Reader<'_> {
             if self.directive(directive, &mut snippet, is_server).is_some() {
                 continue;
             }
-            if directive.guards() || (self.guards && self.sets_variable(directive)) {
-                self.read.unenforced.get_or_insert_with(|| directive.name.clone());
-            } else {
+            if directive.is_harmless() || (is_server && directive.name == "proxy_set_header") {
                 self.read.ignored.insert(directive.name.clone());
+            } else {
+                self.read.unenforced.get_or_insert_with(|| directive.name.clone());
             }
         }
         snippet
-    }
-
-    /// A condition that refuses requests may depend on it.
-    fn sets_variable(&self, directive: &Directive) -> bool {
-        let is_known = |name: &String| self.variables.contains(name.trim_start_matches('$'));
-        (directive.name == "set" && directive.arguments.first().is_some_and(is_known))
-            || directive.block.iter().any(|inner| inner.name == "set")
     }
 
     /// Returns `None` if it is not supported.
@@ -177,24 +174,29 @@ impl Reader<'_> {
             _ => PathMatch::Regex(self.regex(modifier, written)?),
         };
 
-        // It would serve files, or name a backend past the checks of Services.
-        let has_content =
-            |inner: &Directive| inner.name.ends_with("_pass") || ["root", "alias", "try_files"].contains(&&*inner.name);
         // In other classes, one that asks for no response must not hide a backend behind 404.
-        if directive.block.iter().any(has_content) || !(self.is_nginx || directive.guards()) {
+        if !self.is_nginx && directive.is_harmless() {
             return None;
         }
+
+        let outer = self.read.unenforced.take();
         let mut snippet = self.block(&directive.block, false);
+        if let Some(name) = std::mem::replace(&mut self.read.unenforced, outer) {
+            self.read.closed.push((written.to_owned(), name));
+            snippet = Snippet { steps: vec![Step::Return(503, String::new())], ..Snippet::default() };
+        }
         snippet.steps.push(Step::NotFound);
         Some(Location { path, precedes_regexes: modifier == "^~", snippet })
     }
 
     /// Within another location, one is a condition on the path.
     fn nested(&mut self, location: Location) -> Option<Step> {
+        let literal =
+            |path: &str| path::decode(path).map(|(_, byte)| format!(r"\x{byte:02x}")).collect::<Vec<_>>().concat();
         let regex = match &location.path {
             PathMatch::Regex(source) => source.clone(),
-            PathMatch::Start(path) => self.patterns.check("^", &regex::escape(path), "").ok()?,
-            PathMatch::Exact(path) => self.patterns.check("^", &regex::escape(path), "$").ok()?,
+            PathMatch::Start(path) => self.patterns.check("^", &literal(path), "").ok()?,
+            PathMatch::Exact(path) => self.patterns.check("^", &literal(path), "$").ok()?,
             _ => return None,
         };
         let condition =
@@ -221,6 +223,12 @@ impl Reader<'_> {
             ("more_set_input_headers" | "more_clear_input_headers", _) => (Effect::Request, split),
             _ => return None,
         };
+
+        let Some(left) = self.headers_left.checked_sub(pairs.len()).filter(|_| statuses.len() <= STATUSES_MAX) else {
+            self.read.unenforced = Some(format!("{directive} beyond {HEADERS_MAX} headers or {STATUSES_MAX} statuses"));
+            return Some(Vec::new());
+        };
+        self.headers_left = left;
 
         let mut rules = Vec::new();
         for (name, value) in pairs {

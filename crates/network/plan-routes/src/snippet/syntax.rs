@@ -7,24 +7,6 @@ const BYTES_MAX: usize = 32 << 10;
 const DIRECTIVES_MAX: usize = 256;
 const DEPTH_MAX: usize = 4;
 
-/// Starts of the names of directives that can refuse a request.
-const GUARDS: [&str; 14] = [
-    "deny",
-    "allow",
-    "auth_",
-    "satisfy",
-    "internal",
-    "limit_except",
-    "ssl_verify_client",
-    "ssl_client",
-    "secure_link",
-    "valid_referers",
-    "modsecurity",
-    "include",
-    "reject",
-    "js_",
-];
-
 #[derive(Debug, Default)]
 pub(crate) struct Directive {
     pub name: String,
@@ -41,23 +23,6 @@ struct Parser<'a> {
 pub(crate) fn parse(text: &str) -> Option<Vec<Directive>> {
     let mut parser = Parser { rest: text.chars().peekable(), directives_left: DIRECTIVES_MAX };
     (text.len() <= BYTES_MAX).then(|| parser.block(0))?
-}
-
-/// Returns whether a snippet can keep a request from its backend. One in another syntax is judged by its words.
-pub(crate) fn guards(text: &str) -> bool {
-    let mut words = text.split(|c: char| c.is_whitespace() || ";{}".contains(c));
-    parse(text)
-        .map_or_else(|| words.any(|word| is_guard(word) || word == "return"), |all| all.iter().any(Directive::guards))
-}
-
-impl Directive {
-    /// Returns whether it, or a directive in it, can keep a request from its backend.
-    pub fn guards(&self) -> bool {
-        let is_off = matches!(&self.arguments[..], [only] if only == "off" || (only == "all" && self.name != "deny"));
-        (is_guard(&self.name) && !is_off)
-            || self.name == "return"
-            || self.block.iter().any(|inner| inner.name == "rewrite" || inner.guards())
-    }
 }
 
 impl Parser<'_> {
@@ -105,8 +70,4 @@ impl Parser<'_> {
         }
         Some(word)
     }
-}
-
-fn is_guard(name: &str) -> bool {
-    name.contains("_by_lua") || GUARDS.iter().any(|guard| name.starts_with(guard))
 }

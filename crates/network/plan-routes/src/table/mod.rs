@@ -3,19 +3,20 @@
 mod locate;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 use foldhash::HashMap;
 
 use crate::compile::HTTPS_PORT;
 use crate::model::{Host, PathMatch, Rule, Scope, TextMatch, Tls};
 use crate::path::{self, BadPath};
-use crate::pattern::{Budget, Pattern};
+use crate::pattern::{Budget, Compiled, Pattern, may_have_alternatives};
 use crate::request::Request;
 use crate::route::{Backend, Canary, PathRewrite, Redirect, Route};
 use crate::shared_map::SharedMap;
 use crate::snippet::Outcome;
 use crate::snippet::evaluate::Means;
+use crate::text::Text;
 
 /// The hosts of a [`crate::Model`], indexed. A lookup reads only rules whose path can match, and allocates only for
 /// snippets and unusual paths.
@@ -25,6 +26,8 @@ pub struct Table {
     hosts: SharedMap<Arc<Index>>,
     /// What is indexed.
     source: SharedMap<Arc<Host>>,
+    /// Passed from each table to the next. No lookup takes the lock.
+    compiled: Arc<Mutex<Compiled>>,
 }
 
 /// The rule that a request matched.
@@ -61,25 +64,32 @@ static TOO_LONG: LazyLock<Rule> =
 impl Table {
     /// Indexes the hosts. It takes over from `previous` the hosts and expressions that did not change.
     pub fn new(hosts: &SharedMap<Arc<Host>>, previous: &Table) -> Table {
-        let mut table = Table { hosts: previous.hosts.clone(), source: hosts.clone() };
+        let mut table =
+            Table { hosts: previous.hosts.clone(), source: hosts.clone(), compiled: previous.compiled.clone() };
+        let mut compiled = previous.compiled.lock().unwrap_or_else(PoisonError::into_inner);
         table.hosts.apply(previous.source.diff(hosts).into_iter().map(|(name, host)| {
             let key = name.trim_start_matches('*');
-            let old = previous.hosts.get(key).map(Arc::as_ref);
-            (key.to_owned(), host.map(|host| Arc::new(Index::new(&host, old))))
+            (key.to_owned(), host.map(|host| Arc::new(Index::new(&host, &mut compiled))))
         }));
         table
     }
 
     /// Returns the rule for a request. The answer is 404 if there is none.
     pub fn route(&self, request: &Request<'_>) -> Option<Found<'_>> {
-        self.route_with_id(request, &String::new)
+        self.route_with_id(request, &String::new, None)
     }
 
-    /// Like [`Table::route`], with the value of the variable `$req_id`.
-    pub fn route_with_id(&self, request: &Request<'_>, request_id: &dyn Fn() -> String) -> Option<Found<'_>> {
+    /// Like [`Table::route`], with the value of the variable `$req_id`, and the target as the client sent it if
+    /// the proxy had to encode some of its bytes.
+    pub fn route_with_id(
+        &self,
+        request: &Request<'_>,
+        request_id: &dyn Fn() -> String,
+        sent_target: Option<&[u8]>,
+    ) -> Option<Found<'_>> {
         let budget = Budget::default();
         self.find((request.local, request.port).into(), request.host, |index, applies| {
-            let means = Means { budget: &budget, request_id };
+            let means = Means { budget: &budget, request_id, sent_target };
             let own = index.locate(request, applies, means);
             let (index, located) = match own.as_ref().and_then(|(rule, _)| self.aliased(&rule.scope)) {
                 Some(main) => (main, main.locate(request, applies, means)),
@@ -153,7 +163,7 @@ pub(crate) fn starts_with(path: &str, start: &str, ignores_case: bool) -> bool {
 }
 
 impl Index {
-    fn new(host: &Arc<Host>, old: Option<&Index>) -> Index {
+    fn new(host: &Arc<Host>, compiled: &mut Compiled) -> Index {
         let (literal, folded, regexes) = Default::default();
         let mut index = Index { host: host.clone(), literal, folded, key_bytes_max: 0, regexes };
         for (position, rule) in host.rules.iter().enumerate() {
@@ -175,9 +185,8 @@ impl Index {
             map.entry(key).or_default().push(position);
         }
         for source in host.rules.iter().chain(host.server.as_deref()).flat_map(regexes_of) {
-            let known = index.regexes.get(source).or_else(|| old?.regexes.get(source)).cloned();
             // The compiler lets no invalid expression into a model.
-            if let Some(regex) = known.or_else(|| Pattern::new(source).map(Arc::new)) {
+            if let Some(regex) = compiled.get(source) {
                 index.regexes.insert(source.clone(), regex);
             }
         }
@@ -225,14 +234,28 @@ impl Index {
             PathMatch::Exact(path) => path.len() == request.path.len(),
             PathMatch::Prefix(_) | PathMatch::Any => true,
             PathMatch::Start(start) => starts_with(request.path, start, matches.ignores_case),
-            PathMatch::Regex(source) => {
-                let is_match = |path: &str| self.is_match(source, path.as_bytes(), budget);
-                is_match(request.path)
-                    || (rule.route.is_protected() && path::decoded(request.path).is_some_and(|path| is_match(&path)))
-            }
+            PathMatch::Regex(source) => self.path_matches(source, request.path, &rule.route, budget),
         }) && matches.method.as_ref().is_none_or(|method| method == request.method)
             && matches.headers.iter().all(has_header)
             && matches.query.iter().all(has_parameter)
+    }
+
+    /// nginx's expressions see the decoded path, and others the encoded one. For a protected route, either is enough.
+    fn path_matches(&self, source: &str, path: &str, route: &Route, budget: &Budget) -> bool {
+        let is_match = |path: &[u8]| self.is_match(source, path, budget);
+        if !path.contains('%') {
+            return is_match(path.as_bytes());
+        }
+
+        let is_protected = route.is_protected();
+        if (is_protected || !route.is_nginx) && is_match(path.as_bytes()) {
+            return true;
+        }
+        (is_protected || route.is_nginx) && {
+            budget.add(path.len());
+            let decoded = Text::of_path(if budget.is_exceeded() { "" } else { path }).bytes;
+            is_match(&decoded) || decoded.strip_suffix(b"\n").is_some_and(is_match)
+        }
     }
 
     fn meets(&self, wanted: &TextMatch, value: &[u8], budget: &Budget) -> bool {
@@ -243,7 +266,7 @@ impl Index {
     }
 
     fn is_match(&self, source: &str, value: &[u8], budget: &Budget) -> bool {
-        self.regexes.get(source).is_some_and(|pattern| budget.spend(pattern, value) && pattern.regex.is_match(value))
+        self.regexes.get(source).is_some_and(|pattern| budget.spend(pattern, value) && pattern.is_match(value))
     }
 }
 
@@ -258,17 +281,8 @@ fn regexes_of(rule: &Rule) -> impl Iterator<Item = &String> {
 /// Returns whole segments, in lower case, that every match of an expression of the form `^(?flags:...)` starts with.
 pub(crate) fn regex_key(source: &str) -> String {
     let Some(body) = source.strip_prefix("^(?i:").or_else(|| source.strip_prefix("^(?:")) else { return String::new() };
-    let (mut depth, mut escaped) = (0, false);
-    for c in body.chars() {
-        match c {
-            _ if escaped => {}
-            '(' => depth += 1,
-            ')' => depth -= 1,
-            // An alternative can start with anything, and a class can hide a parenthesis.
-            '|' if depth <= 0 || body.contains('[') => return String::new(),
-            _ => {}
-        }
-        escaped = !escaped && c == '\\';
+    if may_have_alternatives(body) {
+        return String::new();
     }
     let end = body.find(|c: char| !c.is_ascii_alphanumeric() && !"/-_".contains(c)).unwrap_or(body.len());
     let (literal, rest) = body.split_at(end);
@@ -337,7 +351,7 @@ impl<'a> Found<'a> {
             Some(wanted) => self.index.meets(wanted, value.as_bytes(), &Budget::default()).then_some(true),
             None => word(value.as_bytes()),
         });
-        let by_cookie = || word(request.cookie(canary.cookie.as_ref()?)?.as_bytes());
+        let by_cookie = || word(request.cookie_variable(canary.cookie.as_ref()?)?);
         by_header.or_else(by_cookie).unwrap_or(random % u64::from(canary.weight_total.max(1)) < canary.weight.into())
     }
 
@@ -368,12 +382,12 @@ impl<'a> Found<'a> {
         };
         let whole = path::rebuild(request.raw_path, true).unwrap_or_default();
         let groups = pattern.and_then(|pattern| {
-            let mut paths = [whole.as_bytes(), request.path.as_bytes()].into_iter();
-            paths.find_map(|path| Budget::default().spend(pattern, path).then(|| pattern.regex.captures(path))?)
+            let forms: [fn(&str) -> Text; 2] = [Text::of_path, |path| Text::plain(path)];
+            let order = if self.route.is_nginx { [0, 1] } else { [1, 0] };
+            let mut paths = order.into_iter().flat_map(|form| [&*whole, request.path].into_iter().map(forms[form]));
+            paths.find_map(|path| Budget::default().spend(pattern, &path.bytes).then(|| path.groups(pattern))?)
         });
-        request.expand_with(template, &|number| {
-            Some(String::from_utf8_lossy(groups.as_ref()?.get(number)?.as_bytes()).into())
-        })
+        request.expand_with(template, &|number| Some(groups.as_ref()?.get(number)?.written()))
     }
 }
 

@@ -51,13 +51,11 @@ fn every_regular_expression_is_found() {
 }
 
 #[test]
-fn an_unusable_regular_expression_harms_no_other_route() {
-    for path in ["a.test/x(a{1000}){1000}", "a.test/x(?!y)", "a.test/x)|(.*"] {
-        let compiled = compile(path, &[("use-regex", "true")]);
+fn an_unusable_regular_expression_closes_what_it_could_match() {
+    for (path, other) in [("/x(a{1000}){1000}", "ns/open"), ("/xy?(?!y)", "ns/open"), ("/x)|(.*", "503")] {
+        let compiled = compile(&format!("a.test{path}"), &[("use-regex", "true")]);
         assert_eq!(compiled.reasons("Ingress ns/web"), ["InvalidPath"]);
-        compiled.check(&[("a.test/x", "ns/open")]);
-        let guarded = compile(path, &[("use-regex", "true"), ("whitelist-source-range", "10.0.0.0/8")]);
-        guarded.check(&[("a.test/x", "503"), ("a.test/y", "ns/open")]);
+        compiled.check(&[("a.test/x", "503"), ("a.test/y", other)]);
     }
 }
 
@@ -174,7 +172,9 @@ fn protection_is_honoured_or_closes_the_route() {
     ];
     for (annotations, expected) in cases {
         let compiled = compile("a.test/x", annotations);
-        assert_eq!([compiled.ask("a.test/x"), compiled.ask("a.test/y")], [*expected, "ns/open"], "{annotations:?}");
+        let is_host_wide = annotations.iter().any(|(name, _)| ["auth-tls-secret", "ssl-passthrough"].contains(name));
+        let other = if is_host_wide { "503" } else { "ns/open" };
+        assert_eq!([compiled.ask("a.test/x"), compiled.ask("a.test/y")], [*expected, other], "{annotations:?}");
         assert!(
             *expected != "503" || !compiled.reasons("Ingress ns/web").is_empty(),
             "{annotations:?} is not reported"

@@ -150,7 +150,7 @@ fn a_route_reports_why_it_is_not_attached_or_resolved() {
             "team/a",
             "rules: [{matches: [{path: {type: RegularExpression, value: '(a{999}){999}'}}]}]",
             "Accepted False UnsupportedValue",
-            "404",
+            "500",
         ),
     ] {
         let mut cluster = with_gateway(&listeners);

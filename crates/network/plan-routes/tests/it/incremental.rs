@@ -28,10 +28,10 @@ const ANNOTATIONS: [(&str, &str); 10] = [
     ("kubernetes.io/ingress.class", "other"),
 ];
 
-struct Random(u64);
+pub struct Random(pub u64);
 
 impl Random {
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+    pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         self.0 = fnv::hash64(&[&self.0.to_le_bytes()]);
         choices[(self.0 >> 24) as usize % choices.len()]
     }
@@ -161,7 +161,11 @@ fn the_newest_objects_are_left_out_whichever_has_grown() {
         );
         compiler.set(Item::of(ingress).expect("an Ingress"));
         compiler.update(&cluster);
-        assert_eq!(compiler.model().hosts.contains_key("c.test"), has_newest, "{name}");
+        assert_eq!(
+            compiler.model().hosts.get("c.test").is_some_and(|host| host.rules[0].route.closed.is_none()),
+            has_newest,
+            "{name}"
+        );
     }
 }
 

@@ -3,6 +3,7 @@
 mod access;
 mod acme;
 mod annotations;
+mod closing;
 mod fixture;
 mod gateway;
 mod incremental;

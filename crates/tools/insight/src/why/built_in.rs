@@ -79,7 +79,8 @@ pub fn check(exam: &mut Exam<'_>) {
     let mut seen = Vec::new();
     for event in exam.events().into_iter().rev().filter(|event| event["type"] == "Warning") {
         let (reason, age) = (event.str_at(&["reason"]), view.age(last_seen(event)).unwrap_or_default());
-        let is_hidden = reason == "RouteClosed" || (!is_whole && ["Conflict", "HostNotOwned"].contains(&reason));
+        let is_hidden = ["RouteClosed", "LimitExceeded"].contains(&reason)
+            || (!is_whole && ["Conflict", "HostNotOwned"].contains(&reason));
         if (reason == "PortUnavailable" || (is_hidden && !is_explained)) && !seen.contains(&reason) {
             seen.push(reason);
             let summary = format!("had the warning {reason} {} ago: {}", span(age), message(event));
