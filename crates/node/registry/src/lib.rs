@@ -38,6 +38,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 #[coracle_tasks::boxed]
 pub async fn serve(listener: &Listener, images: ImageStore) -> std::io::Result<Infallible> {
     let socket = TcpListener::from_std(listener.socket.try_clone()?)?;
+    let socket_v6 = listener.socket_v6.as_ref().map(|it| TcpListener::from_std(it.try_clone()?)).transpose()?;
     let content = Arc::new(Content::new(images, listener.port()));
     let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
     let mut admitted = JoinSet::new();
@@ -45,6 +46,7 @@ pub async fn serve(listener: &Listener, images: ImageStore) -> std::io::Result<I
     loop {
         let accepted = tokio::select! {
             accepted = socket.accept(), if admitted.len() < CONNECTIONS_MAX => accepted,
+            accepted = socket_v6.as_ref().unwrap_or(&socket).accept(), if admitted.len() < CONNECTIONS_MAX => accepted,
             Some(_) = admitted.join_next() => continue,
             Some(_) = refused.join_next() => continue,
             _ = sweeps.tick() => {

@@ -53,6 +53,11 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     let port = options.port.unwrap_or(0);
     let listener =
         TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.with_context(|| format!("listen on 127.0.0.1:{port}"))?;
+    // A browser tries ::1 first for localhost. A host may have no IPv6.
+    let listener_v6 = match TcpListener::bind((std::net::Ipv6Addr::LOCALHOST, listener.local_addr()?.port())).await {
+        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => return Err(error).context("listen on ::1"),
+        bound => bound.ok(),
+    };
     let access = Access::new(listener.local_addr()?.port());
     say(&format!("Dashboard for {}. Ctrl-C stops it. This link works once:", connection.config.server), &access);
     let context = match &options.connection.context {
@@ -63,7 +68,11 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let permit = connections.clone().acquire_owned().await?;
-        let Ok((stream, _)) = listener.accept().await else {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            accepted = listener_v6.as_ref().unwrap_or(&listener).accept() => accepted,
+        };
+        let Ok((stream, _)) = accepted else {
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };

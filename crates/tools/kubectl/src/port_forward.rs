@@ -109,8 +109,14 @@ async fn listen(addresses: &[String], mut port: u16) -> Result<Vec<TcpListener>>
         port = listener.local_addr()?.port();
         listeners.push(listener);
         if address == "localhost" {
-            // A host may have no IPv6.
-            listeners.extend(TcpListener::bind((Ipv6Addr::LOCALHOST, port)).await);
+            match TcpListener::bind((Ipv6Addr::LOCALHOST, port)).await {
+                // That program would get what is sent to localhost.
+                Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
+                    anyhow::bail!("error: unable to listen on port {port}: another program has it on ::1")
+                }
+                // A host may have no IPv6.
+                bound => listeners.extend(bound),
+            }
         }
     }
     Ok(listeners)
