@@ -40,6 +40,9 @@ pub(super) struct Attempt {
     retry_at: i64,
     /// Whether it failed at the account, as any other order would have.
     affects_all: bool,
+    /// Set for a CA that does not have the weekly limit of Let's Encrypt.
+    #[serde(skip)]
+    duplicate_seconds: Option<i64>,
 }
 
 impl Attempt {
@@ -55,6 +58,13 @@ impl Attempt {
             failure: Some("the order was interrupted".to_owned()),
             ..Attempt::default()
         }
+    }
+
+    /// With another CA than Let's Encrypt, the limit of duplicates only stops a loop. It counts an hour, or the shorter
+    /// `lifetime` of the certificate that is renewed.
+    pub fn at_server(self, server: &str, lifetime: Option<i64>) -> Self {
+        let seconds = lifetime.unwrap_or(HOUR).min(HOUR);
+        Attempt { duplicate_seconds: (!server.contains(".api.letsencrypt.org")).then_some(seconds), ..self }
     }
 
     /// An upper bound of its size in JSON.
@@ -130,7 +140,10 @@ impl History {
             same.max_by_key(|old| old.retry_at).and_then(|old| until(old.retry_at, old)),
             in_a_row.first().and_then(|&last| until(last.at + delay, last)),
             overlapping.get(FAILURES_PER_HOUR_MAX - 1).and_then(|oldest| until(oldest.at + HOUR, overlapping[0])),
-            duplicate.map(|oldest| (oldest.at + WEEK, "these names have had five certificates within a week")),
+            duplicate.map(|oldest| match new.duplicate_seconds {
+                Some(seconds) => (oldest.at + seconds, "these names have had five certificates within an hour"),
+                None => (oldest.at + WEEK, "these names have had five certificates within a week"),
+            }),
         ]
     }
 
@@ -182,6 +195,14 @@ mod tests {
     #[test]
     fn a_secret_that_is_always_deleted_gets_five_certificates_a_week() {
         assert_eq!(minutes(WEEK / 60 + 1, None, |at| attempt("a", 1, at)), [0, 1, 2, 3, 4, WEEK / 60]);
+    }
+
+    #[test]
+    fn only_lets_encrypt_has_a_weekly_limit() {
+        let count = |server, life| minutes(70, None, |at| attempt("a", 1, at).at_server(server, life)).len();
+        assert_eq!(count(crate::acme::DEFAULT_SERVER, Some(90)), 5);
+        assert_eq!(count("https://ca.test/", None), 10);
+        assert_eq!(count("https://ca.test/", Some(90)), 70);
     }
 
     #[test]

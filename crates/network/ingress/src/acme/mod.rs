@@ -136,10 +136,13 @@ impl<'a> Round<'a> {
                 Err(error) => self.add(reference, wanted, FAILED, &error.to_string()),
                 Ok(Need::Foreign) => self.add(reference, wanted, REFUSED, &Error::Foreign.to_string()),
                 Ok(Need::At(time)) if time > now() => self.next = self.next.min(time),
-                Ok(Need::At(_)) => match history.delay(&attempt) {
-                    Some(why) => why.iter().for_each(|why| self.add(reference, wanted, FAILED, why)),
-                    None => due.push((target, attempt)),
-                },
+                Ok(Need::At(_)) => {
+                    let attempt = attempt.at_server(&config.server, target.lifetime().await);
+                    match history.delay(&attempt) {
+                        Some(why) => why.iter().for_each(|why| self.add(reference, wanted, FAILED, why)),
+                        None => due.push((target, attempt)),
+                    }
+                }
             }
         }
         self.report(events);

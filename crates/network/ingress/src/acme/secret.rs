@@ -39,6 +39,13 @@ impl Target<'_> {
         })
     }
 
+    /// Returns the seconds between the start and the end of the certificate that the Secret has.
+    pub async fn lifetime(&self) -> Option<i64> {
+        let chain = self.api().get_opt(&self.reference.name).await.ok()??.data?.remove("tls.crt")?;
+        let info = coracle_pki::certificate_info(str::from_utf8(&chain.0).ok()?).ok()?;
+        Some(info.not_after.as_second() - info.not_before.as_second())
+    }
+
     /// Tries for a while, because the certificate is lost otherwise.
     pub async fn store(&self, chain: &str, key: &str) -> Result<(), Error> {
         let mut delays = BACKOFF.delays();
