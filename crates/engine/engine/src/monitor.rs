@@ -278,8 +278,8 @@ impl Monitor {
         self.check_health(has_check && ready.next_back() == Some(true));
         self.report("limit the log", log::limit(&self.container));
         if let Some(links) = self.run.as_mut().and_then(|run| run.links.as_mut()) {
-            let restored = links.restore_ports();
-            self.report("publish the ports again", restored);
+            let restored = links.restore_ports().and(links.restore_rules(&self.engine));
+            self.report("restore the ports and rules", restored);
         }
         for ((socket, state), is_ready) in std::mem::take(&mut self.clients).into_iter().zip(ready) {
             let state = if is_ready { self.handle(&socket, state) } else { Some(state) };

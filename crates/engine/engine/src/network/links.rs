@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_host::Context as _;
 use coracle_host_net::{HostNet as _, Kernel, PodAttachment, PodInterface, VethSpec};
@@ -21,6 +21,7 @@ use super::{Endpoint, Network, Subnet, ports, validate_endpoint};
 use crate::{Attachment, Config, Container, Engine, Error, InterfaceAddress, PortBinding, Record, Result};
 
 const LINK_POLL_INTERVAL: Duration = Duration::from_micros(500);
+const RULES_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What connects a network namespace. [`Self::disconnect_all`] must be called before it is dropped.
 pub(crate) struct Links {
@@ -32,6 +33,7 @@ pub(crate) struct Links {
     /// One for each port, which it reserves.
     sockets: Vec<OwnedFd>,
     dns: Option<dns::Server>,
+    rules_checked_at: Instant,
 }
 
 struct Link {
@@ -69,7 +71,7 @@ impl Links {
         let (implied, implied_sockets) = ports::reserve_implied(&ports);
         ports.extend(implied);
         sockets.extend(implied_sockets);
-        Ok(Self { netns, links: Vec::new(), ports, sockets, dns: None })
+        Ok(Self { netns, links: Vec::new(), ports, sockets, dns: None, rules_checked_at: Instant::now() })
     }
 
     /// Without root, opens the ports again that were lost with the keeper. One that fails does not hold up the others.
@@ -79,6 +81,22 @@ impl Links {
             result = result.and(ports::restore_relay(port, socket));
         }
         result
+    }
+
+    /// Writes the tables again that the reload of a firewall has flushed.
+    pub fn restore_rules(&mut self, engine: &Engine) -> Result<()> {
+        if self.rules_checked_at.elapsed() < RULES_CHECK_INTERVAL {
+            return Ok(());
+        }
+        self.rules_checked_at = Instant::now();
+
+        with_kernel(async |host| {
+            let mut result = Ok(());
+            for link in self.links.iter().filter(|link| !link.network.config.macvlan) {
+                result = result.and(link.restore_rules(engine, &host, &self.ports).await);
+            }
+            result
+        })
     }
 
     pub fn attachments(&self) -> Vec<Attachment> {
@@ -277,6 +295,30 @@ impl Link {
         Kernel::configure_interface(netns, &interface, &nets).await?;
         let gateways = addresses.iter().map(|address| address.gateway).collect();
         Ok(host.pin_gateways(netns, &PodInterface { name: interface, bridge, addresses: self.ips(), gateways }).await?)
+    }
+
+    async fn restore_rules(&self, engine: &Engine, host: &Arc<Kernel>, ports: &[PortBinding]) -> Result<()> {
+        for address in &self.attachment.addresses {
+            let family = Family::of(address.ip);
+            let tables = host.tables(family).await?;
+            let lacks_network = !tables.contains(&self.pool.table());
+            let lost = self.published.iter().find(|it| it.family == family && !tables.contains(&it.table));
+            // A reset removes the link too, and must not be undone.
+            if (!lacks_network && lost.is_none()) || !host.has_interface(self.veth()).await? {
+                continue;
+            }
+
+            if lacks_network {
+                let _lock = self.pool.lock()?;
+                prepare(engine, host, &self.network, &self.pool).await?;
+            }
+            if let Some(Published { table, .. }) = lost {
+                let ports: Vec<_> = ports.iter().copied().filter(|port| Family::of(port.host_ip) == family).collect();
+                bridge::replace_table(host, family, table, &ports::table(*address, &ports)).await?;
+                ports::delete_udp_flows(host, family, &ports).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes the rules, and starts to delete the veth. After a failure the leases stay marked for the next sweep.
