@@ -175,6 +175,7 @@ impl Kinds {
         let gvk = object.gvk().filter(|_| !object.name().is_empty());
         let gvk = gvk.ok_or_else(|| Problem::Failed("it needs apiVersion, kind and metadata.name".to_owned()))?;
         let namespace = Some(object.namespace()).filter(|name| !name.is_empty()).unwrap_or("default");
+        plan::check_secret(object)?;
 
         let api = loop {
             if let Some(discovery) = &self.discovery {

@@ -41,6 +41,18 @@ pub(crate) fn settled_changes(read: &Stamps, seen: Option<&Stamps>, now: &Stamps
     settled.map(|(file, stamp)| (file.clone(), *stamp)).collect_ordered()
 }
 
+/// Refuses a Secret with a value that is no string. The API server's message would quote the value, and it is logged.
+pub(crate) fn check_secret(object: &coracle_api_meta::Value) -> Result<(), Problem> {
+    let is_secret = object["kind"] == "Secret" && object["apiVersion"] == "v1";
+    for field in ["data", "stringData"].into_iter().filter(|field| is_secret && !object[*field].is_null()) {
+        let values = object[field].as_object().ok_or_else(|| Problem::Failed(format!("{field} must be a map")))?;
+        if let Some((key, _)) = values.iter().find(|(_, value)| value.as_str().is_none() && !value.is_null()) {
+            return Err(Problem::Failed(format!("{field}.{key} must be a string: put it in quotes")));
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
