@@ -152,7 +152,8 @@ pub fn prepare_flags(mut arguments: Vec<String>) -> Result<Vec<String>, String> 
         location => location,
     };
     let resolved = config::resolve(Some(kind), flags, location);
-    let resolved = resolved.map_err(|error| format!("{error:#}"))?;
+    let mut resolved = resolved.map_err(|error| format!("{error:#}"))?;
+    resolved.keep_backup_flags();
     resolved.warnings.iter().for_each(|warning| eprintln!("coracle: warning: {warning}"));
     if resolved.kind == Kind::JoinControlPlane {
         join_control_plane::COMMAND.clone_into(&mut arguments[1]);

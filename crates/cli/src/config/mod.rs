@@ -4,6 +4,7 @@
 //! The command line wins over a file of kubeadm, and that over Coracle's own file.
 
 mod file;
+mod kept;
 pub mod keys;
 mod kubeadm;
 mod merge;
@@ -235,6 +236,12 @@ pub fn compare_with_last_start(data_dir: &DataDir) -> Option<RunningFlags> {
 fn save(record: &RunningFlags, data_dir: &DataDir) {
     if let Err(error) = record.save(data_dir) {
         tracing::warn!(%error, "failed to record the flags: `config show` and `doctor --security` will miss the file's");
+    } else if record.settings.iter().any(kept::is_kept) {
+        for path in [&data_dir.root().join("flags.json"), data_dir.root()] {
+            if let Err(error) = std::fs::File::open(path).and_then(|file| file.sync_all()) {
+                tracing::warn!(%error, "failed to sync the flags: a start after a power failure needs the --backup-* flags");
+            }
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Args;
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use coracle_backup::{Backup, Key, Location, S3Options, Schedule};
 
 use crate::flags::values::absolute;
@@ -15,7 +16,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Args)]
 pub struct AccessFlags {
     /// File with the passphrase with which backups are encrypted and decrypted.
-    #[arg(long, value_name = "FILE", help_heading = HEADING)]
+    #[arg(long, value_name = "FILE", value_parser = OsStringValueParser::new().map(PathBuf::from), help_heading = HEADING)]
     backup_key_file: Option<PathBuf>,
     /// URL of the S3-compatible store, for a location such as s3://BUCKET/NAME [default: $AWS_ENDPOINT_URL].
     #[arg(long, value_name = "URL", help_heading = HEADING)]
@@ -116,7 +117,8 @@ impl BackupFlags {
     }
 
     pub fn schedule(&self) -> Result<Schedule> {
-        let (default, to) = (Schedule::default(), self.backup_to.as_deref().map(Path::new));
+        let (default, to) = (Schedule::default(), self.backup_to.as_deref().filter(|to| !to.is_empty()).map(Path::new));
+        let key_file = self.access.backup_key_file.as_deref().filter(|file| !file.as_os_str().is_empty());
         self.access.check_used(to.into_iter().chain(self.from.as_deref()))?;
         let interval = self.backup_interval.unwrap_or(default.interval);
         ensure!(interval.is_zero() || interval >= INTERVAL_MIN, "--backup-interval must be 0s or at least 1s");
@@ -133,7 +135,7 @@ impl BackupFlags {
             location: to.map(|to| Location::parse(to, &self.access.s3()?)).transpose()?,
             count_max: self.backup_keep.map_or(default.count_max, usize::from),
             bytes_max: self.backup_max_size.map_or(default.bytes_max, |size| u64::from(size) << 20),
-            key: self.access.key()?,
+            key: key_file.map(Key::read).transpose()?,
         })
     }
 
