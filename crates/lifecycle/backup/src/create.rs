@@ -4,13 +4,10 @@ mod copy;
 mod overlap;
 mod plan;
 
-<<<<<<< HEAD
-=======
 use std::fs::{File, Permissions};
 use std::io::IsTerminal as _;
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
->>>>>>> w-upgrade
+use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -93,19 +90,9 @@ fn write_file(
     key: Option<&Key>,
     nodes: Option<(&Client, &Selection)>,
 ) -> Result<Created> {
-<<<<<<< HEAD
     let mut draft = target.create(Reserve::for_node(data_dir.root())?)?;
-    let snapshot = wait(Snapshot::read(data_dir)).context("read the store")?;
-    let mut plan = match nodes {
-        Some((client, selection)) => Plan::make(client, selection, &setup.settings.node_name)?,
-        None => Plan::default(),
-    };
-    draft.prepare_for(plan.bytes);
-=======
-    let mut draft = target.create(Reserve::OnDevice(data_dir.root().metadata()?.dev()))?;
     let contents = Contents::find(data_dir, setup, nodes)?;
     draft.prepare_for(contents.plan.bytes);
->>>>>>> w-upgrade
 
     let version = match (nodes, key) {
         (None, _) => envelope::OBJECTS_ONLY_VERSION,
