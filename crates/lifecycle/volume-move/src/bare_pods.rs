@@ -1,7 +1,7 @@
 //! Creates the pods again that a move evicts and that no controller replaces.
 //!
-//! Meanwhile each is in a Secret of `kube-system`. In the PV's record, whoever may read PVs would see its environment, and
-//! whoever may update one could have any pod created.
+//! Meanwhile each is in a Secret of `kube-system`. In the PV's record, any user who may read PVs would see its environment, and
+//! any user who may update one could have any pod created.
 
 use anyhow::{Context as _, Result};
 use coracle_api_meta::ObjectExt as _;

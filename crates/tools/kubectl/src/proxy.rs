@@ -84,7 +84,7 @@ pub async fn run(session: &Session, options: &Options) -> Result<()> {
         if path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket()) {
             std::fs::remove_file(path)?;
         }
-        // Whoever can connect has the user's rights.
+        // Any process that can connect has the user's rights.
         rustix::process::umask(0o077.into());
         let listener = tokio::net::UnixListener::bind(path).with_context(|| format!("listen on {}", path.display()))?;
         println!("Starting to serve on {}", path.display());

@@ -158,7 +158,7 @@ impl Writer {
 
     /// Returns the annotation that `--record` gives the object, as a merge patch.
     pub fn change_cause(&self, object: &Value) -> Option<Patch> {
-        // A cause that somebody wrote is not a command line, and stays.
+        // A change cause that `--record` did not write is kept.
         let was_recorded = || object.str_at(&["metadata", "annotations", CHANGE_CAUSE]).contains("--record");
         self.records
             .unwrap_or_else(was_recorded)

@@ -67,7 +67,7 @@ impl Mover {
         Ok(view)
     }
 
-    /// Returns the latest warning about one of the pods. Only an Event tells of a mount or a probe that fails.
+    /// Returns the latest warning about one of the pods. Only an Event reports a failed mount or probe.
     pub(super) fn last_warning(&self, pods: &[Value]) -> Option<String> {
         let pod = pods.iter().find(|pod| !pods::is_ready(pod) && !pod["spec"]["nodeName"].is_null())?;
         let own = format!("involvedObject.uid={},type=Warning,reason!=FailedScheduling", pod.uid());
