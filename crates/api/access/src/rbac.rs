@@ -169,7 +169,9 @@ impl<N: NamespacedRbac> Rbac<N> {
 
         // A user can have hundreds of groups, and a binding as many subjects. The shorter list is looked up in the other.
         let steps: usize = subjects.iter().map(Subject::steps).sum();
-        let positions = LazyCell::new(|| HashMap::<_, _>::from_iter(subjects.iter().zip(0..subjects.len()).rev()));
+        let positions = LazyCell::new(|| {
+            subjects.iter().enumerate().rev().map(|(index, subject)| (subject, index)).collect::<HashMap<_, _>>()
+        });
         for binding in self.namespaces.bindings(namespace) {
             coracle_budget::spend(STEPS_PER_LOOKUP + steps.min(binding.steps));
             let description = if binding.steps < steps {
