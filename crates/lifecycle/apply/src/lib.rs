@@ -1,9 +1,10 @@
-//! `--apply`: applies the manifests of a directory at the start, and each file again when it changes.
+//! `--apply`: applies the manifests of a directory, or one file, at the start, and each file again when it changes.
 //!
 //! Objects are written by server-side apply, and never deleted. An object that the cluster cannot take yet is retried, and
 //! an invalid one waits for its file to change. Neither holds up the others.
 
 mod files;
+mod hooks;
 mod plan;
 mod status;
 
@@ -39,9 +40,9 @@ struct Pending {
     problem: Option<Problem>,
 }
 
-/// Follows one directory.
+/// Follows one directory or file.
 pub struct Applier {
-    dir: PathBuf,
+    root: PathBuf,
     data_dir: DataDir,
     client: Client,
     /// The files at the last scan, and as they were when they were read.
@@ -49,26 +50,29 @@ pub struct Applier {
     read: Stamps,
     unreadable: BTreeMap<PathBuf, String>,
     pending: Vec<Pending>,
+    /// Whether any object so far could make a pod provide what another waits for.
+    has_operator: bool,
     reported: Option<Status>,
 }
 
-/// Fails unless `dir` can be listed and is within the limits.
-pub fn check(dir: &Path) -> Result<()> {
-    files::scan(dir).map(drop).context("--apply")
+/// Fails unless `root` is a file or a directory that can be listed, and is within the limits.
+pub fn check(root: &Path) -> Result<()> {
+    files::scan(root).map(drop).context("--apply")
 }
 
 impl Applier {
     /// Returns an applier that has read nothing yet. It keeps its [`Status`] in `data_dir`.
     #[must_use]
-    pub fn new(dir: &Path, data_dir: &DataDir, client: &Client) -> Self {
+    pub fn new(root: &Path, data_dir: &DataDir, client: &Client) -> Self {
         Self {
-            dir: dir.to_owned(),
+            root: root.to_owned(),
             data_dir: data_dir.clone(),
             client: client.with_user_agent(MANAGER),
             seen: None,
             read: Stamps::new(),
             unreadable: BTreeMap::new(),
             pending: Vec::new(),
+            has_operator: false,
             reported: None,
         }
     }
@@ -101,10 +105,12 @@ impl Applier {
 
     /// Returns whether a file was read.
     fn read_changes(&mut self) -> bool {
-        let now = match files::scan(&self.dir) {
+        let now = match files::scan(&self.root) {
             Ok(now) => now,
             Err(error) => {
-                self.unreadable.insert(self.dir.clone(), format!("{error:#}"));
+                // A single file that comes back unchanged must be read again, which clears this error.
+                self.read.remove(&self.root);
+                self.unreadable.insert(self.root.clone(), format!("{error:#}"));
                 return false;
             }
         };
@@ -116,9 +122,8 @@ impl Applier {
 
         for (file, stamp) in &changed {
             self.read.insert(file.clone(), *stamp);
-            let pending = |object| Pending { file: file.clone(), object, problem: None };
             match files::read(file) {
-                Ok(objects) => self.pending.extend(objects.into_iter().map(pending)),
+                Ok(objects) => objects.into_iter().for_each(|object| self.enqueue(file, object)),
                 Err(error) => drop(self.unreadable.insert(file.clone(), format!("{error:#}"))),
             }
         }
@@ -126,8 +131,23 @@ impl Applier {
         !changed.is_empty()
     }
 
+    fn enqueue(&mut self, file: &Path, object: Value) {
+        if hooks::phase(&object).is_none() {
+            let file = file.display();
+            tracing::info!(
+                "{file}: skipped {} {}: `helm install` does not run this hook",
+                object.kind(),
+                object.name()
+            );
+            return;
+        }
+
+        self.has_operator |= plan::may_start_operator(object.kind());
+        self.pending.push(Pending { file: file.to_owned(), object, problem: None });
+    }
+
     async fn apply_pending(&mut self) {
-        self.pending.order_by_key(|pending| plan::rank(pending.object.kind()));
+        self.pending.order_by_key(|pending| (plan::rank(pending.object.kind()), hooks::phase(&pending.object)));
         let mut kinds = Kinds::default();
         let mut index = 0;
         while let Some(pending) = self.pending.get_mut(index) {
@@ -142,7 +162,7 @@ impl Applier {
     }
 
     fn report(&mut self) {
-        let mut status = Status::default();
+        let mut status = Status { has_operator: self.has_operator, ..Status::default() };
         self.unreadable.values().for_each(|message| status.add(Problem::Failed(message.clone()), ""));
         for Pending { file, object, problem } in &self.pending {
             let problem = problem.clone().unwrap_or_else(|| Problem::Waiting("not tried yet".to_owned()));
@@ -183,7 +203,7 @@ impl Kinds {
                     break resource.api(client, namespace);
                 }
                 if self.defined.get(object.kind()).is_none_or(|deadline| Instant::now() > *deadline) {
-                    return Err(Problem::Waiting(format!("the cluster has no such kind in {}", gvk.api_version())));
+                    return Err(Problem::of_unknown_kind(&gvk));
                 }
                 tokio::time::sleep(DISCOVERY_INTERVAL).await;
             }

@@ -1,5 +1,6 @@
 //! Decides which files are read, in which order objects are applied, and what is retried.
 
+use coracle_api_meta::Gvk;
 use coracle_order::CollectOrdered as _;
 
 use crate::files::Stamps;
@@ -19,6 +20,17 @@ impl Problem {
     pub fn of_response(code: Option<u16>, message: String) -> Self {
         if matches!(code, Some(400 | 405 | 413 | 415 | 422)) { Self::Failed(message) } else { Self::Waiting(message) }
     }
+
+    pub fn of_unknown_kind(gvk: &Gvk) -> Self {
+        let message = format!("the cluster has no such kind in {}", gvk.api_version());
+        // The group of a CRD has a dot, so none can add a kind to `v1`, `apps` or `extensions`.
+        if gvk.group.contains('.') { Self::Waiting(message) } else { Self::Failed(message) }
+    }
+}
+
+/// Returns whether an object of this kind lets a pod create objects, or makes requests depend on a pod.
+pub(crate) fn may_start_operator(kind: &str) -> bool {
+    kind == CRD || kind == "APIService" || kind.ends_with("RoleBinding") || kind.ends_with("WebhookConfiguration")
 }
 
 /// Orders kinds so that an object comes after what it needs. Webhooks are last, because they reject all until they run.
@@ -64,6 +76,15 @@ mod tests {
         assert_eq!(settled_changes(&version(1), Some(&version(1)), &version(2)), Stamps::new());
         assert_eq!(settled_changes(&version(1), Some(&version(2)), &version(2)), version(2));
         assert_eq!(settled_changes(&version(2), Some(&version(2)), &version(2)), Stamps::new());
+    }
+
+    #[test]
+    fn only_a_kind_that_a_crd_can_add_is_waited_for() {
+        for (version, is_waited_for) in [("v1", false), ("extensions/v1beta1", false), ("cert-manager.io/v1", true)] {
+            let object = coracle_json::json!({"apiVersion": version, "kind": "Thing"});
+            let gvk = coracle_api_meta::ObjectExt::gvk(&object).expect("a kind");
+            assert_eq!(matches!(Problem::of_unknown_kind(&gvk), Problem::Waiting(_)), is_waited_for, "{version}");
+        }
     }
 
     #[test]

@@ -19,6 +19,9 @@ pub struct Status {
     pub failed: Vec<String>,
     /// The objects that are being retried.
     pub waiting: Vec<String>,
+    /// Whether the manifests may start a pod that provides what those lack, such as a CRD or a webhook.
+    #[serde(default)]
+    pub has_operator: bool,
 }
 
 impl Status {

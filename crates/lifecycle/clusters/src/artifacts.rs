@@ -17,9 +17,10 @@ const TIME_MAX: Duration = Duration::from_secs(180);
 const LOG_QUERY: &str = "tailLines=20000&limitBytes=10485760";
 
 /// Prints what `why -A` says, and with `parent` saves the cluster's state in a new directory there.
-pub(crate) async fn diagnose(cluster: &Cluster, parent: Option<&Path>) {
+/// If the failure `has_known_cause`, it does not say that no fault was found.
+pub(crate) async fn diagnose(cluster: &Cluster, parent: Option<&Path>, has_known_cause: bool) {
     let dir = parent.map(|parent| parent.join(cluster.name.to_string()));
-    let result = tokio::time::timeout(TIME_MAX, examine(cluster, dir.as_deref())).await;
+    let result = tokio::time::timeout(TIME_MAX, examine(cluster, dir.as_deref(), has_known_cause)).await;
     if let Err(error) = result.context("no response").flatten() {
         complain(&format!("failed to examine the cluster: {error:#}"));
     }
@@ -32,14 +33,18 @@ pub(crate) async fn diagnose(cluster: &Cluster, parent: Option<&Path>) {
     }
 }
 
-async fn examine(cluster: &Cluster, dir: Option<&Path>) -> Result<()> {
+async fn examine(cluster: &Cluster, dir: Option<&Path>, has_known_cause: bool) -> Result<()> {
     // The command may have changed its own kubeconfig.
     let data_dir = Some(cluster.data_dir.root().to_owned());
     let client = Connection::open(&Flags { data_dir, kubeconfig: None, context: None, namespace: None })?.client;
     let discovery = Discovery::load(&client).await?;
 
-    let why = coracle_insight::survey(&client, &discovery, None).await?.to_string();
-    complain(&format!("the state of the cluster, by `why -A`:\n{why}"));
+    let survey = coracle_insight::survey(&client, &discovery, None).await?;
+    let why = survey.to_string();
+    if !(has_known_cause && survey.problems.is_empty()) {
+        complain(&format!("the state of the cluster, by `why -A`:\n{why}"));
+    }
+
     let Some(dir) = dir else { return Ok(()) };
     write(&dir.join("why.txt"), why.as_bytes())?;
 

@@ -24,7 +24,10 @@ use crate::{artifacts, complain, descendants};
 
 /// How long the command gets to end after a signal.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
-const APPLY_TIME_MAX: Duration = Duration::from_secs(120);
+/// How long objects are retried while a pod may provide what they lack.
+const OPERATOR_WAIT_MAX: Duration = Duration::from_secs(120);
+/// Otherwise only the built-in controllers can help, as with a new namespace's ServiceAccount.
+const CONTROLLER_WAIT_MAX: Duration = Duration::from_secs(10);
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The arguments of `cluster run`.
@@ -39,8 +42,8 @@ pub struct Options {
     /// Creates the cluster from a backup.
     #[arg(long, value_name = "BACKUP")]
     from: Option<String>,
-    /// Applies the manifests of a directory first. The command runs only if all are accepted within two minutes.
-    #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
+    /// Applies a file, or the manifests of a directory, first. The command runs only if all are accepted.
+    #[arg(long, value_name = "PATH", value_hint = clap::ValueHint::AnyPath)]
     apply: Option<String>,
     /// Configuration file with a key for any other flag of `up` [default: none].
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
@@ -123,13 +126,18 @@ async fn try_run(options: &Options) -> Result<u8> {
 }
 
 async fn use_cluster(options: &Options, cluster: &Cluster, holder: &mut UnixStream, signals: &mut Signals) -> Outcome {
-    let outcome = execute(options, cluster, holder, signals).await.inspect_err(|error| complain(&format!("{error:#}")));
-    let outcome = outcome.unwrap_or(Outcome::ClusterFailed);
+    let result = execute(options, cluster, holder, signals).await;
+    let outcome = *result.as_ref().unwrap_or(&Outcome::ClusterFailed);
     if outcome.needs_diagnosis() {
         tokio::select! {
-            () = artifacts::diagnose(cluster, options.artifacts.as_deref()) => {}
+            () = artifacts::diagnose(cluster, options.artifacts.as_deref(), result.is_err()) => {}
             _ = signals.received() => {}
         }
+    }
+
+    // The cause comes last, where a CI log ends.
+    if let Err(error) = result {
+        complain(&format!("{error:#}"));
     }
     outcome
 }
@@ -145,7 +153,7 @@ async fn execute(
         "the cluster could not record the result of --apply: is its disk full?"
     );
     tokio::select! {
-        applied = wait_until_applied(cluster) => applied?,
+        applied = wait_until_applied(options, cluster) => applied?,
         signal = signals.received() => return Ok(Outcome::Interrupted(signal.as_raw())),
     }
 
@@ -200,8 +208,8 @@ fn is_in_foreground() -> bool {
             .is_ok_and(|group| Some(group.as_raw_pid().cast_unsigned()) == descendants::own_group())
 }
 
-async fn wait_until_applied(cluster: &Cluster) -> Result<()> {
-    let deadline = Instant::now() + APPLY_TIME_MAX;
+async fn wait_until_applied(options: &Options, cluster: &Cluster) -> Result<()> {
+    let start = Instant::now();
     let mut has_told = false;
     loop {
         let status = coracle_apply::Status::load(&cluster.data_dir)?;
@@ -210,9 +218,11 @@ async fn wait_until_applied(cluster: &Cluster) -> Result<()> {
             return Ok(());
         }
 
-        ensure!(status.failed.is_empty() && Instant::now() < deadline, "{problems}");
+        // A backup may bring an operator too.
+        let limit = if status.has_operator || options.from.is_some() { OPERATOR_WAIT_MAX } else { CONTROLLER_WAIT_MAX };
+        ensure!(status.failed.is_empty() && start.elapsed() < limit, "{problems}");
         if !std::mem::replace(&mut has_told, true) {
-            complain(&format!("retrying for up to {APPLY_TIME_MAX:?}: {problems}"));
+            complain(&format!("retrying for up to {limit:?}: {problems}"));
         }
         tokio::time::sleep(APPLY_POLL_INTERVAL).await;
     }

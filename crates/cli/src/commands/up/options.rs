@@ -72,9 +72,9 @@ pub struct Options {
     /// Also deploys a small web application, calls it through its Service and prints the response.
     #[arg(long, conflicts_with_all = ["no_node", "no_scheduler", "no_controllers"])]
     pub(super) demo: bool,
-    /// Applies the manifests in and below this directory at the start and when they change, CRDs first. Removing a file
-    /// deletes nothing. `coracle status` shows the errors.
-    #[arg(long, value_name = "DIR")]
+    /// Applies this file, or the manifests in and below this directory, at the start and when they change, CRDs first.
+    /// Removing a file deletes nothing. `coracle status` shows the errors.
+    #[arg(long, value_name = "PATH")]
     pub(super) apply: Option<PathBuf>,
     #[command(flatten)]
     pub(super) registry: crate::flags::registry::RegistryFlags,

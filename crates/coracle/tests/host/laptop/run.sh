@@ -32,7 +32,14 @@ echo '{apiVersion: v1, kind: ConfigMap, metadata: {name: typo}, date: {a: b}}' >
 exits 125 'not applied: manifests/typo.yaml' coracle cluster run --no-node --apply manifests -- touch ran
 mv manifests/{typo,kustomization}.yaml
 exits 125 'kubectl kustomize' coracle cluster run --no-node --apply manifests -- touch ran
+echo '{apiVersion: apps/v1, kind: Deploymnet, metadata: {name: typo}}' >typo.YAML
+coracle cluster run --no-node --apply typo.YAML -- touch ran 2>said || true
+[[ $(<said) = *'no such kind in apps/v1' && $(<said) != *'no fault'* && $(<said) != *retrying* ]]
 [[ ! -e ran ]]
+for hook in pre-install pre-delete test; do
+  printf -- '---\n{apiVersion: v1, kind: Secret, metadata: {name: %s, annotations: {helm.sh/hook: %s}}}\n' $hook $hook
+done >chart
+[[ $(coracle cluster run --no-node --apply chart -- coracle kubectl get secrets -o name) = secret/pre-install ]]
 
 # The command sends the signal to `cluster run`.
 exits 143 '' coracle cluster run --no-node -- sh -c 'exec 9>held; flock 9; sleep 999 >/dev/null 2>&1 & kill -TERM $PPID; wait'
