@@ -4,7 +4,7 @@ use coracle_api_meta::{ObjectExt as _, Value, names};
 
 use super::exam::{Exam, Fault, Reach};
 use super::facts::View;
-use super::fields::{containers, has_ended, items, keys, listed, name, protocol, texts};
+use super::fields::{command_line, containers, has_ended, items, keys, listed, name, protocol, texts};
 use super::{Subject, policy, service};
 
 const CALLS_MAX: usize = 16;
@@ -34,6 +34,8 @@ struct Call {
     source: String,
     /// Whether the text can be nothing but an address.
     is_certain: bool,
+    /// Whether the pod only resolves the name, and makes no connection.
+    is_lookup: bool,
 }
 
 /// Returns the faults of the pod's calls. One that explains the pod's `own` fault is joined with that instead.
@@ -44,14 +46,14 @@ pub fn check(exam: &mut Exam<'_>, own: &mut Option<Fault>) -> Vec<Fault> {
     calls.extend(log.iter().filter_map(|line| unresolved(line)));
     let (mut faults, mut seen, mut is_joined) = (Vec::new(), Vec::new(), false);
     for mut call in calls {
-        if seen.len() == CALLS_MAX || seen.contains(&(call.host.clone(), call.port)) {
+        if seen.len() == CALLS_MAX || seen.contains(&(call.host.clone(), call.port, call.is_lookup)) {
             continue;
         }
         let Some(service) = service_named(exam.view, exam.object, &call.host) else { continue };
-        seen.push((call.host.clone(), call.port));
+        seen.push((call.host.clone(), call.port, call.is_lookup));
         let is_logged = log.iter().any(|line| line.contains(&call.host));
         call.is_certain |= is_logged;
-        let Some(fault) = examine(exam, &call, service) else { continue };
+        let Some(fault) = examine(exam, &call, service).or_else(|| searched_name(exam, &call, &log)) else { continue };
         match own.as_mut().filter(|_| !is_joined && (is_logged || is_waiting)) {
             Some(own) => {
                 is_joined = true;
@@ -68,10 +70,43 @@ pub fn check(exam: &mut Exam<'_>, own: &mut Option<Fault>) -> Vec<Fault> {
     faults
 }
 
+/// Returns the Services that must have ready endpoints for the calls that `text` names. The pod's settings may have the port.
+pub fn needed_services(view: &View<'_>, pod: &Value, text: &str) -> Vec<Subject> {
+    let is_named = |call: &Call| text.split(|c: char| !is_name_character(c)).any(|word| word == call.host);
+    let settings = configured(view, pod).into_iter().filter(is_named);
+    let needed = settings.chain(in_text(text, "")).chain(unresolved(text)).filter_map(|call| {
+        let subject = service_named(view, pod, &call.host)?;
+        needs_endpoints(&call, view.get(&subject).ok()??).then_some(subject)
+    });
+    needed.take(CALLS_MAX).collect()
+}
+
+/// A Service with a cluster IP resolves as soon as it exists.
+fn needs_endpoints(call: &Call, service: &Value) -> bool {
+    !call.is_lookup || service["spec"]["clusterIP"] == "None"
+}
+
+/// Explains a lookup of a short name that fails although its Service exists.
+fn searched_name(exam: &Exam<'_>, call: &Call, log: &[String]) -> Option<Fault> {
+    let host = &call.host;
+    let has_failed = call.is_lookup && log.iter().any(|line| line.contains(&format!("can't find {host}.")));
+    let service = exam.view.find("services", exam.namespace(), host).filter(|_| has_failed && !host.contains('.'))?;
+
+    let summary =
+        format!("looks up {host}, which exists, but BusyBox's nslookup fails unless all search domains have it");
+    let remedy = format!("look up the full name, such as {host}.{}.svc.cluster.local", service.namespace());
+    Some(Fault::new(summary).remedy(remedy))
+}
+
+fn is_name_character(character: char) -> bool {
+    character.is_ascii_alphanumeric() || ".-".contains(character)
+}
+
 fn examine(exam: &mut Exam<'_>, call: &Call, subject: Subject) -> Option<Fault> {
     let (pod, view) = (exam.object, exam.view);
     let port = call.port.map(|port| format!(":{port}")).unwrap_or_default();
-    let calls = format!("calls {}{port} ({})", call.host, call.source);
+    let verb = if call.is_lookup { "looks up" } else { "calls" };
+    let calls = format!("{verb} {}{port} ({})", call.host, call.source);
     let service = match view.get(&subject) {
         Ok(Some(service)) => service,
         Ok(None) => {
@@ -92,9 +127,13 @@ fn examine(exam: &mut Exam<'_>, call: &Call, subject: Subject) -> Option<Fault> 
         let summary = format!("{calls}, but asks the node's DNS servers, which know no Services");
         return Some(Fault::new(summary).remedy(format!("set `dnsPolicy: {wanted}`")));
     }
-    if service["spec"]["type"] == "ExternalName" {
+    if service["spec"]["type"] == "ExternalName" || !needs_endpoints(call, service) {
         return None;
     }
+    if call.is_lookup {
+        return Some(Fault::new(calls).if_broken(subject, Reach::Traffic));
+    }
+
     let ports = items(&service["spec"]["ports"]);
     let used = match call.port {
         Some(number) => ports.iter().find(|port| port["port"] == number),
@@ -164,7 +203,7 @@ fn configured(view: &View<'_>, pod: &Value) -> Vec<Call> {
                 None => calls.extend(in_text(value, &source)),
             }
         }
-        let line: Vec<&str> = texts(&container["command"]).chain(texts(&container["args"])).collect();
+        let line: Vec<&str> = command_line(container).collect();
         calls.extend(in_text(&line.join(" "), &format!("command of container {}", name(container))));
     }
     calls
@@ -174,13 +213,26 @@ fn in_text(text: &str, source: &str) -> Vec<Call> {
     let words: Vec<&str> =
         text.split(|c: char| c.is_whitespace() || "\"',;=".contains(c)).filter(|it| !it.is_empty()).collect();
     let found = (0..words.len()).filter_map(|index| match words[index..] {
-        ["nslookup", host, ..] => address(host, source),
+        _ if ends_with_lookup(&words[..index]) => lookup(words[index], source),
         ["nc", flag, host, port, ..] if flag.contains('z') => address(&format!("{host}:{port}"), source),
         [word, ..] if word.contains("://") => url(word, source),
         [word, ..] if word.contains(".svc") => address(word, source),
         _ => None,
     });
     found.collect()
+}
+
+/// Whether the next word is a name that is only resolved.
+fn ends_with_lookup(words: &[&str]) -> bool {
+    match words {
+        [.., "nslookup" | "dig"] | [.., "getent", "hosts" | "ahosts"] => true,
+        [.., "nslookup" | "dig", option] => option.starts_with(['-', '+']),
+        _ => false,
+    }
+}
+
+fn lookup(text: &str, source: &str) -> Option<Call> {
+    address(text, source).map(|call| Call { is_lookup: true, ..call })
 }
 
 fn url(text: &str, source: &str) -> Option<Call> {
@@ -199,14 +251,14 @@ fn address(text: &str, source: &str) -> Option<Call> {
     };
     let host = host.trim_end_matches('.');
     let is_name = host.starts_with(|c: char| c.is_ascii_lowercase()) && names::is_dns1123_subdomain(host).is_empty();
-    is_name.then(|| Call { host: host.to_owned(), port, source: source.to_owned(), is_certain: true })
+    is_name.then(|| Call { host: host.to_owned(), port, source: source.to_owned(), is_certain: true, is_lookup: false })
 }
 
 fn unresolved(line: &str) -> Option<Call> {
     let rest = UNRESOLVED.iter().find_map(|phrase| Some(line.split_once(phrase)?.1))?;
-    let host = rest.split(|c: char| !c.is_ascii_alphanumeric() && !".-".contains(c)).next()?;
+    let host = rest.split(|c: char| !is_name_character(c)).next()?;
     // The scheme of a URL is no host.
-    address(host, "its log").filter(|_| !rest[host.len()..].starts_with("://"))
+    lookup(host, "its log").filter(|_| !rest[host.len()..].starts_with("://"))
 }
 
 #[cfg(test)]

@@ -5,13 +5,15 @@ use std::path::Path;
 use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::exam::{Exam, Fault, RECENT_SECONDS, event_line, last_seen};
-use super::facts::{Answer, Want};
-use super::fields::{arguments, controller, items, message, name, remedy_for, span, texts, time};
-use super::{environment, image, probes};
+use super::facts::{Answer, Known, View, Want};
+use super::fields::{arguments, command_line, controller, items, message, name, remedy_for, span, texts, time};
+use super::{environment, image, mounts, probes};
 
 /// For how long a single exit counts, as when a container started before its database.
 const SETTLING_SECONDS: i64 = 60;
 const HOUR_SECONDS: i64 = 3600;
+
+pub const LOG_HEADING: &str = "Last lines of ";
 
 const CONFIGURATION: &[(&str, &str)] = &[
     ("image will run as root", "set `securityContext.runAsUser` to a user other than 0, or remove `runAsNonRoot`"),
@@ -29,11 +31,9 @@ const START: &[(&str, &str)] = &[
         "no such file or directory",
         "correct `command`: the image lacks that file or its interpreter, or a volume hides it",
     ),
-    (
-        "permission denied",
-        "make the program executable for the container's user; a ConfigMap needs `defaultMode: 0755`",
-    ),
 ];
+const NOT_EXECUTABLE: &str =
+    "make the program executable for the container's user; a ConfigMap needs `defaultMode: 0755`";
 const LOG: &[(&str, &str)] = &[
     ("exec format error", "use an image for the node's architecture, or begin the script with a `#!` line"),
     (
@@ -83,8 +83,23 @@ impl Container<'_> {
         self.status["state"]["terminated"]["exitCode"] == 0
     }
 
+    /// Whether it runs, or has run and waits only for its next start.
+    pub fn has_started(&self) -> bool {
+        matches!(self.status.str_at(&["state", "waiting", "reason"]), "" | "CrashLoopBackOff")
+    }
+
+    /// Returns the last lines of its current run, or of the previous one while it waits.
+    pub fn last_log<'a>(&self, view: &View<'a>, pod: &Value) -> Option<&'a str> {
+        self.read_log(view, pod, self.status["state"].get("waiting").is_some()).ok()
+    }
+
+    fn read_log<'a>(&self, view: &View<'a>, pod: &Value, previous: bool) -> Known<'a, &'a str> {
+        let want = Want::Log { pod: view.subject_of(pod), container: self.name().to_owned(), previous };
+        Ok(if let Answer::Text(text) = view.answer(want)? { text } else { "" })
+    }
+
     /// Whether it must finish before the next containers start. A sidecar need not.
-    fn must_finish(&self) -> bool {
+    pub fn must_finish(&self) -> bool {
         self.is_init && self.spec["restartPolicy"] != "Always"
     }
 
@@ -130,13 +145,17 @@ pub fn examine(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
             image::examine(exam, container)
         }
         ("CreateContainerConfigError", _) => {
-            Fault::new(format!("cannot configure {title}: {said}")).remedies(remedy_for(&said, CONFIGURATION))
+            let fault = Fault::new(format!("cannot configure {title}: {said}"));
+            match mounts::refused_host_path(exam.object, container.spec, &said) {
+                Some(cause) => fault.explained_by(cause),
+                None => fault.remedies(remedy_for(&said, CONFIGURATION)),
+            }
         }
-        ("CreateContainerError" | "RunContainerError", _) => {
-            environment::explain(exam, container.spec, cannot_start(container, &said))
-        }
+        ("CreateContainerError" | "RunContainerError", _) => cannot_start(exam, container, &said),
         ("PostStartHookError", _) => failed_hook(container).details([said]),
         _ if container.is_running() => restarts(exam, container).unwrap_or_else(|| running(exam, container)),
+        ("" | "CrashLoopBackOff", Some(_)) if lacks_image(exam, container) => image::examine(exam, container),
+        ("" | "CrashLoopBackOff", Some(ended)) if was_lost(ended) => interrupted(exam, container),
         ("" | "CrashLoopBackOff", Some(ended)) => crash(exam, container, ended),
         (reason, _) => preparing(exam, container, reason).details([said]),
     }
@@ -149,8 +168,7 @@ pub fn restarts(exam: &mut Exam<'_>, container: &Container<'_>) -> Option<Fault>
     let ran = exam.view.age(&ended["startedAt"]).zip(ago).map_or(0, |(started, ended)| started - ended);
     let was_killed = ended["reason"] == "OOMKilled" || probes::killer(exam, container, ended).is_some();
     let window = match count {
-        // The node was restarted.
-        _ if ended["reason"] == "Unknown" || ended["reason"] == "ContainerStatusUnknown" => -1,
+        _ if was_lost(ended) => -1,
         3.. => (2 * ran).clamp(RECENT_SECONDS, HOUR_SECONDS),
         _ if was_killed => RECENT_SECONDS,
         _ => (2 * ran).clamp(SETTLING_SECONDS, RECENT_SECONDS),
@@ -162,6 +180,30 @@ pub fn restarts(exam: &mut Exam<'_>, container: &Container<'_>) -> Option<Fault>
     let (title, reason, code) = (container.title(), ended.str_at(&["reason"]), &ended["exitCode"]);
     exam.note(format!("had {title} end{when} with {reason}, code {code} (restarts: {count})"));
     None
+}
+
+/// Whether a run has ended with its node or its runtime. The exit code of such a run means nothing.
+fn was_lost(ended: &Value) -> bool {
+    ended["reason"] == "Unknown" || ended["reason"] == "ContainerStatusUnknown"
+}
+
+/// Whether the latest attempt to start the container has failed at its image. The status may show only the run before.
+fn lacks_image(exam: &mut Exam<'_>, container: &Container<'_>) -> bool {
+    let is_success = |event: &Value| matches!(event.str_at(&["reason"]), "Pulled" | "Created" | "Started");
+    let last = container.events(exam).into_iter().rfind(|event| is_success(event) || image::is_failure(event));
+    last.is_some_and(image::is_failure)
+}
+
+/// Explains a container that has not started again since its node did.
+fn interrupted(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
+    let summary = format!("lost {} when its node or runtime was restarted", container.title());
+    if exam.object["spec"]["restartPolicy"] == "Never" {
+        return Fault::new(summary).remedy("create the pod again: `restartPolicy: Never` keeps it from starting");
+    }
+
+    let warnings = exam.warnings(RECENT_SECONDS);
+    let remedy = remedy_for(&warnings.join("\n"), PREPARATION).unwrap_or("wait: the kubelet starts it again");
+    Fault::new(format!("{summary}, and it has not started again")).details(warnings).remedy(remedy)
 }
 
 fn running(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
@@ -195,13 +237,20 @@ fn preparing(exam: &mut Exam<'_>, container: &Container<'_>, reason: &str) -> Fa
     }
 }
 
-fn cannot_start(container: &Container<'_>, said: &str) -> Fault {
+fn cannot_start(exam: &mut Exam<'_>, container: &Container<'_>, said: &str) -> Fault {
     let fault = Fault::new(format!("cannot start {}: {said}", container.title()));
-    let (command, first_argument) = (texts(&container.spec["command"]).next(), texts(&container.spec["args"]).next());
-    match command.or(first_argument).filter(|program| program.contains(' ') && said.contains(*program)) {
-        Some(line) => fault.remedy(format!("{line:?} is taken as one program: make each word an item, or use `sh -c`")),
-        None => fault.remedies(hiding_volume(container, said).or_else(|| remedy_for(said, START).map(str::to_owned))),
+    if let Some(cause) = mounts::refused_host_path(exam.object, container.spec, said) {
+        return fault.explained_by(cause);
     }
+
+    let is_not_executable = said.contains("exec") && said.to_lowercase().contains("permission denied");
+    let general = remedy_for(said, START).or(is_not_executable.then_some(NOT_EXECUTABLE));
+    let (command, first_argument) = (texts(&container.spec["command"]).next(), texts(&container.spec["args"]).next());
+    let fault = match command.or(first_argument).filter(|program| program.contains(' ') && said.contains(*program)) {
+        Some(line) => fault.remedy(format!("{line:?} is taken as one program: make each word an item, or use `sh -c`")),
+        None => fault.remedies(hiding_volume(container, said).or_else(|| general.map(str::to_owned))),
+    };
+    environment::explain(exam, container.spec, fault)
 }
 
 /// Returns a remedy if a volume is mounted over the directory of a program that was not found.
@@ -226,7 +275,7 @@ fn failed_hook(container: &Container<'_>) -> Fault {
 
 fn crash(exam: &mut Exam<'_>, container: &Container<'_>, ended: &Value) -> Fault {
     if ended["reason"] == "StartError" || ended["reason"] == "ContainerCannotRun" {
-        return environment::explain(exam, container.spec, cannot_start(container, &message(ended)));
+        return cannot_start(exam, container, &message(ended));
     }
     let log = log(exam, container, container.status["state"].get("terminated").is_none());
     let (title, code, restarts) = (container.title(), &ended["exitCode"], &container.status["restartCount"]);
@@ -251,7 +300,7 @@ fn crash(exam: &mut Exam<'_>, container: &Container<'_>, ended: &Value) -> Fault
 }
 
 fn exit_remedy(pod: &Value, container: &Container<'_>, code: i64, log: &str) -> Option<&'static str> {
-    let words: Vec<&str> = texts(&container.spec["command"]).chain(texts(&container.spec["args"])).collect();
+    let words: Vec<&str> = command_line(container.spec).collect();
     let is_local = |line: &&str| line.contains("127.0.0.1") || line.contains("localhost");
     match code {
         _ if matches!(words[..], [shell, "-c", word, _, ..] if shell.ends_with("sh") && !word.contains(' ')) => {
@@ -269,11 +318,11 @@ fn exit_remedy(pod: &Value, container: &Container<'_>, code: i64, log: &str) -> 
 }
 
 fn log(exam: &Exam<'_>, container: &Container<'_>, previous: bool) -> Vec<String> {
-    let (pod, name) = (exam.view.subject_of(exam.object), container.name());
-    match exam.view.answer(Want::Log { pod, container: name.to_owned(), previous }) {
-        Ok(Answer::Text(text)) if !text.is_empty() => {
+    let name = container.name();
+    match container.read_log(exam.view, exam.object, previous) {
+        Ok(text) if !text.is_empty() => {
             let flag = if previous { " -p" } else { "" };
-            let heading = format!("Last lines of `kubectl logs {} -c {name}{flag}`:", arguments(exam.object));
+            let heading = format!("{LOG_HEADING}`kubectl logs {} -c {name}{flag}`:", arguments(exam.object));
             std::iter::once(heading).chain(text.lines().map(|line| format!("| {line}"))).collect()
         }
         Ok(_) => vec!["Its log is empty.".to_owned()],

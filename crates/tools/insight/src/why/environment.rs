@@ -1,10 +1,11 @@
-//! Causes of a container's failure that lie in what it was started with: variables, arguments, scripts and API access.
+//! Causes of a container's failure that lie in what it was started with: variables, arguments, scripts, volumes and rights.
 
 use coracle_api_meta::{ObjectExt as _, Value};
 
+use super::container::LOG_HEADING;
 use super::exam::{Exam, Fault};
-use super::fields::{items, keys, name, texts};
-use super::policy;
+use super::fields::{command_line, items, keys, name, texts};
+use super::{arguments, capabilities, mounts, policy, secrets};
 
 const TOKEN_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// What the clients for Go, Python, JavaScript and the shell print without a token.
@@ -17,17 +18,33 @@ const CRLF_REMEDY: &str =
 
 /// Adds the cause to the fault of the container `spec`, if it is one of these. The fault holds the container's last words.
 pub fn explain(exam: &mut Exam<'_>, spec: &Value, fault: Fault) -> Fault {
-    let said = format!("{}\n{}", fault.summary, fault.details.join("\n"));
+    // The heading of the log has the names of the pod and the container, which say nothing of a cause.
+    let details = fault.details.iter().filter(|line| !line.starts_with(LOG_HEADING)).map(String::as_str);
+    let said = std::iter::once(fault.summary.as_str()).chain(details).collect::<Vec<_>>().join("\n");
+    // Summaries name the container too, so words as common as `token` count only after them.
+    let quoted = said.split_once(&format!("container {}", name(spec))).map_or(said.as_str(), |(_, rest)| rest);
+
     let cause = replaced_command(spec, &said)
         .or_else(|| line_endings(exam, spec, &said))
         .or_else(|| late_variables(spec).find(|(reference, _)| said.contains(reference)).map(|(_, fault)| fault))
         .or_else(|| service_link(exam, spec, &said))
         .or_else(|| missing_token(exam.object, spec, &said))
-        .or_else(|| blocked_api(exam, spec, &said));
+        .or_else(|| blocked_api(exam, spec, &said))
+        .or_else(|| arguments::unexpanded(spec, quoted))
+        .or_else(|| arguments::joined_flag(spec, quoted))
+        .or_else(|| mounts::hidden_files(exam, spec, quoted))
+        .or_else(|| mounts::full_shared_memory(exam.object, spec, quoted))
+        .or_else(|| mounts::held_lock(exam, spec, quoted))
+        .or_else(|| capabilities::lacking(exam.object, spec, quoted))
+        .or_else(|| secrets::not_encoded(exam, quoted));
+    if let Some(cause) = cause {
+        return fault.explained_by(cause);
+    }
 
-    let Some(cause) = cause else { return fault };
-    let summary = format!("{}, because {}", fault.summary, cause.summary);
-    Fault { summary, remedies: cause.remedies, ..fault }.details(cause.details)
+    if let Some(doubt) = arguments::may_be_unexpanded(spec) {
+        exam.note(format!("may be misconfigured: {}; {}", doubt.summary, doubt.remedies.concat()));
+    }
+    fault
 }
 
 /// Returns each `$(NAME)` that stays as it is because the variable comes later, with its fault.
@@ -44,10 +61,6 @@ pub fn late_variables(spec: &Value) -> impl Iterator<Item = (String, Fault)> {
         let fault = Fault::new(format!("variable {user} keeps the text $({late}): {late} is defined after it"));
         Some((format!("$({late})"), fault.remedy(format!("move {late} above {user} in `env`"))))
     })
-}
-
-fn command_line(spec: &Value) -> impl Iterator<Item = &str> {
-    texts(&spec["command"]).chain(texts(&spec["args"]))
 }
 
 fn replaced_command(spec: &Value, said: &str) -> Option<Fault> {

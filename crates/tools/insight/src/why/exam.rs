@@ -89,6 +89,12 @@ impl Fault {
         Self { cause: Some((cause, Reach::Object)), ..self }
     }
 
+    /// Continues the summary with that of a cause in the same object, whose remedies replace those of the symptom.
+    pub fn explained_by(self, cause: Self) -> Self {
+        let summary = format!("{}, because {}", self.summary, cause.summary);
+        Self { summary, remedies: cause.remedies, ..self }.details(cause.details)
+    }
+
     /// Makes this a fault only if `cause` has one within `interest`.
     pub fn if_broken(self, cause: Subject, interest: Reach) -> Self {
         Self { cause: Some((cause, interest)), is_conditional: true, ..self }

@@ -49,6 +49,11 @@ pub fn containers(spec: &Value) -> impl Iterator<Item = &Value> {
     items(&spec["initContainers"]).iter().chain(items(&spec["containers"]))
 }
 
+/// Returns the items of a container's `command` and `args`.
+pub fn command_line(spec: &Value) -> impl Iterator<Item = &str> {
+    texts(&spec["command"]).chain(texts(&spec["args"]))
+}
+
 pub fn declared_ports(pod: &Value) -> impl Iterator<Item = &Value> {
     containers(&pod["spec"]).flat_map(|container| items(&container["ports"]))
 }
@@ -109,8 +114,13 @@ pub fn span(seconds: i64) -> String {
     }
 }
 
-/// Returns the remedy of the first row that has a phrase of `text`. The phrases are lower case, separated by `|`.
-pub fn remedy_for(text: &str, table: &[(&str, &'static str)]) -> Option<&'static str> {
+/// Returns whether `text` has one of the phrases, which are lower case and separated by `|`.
+pub fn mentions_any(text: &str, phrases: &str) -> bool {
     let text = text.to_lowercase();
-    table.iter().find(|(phrases, _)| phrases.split('|').any(|phrase| text.contains(phrase))).map(|(_, remedy)| *remedy)
+    phrases.split('|').any(|phrase| text.contains(phrase))
+}
+
+/// Returns the remedy of the first row that has a phrase of `text`.
+pub fn remedy_for(text: &str, table: &[(&str, &'static str)]) -> Option<&'static str> {
+    table.iter().find(|(phrases, _)| mentions_any(text, phrases)).map(|(_, remedy)| *remedy)
 }

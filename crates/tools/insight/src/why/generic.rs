@@ -7,7 +7,7 @@ use super::exam::{Exam, Fault, RECENT_SECONDS, Reach};
 use super::facts::View;
 use super::fields::{arguments, condition, is_deleting, is_ready, items, keys, listed, message, texts};
 use super::similar::nearest;
-use super::{Subject, certificate, references, storage, survey};
+use super::{Subject, certificate, secrets, storage, survey};
 use crate::counted;
 
 /// Conditions that must be true, and those that must not.
@@ -130,7 +130,10 @@ pub fn data(exam: &mut Exam<'_>) {
         exam.checked("its certificate is valid now and matches its key");
         exam.result.faults.extend(certificate::check(object, exam.view.now()).map(|fault| fault.reach(Reach::Object)));
     }
-    for key in references::keys_with_newline(object) {
+    for key in secrets::keys_not_encoded(object) {
+        exam.note(format!("has a value in key {key} that seems not to be base64: {}", secrets::STRING_DATA_REMEDY));
+    }
+    for key in secrets::keys_with_newline(object) {
         exam.note(format!("has a value that ends with a newline in key {key}, as from `echo` without `-n`"));
     }
 }

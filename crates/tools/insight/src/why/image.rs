@@ -7,6 +7,7 @@ use super::container::Container;
 use super::exam::{Exam, Fault};
 use super::fields::{items, keys, listed, message, name, remedy_for};
 
+const PULL_FAILED: &str = "Failed to pull";
 const DENIED: &[&str] = &["unauthorized", "denied", "authoriz", "authenticat", "forbidden", "credentials"];
 const PULL: &[(&str, &str)] = &[
     ("toomanyrequests|too many requests", "the registry limits pulls: add `imagePullSecrets`, or use a mirror"),
@@ -21,18 +22,30 @@ const PULL: &[(&str, &str)] = &[
     ("not found|manifest unknown|name unknown", "correct the image's name or tag: the registry does not have it"),
 ];
 
+/// Whether an event says that the kubelet could not get an image.
+pub fn is_failure(event: &Value) -> bool {
+    matches!(event.str_at(&["reason"]), "ErrImageNeverPull" | "InspectFailed")
+        || message(event).starts_with(PULL_FAILED)
+}
+
 pub fn examine(exam: &mut Exam<'_>, container: &Container<'_>) -> Fault {
     let (image, waiting) = (container.spec.str_at(&["image"]), &container.status["state"]["waiting"]);
     let mut said = message(waiting);
-    if waiting["reason"] == "ImagePullBackOff" && !said.contains("ErrImagePull") {
-        let events = container.events(exam).into_iter().map(message);
-        said = events.rev().find(|text| text.starts_with("Failed to pull")).unwrap_or(said);
+    let mut reason = waiting.str_at(&["reason"]);
+    // A back-off does not say what has failed.
+    if (reason.is_empty() || reason.ends_with("BackOff"))
+        && !said.contains("ErrImagePull")
+        && let Some(event) = container.events(exam).into_iter().rfind(|event| is_failure(event))
+    {
+        said = message(event);
+        reason = event.str_at(&["reason"]);
     }
+
     let fault = Fault::new(format!("cannot get the image {image} of container {}", container.name()));
     let (mut fault, error) = (fault.details([said.clone()]), said.replace(image, "").to_lowercase());
     let has_host = |first: &&str| first.contains(['.', ':']) || *first == "localhost";
     let registry = image.split_once('/').map(|(first, _)| first).filter(has_host);
-    match waiting.str_at(&["reason"]) {
+    match reason {
         "InvalidImageName" => return fault.remedy("write it as HOST/NAME:TAG, in lower case and without a scheme"),
         "ErrImageNeverPull" => {
             return fault.remedy("correct the image's name or tag, or build or load the image on the pod's node");

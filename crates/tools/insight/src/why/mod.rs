@@ -6,9 +6,11 @@
 
 mod access;
 mod acme;
+mod arguments;
 mod backend_tls;
 mod built_in;
 mod calls;
+mod capabilities;
 mod certificate;
 mod chains;
 mod container;
@@ -25,6 +27,8 @@ mod image;
 mod ingress;
 mod job;
 mod listening;
+mod mounts;
+mod peers;
 mod pending;
 mod pod;
 mod policy;
@@ -32,6 +36,7 @@ mod probes;
 mod references;
 mod report;
 mod scaling;
+mod secrets;
 mod service;
 mod similar;
 mod stale;

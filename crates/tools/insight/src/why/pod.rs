@@ -5,7 +5,7 @@ use coracle_api_meta::{ObjectExt as _, Value};
 use super::exam::{Exam, Fault, Reach, event_line, unlisted};
 use super::facts::{Answer, Want};
 use super::fields::{condition, containers, controller, has_ended, is_ready, items, message, name, remedy_for};
-use super::{calls, container, environment, pending, policy, probes, references, stale, storage, units};
+use super::{calls, container, environment, peers, pending, policy, probes, references, stale, storage, units};
 
 /// By phrases of the reason or the message of a pod that its node has ended or rejected.
 const FAILURES: &[(&str, &str)] = &[
@@ -30,7 +30,12 @@ pub fn examine(exam: &mut Exam<'_>) {
     if !has_ended(pod) && !pod.str_at(&["status", "podIP"]).is_empty() {
         needs.extend(policy::blocked_dns(exam));
     }
-    let calls = calls::check(exam, &mut own);
+    // The Services on the way have no endpoints, but that is an effect.
+    let deadlock = own.as_ref().filter(|_| !is_ready(pod) && !has_ended(pod)).and_then(|_| peers::deadlock(exam));
+    let calls = if deadlock.is_some() { Vec::new() } else { calls::check(exam, &mut own) };
+    if let Some(cause) = deadlock {
+        own = own.map(|fault| fault.explained_by(cause));
+    }
     exam.result.faults.extend(own.into_iter().chain(needs).chain(calls));
     exam.result.notes.extend(units::doubts(&pod["spec"]));
     // With `envFrom`, the variable may have an earlier value.

@@ -1,11 +1,11 @@
 //! Checks the ConfigMaps, Secrets and PVCs that a pod or a pod template names.
 
-use base64::Engine as _;
 use coracle_api_meta::{ObjectExt as _, Value};
 
 use super::Subject;
 use super::exam::{Exam, Fault, Reach};
 use super::fields::{containers, is_ready, items, keys, listed, name, time};
+use super::secrets::{STRING_DATA_REMEDY, keys_not_encoded, keys_with_newline};
 use super::similar::nearest;
 
 /// One use of another object.
@@ -18,6 +18,13 @@ pub struct Reference<'a> {
     /// The volume that it fills. Otherwise it is read into variables.
     volume: Option<&'a Value>,
     place: String,
+}
+
+impl Reference<'_> {
+    /// Whether the pod gets this key of the object.
+    pub fn uses(&self, key: &str) -> bool {
+        self.keys.is_empty() || self.keys.contains(&key)
+    }
 }
 
 pub fn of(spec: &Value) -> Vec<Reference<'_>> {
@@ -144,7 +151,10 @@ fn mounts<'a>(spec: &'a Value, volume: &'a Value) -> impl Iterator<Item = &'a Va
 fn doubts(exam: &mut Exam<'_>, reference: &Reference<'_>, subject: &Subject, object: &Value) {
     let (pod, place) = (exam.object, &reference.place);
     if reference.volume.is_none() {
-        let is_used = |key: &&str| reference.keys.is_empty() || reference.keys.contains(key);
+        let is_used = |key: &&str| reference.uses(key);
+        for key in keys_not_encoded(object).into_iter().filter(is_used) {
+            exam.note(format!("gets binary data from key {key} of {}: {STRING_DATA_REMEDY}", subject.object));
+        }
         for key in keys_with_newline(object).into_iter().filter(is_used) {
             exam.note(format!(
                 "gets a value that ends with a newline from key {key} of {}: use `echo -n`",
@@ -163,13 +173,4 @@ fn doubts(exam: &mut Exam<'_>, reference: &Reference<'_>, subject: &Subject, obj
             subject.object
         ));
     }
-}
-
-/// Returns the keys of a Secret whose values are one line and a newline, as `echo VALUE | base64` makes them.
-pub fn keys_with_newline(secret: &Value) -> Vec<&str> {
-    let has_newline = |key: &&str| {
-        let value = base64::engine::general_purpose::STANDARD.decode(secret.str_at(&["data", key])).unwrap_or_default();
-        value.strip_suffix(b"\n").is_some_and(|line| !line.contains(&b'\n'))
-    };
-    keys(&secret["data"]).filter(|_| secret.kind() == "Secret").filter(has_newline).collect()
 }

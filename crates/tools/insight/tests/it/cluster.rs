@@ -7,7 +7,17 @@ use coracle_insight::{Report, explain};
 use coracle_json::{Value, json};
 use coracle_kubectl::{Discovery, items};
 
-const WORDS: [(&str, &str); 7] = [
+const WORDS: [(&str, &str); 9] = [
+    (
+        "WAITS_IN_INIT",
+        "nodeName: first, .status: {phase: Pending, podIP: 10.244.1.2, podIPs: [{ip: 10.244.1.2}], \
+         initContainerStatuses: [{name: a, restartCount: 0, state: {running: {}}}]}",
+    ),
+    (
+        "LOST",
+        "nodeName: first, .status: {phase: Running, containerStatuses: [{name: a, restartCount: 0, \
+         state: {terminated: {exitCode: 255, reason: Unknown}}}]}",
+    ),
     (
         "ENDED(",
         "nodeName: first, .status: {phase: Running, podIP: 10.244.1.1, podIPs: [{ip: 10.244.1.1}], containerStatuses: \
@@ -64,6 +74,8 @@ impl Cluster {
 fn complete(object: &mut Value, number: u8) {
     object["metadata"]["uid"] = number.to_string().into();
     let added = match object.kind() {
+        // An Event follows its object.
+        "Event" => json!({"involvedObject": {"uid": (number - 1).to_string()}}),
         "Service" if object["spec"]["clusterIP"].is_null() => {
             json!({"spec": {"clusterIP": format!("10.96.0.{number}")}})
         }
