@@ -38,13 +38,6 @@ pub fn remove_apparmor_profile(name: &str) -> Result<()> {
     write(&Path::new(APPARMOR_DIR).join(".remove"), name).context(|| format!("unload AppArmor profile {name:?}"))
 }
 
-/// Returns the AppArmor profile of the calling process.
-#[must_use]
-pub fn current_apparmor_profile() -> String {
-    let label = std::fs::read_to_string("/proc/self/attr/apparmor/current");
-    label.map_or_else(|_| "unconfined".to_owned(), |label| without_mode(label.trim()).to_owned())
-}
-
 /// Confines the next program that the calling thread, or a process forked from it, executes.
 pub fn set_apparmor_profile_on_exec(name: &str) -> Result<()> {
     write(Path::new("/proc/thread-self/attr/apparmor/exec"), &format!("exec {name}"))

@@ -52,6 +52,11 @@ pub fn remove_leftovers(cgroup_root: &str, netns_prefix: &str, dirs: &[PathBuf])
 impl Runtime {
     /// Loads the records and reconnects to the shims, without disturbing running containers.
     pub(crate) async fn adopt(self: &Arc<Self>) -> Result<()> {
+        let instance = self.config.netns_prefix.clone();
+        if let Err(error) = crate::runtime::blocking(move || apparmor::refresh_default_profile(&instance)).await {
+            tracing::warn!(%error, "failed to update the AppArmor profile of running containers");
+        }
+
         let (containers, sandboxes) = (self.dirs.load_containers(), self.dirs.load_sandboxes());
         let live = sandboxes.iter().filter(|record| record.phase == Phase::Ready).filter_map(network_request);
         self.network.reconcile(&live.collect::<Vec<_>>()).await?;

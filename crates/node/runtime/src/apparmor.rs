@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
+use coracle_api_meta::fnv;
 use coracle_cri::{ContainerSecurityContext, Error, Result, SecurityProfile};
 use coracle_host::lsm;
 
@@ -19,9 +20,8 @@ const DEFAULT_PROFILE: &str = include_str!("apparmor/default.profile");
 
 /// Returns the name of the profile that confines the container, loading the default profile if necessary.
 pub(crate) fn profile_for(context: &ContainerSecurityContext, instance: &str) -> Result<Option<String>> {
-    let parser = PARSER_PATHS.into_iter().find(|path| Path::new(path).exists());
     let support = if lsm::is_apparmor_enabled() {
-        parser.ok_or("apparmor_parser is not installed")
+        parser().ok_or("apparmor_parser is not installed")
     } else if coracle_host::rootless::is_active() {
         Err("profiles cannot be loaded without root")
     } else {
@@ -29,12 +29,34 @@ pub(crate) fn profile_for(context: &ContainerSecurityContext, instance: &str) ->
     };
     match (select(context, support.map(drop))?, support) {
         (SecurityProfile::RuntimeDefault, Ok(parser)) => ensure_default_profile(parser, instance).map(Some),
-        (SecurityProfile::Localhost(name), _) if lsm::is_apparmor_profile_loaded(&name).map_err(internal)? => {
-            Ok(Some(name))
-        }
+        (SecurityProfile::Localhost(name), _) if is_loaded(&name)? => Ok(Some(name)),
         (SecurityProfile::Localhost(name), _) => Err(Error::NotFound(format!("apparmor profile not found {name}"))),
         _ => Ok(None),
     }
+}
+
+/// Replaces a default profile that another release has loaded, which also applies to the running containers. Blocks.
+pub(crate) fn refresh_default_profile(instance: &str) -> Result<()> {
+    match parser().filter(|_| lsm::is_apparmor_enabled()) {
+        Some(parser) if is_loaded(&default_profile_name(instance))? => {
+            ensure_default_profile(parser, instance).map(drop)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn parser() -> Option<&'static str> {
+    PARSER_PATHS.into_iter().find(|path| Path::new(path).exists())
+}
+
+/// A stacked label such as `a//&b` needs each of its profiles.
+fn is_loaded(label: &str) -> Result<bool> {
+    for name in label.split("//&") {
+        if !lsm::is_apparmor_profile_loaded(name).map_err(internal)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// `support` says why the host cannot use AppArmor.
@@ -58,11 +80,14 @@ fn ensure_default_profile(parser: &str, instance: &str) -> Result<String> {
     static LOADING: Mutex<()> = Mutex::new(());
     let _guard = LOADING.lock().unwrap_or_else(PoisonError::into_inner);
     let name = default_profile_name(instance);
-    if lsm::is_apparmor_profile_loaded(&name).map_err(internal)? {
+    // The kernel does not return a profile's text, so the name of a child profile says which one it has.
+    let revision = format!("revision-{:08x}", fnv::hash32(&[DEFAULT_PROFILE.as_bytes()]));
+    if is_loaded(&format!("{name}//{revision}"))? {
         return Ok(name);
     }
+
     let abi = if Path::new(ABI_FILE).exists() { "abi <abi/3.0>,\n" } else { "" };
-    let text = DEFAULT_PROFILE.replace("{NAME}", &name).replace("{DAEMON}", &lsm::current_apparmor_profile());
+    let text = DEFAULT_PROFILE.replace("{NAME}", &name).replace("{REVISION}", &revision);
     load(parser, &format!("{abi}{text}"))
         .map_err(|error| internal(format!("failed to load AppArmor profile {name:?}: {error}")))?;
     Ok(name)

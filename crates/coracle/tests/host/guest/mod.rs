@@ -288,6 +288,19 @@ fn apparmor_confines_containers_and_exec(cluster: &GuestCluster) {
     assert_eq!(cluster.in_container("burstable", script), confined);
     assert_eq!(cluster.in_container("custom", script), "custom (enforce)\ncustom (enforce)\nno mount\nno write");
     assert_eq!(cluster.in_container("unconfined", script), "unconfined\nunconfined\nno mount");
+
+    // Ubuntu's setting makes the kernel stack a container's profile on the runtime's.
+    let stacks = "/proc/sys/kernel/apparmor_restrict_unprivileged_unconfined";
+    let _ = cluster.ok(&format!("echo 1 >{stacks}"));
+    assert_eq!(cluster.in_container("default", "sleep 999 & kill $! && echo sent"), "sent");
+    let _ = cluster.ok(&format!("echo 0 >{stacks}"));
+
+    // A package's profile gives Coracle a label that it did not have when it loaded the default profile.
+    let _ = cluster.ok("echo 'profile packaged flags=(unconfined) {}' | /sbin/apparmor_parser -rK");
+    let first = format!("$(cat {}/*/cgroup.procs | tail -n 1)", cluster.cgroup("default"));
+    let signal = "echo changeprofile packaged >/proc/self/attr/current && kill -CONT $0";
+    let _ = cluster.ok(&format!("sh -c '{signal}' {first}"));
+
     wait_for("the warning about the unknown capability", TIMEOUT, || {
         cluster.kubectl.ok(&["get", "events"]).contains("UnknownCapability").then_some(())
     });

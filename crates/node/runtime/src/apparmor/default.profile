@@ -7,12 +7,18 @@ profile {NAME} flags=(attach_disconnected,mediate_deleted) {
   umount,
   deny mount,
 
-  # The host may signal and inspect containers. Containers may signal and trace each other.
-  signal (receive) peer=unconfined,
-  signal (receive) peer="{DAEMON}",
-  signal (send,receive) peer={NAME},
+  # The sender's own profile decides who may signal and inspect containers. Coracle's changes with its package.
+  signal (receive),
   ptrace (readby,tracedby),
+
+  # Containers may signal and trace each other. Where unconfined processes may not change their profile, as on Ubuntu,
+  # the kernel stacks this one on theirs.
+  signal (send) peer={NAME},
+  signal (send) peer={NAME}//&*,
+  signal (send) peer=*//&{NAME},
   ptrace (read,trace) peer={NAME},
+  ptrace (read,trace) peer={NAME}//&*,
+  ptrace (read,trace) peer=*//&{NAME},
 
   # In /proc, only /proc/PID/** and /proc/sys/kernel/shm* are writable.
   deny /proc/* w,
@@ -26,4 +32,6 @@ profile {NAME} flags=(attach_disconnected,mediate_deleted) {
   deny /sys/{[^f]*,f[^s]*}/** wklx,
   deny /sys/fs/{[^c]*,c[^g]*,cg[^r]*}/** wklx,
   deny /sys/{firmware,kernel/security,devices/virtual/powercap}/** rwklx,
+
+  profile {REVISION} {}
 }
