@@ -11,6 +11,7 @@ use crate::{LOCAL_AGENT_GROUP, RETRY_DELAY};
 const RBAC: &str = "rbac.authorization.k8s.io";
 const AGENT_ROLE: &str = "coracle:node-agent";
 const JOIN_ROLE: &str = "coracle:join";
+const CONFIG_ROLE: &str = "coracle:kubeadm-config";
 const NODES: &str = "system:nodes";
 
 /// API group and resources that every agent, a worker's included, may list and watch in the whole cluster.
@@ -48,6 +49,8 @@ pub(crate) fn workers() -> Vec<Value> {
     let mut objects = agent_roles();
     objects.push(cluster_role_binding(AGENT_ROLE, AGENT_ROLE, NODES));
     objects.extend(config_map_reader(JOIN_ROLE, &JOIN_CONFIG_MAPS, &["get"], BOOTSTRAP_GROUP));
+    // `kubeadm upgrade node` reads these with the node's certificate.
+    objects.extend(config_map_reader(CONFIG_ROLE, &["kubeadm-config", "kubelet-config"], &["get"], NODES));
     objects.push(cluster_role(JOIN_ROLE, vec![json!({"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]})]));
     objects.push(cluster_role_binding(JOIN_ROLE, JOIN_ROLE, BOOTSTRAP_GROUP));
     objects
