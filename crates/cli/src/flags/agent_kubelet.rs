@@ -8,7 +8,7 @@ use clap::{ArgMatches, Args, FromArgMatches as _};
 use coracle_supervisor::KubeletAddresses;
 
 use super::kubelet::KubeletSettingsFlags;
-use crate::commands::components;
+use crate::commands::components::{self, Sources};
 use crate::commands::service::flags_of;
 
 /// The flags of `coracle kubelet` whose names mean something else, or nothing, beside those of other components.
@@ -31,6 +31,9 @@ pub struct KubeletProcessFlags {
     /// A KubeletConfiguration, which is read at each start. Flags override its fields.
     #[arg(long, value_name = "FILE")]
     kubelet_config: Option<PathBuf>,
+    /// Directory of `.conf` files that are merged into the KubeletConfiguration, in the order of their names.
+    #[arg(long, value_name = "DIR")]
+    kubelet_config_dir: Option<PathBuf>,
     /// Address of the kubelet's API [default: all].
     #[arg(long, value_name = "IP")]
     kubelet_address: Option<IpAddr>,
@@ -48,9 +51,10 @@ pub struct KubeletProcessFlags {
 impl AgentKubeletFlags {
     /// Adds the fields of `--kubelet-config` to the flags, which were parsed from `matches`. Returns the warnings.
     pub fn read_file(&mut self, matches: &ArgMatches) -> Result<Vec<String>> {
-        let Some(path) = self.own.kubelet_config.clone() else { return Ok(Vec::new()) };
-        let failed = |reason: &str| anyhow!("--kubelet-config {}: {reason}", path.display());
-        let file = components::read_agent_kubelet_config(&path).map_err(|reason| failed(&reason))?;
+        let sources = Sources { file: self.own.kubelet_config.clone(), drop_ins: self.own.kubelet_config_dir.clone() };
+        let Some((flag, path)) = sources.main() else { return Ok(Vec::new()) };
+        let failed = |reason: &str| anyhow!("--kubelet-{flag} {}: {reason}", path.display());
+        let file = components::read_agent_kubelet_config(&sources).map_err(|reason| failed(&reason))?;
         let given = flags_of::<Self>(matches, &[])?;
         let prefixed = |flag: String| flag.replacen(name_of(&flag), &own_name(name_of(&flag)), 1);
         let mut from_file: Vec<String> = file.arguments.into_iter().map(prefixed).collect();
@@ -89,6 +93,7 @@ pub fn name_of(flag: &str) -> &str {
 pub fn node_ids() -> Vec<clap::Id> {
     let command = KubeletProcessFlags::augment_args(clap::Command::new("coracle"));
     let command = super::reclaim::ReclaimFlags::augment_args(super::kubelet::PodFlags::augment_args(command));
+    let command = super::containers::ContainerFlags::augment_args(command);
     let ids = command.get_arguments().map(|argument| argument.get_id().clone());
     ids.chain(super::node::IDS.map(clap::Id::from)).collect()
 }
@@ -146,6 +151,27 @@ syncFrequency: 1s";
     }
 
     #[test]
+    fn drop_ins_are_merged_in_the_order_of_their_names() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        for (name, fields) in [
+            ("20-last.conf", "cpuCFSQuota: false\nevictionHard: {nodefs.available: 1%}"),
+            ("10-first.conf", "cpuCFSQuota: true\nseccompDefault: true\nmemorySwap: {swapBehavior: LimitedSwap}"),
+            ("30-editor.conf~", "maxPods: 1"),
+        ] {
+            std::fs::write(dir.path().join(name), format!("{HEADER}{fields}"))?;
+        }
+
+        let line = format!("--kubelet-config-dir {} --merge-default-eviction-settings=false", dir.path().display());
+        let (settings, ..) = parse(&line, "maxPods: 16\nevictionHard: {memory.available: 1Mi}")?;
+        assert_eq!((settings.has_cpu_quota, settings.seccomp_default, settings.allows_swap), (false, true, true));
+        assert_eq!((settings.pods_max, settings.eviction.hard.len()), (16, 2));
+
+        std::fs::write(dir.path().join("40-other.conf"), "kind: Pod")?;
+        assert!(parse(&line, "").is_err_and(|error| error.to_string().contains("40-other.conf: expected apiVersion")));
+        Ok(())
+    }
+
+    #[test]
     fn hard_thresholds_are_merged_with_the_defaults() -> Result<()> {
         let count = |line, fields| parse(line, fields).map(|(settings, ..)| settings.eviction.hard.len());
         let defaults = KubeletSettings::default().eviction.hard.len();
@@ -170,7 +196,12 @@ syncFrequency: 1s";
             ("", "maxPods: many", "invalid value 'many' for '--max-pods"),
             ("", "tlsCertFile: a.pem", "the cluster's CA"),
             ("", "authorization: {mode: AlwaysAllow}", "authorization.mode=AlwaysAllow is not supported"),
-            ("", "featureGates: {NodeSwap: true}", "does not have this feature"),
+            ("", "featureGates: {KubeletTracing: true}", "does not have this feature"),
+            ("", "cpuCFSQuotaPeriod: 2s", "between 1ms and 1s"),
+            ("", "crashLoopBackOff: {maxContainerRestartPeriod: 6m}", "between 1s and 5m"),
+            ("", "memorySwap: {swapBehavior: UnlimitedSwap}", "invalid value 'UnlimitedSwap'"),
+            ("", "preloadedImagesVerificationAllowlist: [a.test/*]", "needs the policy"),
+            ("", "preloadedImagesVerificationAllowlist: ['a.test/b:1']", "a tag or digest"),
         ] {
             let error = format!("{:#}", parse(line, fields).expect_err(message));
             assert!(error.contains(message), "{line}{fields}: {error}");

@@ -48,16 +48,16 @@ const ON: &str = "\
 /// Features that upstream enables and Coracle does not have.
 const ABSENT: &str = "\
     CPUManagerPolicyBetaOptions CRDObservedGenerationTracking ClientsAllowCARotation ClientsAllowTLSCacheGC \
-    ContainerCheckpoint ContextualLogging CustomCPUCFSQuotaPeriod DetectCacheInconsistency \
-    DisableCPUQuotaWithExclusiveCPUs KubeletCrashLoopBackOffMax KubeletPSI KubeletSeparateDiskGC KubeletTracing \
-    LoggingBetaOptions NodeLogQuery NodeSwap ReloadKubeletClientCAFile SELinuxChangePolicy \
-    SELinuxMountReadWriteOncePod SystemdWatchdog TopologyManagerPolicyBetaOptions TopologyManagerPolicyOptions \
+    ContainerCheckpoint ContextualLogging DetectCacheInconsistency DisableCPUQuotaWithExclusiveCPUs \
+    KubeletSeparateDiskGC KubeletTracing LoggingBetaOptions NodeLogQuery ReloadKubeletClientCAFile \
+    SELinuxChangePolicy SELinuxMountReadWriteOncePod TopologyManagerPolicyBetaOptions TopologyManagerPolicyOptions \
     WatchListClient WinDSR WinOverlay WindowsGracefulNodeShutdown";
 
-/// Features that only a flag or a file of their own turns on, so both values are accepted.
+/// Features that only a setting of their own turns on, or that only add figures, so both values are accepted.
 const OPT_IN: &str = "\
-    APIServerTracing ExternalServiceAccountTokenSigner StructuredAuthenticationConfigurationEgressSelector \
-    StructuredAuthenticationConfigurationJWKSMetrics UnknownVersionInteroperabilityProxy";
+    APIServerTracing CustomCPUCFSQuotaPeriod ExternalServiceAccountTokenSigner KubeletCrashLoopBackOffMax KubeletPSI \
+    NodeSwap StructuredAuthenticationConfigurationEgressSelector StructuredAuthenticationConfigurationJWKSMetrics \
+    SystemdWatchdog UnknownVersionInteroperabilityProxy";
 
 /// Disabled features.
 const OFF: &str = "\

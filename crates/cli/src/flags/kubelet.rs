@@ -26,6 +26,8 @@ pub struct KubeletSettingsFlags {
     #[command(flatten)]
     pods: PodFlags,
     #[command(flatten)]
+    containers: super::containers::ContainerFlags,
+    #[command(flatten)]
     pub node: super::node::NodeFlags,
     #[command(flatten)]
     reclaim: ReclaimFlags,
@@ -81,6 +83,7 @@ impl KubeletSettingsFlags {
             ..defaults
         };
         self.pods.apply(&mut settings)?;
+        self.containers.apply(&mut settings)?;
         self.reclaim.apply(&mut settings)?;
         settings.validate()?;
         Ok(settings)

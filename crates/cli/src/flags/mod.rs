@@ -8,6 +8,7 @@ pub mod api;
 pub mod api_server;
 pub mod backup;
 pub mod conntrack;
+pub mod containers;
 pub mod controllers;
 pub mod disable;
 pub mod docker_socket;

@@ -6,13 +6,16 @@ use anyhow::{Result, anyhow};
 use coracle_bootstrap::{ClusterSettings, DataDir, RunningFlags};
 
 use super::{Origin, Settings};
+use crate::commands::components::{Sources, read_agent_kubelet_config};
 
 impl Settings {
     /// Returns the settings of a process from all origins. Fails if its `--kubelet-config` is invalid.
     pub fn in_effect(record: &RunningFlags, data_dir: &DataDir) -> Result<Self> {
         let mut settings = Self::given(record);
-        if let Some(path) = settings.value("kubelet-config").text() {
-            let file = crate::commands::components::read_agent_kubelet_config(&path_of_process(record.pid, &path));
+        let given = ["kubelet-config", "kubelet-config-dir"].map(|key| settings.value(key).text());
+        if let Some(path) = given.iter().flatten().next().cloned() {
+            let [file, drop_ins] = given.map(|path| Some(path_of_process(record.pid, &path?)));
+            let file = read_agent_kubelet_config(&Sources { file, drop_ins });
             let flags = file.map_err(|reason| anyhow!("--kubelet-config {path}: {reason}"))?.arguments;
             for (name, text) in crate::flags::upstream::given(&flags) {
                 let key = crate::flags::agent_kubelet::own_name(&name);

@@ -48,6 +48,8 @@ pub(super) const PROTECTIONS: &[(&str, Change, &str)] = &[
     ("audit-log-path", Change::Removed, "the audit log stays in the data directory"),
     ("audit-log-mode", Change::Leaves("blocking-strict"), "a request succeeds even if it cannot be logged"),
     ("audit-webhook-config-file", Change::Removed, "the webhook gets no audit events"),
+    ("seccomp-default", Change::Leaves("true"), "containers get a seccomp profile only if they ask"),
+    ("image-pull-credentials-verification-policy", Change::Removed, "all pods may use preloaded images"),
     ("manual-upgrades", Change::Becomes(Value::Bool(false)), "`coracle upgrade` can replace this node's binary"),
     ("disable", Change::Gains("network-policy"), "Coracle enforces no NetworkPolicy"),
 ];

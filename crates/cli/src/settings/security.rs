@@ -22,6 +22,7 @@ impl Settings {
             chosen_node_name: given("node-name"),
             kubelet_port: self.value("kubelet-port").integer(),
             kubelet_config: path("kubelet-config"),
+            has_seccomp_default: self.value("seccomp-default") == Value::Bool(true),
             pod_pids_max: self.value("pod-max-pids").integer().filter(|limit: &u64| *limit > 0),
             cni_conf_dir: path("cni-conf-dir"),
             proxy_metrics_port: proxy_metrics.map_or(0, |address| address.port()),

@@ -15,6 +15,8 @@ pub struct Settings {
     pub kubelet_config: Option<PathBuf>,
     /// The limit of a pod's processes.
     pub pod_pids_max: Option<u64>,
+    /// Whether containers without a seccomp profile get the default one.
+    pub has_seccomp_default: bool,
     /// Where CNI plugins are configured, if the cluster uses any.
     pub cni_conf_dir: Option<PathBuf>,
     /// The port of the service proxy's metrics; 0 for none.

@@ -65,6 +65,9 @@ pub(crate) fn check(cgroups: &Cgroups) -> Vec<Finding> {
     let mut findings = check_controllers(cgroups);
     findings.push(match cgroups.swap_bytes >> 20 {
         0 => Check::Swap.ok("swap is off"),
+        mib if cgroups.version == Some(2) => {
+            Check::Swap.ok(format!("{mib} MiB of swap is on; containers use it only with --swap-behavior LimitedSwap"))
+        }
         mib => Check::Swap.note(format!(
             "{mib} MiB of swap is on, and containers without a memory limit can use it: `swapoff -a` prevents that"
         )),
@@ -174,7 +177,9 @@ mod tests {
             Cgroups { read_only: true, ..healthy.clone() },
             Cgroups { is_root_stuck: true, ..healthy.clone() },
         ];
-        let swapping = check(&Cgroups { swap_bytes: 2 << 30, ..healthy });
+        let swapping =
+            [1, 2].map(|version| check(&Cgroups { version: Some(version), swap_bytes: 2 << 30, ..healthy.clone() }));
+        let swapping = swapping.into_iter().flatten().filter(|finding| finding.check == Check::Swap);
         expect![[r#"
             error   cgroups    no cgroup hierarchy is mounted: run `mount -t cgroup2 none /sys/fs/cgroup`, or replace `ip netns exec NAME`, which hides it, with `nsenter --net=/run/netns/NAME`
             error   cgroups    the cgroup hierarchy is read-only: run on the host or in a privileged container

@@ -2,6 +2,7 @@
 
 mod access;
 pub(crate) mod backup;
+mod configz;
 mod exec;
 pub(crate) mod health;
 pub(crate) mod images;
@@ -11,14 +12,12 @@ mod node_logs;
 mod run_once;
 mod stats;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_client::{Body, full_body};
 use coracle_fair_share::{Activity, Pool};
-use coracle_order::CollectOrdered as _;
 use coracle_pki::CertificateInfo;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -31,7 +30,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::context::Ctx;
 use crate::error::IoContext;
-use crate::{Amount, Error, Result, ServingTls, Signal};
+use crate::{Error, Result, ServingTls};
 pub(crate) use stats::{CpuSamples, node_working_set};
 
 /// The buffer size of an in-process connection.
@@ -225,7 +224,7 @@ async fn handle(ctx: &Ctx, request: Request<Incoming>, peer: &Peer) -> Response<
             served.unwrap_or_else(|(status, message)| text(status, message))
         }
         ["stats", "summary"] if is_read => stats::summary(ctx, request.uri().query().unwrap_or_default()).await,
-        ["configz"] if is_read => configz(ctx),
+        ["configz"] if is_read => json(&configz::describe(&ctx.config)),
         ["metrics", rest @ ..] if is_read => metrics::serve(ctx, rest).await,
         ["logs", ..] if is_read => node_logs::serve(request.uri(), request.headers()).await,
         _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
@@ -241,41 +240,6 @@ fn pods(ctx: &Ctx) -> Response<Body> {
     });
     let items: Vec<coracle_json::Value> = items.collect();
     json(&coracle_json::json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items}))
-}
-
-fn configz(ctx: &Ctx) -> Response<Body> {
-    let config = &ctx.config;
-    let dns: Vec<String> = config.cluster_dns.iter().map(ToString::to_string).collect();
-    let (eviction, duration) = (&config.eviction, coracle_api_meta::duration::format);
-    let amounts = |all: &BTreeMap<Signal, Amount>| -> BTreeMap<String, String> {
-        all.iter().map(|(signal, amount)| (signal.to_string(), amount.to_string())).collect_ordered()
-    };
-    let grace: BTreeMap<String, String> =
-        eviction.soft_grace.iter().map(|(signal, grace)| (signal.to_string(), duration(*grace))).collect_ordered();
-    let enforced = [if config.enforce_node_allocatable { "pods" } else { "none" }];
-    json(&coracle_json::json!({"kubeletconfig": {
-        "clusterDNS": dns,
-        "clusterDomain": config.cluster_domain,
-        "maxPods": config.pods_max,
-        "podLogsDir": config.logs.pods,
-        "staticPodPath": config.static_pod_dir,
-        "containerLogMaxSize": config.container_log_bytes_max.to_string(),
-        "containerLogMaxFiles": config.container_log_files_max,
-        "imageGCHighThresholdPercent": config.image_gc.high_percent,
-        "imageGCLowThresholdPercent": config.image_gc.low_percent,
-        "imageMinimumGCAge": duration(config.image_gc.age_min),
-        "imageMaximumGCAge": duration(config.image_gc.age_max),
-        "evictionHard": amounts(&eviction.hard),
-        "evictionSoft": amounts(&eviction.soft),
-        "evictionSoftGracePeriod": grace,
-        "evictionMinimumReclaim": amounts(&eviction.minimum_reclaim),
-        "evictionMaxPodGracePeriod": eviction.pod_grace_seconds_max,
-        "evictionPressureTransitionPeriod": duration(eviction.pressure_transition),
-        "enforceNodeAllocatable": enforced.to_vec(),
-        "maxParallelImagePulls": config.image_pulls_parallel_max,
-        "nodeLeaseDurationSeconds": config.lease_duration.as_secs(),
-        "resolvConf": config.resolv_conf,
-    }}))
 }
 
 /// Returns the decoded values of a query parameter.

@@ -5,6 +5,7 @@ mod systemd;
 use coracle_cri::{CgroupDriver, LinuxContainerResources};
 use coracle_host::Result;
 use coracle_host::cgroup::{Cgroups, Limits};
+use coracle_plan_pods::cgroups::CgroupPolicy;
 use coracle_plan_pods::qos::QosClass;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
@@ -99,6 +100,21 @@ impl CgroupTree {
     }
 }
 
+/// Returns the settings that this host can put into effect. `swap` is its swap space in bytes.
+pub(crate) fn policy(config: &Config, swap: u64) -> CgroupPolicy {
+    let has_v2_memory = Cgroups::discover().is_ok_and(|groups| groups.is_v2() && groups.has_controller("memory"));
+    if config.allows_swap && !(has_v2_memory && swap > 0) {
+        tracing::warn!("containers get no swap: LimitedSwap needs swap space and the memory controller of cgroup v2");
+    }
+
+    CgroupPolicy {
+        has_cpu_quota: config.has_cpu_quota,
+        cpu_period: u64::try_from(config.cpu_quota_period.as_micros()).unwrap_or(u64::MAX),
+        oom_kills_group: has_v2_memory.then_some(!config.single_process_oom_kill),
+        swap_bytes: if config.allows_swap && has_v2_memory { swap.cast_signed() } else { 0 },
+    }
+}
+
 pub(crate) fn pod_limits(resources: &LinuxContainerResources) -> Limits {
     Limits {
         cpu_shares: resources.cpu_shares,
@@ -107,6 +123,7 @@ pub(crate) fn pod_limits(resources: &LinuxContainerResources) -> Limits {
         memory: resources.memory_limit,
         pids: resources.pids_limit,
         hugepages: resources.hugepage_limits.clone(),
+        unified: resources.unified.clone().into_iter().collect(),
         ..Limits::default()
     }
 }

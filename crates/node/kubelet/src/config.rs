@@ -74,6 +74,20 @@ pub struct Config {
     pub reserved: Reserved,
     /// Whether containers can get exclusive CPUs.
     pub cpu_policy: crate::CpuPolicy,
+    /// Whether CPU limits are enforced. Source: `cpuCFSQuota`.
+    pub has_cpu_quota: bool,
+    /// Source: `cpuCFSQuotaPeriod`.
+    pub cpu_quota_period: Duration,
+    /// Whether an OOM kill takes one process and not its container. On cgroup v1 it always does.
+    pub single_process_oom_kill: bool,
+    /// Whether Burstable containers may use the host's swap. Source: `LimitedSwap`.
+    pub allows_swap: bool,
+    /// Whether containers without a seccomp profile get the runtime's default one.
+    pub seccomp_default: bool,
+    /// The longest delay before a container restarts. Source: `crashLoopBackOff.maxContainerRestartPeriod`.
+    pub restart_delay_max: Duration,
+    /// Which images on the node a pod must show credentials for.
+    pub pull_verification: crate::PullVerification,
     /// Grace periods at a shutdown of the node, by the lowest pod priority that they apply to. See [`crate::Shutdown`].
     pub shutdown_periods: BTreeMap<i32, Duration>,
     /// The limit of processes and threads per pod. If `None`, it is 90% of the host's limit, so that a fork bomb leaves
@@ -139,6 +153,13 @@ impl Default for Config {
             unsafe_sysctls: Vec::new(),
             reserved: Reserved::default(),
             cpu_policy: crate::CpuPolicy::None,
+            has_cpu_quota: true,
+            cpu_quota_period: Duration::from_millis(100),
+            single_process_oom_kill: false,
+            allows_swap: false,
+            seccomp_default: false,
+            restart_delay_max: coracle_plan_pods::CONTAINER_BACKOFF_MAX,
+            pull_verification: crate::PullVerification::default(),
             shutdown_periods: BTreeMap::new(),
             pod_pids_max: None,
             image_pulls_parallel_max: 5,

@@ -61,6 +61,9 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
     let (pod, container) = (inputs.pod, inputs.container);
     let environment = env::environment(ctx, pod, container, inputs.downward_values, inputs.volumes).await?;
     let mut security_context = security::container_context(pod, container, &inputs.image, &seccomp_dir(ctx))?;
+    if ctx.config.seccomp_default && security::lacks_seccomp_profile(pod, container) {
+        security_context.seccomp = coracle_cri::SecurityProfile::RuntimeDefault;
+    }
     inputs.volumes.add_groups(&mut security_context.supplemental_groups);
     for (reason, message) in security::check_unsupported(pod, container, coracle_host::lsm::is_selinux_enabled())? {
         ctx.warning(pod, Some(container), reason, &message);
@@ -83,7 +86,7 @@ pub(crate) async fn config_for(ctx: &Context, inputs: &ContainerInputs<'_>) -> R
     locked(&ctx.contents).set(pod.namespace(), pod.uid(), &Part::Container(container.name.clone()), bytes)?;
 
     let mounts = prepare_files(ctx, inputs, &environment).await?;
-    let mut resources = resources::container_resources(pod, container, ctx.node.memory_capacity);
+    let mut resources = resources::container_resources(pod, container, &ctx.node);
     crate::cgroups::warn_of_unenforced_limits(ctx, pod, container, &resources);
     // The built-in runtime does this itself.
     if ctx.config.cgroup_driver.is_some() {

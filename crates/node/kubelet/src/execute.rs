@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use coracle_api_types::Object as _;
 use coracle_cri::{Image, PodSandboxConfig, RuntimeEvent};
-use coracle_plan_pods::resources::pod_resources;
+use coracle_plan_pods::pull_policy::without_version;
+use coracle_plan_pods::resources::{pod_memory_limit, pod_resources};
 use coracle_plan_pods::{ContainerKind, Plan, Start, Update, Waiting, is_sidecar};
 use k8s_openapi::api::core::v1::Container;
 
@@ -25,6 +26,13 @@ pub(crate) struct Interrupted;
 struct ResolvedImage {
     id: String,
     image: Image,
+}
+
+/// The outcome of pulling a pod's image volumes, by volume name.
+#[derive(Default)]
+struct ImageVolumes {
+    ids: BTreeMap<String, String>,
+    failures: BTreeMap<String, Waiting>,
 }
 
 impl Worker {
@@ -98,7 +106,7 @@ impl Worker {
     /// Rejects memory limits below current usage, which would trigger the OOM killer.
     async fn check_memory_decrease(&self, updates: &[Update]) -> Result<(), String> {
         let mut errors = Vec::new();
-        let limit = pod_resources(&self.pod).memory_limit;
+        let limit = pod_memory_limit(&self.pod);
         if let Some(usage) = self.with_pod_cgroup(move |path| resize::usage_above_new_limit(path, limit)).await? {
             errors.push(format!("attempting to set pod memory limit ({limit}) below current usage ({usage})"));
         }
@@ -127,7 +135,7 @@ impl Worker {
     }
 
     async fn resize_pod(&self, step: resize::Step) -> Result<(), String> {
-        let (resources, started) = (pod_resources(&self.pod), Instant::now());
+        let (resources, started) = (pod_resources(&self.pod, &self.ctx.node.cgroups), Instant::now());
         let tree = crate::cgroups::CgroupTree::of(&self.ctx.config);
         let result = self.with_pod_cgroup(move |path| resize::resize(&tree, path, &resources, step)).await;
         self.ctx.metrics.observe(CGROUP_MANAGER_DURATION, &[("operation_type", "update")], started.elapsed());
@@ -218,24 +226,25 @@ impl Worker {
     }
 
     /// Pulls the images of image volumes. A failed pull leaves the containers that mount it waiting.
-    async fn image_volumes(&mut self) -> Result<BTreeMap<String, String>, Interrupted> {
-        let mut ids = BTreeMap::new();
+    async fn image_volumes(&mut self) -> Result<ImageVolumes, Interrupted> {
+        let mut volumes = ImageVolumes::default();
         for (name, prepared) in self.volumes.by_name.clone() {
             let PreparedVolume::Image { reference, pull_policy } = prepared else { continue };
             let placeholder =
                 Container { image: Some(reference), image_pull_policy: Some(pull_policy), ..Container::default() };
-            if let Ok(resolved) = self.ensure_image(&placeholder, None).await? {
-                ids.insert(name, resolved.id);
+            match self.ensure_image(&placeholder, None).await? {
+                Ok(resolved) => drop(volumes.ids.insert(name, resolved.id)),
+                Err(waiting) => drop(volumes.failures.insert(name, waiting)),
             }
         }
-        Ok(ids)
+        Ok(volumes)
     }
 
     async fn start_one(
         &mut self,
         start: &Start,
         container: &Container,
-        image_volumes: &BTreeMap<String, String>,
+        image_volumes: &ImageVolumes,
     ) -> Result<bool, Interrupted> {
         if let Some((until, message)) = &start.hold {
             self.hold(container, *until, message);
@@ -248,11 +257,12 @@ impl Worker {
             Ok(resolved) => resolved,
             Err(waiting) => return Ok(self.set_waiting(container, waiting, true)),
         };
-        if let Err(waiting) = self.missing_image_volume(container, image_volumes) {
-            return Ok(self.set_waiting(container, waiting, true));
+        let mut mounts = container.volume_mounts.iter().flatten();
+        if let Some(waiting) = mounts.find_map(|mount| image_volumes.failures.get(&mount.name)) {
+            return Ok(self.set_waiting(container, waiting.clone(), true));
         }
         let attempt = self.attempt_of(start, container).await;
-        let id = match self.create_and_start(container, attempt, resolved, image_volumes).await {
+        let id = match self.create_and_start(container, attempt, resolved, &image_volumes.ids).await {
             Ok(id) => id,
             Err(waiting) => return Ok(self.set_waiting(container, waiting, false)),
         };
@@ -301,20 +311,6 @@ impl Worker {
         self.ctx.warning(&self.pod, Some(container), "Failed", &format!("Error: {detail}"));
         self.waiting.insert(container.name.clone(), waiting);
         false
-    }
-
-    fn missing_image_volume(&self, container: &Container, ids: &BTreeMap<String, String>) -> Result<(), Waiting> {
-        for mount in container.volume_mounts.iter().flatten() {
-            if let Some(PreparedVolume::Image { reference, .. }) = self.volumes.by_name.get(&mount.name)
-                && !ids.contains_key(&mount.name)
-            {
-                return Err(Waiting {
-                    reason: "ErrImagePull".to_owned(),
-                    message: format!("failed to pull image volume {reference:?}"),
-                });
-            }
-        }
-        Ok(())
     }
 
     /// Creates and starts a container, and returns its ID.
@@ -412,7 +408,7 @@ impl Worker {
                 }
             };
             if let Some(found) = found
-                && (shared.is_some() || self.can_access_image(&image, &found.id).await)
+                && self.can_access_image(&image, &found.id, shared.is_some()).await
             {
                 let message =
                     format!("Container image {requested:?} already present on machine and can be accessed by the pod");
@@ -478,7 +474,17 @@ impl Worker {
         Waiting { reason: "ErrImagePull".to_owned(), message: error.to_string() }
     }
 
-    async fn can_access_image(&self, image: &str, id: &str) -> bool {
+    /// An image that `is_shared` by the cluster counts as preloaded.
+    async fn can_access_image(&self, image: &str, id: &str, is_shared: bool) -> bool {
+        let was_pulled = self.ctx.images.was_pulled(image, id);
+        let names = [without_version(image), &coracle_keyring::repository(image)];
+        if !self.ctx.config.pull_verification.applies(names, was_pulled && !is_shared) {
+            return true;
+        }
+        if !was_pulled {
+            return false;
+        }
+
         let access = self.ctx.images.access(image, id);
         access.is_open_to(&[]) || access.is_open_to(&pull_secrets::credentials(&self.ctx, &self.pod, image).await)
     }

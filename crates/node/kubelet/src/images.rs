@@ -73,6 +73,11 @@ impl ImagePuller {
         self.records.access(id, image)
     }
 
+    /// Returns whether a pod has pulled an image, or may have.
+    pub(crate) fn was_pulled(&self, image: &str, id: &str) -> bool {
+        self.records.has(id) || self.records.access(id, image) != Access::Public
+    }
+
     /// Drops the pull records of images that the node no longer has.
     pub(crate) async fn prune_records(&self) -> coracle_cri::Result<()> {
         let (records, pulls_ended) = (self.records.clone(), self.records.pulls_ended());

@@ -63,6 +63,7 @@ pub use config::{Config, Deps, Reserved, ServingTls};
 pub use coracle_devices::cpu::{CpuPolicy, CpuSet, StaticPolicy};
 pub use coracle_plan_pods::eviction::{Amount, EvictionPolicy, PolicyError, Signal};
 pub use coracle_plan_pods::gc::{ContainerGcPolicy, ImageGcPolicy};
+pub use coracle_plan_pods::pull_policy::{PullVerification, without_version};
 pub use coracle_plan_pods::sysctls::SysctlPattern;
 pub use error::{Error, Result};
 pub use log_dirs::LogDirs;

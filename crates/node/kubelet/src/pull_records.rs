@@ -163,6 +163,11 @@ impl PullRecords {
         present.into_iter().filter(|it| it.pinned && !state.records.contains_key(&it.id)).map(|it| it.id).collect()
     }
 
+    /// Returns whether the image with this ID has a record.
+    pub(crate) fn has(&self, id: &str) -> bool {
+        locked(&self.state).records.contains_key(id)
+    }
+
     /// Records the start of a pull. The caller must then call [`Self::end`].
     pub(crate) fn begin(&self, image: &str) {
         self.change(|state| {

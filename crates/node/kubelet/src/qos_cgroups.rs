@@ -49,7 +49,8 @@ pub(crate) async fn run(ctx: Ctx) {
 async fn enforce_allocatable(ctx: &Context) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let tree = CgroupTree::of(&ctx.config);
     let reserved = if ctx.config.enforce_node_allocatable { ctx.config.reserved } else { crate::Reserved::default() };
-    let limits = Capacity::of(ctx).await.pod_cgroup_limits(&reserved);
+    let mut limits = Capacity::of(ctx).await.pod_cgroup_limits(&reserved);
+    limits.unified.extend(ctx.node.cgroups.parent_files());
     Ok(coracle_tasks::spawn_blocking(move || tree.apply(&tree.class_path(QosClass::Guaranteed), &limits)).await??)
 }
 

@@ -3,7 +3,7 @@
 use coracle_cri::LinuxContainerResources;
 use coracle_host::cgroup::{Cgroups, Limits};
 
-use crate::cgroups::CgroupTree;
+use crate::cgroups::{CgroupTree, pod_limits};
 
 /// A pod's cgroup is resized in two steps, before and after its containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ fn limits(desired: &LinuxContainerResources, current: &Limits, step: Step) -> Li
         Step::Grow => (larger(desired.cpu_quota, current.cpu_quota), larger(desired.memory_limit, current.memory)),
         Step::Finalize => (or_none(desired.cpu_quota), or_none(desired.memory_limit)),
     };
-    Limits { cpu_shares: desired.cpu_shares, cpu_quota, cpu_period: desired.cpu_period, memory, ..Limits::default() }
+    Limits { cpu_quota, memory, hugepages: Vec::new(), ..pod_limits(desired) }
 }
 
 #[cfg(test)]

@@ -46,6 +46,7 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<(PodS
         dns::config_for(pod, &ctx.config.cluster_dns, &ctx.config.cluster_domain, &resolv_conf);
     let mut labels = labels(pod);
     labels.extend(pod.metadata.labels.clone().unwrap_or_default());
+    let pod_resources = resources::pod_resources(pod, &ctx.node.cgroups);
     let config = PodSandboxConfig {
         metadata: PodSandboxMetadata {
             name: pod.name().to_owned(),
@@ -63,7 +64,7 @@ pub(crate) fn config_for(ctx: &Context, pod: &Pod, attempt: u32) -> Result<(PodS
             cgroup_parent: cgroup_parent(ctx, pod),
             security_context: security::sandbox_context(spec, &seccomp_dir(ctx), user_namespace(ctx, pod)?)?,
             sysctls: sysctls(spec),
-            resources: Some(LinuxContainerResources { pids_limit: pids_max(ctx), ..resources::pod_resources(pod) }),
+            resources: Some(LinuxContainerResources { pids_limit: pids_max(ctx), ..pod_resources }),
             external_cgroup: ctx.config.cgroup_driver.is_some(),
         },
     };

@@ -116,6 +116,14 @@ pub(crate) fn container_context(
     })
 }
 
+/// Returns whether the node's default applies: the container is not privileged, and neither it nor its pod names a profile.
+pub(crate) fn lacks_seccomp_profile(pod: &Pod, container: &Container) -> bool {
+    let pod_context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
+    let context = container.security_context.as_ref();
+    pod_context.is_none_or(|context| context.seccomp_profile.is_none())
+        && context.is_none_or(|context| context.seccomp_profile.is_none() && context.privileged != Some(true))
+}
+
 /// Source: kubelet `getAppArmorProfile`.
 fn apparmor(pod: &Pod, container: &Container) -> Result<Option<SecurityProfile>> {
     let Some(profile) = coracle_plan_pods::admission::apparmor_profile(pod, container) else { return Ok(None) };

@@ -13,7 +13,8 @@ use coracle_plan_pods::admission::Rejection;
 use coracle_plan_pods::resize::{InProgress, Pending, is_in_progress, summary};
 use coracle_plan_pods::termination::{Step, Termination};
 use coracle_plan_pods::{
-    Backoff, Ended, Probes, Resize, RuntimePod, View, Waiting, is_sidecar, plan, pod_status, rejected_status,
+    Backoff, CONTAINER_BACKOFF_FIRST, Ended, Probes, Resize, RuntimePod, View, Waiting, is_sidecar, plan, pod_status,
+    rejected_status,
 };
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
@@ -102,6 +103,7 @@ impl Worker {
     pub(crate) fn new(ctx: Ctx, inbox: Arc<Inbox>, pod: Arc<Pod>, reporter: Option<Reporter>) -> Self {
         let status = pod.status.clone().unwrap_or_default();
         let pending_since = matches!(status.phase.as_deref(), None | Some("Pending")).then(Instant::now);
+        let delay_max = ctx.config.restart_delay_max;
         Self {
             ctx,
             inbox,
@@ -111,7 +113,7 @@ impl Worker {
             known_containers: Vec::new(),
             volumes: Volumes::default(),
             waiting: BTreeMap::new(),
-            backoff: Backoff::default(),
+            backoff: Backoff::new(CONTAINER_BACKOFF_FIRST.min(delay_max), delay_max),
             pull_backoff: Backoff::default(),
             pull_errors: BTreeMap::new(),
             probes: Probes::default(),

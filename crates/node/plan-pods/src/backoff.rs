@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 pub const CONTAINER_BACKOFF_FIRST: Duration = Duration::from_secs(10);
 /// The maximum delay. Source: kubelet.
 pub const CONTAINER_BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// It does not follow a lower maximum, or a container that crashes after a few seconds would never back off.
+const RESET_AFTER: Duration = Duration::from_secs(600);
 
-/// Exponential back-off by key. An entry is reset if it has not been increased for twice the maximum delay.
+/// Exponential back-off by key. An entry is reset if it has not been increased for ten minutes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backoff {
     policy: coracle_backoff::Backoff,
@@ -39,7 +41,7 @@ impl Backoff {
     #[must_use]
     pub fn hold(&self, key: &str, event: Instant, now: Instant) -> Option<(Instant, Duration)> {
         let entry = self.entries.get(key)?;
-        if self.is_expired(entry, event) {
+        if entry.is_expired(event) {
             return None;
         }
         let until = event + entry.delay;
@@ -50,7 +52,7 @@ impl Backoff {
     #[must_use]
     pub fn hold_since_raised(&self, key: &str, now: Instant) -> Option<(Instant, Duration)> {
         let entry = self.entries.get(key)?;
-        if self.is_expired(entry, now) {
+        if entry.is_expired(now) {
             return None;
         }
         let until = entry.raised + entry.delay;
@@ -60,7 +62,7 @@ impl Backoff {
     /// Doubles the delay, or starts at the initial one.
     pub fn raise(&mut self, key: &str, event: Instant, now: Instant) {
         let delay = match self.entries.get(key) {
-            Some(entry) if !self.is_expired(entry, event) => self.policy.after(entry.delay),
+            Some(entry) if !entry.is_expired(event) => self.policy.after(entry.delay),
             _ => self.policy.first,
         };
         self.entries.insert(key.to_owned(), Entry { delay, raised: now });
@@ -73,12 +75,13 @@ impl Backoff {
 
     /// Drops expired entries.
     pub fn collect(&mut self, now: Instant) {
-        let max = self.policy.max;
-        self.entries.retain(|_, entry| now < entry.raised + max * 2);
+        self.entries.retain(|_, entry| now < entry.raised + RESET_AFTER);
     }
+}
 
-    fn is_expired(&self, entry: &Entry, event: Instant) -> bool {
-        event > entry.raised + self.policy.max * 2
+impl Entry {
+    fn is_expired(&self, event: Instant) -> bool {
+        event > self.raised + RESET_AFTER
     }
 }
 

@@ -251,16 +251,7 @@ fn from_runtime(
 
 fn unknown_state(old: Option<&ContainerStatus>) -> ContainerState {
     let ran = old.and_then(|old| old.state.as_ref()).is_some_and(|state| state.running.is_some());
-    if !ran {
-        return waiting("", "");
-    }
-    let end = ContainerStateTerminated {
-        reason: Some("ContainerStatusUnknown".to_owned()),
-        message: Some("The container could not be located when the pod was terminated".to_owned()),
-        exit_code: 137,
-        ..ContainerStateTerminated::default()
-    };
-    ContainerState { terminated: Some(end), ..ContainerState::default() }
+    if ran { crate::unfinished::unknown_end() } else { waiting("", "") }
 }
 
 fn container_id(view: &View<'_>, id: &str) -> String {

@@ -4,7 +4,7 @@ use coracle_cri::{ContainerState, ContainerStatus};
 use coracle_order::Order as _;
 use k8s_openapi::api::core::v1::Container;
 
-use crate::plan::{ContainerKind, Kill, Plan, has_changed, may_run_again, plan_update, start_of};
+use crate::plan::{ContainerKind, Kill, Plan, kill_cause, may_run_again, plan_update, start_of};
 use crate::{KillReason, ProbeKind, View, is_sidecar};
 
 /// How the state of one init container affects those after it.
@@ -114,31 +114,16 @@ fn sidecar(
     index: usize,
     starts: &mut Vec<usize>,
 ) -> Progress {
-    let name = &container.name;
-    if container.startup_probe.is_some() {
-        match view.probes.get(&status.id, ProbeKind::Startup) {
-            Some(true) => {}
-            None => return Progress::Busy,
-            Some(false) => {
-                let message = format!("Init container {name} failed startup probe");
-                push_kill(plan, container, status, message, KillReason::StartupProbe);
-                starts.push(index);
-                return Progress::Busy;
-            }
+    let has_started =
+        container.startup_probe.is_none() || view.probes.get(&status.id, ProbeKind::Startup) == Some(true);
+    match kill_cause(view, container, status) {
+        Some((cause, reason)) => {
+            push_kill(plan, container, status, format!("Init container {} {cause}", container.name), reason);
+            starts.push(index);
         }
+        None => plan_update(view, plan, container, status),
     }
-    if has_changed(container, status) {
-        let message = format!("Init container {name} definition changed");
-        push_kill(plan, container, status, message, KillReason::Other);
-        starts.push(index);
-    } else if view.probes.get(&status.id, ProbeKind::Liveness) == Some(false) {
-        let message = format!("Init container {name} failed liveness probe");
-        push_kill(plan, container, status, message, KillReason::LivenessProbe);
-        starts.push(index);
-    } else {
-        plan_update(view, plan, container, status);
-    }
-    Progress::Done
+    if has_started { Progress::Done } else { Progress::Busy }
 }
 
 fn push_kill(plan: &mut Plan, container: &Container, status: &ContainerStatus, message: String, reason: KillReason) {

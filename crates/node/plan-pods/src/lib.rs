@@ -7,6 +7,7 @@
 
 pub mod admission;
 mod backoff;
+pub mod cgroups;
 mod conditions;
 mod container_status;
 pub mod content;
@@ -20,6 +21,7 @@ mod names;
 mod phase;
 mod plan;
 mod probe;
+pub mod pull_policy;
 pub mod qos;
 mod references;
 pub mod resize;
@@ -28,6 +30,7 @@ mod restart;
 mod status;
 pub mod sysctls;
 pub mod termination;
+mod unfinished;
 mod view;
 
 pub use backoff::{Backoff, CONTAINER_BACKOFF_FIRST, CONTAINER_BACKOFF_MAX};

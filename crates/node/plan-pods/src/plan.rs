@@ -247,12 +247,15 @@ fn plan_regular(view: &View<'_>, plan: &mut Plan) {
             }
             continue;
         };
-        let Some((mut message, reason, restart)) = kill_reason(view, container, status) else {
+        let Some((cause, reason)) = kill_cause(view, container, status) else {
             kept += 1;
             plan_update(view, plan, container, status);
             continue;
         };
-        if restart {
+
+        let mut message = format!("Container {} {cause}", container.name);
+        let policy = container.restart_policy.as_deref().or(view.spec().restart_policy.as_deref());
+        if reason == KillReason::Other || policy != Some("Never") {
             message.push_str(", will be restarted");
             // Plan the start now, because the exit code alone might not lead to a restart.
             plan.start.push(start_of(view, ContainerKind::Regular, container));
@@ -276,32 +279,26 @@ fn kill_unknown(plan: &mut Plan, status: Option<&ContainerStatus>, container: &C
     });
 }
 
-/// Returns the event message, the reason and whether to restart, if a running container must be killed.
-fn kill_reason(view: &View<'_>, container: &Container, status: &ContainerStatus) -> Option<(String, KillReason, bool)> {
-    let name = &container.name;
-    if has_changed(container, status) {
-        return Some((format!("Container {name} definition changed"), KillReason::Other, true));
+/// Returns why a running container or sidecar must be killed, as the end of the event's message.
+pub(crate) fn kill_cause(
+    view: &View<'_>,
+    container: &Container,
+    status: &ContainerStatus,
+) -> Option<(&'static str, KillReason)> {
+    let has_failed = |probe| view.probes.get(&status.id, probe) == Some(false);
+    if status.annotations.get(HASH_ANNOTATION).is_some_and(|hash| *hash != spec_hash(container)) {
+        Some(("definition changed", KillReason::Other))
+    } else if has_failed(ProbeKind::Liveness) {
+        Some(("failed liveness probe", KillReason::LivenessProbe))
+    } else if has_failed(ProbeKind::Startup) {
+        Some(("failed startup probe", KillReason::StartupProbe))
+    } else {
+        needs_restart_to_resize(view, container, status).then_some(("resize requires restart", KillReason::Other))
     }
-    let policy = container.restart_policy.as_deref().or(view.spec().restart_policy.as_deref());
-    let restart = policy != Some("Never");
-    if view.probes.get(&status.id, ProbeKind::Liveness) == Some(false) {
-        return Some((format!("Container {name} failed liveness probe"), KillReason::LivenessProbe, restart));
-    }
-    if view.probes.get(&status.id, ProbeKind::Startup) == Some(false) {
-        return Some((format!("Container {name} failed startup probe"), KillReason::StartupProbe, restart));
-    }
-    if needs_restart_to_resize(view, container, status) {
-        return Some((format!("Container {name} resize requires restart"), KillReason::Other, true));
-    }
-    None
-}
-
-pub(crate) fn has_changed(container: &Container, status: &ContainerStatus) -> bool {
-    status.annotations.get(HASH_ANNOTATION).is_some_and(|hash| *hash != spec_hash(container))
 }
 
 fn desired_resources(view: &View<'_>, container: &Container) -> LinuxContainerResources {
-    resources::container_resources(view.pod, container, view.node.memory_capacity)
+    resources::container_resources(view.pod, container, view.node)
 }
 
 fn needs_restart_to_resize(view: &View<'_>, container: &Container, status: &ContainerStatus) -> bool {

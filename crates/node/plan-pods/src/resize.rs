@@ -158,7 +158,7 @@ pub fn is_in_progress(view: &View<'_>) -> bool {
     resizable(view.pod).any(|container| {
         let running = view.runtime.latest(&container.name).filter(|status| status.state == ContainerState::Running);
         running.is_some_and(|status| {
-            let desired = container_resources(view.pod, container, view.node.memory_capacity);
+            let desired = container_resources(view.pod, container, view.node);
             differs(&status.resources, &desired)
         })
     })

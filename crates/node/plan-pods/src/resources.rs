@@ -8,17 +8,14 @@ use coracle_order::CollectOrdered as _;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
-use crate::{is_sidecar, qos};
+use crate::cgroups::{CgroupPolicy, SWAP_MAX};
+use crate::{NodeInfo, is_sidecar, qos};
 
 /// Quantities by resource name.
 pub type ResourceList = BTreeMap<String, ApiQuantity>;
 
-/// The CFS period in microseconds.
-pub const CPU_PERIOD: u64 = 100_000;
 const SHARES_MIN: u64 = 2;
 const SHARES_MAX: u64 = 262_144;
-/// The kernel's minimum CFS quota in microseconds.
-const QUOTA_MIN: i64 = 1_000;
 /// All CPU limits up to this one yield the minimum quota, so the status reports the limit from the spec.
 pub(crate) const MILLI_CPU_LIMIT_MIN: i64 = 10;
 
@@ -27,12 +24,6 @@ pub(crate) const MILLI_CPU_LIMIT_MIN: i64 = 10;
 pub fn cpu_shares(milli: i64) -> u64 {
     let milli = u64::try_from(milli).unwrap_or(0);
     (milli.saturating_mul(1024) / 1000).clamp(SHARES_MIN, SHARES_MAX)
-}
-
-/// Converts millicores to a CFS quota, where 0 means no limit. Source: kubelet `MilliCPUToQuota`.
-#[must_use]
-pub fn cpu_quota(milli: i64) -> i64 {
-    if milli == 0 { 0 } else { (milli * 100).max(QUOTA_MIN) }
 }
 
 /// Returns the quantity of a resource, or `None` if it is absent or invalid.
@@ -59,7 +50,7 @@ fn value(list: Option<&ResourceList>, name: &str) -> i64 {
 
 /// Returns the CRI resources of a container.
 #[must_use]
-pub fn container_resources(pod: &Pod, container: &Container, memory_capacity: i64) -> LinuxContainerResources {
+pub fn container_resources(pod: &Pod, container: &Container, node: &NodeInfo) -> LinuxContainerResources {
     let declared = container.resources.as_ref();
     let pod_level = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
     let cpu_limit = milli(limits(declared), "cpu").or_else(|| milli(limits(pod_level), "cpu")).unwrap_or(0);
@@ -69,11 +60,12 @@ pub fn container_resources(pod: &Pod, container: &Container, memory_capacity: i6
     };
     let shares_from = milli(requests(declared), "cpu").or_else(|| milli(limits(declared), "cpu")).unwrap_or(0);
     LinuxContainerResources {
-        cpu_period: CPU_PERIOD,
-        cpu_quota: cpu_quota(cpu_limit),
+        cpu_period: node.cgroups.cpu_period,
+        cpu_quota: node.cgroups.cpu_quota(cpu_limit),
         cpu_shares: cpu_shares(shares_from),
         memory_limit,
-        oom_score_adj: qos::oom_score_adj(pod, container, memory_capacity),
+        oom_score_adj: qos::oom_score_adj(pod, container, node.memory_capacity),
+        unified: node.cgroups.container_files(pod, container, node.memory_capacity),
         // Later entries win, so a container without a limit of its own gets the pod's.
         hugepage_limits: [hugepages(limits(pod_level)), hugepages(limits(declared))].concat(),
         ..LinuxContainerResources::default()
@@ -128,23 +120,30 @@ pub(crate) fn pod_requirements(pod: &Pod) -> Option<ResourceRequirements> {
 
 /// Returns the values for the pod's cgroup. Source: kubelet `ResourceConfigForPod`.
 #[must_use]
-pub fn pod_resources(pod: &Pod) -> LinuxContainerResources {
+pub fn pod_resources(pod: &Pod, policy: &CgroupPolicy) -> LinuxContainerResources {
     let requested = pod_requests(pod);
     let limit = pod_limits(pod);
     let cpu_request = milli(Some(&requested), "cpu").unwrap_or(0);
     let mut resources = LinuxContainerResources {
-        cpu_period: CPU_PERIOD,
+        cpu_period: policy.cpu_period,
+        unified: policy.parent_files(),
         cpu_shares: cpu_shares(cpu_request),
         hugepage_limits: hugepages(Some(&requested)),
         ..LinuxContainerResources::default()
     };
     if let Some(cpu) = limit.cpu {
-        resources.cpu_quota = cpu_quota(cpu.milli_value());
+        resources.cpu_quota = policy.cpu_quota(cpu.milli_value());
     }
     if let Some(memory) = limit.memory {
         resources.memory_limit = memory.value();
     }
     resources
+}
+
+/// Returns the memory limit of the pod's cgroup in bytes, or 0 if it has none.
+#[must_use]
+pub fn pod_memory_limit(pod: &Pod) -> i64 {
+    pod_limits(pod).memory.map_or(0, |limit| limit.value())
 }
 
 /// The limits of a pod. A limit is `None` if some container is unlimited.
@@ -245,7 +244,10 @@ pub fn differs(actual: &LinuxContainerResources, desired: &LinuxContainerResourc
     }
     let quota = |resources: &LinuxContainerResources| resources.cpu_quota.max(0);
     let memory = |resources: &LinuxContainerResources| resources.memory_limit.max(0);
-    (actual.cpu_shares != 0 && actual.cpu_shares != desired.cpu_shares)
+    // A container's share of swap follows its memory request.
+    let swap = actual.unified.get(SWAP_MAX).zip(desired.unified.get(SWAP_MAX));
+    swap.is_some_and(|(actual, desired)| actual != desired)
+        || (actual.cpu_shares != 0 && actual.cpu_shares != desired.cpu_shares)
         || quota(actual) != quota(desired)
         || !is_same_memory(memory(actual), memory(desired))
 }
@@ -299,7 +301,8 @@ mod tests {
     #[test]
     fn pod_limits_include_overhead_and_earlier_sidecars() {
         let quota = |spec: coracle_json::Value| {
-            pod_resources(&coracle_json::from_value(coracle_json::json!({"spec": spec})).expect("pod")).cpu_quota
+            let pod = coracle_json::from_value(coracle_json::json!({"spec": spec})).expect("pod");
+            pod_resources(&pod, &CgroupPolicy::default()).cpu_quota
         };
         let limit = |cpu: &str| coracle_json::json!({"limits": {"cpu": cpu}});
         let pod_level = coracle_json::json!({"containers": [], "resources": limit("1"), "overhead": {"cpu": "100m"}});
@@ -315,9 +318,8 @@ mod tests {
     }
 
     #[test]
-    fn converts_millicores_to_shares_and_quota() {
+    fn converts_millicores_to_shares() {
         assert_eq!([0, 1, 2, 100, 1000, 1_000_000].map(cpu_shares), [2, 2, 2, 102, 1024, 262_144]);
-        assert_eq!([0, 1, 10, 100, 1500].map(cpu_quota), [0, 1000, 1000, 10_000, 150_000]);
     }
 
     #[test]
@@ -325,7 +327,7 @@ mod tests {
         let container = coracle_json::json!({"name": "c", "resources": {"requests": {"hugepages-2Mi": "4Mi"}}});
         let pod = coracle_json::json!({"spec": {"containers": [container.clone(), container]}});
         let pod: Pod = coracle_json::from_value(pod).expect("pod");
-        assert_eq!(pod_resources(&pod).hugepage_limits, [("2MB".to_owned(), 8 << 20)]);
+        assert_eq!(pod_resources(&pod, &CgroupPolicy::default()).hugepage_limits, [("2MB".to_owned(), 8 << 20)]);
     }
 
     #[test]

@@ -5,10 +5,13 @@ use k8s_openapi::api::core::v1::{Container, EphemeralContainer, HostIP, Pod, Pod
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::container_status::{Lifecycle, statuses};
+use crate::unfinished::mark_unfinished;
 use crate::{ContainerKind, View, conditions::conditions, phase::phase, qos::qos_class};
 
 /// The reason of a pod that was terminated because its node shuts down. Such a pod can still succeed.
 pub const SHUTDOWN_REASON: &str = "Terminated";
+/// The reason of a pod that made room for a critical one. It can succeed too.
+const PREEMPTION_REASON: &str = "Preempting";
 /// Shared equally by the termination messages of a pod. Source: kubelet `MaxPodTerminationMessageLogLength`.
 const MESSAGES_BYTES_MAX: usize = 12 << 10;
 
@@ -26,7 +29,7 @@ pub struct Ended {
 }
 
 /// Computes a pod's status from the one last reported, `old`. `terminal` means that no container will start again.
-/// `ended` makes the pod `Failed` regardless of its containers' exit codes.
+/// An eviction or a deadline in `ended` makes the pod `Failed` regardless of its containers' exit codes.
 #[must_use]
 pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Option<&Ended>) -> PodStatus {
     let api = view.pod.status.clone().unwrap_or_default();
@@ -41,11 +44,15 @@ pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Optio
         ..PodStatus::default()
     };
     set_containers(view, old, terminal, &mut new);
+    if terminal {
+        mark_unfinished(view.spec(), &mut new);
+    }
     set_phase(view, old, terminal, &mut new);
     if let Some(ended) = ended
         && (terminal || new.phase.as_deref() == Some("Failed"))
     {
-        if ended.reason != SHUTDOWN_REASON || new.phase.as_deref() != Some("Succeeded") {
+        let may_succeed = [SHUTDOWN_REASON, PREEMPTION_REASON].contains(&ended.reason.as_str());
+        if !may_succeed || new.phase.as_deref() != Some("Succeeded") {
             new.phase = Some("Failed".to_owned());
         }
         new.reason = Some(ended.reason.clone());
@@ -55,7 +62,7 @@ pub fn pod_status(view: &View<'_>, old: &PodStatus, terminal: bool, ended: Optio
     new.conditions = Some(conditions(view, old, &new));
     if let Some(ended) = ended.filter(|ended| ended.disrupted) {
         let message = match ended.reason.as_str() {
-            "Preempting" => "Pod was preempted by Kubelet to accommodate a critical pod.",
+            PREEMPTION_REASON => "Pod was preempted by Kubelet to accommodate a critical pod.",
             _ => &ended.message,
         };
         crate::conditions::set_disruption_target(view, &mut new, message);
@@ -144,7 +151,11 @@ fn set_phase(view: &View<'_>, old: &PodStatus, terminal: bool, new: &mut PodStat
         .is_some_and(|sandbox| view.runtime.in_sandbox(&sandbox.id).any(|status| regular(&status.metadata.name)));
     let is_static = coracle_api_types::Object::annotation(view.pod, "kubernetes.io/config.source")
         .is_some_and(|source| source != "api");
-    let computed = phase(view.spec(), &all, terminal, initialized, is_static);
+    let computed = match phase(view.spec(), &all, terminal, initialized, is_static) {
+        // A static pod starts again with its manifest. Any other would hold up its Job and a drain for good.
+        "Pending" | "Running" if terminal && !is_static => "Failed",
+        computed => computed,
+    };
     let api = view.pod.status.as_ref().and_then(|status| status.phase.as_deref());
     // A terminal phase is final.
     let phase = [api, old.phase.as_deref()].into_iter().flatten().find(|phase| is_terminal(Some(phase)));

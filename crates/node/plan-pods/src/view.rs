@@ -53,6 +53,8 @@ pub struct NodeInfo {
     pub runtime_name: String,
     /// Bytes.
     pub memory_capacity: i64,
+    /// How requests and limits become cgroup values.
+    pub cgroups: crate::cgroups::CgroupPolicy,
 }
 
 /// Why a container is not running: `CrashLoopBackOff`, `ErrImagePull`, ...

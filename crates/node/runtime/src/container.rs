@@ -450,6 +450,7 @@ fn merge(current: &mut LinuxContainerResources, update: &LinuxContainerResources
     if !update.cpuset_mems.is_empty() {
         current.cpuset_mems.clone_from(&update.cpuset_mems);
     }
+    current.unified.extend(update.unified.clone());
 }
 
 /// Source: containerd `internal/cri/server/container_status.go`.

@@ -4,9 +4,9 @@
 //! effect gets a warning or an error with its name. Flags that no table knows are left for clap to reject.
 
 use std::fmt::Write as _;
-use std::path::Path;
+use std::path::PathBuf;
 
-use super::config_file::ConfigFile;
+use super::config_file::{ConfigFile, Sources};
 
 /// Flags that Coracle does not implement.
 pub struct Unsupported {
@@ -53,9 +53,13 @@ impl Compat {
     pub fn translate(&self, arguments: &[String]) -> Result<Translated, String> {
         let mut flags = split(arguments)?;
         let mut translated = Translated::default();
-        let path = flags.iter().rfind(|flag| flag.name == "config").and_then(|flag| flag.value.clone());
-        if let (Some(format), Some(path)) = (self.config_file, path) {
-            translated = format.load(Path::new(&path)).map_err(|error| format!("--config {path}: {error}"))?;
+        let path = |name: &str| flags.iter().rfind(|flag| flag.name == name)?.value.as_deref().map(PathBuf::from);
+        let drop_ins = path("config-dir").filter(|dir| !dir.as_os_str().is_empty());
+        let sources = Sources { file: path("config"), drop_ins };
+        flags.retain(|flag| flag.name != "config-dir" || flag.value.as_deref() != Some(""));
+
+        if let (Some(format), Some((flag, path))) = (self.config_file, sources.main()) {
+            translated = format.load(&sources).map_err(|error| format!("--{flag} {}: {error}", path.display()))?;
             translated.flags.retain(|field| flags.iter().all(|flag| flag.name != field.name));
             flags.splice(0..0, std::mem::take(&mut translated.flags));
         }
@@ -63,8 +67,8 @@ impl Compat {
     }
 
     /// Returns the flags that stand for the fields of a configuration file.
-    pub fn translate_file(&self, path: &Path) -> Result<Translated, String> {
-        let mut translated = self.config_file.ok_or("takes no configuration file")?.load(path)?;
+    pub fn translate_file(&self, sources: &Sources) -> Result<Translated, String> {
+        let mut translated = self.config_file.ok_or("takes no configuration file")?.load(sources)?;
         self.check(std::mem::take(&mut translated.flags), translated)
     }
 

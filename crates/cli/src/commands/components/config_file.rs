@@ -1,13 +1,16 @@
 //! Reads a component's configuration file, such as a KubeletConfiguration, as a list of flags.
 
 use std::io::Read as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use coracle_api_meta::{Value, yaml};
+use coracle_order::Order as _;
 
 use super::compat::{Flag, Translated};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Of a directory of drop-ins. This also ends a cycle of symlinks.
+const ENTRIES_MAX: usize = 1024;
 const EMPTY_MEANS_NONE: [&str; 3] = ["enforceNodeAllocatable", "evictionHard", "resolvConf"];
 
 /// The format of a configuration file.
@@ -22,6 +25,21 @@ pub struct ConfigFile {
     pub structured: &'static [&'static str],
     /// Fields that must not be ignored. Other unknown fields get a warning.
     pub rejected: &'static [&'static str],
+}
+
+/// Where a component's configuration comes from.
+pub struct Sources {
+    pub file: Option<PathBuf>,
+    /// A directory of `.conf` files, which override the file field by field. Source: the kubelet's `--config-dir`.
+    pub drop_ins: Option<PathBuf>,
+}
+
+impl Sources {
+    /// Returns the flag and the path by which messages refer to the configuration, if there is any.
+    pub fn main(&self) -> Option<(&'static str, &Path)> {
+        let file = self.file.as_deref().map(|file| ("config", file));
+        file.or(self.drop_ins.as_deref().map(|dir| ("config-dir", dir)))
+    }
 }
 
 impl ConfigFile {
@@ -47,8 +65,23 @@ impl ConfigFile {
         Ok(root)
     }
 
-    pub fn load(&self, path: &Path) -> Result<Translated, String> {
-        self.flags(&self.read(path)?, path)
+    /// Merges the sources, and returns the flags that stand for their fields.
+    pub fn load(&self, sources: &Sources) -> Result<Translated, String> {
+        let mut root = sources.file.as_deref().map(|file| self.read(file)).transpose()?.unwrap_or_default();
+        let mut last = None;
+        for path in sources.drop_ins.as_deref().map(drop_ins).transpose()?.unwrap_or_default() {
+            let failed = |error: String| format!("{}: {error}", path.display());
+            let patch = self.read(&path).map_err(failed)?;
+            root = coracle_api_merge::merge_patch(root, &patch).map_err(|error| failed(error.to_string()))?;
+            last = Some(path);
+        }
+
+        // Relative paths start at the main file, if there is one.
+        sources
+            .file
+            .as_ref()
+            .or(last.as_ref())
+            .map_or_else(|| Ok(Translated::default()), |file| self.flags(&root, file))
     }
 
     /// Returns the flags that stand for the fields of a document in the file at `path`.
@@ -93,6 +126,27 @@ impl ConfigFile {
         }
         Ok(())
     }
+}
+
+/// Lists the `.conf` files in and below a directory, sorted by path.
+fn drop_ins(root: &Path) -> Result<Vec<PathBuf>, String> {
+    let mut paths = Vec::new();
+    let mut dirs = vec![root.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        let failed = |error: std::io::Error| format!("read {}: {error}", dir.display());
+        for entry in dir.read_dir().map_err(failed)? {
+            let path = entry.map_err(failed)?.path();
+            dirs.extend(path.is_dir().then(|| path.clone()));
+            paths.push(path);
+            if paths.len() > ENTRIES_MAX {
+                return Err(format!("{} has more than {ENTRIES_MAX} files and directories", root.display()));
+            }
+        }
+    }
+
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "conf") && !path.is_dir());
+    paths.order();
+    Ok(paths)
 }
 
 fn is_zero(value: &Value) -> bool {

@@ -17,6 +17,9 @@ pub struct KubeletFlags {
     /// A KubeletConfiguration. Flags override its fields.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Directory of `.conf` files that are merged into the KubeletConfiguration, in the order of their names.
+    #[arg(long, value_name = "DIR")]
+    config_dir: Option<PathBuf>,
     #[command(flatten)]
     connection: ConnectionFlags,
     #[command(flatten)]

@@ -23,6 +23,7 @@ use clap::Subcommand;
 use coracle_supervisor::standalone::{self, Component};
 
 use compat::Compat;
+pub use config_file::Sources;
 
 /// Makes the OOM killer prefer pods to this process. Source: kubelet `--oom-score-adj`.
 const OOM_SCORE: i32 = -999;
@@ -106,8 +107,8 @@ pub fn translate(command: &str, arguments: &[String]) -> Option<Result<CommandLi
 }
 
 /// Reads the KubeletConfiguration of `up`, `init` or `join` as flags of `coracle kubelet`.
-pub fn read_agent_kubelet_config(path: &Path) -> Result<CommandLine, String> {
-    let translated = tables::AGENT_KUBELET_FILE.translate_file(path)?;
+pub fn read_agent_kubelet_config(sources: &Sources) -> Result<CommandLine, String> {
+    let translated = tables::AGENT_KUBELET_FILE.translate_file(sources)?;
     let arguments = translated.flags.iter().map(compat::Flag::to_argument).collect();
     Ok(CommandLine { arguments, warnings: translated.warnings })
 }
@@ -132,6 +133,7 @@ pub async fn run(command: Command) -> Result<ExitCode> {
     }
     if let Command::Kubelet(flags) = &command {
         flags.preflight()?;
+        crate::commands::service::notify_ready();
     }
     let shutdown = async {
         signals.received().await;

@@ -218,13 +218,11 @@ const KUBELET_ONLY: &[Unsupported] = &[
     reject(&["register-node"], &["true"], "the kubelet always registers its Node"),
     reject(&["enable-server", "enable-debugging-handlers"], &["true"], "the kubelet's API is always served"),
     reject(&["cgroups-per-qos"], &["true"], "pods always have QoS cgroups"),
-    reject(&["seccomp-default"], &["false"], "pods must request a seccomp profile"),
     reject(
         &["memory-manager-policy", "topology-manager-policy"],
         &["none", "None"],
         "memory and devices are not aligned to NUMA nodes",
     ),
-    reject(&["config-dir"], &[""], "merge the files into one"),
 ];
 
 /// On the command line of `up`, these names mean something else.
@@ -267,7 +265,6 @@ const KUBELET_UNITS: &[Unsupported] = &[
             "authentication-token-webhook-cache-ttl",
             "authorization-webhook-cache-authorized-ttl",
             "authorization-webhook-cache-unauthorized-ttl",
-            "cpu-cfs-quota-period",
             "cpu-manager-reconcile-period",
             "event-burst",
             "event-qps",
@@ -308,7 +305,7 @@ const KUBELET_UNITS: &[Unsupported] = &[
         "memory and devices are not aligned to NUMA nodes",
     ),
     reject(
-        &["cpu-cfs-quota", "enable-controller-attach-detach", "local-storage-capacity-isolation"],
+        &["enable-controller-attach-detach", "local-storage-capacity-isolation"],
         &["true"],
         "it cannot be turned off",
     ),
@@ -329,7 +326,10 @@ pub const KUBELET: Compat =
     Compat { unsupported: &[CLIENT, KUBELET_ONLY, KUBELET_AMBIGUOUS, KUBELET_UNITS], config_file: Some(&KUBELET_FILE) };
 
 /// For the command line of `up`, `init` and `join`.
-pub const AGENT_KUBELET: Compat = Compat { unsupported: &[KUBELET_ONLY, AGENT_ROTATION], config_file: None };
+pub const AGENT_KUBELET: Compat = Compat {
+    unsupported: &[KUBELET_ONLY, AGENT_ROTATION, &[reject(&["config-dir"], &[""], "use --kubelet-config-dir")]],
+    config_file: None,
+};
 
 /// For their `--kubelet-config`.
 pub const AGENT_KUBELET_FILE: Compat = Compat {
@@ -364,8 +364,11 @@ const KUBELET_FILE: ConfigFile = ConfigFile {
         ("containerLogMaxFiles", "container-log-max-files"),
         ("containerLogMaxSize", "container-log-max-size"),
         ("containerRuntimeEndpoint", "container-runtime-endpoint"),
+        ("cpuCFSQuota", "cpu-cfs-quota"),
+        ("cpuCFSQuotaPeriod", "cpu-cfs-quota-period"),
         ("cpuManagerPolicy", "cpu-manager-policy"),
         ("cpuManagerPolicyOptions", "cpu-manager-policy-options"),
+        ("crashLoopBackOff.maxContainerRestartPeriod", "max-container-restart-period"),
         ("enableDebuggingHandlers", "enable-debugging-handlers"),
         ("enableServer", "enable-server"),
         ("enforceNodeAllocatable", "enforce-node-allocatable"),
@@ -385,6 +388,7 @@ const KUBELET_FILE: ConfigFile = ConfigFile {
         ("imageGCLowThresholdPercent", "image-gc-low-threshold"),
         ("imageMaximumGCAge", "image-maximum-gc-age"),
         ("imageMinimumGCAge", "minimum-image-ttl-duration"),
+        ("imagePullCredentialsVerificationPolicy", "image-pull-credentials-verification-policy"),
         ("imageServiceEndpoint", "image-service-endpoint"),
         ("kubeAPIBurst", "kube-api-burst"),
         ("kubeAPIQPS", "kube-api-qps"),
@@ -394,11 +398,13 @@ const KUBELET_FILE: ConfigFile = ConfigFile {
         ("maxParallelImagePulls", "max-parallel-image-pulls"),
         ("maxPods", "max-pods"),
         ("memoryManagerPolicy", "memory-manager-policy"),
+        ("memorySwap.swapBehavior", "swap-behavior"),
         ("mergeDefaultEvictionSettings", "merge-default-eviction-settings"),
         ("nodeStatusUpdateFrequency", "node-status-update-frequency"),
         ("podCIDR", "pod-cidr"),
         ("podPidsLimit", "pod-max-pids"),
         ("port", "port"),
+        ("preloadedImagesVerificationAllowlist", "preloaded-images-verification-allowlist"),
         ("providerID", "provider-id"),
         ("readOnlyPort", "read-only-port"),
         ("registerNode", "register-node"),
@@ -412,6 +418,7 @@ const KUBELET_FILE: ConfigFile = ConfigFile {
         ("shutdownGracePeriod", "shutdown-grace-period"),
         ("shutdownGracePeriodByPodPriority", "shutdown-grace-period-by-pod-priority"),
         ("shutdownGracePeriodCriticalPods", "shutdown-grace-period-critical-pods"),
+        ("singleProcessOOMKill", "single-process-oom-kill"),
         ("systemReserved", "system-reserved"),
         ("topologyManagerPolicy", "topology-manager-policy"),
     ],

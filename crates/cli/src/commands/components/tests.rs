@@ -38,7 +38,7 @@ kubeReserved: {{cpu: 100m}}
 cpuManagerPolicy: static
 shutdownGracePeriodByPodPriority: [{{priority: -5, shutdownGracePeriodSeconds: 9}}]
 maxPods: 16
-memorySwap: {{swapBehavior: NoSwap}}
+tracing: {{samplingRatePerMillion: 1}}
 port: 1234
 registerWithTaints: [{{key: a, effect: NoSchedule}}]
 resolvConf: ''"
@@ -53,7 +53,7 @@ resolvConf: ''"
     assert_eq!((settings.reserved.cpu_millis, settings.taints.len()), (100, 1));
     assert_eq!(settings.resolv_conf.to_str(), Some("/dev/null"));
     assert_eq!(kubelet.client_ca_file, Some(kubelet.data_dir.root().join("ca.pem")));
-    let expected = ["config.yaml: memorySwap.swapBehavior has no effect: the field is unknown or not supported"];
+    let expected = ["config.yaml: tracing.samplingRatePerMillion has no effect: the field is unknown or not supported"];
     assert_eq!(warnings, expected);
 }
 

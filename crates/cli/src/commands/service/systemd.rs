@@ -2,8 +2,11 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::sync::Once;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use coracle_supervisor::notify_service_manager;
 
 use super::UNIT;
 
@@ -64,7 +67,46 @@ pub fn is_supervised() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-/// Reports readiness to the service manager, if there is one. Source: sd_notify(3).
+/// Reports readiness to the service manager, if there is one, and from then on feeds its watchdog. Source: sd_notify(3).
 pub fn notify_ready() {
-    coracle_supervisor::notify_service_manager("READY=1");
+    static WATCHDOG: Once = Once::new();
+
+    notify_service_manager("READY=1");
+    let Some(interval) = watchdog_interval(|name| std::env::var(name).ok(), std::process::id()) else { return };
+    WATCHDOG.call_once(|| {
+        if let Err(error) = coracle_tasks::spawn_thread("systemd watchdog", move || feed_watchdog(interval)) {
+            tracing::warn!(%error, "failed to start notifying systemd's watchdog");
+        }
+    });
+}
+
+/// Returns half of `WatchdogSec`, if the unit has that and it is meant for this process. Source: sd_watchdog_enabled(3).
+fn watchdog_interval(variable: impl Fn(&str) -> Option<String>, pid: u32) -> Option<Duration> {
+    let timeout = variable("WATCHDOG_USEC")?.parse().ok().filter(|micros| *micros > 0)?;
+    variable("WATCHDOG_PID")
+        .is_none_or(|watched| watched == pid.to_string())
+        .then(|| Duration::from_micros(timeout) / 2)
+}
+
+/// Lets systemd restart the process once one of its loops is stuck.
+fn feed_watchdog(interval: Duration) {
+    loop {
+        match coracle_tasks::stuck_loops() {
+            Some(stuck) => coracle_tasks::warn_limited!("not notifying systemd's watchdog: {stuck}"),
+            None => notify_service_manager("WATCHDOG=1"),
+        }
+        std::thread::sleep(interval);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_watched_process_feeds_the_watchdog() {
+        let variable = |name: &str| Some(if name == "WATCHDOG_USEC" { "30000000" } else { "7" }.to_owned());
+        assert_eq!([7, 8].map(|pid| watchdog_interval(variable, pid)), [Some(Duration::from_secs(15)), None]);
+        assert_eq!(watchdog_interval(|_| None, 7), None);
+    }
 }

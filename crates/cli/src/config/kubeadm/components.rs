@@ -16,14 +16,8 @@ use crate::flags::api_server::ApiServerFlags;
 use crate::flags::controllers::ControllerFlags;
 
 /// Ignoring one of these would allow what the user has forbidden, so it is an error.
-const RESTRICTIONS: [&str; 6] = [
-    "allow-privileged",
-    "bind-address",
-    "enable-debugging-handlers",
-    "enable-server",
-    "nodeport-addresses",
-    "seccomp-default",
-];
+const RESTRICTIONS: [&str; 5] =
+    ["allow-privileged", "bind-address", "enable-debugging-handlers", "enable-server", "nodeport-addresses"];
 
 /// Whose flag it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -177,7 +177,7 @@ fn rejects_what_it_cannot_honor() {
         (Kind::Init, cluster("apiServer: {certSANs: a}"), "ClusterConfiguration.apiServer.certSANs: expected a list"),
         (Kind::Init, cluster("apiServer: {extraArgs: {event-ttl: soon}}"), r#"event-ttl: invalid value "soon""#),
         (Kind::Init, cluster("apiServer: {extraArgs: {allow-privileged: 'false'}}"), "is always true"),
-        (Kind::Init, cluster(&format!("{kubelet}seccompDefault: true")), "seccompDefault=true is not supported"),
+        (Kind::Init, cluster(&format!("{kubelet}enableServer: false")), "enableServer=false is not supported"),
     ] {
         let outcome = outcome(kind, &text, "");
         assert!(outcome.starts_with("error: ") && outcome.contains(message), "{text}: {outcome}");

@@ -71,7 +71,14 @@ pub(super) fn kubelet(machine: &Machine, kubelet: &Kubelet) -> Outcomes {
                 None => fail("a pod may have 90% of the host's processes: set --pod-max-pids"),
             },
         ),
-        ("4.2.14", fail("pods get a seccomp profile only if they ask: enforce the Pod Security level restricted")),
+        (
+            "4.2.14",
+            expect(
+                machine.settings.has_seccomp_default,
+                "pods get the default seccomp profile",
+                "pods get a seccomp profile only if they ask: set --seccomp-default",
+            ),
+        ),
         (
             "4.3.1",
             loopback_only(

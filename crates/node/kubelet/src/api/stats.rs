@@ -12,7 +12,8 @@ use coracle_host::cgroup::Cgroups;
 use coracle_host::cgroup::stats::MemoryStats;
 use coracle_host::info::{self, FsStat};
 use coracle_json::{Value, json};
-use coracle_plan_pods::resources::pod_resources;
+use coracle_plan_pods::cgroups::SWAP_MAX;
+use coracle_plan_pods::resources::pod_memory_limit;
 use http::Response;
 use jiff::Timestamp;
 
@@ -95,7 +96,7 @@ impl Summary<'_> {
         });
         let each = Value::Array(each.collect());
         let started = runtime.and_then(|runtime| runtime.ready_sandbox()).map_or(self.now, |ready| ready.created_at);
-        let limit = pod.and_then(|pod| u64::try_from(pod_resources(pod).memory_limit).ok());
+        let limit = pod.and_then(|pod| u64::try_from(pod_memory_limit(pod)).ok());
         let mut value = json!({
             "podRef": {"name": meta.name, "namespace": meta.namespace, "uid": meta.uid},
             "startTime": time(started),
@@ -107,6 +108,7 @@ impl Summary<'_> {
         if !self.is_full {
             return value;
         }
+        self.add_swap_and_pressure(&mut value, &at, &sandbox.cgroup);
         let empty_dirs = files.volumes.iter().map(|(name, used)| {
             let mut volume = file_system(&at, self.disk, Some(*used));
             volume["name"] = json!(name);
@@ -145,11 +147,31 @@ impl Summary<'_> {
             "memory": memory(&at, &counters, limit),
         });
         if self.is_full {
+            self.add_swap_and_pressure(&mut value, &at, &stats.cgroup);
             let layer = &stats.writable_layer;
             value["rootfs"] = file_system(&at, layers, Some((layer.used_bytes, layer.inodes_used)));
             value["logs"] = file_system(&at, self.disk, Some(files.logs.get(&stats.name).copied().unwrap_or_default()));
         }
         value
+    }
+
+    /// Adds the figures of a cgroup that the CRI does not report, as far as the kernel keeps them.
+    fn add_swap_and_pressure(&self, value: &mut Value, at: &str, path: &str) {
+        let groups = self.groups.as_ref().filter(|_| !path.is_empty());
+        let Some(group) = groups.and_then(|groups| groups.group(path).ok()) else { return };
+        // Only the unified hierarchy has these files.
+        let read = |file: &str| {
+            group.procs_files().iter().find_map(|procs| std::fs::read_to_string(procs.with_file_name(file)).ok())
+        };
+
+        if let Some(used) = group.stats().memory.swap {
+            let limit = read(SWAP_MAX).and_then(|text| text.trim().parse::<u64>().ok());
+            let available = limit.map(|limit| limit.saturating_sub(used));
+            value["swap"] = numbers(at, &[("swapAvailableBytes", available), ("swapUsageBytes", Some(used))]);
+        }
+        for resource in ["cpu", "memory", "io"] {
+            node::add_pressure(value, resource, at, &read(&format!("{resource}.pressure")).unwrap_or_default());
+        }
     }
 
     /// Counts processes, where the PID controller counts threads. `None` if the runtime does not name the cgroups.

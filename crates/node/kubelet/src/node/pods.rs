@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_api_types::Object;
 use coracle_client::{Api, Change, Informer, ListParams};
 use coracle_cri::RuntimeEvent;
-use coracle_order::{CollectOrdered as _, Order as _};
+use coracle_order::Order as _;
 use coracle_plan_pods::admission::{is_static, matches_labels};
 use coracle_tasks::{Task, Watchdog, warn_limited};
 use futures::FutureExt;
@@ -22,7 +22,7 @@ use crate::sandbox::{LABEL_CONTAINER_NAME, LABEL_POD_UID};
 use crate::source::Inbox;
 use crate::worker::Worker;
 
-use super::static_pods::{self, Mirrors, is_mirror};
+use super::static_pods::{self, Manifest, Mirrors, is_mirror};
 
 /// The name of the loop, as a task and in health checks.
 pub(super) const NAME: &str = "kubelet sync loop";
@@ -76,7 +76,7 @@ pub(super) async fn run(ctx: Ctx) {
             tokio::select! {
                 () = pods.wait_synced() => return,
                 Some(list) = static_pods.recv() => manager.set_static_pods(list),
-                () = registry.closed() => manager.start_static_pods(),
+                () = registry.closed() => manager.handle_ended_pods(),
                 Some(event) = events.recv() => manager.dispatch_event(&event).await,
             }
         }
@@ -90,7 +90,7 @@ pub(super) async fn run(ctx: Ctx) {
         tokio::select! {
             () = stop.cancelled() => break,
             Some(list) = static_pods.recv() => manager.set_static_pods(list),
-            () = registry.closed() => manager.start_static_pods(),
+            () = registry.closed() => manager.handle_ended_pods(),
             batch = changes.next() => manager.handle_all(batch).await,
             event = events.recv() => match event {
                 Some(event) => manager.dispatch_event(&event).await,
@@ -112,7 +112,7 @@ struct PodManager {
     /// A task returns its pod's UID if it panicked.
     workers: JoinSet<Option<String>>,
     /// Static pods by UID.
-    manifests: BTreeMap<String, Arc<Pod>>,
+    manifests: BTreeMap<String, Manifest>,
     /// Static pods whose manifest is gone and that may still be terminating.
     ending: Vec<Arc<Pod>>,
     mirrors: Mirrors,
@@ -122,37 +122,57 @@ struct PodManager {
 
 impl PodManager {
     /// Replaces the set of static pods.
-    fn set_static_pods(&mut self, list: Vec<Pod>) {
-        let updated = list.into_iter().map(|pod| (pod.uid().to_owned(), Arc::new(pod))).collect_ordered();
-        for (uid, pod) in std::mem::replace(&mut self.manifests, updated) {
-            if self.manifests.contains_key(&uid) {
-                continue;
-            }
-            if let Some(inbox) = self.ctx.workers.get(&uid) {
+    fn set_static_pods(&mut self, list: Vec<Manifest>) {
+        let mut former = std::mem::take(&mut self.manifests);
+        for manifest in list {
+            let unchanged =
+                former.iter().find(|(_, known)| known.digest == manifest.digest).map(|(uid, _)| uid.clone());
+            let unchanged = unchanged.and_then(|uid| former.remove(&uid));
+            let manifest = unchanged.unwrap_or_else(|| manifest.adopt(|uid| self.found.contains_key(uid)));
+            self.manifests.insert(manifest.pod.uid().to_owned(), manifest);
+        }
+
+        // A manifest with a UID of its own may be among both the former and the new ones.
+        for (uid, manifest) in former {
+            let is_ending = self.ending.iter().any(|pod| pod.uid() == uid);
+            if let Some(inbox) = self.ctx.workers.get(&uid).filter(|_| !is_ending) {
                 // Release its resources now, so that its replacement can be admitted.
                 self.ctx.admission.release(&uid);
                 inbox.post(|updates| updates.gone = true);
-                self.ending.push(pod);
+                self.ending.push(manifest.pod);
             }
         }
-        self.mirrors.set(self.manifests.values().cloned().collect());
         self.start_static_pods();
+    }
+
+    /// Lets the replacements of static pods start, if a pod that has ended was one of those.
+    fn handle_ended_pods(&mut self) {
+        if self.ending.iter().any(|pod| self.ctx.workers.get(pod.uid()).is_none()) {
+            self.start_static_pods();
+        }
     }
 
     /// Starts the static pods that have no worker. One waits while a pod of the same name terminates, which may be the
     /// same pod if its manifest was briefly missing. Source: kubelet `allowStaticPodStart`.
     fn start_static_pods(&mut self) {
         self.ending.retain(|pod| self.ctx.workers.get(pod.uid()).is_some());
-        for (uid, pod) in self.manifests.clone() {
-            let has_same_name = |other: &Arc<Pod>| (other.namespace(), other.name()) == (pod.namespace(), pod.name());
-            if self.ending.iter().any(has_same_name) {
+        // A pod keeps its mirror pod until it has ended.
+        let mut mirrored = self.ending.clone();
+        for (uid, Manifest { pod, .. }) in self.manifests.clone() {
+            let is_in_the_way = |other: &Arc<Pod>| {
+                other.uid() == uid || (other.namespace(), other.name()) == (pod.namespace(), pod.name())
+            };
+            if self.ending.iter().any(is_in_the_way) {
                 continue;
             }
+
+            mirrored.push(pod.clone());
             if let Some(inbox) = self.ctx.workers.open(&uid) {
                 let reporter = Reporter::for_mirror(&self.ctx.client, &pod);
                 self.start_worker(&inbox, pod, reporter, None);
             }
         }
+        self.mirrors.set(mirrored);
     }
 
     /// Starts workers for the pods in the API, and terminates pods that exist only in the runtime.
@@ -199,7 +219,7 @@ impl PodManager {
         // No await may follow: the directory of a pod without a worker is garbage collected.
         self.ctx.workers.close(uid);
         self.ctx.admission.release(uid);
-        if let Some(pod) = self.manifests.get(uid).cloned() {
+        if let Some(Manifest { pod, .. }) = self.manifests.get(uid).cloned() {
             if let Some(inbox) = self.ctx.workers.open(uid) {
                 let reporter = Reporter::for_mirror(&self.ctx.client, &pod);
                 self.start_worker(&inbox, pod, reporter, None);
@@ -236,7 +256,7 @@ impl PodManager {
         if change.new.as_ref().or(change.old.as_ref()).is_some_and(|pod| is_mirror(pod)) {
             self.mirrors.request_sync();
             if let Some(mirror) = change.new
-                && let Some((uid, _)) = self.manifests.iter().find(|(_, pod)| static_pods::mirrors(&mirror, pod))
+                && let Some((uid, _)) = self.manifests.iter().find(|(_, it)| static_pods::mirrors(&mirror, &it.pod))
                 && let Some(inbox) = self.ctx.workers.get(uid)
             {
                 inbox.post(|updates| updates.mirror = Some(mirror));

@@ -183,6 +183,7 @@ async fn context(config: Config, deps: &Deps, stop: CancellationToken) -> Result
         ips: Vec::new(),
         runtime_name: version.runtime_name,
         memory_capacity: i64::try_from(machine.memory).unwrap_or(i64::MAX),
+        cgroups: crate::cgroups::policy(&config, machine.swap),
     };
     let client = deps.client.with_user_agent("kubelet");
     let workers = Workers::default();

@@ -41,6 +41,28 @@ const DEBOUNCE: Duration = Duration::from_millis(100);
 const READ_INTERVAL: Duration = Duration::from_secs(20);
 const RETRY: Duration = Duration::from_secs(1);
 
+/// The pod of one manifest.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Manifest {
+    pub pod: Arc<Pod>,
+    /// Identifies the pod's fields. Comments, blank lines and the order of keys do not count.
+    pub digest: String,
+    /// Identifies the file's text, from which releases up to 0.4.0 took the UID.
+    text_digest: String,
+}
+
+impl Manifest {
+    /// Keeps the UID under which an earlier release has started the pod, if it `runs`, so that an upgrade restarts nothing.
+    pub(super) fn adopt(mut self, runs: impl Fn(&str) -> bool) -> Self {
+        if self.pod.uid() == self.digest && runs(&self.text_digest) {
+            let meta = &mut Arc::make_mut(&mut self.pod).metadata;
+            meta.uid = Some(self.text_digest.clone());
+            meta.annotations.get_or_insert_default().insert(HASH.to_owned(), self.text_digest.clone());
+        }
+        self
+    }
+}
+
 /// Returns whether `mirror` is the mirror pod of this static pod.
 pub(super) fn mirrors(mirror: &Pod, pod: &Pod) -> bool {
     mirror.annotation(MIRROR) == pod.annotation(HASH)
@@ -51,7 +73,7 @@ pub(super) fn is_mirror(pod: &Pod) -> bool {
 }
 
 /// Sends the pods of a manifest or a directory of manifests, initially and whenever it changes.
-pub(super) async fn watch(dir: PathBuf, node_name: String, sender: mpsc::Sender<Vec<Pod>>) {
+pub(super) async fn watch(dir: PathBuf, node_name: String, sender: mpsc::Sender<Vec<Manifest>>) {
     let watcher = watcher(&dir);
     let mut reported: BTreeMap<PathBuf, String> = BTreeMap::new();
     loop {
@@ -127,7 +149,7 @@ fn watcher(dir: &Path) -> Option<Watcher> {
 
 /// Returns the pods of a directory, and the errors of skipped files. As upstream, the last file that defines a pod
 /// wins.
-fn read_manifests(dir: &Path, node_name: &str) -> (Vec<Pod>, BTreeMap<PathBuf, String>) {
+fn read_manifests(dir: &Path, node_name: &str) -> (Vec<Manifest>, BTreeMap<PathBuf, String>) {
     let files = match manifest_files(dir) {
         Ok(files) => files,
         Err(error) => return (Vec::new(), [(dir.to_owned(), error.to_string())].into()),
@@ -138,20 +160,20 @@ fn read_manifests(dir: &Path, node_name: &str) -> (Vec<Pod>, BTreeMap<PathBuf, S
     }
     for path in files.into_iter().take(FILES_MAX) {
         match read_file(&path, node_name) {
-            Ok(pod) => {
+            Ok(manifest) => {
                 let error = format!("{} has a pod of the same name", path.display());
-                let name = (pod.namespace().to_owned(), pod.name().to_owned());
-                if let Some((earlier, _)) = pods.insert(name, (path, pod)) {
+                let name = (manifest.pod.namespace().to_owned(), manifest.pod.name().to_owned());
+                if let Some((earlier, _)) = pods.insert(name, (path, manifest)) {
                     rejected.insert(earlier, error);
                 }
             }
             Err(error) => drop(rejected.insert(path, error)),
         }
     }
-    (pods.into_values().map(|(_, pod)| pod).collect(), rejected)
+    (pods.into_values().map(|(_, manifest)| manifest).collect(), rejected)
 }
 
-fn read_file(path: &Path, node_name: &str) -> Result<Pod, String> {
+fn read_file(path: &Path, node_name: &str) -> Result<Manifest, String> {
     let metadata = std::fs::metadata(path).map_err(|error| error.to_string())?;
     if metadata.len() > FILE_BYTES_MAX {
         return Err(format!("the file has more than {FILE_BYTES_MAX} bytes"));
@@ -165,13 +187,17 @@ fn read_file(path: &Path, node_name: &str) -> Result<Pod, String> {
     }
     check_references(&pod)?;
 
+    // The typed pod has one order of keys, and none of the defaults that a later release may add.
+    let digest = digest_of(&pod.to_value().to_string(), path, node_name);
     let rules = coracle_api_rules::strategy(&Gvk::new("", "v1", "Pod"));
-    let mut value = bind_to_node(pod, &text, path, node_name).to_value();
+    let mut value = bind_to_node(pod, &digest, node_name).to_value();
     rules.default(&mut value);
     if let Some(error) = rules.validate_create(&value).first() {
         return Err(error.to_string());
     }
-    Pod::from_value(&value).map_err(|error| error.to_string())
+
+    let pod = Pod::from_value(&value).map_err(|error| error.to_string())?;
+    Ok(Manifest { pod: Arc::new(pod), digest, text_digest: digest_of(&text, path, node_name) })
 }
 
 /// Rejects a pod that could not run without the API server.
@@ -185,15 +211,18 @@ fn check_references(pod: &Pod) -> Result<(), String> {
     }
 }
 
-/// Gives the pod its name, UID, node and annotations.
-fn bind_to_node(mut pod: Pod, text: &str, path: &Path, node_name: &str) -> Pod {
+fn digest_of(text: &str, path: &Path, node_name: &str) -> String {
     let mut hash = Sha256::new();
     hash.update(node_name);
     hash.update(path.as_os_str().as_encoded_bytes());
     hash.update(text);
-    let digest: String = hash.finalize().iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+    hash.finalize().iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Gives the pod its name, UID, node and annotations.
+fn bind_to_node(mut pod: Pod, digest: &str, node_name: &str) -> Pod {
     let meta = &mut pod.metadata;
-    let uid = meta.uid.clone().filter(|uid| !uid.is_empty()).unwrap_or(digest.clone());
+    let uid = meta.uid.clone().filter(|uid| !uid.is_empty()).unwrap_or_else(|| digest.to_owned());
     meta.name = meta.name.take().map(|name| format!("{name}-{node_name}"));
     meta.namespace.get_or_insert_with(|| "default".to_owned());
     meta.uid = Some(uid);
@@ -201,7 +230,7 @@ fn bind_to_node(mut pod: Pod, text: &str, path: &Path, node_name: &str) -> Pod {
     meta.deletion_timestamp = None;
     let annotations = meta.annotations.get_or_insert_default();
     annotations.insert(SOURCE.to_owned(), "file".to_owned());
-    annotations.insert(HASH.to_owned(), digest);
+    annotations.insert(HASH.to_owned(), digest.to_owned());
     annotations.insert(SEEN.to_owned(), Timestamp::now().to_string());
     if let Some(spec) = &mut pod.spec {
         spec.node_name = Some(node_name.to_owned());
@@ -359,9 +388,26 @@ mod tests {
         std::fs::write(dir.path().join(".c.yaml"), text).expect("write");
         let (pods, rejected) = read_manifests(dir.path(), "n1");
         assert_eq!(rejected.into_keys().collect::<Vec<_>>(), [dir.path().join("b.yaml")]);
-        let [pod] = pods.as_slice() else { panic!("one pod, not {}", pods.len()) };
+        let [Manifest { pod, .. }] = pods.as_slice() else { panic!("one pod, not {}", pods.len()) };
         assert_eq!((pod.name(), pod.namespace(), pod.uid().len()), ("a-n1", "default", 32));
-        assert_eq!(pods.first().map(Pod::uid), read_manifests(dir.path(), "n1").0.first().map(Pod::uid));
+    }
+
+    #[test]
+    fn the_uid_follows_the_fields_unless_an_earlier_release_has_started_the_pod() {
+        let file = tempfile::NamedTempFile::new().expect("create file");
+        let read = |text: &str| {
+            std::fs::write(&file, text).expect("write");
+            read_file(file.path(), "n1").expect("a pod")
+        };
+        let text = "metadata: {name: a}\nspec: {containers: [{name: c, image: i}]}\n";
+        let first = read(text);
+
+        let reformatted = read("# A comment.\nspec: {containers: [{image: i, name: c}]}\n\nmetadata: {name: a}\n");
+        assert_eq!(reformatted.pod.uid(), first.pod.uid());
+        assert_ne!(read(&text.replace("image: i", "image: j")).pod.uid(), first.pod.uid());
+
+        let former = digest_of(text, file.path(), "n1");
+        assert_eq!(first.adopt(|uid| uid == former).pod.uid(), former);
     }
 
     #[test]
@@ -394,7 +440,7 @@ mod tests {
         write("b.yaml", "b", "other");
         let (pods, rejected) = read_manifests(dir.path(), "n1");
         let image = |pod: &Pod| pod.spec.as_ref()?.containers.first()?.image.clone();
-        let found: Vec<_> = pods.iter().map(|pod| (pod.name(), image(pod).unwrap_or_default())).collect();
+        let found: Vec<_> = pods.iter().map(|it| (it.pod.name(), image(&it.pod).unwrap_or_default())).collect();
         assert_eq!(found, [("a-n1", "old".to_owned()), ("b-n1", "other".to_owned())]);
         assert_eq!(rejected.into_keys().collect::<Vec<_>>(), [dir.path().join("a.yaml")]);
     }
@@ -434,7 +480,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("create file");
         let text = "metadata: {name: a}\nspec: {containers: [{name: c, image: i, resources: {limits: {cpu: 1}}}]}";
         std::fs::write(&file, text).expect("write");
-        let pod = read_manifests(file.path(), "n1").0.pop().expect("a pod").to_value();
+        let pod = read_manifests(file.path(), "n1").0.pop().expect("a pod").pod.to_value();
         assert_eq!(pod["spec"]["containers"][0]["resources"]["requests"]["cpu"], "1");
     }
 
@@ -451,7 +497,7 @@ mod tests {
             let text = format!("metadata: {{name: {name}}}\nspec: {{containers: [{{name: c, image: i}}]}}");
             std::fs::write(&target, text).expect("write");
             let pods = tokio::time::timeout(READ_INTERVAL * 3, lists.recv()).await.expect(name).expect("a list");
-            assert_eq!(pods[0].name(), format!("{name}-n1"));
+            assert_eq!(pods[0].pod.name(), format!("{name}-n1"));
         }
     }
 }

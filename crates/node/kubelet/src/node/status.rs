@@ -12,7 +12,7 @@ use coracle_plan_pods::resources::ResourceList as QuantityMap;
 use coracle_tasks::{Warning, warn_failing};
 use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
-    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSystemInfo, ObjectReference,
+    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSwapStatus, NodeSystemInfo, ObjectReference,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -356,6 +356,7 @@ fn node_info(ctx: &Context) -> NodeSystemInfo {
         operating_system: "linux".to_owned(),
         os_image: machine.os_image.clone(),
         system_uuid: machine.system_uuid.clone(),
+        swap: (machine.swap > 0).then(|| NodeSwapStatus { capacity: Some(machine.swap.cast_signed()) }),
         ..NodeSystemInfo::default()
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use coracle_api_meta::Quantity;
 use coracle_host::mount;
 use coracle_order::CollectOrdered as _;
-use coracle_plan_pods::resources::{pod_requests, pod_resources};
+use coracle_plan_pods::resources::{pod_memory_limit, pod_requests};
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 
 use super::{ownership, set_mode};
@@ -75,7 +75,7 @@ pub(super) fn mount_memory(path: &Path, size: u64, mode: u32) -> Result<()> {
 fn memory_size(node_memory: i64, pod: &Pod, source: &EmptyDirVolumeSource) -> u64 {
     let limit =
         source.size_limit.as_ref().and_then(|size| Quantity::parse(&size.0).ok()).map_or(0, |size| size.value());
-    let sizes = [node_memory, pod_resources(pod).memory_limit, limit];
+    let sizes = [node_memory, pod_memory_limit(pod), limit];
     sizes.into_iter().filter_map(|size| u64::try_from(size).ok()).filter(|size| *size > 0).min().unwrap_or(0)
 }
 

@@ -6,7 +6,9 @@ mod containers;
 mod node;
 mod pressure;
 mod runtime;
+mod settings;
 mod shutdown;
+mod static_pods;
 mod termination;
 mod volumes;
 
@@ -110,6 +112,38 @@ async fn recovers_from(method: &'static str) {
 #[tokio::test]
 async fn reports_and_retries_failed_runtime_calls() {
     tokio::join!(recovers_from("run_pod_sandbox"), recovers_from("pull_image"), recovers_from("create_container"));
+}
+
+#[tokio::test]
+async fn a_pod_that_is_deleted_before_it_starts_fails() {
+    let node = TestNode::start().await;
+    let mut app = container("app");
+    app["envFrom"] = json!([{"secretRef": {"name": "absent"}}]);
+    node.create_pod(json!({"containers": [app]})).await;
+    node.wait_for_status(WAITING, json!("CreateContainerConfigError")).await;
+
+    // As a Job's does, the finalizer keeps the object.
+    node.patch(POD, &json!({"metadata": {"finalizers": ["example.test/keep"]}})).await;
+    node.call(Method::DELETE, POD, &json!({})).await;
+    node.wait_for_status("/phase", json!("Failed")).await;
+    node.wait_for_status("/containerStatuses/0/state/terminated/exitCode", json!(137)).await;
+}
+
+#[tokio::test]
+async fn an_image_volume_that_cannot_be_pulled_backs_off() {
+    let node = TestNode::start().await;
+    node.runtime.state().images.insert("images.test/app:1".to_owned());
+    node.runtime.state().failing.insert("pull_image");
+
+    let mut app = container("app");
+    app["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
+    let volume = json!({"name": "data", "image": {"reference": "images.test/data:1"}});
+    node.create_pod(json!({"containers": [app], "volumes": [volume]})).await;
+    node.wait_for_status(WAITING, json!("ErrImagePull")).await;
+
+    // A change of the pod makes the kubelet try again at once.
+    node.patch(POD, &json!({"metadata": {"labels": {"changed": "true"}}})).await;
+    node.wait_for_status(WAITING, json!("ImagePullBackOff")).await;
 }
 
 #[tokio::test]

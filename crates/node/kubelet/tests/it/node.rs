@@ -118,6 +118,15 @@ impl TestNode {
         kubelet.join().await;
     }
 
+    /// Replaces the manifest of a static pod, or removes it.
+    pub fn set_manifest(&self, text: Option<&str>) {
+        let path = self.config.static_pod_dir.as_ref().expect("a directory of manifests").join("pod.yaml");
+        match text {
+            Some(text) => coracle_host::fs::replace(&path, text.as_bytes(), false).expect("write the manifest"),
+            None => std::fs::remove_file(path).expect("remove the manifest"),
+        }
+    }
+
     /// Does what the kubelet does when the host shuts down, short of stopping.
     pub async fn shut_down(&self) {
         let shutdown = self.kubelet.as_ref().expect("a running kubelet").0.shutdown();

@@ -1,5 +1,7 @@
 //! Pod lifecycles as transcripts of what is planned and reported at each step.
 
+mod histories;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};

@@ -39,12 +39,7 @@ impl Summary<'_> {
             "swap": {"time": at, "swapAvailableBytes": bytes("SwapFree:"), "swapUsageBytes": info::swap_used()},
         });
         for resource in ["cpu", "memory", "io"].into_iter().filter(|resource| self.is_full || *resource != "io") {
-            if let Some(psi) = pressure(&read(&format!("/proc/pressure/{resource}"))) {
-                node[resource]["psi"] = psi;
-                if resource == "io" {
-                    node[resource]["time"] = json!(at);
-                }
-            }
+            add_pressure(&mut node, resource, &at, &read(&format!("/proc/pressure/{resource}")));
         }
         if !self.is_full {
             return node;
@@ -125,6 +120,15 @@ fn field(text: &str, key: &str) -> u64 {
 fn default_interface(routes: &str) -> Option<&str> {
     let mut lines = routes.lines().map(str::split_whitespace);
     lines.find_map(|mut words| words.next().filter(|_| words.next() == Some("00000000")))
+}
+
+/// Adds the content of a pressure file to the figures of a node, pod or container.
+pub(super) fn add_pressure(figures: &mut Value, resource: &str, at: &str, text: &str) {
+    let Some(psi) = pressure(text) else { return };
+    figures[resource]["psi"] = psi;
+    if resource == "io" {
+        figures[resource]["time"] = json!(at);
+    }
 }
 
 /// Converts lines such as `some avg10=0.00 avg60=0.00 avg300=0.00 total=0`. Source: the kernel's `accounting/psi`.
