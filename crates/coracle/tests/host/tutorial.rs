@@ -37,6 +37,9 @@ fn the_tutorial_works_as_written() -> Result<()> {
             if is_query { try_wait_for("the page's output", TIMEOUT, || step.run(&user)) } else { step.run(&user) };
         result.with_context(|| format!("the cluster's log: {:?}", user.sh("coracle cluster logs tutorial")))?;
     }
+
+    // Images outlive the cluster, and so does their store.
+    user.sh("coracle reset --yes")?;
     user.has_left_nothing()
 }
 
