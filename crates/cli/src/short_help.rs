@@ -26,6 +26,7 @@ const UP: &[Flag] = &[
 const NAMED: &[Flag] = &[
     ("name", "NAME", "Name of the cluster, for `coracle cluster`"),
     ("detach", "", "Returns when the cluster is Ready"),
+    ("publish", "HOST:PORT", "Maps a port of the host, such as 8080:80"),
 ];
 const INIT: &[Flag] = &[
     ("pod-network-cidr", "CIDR", "IP range of the pods of all nodes"),

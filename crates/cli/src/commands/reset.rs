@@ -1,5 +1,6 @@
 //! `coracle reset`: removes a cluster and its changes to the host.
 
+mod engine;
 mod target;
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
@@ -11,6 +12,7 @@ use coracle_bootstrap::DataDir;
 use coracle_instance::{HostCluster, is_root};
 use coracle_reset::{Keep, Plan};
 
+use self::engine::Engine;
 use self::target::{Target, find_on_host};
 
 #[derive(Debug, Args)]
@@ -26,6 +28,9 @@ pub struct Options {
     /// Keeps the volumes of PVCs and of containers. Pods find theirs again if the machine joins the same cluster under the same name.
     #[arg(long, conflicts_with_all = ["all", "keep_data"])]
     keep_volumes: bool,
+    /// Keeps the containers, their volumes, and the images that commands have stored in the data directory.
+    #[arg(long, conflicts_with_all = ["all", "keep_data", "keep_volumes"])]
+    keep_engine: bool,
     /// Lists the volumes and backups that would be deleted and the files that would stay, and changes nothing.
     #[arg(long)]
     dry_run: bool,
@@ -50,8 +55,13 @@ pub async fn run(options: Options) -> Result<ExitCode> {
         );
     }
 
-    let keep = if options.keep_volumes { Keep::Volumes } else { Keep::Nothing };
     let target = Target::of_dir(data_dir.clone()).await?;
+    let engine = if options.keep_engine { Engine::find(&data_dir)? } else { None };
+    let keep = match engine {
+        Some(_) => Keep::Engine,
+        None if options.keep_volumes => Keep::Volumes,
+        None => Keep::Nothing,
+    };
     if options.dry_run {
         return preview(&target, keep).map(|()| ExitCode::SUCCESS);
     }
@@ -71,7 +81,10 @@ pub async fn run(options: Options) -> Result<ExitCode> {
 
     let code = removed?;
     let volumes = [data_dir.volumes(), data_dir.root().join("engine/volumes")];
-    if options.keep_volumes && volumes.iter().any(|dir| dir.exists()) {
+    if let Some(engine) = engine {
+        engine.remove_cluster_images()?;
+        engine.print_note();
+    } else if options.keep_volumes && volumes.iter().any(|dir| dir.exists()) {
         for dir in volumes.iter().filter(|dir| dir.exists()) {
             println!("The volumes were kept in {}.", dir.display());
         }

@@ -12,6 +12,7 @@ use coracle_engine_cli::images;
 use coracle_location::ClusterLocation;
 use coracle_rootless::{Forward, Held, Protocol, Reach, Topic};
 use coracle_supervisor::Cluster;
+use coracle_supervisor::publish::Published;
 
 use crate::Command;
 
@@ -125,6 +126,7 @@ pub fn print_addresses(has_ingress: bool, data_dir: &DataDir) {
     let has_others = coracle_instance::host_resources::has_other_clusters(data_dir);
     if has_ingress && has_others {
         say!("Another of your clusters runs, and only one at a time can serve Ingresses: the first that has one.");
+        say!("To give this one a port of its own, start it with a flag such as --publish 8080:80.");
     } else if has_ingress {
         say!("Ingresses are at http://localhost:{http} and https://localhost:{https}.");
     }
@@ -135,14 +137,15 @@ pub fn print_addresses(has_ingress: bool, data_dir: &DataDir) {
 }
 
 /// In a user's namespaces, forwards the ports of Services from localhost. Returns only if that has become impossible.
-pub async fn forward_services(cluster: &Cluster, data_dir: &DataDir) -> anyhow::Error {
+pub async fn forward_services(cluster: &Cluster, data_dir: &DataDir, published: Published) -> anyhow::Error {
     if !coracle_rootless::is_inside() {
         return std::future::pending().await;
     }
     let (client, run_dir) = (cluster.admin(), &cluster.names().host.run_dir);
+    let published = published.private_ports();
     match coracle_bootstrap::load_settings(data_dir) {
         Ok(settings) => tokio::select! {
-            () = coracle_rootless::publish_services(&client, &settings.node_name, run_dir) => {}
+            () = coracle_rootless::publish_services(&client, &settings.node_name, run_dir, &published) => {}
             () = coracle_rootless::keeper_ended() => {}
         },
         Err(error) => return error.into(),

@@ -88,6 +88,7 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
     let docker_socket = options.docker.bind()?;
     let lock = data_dir.lock()?;
     options.registry.bind(&options.kubeconfigs)?;
+    options.publish.bind(false)?;
     let last_start = crate::config::record(&data_dir);
     let before = failed_init::settings_before(&data_dir);
     let mut code = ExitCode::SUCCESS;
@@ -121,7 +122,8 @@ pub async fn run_with(options: Options, init: Option<&InitFlags>) -> Result<Exit
         result = work => result,
         error = options.registry.serve(&started) => Err(error),
         () = crate::flags::docker_socket::serve(docker_socket, &data_dir) => Ok(ExitCode::FAILURE),
-        error = rootless::forward_services(&started, &data_dir) => Err(error),
+        error = options.publish.serve(&started) => Err(error),
+        error = rootless::forward_services(&started, &data_dir, options.publish.published()) => Err(error),
         _ = signals.received() => Ok(ExitCode::SUCCESS),
         reason = started.failed() => Err(anyhow::anyhow!(reason)),
     };
@@ -146,7 +148,9 @@ fn announce(
     say!("Ready after {} ms. The context `{context}` is in {}.", started_at.elapsed().as_millis(), path.display());
     say!();
 
-    rootless::print_addresses(!options.disable.has_ingress(), data_dir);
+    let is_ingress_published = options.publish.published().web().is_some();
+    rootless::print_addresses(!options.disable.has_ingress() && !is_ingress_published, data_dir);
+    options.publish.print();
     if let Some(port) = options.registry.port() {
         say!("The registry is at localhost:{port}.\n");
     }
@@ -177,6 +181,9 @@ async fn finish_start(
     }
     if options.demo {
         crate::commands::demo::run(cluster).await?;
+    }
+    if options.is_for_run {
+        options.publish.record(data_dir)?;
     }
     if options.is_in_background {
         coracle_tasks::Task::endless("log rotation", coracle_clusters::limit_log(data_dir.clone())).spawn();

@@ -41,11 +41,20 @@ pub fn hash(text: Option<&str>) -> String {
     text.map(|text| format!("{:016x}", coracle_api_meta::fnv::hash64(&[text.as_bytes()]))).unwrap_or_default()
 }
 
+/// Returns whether a text is a file of kind or k3d, which may embed patches for kubeadm.
+pub fn is_of_other_tool(text: &str) -> bool {
+    let first = yaml::documents(text).next().and_then(|first| yaml::first_verbatim(&first).ok());
+    first.is_some_and(|document| document.value["apiVersion"].as_str().and_then(other_tool).is_some())
+}
+
 /// Parses and checks the keys of all commands. `path` must be absolute.
 pub fn parse(text: &str, path: &Path) -> Result<Content> {
     let (name, mut documents) = (path.display(), yaml::documents(text));
     let Some(first) = documents.next() else { return Ok(Content::default()) };
     let document = yaml::first_verbatim(&first).with_context(|| name.to_string())?;
+    if let Some((tool, flags)) = document.value["apiVersion"].as_str().and_then(other_tool) {
+        bail!("{name} is a configuration file of {tool}, which Coracle does not read: use {flags}");
+    }
     if let Some(kind) = document.value["kind"].as_str() {
         bail!(
             "{name} holds a {kind}: give kubeadm's files to `init --config` or `join --config`, and the kubelet's to --kubelet-config"
@@ -76,6 +85,20 @@ pub fn parse(text: &str, path: &Path) -> Result<Content> {
         }
     }
     Ok(content)
+}
+
+/// Returns the tool whose files have this `apiVersion`, and the flags that replace their usual fields.
+fn other_tool(api_version: &str) -> Option<(&'static str, &'static str)> {
+    match api_version.split('/').next()? {
+        "kind.x-k8s.io" | "kind.sigs.k8s.io" => Some((
+            "kind",
+            "--nodes NUMBER for its nodes and --publish HOST_PORT:PORT for extraPortMappings; extraMounts need no flag",
+        )),
+        "k3d.io" => {
+            Some(("k3d", "--nodes NUMBER for its servers and agents, and --publish HOST_PORT:PORT for its ports"))
+        }
+        _ => None,
+    }
 }
 
 /// Accepts the flags of kube-apiserver and the kubelet as the command line does. Returns the warnings.

@@ -87,7 +87,7 @@ impl Files {
         };
         let location = flag.map_or_else(|| default.clone(), |path| Location::chosen(Path::new(path)));
         match (flag, read(&location)?) {
-            (Some(path), Some(text)) if kubeadm::is_its_file(&text) => {
+            (Some(path), Some(text)) if kubeadm::is_its_file(&text) && !file::is_of_other_tool(&text) => {
                 Ok(Self { own: read(&default)?, location: default, kubeadm: Some((path.into(), text)) })
             }
             (_, own) => Ok(Self { location, own, kubeadm: None }),

@@ -21,6 +21,7 @@ pub mod node_policy;
 pub mod outgoing;
 pub mod overlay;
 pub mod proxy;
+pub mod publish;
 pub mod reclaim;
 pub mod registries;
 pub mod registry;

@@ -188,6 +188,11 @@ pub fn main(arguments: &[String]) -> Option<ExitCode> {
     {
         writeln!(std::io::stderr(), "Note: {note}").ok();
     }
+    if let Ok((Selected::Own(command), location)) = &parsed
+        && matches!(**command, Command::Run(_) | Command::Create(_) | Command::Compose(_) | Command::Volume(_))
+    {
+        location.resume_engine(true);
+    }
     Some(match parsed.map(|(selected, _)| selected) {
         Ok(Selected::Own(command)) => run(*command),
         Ok(Selected::Network(command)) => command.run().inspect_err(report).unwrap_or(ExitCode::FAILURE),
@@ -230,7 +235,7 @@ fn other_engine(location: &ClusterLocation) -> Option<String> {
     let has_entries = |name| cluster.root().join(name).read_dir().is_ok_and(|mut entries| entries.next().is_some());
     let name = coracle_bootstrap::named::name_of(cluster.root())?;
     (has_entries("engine/containers") || has_entries("engine/volumes")).then(|| {
-        format!("the cluster {name} has containers or volumes of its own, which go with it. To use them, add --context coracle-{name}.")
+        format!("the cluster {name} has containers or volumes of its own. To use them, add --context coracle-{name}.")
     })
 }
 

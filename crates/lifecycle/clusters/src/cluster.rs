@@ -38,6 +38,13 @@ pub(crate) struct Locked<'a> {
     _lock: File,
 }
 
+/// What happens to containers and images that are stored in the cluster's own directory.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Removal {
+    All,
+    KeepEngine,
+}
+
 fn home() -> PathBuf {
     named::home(coracle_instance::is_root())
 }
@@ -114,18 +121,22 @@ impl Locked<'_> {
         // The marker protects the volumes for a copy of the cluster, and a stop makes none.
         let marker = released_marker(data_dir);
         let was_released = marker.exists();
-        self.reset("--keep-data").await?;
+        self.reset(&["--keep-data"]).await?;
         if was_released { Ok(()) } else { remove_file(marker) }
     }
 
     /// Returns what `reset` has printed.
-    pub async fn remove(&self) -> Result<String> {
+    pub async fn remove(&self, removal: Removal) -> Result<String> {
         let Cluster { name, dir, data_dir } = self.cluster;
         self.end_process().await?;
 
         // Pods outlive a data directory that was deleted by hand.
         let has_data = data_dir.exists() || data_dir.is_recognized();
-        let report = match self.reset("--yes").await {
+        let flags: &[&str] = match removal {
+            Removal::All => &["--yes"],
+            Removal::KeepEngine => &["--yes", "--keep-engine"],
+        };
+        let report = match self.reset(flags).await {
             Err(_) if !has_data => format!("Removed the cluster {name}, which had no data.\n"),
             report => report?,
         };
@@ -133,6 +144,7 @@ impl Locked<'_> {
         let mut own = crate::log::files(data_dir).into_iter().chain([
             self.cluster.kubeconfig(),
             self.cluster.kubectl(),
+            crate::ingress::path(data_dir),
             self.cluster.record(),
         ]);
         own.try_for_each(remove_file)?;
@@ -163,9 +175,9 @@ impl Locked<'_> {
         bail!("process {pid} of the cluster {} does not end: is its disk hung?", self.cluster.name)
     }
 
-    async fn reset(&self, flag: &str) -> Result<String> {
+    async fn reset(&self, flags: &[&str]) -> Result<String> {
         let mut reset = crate::coracle()?;
-        reset.args(["reset", flag, "--data-dir"]).arg(self.cluster.data_dir.root()).stdin(Stdio::null());
+        reset.arg("reset").args(flags).arg("--data-dir").arg(self.cluster.data_dir.root()).stdin(Stdio::null());
         let output = reset.output().await.context("run coracle reset")?;
 
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

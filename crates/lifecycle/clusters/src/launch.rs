@@ -13,7 +13,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
-use crate::cluster::{Cluster, Locked, STOP_TIME_MAX};
+use crate::cluster::{Cluster, Locked, Removal, STOP_TIME_MAX};
 use crate::plan::State;
 use crate::{log, record, signals};
 
@@ -66,7 +66,7 @@ pub(crate) async fn in_background(locked: &Locked<'_>, start: &Start, cancel: im
     let undone = match former {
         _ if result.is_ok() => Ok(()),
         Some(flags) => record::save(&cluster.record(), &flags),
-        None if is_new => locked.remove().await.map(drop),
+        None if is_new => locked.remove(Removal::All).await.map(drop),
         None => Ok(()),
     };
     if let Err(error) = undone {

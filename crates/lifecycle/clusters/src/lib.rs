@@ -7,6 +7,7 @@
 mod artifacts;
 mod cluster;
 mod descendants;
+mod ingress;
 mod launch;
 mod log;
 mod plan;
@@ -21,6 +22,8 @@ use anyhow::{Context as _, Result};
 use clap::Subcommand;
 
 pub use crate::cluster::Cluster;
+use crate::cluster::Removal;
+pub use crate::ingress::record_ingress;
 pub use crate::launch::{Start, leave_terminal, remember, report_ready};
 pub use crate::log::limit_log;
 pub use crate::plan::Name;
@@ -55,7 +58,8 @@ pub enum Command {
         #[arg(long, short)]
         follow: bool,
     },
-    /// Stops a cluster and deletes it with its PVs and context, as `reset --yes` does. Your images and containers stay.
+    /// Stops a cluster and deletes it with its PVs and context, as `reset --yes --keep-engine` does. Your images and
+    /// containers stay. Succeeds if there is no such cluster.
     #[command(visible_alias = "remove")]
     Rm {
         /// Name of the cluster.
@@ -87,7 +91,7 @@ pub async fn run(command: Command) -> Result<ExitCode> {
             say(&format!("Stopped the cluster {}.\n", cluster.name));
         }
         Command::Logs { name, follow } => log::print(&Cluster::find(name)?, follow).await?,
-        Command::Rm { name } => say(&Cluster::find(name)?.lock()?.remove().await?),
+        Command::Rm { name } => remove(name).await?,
         Command::Run(options) => return Ok(run::run(&options).await),
         Command::Hold { name, flags } => run::hold(&Cluster::new(name), flags).await?,
     }
@@ -116,6 +120,15 @@ async fn start(cluster: &Cluster) -> Result<()> {
     let start = Start { lasting: record::load(&cluster.record())?.with_context(remedy)?, once: Vec::new() };
     let mut signals = Signals::new()?;
     say(&launch::in_background(&locked, &start, signals.received()).await?);
+    Ok(())
+}
+
+/// A script's clean-up may run twice, or before its first start.
+async fn remove(name: Name) -> Result<()> {
+    match Cluster::find(name) {
+        Ok(cluster) => say(&cluster.lock()?.remove(Removal::KeepEngine).await?),
+        Err(absent) => complain(&format!("nothing to remove: {absent}")),
+    }
     Ok(())
 }
 

@@ -16,11 +16,11 @@ use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Removal};
 use crate::launch::{self, Start};
 use crate::plan::{CLUSTER_FAILED, Outcome};
 use crate::signals::{self, Signals};
-use crate::{artifacts, complain, descendants};
+use crate::{artifacts, complain, descendants, ingress};
 
 /// How long the command gets to end after a signal.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -33,6 +33,9 @@ pub struct Options {
     /// Number of nodes.
     #[arg(long, value_name = "NUMBER", conflicts_with = "no_node")]
     nodes: Option<u8>,
+    /// Maps a port of the host to a port of the cluster, such as 8080:80, as with `up`. May be repeated.
+    #[arg(long, short, value_name = "[IP:]HOST_PORT:PORT[/udp]", conflicts_with = "no_node")]
+    publish: Vec<String>,
     /// Runs only the control plane, which needs neither root nor user namespaces.
     #[arg(long)]
     no_node: bool,
@@ -48,7 +51,7 @@ pub struct Options {
     /// After a failure, keeps the logs and all objects but Secrets in a new subdirectory of this one.
     #[arg(long, value_name = "DIR")]
     artifacts: Option<PathBuf>,
-    /// The command and its arguments. $KUBECONFIG names the cluster.
+    /// The command and its arguments. $KUBECONFIG names the cluster, and $CORACLE_INGRESS_URL its Ingress.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
@@ -56,6 +59,7 @@ pub struct Options {
 impl Options {
     fn flags(&self, cluster: &Cluster) -> Vec<String> {
         let flags = [
+            Some("--for-run".to_owned()),
             Some(format!("--kubeconfig={}", cluster.kubeconfig().display())),
             Some(format!("--config={}", self.config.as_deref().unwrap_or_default())),
             self.nodes.map(|count| format!("--nodes={count}")),
@@ -63,7 +67,8 @@ impl Options {
             self.from.as_ref().map(|backup| format!("--from={backup}")),
             self.apply.as_ref().map(|dir| format!("--apply={dir}")),
         ];
-        flags.into_iter().flatten().collect()
+        let published = self.publish.iter().map(|mapping| format!("--publish={mapping}"));
+        flags.into_iter().flatten().chain(published).collect()
     }
 }
 
@@ -99,7 +104,11 @@ pub(crate) async fn hold(cluster: &Cluster, flags: Vec<String>) -> Result<()> {
             complain(&format!("failed to end what the command started: {error:#}"));
         }
     }
-    locked.remove().await.map(drop).with_context(|| format!("failed to remove the cluster {}", cluster.name))
+    locked
+        .remove(Removal::All)
+        .await
+        .map(drop)
+        .with_context(|| format!("failed to remove the cluster {}", cluster.name))
 }
 
 async fn try_run(options: &Options) -> Result<u8> {
@@ -152,6 +161,12 @@ async fn execute(
     let (program, arguments) = options.command.split_first().context("there is no command")?;
     let mut command = tokio::process::Command::new(program);
     command.args(arguments).env("KUBECONFIG", cluster.kubeconfig()).env("PATH", path_with_kubectl(cluster)?);
+    // Those of an outer run lead to another cluster.
+    for variable in ingress::VARIABLES {
+        command.env_remove(variable);
+    }
+    command.envs(ingress::environment(&cluster.data_dir)?);
+
     let mut child = match command.env(descendants::MARKER, cluster.name.to_string()).spawn() {
         Ok(child) => child,
         Err(error) => {

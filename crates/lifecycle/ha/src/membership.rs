@@ -101,21 +101,20 @@ pub fn is_joining(data_dir: &DataDir) -> bool {
     coracle_bootstrap::load_settings(data_dir).is_ok_and(|settings| settings.is_joining())
 }
 
-/// Gives the Node of `init` its role, which a kubelet may not set, and records that a join is complete.
+/// Gives the Node of `up` or `init` its role, which a kubelet may not set, and records that a join is complete.
 pub async fn finish_start(
     data_dir: &DataDir,
     settings: &ClusterSettings,
     has_node: bool,
     admin: &Client,
 ) -> Result<()> {
-    let Some(init) = &settings.init else { return Ok(()) };
     if has_node {
         let patch = Patch::Merge(json!({"metadata": {"labels": {ROLE_LABEL: ""}}}));
         if let Err(error) = Api::<Node>::all(admin).patch(&settings.node_name, &patch, &PatchParams::default()).await {
             tracing::warn!(%error, "failed to label the Node as a control plane");
         }
     }
-    if init.joining {
+    if settings.init.as_ref().is_some_and(|init| init.joining) {
         let mut settings = coracle_bootstrap::load_settings(data_dir)?;
         settings.init.get_or_insert_default().joining = false;
         coracle_bootstrap::save_settings(data_dir, &settings)?;

@@ -24,7 +24,7 @@ pub fn check(data_dir: &DataDir, keep: Keep) -> Result<()> {
         Some(settings) => settings.instance,
         None => instance_name(data_dir.root()),
     };
-    if keep == Keep::Nothing {
+    if matches!(keep, Keep::Nothing | Keep::Engine) {
         // A copy has its original's marker of `--keep-data`, but not the volumes that it protects.
         let is_a_copy = load_settings(data_dir).is_ok_and(|settings| is_copy(data_dir, &settings));
         return if is_a_copy { Ok(()) } else { host_resources::check_volumes_unused(data_dir, &instance) };

@@ -24,6 +24,8 @@ pub enum Keep {
     Volumes,
     /// The volumes, containers and images, which may be older than the failed join that is taken back.
     Workloads,
+    /// The containers, their volumes and the images.
+    Engine,
 }
 
 /// The fate of each entry of a data directory. Paths are relative to it.
@@ -52,6 +54,7 @@ impl Plan {
         let mounts = coracle_host::mount::mounts()?;
         let has_mount = |path: &Path| mounts.iter().any(|info| info.target.starts_with(real_root.join(path)));
         let is_kept = |path: &mut PathBuf| match volume_id(path) {
+            Some(VolumeId::Claim(_)) if keep == Keep::Engine => has_mount(path),
             Some(_) => keep != Keep::Nothing || has_mount(path),
             None => keep == Keep::Volumes && DISK_RECORDS.iter().any(|record| path.as_path() == Path::new(record)),
         };
@@ -92,9 +95,12 @@ impl Plan {
                 _ if text.starts_with("backups/replaced-store-") => plan.backups.push(path),
                 _ if text.starts_with("backups/coracle-upgrade-") => plan.backups.push(path),
                 _ if path.starts_with("local-nodes") => {
+                    // Their images are copies.
+                    let keep = if keep == Keep::Engine { Keep::Nothing } else { keep };
                     plan.nodes.push(Self::of(&DataDir::new(&root.join(path)), keep)?)
                 }
                 _ if keep == Keep::Workloads && has_workloads && is_workload => plan.rest.others.push(path),
+                _ if keep == Keep::Engine && is_workload => plan.rest.others.push(path),
                 _ => plan.rest.own.push(path),
             }
         }

@@ -282,6 +282,10 @@ impl Cluster {
         &self.names
     }
 
+    pub(crate) fn node_name(&self) -> &str {
+        &self.config.settings.node_name
+    }
+
     /// Deploys the application of `up --demo` and calls it.
     pub async fn deploy_demo(&self) -> Result<coracle_demo::DemoResult> {
         let runtime = &self.agent.as_ref().context("the cluster has no node")?.runtime;

@@ -61,12 +61,16 @@ pub(crate) fn start_proxy(context: &AgentContext<'_>) -> Result<()> {
     let agent_config = agent::Config { node_name, unreachable_nodes: host.network.unreachable_nodes() };
     let client = clients.client(Identity::Agent, "coracle-ingress");
     scope.spawn("Ingress routes", agent::run(agent_config, client, model_sender, unbound_receiver));
+    let published = &config.options.published;
+    if !published.mappings().is_empty() {
+        scope.spawn("published Ingress ports", report_ports(models.clone(), published.ingress_ports.clone()));
+    }
     // Local nodes have network namespaces of their own.
     if coracle_rootless::is_inside() && coracle_instance::names::cluster_of(&config.data_dir).is_none() {
         let publisher = Publisher::new(&names.host.run_dir, "ingress");
         let (of_proxy, from_proxy) = watch::channel(BTreeMap::new());
         scope.spawn("Ingress port failures", join_failures(from_proxy, publisher.failures(), unbound));
-        scope.spawn("Ingress ports", forward_from_localhost(publisher, models.clone()));
+        scope.spawn("Ingress ports", forward_from_localhost(publisher, models.clone(), published.private_ports()));
         unbound = of_proxy;
     }
     let (server, network, tasks) = (proxy::server(&names.host), host.network.clone(), scope.tasks.clone());
@@ -94,15 +98,36 @@ async fn join_failures(
     }
 }
 
-/// Makes the proxy of an ordinary user's cluster reachable from the host.
-async fn forward_from_localhost(mut publisher: Publisher, mut models: watch::Receiver<Option<Arc<Model>>>) {
+/// Tells the relays of `--publish` which ports have routes.
+async fn report_ports(mut models: watch::Receiver<Option<Arc<Model>>>, ports: watch::Sender<BTreeSet<u16>>) {
+    loop {
+        let model = models.borrow_and_update().clone();
+        let new: BTreeSet<u16> = model.iter().flat_map(|model| model.listeners.keys().copied()).collect_ordered();
+        ports.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
+        drop(model);
+
+        if models.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
+/// Makes the proxy of an ordinary user's cluster reachable from the host, except at the ports that are `published`.
+async fn forward_from_localhost(
+    mut publisher: Publisher,
+    mut models: watch::Receiver<Option<Arc<Model>>>,
+    published: Vec<(Protocol, u16)>,
+) {
+    let is_shared = |port: &&u16| !published.contains(&(Protocol::Tcp, **port));
     let forward = |port: &u16| {
         let forward = Forward::from_localhost(Protocol::Tcp, (Ipv4Addr::LOCALHOST, *port).into());
         (forward, format!("Port {port} of the Ingress proxy"))
     };
     loop {
-        let forwards =
-            models.borrow_and_update().as_ref().map(|model| model.listeners.keys().map(forward).collect_ordered());
+        let forwards = models
+            .borrow_and_update()
+            .as_ref()
+            .map(|model| model.listeners.keys().filter(is_shared).map(forward).collect_ordered());
         let keep = async {
             match forwards {
                 Some(forwards) => publisher.keep(forwards).await,
@@ -142,6 +167,7 @@ fn proxy_config(context: &AgentContext<'_>) -> Result<coracle_http_proxy::Config
         buffer_directory: std::path::absolute(config.data_dir.node())?,
         buffer_bytes_max: BUFFER_BYTES_MAX,
         relayed_ports: relayed_ports(),
+        published: config.options.published.proxy_listeners(names.gateway),
     })
 }
 
@@ -150,15 +176,21 @@ fn relayed_ports() -> Option<[u16; 2]> {
     coracle_rootless::is_inside().then(|| [80, 443].map(coracle_rootless::localhost_port))
 }
 
+/// Returns what clients connect to, unless that is the nodes themselves.
+fn relay(config: &crate::Config) -> Option<control_plane::Relay> {
+    let (ip, ports) = match config.agent.published.web().filter(|[http, _]| http.is_private) {
+        Some([http, https]) => (http.address().ip(), [http.host.port(), https.host.port()]),
+        None => (Ipv4Addr::LOCALHOST.into(), relayed_ports()?),
+    };
+    Some(control_plane::Relay { node_name: config.settings.node_name.clone(), ip, ports })
+}
+
 /// Runs in the background, because an admission webhook may reject its writes until pods are running.
-pub(crate) fn start_controller(
-    enabled: bool,
-    acme: Option<coracle_ingress::acme::Config>,
-    admin: &Client,
-    nodes: &Informer<Node>,
-    scope: &Scope,
-) {
+pub(crate) fn start_controller(config: &crate::Config, admin: &Client, nodes: &Informer<Node>, scope: &Scope) {
     const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(10);
+    let enabled = config.parts.ingress;
+    let acme = config.parts.acme.clone();
+    let relay = relay(config);
     let (client, nodes) = (admin.with_user_agent("coracle-ingress"), nodes.clone());
     scope.spawn("Ingress controller", async move {
         while let Err(error) =
@@ -168,7 +200,7 @@ pub(crate) fn start_controller(
             tokio::time::sleep(RETRY_DELAY).await;
         }
         if enabled {
-            control_plane::run(client, nodes, can_serve, relayed_ports(), acme).await;
+            control_plane::run(client, nodes, can_serve, relay, acme).await;
         } else {
             std::future::pending().await
         }

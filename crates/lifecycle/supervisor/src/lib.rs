@@ -15,6 +15,7 @@ mod ingress;
 mod load_balancer;
 mod memory;
 mod options;
+pub mod publish;
 mod scope;
 mod secure_port;
 pub mod standalone;

@@ -1,6 +1,7 @@
 //! Starts the two halves of the built-in load balancer.
 
 mod localhost;
+mod shared_host;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -58,14 +59,15 @@ pub(crate) fn check(config: &Config) -> Result<()> {
 
 /// The controller and its election start with the first Service of type LoadBalancer.
 pub(crate) fn start_controller(
-    choice: &LoadBalancer,
+    config: &Config,
     election: Option<LeaderElection>,
     admin: &Client,
     nodes: &Informer<Node>,
     scope: &Scope,
 ) {
     let (client, nodes, stop) = (admin.with_user_agent(NAME), nodes.clone(), scope.stop.clone());
-    match choice.clone() {
+    let host = shared_host::Host::of(config);
+    match config.parts.load_balancer.clone() {
         LoadBalancer::External => {}
         LoadBalancer::Disabled => scope.spawn_once("load balancer withdrawal", async move {
             while let Err(error) = service::release_all(&client).await {
@@ -79,11 +81,13 @@ pub(crate) fn start_controller(
             }
             let terms = crate::control_plane::leader::run(election, client.clone(), stop, move |term| {
                 let (client, nodes) = (client.until(&term), nodes.clone());
-                let provider: Box<dyn coracle_cloud::LoadBalancers> =
-                    match ranges.is_empty() && coracle_rootless::is_inside() {
-                        true => Box::new(localhost::OnLocalhost(provider::load_balancers(Vec::new()))),
-                        false => provider::load_balancers(ranges.clone()),
-                    };
+                let mut provider = provider::load_balancers(ranges.clone());
+                if ranges.is_empty() && coracle_rootless::is_inside() {
+                    provider = Box::new(localhost::OnLocalhost(provider));
+                }
+                if ranges.is_empty() {
+                    provider = Box::new(shared_host::OnSharedHost::new(provider, host.clone()));
+                }
                 Task::until("service controller", &term, async move { service::run(&client, &nodes, provider).await })
                     .spawn()
             });

@@ -65,6 +65,14 @@ impl ClusterLocation {
         Ok(if is_explicit { cluster } else { engine_of(&cluster, is_root) })
     }
 
+    /// Records that the user goes on with the engine, as a start does for a cluster. An earlier reset of a named cluster
+    /// then no longer keeps `reset --yes` from removing it.
+    pub fn resume_engine(&self, is_root: bool) {
+        if let Some(engine) = self.engine_dir(is_root).ok().filter(|engine| !engine.exists()) {
+            engine.remove_reset_guard();
+        }
+    }
+
     /// Like [`Self::enter_namespaces`], for a command that uses [`Self::engine_dir`].
     pub fn enter_engine_namespaces(&self, reach: Reach) -> Result<()> {
         enter_if_own(self.engine_dir(false), reach)

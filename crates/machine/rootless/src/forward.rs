@@ -30,6 +30,18 @@ pub enum Protocol {
     Udp,
 }
 
+impl Protocol {
+    /// Reads the `protocol` of a port in the API. Returns `None` for SCTP, which no relay carries.
+    #[must_use]
+    pub fn of(name: Option<&str>) -> Option<Self> {
+        match name {
+            None | Some("TCP") => Some(Self::Tcp),
+            Some("UDP") => Some(Self::Udp),
+            Some(_) => None,
+        }
+    }
+}
+
 /// A port of the host that leads into the namespaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Forward {

@@ -4,7 +4,6 @@
 
 mod mounts;
 mod processes;
-mod relay;
 mod server;
 mod uplink;
 

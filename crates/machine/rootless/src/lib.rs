@@ -16,6 +16,7 @@ mod host;
 mod ids;
 mod keeper;
 mod protocol;
+mod relay;
 mod services;
 mod state;
 
@@ -27,7 +28,8 @@ pub use enter::{Reach, enter, has_namespaces, keeper_ended, lacks, leave, localh
 pub use forward::{Forward, Held, Protocol, Publisher, hold};
 pub use host::{dial_from_host, host_address, host_address_file};
 pub use keeper::run_internal_command;
-pub use services::publish_services;
+pub use relay::{Listener, Relay};
+pub use services::{admits, internal_ips, publish_services};
 
 /// The address of the user's network namespace, at which the keeper reaches what listens on all addresses.
 pub const NODE_IP: Ipv4Addr = Ipv4Addr::new(10, 254, 254, 2);

@@ -1,11 +1,11 @@
 //! Forwards the node ports and the LoadBalancers of a cluster from localhost.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use coracle_api_types::Object as _;
-use coracle_api_types::k8s_openapi::api::core::v1::{Node, Service};
+use coracle_api_types::k8s_openapi::api::core::v1::{Node, Service, ServicePort};
 use coracle_client::{Api, Client, Informer, ListParams};
 use coracle_order::CollectOrdered as _;
 use tokio_util::sync::CancellationToken;
@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 use crate::{Forward, Protocol, Publisher};
 
 /// Follows the Services, whose node ports are reached through the node `node_name`. The forwards last as long as the
-/// cluster's `run_dir`. Never returns.
-pub async fn publish_services(client: &Client, node_name: &str, run_dir: &Path) {
+/// cluster's `run_dir`. The ports that are `published` have other relays. Never returns.
+pub async fn publish_services(client: &Client, node_name: &str, run_dir: &Path, published: &[(Protocol, u16)]) {
     let stop = CancellationToken::new();
     let _stop_on_drop = stop.clone().drop_guard();
     let services = Informer::<Service>::start(Api::all(client), ListParams::default(), stop.clone());
@@ -25,7 +25,7 @@ pub async fn publish_services(client: &Client, node_name: &str, run_dir: &Path) 
     let mut publisher = Publisher::new(run_dir, "services");
     loop {
         let node_ips = nodes.get("", node_name).map(|node| internal_ips(&node)).unwrap_or_default();
-        let forwards = services.list().iter().flat_map(|service| plan(service, &node_ips)).collect_ordered();
+        let forwards = services.list().iter().flat_map(|service| plan(service, &node_ips, published)).collect_ordered();
         tokio::select! {
             () = publisher.keep(forwards) => {}
             _ = service_changes.next() => {}
@@ -34,13 +34,15 @@ pub async fn publish_services(client: &Client, node_name: &str, run_dir: &Path) 
     }
 }
 
-fn internal_ips(node: &Node) -> Vec<IpAddr> {
+/// Returns the addresses of the type InternalIP.
+#[must_use]
+pub fn internal_ips(node: &Node) -> Vec<IpAddr> {
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     addresses.filter(|address| address.type_ == "InternalIP").filter_map(|it| it.address.parse().ok()).collect()
 }
 
 /// Returns the forwards of one Service, each with its description.
-fn plan(service: &Service, node_ips: &[IpAddr]) -> BTreeMap<Forward, String> {
+fn plan(service: &Service, node_ips: &[IpAddr], published: &[(Protocol, u16)]) -> BTreeMap<Forward, String> {
     let mut forwards = BTreeMap::new();
     let Some(spec) = &service.spec else { return forwards };
     let is_ipv6 = spec.cluster_ip.as_ref().is_some_and(|ip| ip.contains(':'));
@@ -48,23 +50,38 @@ fn plan(service: &Service, node_ips: &[IpAddr]) -> BTreeMap<Forward, String> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let status = status.filter(|_| spec.type_.as_deref() == Some("LoadBalancer"));
     let mut ingresses = status.into_iter().flat_map(|status| status.ingress.iter().flatten());
+    let cluster_ip: Option<IpAddr> = spec.cluster_ip.as_ref().and_then(|ip| ip.parse().ok());
     let balancer_ip = match ingresses.find_map(|ingress| ingress.ip.as_ref()?.parse::<IpAddr>().ok()) {
         // The relay itself is the load balancer.
-        Some(ip) if ip.is_loopback() => {
-            spec.cluster_ip.as_ref().and_then(|ip| ip.parse().ok()).filter(|_| admits(service, &[Some(ip), node_ip]))
-        }
+        Some(ip) if ip.is_loopback() => cluster_ip.filter(|_| admits(service, &[Some(ip), node_ip])),
         other => other,
     };
+
+    let is_published = |port: &ServicePort, number: i32| {
+        let key = Protocol::of(port.protocol.as_deref()).zip(u16::try_from(number).ok());
+        key.is_some_and(|key| published.contains(&key))
+    };
+    let balancer_ip = balancer_ip.filter(|_| !spec.ports.iter().flatten().any(|port| is_published(port, port.port)));
+
+    // All clusters of a user have the same node address, at which a node port may be another's.
+    let policies = [&spec.external_traffic_policy, &spec.internal_traffic_policy];
+    let own_ip = cluster_ip.filter(|_| policies.iter().all(|policy| policy.as_deref() != Some("Local")));
+
     let [namespace, name] = [&service.metadata.namespace, &service.metadata.name].map(|it| it.as_deref().unwrap_or(""));
     for port in spec.ports.iter().flatten() {
-        let (protocol, protocol_name) = match port.protocol.as_deref() {
-            None | Some("TCP") => (Protocol::Tcp, "TCP"),
-            Some("UDP") => (Protocol::Udp, "UDP"),
-            Some(_) => continue,
-        };
-        for (kind, ip, number) in [("Node port", node_ip, port.node_port), ("Port", balancer_ip, Some(port.port))] {
-            if let (Some(ip), Some(Ok(number @ 1..))) = (ip, number.map(u16::try_from)) {
-                let forward = Forward::from_localhost(protocol, SocketAddr::new(ip, number));
+        let Some(protocol) = Protocol::of(port.protocol.as_deref()) else { continue };
+        let protocol_name = port.protocol.as_deref().unwrap_or("TCP");
+        let node_port = port.node_port.filter(|number| !is_published(port, *number));
+        let behind_node_port = own_ip.zip(Some(port.port)).or(node_ip.zip(node_port));
+        let behind_port = balancer_ip.zip(Some(port.port));
+        for (kind, number, target) in
+            [("Node port", node_port, behind_node_port), ("Port", Some(port.port), behind_port)]
+        {
+            if let (Some(Ok(number @ 1..)), Some((ip, target))) = (number.map(u16::try_from), target)
+                && let Ok(target) = u16::try_from(target)
+            {
+                let listen = (Ipv4Addr::LOCALHOST, number).into();
+                let forward = Forward { protocol, listen, target: SocketAddr::new(ip, target) };
                 forwards.insert(forward, format!("{kind} {number}/{protocol_name} of Service {namespace}/{name}"));
             }
         }
@@ -73,7 +90,8 @@ fn plan(service: &Service, node_ips: &[IpAddr]) -> BTreeMap<Forward, String> {
 }
 
 /// Returns whether the source ranges of a Service admit one of the `clients`.
-fn admits(service: &Service, clients: &[Option<IpAddr>]) -> bool {
+#[must_use]
+pub fn admits(service: &Service, clients: &[Option<IpAddr>]) -> bool {
     let listed = service.spec.iter().flat_map(|spec| spec.load_balancer_source_ranges.iter().flatten());
     let mut ranges: Vec<&str> = listed.map(String::as_str).collect();
     if ranges.is_empty() {
@@ -97,7 +115,8 @@ mod tests {
                 {{"port": 80, "nodePort": 30080}}, {{"port": 53, "protocol": "UDP"}}, {{"port": 9, "protocol": "SCTP"}}]}},
                 "status": {{"loadBalancer": {{"ingress": [{ingress}]}}}}}}"#
             );
-            let forwards = plan(&Service::from_slice(text.as_bytes()).expect("a Service"), &[crate::NODE_IP.into()]);
+            let forwards =
+                plan(&Service::from_slice(text.as_bytes()).expect("a Service"), &[crate::NODE_IP.into()], &[]);
             assert!(forwards.keys().all(|forward| forward.listen.ip().is_loopback()));
             forwards.keys().map(|it| format!("{:?} {}", it.protocol, it.target)).collect::<Vec<_>>().join(", ")
         };
@@ -115,8 +134,21 @@ mod tests {
             let service = coracle_json::json!({"apiVersion": "v1", "kind": "Service", "metadata": {},
                 "spec": {"type": "LoadBalancer", "clusterIP": "10.96.0.9", "ports": [{"port": 80}], "loadBalancerSourceRanges": ranges},
                 "status": {"loadBalancer": {"ingress": [{"ip": "127.0.0.1"}]}}});
-            let forwards = plan(&Service::from_value(&service).expect("a Service"), &[crate::NODE_IP.into()]);
+            let forwards = plan(&Service::from_value(&service).expect("a Service"), &[crate::NODE_IP.into()], &[]);
             assert_eq!(forwards.keys().map(|it| it.target.to_string()).collect::<String>(), expected);
+        }
+    }
+
+    #[test]
+    fn a_node_port_leads_to_its_own_cluster_and_published_ports_are_left_out() {
+        let service = coracle_json::json!({"apiVersion": "v1", "kind": "Service", "metadata": {},
+            "spec": {"type": "LoadBalancer", "clusterIP": "10.96.0.9", "ports": [{"port": 80, "nodePort": 30080}]},
+            "status": {"loadBalancer": {"ingress": [{"ip": "127.0.0.1"}]}}});
+        let service = Service::from_value(&service).expect("a Service");
+        for (published, expected) in [(80, "30080 10.96.0.9:80"), (30080, "80 10.96.0.9:80")] {
+            let forwards = plan(&service, &[crate::NODE_IP.into()], &[(Protocol::Tcp, published)]);
+            let text: String = forwards.keys().map(|it| format!("{} {}", it.listen.port(), it.target)).collect();
+            assert_eq!(text, expected);
         }
     }
 }

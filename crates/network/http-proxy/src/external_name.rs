@@ -181,6 +181,7 @@ mod tests {
             marks: None,
             open_files_max: 0,
             relayed_ports: None,
+            published: std::collections::BTreeMap::new(),
             head_timeout: Duration::ZERO,
             buffer_directory: Default::default(),
             buffer_bytes_max: 0,

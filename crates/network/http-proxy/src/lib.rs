@@ -42,7 +42,7 @@ mod when_woken;
 mod worker;
 
 pub use coracle_plan_routes::Model;
-pub use proxy::{Config, Marks, Proxy};
+pub use proxy::{Config, Marks, Proxy, PublishedListener};
 
 /// The target of the access log, which has one event of the level `INFO` for each request.
 pub const ACCESS_LOG: &str = "coracle_ingress::access";

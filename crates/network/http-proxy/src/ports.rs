@@ -38,7 +38,7 @@ enum Error {
 
 pub(crate) struct Ports {
     inherited: Vec<TcpListener>,
-    open: BTreeMap<u16, (TcpListener, DropGuard)>,
+    open: BTreeMap<SocketAddr, (TcpListener, DropGuard)>,
     /// When another program last had each port.
     last_used: BTreeMap<u16, Instant>,
     pub unbound: BTreeMap<u16, String>,
@@ -50,7 +50,7 @@ impl Ports {
     }
 
     pub fn bound(&self) -> BTreeSet<u16> {
-        self.open.keys().copied().collect()
+        self.open.keys().map(SocketAddr::port).collect()
     }
 
     pub fn sockets(&self) -> io::Result<Vec<OwnedFd>> {
@@ -61,34 +61,43 @@ impl Ports {
     pub fn update(&mut self, server: &Server, now: Instant) {
         let (state, config) = (server.shared.state(), &server.shared.config);
         let check = |port: u16| check(port, &config.cluster_ports, &state.settings.extra_ports);
-        let is_wanted = |port: &u16| state.listeners.contains_key(port) && check(*port).is_ok();
-        self.open.retain(|port, _| is_wanted(port));
+        let is_wanted = |address: &SocketAddr| {
+            let port = config.published_at(*address).unwrap_or(address.port());
+            state.listeners.contains_key(&port)
+                && check(port).is_ok()
+                && config.addresses_of(port).any(|own| own == *address)
+        };
+        self.open.retain(|address, _| is_wanted(address));
         self.last_used.retain(|_, time| now < *time + RELEASE_DELAY);
         for listener in std::mem::take(&mut self.inherited) {
-            let address = listener.local_addr().ok().filter(|address| address.ip() == config.listen);
-            if let Some(port) = address.map(|address| address.port()).filter(is_wanted)
+            if let Some(address) = listener.local_addr().ok().filter(is_wanted)
                 && let Ok(stop) = server.start(&listener)
             {
-                self.open.insert(port, (listener, stop));
+                self.open.insert(address, (listener, stop));
             }
         }
         self.unbound.clear();
         for &port in state.listeners.keys() {
-            if !self.open.contains_key(&port)
-                && let Err(error) = check(port).and_then(|()| self.listen(server, port, now))
-            {
-                self.unbound.insert(port, error.to_string());
+            for address in config.addresses_of(port) {
+                if !self.open.contains_key(&address)
+                    && let Err(error) = check(port).and_then(|()| self.listen(server, address, now))
+                {
+                    self.unbound.insert(port, error.to_string());
+                }
             }
         }
     }
 
-    fn listen(&mut self, server: &Server, port: u16, now: Instant) -> Result<(), Error> {
-        let is_web = |port: &u16| WEB_PORTS.contains(port);
-        if !is_web(&port) && self.open.keys().filter(|port| !is_web(port)).count() >= LISTENERS_MAX {
+    fn listen(&mut self, server: &Server, address: SocketAddr, now: Instant) -> Result<(), Error> {
+        let port = address.port();
+        // The administrator has chosen the published ones.
+        let is_exempt =
+            |it: &SocketAddr| WEB_PORTS.contains(&it.port()) || server.shared.config.published_at(*it).is_some();
+        if !is_exempt(&address) && self.open.keys().filter(|it| !is_exempt(it)).count() >= LISTENERS_MAX {
             return Err(Error::TooMany);
         }
-        let socket = bind(SocketAddr::new(server.shared.config.listen, port)).inspect_err(|error| {
-            if error.kind() == io::ErrorKind::AddrInUse && !is_web(&port) {
+        let socket = bind(address).inspect_err(|error| {
+            if error.kind() == io::ErrorKind::AddrInUse && !is_exempt(&address) {
                 self.last_used.insert(port, now);
             }
         })?;
@@ -98,7 +107,7 @@ impl Ports {
         socket.listen(BACKLOG)?;
         let listener = TcpListener::from(socket);
         let stop = server.start(&listener)?;
-        self.open.insert(port, (listener, stop));
+        self.open.insert(address, (listener, stop));
         Ok(())
     }
 }

@@ -48,6 +48,40 @@ pub struct Config {
     /// The ports that a relay has in place of 80 and 443. Its clients are redirected to these.
     #[serde(default)]
     pub relayed_ports: Option<[u16; 2]>,
+    /// The listeners that have an address of their own, by their port.
+    #[serde(default)]
+    pub published: BTreeMap<u16, PublishedListener>,
+}
+
+/// A listener that a relay reaches at an address which no other cluster of the host uses.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct PublishedListener {
+    /// Where the relay connects.
+    pub address: SocketAddr,
+    /// The port that the relay's clients use.
+    pub host_port: u16,
+    /// Whether the listener leaves its usual port of the host to others.
+    pub is_private: bool,
+}
+
+impl Config {
+    /// Returns the addresses at which the listener of a port is bound.
+    pub(crate) fn addresses_of(&self, port: u16) -> impl Iterator<Item = SocketAddr> {
+        let published = self.published.get(&port);
+        let usual = published.is_none_or(|it| !it.is_private).then_some(SocketAddr::new(self.listen, port));
+        published.map(|it| it.address).into_iter().chain(usual)
+    }
+
+    /// Returns the port of the listener that is published at an address.
+    pub(crate) fn published_at(&self, address: SocketAddr) -> Option<u16> {
+        self.published.iter().find(|(_, it)| it.address == address).map(|(port, _)| *port)
+    }
+
+    /// Returns each pair of ports that clients use in place of 80 and 443.
+    pub(crate) fn web_ports(&self) -> impl Iterator<Item = [u16; 2]> {
+        let published = self.published.get(&80).zip(self.published.get(&443));
+        published.map(|(http, https)| [http.host_port, https.host_port]).into_iter().chain(self.relayed_ports)
+    }
 }
 
 /// The packet marks of connections to backends.

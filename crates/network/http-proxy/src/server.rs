@@ -131,7 +131,12 @@ async fn serve(
     stop: CancellationToken,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let (local, mut stream) = (stream.local_addr()?, TcpStream::from_std(stream)?);
+    let mut local = stream.local_addr()?;
+    if let Some(port) = context.shared.config.published_at(local) {
+        local.set_port(port);
+    }
+
+    let mut stream = TcpStream::from_std(stream)?;
     let (is_proxied, is_tls) = {
         let state = context.shared.state();
         let is_proxied = state.settings.proxy_protocol.iter().any(|range| range.contains(remote.ip()));

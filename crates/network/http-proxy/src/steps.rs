@@ -207,9 +207,9 @@ fn check(
 
     let added = &mut added.headers;
     if let Some((code, location)) = reply.or_else(|| found.redirect(request)) {
-        let ports = connection.context.shared.config.relayed_ports;
+        let mut ports = connection.context.shared.config.web_ports();
         let location =
-            ports.and_then(|ports| redirect::location(&location, request.authority, ports)).unwrap_or(location);
+            ports.find_map(|ports| redirect::location(&location, request.authority, ports)).unwrap_or(location);
         added.insert(LOCATION, location.try_into().map_err(|_| StatusCode::BAD_REQUEST)?);
         headers::apply(&route.response_headers, added);
         return Err(status(code));

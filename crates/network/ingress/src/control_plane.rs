@@ -47,24 +47,35 @@ struct Controller {
     addresses: Option<Addresses>,
 }
 
-/// Runs until the future is dropped. `is_up` selects the nodes that can run a proxy. With `relayed_ports`, clients
-/// reach it at those ports of localhost, which stand for 80 and 443.
+/// The relay through which clients reach the proxy of one node.
+#[derive(Debug, Clone)]
+pub struct Relay {
+    /// The name of that node.
+    pub node_name: String,
+    /// The address that clients use.
+    pub ip: std::net::IpAddr,
+    /// The ports that stand for 80 and 443.
+    pub ports: [u16; 2],
+}
+
+/// Runs until the future is dropped. `is_up` selects the nodes that can run a proxy. With a `relay`, statuses have its
+/// address in place of theirs.
 pub async fn run(
     client: Client,
     nodes: Informer<Node>,
     is_up: fn(&Node) -> bool,
-    relayed_ports: Option<[u16; 2]>,
+    relay: Option<Relay>,
     acme: Option<acme::Config>,
 ) {
     let (demand, to_issuer) = watch::channel(Arc::default());
-    tokio::join!(follow(client.clone(), nodes, is_up, relayed_ports, demand), acme::run(acme, client, to_issuer));
+    tokio::join!(follow(client.clone(), nodes, is_up, relay, demand), acme::run(acme, client, to_issuer));
 }
 
 async fn follow(
     client: Client,
     nodes: Informer<Node>,
     is_up: fn(&Node) -> bool,
-    relayed_ports: Option<[u16; 2]>,
+    relay: Option<Relay>,
     demand: watch::Sender<Arc<Demand>>,
 ) {
     nodes.wait_synced().await;
@@ -73,7 +84,7 @@ async fn follow(
     let events = Events::new(&client, "");
     let mut controller =
         Controller { watched, definitions, statuses, events, demand, nodes, is_up, classes, addresses };
-    controller.statuses.relayed_ports = relayed_ports;
+    controller.statuses.relay = relay;
     let mut delays = BACKOFF.delays();
     loop {
         if let Err(error) = Box::pin(controller.sync()).await {
@@ -137,8 +148,11 @@ impl Controller {
             .filter(|node| (self.is_up)(node) && classes.is_served_by(|key| node.label(key)));
         let mut addresses = Addresses::default();
         for node in nodes {
-            let localhost = self.statuses.relayed_ports.map(|_| std::net::Ipv4Addr::LOCALHOST.to_string());
-            if let Some(address) = localhost.or_else(|| address_of(&node)) {
+            let address = match &self.statuses.relay {
+                Some(relay) => (node.name() == relay.node_name).then(|| relay.ip.to_string()),
+                None => address_of(&node),
+            };
+            if let Some(address) = address {
                 addresses.add(address, &node);
             }
         }

@@ -62,7 +62,7 @@ impl ControlPlanes {
     }
 }
 
-/// Returns the Nodes that have the role, or else, as under `coracle up`, the one that has the API server's address.
+/// Returns the Nodes that have the role, or else, as under `coracle up` of release 0.4.0, the one that has the API server's address.
 async fn find(client: &Client) -> coracle_client::Result<Vec<Kubelet>> {
     let api = Api::<Node>::all(client);
     let mut nodes = api.list(&ListParams::default().labels(CONTROL_PLANE_LABEL)).await?.items;

@@ -104,6 +104,11 @@ impl EngineImages {
             }
         };
         let image = source.find(name).filter(|it| it.pinned && !it.foreign && source.can_save(it))?;
+        // The pull may have needed the user's credentials, and was not made in this cluster's context.
+        if self.precedence == Precedence::Cluster && is_from_registry(name, &image) {
+            return None;
+        }
+
         let own = self.own.find(name).filter(|it| it.pinned && !it.copied);
         if !(self.is_public)(name, image.id.as_str()) || (own.is_some() && self.precedence == Precedence::Cluster) {
             return None;
@@ -133,5 +138,27 @@ impl EngineImages {
     /// Returns `None` without a store. Its index is replaced by a rename, which changes the directory.
     fn changed_at(&self) -> Option<SystemTime> {
         self.dir.metadata().and_then(|metadata| metadata.modified()).ok()
+    }
+}
+
+/// Returns whether `name` is a name of the image in a registry, or the ID of an image that has one.
+fn is_from_registry(name: &str, image: &ImageRecord) -> bool {
+    let repository = Reference::parse(name).ok().filter(|_| !image.is_id(name)).map(|it| format!("{}@", it.name()));
+    image.digests.iter().any(|digest| repository.as_ref().is_none_or(|prefix| digest.starts_with(prefix)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tells_the_names_of_a_registry_from_those_of_commands() {
+        let id = format!("sha256:{}", "a".repeat(64));
+        let record = coracle_json::json!({"id": id.as_str(), "manifest": id.as_str(), "size": 0, "layers": [], "tags": [],
+            "digests": [format!("registry.test/private@{id}")]});
+        let image: ImageRecord = coracle_json::from_str(&record.to_string()).expect("a record");
+
+        let names = ["registry.test/private:1", &id, "built:1"];
+        assert_eq!(names.map(|name| is_from_registry(name, &image)), [true, true, false]);
     }
 }

@@ -251,7 +251,8 @@ async fn set_up_one(
     }
     if let Some(source) = &volume.host_path {
         let (path, kind) = (ctx.config.host_path(Path::new(&source.path)), source.type_.clone().unwrap_or_default());
-        let path = blocking(move || host_path::check(&path, &kind).map(|()| path)).await?;
+        let root_dir = ctx.config.root_dir.clone();
+        let path = blocking(move || host_path::prepare(path, &kind, &root_dir)).await?;
         return Ok(PreparedVolume::Directory { path, readonly: false });
     }
     if let Some(source) = &volume.csi {

@@ -90,7 +90,9 @@ impl Target {
     pub async fn remove(&self, keep: Keep) -> Result<Vec<String>> {
         match self {
             Self::Dir(data_dir) => {
-                stop_containers(data_dir.root()).await?;
+                if keep != Keep::Engine {
+                    stop_containers(data_dir.root()).await?;
+                }
                 // The machine is reset even if the rest of its cluster is gone.
                 if data_dir.exists()
                     && let Err(error) = coracle_reset::leave(data_dir).await

@@ -24,6 +24,9 @@ pub struct Command {
     /// This is the process that `--detach` has started.
     #[arg(long, hide = true, requires = "data_dir")]
     in_background: bool,
+    /// This is the cluster of `cluster run`, which needs addresses of its own for the Ingress.
+    #[arg(long, hide = true, requires = "data_dir")]
+    for_run: bool,
     /// The flags that `cluster start` is to repeat if this start succeeds, as JSON.
     #[arg(long, hide = true, requires = "data_dir", value_name = "FLAGS")]
     remember: Option<String>,
@@ -44,6 +47,7 @@ impl Command {
         }
         if !self.is_launcher() && !self.options.config.dry_run {
             self.options.registry.bind(&self.options.kubeconfigs)?;
+            self.options.publish.bind(self.for_run && self.options.has_node())?;
         }
         Ok(())
     }
@@ -61,6 +65,7 @@ impl Command {
             "--from -: a cluster in the background has no standard input: save the stream to a file"
         );
         self.options.is_in_background = self.in_background;
+        self.options.is_for_run = self.for_run;
         self.options.flags_to_remember = self.remember;
         super::run(self.options, matches).await
     }

@@ -78,6 +78,11 @@ pub struct Options {
     pub(super) apply: Option<PathBuf>,
     #[command(flatten)]
     pub(super) registry: crate::flags::registry::RegistryFlags,
+    #[command(flatten)]
+    pub(super) publish: crate::flags::publish::PublishFlags,
+    /// Whether `cluster run` has started this process.
+    #[arg(skip)]
+    pub(super) is_for_run: bool,
     /// Whether `--detach` has started this process.
     #[arg(skip)]
     pub(super) is_in_background: bool,

@@ -127,7 +127,8 @@ pub(super) fn cluster_config(
     settings: ClusterSettings,
     listen: SocketAddr,
 ) -> Result<Config> {
-    let agent = options.agent.options(data_dir, Some(&settings.pod_cidr))?;
+    let mut agent = options.agent.options(data_dir, Some(&settings.pod_cidr))?;
+    agent.published = options.publish.published();
     let load_balancer = options.load_balancer(&agent)?;
     let mut config = Config {
         listen,
@@ -184,6 +185,7 @@ fn is_restored_under_a_name(options: &Options, data_dir: &DataDir) -> bool {
 
 fn check_settings(options: &Options) -> Result<()> {
     requested_families(options, None)?;
+    options.publish.check()?;
     // A service must start even if the directory has gone, which `status` then shows.
     if let Some(dir) = options.apply.as_ref().filter(|_| !crate::commands::service::is_supervised()) {
         coracle_apply::check(dir)?;
@@ -216,6 +218,10 @@ pub(super) async fn resolve_settings(
     defaults: &Defaults,
 ) -> Result<ClusterSettings> {
     check_settings(options)?;
+    ensure!(
+        init.is_none() || !options.publish.is_given(),
+        "--publish is for `coracle up`: a cluster of several machines serves at its nodes' addresses"
+    );
     options.agent.kubelet.settings.settings(None)?;
     let text = |value: &Option<String>, fallback: &str| value.clone().unwrap_or_else(|| fallback.to_owned());
     let fresh = ClusterSettings {

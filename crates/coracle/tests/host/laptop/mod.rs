@@ -65,6 +65,18 @@ fn all_clusters_of_a_user_share_one_engine() -> Result<()> {
 }
 
 #[test]
+fn root_publishes_the_ports_of_several_clusters() -> Result<()> {
+    run(&laptop(&Lab::new()?)?, "env", include_str!("publish.sh"))
+}
+
+#[test]
+fn an_ordinary_user_publishes_the_ports_of_several_clusters() -> Result<()> {
+    let user = laptop(&Lab::new()?)?;
+    run(&user, "./as-ada", include_str!("publish.sh"))?;
+    user.has_left_nothing()
+}
+
+#[test]
 fn the_image_runs_the_demo_in_a_container() -> Result<()> {
     let user = laptop(&Lab::new()?)?;
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };

@@ -2,7 +2,9 @@
 # Named clusters and --apply. The cgroups of a cluster are named after its path, and are shared with other tests.
 one=one-$RANDOM$RANDOM two=two-$RANDOM$RANDOM home=/var/lib/coracle-clusters
 exits 2 'lower-case letters' coracle up --name ../x --detach
-exits 1 'there is no cluster absent' coracle cluster rm absent
+says 'there is no cluster absent' coracle cluster rm absent
+printf '%s\n' 'kind: Cluster' 'apiVersion: kind.x-k8s.io/v1alpha4' 'kubeadmConfigPatches:' '- |' '  apiVersion: kubeadm.k8s.io/v1beta3' >kind.yaml
+exits 2 'HOST_PORT:PORT for extraPortMappings' coracle up --name absent --config kind.yaml
 
 # The disk has room for the flags but not for the log, and then for neither.
 mkdir -p $home

@@ -43,9 +43,25 @@ coracle tag app localhost:1/app
 pod latest first localhost:1/app
 eventually says 'imagePullPolicy is Always' kubectl get events
 
+# It also outlives the cluster, unlike the images of pods.
+coracle run -d --context coracle-dev --name old -v earlier:/data busybox:1 sh -c 'echo rows >/data/file; exec sleep 999'
+stored=(--data-dir ~/.local/share/coracle-clusters/dev/data)
+says "${stored[*]}" coracle cluster rm dev
+says rows coracle exec "${stored[@]}" old cat /data/file
+says own coracle run --rm "${stored[@]}" only-here:1
+[[ -z $(coracle cluster ls -q) && $(coracle images "${stored[@]}") != *localhost:1/app* ]]
+coracle reset --yes "${stored[@]}"
 coracle cluster rm dev
+
 coracle cluster run -- bash -ec 'runs one e ""'
 [[ $(coracle volume ls -q | sort | xargs) == 'before during' ]]
 coracle exec db true
+
+# The reset of a named cluster guards the engine against a repetition, until that is used again.
+coracle up --name dev --detach --no-node
+coracle cluster stop dev
+coracle reset --yes
+exits 1 'another was reset' coracle reset --yes
+coracle cluster rm dev
 says one coracle run --rm app:1
 coracle reset --yes

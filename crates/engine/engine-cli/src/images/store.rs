@@ -32,6 +32,7 @@ impl RegistryOptions {
     pub(super) fn open(&self) -> Result<Store> {
         let data_dir = self.location.engine_dir(true)?;
         create(&data_dir)?;
+        self.location.resume_engine(true);
         Ok(Store { images: ImageStore::open(self.config()?)?, data_dir })
     }
 }
@@ -82,6 +83,7 @@ impl Store {
     pub fn open(location: &ClusterLocation) -> Result<Self> {
         let data_dir = location.engine_dir(true)?;
         create(&data_dir)?;
+        location.resume_engine(true);
         Ok(Self { images: ImageStore::open(config_at(location)?)?, data_dir })
     }
 

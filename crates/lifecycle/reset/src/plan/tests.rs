@@ -54,6 +54,22 @@ fn lists_and_removes_all_that_the_cluster_has_made() -> Result<()> {
 }
 
 #[test]
+fn the_engine_can_outlive_its_cluster_until_the_next_reset() -> Result<()> {
+    let dir = Dir::with_cluster(&[])?;
+    let engine = [VOLUME[0], "engine/names/web", "node/images/index.json"];
+    dir.write(&[engine[2], "local-nodes/a/local-node.json", "local-nodes/a/node/images/index.json"])?;
+    for _ in 0..2 {
+        dir.reset(Keep::Engine)?;
+        assert_eq!(dir.existing(&engine), engine);
+        assert!(dir.existing(&[CLAIM, BACKUP, "cluster.json", "node/kubelet", "local-nodes"]).is_empty());
+    }
+
+    dir.reset(Keep::Nothing)?;
+    assert!(!dir.0.path().exists());
+    Ok(())
+}
+
+#[test]
 fn spares_what_the_first_start_found_however_often_it_runs() -> Result<()> {
     for found in [&["pki/ca.key", "pki/encryption.key", "etcd/data/wal", "engine/log/today"][..], &[OTHER_CLAIM]] {
         let dir = Dir::with_cluster(found)?;

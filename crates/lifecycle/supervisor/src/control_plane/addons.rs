@@ -33,9 +33,9 @@ pub(super) async fn start(
     let nodes = coracle_addons::start(&addons, &admin, scope).await?;
     start_provisioner(config, plane, scope);
     start_volume_mover(config, plane, &admin, scope);
-    ingress::start_controller(config.parts.ingress, config.parts.acme.clone(), &admin, &nodes, scope);
+    ingress::start_controller(config, &admin, &nodes, scope);
     let election = election(config, &*plane.store, load_balancer::NAME);
-    load_balancer::start_controller(&config.parts.load_balancer, election, &admin, &nodes, scope);
+    load_balancer::start_controller(config, election, &admin, &nodes, scope);
     // Other kubelets often sign their own certificates, unless `kubeadm join` has configured them.
     let (known, verify_all) = (nodes.clone(), config.settings.init.is_some());
     plane.kubelets.verify_with_cluster_ca(move |name| {

@@ -33,6 +33,8 @@ pub struct AgentOptions {
     pub host_guard: HostGuard,
     /// Whether the node rejects the binaries of `coracle upgrade`.
     pub manual_upgrades: bool,
+    /// The ports of `--publish`.
+    pub published: crate::publish::Published,
 }
 
 /// An administrator's exceptions from what guards the host against Services and pods.

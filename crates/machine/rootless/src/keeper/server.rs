@@ -19,11 +19,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use super::relay::{Relay, Side};
 use super::uplink::Uplink;
 use super::{Record, processes};
 use crate::forward::{host_port, unprivileged_start};
 use crate::protocol::{NAMESPACES, Request, Response};
+use crate::relay::{Relay, Side};
 use crate::state::{NETNS, StateDir};
 use crate::{Forward, Protocol};
 
@@ -209,10 +209,10 @@ impl Keeper {
 
 /// Starts a relay from the host. The error is for the user.
 async fn bind(forward: Forward) -> Result<Relay, String> {
-    let mut started = Relay::start(forward, Side::Host);
+    let mut started = Relay::start(forward, Side::Own);
     if started.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
         tokio::time::sleep(RELEASE_TIME).await;
-        started = Relay::start(forward, Side::Host);
+        started = Relay::start(forward, Side::Own);
     }
     let (address, port) = (forward.listen, forward.listen.port());
     started.map_err(|error| match error.kind() {

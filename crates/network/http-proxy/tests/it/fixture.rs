@@ -46,6 +46,7 @@ pub fn config() -> Config {
         marks: None,
         open_files_max: 1 << 20,
         relayed_ports: None,
+        published: std::collections::BTreeMap::new(),
         head_timeout: TIMEOUT,
         buffer_directory: std::env::temp_dir(),
         buffer_bytes_max: 1 << 30,

@@ -21,8 +21,7 @@ pub(super) struct Statuses {
     /// The addresses written to each Ingress, by UID. They are withdrawn from one that leaves the class, unless its new
     /// controller has replaced them.
     published: HashMap<String, Vec<String>>,
-    /// The ports that clients use in place of 80 and 443.
-    pub relayed_ports: Option<[u16; 2]>,
+    pub relay: Option<super::Relay>,
 }
 
 impl Statuses {
@@ -42,6 +41,7 @@ impl Statuses {
             }
         }
         let (classes, mut previous) = (Classes::new(items), std::mem::take(&mut self.published));
+        let ports = self.relay.as_ref().map(|relay| relay.ports);
         let plain = addresses.with_any(&[80]);
         let with_tls = addresses.with_any(&[80, 443]);
         for item in items.iter().filter(|item| item.kind == Kind::Ingress) {
@@ -57,9 +57,9 @@ impl Statuses {
                 Some(old) if !old.is_empty() && has_addresses(&item.value, old) => &[],
                 _ => continue,
             };
-            let mut is_written = has_addresses(&item.value, new);
+            let mut is_written = has_addresses(&item.value, new) && has_ports(&item.value, ports);
             if !is_written && writes < WRITES_PER_ROUND_MAX {
-                let written = write_addresses(&watched.client, &item.value, new, self.relayed_ports).await;
+                let written = write_addresses(&watched.client, &item.value, new, ports).await;
                 is_written = written.is_ok();
                 writes += usize::from(is_written);
                 result = result.and(ignore_outdated(written));
@@ -93,6 +93,15 @@ pub(super) async fn write_addresses(
 fn has_addresses(ingress: &Value, addresses: &[String]) -> bool {
     let entries = ingress["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
     entries.map(|entry| entry["ip"].as_str()).eq(addresses.iter().map(|ip| Some(ip.as_str())))
+}
+
+/// The next start may publish other ports.
+fn has_ports(ingress: &Value, ports: Option<[u16; 2]>) -> bool {
+    let mut entries = ingress["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
+    entries.all(|entry| {
+        let listed = entry["ports"].as_array().into_iter().flatten().map(|port| port["port"].as_i64());
+        listed.eq(ports.into_iter().flatten().map(|port| Some(i64::from(port))))
+    })
 }
 
 async fn patch_status(api: &DynamicApi, object: &Value, status: Value) -> Result<()> {

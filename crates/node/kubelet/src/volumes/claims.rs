@@ -68,8 +68,9 @@ pub(super) async fn set_up(
         if !mount_options.is_empty() {
             return Err(Error::message("mount options are not supported for this volume type"));
         }
-        let path = PathBuf::from(&source.path);
-        blocking(move || host_path::check(Path::new(&source.path), &source.type_.unwrap_or_default())).await?;
+        let kind = source.type_.unwrap_or_default();
+        let root_dir = ctx.config.root_dir.clone();
+        let path = blocking(move || host_path::prepare(source.path.into(), &kind, &root_dir)).await?;
         return Ok(Some(PreparedVolume::Directory { path, readonly }));
     }
     let Some(source) = spec.local.clone() else {

@@ -1,10 +1,26 @@
 //! Checks the type of `hostPath` volumes. Source: `HostPathVolumeSource.type`.
 
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::error::IoContext;
 use crate::{Error, Result};
+
+/// Below the kubelet's root directory.
+const STAND_INS: &str = "host-paths";
+
+/// Returns the path that a volume mounts, after [`check`]. An ordinary user cannot create a path such as `/mnt/data`, so
+/// the node keeps it below its `root_dir`.
+pub(crate) fn prepare(path: PathBuf, kind: &str, root_dir: &Path) -> Result<PathBuf> {
+    let is_writable = |dir: &Path| rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_ok();
+    let stand_in = coracle_host::rootless::is_active().then(|| stand_in(&path, kind, root_dir, is_writable)).flatten();
+    if let Some(parent) = stand_in.as_ref().and_then(|path| path.parent()) {
+        std::fs::create_dir_all(parent).context(|| format!("create {}", parent.display()))?;
+    }
+
+    let path = stand_in.unwrap_or(path);
+    check(&path, kind).map(|()| path)
+}
 
 /// Creates the path for the `OrCreate` types, and fails if it exists with another type.
 pub(crate) fn check(path: &Path, kind: &str) -> Result<()> {
@@ -37,7 +53,34 @@ pub(crate) fn check(path: &Path, kind: &str) -> Result<()> {
     }
 }
 
+/// Returns the node's own path for one that the host lacks and does not let it create.
+fn stand_in(path: &Path, kind: &str, root_dir: &Path, is_writable: impl Fn(&Path) -> bool) -> Option<PathBuf> {
+    let is_missing = |path: &Path| path.symlink_metadata().is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound);
+    let existing = path.ancestors().find(|ancestor| !is_missing(ancestor))?;
+    let own = root_dir.join(STAND_INS).join(path.strip_prefix("/").ok()?);
+
+    let is_created = matches!(kind, "" | "DirectoryOrCreate" | "FileOrCreate");
+    (existing != path && !is_writable(existing) && (is_created || own.exists())).then_some(own)
+}
+
 fn set_mode(path: &Path, mode: u32) -> Result<()> {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
         .context(|| format!("set the mode of {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_path_that_cannot_be_created_has_a_stand_in() {
+        let host = tempfile::tempdir().expect("create directory");
+        let missing = host.path().join("mnt/data");
+        let find = |path: &Path, kind, is_writable| stand_in(path, kind, Path::new("/root-dir"), |_| is_writable);
+
+        assert_eq!(find(&missing, "", false), Some(format!("/root-dir/host-paths{}", missing.display()).into()));
+        assert_eq!(find(&missing, "", true), None);
+        assert_eq!(find(&missing, "Socket", false), None);
+        assert_eq!(find(host.path(), "", false), None);
+    }
 }

@@ -1,4 +1,4 @@
-//! Relays TCP connections and UDP flows between the host's network and the user's.
+//! Relays TCP connections and UDP flows from a port to an address, which may be in another network namespace.
 
 use std::collections::HashMap;
 use std::io;
@@ -27,8 +27,9 @@ const ERROR_DELAY: Duration = Duration::from_millis(100);
 
 /// A network namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Side {
-    Host,
+pub(crate) enum Side {
+    /// That of this process, which for the keeper is the host's.
+    Own,
     Inside,
 }
 
@@ -36,7 +37,7 @@ impl Side {
     /// Runs `create` there. Its socket stays in that namespace.
     fn open<T: Send>(self, create: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         match self {
-            Self::Host => create(),
+            Self::Own => create(),
             Self::Inside => coracle_host::netns::run_in(Path::new(NETNS), create).map_err(io::Error::other)?,
         }
     }
@@ -48,37 +49,80 @@ impl Side {
     }
 }
 
-/// One port. Dropping it closes the port, but not its TCP connections.
-pub(super) struct Relay {
-    pub address: SocketAddr,
+/// A bound port. It stays in the network namespace in which it was created.
+#[derive(Debug)]
+pub enum Listener {
+    /// A listening TCP socket.
+    Tcp(std::net::TcpListener),
+    /// A UDP socket.
+    Udp(std::net::UdpSocket),
+}
+
+impl Listener {
+    /// Binds a port in this thread's network namespace.
+    pub fn bind(protocol: Protocol, address: SocketAddr) -> io::Result<Self> {
+        match protocol {
+            Protocol::Tcp => {
+                let listener = std::net::TcpListener::bind(address)?;
+                rustix::net::listen(&listener, BACKLOG)?;
+                listener.set_nonblocking(true)?;
+                Ok(Self::Tcp(listener))
+            }
+            Protocol::Udp => {
+                let socket = std::net::UdpSocket::bind(address)?;
+                socket.set_nonblocking(true)?;
+                Ok(Self::Udp(socket))
+            }
+        }
+    }
+
+    /// Returns the address, with the port that the kernel has chosen for port 0.
+    pub fn address(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Tcp(listener) => listener.local_addr(),
+            Self::Udp(socket) => socket.local_addr(),
+        }
+    }
+}
+
+/// Relays one port. Dropping it ends that, but not its TCP connections.
+#[derive(Debug)]
+pub struct Relay {
+    pub(crate) address: SocketAddr,
     _task: JoinSet<()>,
 }
 
 impl Relay {
+    /// Relays to `target` in this process's network namespace. The port stays bound for as long as `listener` is kept.
+    pub fn new(listener: &Listener, target: SocketAddr) -> io::Result<Self> {
+        Self::spawn(listener, Side::Own, target)
+    }
+
     /// Listens on the side `from`, and connects on the other.
-    pub fn start(forward: Forward, from: Side) -> io::Result<Self> {
-        let Forward { protocol, listen, target } = forward;
-        let to = if from == Side::Host { Side::Inside } else { Side::Host };
-        let target_for =
-            |bound: SocketAddr| if target.port() == 0 { (target.ip(), bound.port()).into() } else { target };
+    pub(crate) fn start(forward: Forward, from: Side) -> io::Result<Self> {
+        let Forward { protocol, listen, mut target } = forward;
+        let listener = from.open(|| Listener::bind(protocol, listen))?;
+        if target.port() == 0 {
+            target.set_port(listener.address()?.port());
+        }
+
+        let to = if from == Side::Own { Side::Inside } else { Side::Own };
+        Self::spawn(&listener, to, target)
+    }
+
+    fn spawn(listener: &Listener, to: Side, target: SocketAddr) -> io::Result<Self> {
         let mut task = JoinSet::new();
-        let address = match protocol {
-            Protocol::Tcp => {
-                let listener = from.open(|| std::net::TcpListener::bind(listen))?;
-                rustix::net::listen(&listener, BACKLOG)?;
-                listener.set_nonblocking(true)?;
-                let (address, listener) = (listener.local_addr()?, TcpListener::from_std(listener)?);
-                Task::endless("TCP relay", relay_tcp(listener, to, target_for(address))).spawn_in(&mut task);
-                address
+        match listener {
+            Listener::Tcp(listener) => {
+                let listener = TcpListener::from_std(listener.try_clone()?)?;
+                Task::endless("TCP relay", relay_tcp(listener, to, target)).spawn_in(&mut task);
             }
-            Protocol::Udp => {
-                let socket = from.bind_udp(listen)?;
-                let address = socket.local_addr()?;
-                Task::endless("UDP relay", relay_udp(Arc::new(socket), to, target_for(address))).spawn_in(&mut task);
-                address
+            Listener::Udp(socket) => {
+                let socket = Arc::new(UdpSocket::from_std(socket.try_clone()?)?);
+                Task::endless("UDP relay", relay_udp(socket, to, target)).spawn_in(&mut task);
             }
-        };
-        Ok(Self { address, _task: task })
+        }
+        Ok(Self { address: listener.address()?, _task: task })
     }
 }
 
