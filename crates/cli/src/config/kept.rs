@@ -1,4 +1,6 @@
-//! The key and the target of automatic backups, which a start that omits their flags takes from the last one.
+//! The settings of automatic backups, which a start that omits their flags takes from the last one.
+//!
+//! With the defaults it would write unencrypted backups, to another place, or delete those beyond the default count.
 
 use std::path::PathBuf;
 
@@ -7,32 +9,41 @@ use coracle_bootstrap::{DataDir, RunningFlags, Setting, Source};
 use super::{Kind, Resolved};
 
 const KEY: &str = "backup-key-file";
+const INTERVAL: &str = "backup-interval";
 const TARGET: &str = "backup-to";
+/// An interval of zero excludes these.
+const STORAGE: [&str; 3] = [TARGET, "backup-keep", "backup-max-size"];
 
 /// Returns whether the next start depends on a setting. One that is removed from a file is meant to end.
 pub(super) fn is_kept(setting: &Setting) -> bool {
-    setting.source == Source::CommandLine
-        && ([KEY, TARGET].contains(&setting.key.as_str()) || setting.key.starts_with("s3-"))
+    let key = setting.key.as_str();
+    setting.source == Source::CommandLine && ([KEY, INTERVAL].contains(&key) || STORAGE.contains(&key) || is_s3(key))
 }
 
 impl Resolved {
-    /// Adds those flags, as if they had been typed. An empty value ends one.
+    /// Adds those flags, as if they had been typed. An empty value ends the key or the target.
     pub fn keep_backup_flags(&mut self) {
         let default = || coracle_location::default_data_dir(coracle_instance::is_root());
         let root = self.text("data-dir").map(PathBuf::from).or_else(|| self.text("name").is_none().then(default));
         let last = root.filter(|_| self.kind != Kind::Join).and_then(|root| RunningFlags::last(&DataDir::new(&root)));
-        let last = Vec::from_iter(last.unwrap_or_default().settings.into_iter().filter(is_kept));
+        self.keep(last.unwrap_or_default().settings);
+    }
 
-        let interval = self.text("backup-interval").and_then(|text| crate::flags::api::duration(text).ok());
-        let keeps_target = self.text(TARGET).is_none() && !interval.is_some_and(|it| it.is_zero());
+    fn keep(&mut self, mut last: Vec<Setting>) {
         let had_s3 = last.iter().any(|it| it.key == TARGET && it.values.concat().starts_with("s3://"));
+        let keeps_s3 = had_s3 && self.text(TARGET).is_none();
+        // A start that says where or how many to keep wants backups again.
+        let wants_backups = STORAGE.iter().any(|key| self.text(key).is_some_and(|value| !value.is_empty()));
+        let has_ended = |it: &Setting| (is_s3(&it.key) && !keeps_s3) || (wants_backups && turns_off(it));
+        last.retain(|it| is_kept(it) && self.text(&it.key).is_none() && !has_ended(it));
+
+        let is_off = self.settings.iter().chain(&last).any(turns_off);
         for setting in last {
-            let applies = setting.key == KEY || (keeps_target && (setting.key == TARGET || had_s3));
-            if applies && self.text(&setting.key).is_none() {
-                let flag = format!("--{}={}", setting.key, setting.values.concat());
-                self.arguments.insert(0, flag);
-                self.settings.push(setting);
+            // While backups are off these are only recorded, for the start that turns them on again.
+            if !(is_off && (STORAGE.contains(&setting.key.as_str()) || is_s3(&setting.key))) {
+                self.arguments.insert(0, format!("--{}={}", setting.key, setting.values.concat()));
             }
+            self.settings.push(setting);
         }
 
         self.settings.retain(|it| !(is_kept(it) && it.values == [""]));
@@ -47,5 +58,59 @@ impl Resolved {
 
     fn text(&self, key: &str) -> Option<&str> {
         self.settings.iter().find(|it| it.key == key)?.values.last().map(String::as_str)
+    }
+}
+
+fn is_s3(key: &str) -> bool {
+    key.starts_with("s3-")
+}
+
+fn turns_off(setting: &Setting) -> bool {
+    setting.key == INTERVAL && crate::flags::api::duration(&setting.values.concat()).is_ok_and(|it| it.is_zero())
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use crate::config::{Kind, Location, resolve};
+
+    #[test]
+    fn each_start_continues_the_backups_of_the_last() -> anyhow::Result<()> {
+        let mut last = Vec::new();
+        let mut starts = String::new();
+        for line in [
+            "--backup-key-file=/key --backup-to=s3://b --s3-region=r --backup-keep=99 --max-pods=9",
+            "--backup-max-size=5000 --backup-interval=1m",
+            "",
+            "--backup-interval=0s",
+            "",
+            "--backup-keep=50",
+            "--backup-to=/mnt --backup-key-file=",
+            "--backup-to=",
+            "",
+        ] {
+            let flags = line.split_whitespace().map(str::to_owned).collect();
+            let mut resolved = resolve(Some(Kind::Up), flags, Location::None)?;
+            resolved.keep(last);
+            Kind::Up.command().try_get_matches_from(&resolved.arguments)?;
+
+            last = resolved.record().settings;
+            resolved.arguments.sort();
+            starts += &(resolved.arguments.join(" ").replace("--backup-", "") + "\n");
+        }
+        expect![[r"
+            keep=99 key-file=/key to=s3://b --max-pods=9 --s3-region=r
+            interval=1m keep=99 key-file=/key max-size=5000 to=s3://b --s3-region=r
+            interval=1m keep=99 key-file=/key max-size=5000 to=s3://b --s3-region=r
+            interval=0s key-file=/key
+            interval=0s key-file=/key
+            keep=50 key-file=/key max-size=5000 to=s3://b --s3-region=r
+            keep=50 key-file= max-size=5000 to=/mnt
+            keep=50 max-size=5000 to=
+            keep=50 max-size=5000
+        "]]
+        .assert_eq(&starts);
+        Ok(())
     }
 }

@@ -146,8 +146,8 @@ fn backups_happen_by_themselves_and_bring_a_lost_store_back() {
     dir.succeeds("restore data/backups --replace --data-dir data");
     // Nothing can be written there.
     std::os::unix::fs::symlink("missing/below", dir.path("gone")).expect("link");
-    let _running =
-        dir.start_with(&dir.path("data"), &[flags[0], &format!("--backup-to={}", dir.path("gone").display())]);
+    // With the default interval, in place of the last start's, no attempt would come in time.
+    let _running = dir.start_with(&dir.path("data"), &[&format!("--backup-to={}", dir.path("gone").display())]);
     assert_eq!(secret(&dir), "c2VzYW1l");
     wait_for("the problem", TIMEOUT, || dir.coracle("status --data-dir data").1.find("automatic backup failed"));
     wait_for("the Event", TIMEOUT, || dir.kubectl(&["get", "events"]).find("BackupFailed"));
