@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{ArgGroup, Args};
@@ -36,6 +37,9 @@ pub struct Options {
     /// Leaves out the data of these PersistentVolumes or containers' volumes.
     #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "volumes")]
     exclude_volumes: Vec<String>,
+    /// How long the users of a volume may stay frozen. After it they run again, and that volume fails [default: 10m].
+    #[arg(long, value_name = "DURATION", value_parser = crate::flags::api::duration, requires = "volumes")]
+    freeze_timeout: Option<Duration>,
     /// Writes nothing, but checks that the backup TARGET is whole and shows what it holds.
     #[arg(long, conflicts_with_all = ["file", "of_nodes", "data_dir", "kubeconfig", "context"])]
     verify: bool,
@@ -83,8 +87,11 @@ fn exit_code(summary: &Summary) -> ExitCode {
 
 fn write_file(options: Options, data_dir: &DataDir) -> Result<ExitCode> {
     let (target, key) = (options.access.location(&options.target)?, options.access.key()?);
+    let frozen_time_max = options.freeze_timeout;
+    ensure!(frozen_time_max != Some(Duration::ZERO), "--freeze-timeout must be more than 0s");
+
     let Options { volumes, images, exclude_nodes: excluded_nodes, exclude_volumes: excluded_volumes, .. } = options;
-    let selection = Selection { volumes, images, excluded_nodes, excluded_volumes };
+    let selection = Selection { volumes, images, excluded_nodes, excluded_volumes, frozen_time_max };
     let client = (volumes || images).then(|| crate::commands::token::admin_client(data_dir)).transpose()?;
     let nodes = client.as_ref().map(|client| (client, &selection));
     let Created { summary, bytes, longest_freeze } = coracle_backup::create(data_dir, &target, key.as_ref(), nodes)?;

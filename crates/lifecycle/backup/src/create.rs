@@ -37,6 +37,8 @@ pub struct Selection {
     pub excluded_nodes: Vec<String>,
     /// PersistentVolumes that are left out.
     pub excluded_volumes: Vec<String>,
+    /// How long the users of a volume may stay frozen, in place of the default.
+    pub frozen_time_max: Option<Duration>,
 }
 
 /// A backup that was written and read back.

@@ -1,7 +1,7 @@
 //! Freezes pods and containers for the last pass over their volumes, and thaws them whatever happens.
 //!
-//! The cgroups are first recorded in a file. Three things thaw what it lists: the guard's drop; a helper process, when
-//! the node's process dies and so closes a pipe; and the node's next start, if both were killed.
+//! The cgroups are first recorded in a file. Three things thaw what it lists: the guard's drop, at the latest at a deadline;
+//! a helper process, when the node's process dies and so closes a pipe; and the node's next start, if both were killed.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -123,7 +123,7 @@ impl Users {
         let before = self.list(group)?;
         // A container that its user has paused must stay so.
         let running: Vec<&User> = before.iter().filter(|user| user.state == State::Running).collect();
-        let _guard = (!running.is_empty()).then(|| Thaw::arm(self, &record, &running)).transpose()?;
+        let guard = (!running.is_empty()).then(|| Thaw::arm(self, &record, &running)).transpose()?;
 
         std::thread::scope(|scope| {
             let (_working, ended) = sync_channel::<()>(0);
@@ -133,9 +133,17 @@ impl Users {
                 }
             });
             freeze(&running)?;
-            anyhow::Ok(work()?)
-        })?;
-        Ok(find_writer(&before, &self.list(group)?).map(|user| user.label.clone()))
+
+            // Without a running user, nothing waits for the work.
+            let time_max = group.frozen_time_max.filter(|_| guard.is_some()).unwrap_or(Duration::MAX);
+            let after = hold_within(guard, time_max, || work().map_err(Into::into).and_then(|()| self.list(group)));
+            let after = after.with_context(|| {
+                let users = Vec::from_iter(running.iter().map(|user| user.label.as_str())).join(", ");
+                let advice = "stop it first, or give a backup a longer --freeze-timeout";
+                format!("{users} was thawed after {time_max:?}, before the last changes were read: {advice}")
+            })??;
+            Ok(find_writer(&before, &after).map(|user| user.label.clone()))
+        })
     }
 
     fn list(&self, group: &Group) -> Result<Vec<User>> {
@@ -163,6 +171,19 @@ impl Users {
             .chain(containers)
             .collect()
     }
+}
+
+/// Drops `guard` when `work` returns, or after `time_max` even if that hangs on a disk. Returns `None` in that case.
+fn hold_within<T>(guard: impl Send, time_max: Duration, work: impl FnOnce() -> T) -> Option<T> {
+    let began = Instant::now();
+    std::thread::scope(|scope| {
+        let (_working, ended) = sync_channel::<()>(0);
+        scope.spawn(move || {
+            let _ = ended.recv_timeout(time_max);
+            drop(guard);
+        });
+        Some(work()).filter(|_| began.elapsed() < time_max)
+    })
 }
 
 /// Returns a user that may have run between the two lists: one that is new, has started, or was thawed to be stopped.
@@ -229,6 +250,17 @@ impl Drop for Thaw<'_> {
 mod tests {
     use super::State::{Frozen, Running, Stopped};
     use super::*;
+
+    #[test]
+    fn work_that_hangs_holds_its_guard_only_until_the_deadline() {
+        let (guard, dropped) = sync_channel::<()>(0);
+        assert_eq!(hold_within(guard, Duration::from_millis(1), || dropped.recv()), None);
+
+        let (guard, dropped) = sync_channel::<()>(0);
+        let is_held = || dropped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout);
+        assert_eq!(hold_within(guard, Duration::MAX, is_held), Some(true));
+        assert!(dropped.recv().is_err());
+    }
 
     #[test]
     fn only_a_user_that_stayed_frozen_or_stopped_has_not_written() {

@@ -101,7 +101,8 @@ impl NodeData {
         match coracle_json::from_slice(request).context("the request is of a newer Coracle: upgrade this node")? {
             Request::Survey { dirs } => Ok(out.write_all(&coracle_json::to_vec(&self.survey(dirs)?)?)?),
             Request::Volumes { dirs, claims } => {
-                let group = Group { volumes: dirs.into_iter().map(VolumeId::Claim).collect(), claims };
+                let group =
+                    Group { volumes: dirs.into_iter().map(VolumeId::Claim).collect(), claims, frozen_time_max: None };
                 let mut pack = || group.volumes.iter().try_for_each(|id| tree::pack(&self.volumes.path(id)?, out));
                 match users.while_frozen(&group, &mut pack)? {
                     Some(user) => bail!("{user} started while its volume was copied: run the backup again"),

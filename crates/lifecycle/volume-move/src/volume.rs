@@ -84,7 +84,7 @@ impl Volume {
     }
 
     pub fn group(&self) -> Group {
-        Group { volumes: vec![self.id()], claims: vec![self.local.claim.clone()] }
+        Group::new(vec![self.id()], vec![self.local.claim.clone()])
     }
 
     /// Returns the record, unless there is none or its move has failed.

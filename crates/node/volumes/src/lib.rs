@@ -28,4 +28,6 @@ pub use local::{VolumeId, Volumes};
 pub use needs::{Needs, Unmet};
 pub use removal::{Hidden, remove_volume_dir};
 pub use space::Space;
-pub use transfer::{Download, Freezer, Group, Handover, Inventory, Probe, Remote, Server, Transport, Upload};
+pub use transfer::{
+    Download, FROZEN_TIME_MAX, Freezer, Group, Handover, Inventory, Probe, Remote, Server, Transport, Upload,
+};

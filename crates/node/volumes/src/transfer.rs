@@ -16,6 +16,7 @@ mod tests;
 
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +24,9 @@ pub use self::handover::Handover;
 pub use self::remote::{Download, Remote, Upload};
 pub use self::server::Server;
 use crate::VolumeId;
+
+/// How long the users of a volume may stay frozen, unless the client chooses another time.
+pub const FROZEN_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Carries requests to the [`Server`] of one node. It may lose or cut a message, but must change none, which TLS ensures.
 pub trait Transport: Send + Sync {
@@ -33,7 +37,7 @@ pub trait Transport: Send + Sync {
 /// Keeps the pods and containers that use some volumes from running.
 pub trait Freezer: Send {
     /// Calls `work` while all users of `group` are frozen. Returns the name of one that ran nevertheless, because it
-    /// started meanwhile.
+    /// started meanwhile. After the group's time it thaws them, whether or not `work` returns, and then fails.
     fn while_frozen(&self, group: &Group, work: &mut dyn FnMut() -> io::Result<()>) -> io::Result<Option<String>>;
     /// Returns whether no user of `group` has a process.
     fn is_unused(&self, group: &Group) -> io::Result<bool>;
@@ -47,6 +51,16 @@ pub struct Group {
     pub volumes: Vec<VolumeId>,
     /// Their PVCs, as `NAMESPACE/NAME`.
     pub claims: Vec<String>,
+    /// How long their users may stay frozen. Release 0.4.0 neither sends nor reads it.
+    pub frozen_time_max: Option<Duration>,
+}
+
+impl Group {
+    /// Its users stay frozen for at most [`FROZEN_TIME_MAX`].
+    #[must_use]
+    pub fn new(volumes: Vec<VolumeId>, claims: Vec<String>) -> Self {
+        Self { volumes, claims, frozen_time_max: Some(FROZEN_TIME_MAX) }
+    }
 }
 
 /// The volumes of a node.

@@ -32,7 +32,12 @@ fn scenario([one, new]: &mut [Host; 2]) -> Result<()> {
         "kubectl get --raw /api/v1/nodes/one/proxy/metrics | awk '/^coracle_backup_failing.*manual/ { print $2 }'";
     one.prints(failing, "1")?;
     one.prints("kubectl get events --field-selector reason=BackupIncomplete -o name | wc -l", "1")?;
-    one.sh(&format!("rm -r data/volumes/*_default_deep/d; {BACKUP} {}/whole", new.machine.dir().display()))?;
+    one.sh("rm -r data/volumes/*_default_deep/d")?;
+    one.fails(&format!("{BACKUP} late --freeze-timeout 1ms"), "pod default/writer was thawed after 1ms")?;
+    let count = one.sh("cat data/volumes/*_default_a/count")?;
+    one.prints(&format!("test $(cat data/volumes/*_default_a/count) -gt {count}"), "")?;
+
+    one.sh(&format!("{BACKUP} {}/whole", new.machine.dir().display()))?;
     one.prints(failing, "0")?;
 
     new.start("up --no-node --from whole", "Ready after")?;

@@ -5,7 +5,7 @@ use std::io::{self, BufReader, ErrorKind, Read};
 use std::time::Duration;
 
 use coracle_client::Client;
-use coracle_volumes::{Group, VolumeId};
+use coracle_volumes::{FROZEN_TIME_MAX, Group, VolumeId};
 use indicatif::ProgressBar;
 
 use super::plan::{Batch, Item, Plan};
@@ -18,13 +18,14 @@ use crate::wire;
 /// Adds what could not be copied to the plan's gaps. Returns the longest freeze that a node has reported.
 pub(super) fn copy(client: &Client, plan: &mut Plan, out: &mut archive::Writer<'_>) -> io::Result<Duration> {
     let bar = crate::stream::progress("", plan.bytes);
+    let frozen_time_max = plan.frozen_time_max.unwrap_or(FROZEN_TIME_MAX);
     let mut longest = Duration::ZERO;
     // Waiting for a dead node again for each of its volumes would take hours.
     let mut lost = BTreeMap::<&str, String>::new();
 
     for batch in &plan.batches {
         let scans = vec![Ok(Scan::default()); batch.items.len()];
-        let mut copier = Copier { batch, scans, bar: &bar, out: &mut *out, write_error: None };
+        let mut copier = Copier { batch, frozen_time_max, scans, bar: &bar, out: &mut *out, write_error: None };
         let result = match lost.get(batch.node.as_str()) {
             Some(reason) => Err(io::Error::other(reason.clone())),
             None if batch.has_passes => copier.copy_in_passes(client).map(|frozen| longest = longest.max(frozen)),
@@ -51,6 +52,7 @@ pub(super) fn copy(client: &Client, plan: &mut Plan, out: &mut archive::Writer<'
 /// Copies one batch.
 struct Copier<'a, 'w> {
     batch: &'a Batch,
+    frozen_time_max: Duration,
     /// For each item, what has arrived or why it has failed.
     scans: Vec<Result<Scan, String>>,
     bar: &'a ProgressBar,
@@ -62,7 +64,8 @@ impl Copier<'_, '_> {
     fn group(&self) -> Group {
         let items = &self.batch.items;
         let claims = items.iter().filter_map(|item| item.claim.clone()).collect();
-        Group { volumes: items.iter().map(|item| item.id.clone()).collect(), claims }
+        let volumes = items.iter().map(|item| item.id.clone()).collect();
+        Group { volumes, claims, frozen_time_max: Some(self.frozen_time_max) }
     }
 
     fn copy_in_passes(&mut self, client: &Client) -> io::Result<Duration> {
@@ -74,7 +77,7 @@ impl Copier<'_, '_> {
 
     /// A node of release 0.3.0 sends each volume in one pass, and stops at the first failure.
     fn copy_frozen(&mut self, client: &Client) -> io::Result<()> {
-        let Group { volumes, claims } = self.group();
+        let Group { volumes, claims, .. } = self.group();
         let dirs = volumes.into_iter().map(|(VolumeId::Claim(dir) | VolumeId::Container(dir))| dir).collect();
         let response = node::call(client, &self.batch.node, &Request::Volumes { dirs, claims })?;
         let mut input = BufReader::with_capacity(wire::BUFFER_BYTES, self.bar.wrap_read(response));

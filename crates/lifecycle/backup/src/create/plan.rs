@@ -1,6 +1,7 @@
 //! Decides what is copied from which node, and what is left out.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use coracle_api_meta::Gvr;
@@ -25,6 +26,7 @@ pub(super) struct Plan {
     /// An estimate.
     pub bytes: u64,
     pub gaps: Gaps,
+    pub frozen_time_max: Option<Duration>,
 }
 
 /// Volumes of one node that are copied as of the same moment.
@@ -71,7 +73,7 @@ impl Plan {
         let volumes = list("persistentvolumes")?;
         let pods = if selection.volumes { list("pods")? } else { Vec::new() };
 
-        let mut plan = Self::default();
+        let mut plan = Self { frozen_time_max: selection.frozen_time_max, ..Self::default() };
         let mut images = Vec::new();
         let mut names: BTreeSet<String> = volumes.iter().map(|volume| volume.name().to_owned()).collect();
         let mut has_all_names = true;
@@ -257,8 +259,10 @@ mod tests {
         let nodes = [agent("one"), agent("two"), agent("down"), json!({"metadata": {"name": "simulated"}})];
         let volumes = [volume("a", "one"), volume("b", "one"), volume("c", "down"), json!({"spec": {"csi": {}}})];
         let (excluded_nodes, excluded_volumes) = (vec!["down".to_owned()], vec!["pv-b".to_owned()]);
-        let (selection, mut omitted) =
-            (Selection { volumes: true, images: true, excluded_nodes, excluded_volumes }, Vec::new());
+        let (selection, mut omitted) = (
+            Selection { volumes: true, images: true, excluded_nodes, excluded_volumes, frozen_time_max: None },
+            Vec::new(),
+        );
         let wanted = select(&selection, &nodes, &volumes, &mut omitted)?;
         assert_eq!(
             wanted.iter().map(|(node, all)| (node.as_str(), all.len())).collect::<Vec<_>>(),

@@ -83,7 +83,7 @@ fn a_volume_reaches_another_node_whole_and_a_bad_one_does_not_stop_it() -> io::R
     let id = VolumeId::Container("copy".to_owned());
     let mut upload = Box::new(to.upload(&id)?);
     let mut failures = 0;
-    let group = Group { volumes: vec![VolumeId::Claim("missing".to_owned()), data()], claims: Vec::new() };
+    let group = Group::new(vec![VolumeId::Claim("missing".to_owned()), data()], Vec::new());
     from.download(&group)?.read(&mut |index, pass| match index {
         0 => wire::skip(pass).map(|is_whole| failures += usize::from(!is_whole)),
         _ => upload.add(pass),
@@ -105,7 +105,7 @@ fn a_volume_whose_pod_keeps_starting_is_not_committed() -> io::Result<()> {
     fs::create_dir_all(volumes.path(&data())?)?;
 
     let mut upload = Box::new(from.upload(&VolumeId::Claim("copy".to_owned()))?);
-    let download = from.download(&Group { volumes: vec![data()], claims: Vec::new() })?;
+    let download = from.download(&Group::new(vec![data()], Vec::new()))?;
     let error = download.read(&mut |_, pass| upload.add(pass)).expect_err("never quiet");
     assert_eq!(error.to_string(), "pod shop/db started while the volume was copied");
 
@@ -134,7 +134,7 @@ fn a_volume_is_handed_over_only_once_its_pod_is_gone() -> io::Result<()> {
     fs::write(original.join("log"), "rows")?;
 
     let mut upload = Box::new(to.upload(&data())?);
-    let mut handover = from.hand_over(&Group { volumes: vec![data()], claims: Vec::new() })?;
+    let mut handover = from.hand_over(&Group::new(vec![data()], Vec::new()))?;
     upload.add(&mut handover.early_pass()?)?;
     upload.sync()?;
     assert!(handover.last_pass()?.is_none());
@@ -169,7 +169,7 @@ fn a_download_keeps_its_volume_from_being_removed() -> io::Result<()> {
 
     let mut scan = crate::tree::Scan::default();
     let mut removal = None;
-    node.download(&Group { volumes: vec![data()], claims: Vec::new() })?.read(&mut |_, pass| {
+    node.download(&Group::new(vec![data()], Vec::new()))?.read(&mut |_, pass| {
         removal.get_or_insert_with(|| node.remove(&data()));
         scan.add(pass)
     })?;

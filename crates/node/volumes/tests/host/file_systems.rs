@@ -145,7 +145,7 @@ fn data() -> VolumeId {
 /// Returns the attributes that were skipped.
 fn copy(from: &Remote, to: &Remote) -> Result<Vec<String>> {
     let mut upload = Box::new(to.upload(&data())?);
-    from.download(&Group { volumes: vec![data()], claims: Vec::new() })?.read(&mut |_, pass| upload.add(pass))?;
+    from.download(&Group::new(vec![data()], Vec::new()))?.read(&mut |_, pass| upload.add(pass))?;
     Ok(upload.commit(&Placement::default())?.skipped_xattrs)
 }
 
