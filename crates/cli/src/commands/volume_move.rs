@@ -101,7 +101,7 @@ pub async fn drain(options: &DrainOptions) -> Result<()> {
     };
     let cordon = |value: &Value| Patch::Merge(json!({"spec": {"unschedulable": value}}));
 
-    // The cordon comes after the moves, because the pods of one that fails must start on this node again.
+    // The cordon comes after the moves, so that a drain that fails leaves the node as it was.
     move_volumes()?;
     nodes.patch(name, "", &cordon(&json!(true)), &PatchParams::default()).await?;
     // A volume may have been created just before it.

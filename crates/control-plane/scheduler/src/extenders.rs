@@ -7,7 +7,7 @@ use coracle_api_types::Object;
 use coracle_client::{Client, ClientConfig};
 use coracle_json::{Value, json};
 use coracle_order::CollectOrdered as _;
-use coracle_plan_scheduler::{ExtenderVerdict, Rejection, Shortlist, config};
+use coracle_plan_scheduler::{ExtenderVerdict, PodInfo, Rejection, Shortlist, config};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
@@ -49,15 +49,7 @@ fn pem(data: Option<ByteString>, file: Option<String>) -> Result<Option<Vec<u8>>
 pub(crate) async fn judge(extenders: &[Extender], shortlist: &Shortlist) -> Result<ExtenderVerdict, String> {
     let interested: Vec<&Extender> = extenders.iter().filter(|own| own.config.is_interested(&shortlist.pod)).collect();
     let (pod, mut nodes, mut verdict) = (&**shortlist.pod.pod(), shortlist.nodes.clone(), ExtenderVerdict::default());
-    for extender in &interested {
-        if extender.config.filter_verb.is_empty() || nodes.is_empty() {
-            continue;
-        }
-        match extender.filter(pod, &mut nodes, &mut verdict).await {
-            Err(error) if extender.config.ignorable => tracing::warn!(%error, "skipping an ignorable extender"),
-            result => result?,
-        }
-    }
+    filter_all(&interested, pod, &mut nodes, &mut verdict).await?;
     verdict.scores = nodes.iter().map(|node| (node.name().to_owned(), 0)).collect_ordered();
     for extender in &interested {
         if !extender.config.prioritize_verb.is_empty()
@@ -68,6 +60,34 @@ pub(crate) async fn judge(extenders: &[Extender], shortlist: &Shortlist) -> Resu
         }
     }
     Ok(verdict)
+}
+
+/// Returns why the interested extenders would not let a pod onto one node.
+pub(crate) async fn rejection(extenders: &[Extender], pod: &PodInfo, node: Arc<Node>) -> Option<String> {
+    let interested: Vec<&Extender> = extenders.iter().filter(|own| own.config.is_interested(pod)).collect();
+    let mut verdict = ExtenderVerdict::default();
+    match filter_all(&interested, pod.pod(), &mut vec![node], &mut verdict).await {
+        Ok(()) => verdict.rejections.values().next().map(|rejection| rejection.messages().join(", ")),
+        Err(error) => Some(error),
+    }
+}
+
+async fn filter_all(
+    extenders: &[&Extender],
+    pod: &Pod,
+    nodes: &mut Vec<Arc<Node>>,
+    verdict: &mut ExtenderVerdict,
+) -> Result<(), String> {
+    for extender in extenders {
+        if extender.config.filter_verb.is_empty() || nodes.is_empty() {
+            continue;
+        }
+        match extender.filter(pod, nodes, verdict).await {
+            Err(error) if extender.config.ignorable => tracing::warn!(%error, "skipping an ignorable extender"),
+            result => result?,
+        }
+    }
+    Ok(())
 }
 
 impl Extender {

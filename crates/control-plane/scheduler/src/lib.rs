@@ -19,9 +19,10 @@ use std::time::{Duration, Instant};
 use coracle_client::Client;
 use coracle_json::Value;
 use coracle_monitor::text::Text;
-use coracle_plan_scheduler::{ApiObject, Binding, PendingPods, Planner, Source, Step, config};
+use coracle_plan_scheduler::{ApiObject, Binding, PendingPods, Planner, PodInfo, Source, Step, config};
 use coracle_tasks::{Clock, Task, Watchdog};
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -72,6 +73,12 @@ impl Config {
     #[must_use]
     pub fn profiles(&self) -> Option<&str> {
         self.profiles.as_deref()
+    }
+
+    /// Returns why the extenders would keep `pod` off `node`, which they also do while one that is not ignorable fails.
+    #[coracle_tasks::boxed]
+    pub async fn extender_rejection(&self, pod: Arc<Pod>, node: Arc<Node>) -> Option<String> {
+        extenders::rejection(&self.extenders, &PodInfo::new(pod), node).await
     }
 
     /// Returns the values of `spec.schedulerName` that this scheduler is responsible for.

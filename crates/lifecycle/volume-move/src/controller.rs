@@ -7,6 +7,7 @@ use coracle_api_meta::ObjectKey;
 use coracle_api_types::Object as _;
 use coracle_client::{Api, Client, EventRecorder, Informer, ListParams};
 use coracle_driver::{Queue, enqueue_mapped};
+use coracle_scheduler::Config as SchedulerConfig;
 use coracle_well_known::names::{VOLUME_CLONE_FOR, VOLUME_MOVE};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -34,7 +35,8 @@ pub async fn wait_until_needed(client: &Client) {
 }
 
 /// Moves and fills volumes until `stop` is cancelled. Two at once lose no data, but interrupt each other.
-pub async fn run(client: Client, stop: CancellationToken) {
+/// The extenders of `scheduler` are asked before a pod is stopped.
+pub async fn run(client: Client, scheduler: SchedulerConfig, stop: CancellationToken) {
     let volumes = Informer::<PersistentVolume>::start(Api::all(&client), ListParams::default(), stop.clone());
     let tasks = TaskTracker::new();
     let work = |of_clones: bool, workers: usize| {
@@ -45,7 +47,7 @@ pub async fn run(client: Client, stop: CancellationToken) {
             let is_new = old != new;
             Vec::from_iter(new.and_then(|(key, _)| key).filter(|key| is_new && key.namespace.is_empty() != of_clones))
         });
-        stop.run_until_cancelled(serve(&client, queue, workers, &stop))
+        stop.run_until_cancelled(serve(&client, &scheduler, queue, workers, &stop))
     };
 
     tokio::join!(work(false, MOVES_MAX), work(true, CLONES_MAX));
@@ -69,13 +71,20 @@ fn request_of(volume: &PersistentVolume) -> Option<(bool, bool)> {
 }
 
 /// The driver's own loop would report a copy that takes hours as stuck.
-async fn serve(client: &Client, queue: Queue<ObjectKey>, workers: usize, stop: &CancellationToken) {
+async fn serve(
+    client: &Client,
+    scheduler: &SchedulerConfig,
+    queue: Queue<ObjectKey>,
+    workers: usize,
+    stop: &CancellationToken,
+) {
     let recorder = EventRecorder::new(client, NAME, "");
     let mut running = futures::stream::FuturesUnordered::new();
     loop {
         tokio::select! {
             key = queue.next(), if running.len() < workers => {
-                running.push(reconcile(Mover::new(client.clone(), recorder.clone()), key, &queue, stop));
+                let mover = Mover::new(client.clone(), scheduler.clone(), recorder.clone());
+                running.push(reconcile(mover, key, &queue, stop));
             }
             Some(()) = running.next() => {}
         }

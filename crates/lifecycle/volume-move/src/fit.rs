@@ -14,7 +14,7 @@ use coracle_client::Client;
 use coracle_json::{Value, json};
 use coracle_order::CollectOrdered as _;
 use coracle_plan_scheduler::{ApiObject, Config, Simulation};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::api::{self, items};
 use crate::workload::User;
@@ -24,6 +24,7 @@ pub(crate) struct Fit {
     simulation: Simulation,
     volumes: Vec<Value>,
     pods: Vec<Candidate>,
+    nodes: Vec<Arc<Node>>,
     /// What it cannot know.
     pub warnings: BTreeSet<String>,
 }
@@ -33,6 +34,8 @@ struct Candidate {
     pod: Arc<Pod>,
     /// It has a node now, and so must run beside the others that have.
     is_placed: bool,
+    /// Another scheduler places it, or none does.
+    is_foreign: bool,
 }
 
 impl Fit {
@@ -68,18 +71,23 @@ impl Fit {
         for (index, user) in users.iter().enumerate().filter(|(_, user)| claims_of(&user.pod).iter().any(is_moved)) {
             let mut pod = prepare(user, index, &mut cluster);
             let scheduler = pod["spec"]["schedulerName"].as_str().unwrap_or("default-scheduler");
-            if config.profiles.iter().all(|profile| profile.name != scheduler) {
+            let has_no_profile = config.profiles.iter().all(|profile| profile.name != scheduler);
+            if has_no_profile {
                 warnings.insert(format!("the scheduler {scheduler} cannot be asked, so Coracle's own was"));
                 pod["spec"]["schedulerName"] = json!(config.profiles.first().map(|profile| profile.name.as_str()));
             }
             if let Some(ApiObject::Pod(pod)) = ApiObject::from_value(&pod)? {
-                pods.push(Candidate { label: user.label.clone(), pod, is_placed: user.node().is_some() });
+                let is_foreign = has_no_profile || pinned_node(&pod).is_some();
+                pods.push(Candidate { label: user.label.clone(), pod, is_placed: user.node().is_some(), is_foreign });
             }
         }
 
         let objects = cluster.iter().filter_map(|object| ApiObject::from_value(object).transpose());
-        let simulation = Simulation::new(config, objects.collect::<Result<Vec<_>, _>>()?, 0);
-        Ok(Self { simulation, volumes, pods, warnings })
+        let objects = objects.collect::<Result<Vec<_>, _>>()?;
+        let nodes =
+            objects.iter().filter_map(|it| if let ApiObject::Node(node) = it { Some(node.clone()) } else { None });
+        let nodes = nodes.collect();
+        Ok(Self { simulation: Simulation::new(config, objects, 0), volumes, pods, nodes, warnings })
     }
 
     /// Returns how well each node suits the first pod.
@@ -110,6 +118,15 @@ impl Fit {
         Ok(waiting.into_iter().chain(idle).find_map(|it| {
             Some(format!("its pod cannot run on node {node}: {}: {}", it.label, it.rejection(&filled, node)?))
         }))
+    }
+
+    /// Returns why an extender rejects some pod on `node`. Only a control plane has their addresses and credentials.
+    pub fn ask_extenders(&self, scheduler: &coracle_scheduler::Config, name: &str) -> Option<String> {
+        let node = self.nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name))?;
+        self.pods.iter().filter(|it| !it.is_foreign).find_map(|it| {
+            let rejection = api::wait(scheduler.extender_rejection(it.pod.clone(), node.clone()))?;
+            Some(format!("its pod cannot run on node {name}: {}: {rejection}", it.label))
+        })
     }
 
     fn with_volumes_on(&self, node: Option<&str>) -> Result<Simulation> {

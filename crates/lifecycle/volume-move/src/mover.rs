@@ -9,10 +9,12 @@ use coracle_api_meta::ObjectExt as _;
 use coracle_backup::{claims_of, remote};
 use coracle_client::{Client, DeleteParams, EventRecorder};
 use coracle_json::{Value, json};
-use coracle_volumes::VolumeId;
+use coracle_scheduler::Config as SchedulerConfig;
+use coracle_volumes::{FROZEN_TIME_MAX, VolumeId};
 use tokio_util::sync::CancellationToken;
 
 use crate::copy::Attempt;
+use crate::cordon::{self, Awaited};
 use crate::disks::Refusal;
 use crate::plan::{Action, Phase, Place, Progress, Record, plan};
 use crate::volume::Volume;
@@ -25,10 +27,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PATIENCE: Duration = Duration::from_secs(30);
 /// It grows with each attempt.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
+/// For a clone whose attempt was long enough to have kept the source's pods frozen until their deadline.
+const LONG_RETRY_DELAY: Duration = Duration::from_secs(3600);
 const MESSAGE_CHARS_MAX: usize = 1000;
 
 pub(crate) struct Mover {
     client: Client,
+    scheduler: SchedulerConfig,
     recorder: EventRecorder,
     progress: Progress,
     attempt: Option<Attempt>,
@@ -42,6 +47,8 @@ pub(crate) struct Mover {
     stuck_since: Option<Instant>,
     /// The longest of the pods that were evicted.
     grace_period: Duration,
+    /// The shortest wait before the next attempt.
+    retry_delay: Duration,
 }
 
 enum Next {
@@ -51,9 +58,10 @@ enum Next {
 }
 
 impl Mover {
-    pub fn new(client: Client, recorder: EventRecorder) -> Self {
+    pub fn new(client: Client, scheduler: SchedulerConfig, recorder: EventRecorder) -> Self {
         Self {
             client,
+            scheduler,
             recorder,
             progress: Progress::Unknown,
             attempt: None,
@@ -62,6 +70,7 @@ impl Mover {
             since: Instant::now(),
             stuck_since: None,
             grace_period: Duration::ZERO,
+            retry_delay: Duration::ZERO,
         }
     }
 
@@ -123,11 +132,36 @@ impl Mover {
             self.recall(&peers, &record)?;
         }
 
+        let awaited = self.readmit(volume, &mut record, &pods);
         let action = plan(&self.observe(volume, &record, &pods, &peers)?);
-        if matches!(action, Action::Forget | Action::Nothing) && !restored? {
-            return Ok(Next::Leave(Some(RETRY_DELAY)));
+        // The next copy may take hours, and nothing looks at the pods meanwhile.
+        if matches!(action, Action::Begin | Action::Forget | Action::Nothing) {
+            if (action != Action::Begin && !restored?) || awaited == Awaited::Stop {
+                return Ok(Next::Leave(Some(RETRY_DELAY)));
+            }
+            if awaited == Awaited::Successor && self.since.elapsed() < PATIENCE {
+                std::thread::sleep(POLL_INTERVAL);
+                return Ok(Next::Step);
+            }
         }
         self.execute(action, volume, record, &pods)
+    }
+
+    /// Helps the pods that the move has stopped to start where they were, once the volume is there and open to them.
+    fn readmit(&self, volume: &Volume, record: &mut Record, pods: &[Value]) -> Awaited {
+        let is_at_source = (volume.local.node == record.to) == record.is_returning;
+        if !record.has_stopped_pods || !is_at_source || record.phase == Phase::Stopping || volume.is_going() {
+            return Awaited::Nothing;
+        }
+
+        // A failure must not keep the move from its end.
+        let awaited = cordon::readmit(&self.client, &volume.local.node, pods, record.health.running);
+        let awaited = awaited.unwrap_or_else(|error| {
+            coracle_tasks::warn_limited!(%error, volume = volume.local.name, "failed to let a pod onto its cordoned node");
+            Awaited::Successor
+        });
+        record.has_stopped_pods = awaited != Awaited::Nothing;
+        awaited
     }
 
     /// Brings back the volumes of the same pods whose moves have ended just before this one turned back.
@@ -153,21 +187,14 @@ impl Mover {
                 self.attempt()?.copy_changes()?;
                 self.progress = next;
             }
-            Action::Complete => {
-                // A clone stops no pod.
-                let time_max = if volume.clone_for.is_some() { Duration::MAX } else { record.step_time_max(false) };
-                let attempt = self.attempt.take().context("no attempt was begun")?;
-                let (attempt, is_verified) = attempt.complete_within(volume.clone(), time_max)?;
-                self.attempt = Some(attempt);
-                self.progress = if is_verified { Progress::Verified } else { self.progress };
-            }
+            Action::Complete => self.complete(volume, &record)?,
             Action::Evict => self.evict(volume, &record, pods)?,
             Action::Switch => self.switch(volume.clone(), record)?,
             Action::Enter(phase) => {
                 record.enter(phase);
                 self.save(volume, &record)?;
                 if phase == Phase::Requested && !record.is_canceled && record.failure.is_none() {
-                    return Ok(Next::Leave(Some(RETRY_DELAY * record.attempts)));
+                    return Ok(Next::Leave(Some(self.retry_delay.max(RETRY_DELAY * record.attempts))));
                 }
             }
             Action::Undo(reason) => self.undo(volume, record, reason)?,
@@ -182,9 +209,31 @@ impl Mover {
                 return self.forget(volume);
             }
             Action::Wait(reason) => return self.wait(volume, record, reason),
+            // A failed record stays, and must not undo a later drain.
+            Action::Nothing if volume.record.as_ref().is_some_and(|saved| saved.has_stopped_pods) => {
+                volume.save(&self.client, Some(&Record { has_stopped_pods: false, ..record }))?;
+            }
             Action::Nothing => return Ok(Next::Leave(None)),
         }
         Ok(Next::Step)
+    }
+
+    fn complete(&mut self, volume: &Volume, record: &Record) -> Result<()> {
+        let is_clone = volume.clone_for.is_some();
+        // The source's node limits the freeze of a clone.
+        let time_max = if is_clone { Duration::MAX } else { record.step_time_max(false) };
+        let attempt = self.attempt.take().context("no attempt was begun")?;
+
+        let began = Instant::now();
+        let completed = attempt.complete_within(volume.clone(), time_max);
+        if is_clone && began.elapsed() > FROZEN_TIME_MAX {
+            self.retry_delay = LONG_RETRY_DELAY;
+        }
+
+        let (attempt, is_verified) = completed?;
+        self.attempt = Some(attempt);
+        self.progress = if is_verified { Progress::Verified } else { self.progress };
+        Ok(())
     }
 
     fn wait(&self, volume: &Volume, record: Record, reason: &str) -> Result<Next> {

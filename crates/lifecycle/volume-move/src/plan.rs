@@ -66,6 +66,9 @@ pub(crate) struct Record {
     /// The best that was seen before the pods stopped.
     #[serde(skip_serializing_if = "is_default")]
     pub health: Health,
+    /// The pods were stopped, and may need help to start on the source again.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_stopped_pods: bool,
     /// Why the move was given up or has turned back.
     #[serde(skip_serializing_if = "is_default")]
     pub failure: Option<String>,
@@ -270,6 +273,7 @@ impl Record {
 
     pub fn enter(&mut self, phase: Phase) {
         self.phase = phase;
+        self.has_stopped_pods |= phase == Phase::Stopping;
         match phase {
             Phase::Requested | Phase::Failed => self.spare = None,
             _ => self.message.clear(),

@@ -12,7 +12,7 @@ use coracle_json::Value;
 use crate::controller::MOVES_MAX;
 use crate::plan::{Options, Phase, Record};
 use crate::volume::Volume;
-use crate::{api, bare_pods, target, workload};
+use crate::{api, bare_pods, outage, target, workload};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long requests may fail in a row, as while the API server restarts.
@@ -142,10 +142,12 @@ impl Move {
     fn follow(&self, evicted: &[Value], deadline: Option<Instant>, report: &dyn Fn(&str)) -> Result<Vec<Volume>> {
         let mut shown = Vec::new();
         let mut reached_at = Instant::now();
+        let mut checked_at = Instant::now();
         loop {
             let (lines, interval) = match self.poll(evicted) {
                 Ok(volumes) if volumes.iter().all(has_ended) => return Ok(volumes),
                 Ok(volumes) => {
+                    self.check_nodes(&volumes, &mut checked_at)?;
                     reached_at = Instant::now();
                     let line = |it: &Volume| Some(format!("PVC {}: {}", it.local.claim, describe(it.active_record()?)));
                     (volumes.iter().filter_map(line).collect(), POLL_INTERVAL)
@@ -167,6 +169,24 @@ impl Move {
             }
             std::thread::sleep(interval);
         }
+    }
+
+    /// Fails if a volume that has switched has waited for a whole deadline since `checked_at`, and one of its nodes is down.
+    fn check_nodes(&self, volumes: &[Volume], checked_at: &mut Instant) -> Result<()> {
+        let switched = volumes.iter().filter(|volume| outage::original_of(volume).is_some());
+        let waiting = switched.filter_map(Volume::active_record).filter(|record| !record.message.is_empty());
+        match waiting.map(|record| record.step_time_max(true)).min() {
+            Some(time_max) if checked_at.elapsed() < time_max => return Ok(()),
+            Some(_) => {
+                for volume in volumes {
+                    let checked = outage::check(&self.client, volume);
+                    checked.with_context(|| format!("the move of PVC {} has not ended", volume.local.claim))?;
+                }
+            }
+            None => {}
+        }
+        *checked_at = Instant::now();
+        Ok(())
     }
 
     fn poll(&self, evicted: &[Value]) -> Result<Vec<Volume>> {

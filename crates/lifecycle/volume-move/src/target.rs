@@ -41,13 +41,7 @@ pub(crate) fn choose(
     candidates.order_by_key(|node| Reverse(scores.get(node.name()).copied()));
 
     let outlines = volumes.iter().map(|volume| Ok((volume, measure(client, volume)?))).collect::<Result<Vec<_>>>()?;
-    let mut warnings = &needs::check_host_paths(&users, options)? | &fit.warnings;
-    for node in nodes.iter().filter(|node| node["spec"]["unschedulable"] == true).map(|node| node.name()) {
-        if users.iter().any(|user| user.node() == Some(node)) {
-            warnings
-                .insert(format!("node {node} is cordoned, so if the move fails, its pods wait until you uncordon it"));
-        }
-    }
+    let warnings = &needs::check_host_paths(&users, options)? | &fit.warnings;
 
     let check = |node: &Value| {
         if let Some(obstacle) = fit.obstacle(node.name())? {

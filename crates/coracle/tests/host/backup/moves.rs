@@ -129,8 +129,28 @@ fn a_backup_from_before_a_move_costs_no_newer_data() -> Result<()> {
         first.sh(&format!("mv data/volumes/pvc-* outdated; {MOVE} data --to worker"))?;
         ensure!(worker.sh(&format!("cat {}", first.sh(&format!("echo {ROWS}"))?))? == "new");
 
-        a_move_to_a_full_disk_ends(first, worker)
+        a_move_to_a_full_disk_ends(first, worker)?;
+        a_target_that_dies_after_the_switch_is_named_with_the_way_back(first, worker)?;
+        first.prints(&format!("cat {ROWS}"), "original")
     })
+}
+
+/// The record and the directory are those of a move from `first` that has just switched.
+fn a_target_that_dies_after_the_switch_is_named_with_the_way_back(first: &Host, worker: &mut Host) -> Result<()> {
+    worker.process()?.stop("KILL")?;
+    let dir = first.sh("echo $(kubectl get pv -o jsonpath='{.items[0].metadata.name}')_default_data")?;
+    let record = format!(
+        r#"{{"version":1,"to":"worker","phase":"Switched","spare":{{"node":"first","dir":"{dir}"}},"options":{{"stepSecondsMax":1}}}}"#
+    );
+    first.sh(&format!(
+        "mkdir data/volumes/{dir}; echo original >data/volumes/{dir}/rows
+         kubectl annotate pv --all --overwrite coracle.local/volume-move='{record}'"
+    ))?;
+
+    let advice = "delete its Node and run `coracle volume move data -n default --to first`";
+    let command = format!("{MOVE} data --to worker --timeout 3m 2>&1 | grep 'has not ended'");
+    ensure!(first.sh(&format!("{command} || true"))?.contains(advice));
+    first.sh(&format!("kubectl delete node worker; {MOVE} data --to first")).map(drop)
 }
 
 /// The record is that of a move whose target has filled up after the command's checks.

@@ -1,6 +1,7 @@
 //! A move stops no pod that cannot start on the target, and a pod that does not start there comes back.
 
 use anyhow::{Context as _, Result, ensure};
+use coracle_testkit::Process;
 
 use super::moves::{COPIES, MOVE, PHASES, on_two_machines};
 use crate::cluster::host::{self, Host, IMAGE, TIMEOUT};
@@ -16,14 +17,17 @@ profiles:
       addedAffinity:
         requiredDuringSchedulingIgnoredDuringExecution:
           nodeSelectorTerms: [{matchExpressions: [{key: reserved, operator: DoesNotExist}]}]
+extenders: [{urlPrefix: 'http://127.0.0.1:8888', filterVerb: filter, nodeCacheCapable: true, httpTimeout: 2m}]
 ";
 
 #[test]
 fn a_move_is_proven_first_and_has_a_way_back() -> Result<()> {
     on_two_machines(|first, worker| {
+        let _extender = start_extender(first)?;
         start(first, worker)?;
         what_is_in_the_way_is_named(first).context("checks")?;
 
+        first.sh("kubectl cordon first")?;
         let drain = "coracle node drain --data-dir data first --move-volumes --leave-behind host-paths,attributes";
         first.fails(&format!("{drain} --step-timeout 30s"), "/run/app is not a directory")?;
         first.prints(READY_ON, "first true")?;
@@ -36,6 +40,7 @@ fn a_move_is_proven_first_and_has_a_way_back() -> Result<()> {
 #[ignore = "it waits for several deadlines"]
 fn pods_come_back_from_a_node_that_hangs_and_with_what_they_wrote() -> Result<()> {
     on_two_machines(|first, worker| {
+        let _extender = start_extender(first)?;
         let init = start(first, worker)?;
         let command = format!("{MOVE} data-db-0 --to worker --leave-behind host-paths,attributes --step-timeout 30s");
         let spawn = |first: &Host, name: &str| {
@@ -68,6 +73,10 @@ fn pods_come_back_from_a_node_that_hangs_and_with_what_they_wrote() -> Result<()
         ensure!(patient.wait(TIMEOUT)?.success(), "{}", first.sh("cat patient.log")?);
         first.prints(READY_ON, "worker true")
     })
+}
+
+fn start_extender(first: &Host) -> Result<Process> {
+    first.machine.spawn("extender", first.machine.command("python3").args(["-c", include_str!("stops-extender.py")]))
 }
 
 /// The worker's disk has neither extended attributes nor flags for renames. Returns the arguments of `init`.
@@ -109,5 +118,10 @@ fn what_is_in_the_way_is_named(first: &Host) -> Result<()> {
         first.fails(&format!("{command} --leave-behind host-paths --dry-run"), message)?;
         first.sh(undo)?;
     }
+
+    let flags = "--leave-behind host-paths,attributes --step-timeout 1s";
+    first.fails(&format!("touch unlicensed; {command} {flags}"), "pod default/db-0: no license")?;
+    first.sh("rm unlicensed")?;
+    first.prints(PHASES, "Failed Failed")?;
     first.prints("cat data/volumes/*/rows", "first")
 }

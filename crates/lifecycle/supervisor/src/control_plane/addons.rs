@@ -61,6 +61,7 @@ fn start_volume_mover(config: &Config, plane: &ControlPlane, admin: &coracle_cli
     let client = admin.with_user_agent(coracle_volume_move::NAME);
     let stop = scope.stop.clone();
     let profiles = config.scheduler.profiles().map(str::to_owned);
+    let scheduler = config.scheduler.clone();
     scope.run("volume mover", async move {
         stop.run_until_cancelled(coracle_volume_move::publish_profiles(&client, profiles)).await;
         if stop.run_until_cancelled(coracle_volume_move::wait_until_needed(&client)).await.is_none() {
@@ -68,7 +69,7 @@ fn start_volume_mover(config: &Config, plane: &ControlPlane, admin: &coracle_cli
         }
 
         let terms = super::leader::run(election, client.clone(), stop, move |term| {
-            let mover = coracle_volume_move::run(client.until(&term), term.clone());
+            let mover = coracle_volume_move::run(client.until(&term), scheduler.clone(), term.clone());
             coracle_tasks::Task::graceful("volume mover", &term, mover).spawn()
         });
         terms.await

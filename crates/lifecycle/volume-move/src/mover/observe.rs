@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use coracle_api_meta::ObjectExt as _;
-use coracle_backup::{claims_of, remote};
+use coracle_backup::claims_of;
 use coracle_client::ListParams;
 use coracle_json::Value;
 
@@ -12,7 +12,7 @@ use super::{Mover, PATIENCE, at_source};
 use crate::plan::{Peers, Phase, Pods, Progress, Record, View};
 use crate::pods::{self, Delay};
 use crate::volume::Volume;
-use crate::{api, target};
+use crate::{api, outage, target};
 
 impl Mover {
     /// Also sets `self.obstacle`. `pods` are the active ones.
@@ -95,7 +95,9 @@ impl Mover {
             return Ok(());
         }
 
-        let found = target::simulate(&self.client, &volumes).and_then(|(_, fit)| fit.obstacle(&record.to));
+        let found = target::simulate(&self.client, &volumes).and_then(|(_, fit)| {
+            Ok(fit.obstacle(&record.to)?.or_else(|| fit.ask_extenders(&self.scheduler, &record.to)))
+        });
         if let Some(obstacle) = found.unwrap_or_else(|error| Some(format!("{error:#}"))) {
             self.obstacle = obstacle;
             view.pods = Pods::Unfit;
@@ -140,11 +142,10 @@ impl Mover {
             return Ok(false);
         }
 
-        let node = &volume.local.node;
-        match remote(&self.client, node).probe(&volume.id()) {
+        match outage::has_directory(&self.client, volume) {
             // A deletion does not wait for a node that may never come back.
             Err(_) if volume.is_going() => Ok(true),
-            probed => Ok(!probed.with_context(|| format!("node {node}"))?.exists),
+            exists => Ok(!exists?),
         }
     }
 }

@@ -233,7 +233,7 @@ fn format_1_is_read_and_written() {
 
 #[test]
 fn format_1_has_optional_fields() {
-    let text = r#"{"version":1,"to":"a","with":[],"phase":"Failed","spare":null,"attempts":0,"hadPods":true,"isCanceled":false,"message":"late","options":{"leavesHostPaths":true,"leavesImages":false,"leavesAttributes":true,"stepSecondsMax":30},"health":{"running":2,"ready":1},"failure":"late","isReturning":true,"original":{"node":"a","dir":"pvc-1_shop_data"}}"#;
+    let text = r#"{"version":1,"to":"a","with":[],"phase":"Failed","spare":null,"attempts":0,"hadPods":true,"isCanceled":false,"message":"late","options":{"leavesHostPaths":true,"leavesImages":false,"leavesAttributes":true,"stepSecondsMax":30},"health":{"running":2,"ready":1},"hasStoppedPods":true,"failure":"late","isReturning":true,"original":{"node":"a","dir":"pvc-1_shop_data"}}"#;
     let record: Record = coracle_json::from_str(text).expect("valid");
     assert_eq!(coracle_json::to_string(&record).expect("valid"), text);
 }
